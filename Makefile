@@ -78,7 +78,7 @@ proto: ## Check the contract: lint, format, breaking changes, generated code.
 
 generate: ## Generate code from the contract.
 	$(TOOL) buf generate
-	go generate ./api/...
+	go generate ./internal/jobspec
 
 # Only the packages that depend on internal/engine/duckdb differ without cgo.
 nocgo: export CGO_ENABLED = 0

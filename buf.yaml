@@ -7,3 +7,8 @@ lint:
 breaking:
   use:
     - FILE
+  # Only millrace.v1 is a promise to clients. `make upgrade` tests the private packages between two releases.
+  ignore:
+    - proto/millrace/facts
+    - proto/millrace/origin
+    - proto/millrace/work

@@ -148,7 +148,11 @@ var mayImport = map[string][]string{
 	"internal/mask":        {"api"},
 	"internal/sqlname":     {},
 	"internal/sqlsecret":   {"internal/location", "api"},
-	"api":                  {"internal/mtls", "internal/location", "internal/sqlname", "internal/placeholder", "internal/needs"},
+	"api":                  {"internal/mtls", "internal/jobspec", "internal/protocol"},
+	"internal/jobspec":     {"internal/location", "internal/sqlname", "internal/placeholder", "internal/needs", "api/millracev1"},
+	"internal/protocol":    {"internal/jobspec", "internal/workv1", "api/millracev1"},
+	"internal/rpc":         {"api"},
+	"internal/workv1":      {"api/millracev1"},
 	"internal/needs":       {"api"},
 	"internal/placeholder": {},
 	"internal/mtls":        {},
@@ -156,7 +160,9 @@ var mayImport = map[string][]string{
 }
 
 var (
-	base      = []string{"internal/store", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
+	base = []string{"internal/store", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
+	// contract may be imported wherever api may.
+	contract  = []string{"internal/jobspec", "internal/protocol", "internal/rpc", "internal/workv1"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)
 	// testTools may import anything. Only tests and other test tools may import them.
 	testTools = []string{"internal/tests", "scripts"}
@@ -176,8 +182,12 @@ func TestImportDirections(t *testing.T) {
 		if home == "" {
 			t.Errorf("%s has no row in mayImport", p.ImportPath)
 		}
+		allowed := mayImport[home]
+		if slices.Contains(allowed, "api") {
+			allowed = slices.Concat(allowed, contract)
+		}
 		for _, imported := range p.Imports {
-			if own, ok := strings.CutPrefix(imported, module); ok && !within(own, home) && !withinAny(own, mayImport[home]) {
+			if own, ok := strings.CutPrefix(imported, module); ok && !within(own, home) && !withinAny(own, allowed) {
 				t.Errorf("%s imports %s; %s may import only %v", p.ImportPath, own, home, mayImport[home])
 			}
 		}
@@ -188,7 +198,7 @@ func TestImportDirections(t *testing.T) {
 func TestEngineKnowsNoLeases(t *testing.T) {
 	for _, path := range goFiles(t, "internal/engine", shipped) {
 		inspect(t, path, func(n ast.Node) {
-			if s, ok := n.(*ast.SelectorExpr); ok && (isPackage(s.X, "grpc") || isPackage(s.X, "pb") && s.Sel.Name == "Lease") {
+			if s, ok := n.(*ast.SelectorExpr); ok && (isPackage(s.X, "grpc") || isPackage(s.X, "workpb") && s.Sel.Name == "Lease") {
 				t.Errorf("%s uses %s.%s", path, s.X, s.Sel.Name)
 			}
 		})

@@ -9,14 +9,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-const (
-	// MaxMessageBytes limits an answer of a coordinator, and a request that is sent in pieces. The
-	// largest are jobs and plans with many files.
-	MaxMessageBytes = 64 << 20
-	// MaxPieceBytes limits the data in one request to a coordinator.
-	MaxPieceBytes = 1 << 20
-)
-
 // Client submits and watches jobs. Every error that it returns is an *Error. It is safe for
 // concurrent use.
 type Client struct {
@@ -44,7 +36,7 @@ func (c *Client) Close() error {
 }
 
 // AllowStale returns a client for polling, which shares c's connections. The leader answers its
-// Get, List, Find, Explain, Running, Workers and Fleet from memory, without a write to the store.
+// Get, List, Find, Workers and Fleet from memory, without a write to the store.
 // Around a failover, an answer may be outdated, or show a change that is then lost.
 //
 // Its reads of results, logs and dead letters write nothing either. So they don't delay a job's
@@ -74,9 +66,6 @@ func (c *Client) Find(ctx context.Context, filter *pb.ListJobsRequest) ([]*pb.Jo
 	response, err := c.jobs.ListJobs(ctx, request)
 	return response.GetJobs(), clientError(err)
 }
-
-// MaxQuestions limits each list in an InspectRequest.
-const MaxQuestions = 16
 
 // Inspect returns an overview of the cluster, and the jobs and workers that the request asks for.
 // The leader answers from memory, as for AllowStale.
@@ -113,24 +102,6 @@ func (c *Client) DropDeadLetters(ctx context.Context, id string) error {
 // run again. Retry returns immediately; use Watch to follow the job.
 func (c *Client) Retry(ctx context.Context, id string) (*pb.RetryJobResponse, error) {
 	response, err := c.jobs.RetryJob(ctx, &pb.RetryJobRequest{Id: id})
-	return response, clientError(err)
-}
-
-// Explain returns a job's plan, and why its batches are waiting.
-func (c *Client) Explain(ctx context.Context, id string) (*pb.ExplainJobResponse, error) {
-	response, err := c.jobs.ExplainJob(ctx, &pb.ExplainJobRequest{Id: id, AllowStale: c.stale})
-	return response, clientError(err)
-}
-
-// Running returns up to 1,000 of a job's leased batches, oldest first.
-func (c *Client) Running(ctx context.Context, id string) ([]*pb.RunningBatch, error) {
-	response, err := c.jobs.ExplainJob(ctx, &pb.ExplainJobRequest{Id: id, Running: true, AllowStale: c.stale})
-	return response.GetRunning(), clientError(err)
-}
-
-// Batch returns a batch as a worker receives it, so that it can be run on its own.
-func (c *Client) Batch(ctx context.Context, request *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
-	response, err := c.jobs.GetBatch(ctx, request)
 	return response, clientError(err)
 }
 

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/millrace/millrace/internal/mtls"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // Keepalive pings detect a frozen coordinator, whose connections stay open.
@@ -25,7 +26,7 @@ func Dial(addr string, options ...DialOption) (*Client, error) {
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDisableServiceConfig(), // or each connection first waits for a TXT record from DNS
 		grpc.WithDefaultCallOptions(
-			grpc.MaxCallRecvMsgSize(MaxMessageBytes), grpc.MaxCallSendMsgSize(MaxMessageBytes)),
+			grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxCallSendMsgSize(protocol.MaxMessageBytes)),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),
 	}
 	for _, option := range options {
@@ -70,11 +71,11 @@ type TLSFiles struct {
 // reads them again for each new connection, so a renewed certificate needs no restart.
 func WithTLS(files TLSFiles) DialOption {
 	if files.Cert == "" || files.Key == "" || files.CA == "" {
-		return DialOption{err: Errorf(Invalid, "TLSFiles is incomplete: set Cert, Key and CA")}
+		return DialOption{err: errorf(Invalid, "TLSFiles is incomplete: set Cert, Key and CA")}
 	}
 	keys, err := mtls.Files(files).Read()
 	if err != nil {
-		return DialOption{err: Errorf(Invalid, "%v", err)}
+		return DialOption{err: errorf(Invalid, "%v", err)}
 	}
 	var lastValid atomic.Pointer[mtls.Keys]
 	lastValid.Store(keys)

@@ -92,8 +92,8 @@ type Error struct {
 	Answered bool
 }
 
-// Errorf returns an error with a code and a formatted message.
-func Errorf(code Code, format string, args ...any) *Error {
+// errorf returns an error with a code and a formatted message.
+func errorf(code Code, format string, args ...any) *Error {
 	return &Error{Code: code, Message: fmt.Sprintf(format, args...)}
 }
 

@@ -61,10 +61,10 @@ stages: [{command: cat}]
 			log.Fatal(err)
 		}
 		if api.Ended(job.GetState()) { // the earlier values show the progress
-			fmt.Println(api.ShortName(job.GetState()), "after", job.GetStats().GetBatchesDone(), "batches")
+			fmt.Println(job.GetState(), "after", job.GetStats().GetBatchesDone(), "batches")
 		}
 	}
-	// Output: done after 3 batches
+	// Output: JOB_STATE_DONE after 3 batches
 }
 
 // Submitting the same key again returns the first job, so a script can safely be repeated.

@@ -9,17 +9,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Protocol is this program's version of the protocol between worker and coordinator. A
-// coordinator accepts workers of its own version and the previous one.
-const Protocol uint32 = 1
-
-// PlanVersion is listed among a worker's processors, and among the requirements of each stage that
-// it plans. It changes when older workers would misread a plan, and so keeps them off its job.
-const PlanVersion = "plan:3"
-
-// MaxInlineFiles is the most fragments that a worker puts into a plan. More go into a file list.
-const MaxInlineFiles = 1_000
-
 // Workers returns all workers that the coordinator or gossip knows, sorted by name.
 func (c *Client) Workers(ctx context.Context) ([]*pb.Worker, error) {
 	response, err := c.Fleet(ctx)
@@ -36,9 +25,6 @@ func (c *Client) FleetFor(ctx context.Context, kind *pb.WorkerKind) (*pb.ListWor
 	response, err := c.fleet.ListWorkers(ctx, &pb.ListWorkersRequest{AllowStale: c.stale, Kind: kind})
 	return response, clientError(err)
 }
-
-// PoolLabel is the label whose value is the name of a worker's pool.
-const PoolLabel = "pool"
 
 // ReportPool shows a pool's state to the cluster's users, and returns how many workers the pool
 // should have. A report lasts for two minutes. The caller must be an operator.

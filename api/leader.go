@@ -37,7 +37,7 @@ func newLeaderConn(addresses string, options []grpc.DialOption) (*leaderConn, er
 	for address := range strings.SplitSeq(addresses, ",") {
 		address = strings.TrimSpace(address)
 		if _, err := l.conn(address); err != nil {
-			return nil, errors.Join(Errorf(Invalid, "address %q: %v", address, err), l.Close())
+			return nil, errors.Join(errorf(Invalid, "address %q: %v", address, err), l.Close())
 		}
 		l.addresses = append(l.addresses, address)
 	}

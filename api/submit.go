@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // SubmitOption sets an option of a submission that is not part of the job's spec.
@@ -89,7 +90,7 @@ const maxSmallSubmission = 64 << 10
 func (c *Client) submitLarge(ctx context.Context, request *pb.SubmitJobRequest) (*pb.Job, error) {
 	encoded, err := proto.Marshal(request)
 	if err != nil {
-		return nil, Errorf(Invalid, "encode the job: %v", err)
+		return nil, errorf(Invalid, "encode the job: %v", err)
 	}
 	var r backoff
 	for until := time.Now().Add(callRetryTimeout); ; {
@@ -107,7 +108,7 @@ func (c *Client) sendPieces(ctx context.Context, encoded []byte) (*pb.Job, error
 		return nil, err
 	}
 	err = stream.Send(&pb.SubmitLargeJobRequest{SizeBytes: int64(len(encoded))})
-	for piece := range slices.Chunk(encoded, MaxPieceBytes) {
+	for piece := range slices.Chunk(encoded, protocol.MaxPieceBytes) {
 		if err != nil {
 			break // CloseAndRecv returns the cause
 		}

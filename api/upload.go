@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 const (
@@ -56,13 +57,13 @@ func hashUploads(ctx context.Context, files []*pb.Upload) error {
 func hashUpload(ctx context.Context, u *pb.Upload) error {
 	file, err := os.Open(u.GetPath())
 	if err != nil {
-		return Errorf(Invalid, "upload: %v", err)
+		return errorf(Invalid, "upload: %v", err)
 	}
 	defer file.Close()
 	defer context.AfterFunc(ctx, func() { file.Close() })()
 	sum := sha256.New()
 	if _, err := io.Copy(sum, io.LimitReader(file, u.GetSizeBytes())); err != nil {
-		return cmp.Or[error](ctx.Err(), Errorf(Invalid, "upload: %v", err))
+		return cmp.Or[error](ctx.Err(), errorf(Invalid, "upload: %v", err))
 	}
 	u.Sha256 = sum.Sum(nil)
 	return nil
@@ -109,7 +110,7 @@ func (u *upload) run(ctx context.Context) error {
 	}
 	file, err := os.Open(u.file.GetPath())
 	if err != nil {
-		return Errorf(Invalid, "upload: %v", err)
+		return errorf(Invalid, "upload: %v", err)
 	}
 	defer file.Close()
 	if err := u.checkUnchanged(file); err != nil {
@@ -135,10 +136,10 @@ func (u *upload) run(ctx context.Context) error {
 func (u *upload) checkUnchanged(file *os.File) error {
 	info, err := file.Stat()
 	if err != nil {
-		return Errorf(Invalid, "upload: %v", err)
+		return errorf(Invalid, "upload: %v", err)
 	}
 	if info.Size() != u.file.GetSizeBytes() || info.ModTime().UnixNano() != u.file.GetModifiedUnixNanos() {
-		return Errorf(Invalid, "%s has changed since the job was submitted: submit it again", u.file.GetPath())
+		return errorf(Invalid, "%s has changed since the job was submitted: submit it again", u.file.GetPath())
 	}
 	return nil
 }
@@ -153,10 +154,10 @@ func (u *upload) once(ctx context.Context, content io.Reader) (n int64, err erro
 	}
 	message, chunk := &pb.UploadFileRequest{Id: u.job, Upload: u.index}, make([]byte, uploadChunkBytes)
 	for {
-		read, err := ReadChunk(content, chunk)
+		read, err := protocol.ReadChunk(content, chunk)
 		last := err == io.EOF
 		if err != nil && !last {
-			return n, Errorf(Invalid, "upload: %v", err)
+			return n, errorf(Invalid, "upload: %v", err)
 		}
 		message.Data = chunk[:read]
 		if stream.Send(message) != nil || last { // CloseAndRecv returns the cause of a failed Send

@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // Access says what a client may do with other users' jobs. It applies only with certificates.
@@ -77,7 +78,7 @@ func (l *leader) permit(ctx context.Context, id plan.JobID, act action) error {
 	if l.c.config.Access.allows(ctx, owned, act) {
 		return nil
 	}
-	return api.Errorf(api.Forbidden, "job %s belongs to %s: ask them or an operator (the coordinator's --access is %s)",
+	return rpc.Errorf(api.Forbidden, "job %s belongs to %s: ask them or an operator (the coordinator's --access is %s)",
 		l.names.name(id), owned.user, l.c.config.Access)
 }
 
@@ -88,7 +89,7 @@ func submitter(ctx context.Context, r *pb.SubmitJobRequest) (ownership, error) {
 	case !secured:
 		return ownership{user: r.GetUser()}, nil
 	case caller.Name == "" || len(caller.Name) > maxName:
-		return ownership{}, api.Errorf(api.Forbidden, "the name in the certificate (CN) has %d bytes; a user name must have 1 to %d", len(caller.Name), maxName)
+		return ownership{}, rpc.Errorf(api.Forbidden, "the name in the certificate (CN) has %d bytes; a user name must have 1 to %d", len(caller.Name), maxName)
 	}
 	return ownership{user: caller.Name, groups: caller.Groups}, nil
 }

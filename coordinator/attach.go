@@ -10,8 +10,11 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Limits of an attach: the lengths of lists, and of strings in bytes.
@@ -34,7 +37,7 @@ type workerIntro struct {
 	peer        string // the address that its session comes from
 }
 
-func introOf(ctx context.Context, a *pb.Attach) workerIntro {
+func introOf(ctx context.Context, a *workpb.Attach) workerIntro {
 	i := workerIntro{incarnation: a.GetIncarnation(), version: a.GetVersion(), roots: a.GetDataRoots(), peer: "an unknown address"}
 	if p, ok := peer.FromContext(ctx); ok {
 		i.peer = p.Addr.String()
@@ -43,30 +46,30 @@ func introOf(ctx context.Context, a *pb.Attach) workerIntro {
 }
 
 // checkAttach validates an attach.
-func checkAttach(a *pb.Attach, version string) error {
+func checkAttach(a *workpb.Attach, version string) error {
 	switch {
 	case a == nil:
-		return api.Errorf(api.Invalid, "the first message of a session must be an attach")
+		return rpc.Errorf(api.Invalid, "the first message of a session must be an attach")
 	case a.GetWorker() == "" || len(a.GetWorker()) > maxName:
-		return api.Errorf(api.Invalid, "a worker's name has 1 to %d bytes, not %d", maxName, len(a.GetWorker()))
+		return rpc.Errorf(api.Invalid, "a worker's name has 1 to %d bytes, not %d", maxName, len(a.GetWorker()))
 	case strings.ContainsFunc(a.GetWorker(), badNameRune):
-		return api.Errorf(api.Invalid, "the worker's name %q contains a slash, a space or an unprintable character; choose another --name", a.GetWorker())
+		return rpc.Errorf(api.Invalid, "the worker's name %q contains a slash, a space or an unprintable character; choose another --name", a.GetWorker())
 	}
-	if err := checkProtocol(a, api.Protocol, version); err != nil {
+	if err := checkProtocol(a, protocol.Version, version); err != nil {
 		return err
 	}
-	for _, check := range []func(*pb.Attach) error{checkCapacity, checkLabels} {
+	for _, check := range []func(*workpb.Attach) error{checkCapacity, checkLabels} {
 		if err := check(a); err != nil {
-			return api.Errorf(api.Invalid, "worker %s: %v", a.GetWorker(), err)
+			return rpc.Errorf(api.Invalid, "worker %s: %v", a.GetWorker(), err)
 		}
 	}
 	return nil
 }
 
 // checkStoreAccess rejects a worker that can read a private store.
-func (c Config) checkStoreAccess(a *pb.Attach) error {
+func (c Config) checkStoreAccess(a *workpb.Attach) error {
 	if c.PrivateStore && a.GetReadsPrivateStore() {
-		return api.Errorf(api.Forbidden, "worker %s can read the coordinator's store %s, which holds everyone's jobs and results: "+
+		return rpc.Errorf(api.Forbidden, "worker %s can read the coordinator's store %s, which holds everyone's jobs and results: "+
 			"run the worker as a user or on a machine without access to the store; "+
 			"if you trust all workers, or are trying Millrace on one machine, start the coordinator with --share-store", a.GetWorker(), c.StoreURL)
 	}
@@ -78,7 +81,7 @@ func (c Config) checkStoreAccess(a *pb.Attach) error {
 func badNameRune(r rune) bool { return r == '/' || unicode.IsSpace(r) || !unicode.IsPrint(r) }
 
 // checkProtocol accepts the coordinator's protocol and the one before it.
-func checkProtocol(a *pb.Attach, own uint32, version string) error {
+func checkProtocol(a *workpb.Attach, own uint32, version string) error {
 	theirs := a.GetProtocol()
 	if theirs == own || theirs != 0 && theirs == own-1 {
 		return nil
@@ -87,11 +90,11 @@ func checkProtocol(a *pb.Attach, own uint32, version string) error {
 	if theirs > own {
 		behind, ahead = ahead, behind
 	}
-	return api.Errorf(api.Invalid, "worker %s (version %s) speaks protocol %d, and its coordinator (version %s) protocol %d: upgrade the %s to the version of the %s",
-		a.GetWorker(), cmp.Or(api.Clip(a.GetVersion(), maxVersion), "unknown"), theirs, cmp.Or(version, "unknown"), own, behind, ahead)
+	return rpc.Errorf(api.Invalid, "worker %s (version %s) speaks protocol %d, and its coordinator (version %s) protocol %d: upgrade the %s to the version of the %s",
+		a.GetWorker(), cmp.Or(protocol.Clip(a.GetVersion(), maxVersion), "unknown"), theirs, cmp.Or(version, "unknown"), own, behind, ahead)
 }
 
-func checkCapacity(a *pb.Attach) error {
+func checkCapacity(a *workpb.Attach) error {
 	switch {
 	case a.GetSession() == 0:
 		return fmt.Errorf("sessions count from 1")
@@ -111,13 +114,13 @@ func checkCapacity(a *pb.Attach) error {
 	return cmp.Or(bounded("processors", a.GetProcessors(), maxProcessors, maxProcessor), bounded("data roots", a.GetDataRoots(), maxRoots, maxRoot))
 }
 
-func checkLabels(a *pb.Attach) error {
-	if len(a.GetLabels()) > api.MaxLabels {
-		return fmt.Errorf("it has %d labels; at most %d are allowed", len(a.GetLabels()), api.MaxLabels)
+func checkLabels(a *workpb.Attach) error {
+	if len(a.GetLabels()) > jobspec.MaxLabels {
+		return fmt.Errorf("it has %d labels; at most %d are allowed", len(a.GetLabels()), jobspec.MaxLabels)
 	}
 	for key, value := range a.GetLabels() {
-		if key == "" || max(len(key), len(value)) > api.MaxLabelBytes {
-			return fmt.Errorf("label %q: a name has 1 to %d bytes, a value at most as many", api.Clip(key+"="+value, maxNameShown), api.MaxLabelBytes)
+		if key == "" || max(len(key), len(value)) > jobspec.MaxLabelBytes {
+			return fmt.Errorf("label %q: a name has 1 to %d bytes, a value at most as many", protocol.Clip(key+"="+value, maxNameShown), jobspec.MaxLabelBytes)
 		}
 	}
 	return nil

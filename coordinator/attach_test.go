@@ -6,13 +6,14 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // attachOf returns a valid attach, with changes.
-func attachOf(change ...func(*pb.Attach)) *pb.Attach {
-	a := &pb.Attach{
-		Worker: "w", Session: 1, Slots: 2, Protocol: api.Protocol, Incarnation: 1, Version: "1.0.0", Zone: "z",
+func attachOf(change ...func(*workpb.Attach)) *workpb.Attach {
+	a := &workpb.Attach{
+		Worker: "w", Session: 1, Slots: 2, Protocol: protocol.Version, Incarnation: 1, Version: "1.0.0", Zone: "z",
 		Labels: map[string]string{"disk": "fast"}, Processors: []string{"sql", "command:*"},
 		DataRoots: []string{"/data"},
 	}
@@ -31,21 +32,21 @@ func TestAttachHasLimits(t *testing.T) {
 	for i := range 100_000 {
 		labels[fmt.Sprint(i)] = ""
 	}
-	for what, damage := range map[string]func(*pb.Attach){
-		"a slash in the name":   func(a *pb.Attach) { a.Worker = "a/b" },
-		"a newline in the name": func(a *pb.Attach) { a.Worker = "a\nb" },
-		"a long name":           func(a *pb.Attach) { a.Worker = strings.Repeat("n", 64) },
-		"a huge map of labels":  func(a *pb.Attach) { a.Labels = labels },
-		"an empty label":        func(a *pb.Attach) { a.Labels = map[string]string{"": "x"} },
-		"too many roots":        func(a *pb.Attach) { a.DataRoots = many(65) },
-		"a long root":           func(a *pb.Attach) { a.DataRoots = []string{"/" + strings.Repeat("r", 4096)} },
-		"a long zone":           func(a *pb.Attach) { a.Zone = strings.Repeat("z", 64) },
-		"a long version":        func(a *pb.Attach) { a.Version = strings.Repeat("v", 201) },
-		"too many processors":   func(a *pb.Attach) { a.Processors = many(1_001) },
-		"a long processor":      func(a *pb.Attach) { a.Processors = []string{strings.Repeat("p", 4201)} },
-		"negative memory":       func(a *pb.Attach) { a.MemoryBytes = -1 },
-		"too many slots":        func(a *pb.Attach) { a.Slots = 4097 },
-		"very many jobs":        func(a *pb.Attach) { a.Jobs = make([]uint64, 1_000_001) },
+	for what, damage := range map[string]func(*workpb.Attach){
+		"a slash in the name":   func(a *workpb.Attach) { a.Worker = "a/b" },
+		"a newline in the name": func(a *workpb.Attach) { a.Worker = "a\nb" },
+		"a long name":           func(a *workpb.Attach) { a.Worker = strings.Repeat("n", 64) },
+		"a huge map of labels":  func(a *workpb.Attach) { a.Labels = labels },
+		"an empty label":        func(a *workpb.Attach) { a.Labels = map[string]string{"": "x"} },
+		"too many roots":        func(a *workpb.Attach) { a.DataRoots = many(65) },
+		"a long root":           func(a *workpb.Attach) { a.DataRoots = []string{"/" + strings.Repeat("r", 4096)} },
+		"a long zone":           func(a *workpb.Attach) { a.Zone = strings.Repeat("z", 64) },
+		"a long version":        func(a *workpb.Attach) { a.Version = strings.Repeat("v", 201) },
+		"too many processors":   func(a *workpb.Attach) { a.Processors = many(1_001) },
+		"a long processor":      func(a *workpb.Attach) { a.Processors = []string{strings.Repeat("p", 4201)} },
+		"negative memory":       func(a *workpb.Attach) { a.MemoryBytes = -1 },
+		"too many slots":        func(a *workpb.Attach) { a.Slots = 4097 },
+		"very many jobs":        func(a *workpb.Attach) { a.Jobs = make([]uint64, 1_000_001) },
 	} {
 		err := checkAttach(attachOf(damage), "")
 		if err == nil || api.CodeOf(err) != api.Invalid {
@@ -72,7 +73,7 @@ func TestVersionsMayDifferByOne(t *testing.T) {
 		{0, 5, "upgrade the worker"},
 		{1<<32 - 1, 5, "upgrade the coordinator"},
 	} {
-		err := checkProtocol(attachOf(func(a *pb.Attach) { a.Protocol, a.Version = c.theirs, "7.8.9" }), c.own, "4.5.6")
+		err := checkProtocol(attachOf(func(a *workpb.Attach) { a.Protocol, a.Version = c.theirs, "7.8.9" }), c.own, "4.5.6")
 		switch {
 		case c.upgrade == "" && err != nil:
 			t.Errorf("worker protocol %d, coordinator protocol %d: got %v, want no error", c.theirs, c.own, err)
@@ -90,11 +91,11 @@ func TestAttachReportsVersions(t *testing.T) {
 	inWorld(t, Config{Version: "4.5.6"}, func(w *world) {
 		f := w.dial()
 		f.handshake(attachOf())
-		if a := f.received.Attached; a.GetVersion() != "4.5.6" || a.GetProtocol() != api.Protocol {
+		if a := f.received.Attached; a.GetVersion() != "4.5.6" || a.GetProtocol() != protocol.Version {
 			t.Errorf("got %v, want the coordinator's version and protocol", a)
 		}
 		newer := w.dial()
-		newer.send(&pb.SessionRequest{Attach: attachOf(func(a *pb.Attach) { a.Worker, a.Protocol = "newer", api.Protocol+1 })})
+		newer.send(&workpb.SessionRequest{Attach: attachOf(func(a *workpb.Attach) { a.Worker, a.Protocol = "newer", protocol.Version+1 })})
 		if err := w.wantError("a newer worker", newer.ended(), api.Invalid); !strings.Contains(err.Message, "upgrade the coordinator") {
 			t.Errorf("got %q, want advice to upgrade the coordinator", err.Message)
 		}
@@ -104,9 +105,9 @@ func TestAttachReportsVersions(t *testing.T) {
 func TestNameConflictShowsBothAddresses(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		first := w.dial()
-		first.handshake(attachOf(func(a *pb.Attach) { a.Session, a.Incarnation = 10, 10 }))
+		first.handshake(attachOf(func(a *workpb.Attach) { a.Session, a.Incarnation = 10, 10 }))
 		second := w.dial()
-		second.send(&pb.SessionRequest{Attach: attachOf(func(a *pb.Attach) { a.Session, a.Incarnation = 20, 20 })})
+		second.send(&workpb.SessionRequest{Attach: attachOf(func(a *workpb.Attach) { a.Session, a.Incarnation = 20, 20 })})
 		err := w.wantError("a second process with the same name", second.ended(), api.Conflict)
 		if strings.Count(err.Message, "bufconn") != 2 {
 			t.Errorf("got %q, want the addresses of both processes", err.Message)

@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // maxBans is how many names can be banned at a time.
@@ -18,18 +19,18 @@ func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanRespon
 	name := r.GetName()
 	switch caller, secured := identity.PeerOf(ctx); {
 	case name == "" || len(name) > maxName:
-		return nil, api.Errorf(api.Invalid, "the name has %d bytes; it must have 1 to %d", len(name), maxName)
+		return nil, rpc.Errorf(api.Invalid, "the name has %d bytes; it must have 1 to %d", len(name), maxName)
 	case !secured:
-		return nil, api.Errorf(api.Conflict, "bans need certificates, and this coordinator has none: start it with --pki")
+		return nil, rpc.Errorf(api.Conflict, "bans need certificates, and this coordinator has none: start it with --pki")
 	case !r.GetLift() && slices.Contains(caller.Names(), name):
-		return nil, api.Errorf(api.Conflict, "banning %s would lock you out: use another operator's certificate", name)
+		return nil, rpc.Errorf(api.Conflict, "banning %s would lock you out: use another operator's certificate", name)
 	}
 	return askLeader(ctx, s.c, func(l *leader) (*pb.BanResponse, error) {
 		switch banned := l.ledger.State().Banned; {
 		case r.GetLift() && !slices.Contains(banned, name):
-			return nil, api.Errorf(api.NotFound, "%s is not banned; millrace ban --list shows the banned names", name)
+			return nil, rpc.Errorf(api.NotFound, "%s is not banned; millrace ban --list shows the banned names", name)
 		case !r.GetLift() && len(banned) >= maxBans:
-			return nil, api.Errorf(api.Full, "%d names are banned already: unban names whose certificates have expired", maxBans)
+			return nil, rpc.Errorf(api.Full, "%d names are banned already: unban names whose certificates have expired", maxBans)
 		}
 		l.step(ledger.NameBanned{Name: name, Banned: !r.GetLift()})
 		return &pb.BanResponse{Closed: uint32(s.c.config.Bans.Set(l.ledger.State().Banned))}, nil

@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // BenchmarkLeases grants empty batches to one worker over an in-memory connection. The worker
@@ -52,11 +53,11 @@ func benchmarkLeases(b *testing.B, config Config) {
 }
 
 // emptyOutcomes reports leases as done, and gives credit for as many new ones.
-func emptyOutcomes(leases []*pb.Lease) *pb.SessionRequest {
-	r := &pb.SessionRequest{Credit: &pb.Credit{Leases: uint32(len(leases))}}
+func emptyOutcomes(leases []*workpb.Lease) *workpb.SessionRequest {
+	r := &workpb.SessionRequest{Credit: &workpb.Credit{Leases: uint32(len(leases))}}
 	elapsed, counters := durationpb.New(1e3), &pb.Counters{RecordsIn: 1}
 	for _, l := range leases {
-		r.Outcomes = append(r.Outcomes, &pb.Outcome{
+		r.Outcomes = append(r.Outcomes, &workpb.Outcome{
 			Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(),
 			Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Elapsed: elapsed, Counters: counters,
 		})

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // routing says where calls go.
@@ -97,7 +98,7 @@ func (l *leader) try(ctx context.Context, f func()) error {
 	case <-l.ctx.Done():
 		err = context.Cause(l.ctx)
 	default:
-		err = api.Errorf(api.Full, "%d calls wait for the coordinator already; try again in a moment", inboxItems)
+		err = rpc.Errorf(api.Full, "%d calls wait for the coordinator already; try again in a moment", inboxItems)
 	}
 	l.c.queuedCalls.Give(caller, 1)
 	return err

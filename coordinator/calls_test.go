@@ -7,6 +7,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/dispatch"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // A leader whose store fails may be deposed before a waiting call wakes up. The call's facts may be
@@ -17,7 +18,7 @@ func TestCallIsUnsureAfterAStoreFailureThatEndsTheTerm(t *testing.T) {
 	l.uptime.Store(newUptime(l.ctx))
 	owner := func(_ context.Context, call func()) error {
 		call()
-		l.stall(api.Errorf(api.Unavailable, "the store fails"))
+		l.stall(rpc.Errorf(api.Unavailable, "the store fails"))
 		l.end(errDeposed)
 		return nil
 	}

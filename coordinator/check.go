@@ -11,7 +11,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log"
@@ -21,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/store/filelist"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/store/overflow"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // checksAtOnce is how many objects Check reads at a time.
@@ -108,7 +108,7 @@ func findMissing(ctx context.Context, s store.Store, jobs []*state.Job, report *
 
 // findDamaged reads the probes and the objects of jobs, and reports those that are damaged.
 func findDamaged(ctx context.Context, s store.Store, jobs []*state.Job, report *log.Report) error {
-	lists, reported := map[string]*pb.FileList{}, map[string]bool{}
+	lists, reported := map[string]*workpb.FileList{}, map[string]bool{}
 	for _, job := range jobs {
 		if list := job.Plan.GetFileList(); list != nil {
 			lists[list.Object] = list
@@ -147,7 +147,7 @@ func findDamaged(ctx context.Context, s store.Store, jobs []*state.Job, report *
 }
 
 // problemOf returns how an object is damaged, or "" if it is intact or was deleted meanwhile.
-func problemOf(ctx context.Context, s store.Store, object store.Object, list *pb.FileList) (string, error) {
+func problemOf(ctx context.Context, s store.Store, object store.Object, list *workpb.FileList) (string, error) {
 	err := verify(ctx, s, object, list)
 	damage, damaged := errors.AsType[*store.Damage](err)
 	if damaged {
@@ -164,7 +164,7 @@ func problemOf(ctx context.Context, s store.Store, object store.Object, list *pb
 
 // verify reads an object in the way that its kind needs. List is the object's entry in a plan, if
 // it has one.
-func verify(ctx context.Context, s store.Store, object store.Object, list *pb.FileList) error {
+func verify(ctx context.Context, s store.Store, object store.Object, list *workpb.FileList) error {
 	switch name := object.Name; {
 	case strings.HasPrefix(name, probes): // its content is its name
 		_, err := store.ReadIntact(ctx, s, name, 0, int64(len(name))+1, func(content []byte) bool { return string(content) == name })
@@ -187,14 +187,14 @@ func verify(ctx context.Context, s store.Store, object store.Object, list *pb.Fi
 
 // neededUploads returns the objects of the uploads that a job needs. A long list of uploads is read
 // from the job's stored spec.
-func neededUploads(ctx context.Context, s store.Store, job *state.Job) (objects []*pb.Output, err error) {
+func neededUploads(ctx context.Context, s store.Store, job *state.Job) (objects []*workpb.Output, err error) {
 	if !job.NeedsUploads() {
 		return nil, nil
 	}
-	listed, err := overflow.NewReader(s).Context(ctx, &pb.JobContext{Uploads: wire.Uploads(job.Uploads), Overflow: job.StoredSpec()})
+	listed, err := overflow.NewReader(s).Context(ctx, &workpb.JobContext{Uploads: wire.Uploads(job.Uploads), Overflow: job.StoredSpec()})
 	for i, f := range listed.GetUploads() {
 		if f.GetSameAs() == 0 {
-			objects = append(objects, &pb.Output{Object: output.UploadName(uint64(job.ID), i), ObjectBytes: output.UploadObjectBytes(f.GetSizeBytes())})
+			objects = append(objects, &workpb.Output{Object: output.UploadName(uint64(job.ID), i), ObjectBytes: output.UploadObjectBytes(f.GetSizeBytes())})
 		}
 	}
 	return objects, err

@@ -11,11 +11,11 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/store"
 )
 
@@ -265,7 +265,7 @@ func within[T int | int64 | time.Duration](name string, v, low, high T) error {
 // figure formats the value of a setting.
 func figure[T int | int64 | time.Duration](v T) string {
 	if d, ok := any(v).(time.Duration); ok {
-		return api.FormatDuration(d)
+		return jobspec.FormatDuration(d)
 	}
 	return fmt.Sprint(v)
 }

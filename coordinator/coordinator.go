@@ -2,7 +2,9 @@ package coordinator
 
 import (
 	"context"
+	"maps"
 	"net"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -17,13 +19,15 @@ import (
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/flight"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store/filelist"
 	"github.com/millrace/millrace/internal/store/overflow"
 	"github.com/millrace/millrace/internal/store/remote"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // errStopped is the error for calls when the coordinator stops.
-var errStopped = api.Errorf(api.Unavailable, "the coordinator is stopping; try again when it is back")
+var errStopped = rpc.Errorf(api.Unavailable, "the coordinator is stopping; try again when it is back")
 
 // Coordinator serves jobs to clients and leases to workers.
 type Coordinator struct {
@@ -105,19 +109,29 @@ func (c *Coordinator) Run(ctx context.Context) error {
 func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	services := c.admit.Guard(server)
 	pb.RegisterJobServiceServer(services, &jobService{c: c})
+	workpb.RegisterPlanServiceServer(services, &jobService{c: c})
 	pb.RegisterFleetServiceServer(services, &fleetService{c: c})
 	pb.RegisterInspectServiceServer(services, &inspectService{c: c})
-	pb.RegisterWorkerServiceServer(services, c.WorkerService())
-	pb.RegisterRelayServiceServer(services, &relayService{c: c})
+	workpb.RegisterWorkerServiceServer(services, c.WorkerService())
+	workpb.RegisterRelayServiceServer(services, &relayService{c: c})
 	services.RegisterService(&flight.Desc, &flightService{c: c})
 	remote.Register(services, c.config.Store, c.permitObject)
 	healthpb.RegisterHealthServer(services, c.health)
-	reflection.Register(services)
+	reflection.Register(publicServices{services})
+	return services
+}
+
+// publicServices hides the workers' services from the list that gRPC reflection gives.
+type publicServices struct{ reflection.GRPCServer }
+
+func (p publicServices) GetServiceInfo() map[string]grpc.ServiceInfo {
+	services := p.GRPCServer.GetServiceInfo()
+	maps.DeleteFunc(services, func(name string, _ grpc.ServiceInfo) bool { return strings.HasPrefix(name, "millrace.work.") })
 	return services
 }
 
 // WorkerService returns the service for workers' sessions, without admission control.
-func (c *Coordinator) WorkerService() pb.WorkerServiceServer { return &workerService{c: c} }
+func (c *Coordinator) WorkerService() workpb.WorkerServiceServer { return &workerService{c: c} }
 
 // Limits of a connection.
 const (

@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The ledger knows the files of a large plan only by their numbers. The functions here read their
@@ -40,7 +41,7 @@ func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 	return func() *pb.Job {
 		ctx, cancel := context.WithTimeout(l.ctx, namesWithin)
 		defer cancel()
-		var splits []*pb.Split
+		var splits []*workpb.Split
 		for split, err := range l.c.lists.Splits(ctx, list, ends) {
 			if err != nil {
 				return view
@@ -56,7 +57,7 @@ func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 
 // nameFiles adds a list's first fragments to an explained plan, and the names of the files that its
 // running batches start in.
-func (c *Coordinator) nameFiles(ctx context.Context, explained *pb.ExplainJobResponse, list *pb.FileList, running []why.Lease) {
+func (c *Coordinator) nameFiles(ctx context.Context, explained *workpb.ExplainJobResponse, list *workpb.FileList, running []why.Lease) {
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
 	defer cancel()
 	for f, err := range c.lists.From(ctx, list, 0) {
@@ -69,7 +70,7 @@ func (c *Coordinator) nameFiles(ctx context.Context, explained *pb.ExplainJobRes
 }
 
 // nameRunning adds the names of the files that running batches start in.
-func (c *Coordinator) nameRunning(ctx context.Context, batches []*pb.RunningBatch, list *pb.FileList, running []why.Lease) {
+func (c *Coordinator) nameRunning(ctx context.Context, batches []*pb.RunningBatch, list *workpb.FileList, running []why.Lease) {
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
 	defer cancel()
 	for i, lease := range running {

@@ -9,37 +9,40 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/filelist"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // attachReporting attaches a worker with outcomes that it has not reported yet.
-func (w *world) attachReporting(name string, session uint64, outcomes ...*pb.Outcome) *fakeWorker {
+func (w *world) attachReporting(name string, session uint64, outcomes ...*workpb.Outcome) *fakeWorker {
 	f := w.dial()
-	f.handshake(&pb.Attach{
-		Protocol: api.Protocol, Worker: name, Session: session, Slots: 4, Processors: []string{"command:*"}, Outcomes: outcomes,
+	f.handshake(&workpb.Attach{
+		Protocol: protocol.Version, Worker: name, Session: session, Slots: 4, Processors: []string{"command:*"}, Outcomes: outcomes,
 	})
 	return f
 }
 
 // planListed answers a planning lease with a list of 1,500 files of 10 bytes, in three batches.
-func (f *fakeWorker) planListed(change ...func(*pb.FileList)) (object string) {
+func (f *fakeWorker) planListed(change ...func(*workpb.FileList)) (object string) {
 	f.Helper()
 	return f.planListedAs(planOf(3), change...)
 }
 
 // planListedAs is planListed with the stages of p.
-func (f *fakeWorker) planListedAs(p *pb.Plan, change ...func(*pb.FileList)) (object string) {
+func (f *fakeWorker) planListedAs(p *workpb.Plan, change ...func(*workpb.FileList)) (object string) {
 	f.Helper()
 	f.credit(1)
 	l := f.grant()
 	if !f.contexts[l.GetContext()].GetMayListFiles() {
 		f.Fatal("the planner may not list its files")
 	}
-	var files []*pb.Fragment
+	var files []*workpb.Fragment
 	for i := range 1500 {
-		files = append(files, &pb.Fragment{Path: fmt.Sprint("/in/", i), Name: fmt.Sprint(i), Unit: pb.Unit_UNIT_BYTES, Extent: 10})
+		files = append(files, &workpb.Fragment{Path: fmt.Sprint("/in/", i), Name: fmt.Sprint(i), Unit: workpb.Unit_UNIT_BYTES, Extent: 10})
 	}
 	list, err := filelist.Write(f.ctx, f.store, output.FileListName(l.GetRange(), l.GetFence()), files)
 	f.must(err)
@@ -54,7 +57,7 @@ func (f *fakeWorker) planListedAs(p *pb.Plan, change ...func(*pb.FileList)) (obj
 	return list.GetObject()
 }
 
-func describeSplits(l *pb.Lease) (text string) {
+func describeSplits(l *workpb.Lease) (text string) {
 	for _, s := range l.GetSplits() {
 		text += fmt.Sprintf("[%d %s %d-%d]", s.GetFragment(), s.GetSource().GetPath(), s.GetFrom(), s.GetTo())
 	}
@@ -72,7 +75,7 @@ func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
 		f.credit(2)
 		leases := f.grants(2)
 		f.done(leases[0], "a")
-		if running, err := w.client.Running(w.ctx, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "500" || running[0].GetFiles() != 500 {
+		if running, err := rpc.Running(w.ctx, w.client, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "500" || running[0].GetFiles() != 500 {
 			t.Errorf("got the running batches %v, %v, want one of 500 files from file 500", running, err)
 		}
 		w.kill()
@@ -91,15 +94,15 @@ func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
 		if got := w.read(job.GetId()); got != "abc" {
 			t.Errorf("got the result %q, want abc", got)
 		}
-		explained, err := w.client.Explain(w.ctx, job.GetId())
+		explained, err := rpc.Explain(w.ctx, w.client, job.GetId())
 		if shown := explained.GetPlan().GetFragments(); explained.GetFragments() != 1500 || len(shown) != 100 || shown[99].GetPath() != "/in/99" {
 			t.Errorf("got the explanation %v, %v, want 100 of 1,500 files", explained, err)
 		}
-		for want, request := range map[string]*pb.GetBatchRequest{
+		for want, request := range map[string]*workpb.GetBatchRequest{
 			"[1400 /in/1400 2-10]":                {Id: job.GetId(), Place: &pb.Place{File: "/in/1400", From: 2}},
 			"[511 /in/511 5-10][512 /in/512 0-3]": {Id: job.GetId(), Range: &pb.Range{From: 5115, To: 5123}},
 		} {
-			if batch, err := w.client.Batch(w.ctx, request); describeSplits(batch.GetLease()) != want {
+			if batch, err := rpc.Batch(w.ctx, w.client, request); describeSplits(batch.GetLease()) != want {
 				t.Errorf("%v: got the splits %s, %v, want %s", request, describeSplits(batch.GetLease()), err, want)
 			}
 		}
@@ -114,7 +117,7 @@ func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
 func TestAPlanMayNotNameAnotherJobsList(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		job := w.submit("")
-		w.attach("w1", 1).planListed(func(l *pb.FileList) { l.Object = "jobs/7/files/x" })
+		w.attach("w1", 1).planListed(func(l *workpb.FileList) { l.Object = "jobs/7/files/x" })
 		if got := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED).GetFailure().GetMessage(); !strings.Contains(got, "listed in the object jobs/7/files/x") {
 			t.Errorf("got the failure %q, want it to name the list", got)
 		}
@@ -145,7 +148,7 @@ func TestAFailureNamesListedFiles(t *testing.T) {
 			if slices.ContainsFunc(messages, func(m string) bool { return !strings.Contains(m, want) }) {
 				t.Errorf("got %q, want %q in each", messages, want)
 			}
-			batch, err := w.client.Batch(w.ctx, &pb.GetBatchRequest{Id: job.GetId()})
+			batch, err := rpc.Batch(w.ctx, w.client, &workpb.GetBatchRequest{Id: job.GetId()})
 			if splits := batch.GetLease().GetSplits(); damaged {
 				w.wantError("a replay without the list", err, api.Conflict)
 			} else if len(splits) != 500 || splits[499].GetSource().GetPath() != "/in/999" {
@@ -165,10 +168,10 @@ func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
 		w.must(err)
 		p := planOf(1)
 		p.Stages = append(p.Stages, planOf(2).Stages...)
-		p.Stages[0].Scan, p.Stages[1].Scan = &pb.Scan{Count: 300}, &pb.Scan{First: 300, Count: 1200}
+		p.Stages[0].Scan, p.Stages[1].Scan = &workpb.Scan{Count: 300}, &workpb.Scan{First: 300, Count: 1200}
 		f := w.attach("w1", 1)
 		object := f.planListedAs(p)
-		next := func(want string) *pb.Lease {
+		next := func(want string) *workpb.Lease {
 			t.Helper()
 			f.credit(1)
 			l := f.grant()
@@ -180,7 +183,7 @@ func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
 		}
 		f.done(next("1 0 [0  0-10][299  0-10]"), "a")
 		second := next("2 0 [300  0-10][899  0-10]")
-		if running, err := w.client.Running(w.ctx, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "300" || running[0].GetFiles() != 600 {
+		if running, err := rpc.Running(w.ctx, w.client, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "300" || running[0].GetFiles() != 600 {
 			t.Errorf("got the running batches %v, %v, want one of 600 files from file 300", running, err)
 		}
 		w.kill()
@@ -196,11 +199,11 @@ func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
 		if got := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED).GetFailure().GetMessage(); !strings.Contains(got, "(input: /in/900, bytes 0 to 10; /in/901,") {
 			t.Errorf("got the failure %q, want it to name the files from /in/900", got)
 		}
-		for want, request := range map[string]*pb.GetBatchRequest{
+		for want, request := range map[string]*workpb.GetBatchRequest{
 			"2 [1400 /in/1400 2-10]":                {Id: job.GetId(), Place: &pb.Place{File: "/in/1400", From: 2}},
 			"2 [311 /in/311 5-10][312 /in/312 0-3]": {Id: job.GetId(), Range: &pb.Range{Stage: 2, From: 115, To: 123}},
 		} {
-			batch, err := w.client.Batch(w.ctx, request)
+			batch, err := rpc.Batch(w.ctx, w.client, request)
 			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", describeSplits(batch.GetLease())); got != want {
 				t.Errorf("%v: got %s, %v, want %s", request, got, err, want)
 			}

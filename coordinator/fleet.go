@@ -12,13 +12,14 @@ import (
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Observe passes on gossip's view of a member. Call it for every change, in order. It may block.
@@ -95,9 +96,9 @@ func (k *workerInfo) withDisk(reason string, now plan.Time) string {
 }
 
 // noteFullDisk records a full disk that a worker reports with its outcomes.
-func (l *leader) noteFullDisk(id plan.WorkerID, outcomes []*pb.Outcome) {
+func (l *leader) noteFullDisk(id plan.WorkerID, outcomes []*workpb.Outcome) {
 	k := l.fleet[id]
-	if k == nil || !slices.ContainsFunc(outcomes, (*pb.Outcome).GetDiskFull) {
+	if k == nil || !slices.ContainsFunc(outcomes, (*workpb.Outcome).GetDiskFull) {
 		return
 	}
 	if !k.diskFull(l.now) {
@@ -159,7 +160,7 @@ func (l *leader) workerChanged(id plan.WorkerID) {
 }
 
 // shown returns the short name of an enum value.
-func shown(value protoreflect.Enum) string { return cmp.Or(api.ShortName(value), "unknown") }
+func shown(value protoreflect.Enum) string { return cmp.Or(jobspec.ShortName(value), "unknown") }
 
 // worker returns the view of a worker for clients.
 func (l *leader) worker(v why.Worker) *pb.Worker {

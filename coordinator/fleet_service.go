@@ -13,7 +13,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // Limits and defaults of operators' requests.
@@ -70,7 +73,7 @@ func drainTime(d *durationpb.Duration) (time.Duration, error) {
 		return defaultDrain, nil
 	}
 	if d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > maxDrain {
-		return 0, api.Errorf(api.Invalid, "the drain timeout is %s; it must be from 0s to %s (--within)", api.FormatDuration(d.AsDuration()), api.FormatDuration(maxDrain))
+		return 0, rpc.Errorf(api.Invalid, "the drain timeout is %s; it must be from 0s to %s (--within)", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(maxDrain))
 	}
 	return d.AsDuration(), nil
 }
@@ -91,7 +94,7 @@ func (s *fleetService) cordon(ctx context.Context, selector *pb.WorkerSelector, 
 	return s.order(ctx, selector, func(l *leader, ids []plan.WorkerID) error {
 		l.logger.Info("workers are cordoned or uncordoned", "workers", ids, "cordoned", cordoned)
 		if l.step(ledger.WorkersCordoned{Workers: ids, Cordoned: cordoned}).Code == ledger.AnswerFull {
-			return api.Errorf(api.Full, "too many workers are cordoned; uncordon the ones that no longer exist")
+			return rpc.Errorf(api.Full, "too many workers are cordoned; uncordon the ones that no longer exist")
 		}
 		return nil
 	})
@@ -120,11 +123,11 @@ func (s *fleetService) order(ctx context.Context, selector *pb.WorkerSelector, s
 func checkSelector(selector *pb.WorkerSelector) error {
 	switch {
 	case len(selector.GetNames()) == 0 && len(selector.GetLabels()) == 0:
-		return api.Errorf(api.Invalid, "the request names no worker: give names, or labels that they carry")
+		return rpc.Errorf(api.Invalid, "the request names no worker: give names, or labels that they carry")
 	case len(selector.GetNames()) > maxSelected:
-		return api.Errorf(api.Invalid, "the request names %d workers; at most %d are allowed", len(selector.GetNames()), maxSelected)
-	case len(selector.GetLabels()) > api.MaxLabels:
-		return api.Errorf(api.Invalid, "the request names %d labels; at most %d are allowed", len(selector.GetLabels()), api.MaxLabels)
+		return rpc.Errorf(api.Invalid, "the request names %d workers; at most %d are allowed", len(selector.GetNames()), maxSelected)
+	case len(selector.GetLabels()) > jobspec.MaxLabels:
+		return rpc.Errorf(api.Invalid, "the request names %d labels; at most %d are allowed", len(selector.GetLabels()), jobspec.MaxLabels)
 	}
 	return nil
 }
@@ -144,7 +147,7 @@ func selected(selector *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerI
 	}
 	for _, name := range selector.GetNames() {
 		if named[plan.WorkerID(name)] {
-			return nil, api.Errorf(api.NotFound, "there is no worker %q; %s", api.Clip(name, maxNameShown), nearest(name, workers))
+			return nil, rpc.Errorf(api.NotFound, "there is no worker %q; %s", protocol.Clip(name, maxNameShown), nearest(name, workers))
 		}
 	}
 	return ids, nil

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/gossip"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // workers returns all workers by name.
@@ -41,11 +42,11 @@ func labelled(key, value string) *pb.WorkerSelector {
 func TestListWorkersCombinesSessionsAndGossip(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.dial()
-		f.handshake(attachOf(func(a *pb.Attach) { a.MemoryBytes = 1 << 30 }))
+		f.handshake(attachOf(func(a *workpb.Attach) { a.MemoryBytes = 1 << 30 }))
 		w.submit("")
 		f.credit(1)
 		f.grant()
-		f.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: 1}})
+		f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
 		f.receiveUntil(func() bool { return f.received.Heartbeat == 1 })
 		w.c.Observe(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, Opinion: gossip.Alive, Version: "other"})
 		w.c.Observe(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, Opinion: gossip.Suspect, Slots: 3, Version: "0.9"})
@@ -97,15 +98,15 @@ func TestRefusalLogIsRateLimited(t *testing.T) {
 	var lines strings.Builder
 	inWorld(t, Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))}, func(w *world) {
 		first := w.dial()
-		first.handshake(attachOf(func(a *pb.Attach) { a.Session, a.Incarnation = 10, 10 }))
+		first.handshake(attachOf(func(a *workpb.Attach) { a.Session, a.Incarnation = 10, 10 }))
 		for i := range 30 { // 29 attempts a second apart, and one a minute later
 			second := w.dial()
-			second.send(&pb.SessionRequest{Attach: attachOf(func(a *pb.Attach) { a.Session, a.Incarnation = 20, 20 })})
+			second.send(&workpb.SessionRequest{Attach: attachOf(func(a *workpb.Attach) { a.Session, a.Incarnation = 20, 20 })})
 			w.wantError("a second process with the same name", second.ended(), api.Conflict)
 			if advance(time.Second); i == 28 {
 				advance(time.Minute)
 			}
-			first.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: uint64(i + 1)}})
+			first.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: uint64(i + 1)}})
 			first.receiveUntil(func() bool { return first.received.Heartbeat == uint64(i+1) })
 		}
 	})
@@ -159,9 +160,9 @@ func TestGossipConfirmsADeadWorker(t *testing.T) {
 func TestCordonsAndDrains(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		a := w.dial()
-		a.handshake(attachOf(func(a *pb.Attach) { a.Worker = "rack1-a" }))
+		a.handshake(attachOf(func(a *workpb.Attach) { a.Worker = "rack1-a" }))
 		b := w.dial()
-		b.handshake(attachOf(func(a *pb.Attach) { a.Worker, a.Labels = "rack1-b", map[string]string{"disk": "slow", "x": "y"} }))
+		b.handshake(attachOf(func(a *workpb.Attach) { a.Worker, a.Labels = "rack1-b", map[string]string{"disk": "slow", "x": "y"} }))
 
 		changed, err := w.client.Cordon(w.ctx, labelled("disk", "fast"))
 		w.must(err)
@@ -272,7 +273,7 @@ func TestWorkerStateChangesAreLogged(t *testing.T) {
 		w.must(err)
 		_, err = w.client.Uncordon(w.ctx, named("w"))
 		w.must(err)
-		f.send(&pb.SessionRequest{Drain: true})
+		f.send(&workpb.SessionRequest{Drain: true})
 		synctest.Wait()
 		f.hangUp()
 		synctest.Wait()

@@ -8,17 +8,19 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // twoScans is a plan whose second scan reads the last two of three files.
-func twoScans(later ...*pb.StagePlan) *pb.Plan {
+func twoScans(later ...*workpb.StagePlan) *workpb.Plan {
 	p := planOf(1)
 	p.Fragments = nil
 	for i := range 3 {
-		p.Fragments = append(p.Fragments, &pb.Fragment{Path: "/in/" + strconv.Itoa(i), Extent: 10, SizeBytes: 10})
+		p.Fragments = append(p.Fragments, &workpb.Fragment{Path: "/in/" + strconv.Itoa(i), Extent: 10, SizeBytes: 10})
 	}
-	p.Stages[0].Scan = &pb.Scan{Count: 1}
-	second := &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_SOURCE, Scan: &pb.Scan{First: 1, Count: 2}, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}}
+	p.Stages[0].Scan = &workpb.Scan{Count: 1}
+	second := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Scan: &workpb.Scan{First: 1, Count: 2}, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}}
 	p.Stages = append(append(p.Stages, second), later...)
 	return p
 }
@@ -29,10 +31,10 @@ func TestAReplannedResultIsStreamed(t *testing.T) {
 		f := w.attachWithCredit()
 		job, err := w.client.Submit(w.ctx, spec(), "", api.ReadOnce())
 		w.must(err)
-		reads := []*pb.Read{{Stages: []uint32{2}, Mode: pb.ReadMode_READ_MODE_HASH}, {Stages: []uint32{1, 2}, Table: "t"}}
+		reads := []*workpb.Read{{Stages: []uint32{2}, Mode: workpb.ReadMode_READ_MODE_HASH}, {Stages: []uint32{1, 2}, Table: "t"}}
 		f.plan(twoScans(
-			&pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true},
-			&pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_COLLECT, Reads: reads, Output: pb.OutputKind_OUTPUT_KIND_ARROW}))
+			&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Replans: true},
+			&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Reads: reads, Output: workpb.OutputKind_OUTPUT_KIND_ARROW}))
 		read := w.readAll(job.GetId())
 		synctest.Wait()
 		f.done(f.grant(), "a")
@@ -43,9 +45,9 @@ func TestAReplannedResultIsStreamed(t *testing.T) {
 			t.Errorf("the replanning lease has %d stages and %d slots", len(stages), replan.GetFleetSlots())
 		}
 		o := outcome(replan, "")
-		o.Plan = &pb.Plan{Stages: []*pb.StagePlan{{
-			Name: "join", Input: pb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 8, Reads: reads,
-			Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: pb.OutputKind_OUTPUT_KIND_BYTES,
+		o.Plan = &workpb.Plan{Stages: []*workpb.StagePlan{{
+			Name: "join", Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 8, Reads: reads,
+			Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
 		}}}
 		f.report(o)
 		f.ack()
@@ -74,18 +76,18 @@ func TestABatchOfALaterScanIsReplayed(t *testing.T) {
 		o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 		f.report(o)
 		w.waitForState(id, pb.JobState_JOB_STATE_FAILED)
-		for want, request := range map[string]*pb.GetBatchRequest{
+		for want, request := range map[string]*workpb.GetBatchRequest{
 			"2 [1 /in/1 0-10][2 /in/2 0-10]": {Id: id},
 			"2 [2 /in/2 3-10]":               {Id: id, Place: &pb.Place{File: "/in/2", From: 3}},
 			"2 [1 /in/1 5-10][2 /in/2 0-3]":  {Id: id, Range: &pb.Range{Stage: 2, From: 5, To: 13}},
 			"1 [0 /in/0 0-10]":               {Id: id, Place: &pb.Place{File: "/in/0"}},
 		} {
-			batch, err := w.client.Batch(w.ctx, request)
+			batch, err := rpc.Batch(w.ctx, w.client, request)
 			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", describeSplits(batch.GetLease())); got != want {
 				t.Errorf("%v: got %s, %v, want %s", request, got, err, want)
 			}
 		}
-		_, err := w.client.Batch(w.ctx, &pb.GetBatchRequest{Id: id, Range: &pb.Range{Stage: 1, From: 5, To: 13}})
+		_, err := rpc.Batch(w.ctx, w.client, &workpb.GetBatchRequest{Id: id, Range: &pb.Range{Stage: 1, From: 5, To: 13}})
 		w.wantError("a range beyond its scan", err, api.Invalid)
 	})
 }
@@ -93,19 +95,19 @@ func TestABatchOfALaterScanIsReplayed(t *testing.T) {
 // A worker gets the outputs that all batches of a stage read only once.
 func TestSharedInputsAreSentOnce(t *testing.T) {
 	for _, c := range []struct {
-		mode pb.ReadMode
+		mode workpb.ReadMode
 		want string // for each grant: same_inputs, and the number of inputs
 	}{
-		{pb.ReadMode_READ_MODE_HASH, "false 2, true 0, "},
-		{pb.ReadMode_READ_MODE_FORWARD, "false 1, false 1, "},
+		{workpb.ReadMode_READ_MODE_HASH, "false 2, true 0, "},
+		{workpb.ReadMode_READ_MODE_FORWARD, "false 1, false 1, "},
 	} {
 		inWorld(t, Config{}, func(w *world) {
 			f := w.attach("w1", 1)
 			f.credit(10)
 			w.submit("")
-			reader := &pb.StagePlan{
-				Input: pb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 8, Reads: []*pb.Read{{Stages: []uint32{1, 2}, Mode: c.mode}},
-				Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: 2},
+			reader := &workpb.StagePlan{
+				Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 8, Reads: []*workpb.Read{{Stages: []uint32{1, 2}, Mode: c.mode}},
+				Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2},
 			}
 			f.plan(twoScans(reader, reader))
 			f.done(f.grant(), "a")

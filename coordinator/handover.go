@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // A leader hands over only to a standby that has read its latest log entry. The log's name alone
@@ -23,7 +24,7 @@ const catchUpWithin = 15 * time.Second
 // DrainCoordinator ends this coordinator's process, if a standby follows its log.
 func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordinatorRequest) (*pb.DrainCoordinatorResponse, error) {
 	if r.GetAddress() == "" || r.GetTerm() == 0 {
-		return nil, api.Errorf(api.Invalid, "the request names no leader: give the address and the term that DescribeCoordinator reports")
+		return nil, rpc.Errorf(api.Invalid, "the request names no leader: give the address and the term that DescribeCoordinator reports")
 	}
 	c := s.c
 	peers, err := askLeader(ctx, c, func(l *leader) ([]string, error) { return l.peers(), nil }) // this writes an entry
@@ -37,7 +38,7 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, r *pb.DrainCoordina
 	case !named && r.GetTerm() < own.GetTerm(): // the call is repeated, because its answer was lost
 		return &pb.DrainCoordinatorResponse{Ends: r.GetAddress(), Next: own.GetAddress()}, nil
 	case !named || r.GetTerm() != own.GetTerm():
-		return nil, api.Errorf(api.Conflict, "the leader has changed: %s leads in term %d, and was not drained; check with millrace coordinators, and drain it if you still want to",
+		return nil, rpc.Errorf(api.Conflict, "the leader has changed: %s leads in term %d, and was not drained; check with millrace coordinators, and drain it if you still want to",
 			own.GetAddress(), own.GetTerm())
 	}
 	next, err := c.findFollower(ctx, peers, own)
@@ -90,7 +91,7 @@ func (c *Coordinator) findFollower(ctx context.Context, peers []string, leader *
 			return "", errStopped
 		}
 	}
-	return "", api.Errorf(api.Conflict, "no other coordinator can take over%s: start one with the same store (--store, --join), or stop this one, and its jobs will wait until it restarts", &reasons)
+	return "", rpc.Errorf(api.Conflict, "no other coordinator can take over%s: start one with the same store (--store, --join), or stop this one, and its jobs will wait until it restarts", &reasons)
 }
 
 // awaitFollower waits until the coordinator at an address has read the log as far as the leader.

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 )
 
@@ -73,7 +74,7 @@ func TestARepeatedDrainSparesTheSuccessor(t *testing.T) {
 				return err
 			}
 			first.kill()
-			return api.Errorf(api.Unavailable, "the answer is lost")
+			return rpc.Errorf(api.Unavailable, "the answer is lost")
 		}
 		client, err := api.Dial(one+","+two, api.WithGRPC(net.options()...), api.WithGRPC(grpc.WithUnaryInterceptor(loseAnswer)))
 		first.must(err)

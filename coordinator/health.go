@@ -10,6 +10,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // A leader's health expires unless the owner renews it. The leader then behaves as if its store had
@@ -28,7 +29,7 @@ const (
 var leadership = pb.JobService_ServiceDesc.ServiceName
 
 // errHung is the error for calls while the owner makes no progress.
-var errHung = api.Errorf(api.Unavailable, "the coordinator has made no progress for %v; try again later, and restart it if this lasts", maxMissedPulses*pulseEvery)
+var errHung = rpc.Errorf(api.Unavailable, "the coordinator has made no progress for %v; try again later, and restart it if this lasts", maxMissedPulses*pulseEvery)
 
 // watchdog is the state that the owner shares with watchOwner.
 type watchdog struct {

@@ -19,7 +19,9 @@ import (
 	"github.com/millrace/millrace/coordinator/outbox"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // hostile is a worker that sends arbitrary messages: real leases with changed fields, and invented
@@ -30,7 +32,7 @@ type hostile struct {
 	choices []byte
 	number  uint64
 	active  *session
-	leases  []*pb.Lease // all leases granted so far
+	leases  []*workpb.Lease // all leases granted so far
 }
 
 func newHostile(t *testing.T, choices []byte) *hostile {
@@ -64,18 +66,18 @@ func (h *hostile) edgeValue() int64 {
 func (h *hostile) id() string { return []string{"", "a", "b", "c", "d"}[h.pick(5)] }
 
 // granted returns a lease that was granted earlier, or sometimes nil.
-func (h *hostile) granted() *pb.Lease {
+func (h *hostile) granted() *workpb.Lease {
 	if len(h.leases) == 0 || h.pick(4) == 0 {
 		return nil
 	}
 	return h.leases[h.pick(len(h.leases))]
 }
 
-func (h *hostile) fence() *pb.Fence {
+func (h *hostile) fence() *workpb.Fence {
 	if l := h.granted(); l != nil {
 		return l.GetFence()
 	}
-	return &pb.Fence{Log: uint64(h.leader.fence.Log) + uint64(h.pick(2)), Term: uint64(h.edgeValue()), Lease: uint64(h.edgeValue())}
+	return &workpb.Fence{Log: uint64(h.leader.fence.Log) + uint64(h.pick(2)), Term: uint64(h.edgeValue()), Lease: uint64(h.edgeValue())}
 }
 
 func (h *hostile) batchRange() *pb.Range {
@@ -94,15 +96,15 @@ func (h *hostile) batchRange() *pb.Range {
 	return r
 }
 
-func (h *hostile) held() *pb.HeldLease {
-	held := &pb.HeldLease{Fence: h.fence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.batchRange(), Slots: uint32(h.edgeValue()), Started: h.pick(2) == 0}
+func (h *hostile) held() *workpb.HeldLease {
+	held := &workpb.HeldLease{Fence: h.fence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.batchRange(), Slots: uint32(h.edgeValue()), Started: h.pick(2) == 0}
 	h.omit(held)
 	return held
 }
 
 // output returns an output that may be invalid or nil.
-func (h *hostile) output(r *pb.Range, f *pb.Fence) *pb.Output {
-	o := &pb.Output{Kind: pb.OutputKind(h.edgeValue()), Bytes: h.edgeValue(), Records: h.edgeValue(), Count: h.edgeValue(), ObjectBytes: h.edgeValue()}
+func (h *hostile) output(r *pb.Range, f *workpb.Fence) *workpb.Output {
+	o := &workpb.Output{Kind: workpb.OutputKind(h.edgeValue()), Bytes: h.edgeValue(), Records: h.edgeValue(), Count: h.edgeValue(), ObjectBytes: h.edgeValue()}
 	switch h.pick(5) {
 	case 0:
 		return nil
@@ -118,8 +120,8 @@ func (h *hostile) output(r *pb.Range, f *pb.Fence) *pb.Output {
 	return o
 }
 
-func (h *hostile) outcome() *pb.Outcome {
-	o := &pb.Outcome{Fence: h.fence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.batchRange(), Class: pb.OutcomeClass(h.pick(14) - 1)}
+func (h *hostile) outcome() *workpb.Outcome {
+	o := &workpb.Outcome{Fence: h.fence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.batchRange(), Class: pb.OutcomeClass(h.pick(14) - 1)}
 	if l := h.granted(); l != nil {
 		o.Fence, o.Kind, o.Range = l.GetFence(), l.GetKind(), l.GetRange()
 	}
@@ -155,7 +157,7 @@ func (h *hostile) omit(m proto.Message) {
 	}
 }
 
-func (h *hostile) plan() *pb.Plan {
+func (h *hostile) plan() *workpb.Plan {
 	p := planOf(int64(1 + h.pick(5)))
 	h.omit(p.Stages[0])
 	switch h.pick(7) {
@@ -164,11 +166,11 @@ func (h *hostile) plan() *pb.Plan {
 	case 1:
 		p.Fragments[0].Cuts = []int64{h.edgeValue(), h.edgeValue()}
 	case 2:
-		p.Stages[0].Cut = &pb.Cut{Rule: pb.CutRule(h.edgeValue()), Size: h.edgeValue(), MaxFiles: uint32(h.edgeValue())}
+		p.Stages[0].Cut = &workpb.Cut{Rule: workpb.CutRule(h.edgeValue()), Size: h.edgeValue(), MaxFiles: uint32(h.edgeValue())}
 	case 3:
-		p.Stages[0].Output = pb.OutputKind(h.edgeValue())
+		p.Stages[0].Output = workpb.OutputKind(h.edgeValue())
 	case 4:
-		p.Stages = append(p.Stages, &pb.StagePlan{Input: pb.StageInput(h.pick(4)), Output: pb.OutputKind(h.pick(5)), Commits: h.pick(2) == 0})
+		p.Stages = append(p.Stages, &workpb.StagePlan{Input: workpb.StageInput(h.pick(4)), Output: workpb.OutputKind(h.pick(5)), Commits: h.pick(2) == 0})
 	case 5:
 		p.Stages, p.Fragments = nil, nil
 	}
@@ -177,7 +179,7 @@ func (h *hostile) plan() *pb.Plan {
 
 // attach begins another session.
 func (h *hostile) attach() {
-	a := &pb.Attach{Protocol: api.Protocol, Worker: []string{"w", "x"}[h.pick(2)], Slots: uint32(1 + h.pick(8)), Processors: []string{"command:*"}}
+	a := &workpb.Attach{Protocol: protocol.Version, Worker: []string{"w", "x"}[h.pick(2)], Slots: uint32(1 + h.pick(8)), Processors: []string{"command:*"}}
 	if h.pick(2) == 0 {
 		a.Incarnation, a.Zone = uint64(h.edgeValue()), h.id()
 	}
@@ -204,12 +206,12 @@ func (h *hostile) sendRequest() {
 	if h.active == nil {
 		return
 	}
-	r := &pb.SessionRequest{Drain: h.pick(30) == 1}
+	r := &workpb.SessionRequest{Drain: h.pick(30) == 1}
 	if h.pick(2) == 0 {
-		r.Credit = &pb.Credit{Leases: uint32(h.edgeValue()), Ahead: &durationpb.Duration{Seconds: h.edgeValue()}}
+		r.Credit = &workpb.Credit{Leases: uint32(h.edgeValue()), Ahead: &durationpb.Duration{Seconds: h.edgeValue()}}
 	}
 	if h.pick(3) == 0 {
-		r.Heartbeat = &pb.Heartbeat{Sequence: uint64(h.edgeValue()), Progress: []*pb.Progress{{Fence: h.fence(), Records: h.edgeValue()}}}
+		r.Heartbeat = &workpb.Heartbeat{Sequence: uint64(h.edgeValue()), Progress: []*workpb.Progress{{Fence: h.fence(), Records: h.edgeValue()}}}
 		p := r.Heartbeat.Progress[0]
 		p.ShareDone = math.Float32frombits(uint32(p.Records)) // -1 becomes NaN
 		p.Stream = &pb.StreamStatus{Lag: &durationpb.Duration{Seconds: p.Records}, EpochRecords: p.ShareDone}

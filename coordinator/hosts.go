@@ -5,20 +5,21 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store/remote"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // HostService is WorkerService for the hosts that help Config.Planner. A host can't change a plan, which the
 // planner would carry out. Check sees each request first, and may refuse it.
-func (c *Coordinator) HostService(check func(context.Context, *pb.SessionRequest) error) pb.WorkerServiceServer {
+func (c *Coordinator) HostService(check func(context.Context, *workpb.SessionRequest) error) workpb.WorkerServiceServer {
 	return &hostService{c.WorkerService(), check}
 }
 
 // PermitHost authorizes a host's call of StoreService, like that of a worker in a secured cluster.
-func (c *Coordinator) PermitHost(ctx context.Context, op remote.Op, object string, lease *pb.LeaseProof) error {
+func (c *Coordinator) PermitHost(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
 	if !c.sealer(ctx, lease.GetWorker()).valid(lease) {
-		return api.Errorf(api.Forbidden, "a host needs a lease with a valid seal to %s %s", op, object)
+		return rpc.Errorf(api.Forbidden, "a host needs a lease with a valid seal to %s %s", op, object)
 	}
 	l, err := c.leading(ctx)
 	if err != nil {
@@ -28,30 +29,30 @@ func (c *Coordinator) PermitHost(ctx context.Context, op remote.Op, object strin
 }
 
 type hostService struct {
-	pb.WorkerServiceServer
-	check func(context.Context, *pb.SessionRequest) error
+	workpb.WorkerServiceServer
+	check func(context.Context, *workpb.SessionRequest) error
 }
 
 // Session serves a host's session.
-func (h *hostService) Session(stream pb.WorkerService_SessionServer) error {
+func (h *hostService) Session(stream workpb.WorkerService_SessionServer) error {
 	return h.WorkerServiceServer.Session(hostStream{stream, h})
 }
 
 type hostStream struct {
-	pb.WorkerService_SessionServer
+	workpb.WorkerService_SessionServer
 	service *hostService
 }
 
 // Recv returns the next whole request, if a host may send it.
-func (s hostStream) Recv() (*pb.SessionRequest, error) {
+func (s hostStream) Recv() (*workpb.SessionRequest, error) {
 	request, err := receiveWhole(s.WorkerService_SessionServer)
 	if err != nil {
 		return nil, err
 	}
 	request.Piece = nil // pieces within pieces would escape the checks
-	hasPlan := func(o *pb.Outcome) bool { return o.GetPlan() != nil }
+	hasPlan := func(o *workpb.Outcome) bool { return o.GetPlan() != nil }
 	if slices.ContainsFunc(request.GetOutcomes(), hasPlan) || slices.ContainsFunc(request.GetAttach().GetOutcomes(), hasPlan) {
-		return nil, api.Errorf(api.Forbidden, "a host may not plan")
+		return nil, rpc.Errorf(api.Forbidden, "a host may not plan")
 	}
 	return request, s.service.check(s.Context(), request)
 }

@@ -11,6 +11,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // Limits of an answer.
@@ -42,8 +44,8 @@ func (in *inspection) afterwards(f func()) { in.finishing = append(in.finishing,
 
 // Inspect answers from the leader's memory.
 func (s *inspectService) Inspect(ctx context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
-	if n := max(len(r.GetJobs()), len(r.GetJobLists()), len(r.GetWorkerLists())); n > api.MaxQuestions {
-		return nil, api.Errorf(api.Invalid, "the request has %d questions of one kind; at most %d are allowed", n, api.MaxQuestions)
+	if n := max(len(r.GetJobs()), len(r.GetJobLists()), len(r.GetWorkerLists())); n > protocol.MaxQuestions {
+		return nil, rpc.Errorf(api.Invalid, "the request has %d questions of one kind; at most %d are allowed", n, protocol.MaxQuestions)
 	}
 	l, err := s.c.leading(ctx)
 	if err != nil {

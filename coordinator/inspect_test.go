@@ -12,7 +12,9 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // inspect asks for all jobs in a list, and for some in detail.
@@ -50,7 +52,7 @@ func TestOverviewCountsAndRemembers(t *testing.T) {
 		if a := o.Attention; len(a) != 1 || a[0].Job != waits.Id || !strings.Contains(a[0].Text, "disk") {
 			t.Errorf("got %v, want the job that waits for a label", a)
 		}
-		_, err := w.client.Inspect(w.ctx, &pb.InspectRequest{Jobs: make([]string, api.MaxQuestions+1)})
+		_, err := w.client.Inspect(w.ctx, &pb.InspectRequest{Jobs: make([]string, protocol.MaxQuestions+1)})
 		w.wantError("too many questions", err, api.Invalid)
 	})
 }
@@ -62,7 +64,7 @@ func TestALateStreamAsksForAttention(t *testing.T) {
 			s.Source, s.Follow, s.Sink = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}, &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
 		}).Id
 		p := planOf(9)
-		p.Stages[0].Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}
+		p.Stages[0].Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}
 		f.credit(2)
 		f.plan(p)
 		lease := f.grant()
@@ -76,10 +78,10 @@ func TestALateStreamAsksForAttention(t *testing.T) {
 		}
 		for late, lag := range []time.Duration{time.Second, 9 * time.Second} {
 			status := &pb.StreamStatus{Lag: durationpb.New(lag), Target: durationpb.New(time.Second)}
-			f.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Progress: []*pb.Progress{{Fence: lease.Fence, Stream: status}}}})
+			f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{{Fence: lease.Fence, Stream: status}}}})
 			check(lag.String(), late)
 		}
-		f.report(&pb.Outcome{Fence: lease.Fence, Kind: lease.Kind, Range: lease.Range, Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED})
+		f.report(&workpb.Outcome{Fence: lease.Fence, Kind: lease.Kind, Range: lease.Range, Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED})
 		check("without a worker, the lag is unknown", 0)
 	})
 }

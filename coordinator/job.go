@@ -16,6 +16,9 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // job is what the leader keeps of a job besides the ledger: its streams, and a cache for messages.
@@ -37,8 +40,8 @@ type decoded struct {
 	spec    *pb.JobSpec
 	uploads []*pb.Upload
 	stage   int
-	shared  *pb.JobContext   // the context of that stage, as sharedContext returns it
-	warned  map[warning]bool // the warnings that were logged
+	shared  *workpb.JobContext // the context of that stage, as sharedContext returns it
+	warned  map[warning]bool   // the warnings that were logged
 }
 
 // find returns a job that the ledger knows. It asks the ledger, because l.jobs keeps a forgotten
@@ -52,9 +55,9 @@ func (l *leader) find(id plan.JobID) (*job, error) {
 
 func (l *leader) unknown(id plan.JobID) error {
 	if id > l.ledger.State().LastJob {
-		return api.Errorf(api.NotFound, "there is no job %s: it was never submitted here", l.names.name(id))
+		return rpc.Errorf(api.NotFound, "there is no job %s: it was never submitted here", l.names.name(id))
 	}
-	return api.Errorf(api.NotFound, "job %s and its result are not kept any more: it expired (--keep-for), it was removed, or %d newer jobs have ended (--keep-jobs)",
+	return rpc.Errorf(api.NotFound, "job %s and its result are not kept any more: it expired (--keep-for), it was removed, or %d newer jobs have ended (--keep-jobs)",
 		l.names.name(id), l.c.config.KeepJobs)
 }
 
@@ -91,7 +94,7 @@ const maxEncodedContext = 4 << 10
 
 // sharedContext returns a stage's context for sending to workers, and caches it. A small one is
 // encoded already, so that only its Job, Digest and Trace can be read.
-func (j *job) sharedContext(stage int, sj, old *state.Job) *pb.JobContext {
+func (j *job) sharedContext(stage int, sj, old *state.Job) *workpb.JobContext {
 	if j.basis != sj.Basis { // the job has another plan, or another round
 		j.decoded = decoded{basis: sj.Basis}
 	}
@@ -100,7 +103,7 @@ func (j *job) sharedContext(stage int, sj, old *state.Job) *pb.JobContext {
 	}
 	c, body := j.context(stage, sj, old)
 	if len(body) <= maxEncodedContext { // protobuf copies unknown fields into a message as they are
-		c = &pb.JobContext{Job: c.Job, Digest: c.Digest, Trace: c.Trace}
+		c = &workpb.JobContext{Job: c.Job, Digest: c.Digest, Trace: c.Trace}
 		c.ProtoReflect().SetUnknown(body)
 	}
 	j.stage, j.shared = stage, c
@@ -109,12 +112,12 @@ func (j *job) sharedContext(stage int, sj, old *state.Job) *pb.JobContext {
 
 // context builds the message that all leases of a stage share. Body is its encoding without Digest
 // and Trace. Stage 0 is planning. Old is the job that this one replaces, or nil.
-func (j *job) context(stage int, sj, old *state.Job) (c *pb.JobContext, body []byte) {
+func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body []byte) {
 	if j.spec == nil {
 		j.spec = wire.Spec(sj.Spec)
 	}
 	j.learnUploads(sj)
-	c = &pb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: uint32(sj.Again + sj.Replanned)}
+	c = &workpb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: uint32(sj.Again + sj.Replanned)}
 	c.Overflow, c.User = sj.StoredSpec(), sj.Settings.User
 	if first := sj.Settings.Writer; first != 0 {
 		c.Writer = j.names.name(plan.JobID(first))
@@ -254,7 +257,7 @@ func endError(view *pb.Job) error {
 	case pb.JobState_JOB_STATE_FAILED:
 		return &api.Error{Code: api.Failed, Message: view.GetFailure().GetMessage(), Failure: view.GetFailure()}
 	case pb.JobState_JOB_STATE_CANCELLED:
-		return api.Errorf(api.Cancelled, "job %s was cancelled", view.GetId())
+		return rpc.Errorf(api.Cancelled, "job %s was cancelled", view.GetId())
 	}
 	return nil
 }
@@ -270,7 +273,7 @@ var warnings = map[plan.Class]string{plan.ClassUnable: "worker can't run the job
 
 // warn logs once that a worker can't run a job or see its input. The batch then runs elsewhere, so
 // the problem would otherwise be invisible.
-func (l *leader) warn(worker plan.WorkerID, o *pb.Outcome) {
+func (l *leader) warn(worker plan.WorkerID, o *workpb.Outcome) {
 	what := warnings[o.Class]
 	if what == "" || l.c.config.LoneWorker { // a lone worker's job fails with the same reason
 		return
@@ -283,5 +286,5 @@ func (l *leader) warn(worker plan.WorkerID, o *pb.Outcome) {
 		j.warned = make(map[warning]bool)
 	}
 	j.warned[w] = true
-	l.logger.Warn(what, "job", j.name, "worker", string(worker), "reason", api.Clip(o.Failure.GetMessage(), api.MaxReasonBytes))
+	l.logger.Warn(what, "job", j.name, "worker", string(worker), "reason", protocol.Clip(o.Failure.GetMessage(), protocol.MaxReasonBytes))
 }

@@ -16,8 +16,11 @@ import (
 	"github.com/millrace/millrace/coordinator/wire"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/sqlsecret"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Limits of requests.
@@ -31,6 +34,7 @@ const (
 // jobService implements the calls that submit and follow jobs.
 type jobService struct {
 	pb.UnimplementedJobServiceServer
+	workpb.UnimplementedPlanServiceServer
 	c *Coordinator
 }
 
@@ -61,7 +65,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 		return nil, err
 	}
 	if caller, secured := identity.PeerOf(ctx); secured && r.GetSpec().GetPriority() > 0 && !caller.Has(identity.Operator) {
-		return nil, api.Errorf(api.Forbidden, "a priority of %d needs an operator's certificate: use 0 or less", r.GetSpec().GetPriority())
+		return nil, rpc.Errorf(api.Forbidden, "a priority of %d needs an operator's certificate: use 0 or less", r.GetSpec().GetPriority())
 	}
 	l, old, err := s.replacing(ctx, r)
 	if err != nil {
@@ -143,9 +147,9 @@ func (l *leader) replaced(s *facts.Settings) (plan.JobID, error) {
 	case sj == nil:
 		return 0, l.unknown(old)
 	case wire.Spec(sj.Spec).GetFollow() == nil:
-		return 0, api.Errorf(api.Invalid, "job %s does not follow its input, so it can't be replaced: submit the new job separately", l.names.name(old))
+		return 0, rpc.Errorf(api.Invalid, "job %s does not follow its input, so it can't be replaced: submit the new job separately", l.names.name(old))
 	case !s.Stream:
-		return 0, api.Errorf(api.Invalid, "job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.names.name(old))
+		return 0, rpc.Errorf(api.Invalid, "job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.names.name(old))
 	}
 	return cmp.Or(plan.JobID(sj.Settings.Writer), old), nil
 }
@@ -153,34 +157,34 @@ func (l *leader) replaced(s *facts.Settings) (plan.JobID, error) {
 // checkSubmission validates a submission. Alone means that the only worker runs in the client's
 // process.
 func checkSubmission(r *pb.SubmitJobRequest, alone bool) error {
-	if len(r.GetKey()) > api.MaxKeyBytes {
-		return api.Errorf(api.Invalid, "the key has %d bytes; at most %d are allowed", len(r.GetKey()), api.MaxKeyBytes)
+	if len(r.GetKey()) > jobspec.MaxKeyBytes {
+		return rpc.Errorf(api.Invalid, "the key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
 	}
 	if len(r.GetUser()) > maxName {
-		return api.Errorf(api.Invalid, "the user's name has %d bytes; at most %d are allowed", len(r.GetUser()), maxName)
+		return rpc.Errorf(api.Invalid, "the user's name has %d bytes; at most %d are allowed", len(r.GetUser()), maxName)
 	}
 	if d := r.GetKeepFor(); d != nil && (d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > maxKeep) {
-		return api.Errorf(api.Invalid, "the retention time is %s; it must be from 0s to %s (--keep, or keep_for)", api.FormatDuration(d.AsDuration()), api.FormatDuration(maxKeep))
+		return rpc.Errorf(api.Invalid, "the retention time is %s; it must be from 0s to %s (--keep, or keep_for)", jobspec.FormatDuration(d.AsDuration()), jobspec.FormatDuration(maxKeep))
 	}
 	if by := r.GetFinishBy(); by != nil && (by.CheckValid() != nil || by.AsTime().Before(time.Unix(0, 0)) || time.Until(by.AsTime()) > maxKeep) {
-		return api.Errorf(api.Invalid, "the finish time is %s; it must be within 10 years (--finish-by)", by.AsTime().Format(time.RFC3339))
+		return rpc.Errorf(api.Invalid, "the finish time is %s; it must be within 10 years (--finish-by)", by.AsTime().Format(time.RFC3339))
 	}
 	if r.GetSpec() == nil {
-		return api.Errorf(api.Invalid, "the request has no job")
+		return rpc.Errorf(api.Invalid, "the request has no job")
 	}
-	if err := api.Check(r.GetSpec()).Invalid(); err != nil {
+	if err := rpc.Invalid(jobspec.Check(r.GetSpec())); err != nil {
 		return err
 	}
-	if err := sqlsecret.Check(r.GetSpec()).Invalid(); err != nil {
+	if err := rpc.Invalid(sqlsecret.Check(r.GetSpec())); err != nil {
 		return err
 	}
 	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && alone) { // that worker reads the client's stdin itself
-		return api.Errorf(api.Invalid, "source.stdin: the client must put its standard input where workers can read it, and submit that as a file")
+		return rpc.Errorf(api.Invalid, "source.stdin: the client must put its standard input where workers can read it, and submit that as a file")
 	}
 	if alone || r.GetPlanOnly() { // the client prints a stream's results, or there are none
 		return nil
 	}
-	return api.RequireSink(r.GetSpec())
+	return rpc.RequireSink(r.GetSpec())
 }
 
 // refusal converts the ledger's answer into an error, or nil.
@@ -192,25 +196,25 @@ func (l *leader) refusal(a *ledger.Answer, key string) error {
 	case ledger.AnswerNotFound:
 		return l.unknown(a.Job)
 	case ledger.AnswerKeyTaken:
-		return api.Errorf(api.Invalid, "the key %q belongs to job %s, which differs from this one; choose another key", key, name)
+		return rpc.Errorf(api.Invalid, "the key %q belongs to job %s, which differs from this one; choose another key", key, name)
 	case ledger.AnswerForgotten:
-		return api.Errorf(api.Conflict, "the key %q belongs to job %s, which has run and is not kept any more; choose another key to run it again", key, name)
+		return rpc.Errorf(api.Conflict, "the key %q belongs to job %s, which has run and is not kept any more; choose another key to run it again", key, name)
 	case ledger.AnswerRunning:
-		return api.Errorf(api.Conflict, "job %s has not ended; cancel it first", name)
+		return rpc.Errorf(api.Conflict, "job %s has not ended; cancel it first", name)
 	case ledger.AnswerEnded:
-		return api.Errorf(api.Conflict, "job %s has ended already", name)
+		return rpc.Errorf(api.Conflict, "job %s has ended already", name)
 	case ledger.AnswerPlacing:
-		return api.Errorf(api.Conflict, "job %s is done, and its files are being put in place: it can't be stopped any more", name)
+		return rpc.Errorf(api.Conflict, "job %s is done, and its files are being put in place: it can't be stopped any more", name)
 	case ledger.AnswerFull:
-		return api.Errorf(api.Full, "you have used your share of the %d unfinished jobs allowed (the coordinator's --max-jobs): try again when some have ended", l.c.config.MaxJobs)
+		return rpc.Errorf(api.Full, "you have used your share of the %d unfinished jobs allowed (the coordinator's --max-jobs): try again when some have ended", l.c.config.MaxJobs)
 	case ledger.AnswerKept:
-		return api.Errorf(api.Full, "you have used your share of the %d jobs that may be kept by --keep (the coordinator's --max-jobs): "+
+		return rpc.Errorf(api.Full, "you have used your share of the %d jobs that may be kept by --keep (the coordinator's --max-jobs): "+
 			"remove some (millrace rm), or submit without --keep", l.c.config.MaxJobs)
 	case ledger.AnswerHeavy:
-		return api.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): remove finished "+
+		return rpc.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): remove finished "+
 			"jobs (millrace rm)", l.c.config.MaxMemory/memoryShares>>20)
 	}
-	return api.Errorf(api.Internal, "the ledger gave an answer of code %d", a.Code)
+	return rpc.Errorf(api.Internal, "the ledger gave an answer of code %d", a.Code)
 }
 
 // GetJob returns the state of a job.
@@ -239,7 +243,7 @@ func (s *jobService) WatchJob(r *pb.WatchJobRequest, stream grpc.ServerStreaming
 // CancelJob ends a job.
 func (s *jobService) CancelJob(ctx context.Context, r *pb.CancelJobRequest) (*pb.CancelJobResponse, error) {
 	if len(r.GetReason()) > maxReason {
-		return nil, api.Errorf(api.Invalid, "the reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxReason)
+		return nil, rpc.Errorf(api.Invalid, "the reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxReason)
 	}
 	view, err := s.order(ctx, r.GetId(), func(id plan.JobID) ledger.Event { return ledger.JobCancelled{Job: id, Reason: r.GetReason()} })
 	return &pb.CancelJobResponse{Job: view}, err
@@ -285,15 +289,15 @@ func (s *jobService) order(ctx context.Context, name string, event func(plan.Job
 }
 
 // ExplainJob returns a job's plan, and the reasons why it waits.
-func (s *jobService) ExplainJob(ctx context.Context, r *pb.ExplainJobRequest) (*pb.ExplainJobResponse, error) {
+func (s *jobService) ExplainJob(ctx context.Context, r *workpb.ExplainJobRequest) (*workpb.ExplainJobResponse, error) {
 	ctx = allowingStale(ctx, r.GetAllowStale())
 	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
 	if err != nil {
 		return nil, err
 	}
-	var list *pb.FileList
+	var list *workpb.FileList
 	var running []why.Lease
-	explained, err := ask(ctx, l, func() (*pb.ExplainJobResponse, error) {
+	explained, err := ask(ctx, l, func() (*workpb.ExplainJobResponse, error) {
 		v, ok := l.ledger.Job(id, l.now)
 		if !ok {
 			return nil, l.unknown(id)

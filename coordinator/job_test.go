@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 func TestJobRunsToItsEnd(t *testing.T) {
@@ -124,7 +125,7 @@ func TestBadRequestsAreRefused(t *testing.T) {
 			w.wantError("Get of "+id, err, api.NotFound)
 			_, err = w.client.Cancel(w.ctx, id, "")
 			w.wantError("Cancel of "+id, err, api.NotFound)
-			_, err = w.client.Explain(w.ctx, id)
+			_, err = rpc.Explain(w.ctx, w.client, id)
 			w.wantError("Explain of "+id, err, api.NotFound)
 			_, err = w.client.Result(w.ctx, id)
 			w.wantError("Result of "+id, err, api.NotFound)
@@ -180,7 +181,7 @@ func TestPauseAndResume(t *testing.T) {
 			t.Error("the job is not paused")
 		}
 		f.credit(2)
-		explained, err := w.client.Explain(w.ctx, job.GetId())
+		explained, err := rpc.Explain(w.ctx, w.client, job.GetId())
 		w.must(err)
 		if len(explained.GetWaiting()) == 0 || !strings.Contains(explained.GetWaiting()[0], "paused") {
 			t.Errorf("got the reasons %q, want the pause first", explained.GetWaiting())
@@ -251,7 +252,7 @@ func TestPlanOnlyStopsAtThePlan(t *testing.T) {
 		f.credit(1)
 		f.plan(planOf(3))
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
-		explained, err := w.client.Explain(w.ctx, job.GetId())
+		explained, err := rpc.Explain(w.ctx, w.client, job.GetId())
 		w.must(err)
 		if len(explained.GetPlan().GetStages()) != 1 {
 			t.Errorf("got the explanation %v, want one stage", explained)

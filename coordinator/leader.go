@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
@@ -20,6 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/connlimit"
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/relay"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // leader is the state of one term. Any goroutine may use the first group of fields, and the
@@ -136,7 +137,7 @@ func (l *leader) Do(order ledger.Order) {
 		l.grant(e)
 	case ledger.Acknowledge:
 		if out := l.to(e.Worker, e.Session); out != nil {
-			out.Acks = append(out.Acks, &pb.OutcomeAck{Fence: e.Fence.Proto(), Refused: e.Refused})
+			out.Acks = append(out.Acks, &workpb.OutcomeAck{Fence: e.Fence.Proto(), Refused: e.Refused})
 		}
 	case ledger.Changed:
 		l.changed(e.Job)
@@ -146,7 +147,7 @@ func (l *leader) Do(order ledger.Order) {
 		}
 	case ledger.Revoke:
 		if out := l.to(e.Worker, e.Session); out != nil {
-			out.Revokes = append(out.Revokes, &pb.Revoke{Fence: e.Fence.Proto(), IfWaiting: e.IfWaiting, Reason: e.Reason})
+			out.Revokes = append(out.Revokes, &workpb.Revoke{Fence: e.Fence.Proto(), IfWaiting: e.IfWaiting, Reason: e.Reason})
 		}
 	case ledger.Attached:
 		l.attached(e)
@@ -154,7 +155,7 @@ func (l *leader) Do(order ledger.Order) {
 		l.refused(e)
 	case ledger.Permit:
 		if out := l.to(e.Worker, e.Session); out != nil {
-			out.Permits = append(out.Permits, &pb.Permits{Job: uint64(e.Job), Calls: uint32(e.Calls)})
+			out.Permits = append(out.Permits, &workpb.Permits{Job: uint64(e.Job), Calls: uint32(e.Calls)})
 		}
 	case ledger.StageEnded:
 		l.stageEnded(e)
@@ -175,13 +176,13 @@ func (l *leader) Do(order ledger.Order) {
 
 // to returns the next message for a session, or nil if the session has ended. The worker's next
 // attach makes up for lost orders.
-func (l *leader) to(worker plan.WorkerID, number plan.SessionID) *pb.SessionResponse {
+func (l *leader) to(worker plan.WorkerID, number plan.SessionID) *workpb.SessionResponse {
 	s := l.sessions[worker]
 	if s == nil || s.number != number {
 		return nil
 	}
 	if s.out == nil {
-		s.out = &pb.SessionResponse{}
+		s.out = &workpb.SessionResponse{}
 		l.dirty = append(l.dirty, s)
 	}
 	return s.out
@@ -191,7 +192,7 @@ func (l *leader) to(worker plan.WorkerID, number plan.SessionID) *pb.SessionResp
 func (l *leader) flush() {
 	for i, s := range l.dirty {
 		if err := s.box.Put(s.out); err != nil {
-			s.end(api.Errorf(api.Full, "worker %s: %v", s.worker, err))
+			s.end(rpc.Errorf(api.Full, "worker %s: %v", s.worker, err))
 		}
 		s.out, l.dirty[i] = nil, nil
 	}

@@ -13,6 +13,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // letterReading is one client's read of a job's dead letters. It covers the letters that existed
@@ -33,7 +35,7 @@ type letterReading struct {
 
 // letterPart is an output with dead letters. The first has the number from.
 type letterPart struct {
-	*pb.Output
+	*workpb.Output
 	from plan.Position
 }
 
@@ -78,7 +80,7 @@ func (r *letterReading) check() error {
 	case sj == nil:
 		return r.l.unknown(r.id)
 	case lettersVersion(sj) != *r.version:
-		return api.Errorf(api.Conflict, "the dead letters of job %s were retried or dropped while you were reading them; read them again", r.l.names.name(r.id))
+		return rpc.Errorf(api.Conflict, "the dead letters of job %s were retried or dropped while you were reading them; read them again", r.l.names.name(r.id))
 	}
 	return nil
 }

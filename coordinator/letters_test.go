@@ -15,10 +15,11 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // setAside reports a lease as done with dead letters. Their offsets start at n.
-func (f *fakeWorker) setAside(l *pb.Lease, n int, records ...string) {
+func (f *fakeWorker) setAside(l *workpb.Lease, n int, records ...string) {
 	f.Helper()
 	o := outcome(l, "")
 	o.Class, o.Counters.RecordsSkipped = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS, int64(len(records))
@@ -29,7 +30,7 @@ func (f *fakeWorker) setAside(l *pb.Lease, n int, records ...string) {
 		letters = append(letters, b)
 	}
 	frames, size := f.compressed(letters...), len(slices.Concat(letters...))
-	o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Records: int64(len(records)), Count: 1, Bytes: int64(size), Data: frames}
+	o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: int64(len(records)), Count: 1, Bytes: int64(size), Data: frames}
 	if size > 64<<10 {
 		name := output.Name(output.Letters(l.GetRange()), l.GetFence())
 		f.must(f.store.Create(f.ctx, name, bytes.NewReader(frames)))
@@ -92,7 +93,7 @@ func TestDeadLettersAreKeptWithTheirJob(t *testing.T) {
 }
 
 // end ends a job in a given state, by cancelling it or by reporting its last lease.
-func (w *world) end(f *fakeWorker, last *pb.Lease, id string, how pb.JobState) {
+func (w *world) end(f *fakeWorker, last *workpb.Lease, id string, how pb.JobState) {
 	w.Helper()
 	switch o := outcome(last, ""); how {
 	case pb.JobState_JOB_STATE_CANCELLED:

@@ -10,12 +10,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // ListJobs lists jobs, newest first.
 func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.ListJobsResponse, error) {
 	if r.GetLimit() > maxListed {
-		return nil, api.Errorf(api.Invalid, "the limit is %d; at most %d jobs are listed", r.GetLimit(), maxListed)
+		return nil, rpc.Errorf(api.Invalid, "the limit is %d; at most %d jobs are listed", r.GetLimit(), maxListed)
 	}
 	l, err := s.c.leading(ctx)
 	if err != nil {
@@ -81,7 +82,7 @@ func (l *leader) listed(ctx context.Context, j *state.Job) *pb.Job {
 		return publicView(view)
 	}
 	if view.Failure != nil {
-		view.Failure.Call = nil // the arguments of maxListed jobs could exceed api.MaxMessageBytes
+		view.Failure.Call = nil // the arguments of maxListed jobs could exceed protocol.MaxMessageBytes
 	}
 	return view
 }

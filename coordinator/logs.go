@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // pollEvery is how often the store is checked for new log pages.
@@ -97,7 +98,7 @@ func (l *leader) logPage(ctx context.Context, name string) (*pb.LogPage, error) 
 	}
 	page := &pb.LogPage{}
 	if err := proto.Unmarshal(b, page); err != nil {
-		return nil, damaged(&pb.Output{Object: name}, err)
+		return nil, damaged(&workpb.Output{Object: name}, err)
 	}
 	return page, nil
 }

@@ -8,13 +8,15 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/store/remote"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // permitObject authorizes a call of StoreService. A client reads the objects of jobs that
 // it may see. A worker needs a sealed lease that covers the object.
-func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object string, lease *pb.LeaseProof) error {
+func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
 	peer, secured := identity.PeerOf(ctx)
 	if !secured || op == remote.Read && peer.Has(identity.Operator) {
 		return nil
@@ -28,11 +30,11 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 	case op == remote.Read && peer.Has(identity.Client):
 		return l.permit(ctx, plan.JobID(output.JobOf(object)), toRead)
 	}
-	return api.Errorf(api.Forbidden, "%s needs a lease with a valid seal to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
+	return rpc.Errorf(api.Forbidden, "%s needs a lease with a valid seal to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
 }
 
 // permitLease runs leaseCovers in the owner.
-func (l *leader) permitLease(ctx context.Context, lease *pb.LeaseProof, op remote.Op, object string) error {
+func (l *leader) permitLease(ctx context.Context, lease *workpb.LeaseProof, op remote.Op, object string) error {
 	return l.authorize(ctx, func() error { return l.leaseCovers(lease, op, object) })
 }
 
@@ -52,7 +54,7 @@ func (l *leader) authorize(ctx context.Context, check func() error) error {
 
 // leaseCovers returns an error unless a sealed lease allows an operation on an object.
 // The lease may have expired, because a late outcome can still count.
-func (l *leader) leaseCovers(lease *pb.LeaseProof, op remote.Op, object string) error {
+func (l *leader) leaseCovers(lease *workpb.LeaseProof, op remote.Op, object string) error {
 	state := l.ledger.State()
 	fence, batch := plan.FenceOf(lease.GetFence()), plan.RangeOf(lease.GetRange())
 	job := state.Job(batch.Job)
@@ -72,7 +74,7 @@ func (l *leader) leaseCovers(lease *pb.LeaseProof, op remote.Op, object string) 
 		covered = own && !state.Holds(batch, object) && !state.HoldsLetters(batch.Job, object)
 	}
 	if !covered {
-		return api.Errorf(api.Forbidden, "worker %s may not %s %s: its lease does not cover that object, or its job has ended", lease.GetWorker(), op, object)
+		return rpc.Errorf(api.Forbidden, "worker %s may not %s %s: its lease does not cover that object, or its job has ended", lease.GetWorker(), op, object)
 	}
 	return nil
 }

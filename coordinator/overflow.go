@@ -9,8 +9,10 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/store/overflow"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // storeSpec writes the large fields of a new job into the store. The job waits for them as for an
@@ -21,13 +23,13 @@ func (l *leader) storeSpec(ctx context.Context, id plan.JobID, encoded []byte) e
 	case isFull(err):
 		return errStoreFull
 	case err != nil:
-		return api.Errorf(api.Unavailable, "job %s could not be written to the store: %v; submit it again", l.names.name(id), err)
+		return rpc.Errorf(api.Unavailable, "job %s could not be written to the store: %v; submit it again", l.names.name(id), err)
 	}
 	return nil
 }
 
 // writeOverflow stores an encoded message of a job.
-func (l *leader) writeOverflow(ctx context.Context, id plan.JobID, prefix string, encoded []byte) (*pb.Overflow, error) {
+func (l *leader) writeOverflow(ctx context.Context, id plan.JobID, prefix string, encoded []byte) (*workpb.Overflow, error) {
 	stored, err := overflow.Write(ctx, l.c.config.Store, prefix, encoded)
 	l.later(func() { // the job's cleanup may have run before the object existed
 		if l.ledger.State().Job(id) == nil {
@@ -39,8 +41,8 @@ func (l *leader) writeOverflow(ctx context.Context, id plan.JobID, prefix string
 
 // shorten moves the large contexts and input lists of a message into the store. It runs outside the
 // owner. If the store fails or is slow, they stay in the message.
-func (l *leader) shorten(ctx context.Context, m *pb.SessionResponse) {
-	write := func(job uint64, prefix string, fields proto.Message) *pb.Overflow {
+func (l *leader) shorten(ctx context.Context, m *workpb.SessionResponse) {
+	write := func(job uint64, prefix string, fields proto.Message) *workpb.Overflow {
 		ctx, cancel := context.WithTimeout(ctx, l.c.config.Lease/4) // the answers to heartbeats wait
 		defer cancel()
 		stored, err := l.writeOverflow(ctx, plan.JobID(job), prefix, plan.Marshal(fields))
@@ -54,7 +56,7 @@ func (l *leader) shorten(ctx context.Context, m *pb.SessionResponse) {
 			continue
 		}
 		if stored := write(c.GetJob(), output.JobPrefix(c.GetJob()), c); stored != nil {
-			m.Jobs[i] = &pb.JobContext{ // a worker needs these fields to find the context, and to clean up
+			m.Jobs[i] = &workpb.JobContext{ // a worker needs these fields to find the context, and to clean up
 				Digest: c.GetDigest(), Job: c.GetJob(), JobId: c.GetJobId(), Retry: c.GetRetry(), Trace: c.GetTrace(),
 				Spec: &pb.JobSpec{Sink: c.GetSpec().GetSink()}, Overflow: stored,
 			}
@@ -65,7 +67,7 @@ func (l *leader) shorten(ctx context.Context, m *pb.SessionResponse) {
 			continue
 		}
 		job, stage := lease.GetRange().GetJob(), int(lease.GetRange().GetStage())
-		if lease.Overflow = write(job, output.StagePrefix(job, stage), &pb.Lease{Inputs: lease.Inputs, Tables: lease.Tables}); lease.Overflow != nil {
+		if lease.Overflow = write(job, output.StagePrefix(job, stage), &workpb.Lease{Inputs: lease.Inputs, Tables: lease.Tables}); lease.Overflow != nil {
 			lease.Inputs, lease.Tables = nil, nil
 		}
 	}

@@ -15,13 +15,15 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/overflow"
 	"github.com/millrace/millrace/internal/tests/storetest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // completeContext returns a lease's context with the fields from the store. The message must be small.
-func (f *fakeWorker) completeContext(l *pb.Lease) *pb.JobContext {
+func (f *fakeWorker) completeContext(l *workpb.Lease) *workpb.JobContext {
 	f.Helper()
 	sent := f.contexts[l.GetContext()]
 	if size := proto.Size(sent); size > 1<<10 {
@@ -90,7 +92,7 @@ func TestALargeSpecIsAnObject(t *testing.T) {
 			t.Error("the worker's context differs from the job")
 		}
 		f.done(l, "x")
-		batch, err := w.client.Batch(w.ctx, &pb.GetBatchRequest{Id: job.GetId(), Range: &pb.Range{To: 1}})
+		batch, err := rpc.Batch(w.ctx, w.client, &workpb.GetBatchRequest{Id: job.GetId(), Range: &pb.Range{To: 1}})
 		if w.must(err); !proto.Equal(batch.GetContext().GetSpec(), largeSpec()) {
 			t.Error("the spec for a replay differs from the job")
 		}
@@ -148,7 +150,7 @@ func TestTheInputsOfALargeLeaseAreAnObject(t *testing.T) {
 			}
 			w.submit("")
 			p := planOf(batches)
-			p.Stages = append(p.Stages, &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_COLLECT})
+			p.Stages = append(p.Stages, &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT})
 			f.plan(p)
 			var want, got []byte
 			for _, l := range f.grants(batches) {

@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // callsAtOnce is how many queued calls the owner serves before it sends the resulting messages.
@@ -191,7 +192,7 @@ func (o *owner) handleNews(n consensus.News) error {
 		}
 	case consensus.Stalled:
 		o.logger.Error("the store fails: no new batches or jobs start until it recovers", "error", n.Err)
-		o.stall(api.Errorf(api.Unavailable, "the coordinator's store fails: %v; try again later", n.Err))
+		o.stall(rpc.Errorf(api.Unavailable, "the coordinator's store fails: %v; try again later", n.Err))
 	case consensus.Resumed:
 		o.logger.Info("the store works again")
 		o.stall(nil)
@@ -199,7 +200,7 @@ func (o *owner) handleNews(n consensus.News) error {
 		o.logger.Warn("a snapshot is damaged; reading the entries that it covers", "error", n.Err)
 	case consensus.Damaged:
 		o.logger.Error("the log is damaged; later entries are not read", "error", n.Err)
-		o.stall(api.Errorf(api.Internal, "the coordinator's log is damaged: %v; run millrace store check, and restore a backup", n.Err))
+		o.stall(rpc.Errorf(api.Internal, "the coordinator's log is damaged: %v; run millrace store check, and restore a backup", n.Err))
 		o.c.config.Damaged(n.Err)
 	}
 	return nil
@@ -215,7 +216,7 @@ func (o *owner) position() (consensus.Name, consensus.Number) {
 }
 
 // errDeposed is the error for calls when another coordinator takes over.
-var errDeposed = api.Errorf(api.Unavailable, "another coordinator has taken over; ask again")
+var errDeposed = rpc.Errorf(api.Unavailable, "another coordinator has taken over; ask again")
 
 // lead begins a term.
 func (o *owner) lead(n consensus.Leading) {

@@ -11,6 +11,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/flight"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxData is the most result data in one message, in bytes.
@@ -25,8 +27,8 @@ type messages struct {
 	waiting []byte
 }
 
-func (m *messages) begin(h *pb.ResultHeader, kind pb.OutputKind) error {
-	m.records, m.begins = kind == pb.OutputKind_OUTPUT_KIND_ARROW, true
+func (m *messages) begin(h *pb.ResultHeader, kind workpb.OutputKind) error {
+	m.records, m.begins = kind == workpb.OutputKind_OUTPUT_KIND_ARROW, true
 	return m.stream.Send(&pb.ReadResultResponse{Header: h})
 }
 
@@ -39,7 +41,7 @@ func (m *messages) take(frame []byte) error {
 	}
 	head, body, err := flight.IPC(frame)
 	if err != nil {
-		return api.Errorf(api.Internal, "%v", err)
+		return rpc.Errorf(api.Internal, "%v", err)
 	}
 	if err := m.write(head); err != nil {
 		return err
@@ -116,7 +118,7 @@ func (s *flightService) Get(ctx context.Context, name string, pass func([]byte) 
 func (l *leader) readRecords(ctx context.Context, id plan.JobID, to *records) error {
 	err := l.read(ctx, id, &pb.ReadResultRequest{}, to)
 	if err == nil && to.schema == nil {
-		err = api.Errorf(api.Conflict, "the result of job %s is empty, and its columns are not known", to.name)
+		err = rpc.Errorf(api.Conflict, "the result of job %s is empty, and its columns are not known", to.name)
 	}
 	return err
 }
@@ -130,9 +132,9 @@ type records struct {
 	inside bool // an output has begun
 }
 
-func (r *records) begin(h *pb.ResultHeader, kind pb.OutputKind) error {
-	if kind != pb.OutputKind_OUTPUT_KIND_ARROW {
-		return api.Errorf(api.Invalid, "the result of job %s is text (%s), not a table: read it with millrace result %s", r.name, shown(h.GetFormat()), r.name)
+func (r *records) begin(h *pb.ResultHeader, kind workpb.OutputKind) error {
+	if kind != workpb.OutputKind_OUTPUT_KIND_ARROW {
+		return rpc.Errorf(api.Invalid, "the result of job %s is text (%s), not a table: read it with millrace result %s", r.name, shown(h.GetFormat()), r.name)
 	}
 	return nil
 }
@@ -144,7 +146,7 @@ func (r *records) take(frame []byte) error {
 	case frame == nil:
 		return nil
 	case schema && r.schema != nil && !bytes.Equal(frame, r.schema):
-		return api.Errorf(api.Conflict, "the parts of the result of job %s have different columns, which Arrow Flight does not allow: read it with millrace result %s", r.name, r.name)
+		return rpc.Errorf(api.Conflict, "the parts of the result of job %s have different columns, which Arrow Flight does not allow: read it with millrace result %s", r.name, r.name)
 	case schema && r.schema != nil:
 		return nil
 	case schema:

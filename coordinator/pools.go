@@ -8,6 +8,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxPoolReason limits the reason in a pool's report, in bytes.
@@ -25,7 +28,7 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 	const allowStale = true // a report is not logged, and the next one corrects its answer
 	return ask(allowingStale(ctx, allowStale), l, func() (*pb.ReportPoolResponse, error) {
 		if l.step(ledger.PoolReported{Pool: clippedPool(r.Pool), Ends: r.Ends}).Code == ledger.AnswerFull {
-			return nil, api.Errorf(api.Full, "the cluster has %d pools, which is the limit; end one of them", ledger.MaxPools)
+			return nil, rpc.Errorf(api.Full, "the cluster has %d pools, which is the limit; end one of them", ledger.MaxPools)
 		}
 		return l.ledger.PoolAnswer(r.Pool.Name), nil
 	})
@@ -34,8 +37,8 @@ func (s *fleetService) ReportPool(ctx context.Context, r *pb.ReportPoolRequest) 
 // clippedPool copies a report without unknown fields, and shortens its texts.
 func clippedPool(p *pb.Pool) *pb.Pool {
 	clipped := &pb.Pool{
-		Name: p.Name, Launcher: api.Clip(p.Launcher, maxName), Min: p.Min, Max: p.Max, Pending: p.Pending,
-		Reason: strings.Join(strings.Fields(api.Clip(p.Reason, maxPoolReason)), " "),
+		Name: p.Name, Launcher: protocol.Clip(p.Launcher, maxName), Min: p.Min, Max: p.Max, Pending: p.Pending,
+		Reason: strings.Join(strings.Fields(protocol.Clip(p.Reason, maxPoolReason)), " "),
 	}
 	if k := p.Kind; k != nil {
 		clipped.Kind = &pb.WorkerKind{Labels: k.Labels, Slots: k.Slots, Gpus: k.Gpus}
@@ -47,9 +50,9 @@ func clippedPool(p *pb.Pool) *pb.Pool {
 func checkPool(r *pb.ReportPoolRequest) error {
 	switch p, name := r.GetPool(), r.GetPool().GetName(); {
 	case name == "" || len(name) > maxName || strings.ContainsFunc(name, badNameRune):
-		return api.Errorf(api.Invalid, "the pool's name is %q; it must have 1 to %d bytes, without slashes and spaces", api.Clip(name, maxNameShown), maxName)
+		return rpc.Errorf(api.Invalid, "the pool's name is %q; it must have 1 to %d bytes, without slashes and spaces", protocol.Clip(name, maxNameShown), maxName)
 	case !r.Ends && p.Max < max(p.Min, 1):
-		return api.Errorf(api.Invalid, "pool %s has --min %d and --max %d; --max must be at least 1, and at least --min", name, p.Min, p.Max)
+		return rpc.Errorf(api.Invalid, "pool %s has --min %d and --max %d; --max must be at least 1, and at least --min", name, p.Min, p.Max)
 	}
 	return checkKind(r.Pool.Kind)
 }
@@ -57,10 +60,10 @@ func checkPool(r *pb.ReportPoolRequest) error {
 // checkKind validates a kind of workers, which may be nil.
 func checkKind(k *pb.WorkerKind) error {
 	if k.GetSlots() > maxSlots || k.GetGpus() > needs.MaxGPUs {
-		return api.Errorf(api.Invalid, "a worker can have at most %d slots and %d GPUs, not %d and %d", maxSlots, needs.MaxGPUs, k.GetSlots(), k.GetGpus())
+		return rpc.Errorf(api.Invalid, "a worker can have at most %d slots and %d GPUs, not %d and %d", maxSlots, needs.MaxGPUs, k.GetSlots(), k.GetGpus())
 	}
-	if err := checkLabels(&pb.Attach{Labels: k.GetLabels()}); err != nil {
-		return api.Errorf(api.Invalid, "the kind of worker: %v", err)
+	if err := checkLabels(&workpb.Attach{Labels: k.GetLabels()}); err != nil {
+		return rpc.Errorf(api.Invalid, "the kind of worker: %v", err)
 	}
 	return nil
 }

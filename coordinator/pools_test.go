@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestReportsOfPoolsAreBoundedAndExpire(t *testing.T) {
@@ -48,14 +49,14 @@ func TestReportsOfPoolsAreBoundedAndExpire(t *testing.T) {
 func TestAttemptsLostToLeavingWorkersAreShown(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.dial()
-		f.handshake(attachOf(func(a *pb.Attach) { a.TimeLeft = durationpb.New(time.Minute) }))
+		f.handshake(attachOf(func(a *workpb.Attach) { a.TimeLeft = durationpb.New(time.Minute) }))
 		if until := w.workers()["w"].GetUntil(); time.Until(until.AsTime()).Round(time.Minute) != time.Minute {
 			t.Errorf("the worker ends at %v, want in a minute", until)
 		}
 		id := w.submit("").GetId()
 		f.credit(1)
 		x := f.grant()
-		f.send(&pb.SessionRequest{Drain: true, Outcomes: []*pb.Outcome{
+		f.send(&workpb.SessionRequest{Drain: true, Outcomes: []*workpb.Outcome{
 			{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED, Elapsed: durationpb.New(time.Second)},
 		}})
 		f.receiveUntil(func() bool { return len(f.received.Acks) > 0 })

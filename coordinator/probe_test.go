@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/gossip"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func connRefusedError() error {
@@ -52,7 +52,7 @@ func TestProbeDetectsAClosedPort(t *testing.T) {
 // disconnectWithLease attaches a worker, gives it a lease, and breaks its session.
 func (w *world) disconnectWithLease(name string) {
 	f := w.dial()
-	f.handshake(attachOf(func(a *pb.Attach) { a.Worker, a.Processors = name, []string{"command:*"} }))
+	f.handshake(attachOf(func(a *workpb.Attach) { a.Worker, a.Processors = name, []string{"command:*"} }))
 	w.c.Observe(gossip.Member{Name: name, Incarnation: 1, Role: gossip.Worker, Opinion: gossip.Alive, Gossip: "10.0.0.1:7071"})
 	w.submit("")
 	f.credit(1)

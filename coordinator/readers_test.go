@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 )
@@ -251,11 +252,15 @@ func TestStaleReadsWriteNoLogEntry(t *testing.T) {
 	inWorld(t, lasting(store.NewMemory(), one), func(w *world) {
 		id := w.submit("").GetId()
 		for name, read := range map[string]func(*api.Client) (any, error){
-			"Get":     func(c *api.Client) (any, error) { return c.Get(w.ctx, id) },
-			"List":    func(c *api.Client) (any, error) { return c.List(w.ctx, 0) },
-			"Explain": func(c *api.Client) (any, error) { return c.Explain(w.ctx, id) },
-			"Running": func(c *api.Client) (any, error) { return c.Running(w.ctx, id) },
-			"Fleet":   func(c *api.Client) (any, error) { return c.Fleet(w.ctx) },
+			"Get":  func(c *api.Client) (any, error) { return c.Get(w.ctx, id) },
+			"List": func(c *api.Client) (any, error) { return c.List(w.ctx, 0) },
+			"Explain": func(c *api.Client) (any, error) {
+				if c == w.client {
+					return rpc.Explain(w.ctx, c, id)
+				}
+				return rpc.Waiting(w.ctx, c, id)
+			},
+			"Fleet": func(c *api.Client) (any, error) { return c.Fleet(w.ctx) },
 		} {
 			for client, want := range map[*api.Client]int{w.client: 1, w.client.AllowStale(): 0} {
 				before := w.logEntries()

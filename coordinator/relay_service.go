@@ -9,6 +9,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/relay"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -20,12 +22,12 @@ const (
 
 // relayService connects the keepers of streams with their executors. Their bytes bypass the owner.
 type relayService struct {
-	pb.UnimplementedRelayServiceServer
+	workpb.UnimplementedRelayServiceServer
 	c *Coordinator
 }
 
 // Relay serves a call until the term ends, at the latest.
-func (s *relayService) Relay(stream pb.RelayService_RelayServer) error {
+func (s *relayService) Relay(stream workpb.RelayService_RelayServer) error {
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
 	l, err := s.c.leading(ctx)
@@ -39,7 +41,7 @@ func (s *relayService) Relay(stream pb.RelayService_RelayServer) error {
 	}
 	lease := first.GetProof()
 	if !s.c.sealer(ctx, lease.GetWorker()).valid(lease) {
-		return api.Errorf(api.Forbidden, "the relay needs a lease with a valid seal; all coordinators must have the same --lease-key-file")
+		return rpc.Errorf(api.Forbidden, "the relay needs a lease with a valid seal; all coordinators must have the same --lease-key-file")
 	}
 	if err := l.permitRelay(ctx, lease); err != nil {
 		return err
@@ -57,18 +59,18 @@ func (s *relayService) Relay(stream pb.RelayService_RelayServer) error {
 }
 
 // permitRelay returns an error unless a worker holds a stream's lease now.
-func (l *leader) permitRelay(ctx context.Context, lease *pb.LeaseProof) error {
+func (l *leader) permitRelay(ctx context.Context, lease *workpb.LeaseProof) error {
 	return l.authorize(ctx, func() error {
 		job, kind, held := l.ledger.StreamLease(plan.WorkerID(lease.GetWorker()), plan.FenceOf(lease.GetFence()))
 		if !held || uint64(job) != lease.GetRange().GetJob() || kind != lease.GetKind() {
-			return api.Errorf(api.NotFound, "the lease has ended, or is not a stream's")
+			return rpc.Errorf(api.NotFound, "the lease has ended, or is not a stream's")
 		}
 		return nil
 	})
 }
 
 // awaitLeaseEnd returns an error when an executor's lease or ctx has ended.
-func (l *leader) awaitLeaseEnd(ctx context.Context, lease *pb.LeaseProof) error {
+func (l *leader) awaitLeaseEnd(ctx context.Context, lease *workpb.LeaseProof) error {
 	for {
 		select {
 		case <-ctx.Done():

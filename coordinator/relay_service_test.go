@@ -8,10 +8,11 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/relay"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-func proofOf(worker string, l *pb.Lease) *pb.LeaseProof {
-	return &pb.LeaseProof{Worker: worker, Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange()}
+func proofOf(worker string, l *workpb.Lease) *workpb.LeaseProof {
+	return &workpb.LeaseProof{Worker: worker, Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange()}
 }
 
 func TestOnlyLiveLeasesOfAStreamAreRelayed(t *testing.T) {
@@ -27,10 +28,10 @@ func TestOnlyLiveLeasesOfAStreamAreRelayed(t *testing.T) {
 			s.Source, s.Follow, s.Sink = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}, &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
 		})
 		p := planOf(9)
-		p.Stages[0].Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}
+		p.Stages[0].Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}
 		f.plan(p)
 		keeps := f.grant()
-		f.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Progress: []*pb.Progress{{Fence: keeps.Fence, Stream: &pb.StreamStatus{WantedSlots: 2}}}}})
+		f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{{Fence: keeps.Fence, Stream: &pb.StreamStatus{WantedSlots: 2}}}}})
 		executes := f.grant()
 		_, err = relay.Connect(w.ctx, w.conn, proofOf("thief", executes))
 		w.wantError("another worker's lease", err, api.Forbidden)

@@ -12,11 +12,13 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store/filelist"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // GetBatch returns the lease and the context of a batch, for millrace replay.
-func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
+func (s *jobService) GetBatch(ctx context.Context, r *workpb.GetBatchRequest) (*workpb.GetBatchResponse, error) {
 	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
 	if err != nil {
 		return nil, err
@@ -37,7 +39,7 @@ func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.G
 		return nil, err
 	}
 	var uploadsKept bool
-	batch, err := askJob(ctx, l, id, func(sj *state.Job) (*pb.GetBatchResponse, error) {
+	batch, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.GetBatchResponse, error) {
 		files, uploadsKept = l.sourceFiles(sj), !sj.Phase.Over() || sj.Resumable || sj.Retriable()
 		return (&replay{l, sj, l.names.name(id)}).batch(wanted)
 	})
@@ -57,7 +59,7 @@ func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.G
 }
 
 // lacksSplits reports whether a lease reads fragments, and doesn't have them yet.
-func (s sourceFiles) lacksSplits(lease *pb.Lease) bool {
+func (s sourceFiles) lacksSplits(lease *workpb.Lease) bool {
 	splits, stage := lease.GetSplits(), lease.GetRange().GetStage()
 	scans := stage > 0 && plan.Scans(s.plan.Stages[stage-1]) && lease.GetKind() != pb.LeaseKind_LEASE_KIND_MERGE
 	return scans && (len(splits) == 0 || splits[0].GetSource() == nil)
@@ -74,26 +76,26 @@ type replay struct {
 }
 
 // batch returns the batch of a range of a scanning stage, or the failed batch if wanted is nil.
-func (r *replay) batch(wanted *pb.Range) (*pb.GetBatchResponse, error) {
+func (r *replay) batch(wanted *pb.Range) (*workpb.GetBatchResponse, error) {
 	lease, err := r.find(wanted)
 	if err != nil {
 		return nil, err
 	}
 	stage := int(lease.Range.Stage)
 	if r.job.StagePlan(stage).GetCommits() {
-		return nil, api.Errorf(api.Conflict, "this batch of job %s only commits output files: there is nothing to replay", r.name)
+		return nil, rpc.Errorf(api.Conflict, "this batch of job %s only commits output files: there is nothing to replay", r.name)
 	}
 	if r.job.StagePlan(stage).GetCut().GetSerial() {
-		return nil, api.Errorf(api.Conflict, "job %s follows its input and keeps no batches: there is nothing to replay", r.name)
+		return nil, rpc.Errorf(api.Conflict, "job %s follows its input and keeps no batches: there is nothing to replay", r.name)
 	}
 	j := &job{id: r.job.ID, name: r.name} // not cached, because the job may have ended
 	shared, _ := j.context(stage, r.job, nil)
 	lease.Context = shared.GetDigest()
-	return &pb.GetBatchResponse{Context: shared, Lease: lease}, nil
+	return &workpb.GetBatchResponse{Context: shared, Lease: lease}, nil
 }
 
 // find returns a batch's lease. It may lack its splits.
-func (r *replay) find(wanted *pb.Range) (*pb.Lease, error) {
+func (r *replay) find(wanted *pb.Range) (*workpb.Lease, error) {
 	stage, from, to := max(int(wanted.GetStage()), 1), plan.Position(wanted.GetFrom()), plan.Position(wanted.GetTo())
 	switch {
 	case wanted == nil:
@@ -101,21 +103,21 @@ func (r *replay) find(wanted *pb.Range) (*pb.Lease, error) {
 	case r.job.Plan == nil:
 		return nil, noPlan(r.name)
 	case from < 0 || from >= to:
-		return nil, api.Errorf(api.Invalid, "there is nothing from %d to %d", from, to)
+		return nil, rpc.Errorf(api.Invalid, "there is nothing from %d to %d", from, to)
 	case stage > len(r.job.Plan.Stages) || !plan.Scans(r.job.StagePlan(stage)):
-		return nil, api.Errorf(api.Invalid, "job %s has no stage %d that reads files", r.name, stage)
+		return nil, rpc.Errorf(api.Invalid, "job %s has no stage %d that reads files", r.name, stage)
 	case len(r.job.StagePlan(stage).Reads) > 0:
-		return nil, api.Errorf(api.Conflict, "this batch of job %s also reads the outputs of other stages: it can be replayed only if it has failed, while the job is running or paused", r.name)
+		return nil, rpc.Errorf(api.Conflict, "this batch of job %s also reads the outputs of other stages: it can be replayed only if it has failed, while the job is running or paused", r.name)
 	}
 	return r.lease(plan.Range{Job: r.job.ID, Stage: stage, From: from, To: to}), nil
 }
 
 func noPlan(job string) error {
-	return api.Errorf(api.Conflict, "job %s has no plan, and so no batches", job)
+	return rpc.Errorf(api.Conflict, "job %s has no plan, and so no batches", job)
 }
 
 // failed returns a running job's failing batch, or the batch that ended the job.
-func (r *replay) failed() (*pb.Lease, error) {
+func (r *replay) failed() (*workpb.Lease, error) {
 	if lease := r.l.ledger.Failing(r.job.ID); lease != nil {
 		return lease, nil
 	}
@@ -123,15 +125,15 @@ func (r *replay) failed() (*pb.Lease, error) {
 	at := plan.RangeOf(f.GetRange())
 	switch {
 	case f == nil:
-		return nil, api.Errorf(api.Conflict, "no batch of job %s has failed: name the batch to replay as FILE:FROM-TO", r.name)
+		return nil, rpc.Errorf(api.Conflict, "no batch of job %s has failed: name the batch to replay as FILE:FROM-TO", r.name)
 	case at.To == 0:
-		return nil, api.Errorf(api.Conflict, "job %s did not end because of a batch (%s): name the batch to replay as FILE:FROM-TO", r.name, cmp.Or(f.Reason, "it was cancelled"))
+		return nil, rpc.Errorf(api.Conflict, "job %s did not end because of a batch (%s): name the batch to replay as FILE:FROM-TO", r.name, cmp.Or(f.Reason, "it was cancelled"))
 	case at.Stage == 0:
-		return nil, api.Errorf(api.Conflict, "job %s failed when it was planned, before it had any batch; millrace run --explain plans it here", r.name)
+		return nil, rpc.Errorf(api.Conflict, "job %s failed when it was planned, before it had any batch; millrace run --explain plans it here", r.name)
 	case at.Stage > len(r.job.Plan.Stages):
-		return nil, api.Errorf(api.Conflict, "the batch that ended the retry of job %s was in a stage that is not kept", r.name)
+		return nil, rpc.Errorf(api.Conflict, "the batch that ended the retry of job %s was in a stage that is not kept", r.name)
 	case f.Kind == plan.KindMerge || len(plan.Reads(r.job.Plan, at.Stage)) > 0:
-		return nil, api.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.name, r.stageRead(f))
+		return nil, rpc.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.name, r.stageRead(f))
 	}
 	lease, size := r.lease(at), int64(0)
 	for _, s := range f.Inputs {
@@ -156,13 +158,13 @@ func (r *replay) stageRead(f *facts.Fault) string {
 }
 
 // lease makes up a lease for a range. It is never granted.
-func (r *replay) lease(at plan.Range) *pb.Lease {
+func (r *replay) lease(at plan.Range) *workpb.Lease {
 	may := r.job.MaxBad()
 	skip := may.Of(float64(at.To - at.From))
 	if may.Share > 0 {
 		skip++
 	}
-	return &pb.Lease{Fence: &pb.Fence{}, Kind: plan.KindProcess, Range: at.Proto(), Batch: 1, Attempt: 1, Slots: 1, MaySkip: skip, Timeout: r.job.Settings.Limits.GetBatchTimeout()}
+	return &workpb.Lease{Fence: &workpb.Fence{}, Kind: plan.KindProcess, Range: at.Proto(), Batch: 1, Attempt: 1, Slots: 1, MaySkip: skip, Timeout: r.job.Settings.Limits.GetBatchTimeout()}
 }
 
 // maxReplayed is the most files in a batch that a user selects.
@@ -173,7 +175,7 @@ const maxReplayed = 10_000
 type sourceFiles struct {
 	lists *filelist.Reader
 	job   string
-	plan  *pb.Plan
+	plan  *workpb.Plan
 	count int // the plan's original number of fragments
 }
 
@@ -182,11 +184,11 @@ func (l *leader) sourceFiles(sj *state.Job) sourceFiles {
 }
 
 // from yields the fragments that are still known, starting at an index. An error ends the sequence.
-func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*pb.Fragment, error] {
+func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*workpb.Fragment, error] {
 	if list := wire.FileList(s.plan); list != nil {
 		return s.lists.From(ctx, list, int64(first))
 	}
-	return func(yield func(*pb.Fragment, error) bool) {
+	return func(yield func(*workpb.Fragment, error) bool) {
 		for _, f := range s.plan.Fragments[min(first, len(s.plan.Fragments)):] {
 			if !yield(plan.WithoutCuts(f), nil) {
 				return
@@ -196,7 +198,7 @@ func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*pb.Fragment
 }
 
 // splits returns the splits of a range of a scanning stage.
-func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*pb.Split, _ error) {
+func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*workpb.Split, _ error) {
 	first, last := plan.ScanOf(s.plan.Stages[at.GetStage()-1], s.count)
 	i, start := uint32(first), int64(0)
 	for f, err := range s.from(ctx, first) {
@@ -208,10 +210,10 @@ func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*pb.Spl
 		}
 		end := start + f.GetExtent()
 		if end > at.GetFrom() {
-			splits = append(splits, &pb.Split{Fragment: i, From: max(at.GetFrom()-start, 0), To: min(at.GetTo(), end) - start, Source: f})
+			splits = append(splits, &workpb.Split{Fragment: i, From: max(at.GetFrom()-start, 0), To: min(at.GetTo(), end) - start, Source: f})
 		}
 		if len(splits) > maxReplayed {
-			return nil, api.Errorf(api.Invalid, "at most %d files are replayed in one go: name fewer", maxReplayed)
+			return nil, rpc.Errorf(api.Invalid, "at most %d files are replayed in one go: name fewer", maxReplayed)
 		}
 		if end >= at.GetTo() {
 			return splits, nil
@@ -239,11 +241,11 @@ func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error)
 		from, to := p.GetFrom(), cmp.Or(p.GetTo(), f.GetExtent())
 		switch {
 		case p.GetFile() == "" && s.count > 1:
-			return nil, api.Errorf(api.Invalid, "job %s reads %d files: name one, as in FILE:%d-%d", s.job, s.count, from, to)
+			return nil, rpc.Errorf(api.Invalid, "job %s reads %d files: name one, as in FILE:%d-%d", s.job, s.count, from, to)
 		case from < 0 || from >= to || to > f.GetExtent():
-			return nil, api.Errorf(api.Invalid, "there is nothing from %d to %d: the file goes from 0 to %d", from, to, f.GetExtent())
+			return nil, rpc.Errorf(api.Invalid, "there is nothing from %d to %d: the file goes from 0 to %d", from, to, f.GetExtent())
 		case f.GetWhole() && to-from < f.GetExtent():
-			return nil, api.Errorf(api.Invalid, "the file can't be cut: leave out the positions")
+			return nil, rpc.Errorf(api.Invalid, "the file can't be cut: leave out the positions")
 		}
 		index := len(starts) - 1
 		for i, stage := range s.plan.Stages {
@@ -260,11 +262,11 @@ func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error)
 // beyond returns the error for a file that is not in the plan.
 func (s sourceFiles) beyond() error {
 	if kept := plan.Count(s.plan); kept < s.count {
-		return api.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", s.count, s.job, kept)
+		return rpc.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", s.count, s.job, kept)
 	}
-	return api.Errorf(api.Invalid, "job %s does not read that file: millrace explain %s lists its files", s.job, s.job)
+	return rpc.Errorf(api.Invalid, "job %s does not read that file: millrace explain %s lists its files", s.job, s.job)
 }
 
 func (s sourceFiles) unreadable(err error) error {
-	return api.Errorf(api.Conflict, "job %s can't be replayed: %v", s.job, err)
+	return rpc.Errorf(api.Conflict, "job %s can't be replayed: %v", s.job, err)
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func sqlOnly(s *pb.JobSpec) { s.Stages[0].Processor = &pb.Stage_Sql{Sql: "FROM input"} }
@@ -20,7 +21,7 @@ func (w *world) attachWithCredit() *fakeWorker {
 }
 
 // typedPlan is a plan of two batches whose result has one column of a type.
-func typedPlan(typ string) *pb.Plan {
+func typedPlan(typ string) *workpb.Plan {
 	p := planOf(2)
 	p.ResultColumns[0].Type = typ
 	return p
@@ -28,7 +29,7 @@ func typedPlan(typ string) *pb.Plan {
 
 var zipAsText = &pb.Widening{Column: "zip", Guessed: "BIGINT", Wider: "VARCHAR", Value: "01220", File: "z.csv"}
 
-func (f *fakeWorker) requestWidening(l *pb.Lease, list ...*pb.Widening) {
+func (f *fakeWorker) requestWidening(l *workpb.Lease, list ...*pb.Widening) {
 	f.Helper()
 	o := outcome(l, "")
 	o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_FATAL, &pb.Failure{Message: "misfit", Widenings: list}
@@ -40,9 +41,9 @@ func (f *fakeWorker) requestWidening(l *pb.Lease, list ...*pb.Widening) {
 func TestARestartIsHiddenFromTheReader(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f, id := w.attachWithCredit(), w.submit("", sqlOnly).GetId()
-		plan := func(typ string) []*pb.Lease {
+		plan := func(typ string) []*workpb.Lease {
 			p := typedPlan(typ)
-			p.Stages = append(p.Stages, &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_BYTES})
+			p.Stages = append(p.Stages, &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_BYTES})
 			f.plan(p)
 			return f.grants(2)
 		}

@@ -17,8 +17,12 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A result is the outputs of a job's last stage, in source order. A kept result is read when the
@@ -42,7 +46,7 @@ const (
 
 // resultWriter receives a result frame by frame. A nil frame ends an output.
 type resultWriter interface {
-	begin(*pb.ResultHeader, pb.OutputKind) error
+	begin(*pb.ResultHeader, workpb.OutputKind) error
 	take(frame []byte) error
 }
 
@@ -72,7 +76,7 @@ type delivered struct {
 
 // part is a done range of a result.
 type part struct {
-	*pb.Output
+	*workpb.Output
 	to plan.Position
 }
 
@@ -80,7 +84,7 @@ type part struct {
 type found struct {
 	failed func() *pb.Job   // the view of a failed or cancelled job, which has no result
 	header *pb.ResultHeader // only in the first piece
-	kind   pb.OutputKind
+	kind   workpb.OutputKind
 	once   bool
 	parts  []part
 	last   bool
@@ -143,9 +147,9 @@ func (r *reading) check() error {
 	case r.version == nil || *r.version == sj.Basis:
 		return nil
 	case sj.Settings.Once: // such a job can't be retried
-		return api.Restarted(r.l.names.name(r.id))
+		return rpc.Restarted(r.l.names.name(r.id))
 	}
-	return api.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.names.name(r.id))
+	return rpc.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.names.name(r.id))
 }
 
 // report gives the ledger the reader's progress, unless that belongs to a discarded result.
@@ -161,12 +165,12 @@ func (r *reading) report(e ledger.Event) {
 func (l *leader) readable(sj *state.Job) error {
 	switch {
 	case sj.PlanOnly:
-		return api.Errorf(api.Conflict, "job %s was only planned: it has no result", l.names.name(sj.ID))
+		return rpc.Errorf(api.Conflict, "job %s was only planned: it has no result", l.names.name(sj.ID))
 	case wire.HasCommit(sj.Spec):
 		if table := wire.Spec(sj.Spec).GetSink().GetPostgres(); table != nil {
-			return api.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.names.name(sj.ID), api.TableName(table))
+			return rpc.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.names.name(sj.ID), jobspec.TableName(table))
 		}
-		return api.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.names.name(sj.ID), wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder())
+		return rpc.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.names.name(sj.ID), wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder())
 	}
 	return nil
 }
@@ -194,7 +198,7 @@ func (r *reading) find() (found, error) {
 	}
 	f := found{once: sj.Settings.Once && !r.peeks}
 	if !r.headed {
-		f.header = &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: sj.Plan.ResultColumns, Version: sj.Basis}
+		f.header = &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: protocol.PublicColumns(sj.Plan.ResultColumns), Version: sj.Basis}
 		f.kind = sj.StagePlan(sj.ResultStage()).Output
 	}
 	list := g.Done.List
@@ -214,7 +218,7 @@ func (r *reading) open(sj *state.Job) error {
 		r.at = sj.Read
 	}
 	if r.skip < 0 || r.at < sj.Read {
-		return api.Errorf(api.Conflict, "the result of job %s was read already, and can be read once; submit the job again", r.l.names.name(r.id))
+		return rpc.Errorf(api.Conflict, "the result of job %s was read already, and can be read once; submit the job again", r.l.names.name(r.id))
 	}
 	return nil
 }
@@ -239,7 +243,7 @@ func (r *reading) pass(ctx context.Context, f found) error {
 		r.report(ledger.ResultSent{Job: r.id, To: f.parts[len(f.parts)-1].to})
 	}
 	if f.last && r.skip > 0 {
-		return api.Errorf(api.Conflict, "the resume position is %d outputs past the end of the result; read it again from its beginning", r.skip)
+		return rpc.Errorf(api.Conflict, "the resume position is %d outputs past the end of the result; read it again from its beginning", r.skip)
 	}
 	if f.last && f.once {
 		l, all := r.l, ledger.ResultConsumed{Job: r.id, To: r.at}
@@ -332,7 +336,7 @@ func (r *frameBuffer) close() {
 }
 
 // frames calls take for each frame of an output, and with nil after each batch.
-func (c *Coordinator) frames(ctx context.Context, o *pb.Output, buffer *frameBuffer, take func(frame []byte) error) error {
+func (c *Coordinator) frames(ctx context.Context, o *workpb.Output, buffer *frameBuffer, take func(frame []byte) error) error {
 	frames, err := output.Open(ctx, c.config.Store, o)
 	if err != nil {
 		return ended(o, 0, err)
@@ -354,7 +358,7 @@ func (c *Coordinator) frames(ctx context.Context, o *pb.Output, buffer *frameBuf
 
 // ended converts the error that ended a read. A clean end after the expected number of outputs is
 // no error.
-func ended(o *pb.Output, outputs int64, err error) error {
+func ended(o *workpb.Output, outputs int64, err error) error {
 	switch {
 	case err == io.EOF && outputs == o.Count:
 		return nil
@@ -371,11 +375,11 @@ func ended(o *pb.Output, outputs int64, err error) error {
 // unread converts an error of the store. A client retries it unless the object is damaged.
 func unread(err error) error {
 	if d, ok := errors.AsType[*store.Damage](err); ok {
-		return api.Errorf(api.Internal, "part of the job's output can't be read: %v; %s", d, store.DamageAdvice)
+		return rpc.Errorf(api.Internal, "part of the job's output can't be read: %v; %s", d, store.DamageAdvice)
 	}
-	return api.Errorf(api.Unavailable, "the job's output could not be read: %v; read it again", err)
+	return rpc.Errorf(api.Unavailable, "the job's output could not be read: %v; read it again", err)
 }
 
-func damaged(o *pb.Output, why error) error {
-	return api.Errorf(api.Internal, "part of the job's output can't be read: object %q: %v; submit the job again", o.Object, why)
+func damaged(o *workpb.Output, why error) error {
+	return rpc.Errorf(api.Internal, "part of the job's output can't be read: object %q: %v; submit the job again", o.Object, why)
 }

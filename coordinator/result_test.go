@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/tests/storetest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // result is the data and the error of one read.
@@ -321,12 +322,12 @@ func (w *world) recordsJob(f *fakeWorker, schemas ...string) *pb.Job {
 	job, err := w.client.Submit(w.ctx, spec(), "")
 	w.must(err)
 	p := planOf(int64(len(schemas)))
-	p.Stages[0].Output, p.ResultFormat = pb.OutputKind_OUTPUT_KIND_ARROW, pb.Format_FORMAT_ARROW
+	p.Stages[0].Output, p.ResultFormat = workpb.OutputKind_OUTPUT_KIND_ARROW, pb.Format_FORMAT_ARROW
 	f.credit(uint32(len(schemas)) + 1)
 	f.plan(p)
 	for i, l := range f.grants(len(schemas)) {
 		o := outcome(l, "x")
-		o.Output.Kind = pb.OutputKind_OUTPUT_KIND_ARROW
+		o.Output.Kind = workpb.OutputKind_OUTPUT_KIND_ARROW
 		o.Output.Data = output.Append(output.Append(output.Append(nil, flightData(schemas[i], "")), flightData(fmt.Sprint("batch ", i), "12345678")))
 		f.report(o)
 	}
@@ -387,7 +388,7 @@ func TestClientsGetVerifiedPlainData(t *testing.T) {
 		job, err := w.client.Submit(w.ctx, spec(), "")
 		w.must(err)
 		p := planOf(1)
-		p.Stages[0].Output, p.ResultFormat = pb.OutputKind_OUTPUT_KIND_ARROW, pb.Format_FORMAT_ARROW
+		p.Stages[0].Output, p.ResultFormat = workpb.OutputKind_OUTPUT_KIND_ARROW, pb.Format_FORMAT_ARROW
 		f.credit(2)
 		f.plan(p)
 		body := strings.Repeat("12345678", 20_000)
@@ -395,7 +396,7 @@ func TestClientsGetVerifiedPlainData(t *testing.T) {
 		data, o := w.compressed(schema, batch), outcome(f.grant(), "x")
 		name := output.Name(o.GetRange(), o.GetFence())
 		w.must(s.Create(w.ctx, name, bytes.NewReader(data)))
-		o.Output = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_ARROW, Count: 1, Object: name, ObjectBytes: int64(len(data))}
+		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_ARROW, Count: 1, Object: name, ObjectBytes: int64(len(data))}
 		f.report(o)
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 

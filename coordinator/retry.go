@@ -9,6 +9,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 )
 
@@ -62,7 +64,7 @@ func (l *leader) retry(sj *state.Job) (*pb.RetryJobResponse, error) {
 	case a.Code == ledger.AnswerNothing:
 		return nil, l.nothingToRetry(sj)
 	case a.Code == ledger.AnswerRunning && sj.Reopened == 0:
-		return nil, api.Errorf(api.Conflict, "job %s has not ended: millrace watch %[1]s waits for it", l.names.name(sj.ID))
+		return nil, rpc.Errorf(api.Conflict, "job %s has not ended: millrace watch %[1]s waits for it", l.names.name(sj.ID))
 	case a.Code != ledger.AnswerOK && a.Code != ledger.AnswerRunning:
 		return nil, l.refusal(a, "")
 	}
@@ -71,7 +73,7 @@ func (l *leader) retry(sj *state.Job) (*pb.RetryJobResponse, error) {
 	if sj.Before != nil {
 		response.Folder = wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder()
 		if table := wire.Spec(sj.Spec).GetSink().GetPostgres(); table != nil {
-			response.Folder = api.TableName(table)
+			response.Folder = jobspec.TableName(table)
 		}
 		response.Whole = response.GetFolder() != "" && sj.Combines()
 		for _, g := range sj.Before.Stages {
@@ -106,20 +108,20 @@ func (l *leader) nothingToRetry(sj *state.Job) error {
 	name, left := l.names.name(sj.ID), sj.Letters.Width-sj.Gone.Size
 	switch {
 	case wire.Spec(sj.Spec).GetFollow() != nil:
-		return api.Errorf(api.Conflict, "job %s follows its input: millrace update %[1]s continues it", name)
+		return rpc.Errorf(api.Conflict, "job %s follows its input: millrace update %[1]s continues it", name)
 	case sj.Phase != state.PhaseDone && sj.Settings.Once:
-		return api.Errorf(api.Conflict, "job %s has kept no results (--keep 0): submit it again", name)
+		return rpc.Errorf(api.Conflict, "job %s has kept no results (--keep 0): submit it again", name)
 	case sj.Phase != state.PhaseDone:
-		return api.Errorf(api.Conflict, "job %s can't be continued (it ended during its upload or its commit, or was only to be planned): submit it again", name)
+		return rpc.Errorf(api.Conflict, "job %s can't be continued (it ended during its upload or its commit, or was only to be planned): submit it again", name)
 	case sj.Letters.Width == 0:
-		return api.Errorf(api.Conflict, "job %s has set no record aside: there is nothing to try again", name)
+		return rpc.Errorf(api.Conflict, "job %s has set no record aside: there is nothing to try again", name)
 	case sj.LettersDropped():
-		return api.Errorf(api.Conflict, "the records that job %s had set aside were dropped: submit it again", name)
+		return rpc.Errorf(api.Conflict, "the records that job %s had set aside were dropped: submit it again", name)
 	case sj.Settings.Once:
-		return api.Errorf(api.Conflict, "the result of job %s was streamed and is not kept (--keep 0), so a retry can't add to it: save the bad "+
+		return rpc.Errorf(api.Conflict, "the result of job %s was streamed and is not kept (--keep 0), so a retry can't add to it: save the bad "+
 			"records with millrace dead export, and run them as a new job", name)
 	case left == 0:
-		return api.Errorf(api.Conflict, "all records that job %s had set aside were tried again, and are in its result", name)
+		return rpc.Errorf(api.Conflict, "all records that job %s had set aside were tried again, and are in its result", name)
 	}
-	return api.Errorf(api.Conflict, "job %s set aside only records that are unreadable or marked as bad (%d), which a retry doesn't run: save them with millrace dead export, and correct them", name, left)
+	return rpc.Errorf(api.Conflict, "job %s set aside only records that are unreadable or marked as bad (%d), which a retry doesn't run: save them with millrace dead export, and correct them", name, left)
 }

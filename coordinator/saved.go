@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/coordinator/wire"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A local run has no log, because a log would slow it down. If its job ends unfinished, the run saves
@@ -24,7 +25,7 @@ type Saved struct {
 }
 
 // Save returns the state, and the objects in the store that it needs. Run must have returned.
-func (c *Coordinator) Save() (saved Saved, objects []*pb.Output, err error) {
+func (c *Coordinator) Save() (saved Saved, objects []*workpb.Output, err error) {
 	s := c.owner.replica.State
 	for _, j := range s.Jobs {
 		if j.Consumed() {

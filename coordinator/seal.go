@@ -9,6 +9,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/identity"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // sealBytes is the length of a seal: the first half of an HMAC-SHA256.
@@ -16,7 +17,7 @@ const sealBytes = 16
 
 // leaseRef is a message that names a lease: a grant, a held lease, an outcome or a proof.
 type leaseRef interface {
-	GetFence() *pb.Fence
+	GetFence() *workpb.Fence
 	GetKind() pb.LeaseKind
 	GetRange() *pb.Range
 }
@@ -36,7 +37,7 @@ func (c *Coordinator) sealer(ctx context.Context, worker string) sealer {
 }
 
 // seal adds the seal to a grant.
-func (s sealer) seal(lease *pb.Lease) *pb.Lease {
+func (s sealer) seal(lease *workpb.Lease) *workpb.Lease {
 	if s.keys != nil {
 		lease.Fence.Seal = s.sum(s.keys()[0], lease)
 	}
@@ -70,17 +71,17 @@ func (s sealer) sum(key []byte, lease leaseRef) []byte {
 // A held lease is left out, so the worker stops it. An outcome becomes a hand-back,
 // which the ledger applies only to a live lease of the same worker. So an honest worker
 // whose seal has a retired key gets its acknowledgement, and the batch runs again.
-func (l *leader) dropUnsealed(s *session, request *pb.SessionRequest) {
+func (l *leader) dropUnsealed(s *session, request *workpb.SessionRequest) {
 	voided := 0
 	if a := request.GetAttach(); a != nil {
 		held := len(a.Leases)
-		a.Leases = slices.DeleteFunc(a.Leases, func(h *pb.HeldLease) bool { return !s.sealer.valid(h) })
+		a.Leases = slices.DeleteFunc(a.Leases, func(h *workpb.HeldLease) bool { return !s.sealer.valid(h) })
 		voided = held - len(a.Leases)
 	}
-	for _, outcomes := range [][]*pb.Outcome{request.GetAttach().GetOutcomes(), request.GetOutcomes()} {
+	for _, outcomes := range [][]*workpb.Outcome{request.GetAttach().GetOutcomes(), request.GetOutcomes()} {
 		for i, o := range outcomes {
 			if !s.sealer.valid(o) {
-				outcomes[i] = &pb.Outcome{Fence: o.GetFence(), Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED}
+				outcomes[i] = &workpb.Outcome{Fence: o.GetFence(), Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED}
 				voided++
 			}
 		}

@@ -10,8 +10,10 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func keysOf(keys ...string) func() [][]byte {
@@ -23,18 +25,18 @@ func keysOf(keys ...string) func() [][]byte {
 }
 
 // attachHolding attaches a worker that holds leases.
-func (w *world) attachHolding(name string, held ...*pb.HeldLease) *fakeWorker {
+func (w *world) attachHolding(name string, held ...*workpb.HeldLease) *fakeWorker {
 	w.Helper()
 	f := w.dial()
-	f.handshake(&pb.Attach{Protocol: api.Protocol, Worker: name, Session: 1, Slots: 4, Processors: []string{"command:*"}, Leases: held})
+	f.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: name, Session: 1, Slots: 4, Processors: []string{"command:*"}, Leases: held})
 	return f
 }
 
 func TestTheSealCoversEveryField(t *testing.T) {
 	s := sealer{keysOf("key"), "cert", "w1"}
-	lease := s.seal(&pb.Lease{Fence: &pb.Fence{}, Range: &pb.Range{}})
-	for i, change := range []*pb.Lease{
-		{Kind: 1}, {Fence: &pb.Fence{Log: 1}}, {Fence: &pb.Fence{Term: 1}}, {Fence: &pb.Fence{Lease: 1}}, {Fence: &pb.Fence{Basis: 1}},
+	lease := s.seal(&workpb.Lease{Fence: &workpb.Fence{}, Range: &pb.Range{}})
+	for i, change := range []*workpb.Lease{
+		{Kind: 1}, {Fence: &workpb.Fence{Log: 1}}, {Fence: &workpb.Fence{Term: 1}}, {Fence: &workpb.Fence{Lease: 1}}, {Fence: &workpb.Fence{Basis: 1}},
 		{Range: &pb.Range{Job: 1}}, {Range: &pb.Range{Stage: 1}}, {Range: &pb.Range{From: 1}}, {Range: &pb.Range{To: 1}},
 	} {
 		if proto.Merge(change, lease); s.valid(change) {
@@ -69,9 +71,9 @@ func TestOnlyTheHolderOfALeaseReportsIt(t *testing.T) {
 		w = newWorld(t, net, config)
 		defer w.close()
 		thief = w.dial()
-		thief.handshake(&pb.Attach{
-			Protocol: api.Protocol, Worker: "thief", Session: 2, Slots: 4,
-			Leases: []*pb.HeldLease{heldOf(leases[1])}, Outcomes: []*pb.Outcome{outcome(leases[1], "forged")},
+		thief.handshake(&workpb.Attach{
+			Protocol: protocol.Version, Worker: "thief", Session: 2, Slots: 4,
+			Leases: []*workpb.HeldLease{heldOf(leases[1])}, Outcomes: []*workpb.Outcome{outcome(leases[1], "forged")},
 		})
 		honest = w.attachHolding("honest", heldOf(leases[1]))
 		if len(thief.received.Attached.GetKeep()) != 0 || len(honest.received.Attached.GetKeep()) != 1 {
@@ -109,7 +111,7 @@ func TestAnOutcomeWithStoredLettersIsReportedTwice(t *testing.T) {
 		f.credit(2)
 		f.plan(planOf(2))
 		o := outcome(f.grant(), "small")
-		o.Letters = &pb.Output{Records: 1, Object: output.Name(output.Letters(o.Range), o.Fence)}
+		o.Letters = &workpb.Output{Records: 1, Object: output.Name(output.Letters(o.Range), o.Fence)}
 		for range 2 {
 			f.report(o)
 			if refused := f.ack().GetRefused(); refused != "" {
@@ -121,12 +123,12 @@ func TestAnOutcomeWithStoredLettersIsReportedTwice(t *testing.T) {
 
 func TestAWorkerRestartsWithItsClockSetBack(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
-		startedAt := func(clock uint64) *pb.Attach {
-			return &pb.Attach{Protocol: api.Protocol, Worker: "w1", Incarnation: clock, Session: clock + 1, Slots: 1}
+		startedAt := func(clock uint64) *workpb.Attach {
+			return &workpb.Attach{Protocol: protocol.Version, Worker: "w1", Incarnation: clock, Session: clock + 1, Slots: 1}
 		}
 		first, twin := w.dial(), w.dial()
 		first.handshake(startedAt(3000))
-		twin.send(&pb.SessionRequest{Attach: startedAt(2000)})
+		twin.send(&workpb.SessionRequest{Attach: startedAt(2000)})
 		w.wantError("a second process beside a live one", twin.ended(), api.Conflict)
 		first.hangUp()
 		advance(4 * time.Second) // more than three heartbeats
@@ -140,7 +142,7 @@ func TestRefusedSessionCannotDrainTheWorker(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		w.attach("w1", 1)
 		thief := w.dial()
-		thief.send(&pb.SessionRequest{Attach: &pb.Attach{Protocol: api.Protocol, Worker: "w1", Session: 1, Slots: 1}, Drain: true})
+		thief.send(&workpb.SessionRequest{Attach: &workpb.Attach{Protocol: protocol.Version, Worker: "w1", Session: 1, Slots: 1}, Drain: true})
 		w.wantError("a session with the same number", thief.ended(), api.Stale)
 		if got := w.workers()["w1"].GetState(); got != pb.WorkerState_WORKER_STATE_READY {
 			t.Errorf("got the worker state %v, want READY", got)

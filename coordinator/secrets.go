@@ -11,6 +11,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A program may print its environment, and pages are saved and passed on. So the texts that a page
@@ -20,7 +22,7 @@ import (
 type specRef struct {
 	id     plan.JobID
 	inline []byte
-	stored *pb.Overflow // the large fields; nil for a small spec
+	stored *workpb.Overflow // the large fields; nil for a small spec
 }
 
 func specRefOf(j *state.Job) specRef { return specRef{j.ID, j.Spec, j.StoredSpec()} }
@@ -29,7 +31,7 @@ func specRefOf(j *state.Job) specRef { return specRef{j.ID, j.Spec, j.StoredSpec
 func (l *leader) readSpec(ctx context.Context, ref specRef) (*pb.JobSpec, error) {
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
 	defer cancel()
-	whole, err := l.c.overflows.Context(ctx, &pb.JobContext{Spec: wire.Spec(ref.inline), Overflow: ref.stored})
+	whole, err := l.c.overflows.Context(ctx, &workpb.JobContext{Spec: wire.Spec(ref.inline), Overflow: ref.stored})
 	return whole.GetSpec(), err
 }
 
@@ -67,7 +69,7 @@ type withheld struct {
 
 func (w withheld) take(frame []byte) error {
 	if w.secrets.In(frame) {
-		return api.Errorf(api.Forbidden, "it contains a value of --env, which pages don't show; millrace result prints it")
+		return rpc.Errorf(api.Forbidden, "it contains a value of --env, which pages don't show; millrace result prints it")
 	}
 	return w.resultWriter.take(frame)
 }

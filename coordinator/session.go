@@ -14,7 +14,6 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -22,16 +21,19 @@ import (
 	"github.com/millrace/millrace/coordinator/outbox"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // workerService implements the workers' sessions.
 type workerService struct {
-	pb.UnimplementedWorkerServiceServer
+	workpb.UnimplementedWorkerServiceServer
 	c *Coordinator
 }
 
 // Session serves one worker.
-func (s *workerService) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, pb.SessionResponse]) error {
+func (s *workerService) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, workpb.SessionResponse]) error {
 	l, err := s.c.leading(stream.Context())
 	if err != nil {
 		return err
@@ -50,7 +52,7 @@ type session struct {
 	sealer   sealer
 	unsealed sync.Once // logs the first invalid seal
 
-	out   *pb.SessionResponse // collects orders until the next flush
+	out   *workpb.SessionResponse // collects orders until the next flush
 	known knownJobs
 	left  bool // the worker is draining
 }
@@ -71,12 +73,12 @@ type sharedInputs struct {
 	stage uint32
 }
 
-func sharedInputsOf(lease *pb.Lease, sj *state.Job) sharedInputs {
+func sharedInputsOf(lease *workpb.Lease, sj *state.Job) sharedInputs {
 	if lease.Kind != plan.KindProcess {
 		return sharedInputs{}
 	}
 	reads := plan.Reads(sj.Plan, int(lease.Range.Stage))
-	if len(reads) == 0 || slices.ContainsFunc(reads, func(r *pb.Read) bool { return r.Mode == pb.ReadMode_READ_MODE_FORWARD }) {
+	if len(reads) == 0 || slices.ContainsFunc(reads, func(r *workpb.Read) bool { return r.Mode == workpb.ReadMode_READ_MODE_FORWARD }) {
 		return sharedInputs{}
 	}
 	return sharedInputs{sj.Basis, lease.Range.Stage}
@@ -84,12 +86,12 @@ func sharedInputsOf(lease *pb.Lease, sj *state.Job) sharedInputs {
 
 // sessionStream is the stream of a session.
 type sessionStream interface {
-	Recv() (*pb.SessionRequest, error)
-	Send(*pb.SessionResponse) error
+	Recv() (*workpb.SessionRequest, error)
+	Send(*workpb.SessionResponse) error
 }
 
 // receiveWhole returns a worker's next request, and joins it if it comes in pieces.
-func receiveWhole(stream sessionStream) (*pb.SessionRequest, error) {
+func receiveWhole(stream sessionStream) (*workpb.SessionRequest, error) {
 	var joined []byte
 	for {
 		m, err := stream.Recv()
@@ -97,17 +99,17 @@ func receiveWhole(stream sessionStream) (*pb.SessionRequest, error) {
 		case err != nil || joined == nil && len(m.GetPiece()) == 0:
 			return m, err
 		case len(m.GetPiece()) == 0:
-			return nil, api.Errorf(api.Invalid, "the worker sent a request between the pieces of another one")
-		case len(joined)+len(m.GetPiece()) > api.MaxMessageBytes:
-			return nil, api.Errorf(api.Full, "the worker sent a request of more than %d bytes", api.MaxMessageBytes)
+			return nil, rpc.Errorf(api.Invalid, "the worker sent a request between the pieces of another one")
+		case len(joined)+len(m.GetPiece()) > protocol.MaxMessageBytes:
+			return nil, rpc.Errorf(api.Full, "the worker sent a request of more than %d bytes", protocol.MaxMessageBytes)
 		}
 		if joined = append(joined, m.GetPiece()...); m.GetLastPiece() {
 			break
 		}
 	}
-	whole := &pb.SessionRequest{}
+	whole := &workpb.SessionRequest{}
 	if err := proto.Unmarshal(joined, whole); err != nil {
-		return nil, api.Errorf(api.Internal, "decode the pieces of a worker's request: %v", err)
+		return nil, rpc.Errorf(api.Internal, "decode the pieces of a worker's request: %v", err)
 	}
 	return whole, nil
 }
@@ -158,7 +160,7 @@ func (l *leader) readSession(ctx context.Context, s *session, stream sessionStre
 			return err
 		}
 		if request.GetAttach() != nil {
-			return api.Errorf(api.Invalid, "worker %s attached twice in one session; only the first message may", s.worker)
+			return rpc.Errorf(api.Invalid, "worker %s attached twice in one session; only the first message may", s.worker)
 		}
 		l.dropUnsealed(s, request)
 		if err := l.handleRequest(ctx, s, request); err != nil {
@@ -169,7 +171,7 @@ func (l *leader) readSession(ctx context.Context, s *session, stream sessionStre
 
 // handleRequest converts a message to events in the session's goroutine, and queues them for the
 // owner.
-func (l *leader) handleRequest(ctx context.Context, s *session, request *pb.SessionRequest) error {
+func (l *leader) handleRequest(ctx context.Context, s *session, request *workpb.SessionRequest) error {
 	events := wire.Events(s.worker, s.number, request)
 	if len(events) == 0 {
 		return nil
@@ -223,14 +225,14 @@ func (l *leader) attach(s *session, e ledger.WorkerAttached) {
 func (l *leader) attached(e ledger.Attached) {
 	s := l.arriving
 	if before := l.sessions[e.Worker]; before != nil {
-		before.end(api.Errorf(api.Stale, "worker %s has begun a newer session, %d", e.Worker, e.Session))
+		before.end(rpc.Errorf(api.Stale, "worker %s has begun a newer session, %d", e.Worker, e.Session))
 	}
 	l.sessions[e.Worker] = s
 	k := l.fleet.of(e.Worker)
 	k.stopProbe()
 	k.intro = s.intro
-	answer := &pb.Attached{
-		Version: l.c.config.Version, Protocol: api.Protocol, Term: uint64(e.Term), Lease: durationpb.New(e.Lease), Heartbeat: durationpb.New(e.Heartbeat),
+	answer := &workpb.Attached{
+		Version: l.c.config.Version, Protocol: protocol.Version, Term: uint64(e.Term), Lease: durationpb.New(e.Lease), Heartbeat: durationpb.New(e.Heartbeat),
 		Store: l.c.config.StoreURL, StoreProbe: l.c.probe, StorePrivate: l.c.config.PrivateStore,
 	}
 	for _, f := range e.Keep {
@@ -269,14 +271,14 @@ func (l *leader) refused(e ledger.RefuseSession) {
 	}
 	switch e.Kind {
 	case workers.RefusedTaken:
-		s.end(api.Errorf(api.Conflict, "the name %s is taken by a worker at %s, and this one is at %s; give one of them another name, or stop one",
+		s.end(rpc.Errorf(api.Conflict, "the name %s is taken by a worker at %s, and this one is at %s; give one of them another name, or stop one",
 			e.Worker, l.fleet.of(e.Worker).intro.peer, s.intro.peer))
 	case workers.RefusedOwned:
-		s.end(api.Errorf(api.Conflict, "the name %s is taken: %s; choose another --name, or stop that worker", e.Worker, e.Reason))
+		s.end(rpc.Errorf(api.Conflict, "the name %s is taken: %s; choose another --name, or stop that worker", e.Worker, e.Reason))
 	case workers.RefusedFull:
-		s.end(api.Errorf(api.Full, "worker %s: %s (the coordinator's --max-workers); try again later", e.Worker, e.Reason))
+		s.end(rpc.Errorf(api.Full, "worker %s: %s (the coordinator's --max-workers); try again later", e.Worker, e.Reason))
 	default:
-		s.end(api.Errorf(api.Stale, "session %d of worker %s is refused: %s", e.Session, e.Worker, e.Reason))
+		s.end(rpc.Errorf(api.Stale, "session %d of worker %s is refused: %s", e.Session, e.Worker, e.Reason))
 	}
 }
 

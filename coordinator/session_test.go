@@ -13,37 +13,39 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestSessionMustBeginWithAnAttach(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
-		good := func(change func(*pb.Attach)) *pb.SessionRequest {
-			a := &pb.Attach{Protocol: api.Protocol, Worker: "w", Session: 1, Slots: 1}
+		good := func(change func(*workpb.Attach)) *workpb.SessionRequest {
+			a := &workpb.Attach{Protocol: protocol.Version, Worker: "w", Session: 1, Slots: 1}
 			change(a)
-			return &pb.SessionRequest{Attach: a}
+			return &workpb.SessionRequest{Attach: a}
 		}
-		for what, first := range map[string]*pb.SessionRequest{
-			"a heartbeat":      {Heartbeat: &pb.Heartbeat{Sequence: 1}},
+		for what, first := range map[string]*workpb.SessionRequest{
+			"a heartbeat":      {Heartbeat: &workpb.Heartbeat{Sequence: 1}},
 			"an empty message": {},
-			"no name":          good(func(a *pb.Attach) { a.Worker = "" }),
-			"no session":       good(func(a *pb.Attach) { a.Session = 0 }),
-			"no slots":         good(func(a *pb.Attach) { a.Slots = 0 }),
-			"too many slots":   good(func(a *pb.Attach) { a.Slots = 5000 }),
-			"a long label":     good(func(a *pb.Attach) { a.Labels = map[string]string{"a": string(make([]byte, 64))} }),
+			"no name":          good(func(a *workpb.Attach) { a.Worker = "" }),
+			"no session":       good(func(a *workpb.Attach) { a.Session = 0 }),
+			"no slots":         good(func(a *workpb.Attach) { a.Slots = 0 }),
+			"too many slots":   good(func(a *workpb.Attach) { a.Slots = 5000 }),
+			"a long label":     good(func(a *workpb.Attach) { a.Labels = map[string]string{"a": string(make([]byte, 64))} }),
 		} {
 			f := w.dial()
 			f.send(first)
 			w.wantError(what, f.ended(), api.Invalid)
 		}
 		f := w.attach("w", 1)
-		f.send(good(func(*pb.Attach) {}))
+		f.send(good(func(*workpb.Attach) {}))
 		w.wantError("a second attach", f.ended(), api.Invalid)
 	})
 }
 
 // heldOf returns a lease as its worker reports it while it runs.
-func heldOf(l *pb.Lease) *pb.HeldLease {
-	return &pb.HeldLease{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Slots: l.GetSlots(), Started: true}
+func heldOf(l *workpb.Lease) *workpb.HeldLease {
+	return &workpb.HeldLease{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Slots: l.GetSlots(), Started: true}
 }
 
 func TestHeartbeatIsAnswered(t *testing.T) {
@@ -53,7 +55,7 @@ func TestHeartbeatIsAnswered(t *testing.T) {
 			t.Errorf("got %v, want the default lease and heartbeat, and a term", a)
 		}
 		for i := range uint64(3) {
-			f.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: i + 1}})
+			f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: i + 1}})
 			f.receiveUntil(func() bool { return f.received.Heartbeat == i+1 })
 		}
 	})
@@ -67,16 +69,16 @@ func TestNewerSessionTakesOver(t *testing.T) {
 		held := old.grant()
 
 		newer := w.dial()
-		newer.handshake(&pb.Attach{
-			Protocol: api.Protocol, Worker: "w", Session: 2, Slots: 1, Processors: []string{"command:*"},
-			Leases: []*pb.HeldLease{heldOf(held)},
+		newer.handshake(&workpb.Attach{
+			Protocol: protocol.Version, Worker: "w", Session: 2, Slots: 1, Processors: []string{"command:*"},
+			Leases: []*workpb.HeldLease{heldOf(held)},
 		})
 		w.wantError("the previous session", old.ended(), api.Stale)
 		if keep := newer.received.Attached.GetKeep(); len(keep) != 1 || keep[0].GetLease() != held.GetFence().GetLease() {
 			t.Errorf("the lease that the worker holds is not kept: %v", newer.received.Attached)
 		}
 		stale := w.dial()
-		stale.send(&pb.SessionRequest{Attach: &pb.Attach{Protocol: api.Protocol, Worker: "w", Session: 1, Slots: 1}})
+		stale.send(&workpb.SessionRequest{Attach: &workpb.Attach{Protocol: protocol.Version, Worker: "w", Session: 1, Slots: 1}})
 		w.wantError("an older session", stale.ended(), api.Stale)
 
 		o := outcome(held, "")
@@ -118,7 +120,7 @@ func TestWorkerThatDoesNotReadIsDisconnected(t *testing.T) {
 		f.credit(4_000)
 		// The worker stops reading, and each heartbeat queues another answer.
 		for i := range 200 {
-			if f.stream.Send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: uint64(i)}}) != nil {
+			if f.stream.Send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: uint64(i)}}) != nil {
 				break
 			}
 			synctest.Wait()
@@ -148,7 +150,7 @@ func TestHealthAndReflection(t *testing.T) {
 		for _, s := range answer.GetListServicesResponse().GetService() {
 			served[s.GetName()] = true
 		}
-		if !served["millrace.v1.JobService"] || !served["millrace.v1.WorkerService"] || !served["grpc.health.v1.Health"] {
+		if !served["millrace.v1.JobService"] || !served["millrace.work.v1.WorkerService"] || !served["grpc.health.v1.Health"] {
 			t.Errorf("reflection lists only %v", served)
 		}
 		w.must(stream.CloseSend())
@@ -213,7 +215,7 @@ func TestReturningWorkerLearnsOfEndedJobs(t *testing.T) {
 		_, err := w.client.Cancel(w.ctx, ended.GetId(), "")
 		w.must(err)
 		back := w.dial()
-		back.handshake(&pb.Attach{Protocol: api.Protocol, Worker: "w", Session: 2, Slots: 1, Jobs: []uint64{first, second, 99}})
+		back.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: "w", Session: 2, Slots: 1, Jobs: []uint64{first, second, 99}})
 		back.receiveUntil(func() bool { return len(back.received.EndedJobs) > 1 })
 		if got := back.received.EndedJobs; !slices.Equal(got, []uint64{first, 99}) {
 			t.Errorf("got the ended jobs %v, want %d and 99 (%s still runs)", got, first, lives.GetId())
@@ -231,12 +233,12 @@ func TestJobEndGoesOnlyToWorkersWithItsData(t *testing.T) {
 		had.hangUp()
 		synctest.Wait()
 		back := w.dial()
-		back.handshake(&pb.Attach{Protocol: api.Protocol, Worker: "had", Session: 2, Slots: 1, Jobs: []uint64{number}})
+		back.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: "had", Session: 2, Slots: 1, Jobs: []uint64{number}})
 		idle := w.attach("idle", 1)
 		_, err := w.client.Cancel(w.ctx, job.GetId(), "")
 		w.must(err)
 		back.receiveUntil(func() bool { return slices.Equal(back.received.EndedJobs, []uint64{number}) })
-		idle.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: 1}})
+		idle.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
 		idle.receiveUntil(func() bool { return idle.received.Heartbeat == 1 })
 		if len(idle.received.EndedJobs) > 0 {
 			t.Errorf("a worker without data of the job got the ended jobs %v", idle.received.EndedJobs)
@@ -250,21 +252,21 @@ func TestALargePlanArrivesInPieces(t *testing.T) {
 		o := outcome(f.grant(), "")
 		o.Plan = planOf(1)
 		o.Plan.Stages[0].Reason = strings.Repeat("r", 5<<20) // more than gRPC reads at once
-		encoded, err := proto.Marshal(&pb.SessionRequest{Outcomes: []*pb.Outcome{o}})
+		encoded, err := proto.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
 		w.must(err)
-		for piece := range slices.Chunk(encoded, api.MaxPieceBytes) {
-			f.send(&pb.SessionRequest{Piece: piece, LastPiece: len(piece) < api.MaxPieceBytes})
+		for piece := range slices.Chunk(encoded, protocol.MaxPieceBytes) {
+			f.send(&workpb.SessionRequest{Piece: piece, LastPiece: len(piece) < protocol.MaxPieceBytes})
 		}
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_RUNNING)
 
-		f.send(&pb.SessionRequest{Piece: encoded[:1]})
+		f.send(&workpb.SessionRequest{Piece: encoded[:1]})
 		f.credit(1)
 		w.wantError("a request between pieces", f.ended(), api.Invalid)
 	})
 }
 
 func TestPiecesAreLimited(t *testing.T) {
-	piece := &pb.SessionRequest{Piece: make([]byte, api.MaxPieceBytes)}
+	piece := &workpb.SessionRequest{Piece: make([]byte, protocol.MaxPieceBytes)}
 	if _, err := receiveWhole(repeating{request: piece}); err == nil || api.CodeOf(err) != api.Full {
 		t.Errorf("endless pieces: got %v, want Full", err)
 	}
@@ -273,7 +275,7 @@ func TestPiecesAreLimited(t *testing.T) {
 // repeating is a session whose worker sends one request again and again.
 type repeating struct {
 	sessionStream
-	request *pb.SessionRequest
+	request *workpb.SessionRequest
 }
 
-func (r repeating) Recv() (*pb.SessionRequest, error) { return r.request, nil }
+func (r repeating) Recv() (*workpb.SessionRequest, error) { return r.request, nil }

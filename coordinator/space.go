@@ -5,10 +5,11 @@ import (
 	"syscall"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 )
 
-var errStoreFull = api.Errorf(api.Full, "there is no room for this job in the coordinator's store (--store): "+
+var errStoreFull = rpc.Errorf(api.Full, "there is no room for this job in the coordinator's store (--store): "+
 	"remove jobs (millrace cancel, then millrace rm), or free space on its disk")
 
 // isFull reports whether an error comes from a full disk.

@@ -13,7 +13,9 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // lasting returns the config of a coordinator that keeps its log in a store.
@@ -60,9 +62,9 @@ func TestJobsOutliveTheirCoordinator(t *testing.T) {
 			t.Errorf("got the worker %v, want it away", got)
 		}
 		back := w.dial() // the worker has finished one lease, and runs the other
-		back.handshake(&pb.Attach{
-			Protocol: api.Protocol, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"},
-			Leases: []*pb.HeldLease{heldOf(leases[2])}, Outcomes: []*pb.Outcome{outcome(leases[1], "b")},
+		back.handshake(&workpb.Attach{
+			Protocol: protocol.Version, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"},
+			Leases: []*workpb.HeldLease{heldOf(leases[2])}, Outcomes: []*workpb.Outcome{outcome(leases[1], "b")},
 		})
 		if kept := back.received.Attached.GetKeep(); len(kept) != 1 {
 			t.Errorf("got %v, want one lease kept", back.received.Attached)
@@ -134,8 +136,8 @@ func TestStandbyTakesOver(t *testing.T) {
 			t.Errorf("the failover took %v, want at most 2s", took)
 		}
 		back := second.dial()
-		back.handshake(&pb.Attach{
-			Protocol: api.Protocol, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"}, Leases: []*pb.HeldLease{heldOf(leases[1])},
+		back.handshake(&workpb.Attach{
+			Protocol: protocol.Version, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"}, Leases: []*workpb.HeldLease{heldOf(leases[1])},
 		})
 		if kept := back.received.Attached.GetKeep(); len(kept) != 1 {
 			t.Errorf("got %v, want one lease kept", back.received.Attached)

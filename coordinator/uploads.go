@@ -17,8 +17,12 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // progressEvery is how often an upload reports to the ledger that it is alive.
@@ -26,25 +30,25 @@ const progressEvery = 10 * time.Second
 
 // checkUploads validates the uploads that a submission declares.
 func checkUploads(files []*pb.Upload, most int64) error {
-	if len(files) > api.MaxFiles {
-		return api.Errorf(api.Invalid, "%d files are to be uploaded; at most %d are allowed", len(files), api.MaxFiles)
+	if len(files) > jobspec.MaxFiles {
+		return rpc.Errorf(api.Invalid, "%d files are to be uploaded; at most %d are allowed", len(files), jobspec.MaxFiles)
 	}
 	left := most
 	for i, f := range files {
 		same := int(f.GetSameAs())
 		switch {
-		case !filepath.IsAbs(f.GetPath()), f.GetName() == "", max(len(f.GetPath()), len(f.GetName()), len(f.GetTableName())) > api.MaxPathBytes:
-			return api.Errorf(api.Invalid, "upload %d (%q) needs an absolute path and a name, of at most %d bytes each", i, api.Clip(f.GetPath(), maxNameShown), api.MaxPathBytes)
+		case !filepath.IsAbs(f.GetPath()), f.GetName() == "", max(len(f.GetPath()), len(f.GetName()), len(f.GetTableName())) > jobspec.MaxPathBytes:
+			return rpc.Errorf(api.Invalid, "upload %d (%q) needs an absolute path and a name, of at most %d bytes each", i, protocol.Clip(f.GetPath(), maxNameShown), jobspec.MaxPathBytes)
 		case strings.ContainsRune(f.GetPath()+f.GetName(), 0):
-			return api.Errorf(api.Invalid, "upload %d (%q) has a NUL byte in its path or name", i, api.Clip(f.GetPath(), maxNameShown))
+			return rpc.Errorf(api.Invalid, "upload %d (%q) has a NUL byte in its path or name", i, protocol.Clip(f.GetPath(), maxNameShown))
 		case len(f.GetSha256()) != 0 && len(f.GetSha256()) != sha256.Size:
-			return api.Errorf(api.Invalid, "the SHA-256 of %s has %d bytes; it must have %d", f.GetPath(), len(f.GetSha256()), sha256.Size)
+			return rpc.Errorf(api.Invalid, "the SHA-256 of %s has %d bytes; it must have %d", f.GetPath(), len(f.GetSha256()), sha256.Size)
 		case f.GetProgram() && !filepath.IsLocal(f.GetName()):
-			return api.Errorf(api.Invalid, "%s can't be uploaded for programs: its name %q leads out of the folder that they run in", f.GetPath(), f.GetName())
+			return rpc.Errorf(api.Invalid, "%s can't be uploaded for programs: its name %q leads out of the folder that they run in", f.GetPath(), f.GetName())
 		case f.GetSizeBytes() < 0, same > i, same > 0 && (files[same-1].GetSameAs() > 0 || files[same-1].GetSizeBytes() != f.GetSizeBytes()):
-			return api.Errorf(api.Invalid, "the upload of %s is invalid: it declares %d bytes and the same content as upload %d", f.GetPath(), f.GetSizeBytes(), same-1)
+			return rpc.Errorf(api.Invalid, "the upload of %s is invalid: it declares %d bytes and the same content as upload %d", f.GetPath(), f.GetSizeBytes(), same-1)
 		case same == 0 && f.GetSizeBytes() > left:
-			return api.Errorf(api.Invalid, "the files to be uploaded are larger than the %d bytes that a job may have (the coordinator's --max-upload): "+
+			return rpc.Errorf(api.Invalid, "the files to be uploaded are larger than the %d bytes that a job may have (the coordinator's --max-upload): "+
 				"put them where workers see them, or in several jobs", most)
 		case same == 0:
 			left -= f.GetSizeBytes()
@@ -90,9 +94,9 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 	case err != nil:
 		return err
 	case files == nil:
-		return api.Errorf(api.Conflict, "job %s waits for no files: it has them all, or has ended", u.l.names.name(u.job))
+		return rpc.Errorf(api.Conflict, "job %s waits for no files: it has them all, or has ended", u.l.names.name(u.job))
 	case int(u.at) >= len(files) || files[u.at].GetSameAs() > 0:
-		return api.Errorf(api.Invalid, "job %s waits for no upload %d", u.l.names.name(u.job), u.at)
+		return rpc.Errorf(api.Invalid, "job %s waits for no upload %d", u.l.names.name(u.job), u.at)
 	}
 	u.file = files[u.at]
 	in, name := u.l.c.config.Store, output.UploadName(uint64(u.job), int(u.at))
@@ -109,9 +113,9 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 	case errors.Is(err, store.ErrExists):
 		return nil
 	case errors.Is(err, output.ErrUploadDiffers):
-		return api.Errorf(api.Invalid, "%s has changed since the job was submitted: submit it again", u.file.GetPath())
+		return rpc.Errorf(api.Invalid, "%s has changed since the job was submitted: submit it again", u.file.GetPath())
 	case isFull(err):
-		return api.Errorf(api.Full, "there is no room for %s in the coordinator's store: %v", u.file.GetPath(), err)
+		return rpc.Errorf(api.Full, "there is no room for %s in the coordinator's store: %v", u.file.GetPath(), err)
 	}
 	return err
 }
@@ -141,7 +145,7 @@ func (u *upload) stored(ctx context.Context, name string) (bool, error) {
 func (u *upload) jobEnds(ctx context.Context, sub *subscriber) error {
 	select {
 	case <-sub.ended:
-		return api.Errorf(api.Conflict, "job %s has ended, and takes no more files", u.l.names.name(u.job))
+		return rpc.Errorf(api.Conflict, "job %s has ended, and takes no more files", u.l.names.name(u.job))
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
@@ -176,23 +180,23 @@ func (u *upload) reportAlive() {
 }
 
 func (u *upload) changed() error {
-	return api.Errorf(api.Invalid, "%s does not have the %d bytes that it had when the job was submitted", u.file.GetPath(), u.file.GetSizeBytes())
+	return rpc.Errorf(api.Invalid, "%s does not have the %d bytes that it had when the job was submitted", u.file.GetPath(), u.file.GetSizeBytes())
 }
 
 // uploads returns the files that a job waits for, or nil if it doesn't wait.
 func (l *leader) uploads(ctx context.Context, id plan.JobID) ([]*pb.Upload, error) {
-	listed, err := askJob(ctx, l, id, func(sj *state.Job) (*pb.JobContext, error) {
+	listed, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
 		if !sj.Uploading {
 			return nil, nil
 		}
 		l.job(id).learnUploads(sj)
-		return &pb.JobContext{Uploads: l.job(id).uploads, Overflow: sj.StoredSpec()}, nil
+		return &workpb.JobContext{Uploads: l.job(id).uploads, Overflow: sj.StoredSpec()}, nil
 	})
 	if err != nil {
 		return nil, err
 	}
 	if listed, err = l.c.overflows.Context(ctx, listed); errors.Is(err, store.ErrDamaged) {
-		return nil, api.Errorf(api.Conflict, "job %s: %v; submit it again", l.names.name(id), err)
+		return nil, rpc.Errorf(api.Conflict, "job %s: %v; submit it again", l.names.name(id), err)
 	}
 	return listed.GetUploads(), err
 }
@@ -233,7 +237,7 @@ func (c *Coordinator) arrived(ctx context.Context, id plan.JobID, files []*pb.Up
 	}
 	for i, f := range files {
 		if f.GetSameAs() == 0 && !stored[i] {
-			return api.Errorf(api.Conflict, "%s is not uploaded yet", f.GetPath())
+			return rpc.Errorf(api.Conflict, "%s is not uploaded yet", f.GetPath())
 		}
 	}
 	return nil

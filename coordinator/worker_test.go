@@ -11,7 +11,9 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // fakeWorker is a worker's end of a session, driven by a test. The coordinator's orders collect in
@@ -19,44 +21,44 @@ import (
 type fakeWorker struct {
 	*world
 	name     string
-	stream   grpc.BidiStreamingClient[pb.SessionRequest, pb.SessionResponse]
+	stream   grpc.BidiStreamingClient[workpb.SessionRequest, workpb.SessionResponse]
 	hangUp   func()
-	received pb.SessionResponse
-	contexts map[string]*pb.JobContext
+	received workpb.SessionResponse
+	contexts map[string]*workpb.JobContext
 }
 
 // dial opens a session, and sends nothing.
 func (w *world) dial() *fakeWorker {
 	w.Helper()
 	ctx, cancel := context.WithCancel(w.ctx)
-	stream, err := pb.NewWorkerServiceClient(w.conn).Session(ctx)
+	stream, err := workpb.NewWorkerServiceClient(w.conn).Session(ctx)
 	w.must(err)
-	return &fakeWorker{world: w, stream: stream, hangUp: cancel, contexts: make(map[string]*pb.JobContext)}
+	return &fakeWorker{world: w, stream: stream, hangUp: cancel, contexts: make(map[string]*workpb.JobContext)}
 }
 
 // attach opens a session for a worker that can run every job.
 func (w *world) attach(name string, session uint64) *fakeWorker {
 	w.Helper()
 	f := w.dial()
-	f.handshake(&pb.Attach{Protocol: api.Protocol, Worker: name, Session: session, Slots: 4096, MemoryBytes: 1 << 30, Processors: []string{"sql", "command:*"}})
+	f.handshake(&workpb.Attach{Protocol: protocol.Version, Worker: name, Session: session, Slots: 4096, MemoryBytes: 1 << 30, Processors: []string{"sql", "command:*"}})
 	return f
 }
 
-func (f *fakeWorker) handshake(a *pb.Attach) {
+func (f *fakeWorker) handshake(a *workpb.Attach) {
 	f.Helper()
 	f.name = a.GetWorker()
-	f.send(&pb.SessionRequest{Attach: a})
+	f.send(&workpb.SessionRequest{Attach: a})
 	f.receiveUntil(func() bool { return f.received.Attached != nil })
 }
 
-func (f *fakeWorker) send(r *pb.SessionRequest) {
+func (f *fakeWorker) send(r *workpb.SessionRequest) {
 	f.Helper()
 	f.must(f.stream.Send(r))
 }
 
 func (f *fakeWorker) credit(leases uint32) {
 	f.Helper()
-	f.send(&pb.SessionRequest{Credit: &pb.Credit{Leases: leases}})
+	f.send(&workpb.SessionRequest{Credit: &workpb.Credit{Leases: leases}})
 }
 
 // receiveUntil reads messages until a condition holds.
@@ -75,12 +77,12 @@ func (f *fakeWorker) receiveUntil(enough func() bool) {
 func (f *fakeWorker) catchUp() {
 	f.Helper()
 	sequence := f.received.Heartbeat + 1
-	f.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: sequence}})
+	f.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: sequence}})
 	f.receiveUntil(func() bool { return f.received.Heartbeat >= sequence })
 }
 
 // record merges a message into received.
-func (f *fakeWorker) record(m *pb.SessionResponse) {
+func (f *fakeWorker) record(m *workpb.SessionResponse) {
 	if m.Attached != nil {
 		f.received.Attached = m.Attached
 	}
@@ -102,7 +104,7 @@ func (f *fakeWorker) record(m *pb.SessionResponse) {
 }
 
 // grant takes the next lease.
-func (f *fakeWorker) grant() *pb.Lease {
+func (f *fakeWorker) grant() *workpb.Lease {
 	f.Helper()
 	f.receiveUntil(func() bool { return len(f.received.Grants) > 0 })
 	l := f.received.Grants[0]
@@ -114,9 +116,9 @@ func (f *fakeWorker) grant() *pb.Lease {
 }
 
 // grants takes the next n leases.
-func (f *fakeWorker) grants(n int) []*pb.Lease {
+func (f *fakeWorker) grants(n int) []*workpb.Lease {
 	f.Helper()
-	var leases []*pb.Lease
+	var leases []*workpb.Lease
 	for range n {
 		leases = append(leases, f.grant())
 	}
@@ -124,7 +126,7 @@ func (f *fakeWorker) grants(n int) []*pb.Lease {
 }
 
 // ack takes the next acknowledgement.
-func (f *fakeWorker) ack() *pb.OutcomeAck {
+func (f *fakeWorker) ack() *workpb.OutcomeAck {
 	f.Helper()
 	f.receiveUntil(func() bool { return len(f.received.Acks) > 0 })
 	a := f.received.Acks[0]
@@ -133,7 +135,7 @@ func (f *fakeWorker) ack() *pb.OutcomeAck {
 }
 
 // done reports a lease as done, and waits for the acknowledgement.
-func (f *fakeWorker) done(l *pb.Lease, content string) {
+func (f *fakeWorker) done(l *workpb.Lease, content string) {
 	f.Helper()
 	f.report(outcome(l, content))
 	if a := f.ack(); a.GetRefused() != "" {
@@ -141,21 +143,21 @@ func (f *fakeWorker) done(l *pb.Lease, content string) {
 	}
 }
 
-func (f *fakeWorker) report(o ...*pb.Outcome) {
+func (f *fakeWorker) report(o ...*workpb.Outcome) {
 	f.Helper()
-	f.send(&pb.SessionRequest{Outcomes: o})
+	f.send(&workpb.SessionRequest{Outcomes: o})
 }
 
 // outcome returns a done outcome. It has an inline output unless content is empty.
-func outcome(l *pb.Lease, content string) *pb.Outcome {
-	o := &pb.Outcome{
+func outcome(l *workpb.Lease, content string) *workpb.Outcome {
+	o := &workpb.Outcome{
 		Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(),
 		Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Elapsed: durationpb.New(1e6),
 		Counters: &pb.Counters{RecordsIn: l.GetRange().GetTo() - l.GetRange().GetFrom(), RecordsOut: 1},
 	}
 	if content != "" {
-		o.Output = &pb.Output{
-			Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Bytes: int64(len(content)), Records: 1, Count: 1, Data: framed(content),
+		o.Output = &workpb.Output{
+			Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: int64(len(content)), Records: 1, Count: 1, Data: framed(content),
 		}
 	}
 	return o
@@ -172,7 +174,7 @@ func framed(content string) []byte {
 }
 
 // stored is like outcome, but writes the output to the store.
-func (f *fakeWorker) stored(l *pb.Lease, content string) *pb.Outcome {
+func (f *fakeWorker) stored(l *workpb.Lease, content string) *workpb.Outcome {
 	f.Helper()
 	o := outcome(l, content)
 	name := output.Name(l.GetRange(), l.GetFence())
@@ -182,7 +184,7 @@ func (f *fakeWorker) stored(l *pb.Lease, content string) *pb.Outcome {
 }
 
 // plan answers a planning lease.
-func (f *fakeWorker) plan(p *pb.Plan) {
+func (f *fakeWorker) plan(p *workpb.Plan) {
 	f.Helper()
 	l := f.grant()
 	if l.GetKind() != pb.LeaseKind_LEASE_KIND_PLAN {

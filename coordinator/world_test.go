@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Addresses of coordinators in the in-memory network.
@@ -142,17 +143,17 @@ func spec(change ...func(*pb.JobSpec)) *pb.JobSpec {
 }
 
 // planOf returns a one-stage plan with one position in each batch.
-func planOf(batches int64) *pb.Plan {
-	return &pb.Plan{
-		Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: batches, Records: batches}},
-		Stages: []*pb.StagePlan{{
+func planOf(batches int64) *workpb.Plan {
+	return &workpb.Plan{
+		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: batches, Records: batches}},
+		Stages: []*workpb.StagePlan{{
 			Name:   "cat",
-			Input:  pb.StageInput_STAGE_INPUT_SOURCE,
-			Cut:    &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: batches},
-			Output: pb.OutputKind_OUTPUT_KIND_BYTES,
+			Input:  workpb.StageInput_STAGE_INPUT_SOURCE,
+			Cut:    &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: batches},
+			Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
 		}},
 		ResultFormat:  pb.Format_FORMAT_LINES,
-		ResultColumns: []*pb.Column{{Name: "line", Type: "VARCHAR"}},
+		ResultColumns: []*workpb.Column{{Name: "line", Type: "VARCHAR"}},
 		Notes:         []string{"planned by a test"},
 	}
 }

@@ -8,9 +8,9 @@ import (
 	"os"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/worker"
 )
 
@@ -19,7 +19,7 @@ import (
 func run(f worker.Function, lines ...string) {
 	ctx := context.Background()
 	jobFile := strings.Join(lines, "\n") + "\nstages: [{function: " + f.Name() + "}]"
-	spec := must(api.ParseJob([]byte(jobFile), "job.yaml"))
+	spec := must(jobspec.ParseJob([]byte(jobFile), "job.yaml"))
 
 	folder := must(os.MkdirTemp("", "millrace-example-"))
 	defer os.RemoveAll(folder)

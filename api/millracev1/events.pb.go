@@ -463,9 +463,7 @@ type Summary struct {
 	// Present if the job ran in the client's own process.
 	Local *LocalRun `protobuf:"bytes,6,opt,name=local,proto3" json:"local,omitempty"`
 	// Present if the command retried the job.
-	Retry *RetryOutcome `protobuf:"bytes,7,opt,name=retry,proto3" json:"retry,omitempty"`
-	// Present if the command only planned the job (--explain).
-	Explanation   *ExplainJobResponse `protobuf:"bytes,8,opt,name=explanation,proto3" json:"explanation,omitempty"`
+	Retry         *RetryOutcome `protobuf:"bytes,7,opt,name=retry,proto3" json:"retry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -545,13 +543,6 @@ func (x *Summary) GetLocal() *LocalRun {
 func (x *Summary) GetRetry() *RetryOutcome {
 	if x != nil {
 		return x.Retry
-	}
-	return nil
-}
-
-func (x *Summary) GetExplanation() *ExplainJobResponse {
-	if x != nil {
-		return x.Explanation
 	}
 	return nil
 }
@@ -779,7 +770,7 @@ var File_millrace_v1_events_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_events_proto_rawDesc = "" +
 	"\n" +
-	"\x18millrace/v1/events.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x19millrace/v1/session.proto\"\xa5\x03\n" +
+	"\x18millrace/v1/events.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\"\xa5\x03\n" +
 	"\x05Event\x12.\n" +
 	"\x04time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12.\n" +
 	"\bprogress\x18\x02 \x01(\v2\x10.millrace.v1.JobH\x00R\bprogress\x123\n" +
@@ -802,7 +793,7 @@ const file_millrace_v1_events_proto_rawDesc = "" +
 	"\areasons\x18\x01 \x03(\tR\areasons\".\n" +
 	"\x04Note\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x12\n" +
-	"\x04hint\x18\x02 \x01(\bR\x04hint\"\xed\x02\n" +
+	"\x04hint\x18\x02 \x01(\bR\x04hint\"\xaa\x02\n" +
 	"\aSummary\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x1d\n" +
@@ -811,8 +802,7 @@ const file_millrace_v1_events_proto_rawDesc = "" +
 	"\twall_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\bwallTime\x120\n" +
 	"\x06output\x18\x05 \x01(\v2\x18.millrace.v1.SavedOutputR\x06output\x12+\n" +
 	"\x05local\x18\x06 \x01(\v2\x15.millrace.v1.LocalRunR\x05local\x12/\n" +
-	"\x05retry\x18\a \x01(\v2\x19.millrace.v1.RetryOutcomeR\x05retry\x12A\n" +
-	"\vexplanation\x18\b \x01(\v2\x1f.millrace.v1.ExplainJobResponseR\vexplanation\"M\n" +
+	"\x05retry\x18\a \x01(\v2\x19.millrace.v1.RetryOutcomeR\x05retry\"M\n" +
 	"\vSavedOutput\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x14\n" +
@@ -864,7 +854,6 @@ var file_millrace_v1_events_proto_goTypes = []any{
 	(*LogEntry)(nil),              // 11: millrace.v1.LogEntry
 	(*DeadLetter)(nil),            // 12: millrace.v1.DeadLetter
 	(*durationpb.Duration)(nil),   // 13: google.protobuf.Duration
-	(*ExplainJobResponse)(nil),    // 14: millrace.v1.ExplainJobResponse
 }
 var file_millrace_v1_events_proto_depIdxs = []int32{
 	9,  // 0: millrace.v1.Event.time:type_name -> google.protobuf.Timestamp
@@ -881,12 +870,11 @@ var file_millrace_v1_events_proto_depIdxs = []int32{
 	6,  // 11: millrace.v1.Summary.output:type_name -> millrace.v1.SavedOutput
 	7,  // 12: millrace.v1.Summary.local:type_name -> millrace.v1.LocalRun
 	8,  // 13: millrace.v1.Summary.retry:type_name -> millrace.v1.RetryOutcome
-	14, // 14: millrace.v1.Summary.explanation:type_name -> millrace.v1.ExplainJobResponse
-	15, // [15:15] is the sub-list for method output_type
-	15, // [15:15] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	14, // [14:14] is the sub-list for method output_type
+	14, // [14:14] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_events_proto_init() }
@@ -895,7 +883,7 @@ func file_millrace_v1_events_proto_init() {
 		return
 	}
 	file_millrace_v1_job_service_proto_init()
-	file_millrace_v1_session_proto_init()
+	file_millrace_v1_status_proto_init()
 	file_millrace_v1_events_proto_msgTypes[0].OneofWrappers = []any{
 		(*Event_Progress)(nil),
 		(*Event_Activity)(nil),

@@ -1457,7 +1457,7 @@ var File_millrace_v1_inspect_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_inspect_service_proto_rawDesc = "" +
 	"\n" +
-	"!millrace/v1/inspect_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fmillrace/v1/fleet_service.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x19millrace/v1/session.proto\"\x9d\x01\n" +
+	"!millrace/v1/inspect_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fmillrace/v1/fleet_service.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\"\x9d\x01\n" +
 	"\x0eInspectRequest\x12\x12\n" +
 	"\x04jobs\x18\x01 \x03(\tR\x04jobs\x129\n" +
 	"\tjob_lists\x18\x02 \x03(\v2\x1c.millrace.v1.ListJobsRequestR\bjobLists\x12<\n" +
@@ -1681,7 +1681,7 @@ func file_millrace_v1_inspect_service_proto_init() {
 	file_millrace_v1_fleet_service_proto_init()
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_job_service_proto_init()
-	file_millrace_v1_session_proto_init()
+	file_millrace_v1_status_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

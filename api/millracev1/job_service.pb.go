@@ -1927,153 +1927,6 @@ func (x *ResumeJobResponse) GetJob() *Job {
 	return nil
 }
 
-// ExplainJobRequest names a job.
-type ExplainJobRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The job's ID.
-	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Also return the running batches.
-	Running bool `protobuf:"varint,2,opt,name=running,proto3" json:"running,omitempty"`
-	// See GetJobRequest.allow_stale.
-	AllowStale    bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExplainJobRequest) Reset() {
-	*x = ExplainJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExplainJobRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExplainJobRequest) ProtoMessage() {}
-
-func (x *ExplainJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExplainJobRequest.ProtoReflect.Descriptor instead.
-func (*ExplainJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
-}
-
-func (x *ExplainJobRequest) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *ExplainJobRequest) GetRunning() bool {
-	if x != nil {
-		return x.Running
-	}
-	return false
-}
-
-func (x *ExplainJobRequest) GetAllowStale() bool {
-	if x != nil {
-		return x.AllowStale
-	}
-	return false
-}
-
-// ExplainJobResponse answers ExplainJob.
-type ExplainJobResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The plan, once made, with at most 100 of its fragments. For a stream, the fragments only name
-	// the patterns and topics that it follows.
-	Plan *Plan `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
-	// How many fragments the plan has.
-	Fragments int64 `protobuf:"varint,2,opt,name=fragments,proto3" json:"fragments,omitempty"`
-	// The reasons why work waits, one sentence each.
-	Waiting []string `protobuf:"bytes,3,rep,name=waiting,proto3" json:"waiting,omitempty"`
-	// How the source is cut into batches, one sentence each.
-	Cutting []string `protobuf:"bytes,4,rep,name=cutting,proto3" json:"cutting,omitempty"`
-	// The leased batches, oldest first; at most 1,000.
-	Running       []*RunningBatch `protobuf:"bytes,5,rep,name=running,proto3" json:"running,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExplainJobResponse) Reset() {
-	*x = ExplainJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExplainJobResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExplainJobResponse) ProtoMessage() {}
-
-func (x *ExplainJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExplainJobResponse.ProtoReflect.Descriptor instead.
-func (*ExplainJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
-}
-
-func (x *ExplainJobResponse) GetPlan() *Plan {
-	if x != nil {
-		return x.Plan
-	}
-	return nil
-}
-
-func (x *ExplainJobResponse) GetFragments() int64 {
-	if x != nil {
-		return x.Fragments
-	}
-	return 0
-}
-
-func (x *ExplainJobResponse) GetWaiting() []string {
-	if x != nil {
-		return x.Waiting
-	}
-	return nil
-}
-
-func (x *ExplainJobResponse) GetCutting() []string {
-	if x != nil {
-		return x.Cutting
-	}
-	return nil
-}
-
-func (x *ExplainJobResponse) GetRunning() []*RunningBatch {
-	if x != nil {
-		return x.Running
-	}
-	return nil
-}
-
 // RunningBatch is a batch that is leased to a worker.
 type RunningBatch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2109,7 +1962,7 @@ type RunningBatch struct {
 
 func (x *RunningBatch) Reset() {
 	*x = RunningBatch{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2121,7 +1974,7 @@ func (x *RunningBatch) String() string {
 func (*RunningBatch) ProtoMessage() {}
 
 func (x *RunningBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2134,7 +1987,7 @@ func (x *RunningBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningBatch.ProtoReflect.Descriptor instead.
 func (*RunningBatch) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RunningBatch) GetBatch() uint32 {
@@ -2248,7 +2101,7 @@ type ReadResultRequest struct {
 
 func (x *ReadResultRequest) Reset() {
 	*x = ReadResultRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2260,7 +2113,7 @@ func (x *ReadResultRequest) String() string {
 func (*ReadResultRequest) ProtoMessage() {}
 
 func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2273,7 +2126,7 @@ func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultRequest.ProtoReflect.Descriptor instead.
 func (*ReadResultRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReadResultRequest) GetId() string {
@@ -2319,7 +2172,7 @@ type ReadResultResponse struct {
 
 func (x *ReadResultResponse) Reset() {
 	*x = ReadResultResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2331,7 +2184,7 @@ func (x *ReadResultResponse) String() string {
 func (*ReadResultResponse) ProtoMessage() {}
 
 func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2344,7 +2197,7 @@ func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultResponse.ProtoReflect.Descriptor instead.
 func (*ReadResultResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReadResultResponse) GetHeader() *ResultHeader {
@@ -2383,7 +2236,7 @@ type ResultHeader struct {
 
 func (x *ResultHeader) Reset() {
 	*x = ResultHeader{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2395,7 +2248,7 @@ func (x *ResultHeader) String() string {
 func (*ResultHeader) ProtoMessage() {}
 
 func (x *ResultHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2408,7 +2261,7 @@ func (x *ResultHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultHeader.ProtoReflect.Descriptor instead.
 func (*ResultHeader) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ResultHeader) GetFormat() Format {
@@ -2443,7 +2296,7 @@ type RemoveJobRequest struct {
 
 func (x *RemoveJobRequest) Reset() {
 	*x = RemoveJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2455,7 +2308,7 @@ func (x *RemoveJobRequest) String() string {
 func (*RemoveJobRequest) ProtoMessage() {}
 
 func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2468,7 +2321,7 @@ func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobRequest.ProtoReflect.Descriptor instead.
 func (*RemoveJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RemoveJobRequest) GetId() string {
@@ -2487,7 +2340,7 @@ type RemoveJobResponse struct {
 
 func (x *RemoveJobResponse) Reset() {
 	*x = RemoveJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2499,7 +2352,7 @@ func (x *RemoveJobResponse) String() string {
 func (*RemoveJobResponse) ProtoMessage() {}
 
 func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2512,7 +2365,7 @@ func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobResponse.ProtoReflect.Descriptor instead.
 func (*RemoveJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
 }
 
 // ReadDeadLettersRequest names a job.
@@ -2531,7 +2384,7 @@ type ReadDeadLettersRequest struct {
 
 func (x *ReadDeadLettersRequest) Reset() {
 	*x = ReadDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2543,7 +2396,7 @@ func (x *ReadDeadLettersRequest) String() string {
 func (*ReadDeadLettersRequest) ProtoMessage() {}
 
 func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2556,7 +2409,7 @@ func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReadDeadLettersRequest) GetId() string {
@@ -2593,7 +2446,7 @@ type ReadDeadLettersResponse struct {
 
 func (x *ReadDeadLettersResponse) Reset() {
 	*x = ReadDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2605,7 +2458,7 @@ func (x *ReadDeadLettersResponse) String() string {
 func (*ReadDeadLettersResponse) ProtoMessage() {}
 
 func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2618,7 +2471,7 @@ func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReadDeadLettersResponse) GetLetters() []*DeadLetter {
@@ -2646,7 +2499,7 @@ type DropDeadLettersRequest struct {
 
 func (x *DropDeadLettersRequest) Reset() {
 	*x = DropDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2658,7 +2511,7 @@ func (x *DropDeadLettersRequest) String() string {
 func (*DropDeadLettersRequest) ProtoMessage() {}
 
 func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2671,7 +2524,7 @@ func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *DropDeadLettersRequest) GetId() string {
@@ -2690,7 +2543,7 @@ type DropDeadLettersResponse struct {
 
 func (x *DropDeadLettersResponse) Reset() {
 	*x = DropDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2702,7 +2555,7 @@ func (x *DropDeadLettersResponse) String() string {
 func (*DropDeadLettersResponse) ProtoMessage() {}
 
 func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2715,7 +2568,7 @@ func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
 }
 
 // RetryJobRequest names a job.
@@ -2729,7 +2582,7 @@ type RetryJobRequest struct {
 
 func (x *RetryJobRequest) Reset() {
 	*x = RetryJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2741,7 +2594,7 @@ func (x *RetryJobRequest) String() string {
 func (*RetryJobRequest) ProtoMessage() {}
 
 func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2754,7 +2607,7 @@ func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobRequest.ProtoReflect.Descriptor instead.
 func (*RetryJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RetryJobRequest) GetId() string {
@@ -2783,7 +2636,7 @@ type RetryJobResponse struct {
 
 func (x *RetryJobResponse) Reset() {
 	*x = RetryJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2795,7 +2648,7 @@ func (x *RetryJobResponse) String() string {
 func (*RetryJobResponse) ProtoMessage() {}
 
 func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2808,7 +2661,7 @@ func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobResponse.ProtoReflect.Descriptor instead.
 func (*RetryJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RetryJobResponse) GetJob() *Job {
@@ -2839,71 +2692,6 @@ func (x *RetryJobResponse) GetWhole() bool {
 	return false
 }
 
-// GetBatchRequest selects a batch. With only `id`, it selects the batch that made the job fail, or
-// a failed batch of a running job.
-type GetBatchRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The job's ID.
-	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Positions in the source, as in DeadLetter.range.
-	Range *Range `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
-	// Alternatively, positions in one file, as error messages show them.
-	Place         *Place `protobuf:"bytes,3,opt,name=place,proto3" json:"place,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *GetBatchRequest) Reset() {
-	*x = GetBatchRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *GetBatchRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*GetBatchRequest) ProtoMessage() {}
-
-func (x *GetBatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use GetBatchRequest.ProtoReflect.Descriptor instead.
-func (*GetBatchRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
-}
-
-func (x *GetBatchRequest) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *GetBatchRequest) GetRange() *Range {
-	if x != nil {
-		return x.Range
-	}
-	return nil
-}
-
-func (x *GetBatchRequest) GetPlace() *Place {
-	if x != nil {
-		return x.Place
-	}
-	return nil
-}
-
 // ReadLogsRequest names a job.
 type ReadLogsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2919,7 +2707,7 @@ type ReadLogsRequest struct {
 
 func (x *ReadLogsRequest) Reset() {
 	*x = ReadLogsRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2931,7 +2719,7 @@ func (x *ReadLogsRequest) String() string {
 func (*ReadLogsRequest) ProtoMessage() {}
 
 func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2944,7 +2732,7 @@ func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsRequest.ProtoReflect.Descriptor instead.
 func (*ReadLogsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ReadLogsRequest) GetId() string {
@@ -2981,7 +2769,7 @@ type ReadLogsResponse struct {
 
 func (x *ReadLogsResponse) Reset() {
 	*x = ReadLogsResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2993,7 +2781,7 @@ func (x *ReadLogsResponse) String() string {
 func (*ReadLogsResponse) ProtoMessage() {}
 
 func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3006,7 +2794,7 @@ func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsResponse.ProtoReflect.Descriptor instead.
 func (*ReadLogsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ReadLogsResponse) GetPage() *LogPage {
@@ -3034,7 +2822,7 @@ type LogPage struct {
 
 func (x *LogPage) Reset() {
 	*x = LogPage{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3046,7 +2834,7 @@ func (x *LogPage) String() string {
 func (*LogPage) ProtoMessage() {}
 
 func (x *LogPage) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3059,7 +2847,7 @@ func (x *LogPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogPage.ProtoReflect.Descriptor instead.
 func (*LogPage) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *LogPage) GetEntries() []*LogEntry {
@@ -3090,7 +2878,7 @@ type LogEntry struct {
 
 func (x *LogEntry) Reset() {
 	*x = LogEntry{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3102,7 +2890,7 @@ func (x *LogEntry) String() string {
 func (*LogEntry) ProtoMessage() {}
 
 func (x *LogEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3115,7 +2903,7 @@ func (x *LogEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogEntry.ProtoReflect.Descriptor instead.
 func (*LogEntry) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{43}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *LogEntry) GetTime() *timestamppb.Timestamp {
@@ -3175,7 +2963,7 @@ type Place struct {
 
 func (x *Place) Reset() {
 	*x = Place{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3187,7 +2975,7 @@ func (x *Place) String() string {
 func (*Place) ProtoMessage() {}
 
 func (x *Place) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3200,7 +2988,7 @@ func (x *Place) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Place.ProtoReflect.Descriptor instead.
 func (*Place) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{44}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Place) GetFile() string {
@@ -3224,32 +3012,49 @@ func (x *Place) GetTo() int64 {
 	return 0
 }
 
-// GetBatchResponse is a batch.
-type GetBatchResponse struct {
+// Upload is a file that goes from the job's client to the coordinator's store.
+type Upload struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The context that the stage's leases share.
-	Context *JobContext `protobuf:"bytes,1,opt,name=context,proto3" json:"context,omitempty"`
-	// The batch as a lease. The lease was never granted, so no outcome for it is accepted.
-	Lease         *Lease `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"`
+	// The file's absolute path on the client; at most 4,096 bytes.
+	Path string `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
+	// The file's size in bytes.
+	SizeBytes int64 `protobuf:"varint,2,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
+	// The file's modification time, in nanoseconds since 1970.
+	ModifiedUnixNanos int64 `protobuf:"varint,3,opt,name=modified_unix_nanos,json=modifiedUnixNanos,proto3" json:"modified_unix_nanos,omitempty"`
+	// The path as the user wrote it, with patterns expanded. For a program's file, the path relative
+	// to the program's working directory.
+	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
+	// The index, from 1, of an earlier upload of the same file; otherwise 0. The content is sent only
+	// once.
+	SameAs uint32 `protobuf:"varint,5,opt,name=same_as,json=sameAs,proto3" json:"same_as,omitempty"`
+	// The file is for the job's programs, and is not an input.
+	Program bool `protobuf:"varint,6,opt,name=program,proto3" json:"program,omitempty"`
+	// The SHA-256 of the content. The coordinator checks it when the file arrives, and
+	// a worker when it copies the file. It may be absent, as for large inputs.
+	Sha256 []byte `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
+	// The file is one of the job's tables, and is not an input.
+	Table bool `protobuf:"varint,8,opt,name=table,proto3" json:"table,omitempty"`
+	// The name of that table.
+	TableName     string `protobuf:"bytes,9,opt,name=table_name,json=tableName,proto3" json:"table_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *GetBatchResponse) Reset() {
-	*x = GetBatchResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
+func (x *Upload) Reset() {
+	*x = Upload{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *GetBatchResponse) String() string {
+func (x *Upload) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*GetBatchResponse) ProtoMessage() {}
+func (*Upload) ProtoMessage() {}
 
-func (x *GetBatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
+func (x *Upload) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3260,30 +3065,134 @@ func (x *GetBatchResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use GetBatchResponse.ProtoReflect.Descriptor instead.
-func (*GetBatchResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{45}
+// Deprecated: Use Upload.ProtoReflect.Descriptor instead.
+func (*Upload) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
 }
 
-func (x *GetBatchResponse) GetContext() *JobContext {
+func (x *Upload) GetPath() string {
 	if x != nil {
-		return x.Context
+		return x.Path
+	}
+	return ""
+}
+
+func (x *Upload) GetSizeBytes() int64 {
+	if x != nil {
+		return x.SizeBytes
+	}
+	return 0
+}
+
+func (x *Upload) GetModifiedUnixNanos() int64 {
+	if x != nil {
+		return x.ModifiedUnixNanos
+	}
+	return 0
+}
+
+func (x *Upload) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Upload) GetSameAs() uint32 {
+	if x != nil {
+		return x.SameAs
+	}
+	return 0
+}
+
+func (x *Upload) GetProgram() bool {
+	if x != nil {
+		return x.Program
+	}
+	return false
+}
+
+func (x *Upload) GetSha256() []byte {
+	if x != nil {
+		return x.Sha256
 	}
 	return nil
 }
 
-func (x *GetBatchResponse) GetLease() *Lease {
+func (x *Upload) GetTable() bool {
 	if x != nil {
-		return x.Lease
+		return x.Table
 	}
-	return nil
+	return false
+}
+
+func (x *Upload) GetTableName() string {
+	if x != nil {
+		return x.TableName
+	}
+	return ""
+}
+
+// Column is a column of a result.
+type Column struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The DuckDB type, such as BIGINT or VARCHAR[].
+	Type          string `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Column) Reset() {
+	*x = Column{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Column) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Column) ProtoMessage() {}
+
+func (x *Column) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Column.ProtoReflect.Descriptor instead.
+func (*Column) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{43}
+}
+
+func (x *Column) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Column) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
 }
 
 var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\xe5\x05\n" +
+	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x18millrace/v1/status.proto\"\xe5\x05\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12+\n" +
@@ -3419,18 +3328,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x10ResumeJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"7\n" +
 	"\x11ResumeJobResponse\x12\"\n" +
-	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"^\n" +
-	"\x11ExplainJobRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
-	"\arunning\x18\x02 \x01(\bR\arunning\x12\x1f\n" +
-	"\vallow_stale\x18\x03 \x01(\bR\n" +
-	"allowStale\"\xc2\x01\n" +
-	"\x12ExplainJobResponse\x12%\n" +
-	"\x04plan\x18\x01 \x01(\v2\x11.millrace.v1.PlanR\x04plan\x12\x1c\n" +
-	"\tfragments\x18\x02 \x01(\x03R\tfragments\x12\x18\n" +
-	"\awaiting\x18\x03 \x03(\tR\awaiting\x12\x18\n" +
-	"\acutting\x18\x04 \x03(\tR\acutting\x123\n" +
-	"\arunning\x18\x05 \x03(\v2\x19.millrace.v1.RunningBatchR\arunning\"\xba\x03\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xba\x03\n" +
 	"\fRunningBatch\x12\x14\n" +
 	"\x05batch\x18\x01 \x01(\rR\x05batch\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\rR\aattempt\x12\x16\n" +
@@ -3485,11 +3383,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x16\n" +
 	"\x06folder\x18\x02 \x01(\tR\x06folder\x12\x18\n" +
 	"\arecords\x18\x03 \x01(\x03R\arecords\x12\x14\n" +
-	"\x05whole\x18\x04 \x01(\bR\x05whole\"u\n" +
-	"\x0fGetBatchRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12(\n" +
-	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12(\n" +
-	"\x05place\x18\x03 \x01(\v2\x12.millrace.v1.PlaceR\x05place\"Z\n" +
+	"\x05whole\x18\x04 \x01(\bR\x05whole\"Z\n" +
 	"\x0fReadLogsRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06follow\x18\x02 \x01(\bR\x06follow\x12\x1f\n" +
@@ -3510,10 +3404,22 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x05Place\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x03 \x01(\x03R\x02to\"o\n" +
-	"\x10GetBatchResponse\x121\n" +
-	"\acontext\x18\x01 \x01(\v2\x17.millrace.v1.JobContextR\acontext\x12(\n" +
-	"\x05lease\x18\x02 \x01(\v2\x12.millrace.v1.LeaseR\x05lease*\xb1\x01\n" +
+	"\x02to\x18\x03 \x01(\x03R\x02to\"\xff\x01\n" +
+	"\x06Upload\x12\x12\n" +
+	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
+	"\n" +
+	"size_bytes\x18\x02 \x01(\x03R\tsizeBytes\x12.\n" +
+	"\x13modified_unix_nanos\x18\x03 \x01(\x03R\x11modifiedUnixNanos\x12\x12\n" +
+	"\x04name\x18\x04 \x01(\tR\x04name\x12\x17\n" +
+	"\asame_as\x18\x05 \x01(\rR\x06sameAs\x12\x18\n" +
+	"\aprogram\x18\x06 \x01(\bR\aprogram\x12\x16\n" +
+	"\x06sha256\x18\a \x01(\fR\x06sha256\x12\x14\n" +
+	"\x05table\x18\b \x01(\bR\x05table\x12\x1d\n" +
+	"\n" +
+	"table_name\x18\t \x01(\tR\ttableName\"0\n" +
+	"\x06Column\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04type\x18\x02 \x01(\tR\x04type*\xb1\x01\n" +
 	"\bJobState\x12\x19\n" +
 	"\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12JOB_STATE_PLANNING\x10\x01\x12\x15\n" +
@@ -3521,7 +3427,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x14JOB_STATE_COMMITTING\x10\x03\x12\x12\n" +
 	"\x0eJOB_STATE_DONE\x10\x04\x12\x14\n" +
 	"\x10JOB_STATE_FAILED\x10\x05\x12\x17\n" +
-	"\x13JOB_STATE_CANCELLED\x10\x062\x8e\v\n" +
+	"\x13JOB_STATE_CANCELLED\x10\x062\xf6\t\n" +
 	"\n" +
 	"JobService\x12J\n" +
 	"\tSubmitJob\x12\x1d.millrace.v1.SubmitJobRequest\x1a\x1e.millrace.v1.SubmitJobResponse\x12[\n" +
@@ -3534,17 +3440,14 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\bWatchJob\x12\x1c.millrace.v1.WatchJobRequest\x1a\x1d.millrace.v1.WatchJobResponse0\x01\x12J\n" +
 	"\tCancelJob\x12\x1d.millrace.v1.CancelJobRequest\x1a\x1e.millrace.v1.CancelJobResponse\x12G\n" +
 	"\bPauseJob\x12\x1c.millrace.v1.PauseJobRequest\x1a\x1d.millrace.v1.PauseJobResponse\x12J\n" +
-	"\tResumeJob\x12\x1d.millrace.v1.ResumeJobRequest\x1a\x1e.millrace.v1.ResumeJobResponse\x12M\n" +
-	"\n" +
-	"ExplainJob\x12\x1e.millrace.v1.ExplainJobRequest\x1a\x1f.millrace.v1.ExplainJobResponse\x12O\n" +
+	"\tResumeJob\x12\x1d.millrace.v1.ResumeJobRequest\x1a\x1e.millrace.v1.ResumeJobResponse\x12O\n" +
 	"\n" +
 	"ReadResult\x12\x1e.millrace.v1.ReadResultRequest\x1a\x1f.millrace.v1.ReadResultResponse0\x01\x12J\n" +
 	"\tRemoveJob\x12\x1d.millrace.v1.RemoveJobRequest\x1a\x1e.millrace.v1.RemoveJobResponse\x12^\n" +
 	"\x0fReadDeadLetters\x12#.millrace.v1.ReadDeadLettersRequest\x1a$.millrace.v1.ReadDeadLettersResponse0\x01\x12\\\n" +
 	"\x0fDropDeadLetters\x12#.millrace.v1.DropDeadLettersRequest\x1a$.millrace.v1.DropDeadLettersResponse\x12G\n" +
 	"\bRetryJob\x12\x1c.millrace.v1.RetryJobRequest\x1a\x1d.millrace.v1.RetryJobResponse\x12I\n" +
-	"\bReadLogs\x12\x1c.millrace.v1.ReadLogsRequest\x1a\x1d.millrace.v1.ReadLogsResponse0\x01\x12G\n" +
-	"\bGetBatch\x12\x1c.millrace.v1.GetBatchRequest\x1a\x1d.millrace.v1.GetBatchResponseB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\bReadLogs\x12\x1c.millrace.v1.ReadLogsRequest\x1a\x1d.millrace.v1.ReadLogsResponse0\x01B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_job_service_proto_rawDescOnce sync.Once
@@ -3559,7 +3462,7 @@ func file_millrace_v1_job_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_millrace_v1_job_service_proto_goTypes = []any{
 	(JobState)(0),                   // 0: millrace.v1.JobState
 	(*Job)(nil),                     // 1: millrace.v1.Job
@@ -3587,75 +3490,67 @@ var file_millrace_v1_job_service_proto_goTypes = []any{
 	(*PauseJobResponse)(nil),        // 23: millrace.v1.PauseJobResponse
 	(*ResumeJobRequest)(nil),        // 24: millrace.v1.ResumeJobRequest
 	(*ResumeJobResponse)(nil),       // 25: millrace.v1.ResumeJobResponse
-	(*ExplainJobRequest)(nil),       // 26: millrace.v1.ExplainJobRequest
-	(*ExplainJobResponse)(nil),      // 27: millrace.v1.ExplainJobResponse
-	(*RunningBatch)(nil),            // 28: millrace.v1.RunningBatch
-	(*ReadResultRequest)(nil),       // 29: millrace.v1.ReadResultRequest
-	(*ReadResultResponse)(nil),      // 30: millrace.v1.ReadResultResponse
-	(*ResultHeader)(nil),            // 31: millrace.v1.ResultHeader
-	(*RemoveJobRequest)(nil),        // 32: millrace.v1.RemoveJobRequest
-	(*RemoveJobResponse)(nil),       // 33: millrace.v1.RemoveJobResponse
-	(*ReadDeadLettersRequest)(nil),  // 34: millrace.v1.ReadDeadLettersRequest
-	(*ReadDeadLettersResponse)(nil), // 35: millrace.v1.ReadDeadLettersResponse
-	(*DropDeadLettersRequest)(nil),  // 36: millrace.v1.DropDeadLettersRequest
-	(*DropDeadLettersResponse)(nil), // 37: millrace.v1.DropDeadLettersResponse
-	(*RetryJobRequest)(nil),         // 38: millrace.v1.RetryJobRequest
-	(*RetryJobResponse)(nil),        // 39: millrace.v1.RetryJobResponse
-	(*GetBatchRequest)(nil),         // 40: millrace.v1.GetBatchRequest
-	(*ReadLogsRequest)(nil),         // 41: millrace.v1.ReadLogsRequest
-	(*ReadLogsResponse)(nil),        // 42: millrace.v1.ReadLogsResponse
-	(*LogPage)(nil),                 // 43: millrace.v1.LogPage
-	(*LogEntry)(nil),                // 44: millrace.v1.LogEntry
-	(*Place)(nil),                   // 45: millrace.v1.Place
-	(*GetBatchResponse)(nil),        // 46: millrace.v1.GetBatchResponse
-	(*Failure)(nil),                 // 47: millrace.v1.Failure
-	(OutcomeClass)(0),               // 48: millrace.v1.OutcomeClass
-	(*timestamppb.Timestamp)(nil),   // 49: google.protobuf.Timestamp
-	(*Counters)(nil),                // 50: millrace.v1.Counters
-	(*durationpb.Duration)(nil),     // 51: google.protobuf.Duration
-	(*BadRecord)(nil),               // 52: millrace.v1.BadRecord
-	(*StreamStatus)(nil),            // 53: millrace.v1.StreamStatus
-	(*JobSpec)(nil),                 // 54: millrace.v1.JobSpec
-	(*Upload)(nil),                  // 55: millrace.v1.Upload
-	(*Plan)(nil),                    // 56: millrace.v1.Plan
-	(LeaseKind)(0),                  // 57: millrace.v1.LeaseKind
-	(Format)(0),                     // 58: millrace.v1.Format
-	(*Column)(nil),                  // 59: millrace.v1.Column
-	(*DeadLetter)(nil),              // 60: millrace.v1.DeadLetter
-	(*Range)(nil),                   // 61: millrace.v1.Range
-	(*JobContext)(nil),              // 62: millrace.v1.JobContext
-	(*Lease)(nil),                   // 63: millrace.v1.Lease
+	(*RunningBatch)(nil),            // 26: millrace.v1.RunningBatch
+	(*ReadResultRequest)(nil),       // 27: millrace.v1.ReadResultRequest
+	(*ReadResultResponse)(nil),      // 28: millrace.v1.ReadResultResponse
+	(*ResultHeader)(nil),            // 29: millrace.v1.ResultHeader
+	(*RemoveJobRequest)(nil),        // 30: millrace.v1.RemoveJobRequest
+	(*RemoveJobResponse)(nil),       // 31: millrace.v1.RemoveJobResponse
+	(*ReadDeadLettersRequest)(nil),  // 32: millrace.v1.ReadDeadLettersRequest
+	(*ReadDeadLettersResponse)(nil), // 33: millrace.v1.ReadDeadLettersResponse
+	(*DropDeadLettersRequest)(nil),  // 34: millrace.v1.DropDeadLettersRequest
+	(*DropDeadLettersResponse)(nil), // 35: millrace.v1.DropDeadLettersResponse
+	(*RetryJobRequest)(nil),         // 36: millrace.v1.RetryJobRequest
+	(*RetryJobResponse)(nil),        // 37: millrace.v1.RetryJobResponse
+	(*ReadLogsRequest)(nil),         // 38: millrace.v1.ReadLogsRequest
+	(*ReadLogsResponse)(nil),        // 39: millrace.v1.ReadLogsResponse
+	(*LogPage)(nil),                 // 40: millrace.v1.LogPage
+	(*LogEntry)(nil),                // 41: millrace.v1.LogEntry
+	(*Place)(nil),                   // 42: millrace.v1.Place
+	(*Upload)(nil),                  // 43: millrace.v1.Upload
+	(*Column)(nil),                  // 44: millrace.v1.Column
+	(*Failure)(nil),                 // 45: millrace.v1.Failure
+	(OutcomeClass)(0),               // 46: millrace.v1.OutcomeClass
+	(*timestamppb.Timestamp)(nil),   // 47: google.protobuf.Timestamp
+	(*Counters)(nil),                // 48: millrace.v1.Counters
+	(*durationpb.Duration)(nil),     // 49: google.protobuf.Duration
+	(*BadRecord)(nil),               // 50: millrace.v1.BadRecord
+	(*StreamStatus)(nil),            // 51: millrace.v1.StreamStatus
+	(*JobSpec)(nil),                 // 52: millrace.v1.JobSpec
+	(LeaseKind)(0),                  // 53: millrace.v1.LeaseKind
+	(Format)(0),                     // 54: millrace.v1.Format
+	(*DeadLetter)(nil),              // 55: millrace.v1.DeadLetter
 }
 var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Job.state:type_name -> millrace.v1.JobState
-	47, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
-	48, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
+	45, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
+	46, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
 	2,  // 3: millrace.v1.Job.stats:type_name -> millrace.v1.JobStats
-	49, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
-	49, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
-	49, // 6: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
-	49, // 7: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
-	50, // 8: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
-	51, // 9: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
-	51, // 10: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
-	51, // 11: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
-	51, // 12: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
-	52, // 13: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
+	47, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
+	47, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
+	47, // 6: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
+	47, // 7: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
+	48, // 8: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
+	49, // 9: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
+	49, // 10: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
+	49, // 11: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
+	49, // 12: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
+	50, // 13: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
 	5,  // 14: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
 	4,  // 15: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
-	28, // 16: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
+	26, // 16: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
 	3,  // 17: millrace.v1.JobStats.reasons:type_name -> millrace.v1.SlowReason
-	53, // 18: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
-	51, // 19: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
-	51, // 20: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
-	51, // 21: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
-	51, // 22: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
-	51, // 23: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
-	51, // 24: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
-	54, // 25: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	51, // 26: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
-	55, // 27: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	49, // 28: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	51, // 18: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
+	49, // 19: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
+	49, // 20: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
+	49, // 21: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
+	49, // 22: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
+	49, // 23: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
+	49, // 24: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
+	52, // 25: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	49, // 26: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	43, // 27: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
+	47, // 28: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
 	1,  // 29: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
 	1,  // 30: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
 	1,  // 31: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
@@ -3666,66 +3561,56 @@ var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	1,  // 36: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
 	1,  // 37: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
 	1,  // 38: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	56, // 39: millrace.v1.ExplainJobResponse.plan:type_name -> millrace.v1.Plan
-	28, // 40: millrace.v1.ExplainJobResponse.running:type_name -> millrace.v1.RunningBatch
-	57, // 41: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	45, // 42: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	51, // 43: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	51, // 44: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	51, // 45: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	31, // 46: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	58, // 47: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	59, // 48: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	60, // 49: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	1,  // 50: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	61, // 51: millrace.v1.GetBatchRequest.range:type_name -> millrace.v1.Range
-	45, // 52: millrace.v1.GetBatchRequest.place:type_name -> millrace.v1.Place
-	43, // 53: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	44, // 54: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	49, // 55: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
-	62, // 56: millrace.v1.GetBatchResponse.context:type_name -> millrace.v1.JobContext
-	63, // 57: millrace.v1.GetBatchResponse.lease:type_name -> millrace.v1.Lease
-	6,  // 58: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
-	8,  // 59: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
-	10, // 60: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
-	12, // 61: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	14, // 62: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	16, // 63: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	18, // 64: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	20, // 65: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	22, // 66: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	24, // 67: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	26, // 68: millrace.v1.JobService.ExplainJob:input_type -> millrace.v1.ExplainJobRequest
-	29, // 69: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	32, // 70: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	34, // 71: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	36, // 72: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	38, // 73: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	41, // 74: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	40, // 75: millrace.v1.JobService.GetBatch:input_type -> millrace.v1.GetBatchRequest
-	7,  // 76: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	9,  // 77: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
-	11, // 78: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	13, // 79: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	15, // 80: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	17, // 81: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	19, // 82: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	21, // 83: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	23, // 84: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	25, // 85: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	27, // 86: millrace.v1.JobService.ExplainJob:output_type -> millrace.v1.ExplainJobResponse
-	30, // 87: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	33, // 88: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	35, // 89: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	37, // 90: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	39, // 91: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	42, // 92: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	46, // 93: millrace.v1.JobService.GetBatch:output_type -> millrace.v1.GetBatchResponse
-	76, // [76:94] is the sub-list for method output_type
-	58, // [58:76] is the sub-list for method input_type
-	58, // [58:58] is the sub-list for extension type_name
-	58, // [58:58] is the sub-list for extension extendee
-	0,  // [0:58] is the sub-list for field type_name
+	53, // 39: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	42, // 40: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	49, // 41: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	49, // 42: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	49, // 43: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	29, // 44: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	54, // 45: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	44, // 46: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	55, // 47: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	1,  // 48: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
+	40, // 49: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	41, // 50: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	47, // 51: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	6,  // 52: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
+	8,  // 53: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
+	10, // 54: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
+	12, // 55: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
+	14, // 56: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	16, // 57: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	18, // 58: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	20, // 59: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	22, // 60: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	24, // 61: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	27, // 62: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	30, // 63: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	32, // 64: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	34, // 65: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	36, // 66: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	38, // 67: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	7,  // 68: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	9,  // 69: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	11, // 70: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	13, // 71: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	15, // 72: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	17, // 73: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	19, // 74: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	21, // 75: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	23, // 76: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	25, // 77: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	28, // 78: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	31, // 79: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	33, // 80: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	35, // 81: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	37, // 82: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	39, // 83: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	68, // [68:84] is the sub-list for method output_type
+	52, // [52:68] is the sub-list for method input_type
+	52, // [52:52] is the sub-list for extension type_name
+	52, // [52:52] is the sub-list for extension extendee
+	0,  // [0:52] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_service_proto_init() }
@@ -3734,17 +3619,16 @@ func file_millrace_v1_job_service_proto_init() {
 		return
 	}
 	file_millrace_v1_job_proto_init()
-	file_millrace_v1_plan_proto_init()
-	file_millrace_v1_session_proto_init()
-	file_millrace_v1_job_service_proto_msgTypes[28].OneofWrappers = []any{}
-	file_millrace_v1_job_service_proto_msgTypes[33].OneofWrappers = []any{}
+	file_millrace_v1_status_proto_init()
+	file_millrace_v1_job_service_proto_msgTypes[26].OneofWrappers = []any{}
+	file_millrace_v1_job_service_proto_msgTypes[31].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_service_proto_rawDesc), len(file_millrace_v1_job_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   46,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

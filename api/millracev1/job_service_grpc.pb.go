@@ -31,14 +31,12 @@ const (
 	JobService_CancelJob_FullMethodName       = "/millrace.v1.JobService/CancelJob"
 	JobService_PauseJob_FullMethodName        = "/millrace.v1.JobService/PauseJob"
 	JobService_ResumeJob_FullMethodName       = "/millrace.v1.JobService/ResumeJob"
-	JobService_ExplainJob_FullMethodName      = "/millrace.v1.JobService/ExplainJob"
 	JobService_ReadResult_FullMethodName      = "/millrace.v1.JobService/ReadResult"
 	JobService_RemoveJob_FullMethodName       = "/millrace.v1.JobService/RemoveJob"
 	JobService_ReadDeadLetters_FullMethodName = "/millrace.v1.JobService/ReadDeadLetters"
 	JobService_DropDeadLetters_FullMethodName = "/millrace.v1.JobService/DropDeadLetters"
 	JobService_RetryJob_FullMethodName        = "/millrace.v1.JobService/RetryJob"
 	JobService_ReadLogs_FullMethodName        = "/millrace.v1.JobService/ReadLogs"
-	JobService_GetBatch_FullMethodName        = "/millrace.v1.JobService/GetBatch"
 )
 
 // JobServiceClient is the client API for JobService service.
@@ -75,8 +73,6 @@ type JobServiceClient interface {
 	PauseJob(ctx context.Context, in *PauseJobRequest, opts ...grpc.CallOption) (*PauseJobResponse, error)
 	// ResumeJob continues a paused job.
 	ResumeJob(ctx context.Context, in *ResumeJobRequest, opts ...grpc.CallOption) (*ResumeJobResponse, error)
-	// ExplainJob returns a job's plan, and the reasons why its work waits.
-	ExplainJob(ctx context.Context, in *ExplainJobRequest, opts ...grpc.CallOption) (*ExplainJobResponse, error)
 	// ReadResult streams the result of a job without a file sink, in source order. It fails if the
 	// job fails.
 	//
@@ -102,9 +98,6 @@ type JobServiceClient interface {
 	// ReadLogs streams the standard error of a job's programs, roughly in time order. Logs are kept
 	// as long as the job.
 	ReadLogs(ctx context.Context, in *ReadLogsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadLogsResponse], error)
-	// GetBatch returns a batch as a worker receives it, so that the client can replay it. The call
-	// has no effect on the job.
-	GetBatch(ctx context.Context, in *GetBatchRequest, opts ...grpc.CallOption) (*GetBatchResponse, error)
 }
 
 type jobServiceClient struct {
@@ -230,16 +223,6 @@ func (c *jobServiceClient) ResumeJob(ctx context.Context, in *ResumeJobRequest, 
 	return out, nil
 }
 
-func (c *jobServiceClient) ExplainJob(ctx context.Context, in *ExplainJobRequest, opts ...grpc.CallOption) (*ExplainJobResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ExplainJobResponse)
-	err := c.cc.Invoke(ctx, JobService_ExplainJob_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *jobServiceClient) ReadResult(ctx context.Context, in *ReadResultRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadResultResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &JobService_ServiceDesc.Streams[3], JobService_ReadResult_FullMethodName, cOpts...)
@@ -327,16 +310,6 @@ func (c *jobServiceClient) ReadLogs(ctx context.Context, in *ReadLogsRequest, op
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type JobService_ReadLogsClient = grpc.ServerStreamingClient[ReadLogsResponse]
 
-func (c *jobServiceClient) GetBatch(ctx context.Context, in *GetBatchRequest, opts ...grpc.CallOption) (*GetBatchResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(GetBatchResponse)
-	err := c.cc.Invoke(ctx, JobService_GetBatch_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // JobServiceServer is the server API for JobService service.
 // All implementations must embed UnimplementedJobServiceServer
 // for forward compatibility.
@@ -371,8 +344,6 @@ type JobServiceServer interface {
 	PauseJob(context.Context, *PauseJobRequest) (*PauseJobResponse, error)
 	// ResumeJob continues a paused job.
 	ResumeJob(context.Context, *ResumeJobRequest) (*ResumeJobResponse, error)
-	// ExplainJob returns a job's plan, and the reasons why its work waits.
-	ExplainJob(context.Context, *ExplainJobRequest) (*ExplainJobResponse, error)
 	// ReadResult streams the result of a job without a file sink, in source order. It fails if the
 	// job fails.
 	//
@@ -398,9 +369,6 @@ type JobServiceServer interface {
 	// ReadLogs streams the standard error of a job's programs, roughly in time order. Logs are kept
 	// as long as the job.
 	ReadLogs(*ReadLogsRequest, grpc.ServerStreamingServer[ReadLogsResponse]) error
-	// GetBatch returns a batch as a worker receives it, so that the client can replay it. The call
-	// has no effect on the job.
-	GetBatch(context.Context, *GetBatchRequest) (*GetBatchResponse, error)
 	mustEmbedUnimplementedJobServiceServer()
 }
 
@@ -441,9 +409,6 @@ func (UnimplementedJobServiceServer) PauseJob(context.Context, *PauseJobRequest)
 func (UnimplementedJobServiceServer) ResumeJob(context.Context, *ResumeJobRequest) (*ResumeJobResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ResumeJob not implemented")
 }
-func (UnimplementedJobServiceServer) ExplainJob(context.Context, *ExplainJobRequest) (*ExplainJobResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ExplainJob not implemented")
-}
 func (UnimplementedJobServiceServer) ReadResult(*ReadResultRequest, grpc.ServerStreamingServer[ReadResultResponse]) error {
 	return status.Error(codes.Unimplemented, "method ReadResult not implemented")
 }
@@ -461,9 +426,6 @@ func (UnimplementedJobServiceServer) RetryJob(context.Context, *RetryJobRequest)
 }
 func (UnimplementedJobServiceServer) ReadLogs(*ReadLogsRequest, grpc.ServerStreamingServer[ReadLogsResponse]) error {
 	return status.Error(codes.Unimplemented, "method ReadLogs not implemented")
-}
-func (UnimplementedJobServiceServer) GetBatch(context.Context, *GetBatchRequest) (*GetBatchResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method GetBatch not implemented")
 }
 func (UnimplementedJobServiceServer) mustEmbedUnimplementedJobServiceServer() {}
 func (UnimplementedJobServiceServer) testEmbeddedByValue()                    {}
@@ -637,24 +599,6 @@ func _JobService_ResumeJob_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
-func _JobService_ExplainJob_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ExplainJobRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(JobServiceServer).ExplainJob(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: JobService_ExplainJob_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(JobServiceServer).ExplainJob(ctx, req.(*ExplainJobRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _JobService_ReadResult_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(ReadResultRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -742,24 +686,6 @@ func _JobService_ReadLogs_Handler(srv interface{}, stream grpc.ServerStream) err
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type JobService_ReadLogsServer = grpc.ServerStreamingServer[ReadLogsResponse]
 
-func _JobService_GetBatch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(GetBatchRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(JobServiceServer).GetBatch(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: JobService_GetBatch_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(JobServiceServer).GetBatch(ctx, req.(*GetBatchRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // JobService_ServiceDesc is the grpc.ServiceDesc for JobService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -796,10 +722,6 @@ var JobService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _JobService_ResumeJob_Handler,
 		},
 		{
-			MethodName: "ExplainJob",
-			Handler:    _JobService_ExplainJob_Handler,
-		},
-		{
 			MethodName: "RemoveJob",
 			Handler:    _JobService_RemoveJob_Handler,
 		},
@@ -810,10 +732,6 @@ var JobService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RetryJob",
 			Handler:    _JobService_RetryJob_Handler,
-		},
-		{
-			MethodName: "GetBatch",
-			Handler:    _JobService_GetBatch_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

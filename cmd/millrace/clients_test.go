@@ -108,7 +108,7 @@ func TestGrpcurl(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": "one two\nthree\n"})
 	c := w.newCluster(1)
 	services := "arrow.flight.protocol.FlightService\ngrpc.health.v1.Health\ngrpc.reflection.v1.ServerReflection\ngrpc.reflection.v1alpha.ServerReflection\n" +
-		"millrace.v1.FleetService\nmillrace.v1.IdentityService\nmillrace.v1.InspectService\nmillrace.v1.JobService\nmillrace.v1.RelayService\nmillrace.v1.StoreService\nmillrace.v1.WorkerService\n"
+		"millrace.v1.FleetService\nmillrace.v1.IdentityService\nmillrace.v1.InspectService\nmillrace.v1.JobService\n"
 	c.done(c.curl("-plaintext", c.server(), "list"), services)
 	spec := fmt.Sprintf(`{"spec": {"source": {"files": [%q]}, "stages": [{"command": "wc -w"}]}, "key": "nightly"}`, w.path("*.txt"))
 	var submitted struct{ Job struct{ ID string } }

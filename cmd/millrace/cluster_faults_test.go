@@ -8,8 +8,8 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // asking starts a cluster with the given number of workers. Their function `ask` waits at a gate for each
@@ -154,7 +154,7 @@ func TestOperatorsEmptyWorkers(t *testing.T) {
 		held[q.worker] = q
 	}
 	c.done(outcome{status: c.run("cordon", "w1").status}, "")
-	if w := c.worker("w1"); api.ShortName(w.GetState()) != "cordoned" {
+	if w := c.worker("w1"); jobspec.ShortName(w.GetState()) != "cordoned" {
 		t.Errorf("%+v", w)
 	}
 	c.done(outcome{status: c.run("drain", "--label", "rack=7").status}, "")
@@ -185,7 +185,7 @@ func TestCordonOutlivesTheWorker(t *testing.T) {
 	c.start("w1")
 	c.eventually("the new w1 is cordoned", func() bool {
 		w := c.worker("w1")
-		return api.ShortName(w.GetState()) == "cordoned" && w.GetSessionOpinion() == pb.SessionOpinion_SESSION_OPINION_ALIVE
+		return jobspec.ShortName(w.GetState()) == "cordoned" && w.GetSessionOpinion() == pb.SessionOpinion_SESSION_OPINION_ALIVE
 	})
 }
 

@@ -18,10 +18,11 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/storetest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // cluster is a coordinator and its workers, each a separate process on loopback.
@@ -167,7 +168,9 @@ func (c *cluster) worker(name string) *pb.Worker {
 }
 
 // workerState returns a worker's state as the table of workers shows it.
-func (c *cluster) workerState(name string) string { return api.ShortName(c.worker(name).GetState()) }
+func (c *cluster) workerState(name string) string {
+	return jobspec.ShortName(c.worker(name).GetState())
+}
 
 func (c *cluster) job(id string) *pb.Job {
 	c.Helper()
@@ -179,7 +182,7 @@ func (c *cluster) job(id string) *pb.Job {
 // waitReasons returns the reasons why a job's work waits.
 func (c *cluster) waitReasons(id string) string {
 	c.Helper()
-	explained := &pb.ExplainJobResponse{}
+	explained := &workpb.ExplainJobResponse{}
 	c.decode(explained, "explain", id)
 	return strings.Join(explained.GetWaiting(), " ")
 }
@@ -188,7 +191,7 @@ func (c *cluster) waitReasons(id string) string {
 func (c *cluster) ends(id, state string) {
 	c.Helper()
 	c.run("watch", id)
-	if j := c.job(id); api.ShortName(j.GetState()) != state {
+	if j := c.job(id); jobspec.ShortName(j.GetState()) != state {
 		c.Errorf("job %s is %s, want %s: %+v\n%s", id, j.State, state, j, c.logs())
 	}
 }

@@ -7,7 +7,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // small mounts a file system of the given size.
@@ -108,7 +108,7 @@ func TestFullStore(t *testing.T) {
 	for {
 		id := c.begin(much...)
 		c.run("watch", id)
-		if j := c.job(id); api.ShortName(j.GetState()) != "done" {
+		if j := c.job(id); jobspec.ShortName(j.GetState()) != "done" {
 			if j.Failure == nil || !strings.Contains(j.Failure.Message, "no space") && !strings.Contains(j.Failure.Message, "no room") {
 				t.Fatalf("it is %+v", j)
 			}

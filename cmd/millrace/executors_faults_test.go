@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -53,7 +54,7 @@ func (s *streamCluster) status(name string) *pb.Job {
 // holder waits until a live worker, other than except, holds a stream's lease of a kind.
 func (s *streamCluster) holder(name string, kind pb.LeaseKind, except string) (worker string) {
 	s.await(fmt.Sprintf("%s has a lease of kind %s", name, kind), func() bool {
-		leases, _ := s.leader.Running(s.Context(), s.jobs[name])
+		leases, _ := rpc.Running(s.Context(), s.leader, s.jobs[name])
 		for _, lease := range leases {
 			if worker = lease.GetWorker(); lease.GetKind() == kind && worker != except && s.members[worker] != nil {
 				return true

@@ -14,11 +14,13 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // largeAnswers is a service whose answers are large.
 type largeAnswers struct {
 	pb.UnimplementedJobServiceServer
+	workpb.UnimplementedPlanServiceServer
 }
 
 const answerBytes = 1 << 20
@@ -28,8 +30,8 @@ func (largeAnswers) GetJob(context.Context, *pb.GetJobRequest) (*pb.GetJobRespon
 }
 
 // GetBatch reserves much memory for a small answer.
-func (largeAnswers) GetBatch(ctx context.Context, _ *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
-	return &pb.GetBatchResponse{}, Reserve(ctx, answerBytes)
+func (largeAnswers) GetBatch(ctx context.Context, _ *workpb.GetBatchRequest) (*workpb.GetBatchResponse, error) {
+	return &workpb.GetBatchResponse{}, Reserve(ctx, answerBytes)
 }
 
 // stallingConn stops reading when stall is closed.
@@ -60,6 +62,7 @@ func TestUnreadAnswersHoldMemory(t *testing.T) { synctest.Test(t, unreadAnswersH
 func unreadAnswersHoldMemory(t *testing.T) {
 	gate := New(slog.New(slog.DiscardHandler), 8*answerBytes)
 	server := grpc.NewServer(gate.Options()...)
+	workpb.RegisterPlanServiceServer(gate.Guard(server), largeAnswers{})
 	pb.RegisterJobServiceServer(gate.Guard(server), largeAnswers{})
 	listener := bufconn.Listen(1 << 10)
 	go server.Serve(listener) //nolint:errcheck // it ends with the test
@@ -79,7 +82,7 @@ func unreadAnswersHoldMemory(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := client.GetBatch(t.Context(), &pb.GetBatchRequest{}); err != nil {
+	if _, err := workpb.NewPlanServiceClient(conn).GetBatch(t.Context(), &workpb.GetBatchRequest{}); err != nil {
 		t.Fatal(err)
 	}
 	if got := taken(gate.messages); got != 0 {

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/telemetry"
 )
 
@@ -51,7 +52,7 @@ func (g *Gate) audit(ctx context.Context, method string, request, answer any, er
 	if p, ok := identity.PeerOf(ctx); ok {
 		caller = p.Name
 	}
-	g.log.Info(telemetry.AuditMessage, "who", caller, "call", path.Base(method), "what", api.Clip(subject(request, answer), maxAudited), "from", origin(ctx), "result", result)
+	g.log.Info(telemetry.AuditMessage, "who", caller, "call", path.Base(method), "what", protocol.Clip(subject(request, answer), maxAudited), "from", origin(ctx), "result", result)
 }
 
 // auditedStream is a stream that keeps its answer for the audit log.

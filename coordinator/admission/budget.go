@@ -7,6 +7,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 const (
@@ -158,5 +159,5 @@ func (b *Budget) leave(a *waiter) bool {
 
 // Full returns the error for a caller that has used its share.
 func (b *Budget) Full() error {
-	return api.Errorf(api.Full, "%s, and you have used your share: try again in a moment", b.shortage)
+	return rpc.Errorf(api.Full, "%s, and you have used your share: try again in a moment", b.shortage)
 }

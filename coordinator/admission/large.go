@@ -8,6 +8,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 const (
@@ -33,9 +35,9 @@ func (g *Gate) WithSubmission(stream pb.JobService_SubmitLargeJobServer, submit 
 	size, caller := first.GetSizeBytes(), Caller(stream.Context())
 	switch {
 	case size <= 0 || len(first.GetData()) > 0: // data would keep its permit while the call waits for memory
-		return api.Errorf(api.Invalid, "the first message of SubmitLargeJob must have size_bytes, and no data")
-	case size > api.MaxMessageBytes:
-		return api.Errorf(api.Invalid, "the job has %d bytes, and at most %d are allowed: %s", size, api.MaxMessageBytes, shrinkAdvice)
+		return rpc.Errorf(api.Invalid, "the first message of SubmitLargeJob must have size_bytes, and no data")
+	case size > protocol.MaxMessageBytes:
+		return rpc.Errorf(api.Invalid, "the job has %d bytes, and at most %d are allowed: %s", size, protocol.MaxMessageBytes, shrinkAdvice)
 	}
 	memory := copies * size
 	if err := g.messages.Take(stream.Context(), caller, memory); err != nil {
@@ -45,7 +47,7 @@ func (g *Gate) WithSubmission(stream pb.JobService_SubmitLargeJobServer, submit 
 	within := arrivalGrace + time.Duration(size/minBytesPerSecond)*time.Second
 	data, err := receiveWithin(within, func() (raw.Message, error) { return join(stream, size) })
 	if errors.Is(err, errLate) {
-		return api.Errorf(api.Timeout, "the %d bytes of the job did not arrive within %v, and other requests need the memory: submit it again", size, within)
+		return rpc.Errorf(api.Timeout, "the %d bytes of the job did not arrive within %v, and other requests need the memory: submit it again", size, within)
 	}
 	if err != nil {
 		return err
@@ -76,7 +78,7 @@ func join(stream pb.JobService_SubmitLargeJobServer, size int64) ([]byte, error)
 		case ended && len(data) == cap(data):
 			return data, nil
 		case ended, len(piece.GetData()) > cap(data)-len(data):
-			return nil, api.Errorf(api.Invalid, "the pieces of the job don't add up to the %d bytes that size_bytes announces", size)
+			return nil, rpc.Errorf(api.Invalid, "the pieces of the job don't add up to the %d bytes that size_bytes announces", size)
 		case err != nil:
 			return nil, err
 		}

@@ -14,7 +14,9 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/protolist"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // gRPC tells the size of a request only after it has read it. So a call reads only while it has a
@@ -27,7 +29,7 @@ const (
 	// minPermits is how many permits an account always gets.
 	minPermits = 2
 	// maxRequest limits a request, in bytes: a piece of data and its fields.
-	maxRequest = api.MaxPieceBytes + 1<<10
+	maxRequest = protocol.MaxPieceBytes + 1<<10
 	// maxRequestLists limits the memory for a request's decoded lists. They fit into the permit
 	// beside two copies of the request.
 	maxRequestLists = 2 << 20
@@ -93,7 +95,7 @@ func (g *Gate) newReader(ctx context.Context, method string) (r *reader, done fu
 // again after an error.
 func (r *reader) read(receive func(any) error, m any) error {
 	if r.compressed { // a few bytes could take long to expand, and answers would be compressed too
-		return api.Errorf(api.Invalid, "the coordinator doesn't accept compressed requests: turn off gRPC's compression")
+		return rpc.Errorf(api.Invalid, "the coordinator doesn't accept compressed requests: turn off gRPC's compression")
 	}
 	if err := r.takePermit(); err != nil {
 		return err
@@ -112,7 +114,7 @@ func (r *reader) read(receive func(any) error, m any) error {
 		r.keep = context.AfterFunc(r.handled, r.givePermit)
 	}
 	if errors.Is(err, errLate) { // clients retry after Unavailable
-		return api.Errorf(api.Unavailable, "a request did not arrive within %v, and other requests need the memory: make the call again", r.arrival)
+		return rpc.Errorf(api.Unavailable, "a request did not arrive within %v, and other requests need the memory: make the call again", r.arrival)
 	}
 	return err
 }
@@ -155,7 +157,7 @@ func (r *reader) givePermit() { r.permits.Give(r.holder, 1) }
 // decodeRequest checks a request, and decodes it. It returns the memory that m takes.
 func decodeRequest(data raw.Message, m any) (int64, error) {
 	if len(data) > maxRequest {
-		return 0, api.Errorf(api.Invalid, "the request has %d bytes, and at most %d are allowed: %s", len(data), maxRequest, largeAdvice)
+		return 0, rpc.Errorf(api.Invalid, "the request has %d bytes, and at most %d are allowed: %s", len(data), maxRequest, largeAdvice)
 	}
 	if encoded, ok := m.(*raw.Message); ok {
 		*encoded = data
@@ -174,16 +176,16 @@ func countLists(data []byte, request proto.Message, limit int64, advice string) 
 	lists, err := protolist.Bytes(data, request.ProtoReflect().Descriptor())
 	switch {
 	case err != nil:
-		return 0, api.Errorf(api.Invalid, "%v: encode the request as one message, and don't join encoded messages", err)
+		return 0, rpc.Errorf(api.Invalid, "%v: encode the request as one message, and don't join encoded messages", err)
 	case lists > limit:
-		return 0, api.Errorf(api.Invalid, "the request has too many entries in its lists: %s", advice)
+		return 0, rpc.Errorf(api.Invalid, "the request has too many entries in its lists: %s", advice)
 	}
 	return lists, nil
 }
 
 func decode(data []byte, into proto.Message) error {
 	if err := proto.Unmarshal(data, into); err != nil {
-		return api.Errorf(api.Invalid, "the request can't be decoded: %v", err)
+		return rpc.Errorf(api.Invalid, "the request can't be decoded: %v", err)
 	}
 	return nil
 }
@@ -208,7 +210,7 @@ func (s *guardedStream) RecvMsg(m any) error {
 func (s *guardedStream) lowerCharge() error {
 	switch err := s.RecvMsg(new(raw.Message)); {
 	case err == nil:
-		return api.Errorf(api.Invalid, "the call has more than one request")
+		return rpc.Errorf(api.Invalid, "the call has more than one request")
 	case !errors.Is(err, io.EOF):
 		return err
 	}

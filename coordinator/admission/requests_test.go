@@ -21,6 +21,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // guarded is a server behind a gate. It accepts every submission, and holds one whose key is
@@ -127,7 +129,7 @@ func TestRefusedRequestsSayWhatToDo(t *testing.T) {
 		submit := func(request raw.Message, options ...grpc.CallOption) error {
 			return conn.Invoke(t.Context(), pb.JobService_SubmitJob_FullMethodName, &request, new(raw.Message), append(options, grpc.ForceCodecV2(raw.Codec()))...)
 		}
-		if err := submit(named(api.MaxPieceBytes)); err != nil {
+		if err := submit(named(protocol.MaxPieceBytes)); err != nil {
 			t.Errorf("a request of 1 MiB: %v", err)
 		}
 		wantError(t, "2 MiB", submit(named(2<<20)), api.Invalid, "SubmitLargeJob")
@@ -265,7 +267,7 @@ func TestMissingPiecesEndTheSubmission(t *testing.T) {
 		wantError(t, "too many pieces", send(false, head, data, data, data, data, data), api.Invalid, "don't add up")
 		wantError(t, "no size", send(true, data), api.Invalid, "size_bytes")
 		wantError(t, "no message", send(true), api.Invalid, "size_bytes")
-		wantError(t, "too large", send(true, &pb.SubmitLargeJobRequest{SizeBytes: api.MaxMessageBytes + 1}), api.Invalid, shrinkAdvice)
+		wantError(t, "too large", send(true, &pb.SubmitLargeJobRequest{SizeBytes: protocol.MaxMessageBytes + 1}), api.Invalid, shrinkAdvice)
 		if bytes, permits := taken(g.gate.messages), taken(g.gate.permits); bytes+permits != 0 {
 			t.Errorf("ended calls hold %d bytes and %d permits", bytes, permits)
 		}
@@ -287,11 +289,11 @@ func TestListsAreCountedBeforeDecoding(t *testing.T) {
 		} {
 			wantError(t, "too many "+name, submit(ben, "", spec, 0), api.Invalid, "too many entries")
 		}
-		longest := &pb.JobSpec{Source: &pb.Source{Records: make([]string, api.MaxInlineBytes)}}
-		if err := submit(ben, "", longest, api.MaxFiles); err != nil {
+		longest := &pb.JobSpec{Source: &pb.Source{Records: make([]string, jobspec.MaxInlineBytes)}}
+		if err := submit(ben, "", longest, jobspec.MaxFiles); err != nil {
 			t.Fatalf("the longest valid lists: %v", err)
 		}
-		go submit(ben, "hold", longest, api.MaxFiles) //nolint:errcheck // it ends with the test
+		go submit(ben, "hold", longest, jobspec.MaxFiles) //nolint:errcheck // it ends with the test
 		synctest.Wait()
 		wantError(t, "a small submission beyond the caller's share", submit(ben, "", nil, 30_000), api.Full, "--max-memory")
 		if err := submit(anna, "", nil, 30_000); err != nil {

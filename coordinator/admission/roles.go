@@ -9,16 +9,18 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/flight"
 	"github.com/millrace/millrace/internal/identity"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // roles lists the roles that may call each method. It applies only with TLS.
 var roles = table(
 	service{pb.JobService_ServiceDesc, users},
+	service{workpb.PlanService_ServiceDesc, users},
 	service{pb.InspectService_ServiceDesc, users},
 	service{pb.FleetService_ServiceDesc, []identity.Role{identity.Operator}},
-	service{pb.WorkerService_ServiceDesc, []identity.Role{identity.Worker}},
-	service{pb.StoreService_ServiceDesc, []identity.Role{identity.Worker}},
-	service{pb.RelayService_ServiceDesc, []identity.Role{identity.Worker}},
+	service{workpb.WorkerService_ServiceDesc, []identity.Role{identity.Worker}},
+	service{workpb.StoreService_ServiceDesc, []identity.Role{identity.Worker}},
+	service{workpb.RelayService_ServiceDesc, []identity.Role{identity.Worker}},
 	service{pb.IdentityService_ServiceDesc, []identity.Role{identity.Newcomer, identity.Client, identity.Operator, identity.Worker}},
 	service{flight.Desc, users},
 	service{healthpb.Health_ServiceDesc, all},
@@ -50,7 +52,7 @@ func table(services ...service) map[string][]identity.Role {
 			byMethod["/"+s.desc.ServiceName+"/"+stream.StreamName] = s.roles
 		}
 	}
-	byMethod[pb.StoreService_ReadObject_FullMethodName] = []identity.Role{identity.Client, identity.Operator, identity.Worker}
+	byMethod[workpb.StoreService_ReadObject_FullMethodName] = []identity.Role{identity.Client, identity.Operator, identity.Worker}
 	byMethod[pb.FleetService_ListWorkers_FullMethodName] = users
 	byMethod[pb.FleetService_DescribeCoordinator_FullMethodName] = []identity.Role{identity.Operator, identity.Coordinator}
 	byMethod[pb.IdentityService_CreateToken_FullMethodName] = []identity.Role{identity.Operator}

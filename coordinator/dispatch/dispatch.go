@@ -8,10 +8,10 @@ package dispatch
 import (
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/log/consensus"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Shell is the process around a Dispatcher.
@@ -39,11 +39,11 @@ type Dispatcher struct {
 	log    Log // nil if nothing is kept
 	shell  Shell
 
-	durable  uint64                   // the number of durable facts
-	promised []ledger.Order           // orders and functions that have no mark yet
-	waiting  []batch                  // by rising mark
-	held     map[plan.Fence]*pb.Lease // grants that wait for the log
-	refunds  []ledger.CreditGranted   // for held grants that were revoked
+	durable  uint64                       // the number of durable facts
+	promised []ledger.Order               // orders and functions that have no mark yet
+	waiting  []batch                      // by rising mark
+	held     map[plan.Fence]*workpb.Lease // grants that wait for the log
+	refunds  []ledger.CreditGranted       // for held grants that were revoked
 }
 
 // batch is the promises that wait for one mark of the log.
@@ -56,7 +56,7 @@ type batch struct {
 // New returns the dispatcher of a term. Durable is the number of facts at its start. Without a
 // log, every fact counts as durable at once.
 func New(l *ledger.Ledger, durable uint64, log Log, shell Shell) *Dispatcher {
-	return &Dispatcher{ledger: l, log: log, shell: shell, durable: durable, held: map[plan.Fence]*pb.Lease{}}
+	return &Dispatcher{ledger: l, log: log, shell: shell, durable: durable, held: map[plan.Fence]*workpb.Lease{}}
 }
 
 // Step gives the ledger an event, logs its facts and dispatches its orders. Call Settle after

@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // script is a shell and a log. An event that is an order comes back as the decision's only order.
@@ -37,7 +38,7 @@ func (s *script) Promise() consensus.Number { s.marks++; return s.marks }
 
 func TestHeldGrants(t *testing.T) {
 	grant := func(job plan.JobID, after uint64) ledger.Grant {
-		return ledger.Grant{Lease: &pb.Lease{Range: &pb.Range{Job: uint64(job)}}, After: after}
+		return ledger.Grant{Lease: &workpb.Lease{Range: &pb.Range{Job: uint64(job)}}, After: after}
 	}
 	for _, c := range []struct {
 		name    string

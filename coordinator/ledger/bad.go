@@ -5,12 +5,12 @@ import (
 	"math"
 	"slices"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A failed batch of the source is retried as two halves. One bad record among n is found with
@@ -59,7 +59,7 @@ func (j *job) allowsBad() bool { return !j.MaxBad().None() }
 // cutsAnywhere reports whether the source may be cut at any record.
 func (k *work) cutsAnywhere() bool {
 	c := k.plan.Cut
-	return c.GetRule() <= pb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles() && !c.GetSeen()
+	return c.GetRule() <= workpb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles() && !c.GetSeen()
 }
 
 // changeKind makes the task ready as another kind of lease, with new attempts.
@@ -72,7 +72,7 @@ func (l *Ledger) changeKind(t *task, kind plan.Kind) {
 }
 
 // halved handles the cut positions that a worker has found for a failed batch.
-func (l *Ledger) halved(t *task, o *pb.Outcome) {
+func (l *Ledger) halved(t *task, o *workpb.Outcome) {
 	k := t.work
 	t.kind, t.spent = plan.KindProcess, t.processFailures
 	if o.Failure != nil {
@@ -220,7 +220,7 @@ const anyBad = math.MaxInt64
 // maxBad is how many bad records the job may have, if it stays as it is or if the outcome is added.
 // The outcome may be nil. A percentage refers to all records, and their number is only known when all
 // are read: a compressed file can hold any number. Until then there is no limit.
-func (j *job) maxBad(o *pb.Outcome) uint64 {
+func (j *job) maxBad(o *workpb.Outcome) uint64 {
 	if j.MaxBad().Share == 0 || j.Plan == nil {
 		return j.MaxBad().Records
 	}
@@ -277,7 +277,7 @@ func (j *job) hopeless() uint64 {
 // fewBad is how many bad records say too little to apply a percentage before the input's end.
 const fewBad = 1000
 
-func tooMany(bad int64, allowed api.MaxBad) string {
+func tooMany(bad int64, allowed jobspec.MaxBad) string {
 	records := why.Count(int(bad), "record is", "records are")
 	switch {
 	case allowed.None():

@@ -7,12 +7,12 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // BenchmarkBatch measures the ledger's time for one batch, from grant to grant.
@@ -41,16 +41,16 @@ func benchmarkBatch(b *testing.B, size, stages int) {
 		step(ledger.CreditGranted{Worker: id, Session: 1, Leases: 8, Ahead: 1e9})
 	}
 	step(ledger.JobSubmitted{Settings: &facts.Settings{}})
-	fragment := &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: 1 << 40}
+	fragment := &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 1 << 40}
 	report := func(g ledger.Grant) {
-		o := &pb.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: plan.ClassDone, Elapsed: durationpb.New(1000)}
+		o := &workpb.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: plan.ClassDone, Elapsed: durationpb.New(1000)}
 		if g.Lease.Kind == plan.KindPlan {
-			o.Plan = &pb.Plan{Fragments: []*pb.Fragment{fragment}, Stages: slices.Repeat([]*pb.StagePlan{{Scan: &pb.Scan{}}}, stages)}
-			o.Plan.Stages[stages-1] = &pb.StagePlan{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 10}}
+			o.Plan = &workpb.Plan{Fragments: []*workpb.Fragment{fragment}, Stages: slices.Repeat([]*workpb.StagePlan{{Scan: &workpb.Scan{}}}, stages)}
+			o.Plan.Stages[stages-1] = &workpb.StagePlan{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 10}}
 		} else {
-			o.Output = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: 10, Data: []byte("0123456789")}
+			o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: 10, Data: []byte("0123456789")}
 		}
-		step(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*pb.Outcome{o}})
+		step(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*workpb.Outcome{o}})
 		step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1, Ahead: 1e9})
 	}
 	b.ResetTimer()

@@ -3,12 +3,12 @@ package ledger
 import (
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // breaker pauses a stage whose batches all fail with the same error, as when a service is down. It
@@ -75,7 +75,7 @@ func (l *Ledger) updateBreaker(t *task, failure *pb.Failure) {
 		if t.suggestsBadData() {
 			return
 		}
-		b.add(t.from, t.to, api.Fingerprint(failure))
+		b.add(t.from, t.to, protocol.Fingerprint(failure))
 	}
 	switch {
 	case b.until == 0 && len(b.failed.List) < max(l.cfg.Alike, k.leases):

@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // In a stage of calls, a record may be slow, and costly to repeat. The worker retries a failed call
@@ -18,7 +19,7 @@ import (
 // positions before the stop are then done, the failed record becomes a task, and the rest is free again.
 
 // calls describes the stage's calls; nil if it makes none.
-func (k *work) calls() *pb.Calls {
+func (k *work) calls() *workpb.Calls {
 	if k.kind != plan.KindProcess {
 		return nil
 	}
@@ -28,7 +29,7 @@ func (k *work) calls() *pb.Calls {
 // sizedByCalls reports whether callPace sizes the stage's batches.
 func (k *work) sizedByCalls() bool {
 	c := k.plan.GetCut()
-	bySpeed := c.GetRule() <= pb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles()
+	bySpeed := c.GetRule() <= workpb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles()
 	return bySpeed && k.calls() != nil && k.hasRecords()
 }
 
@@ -48,7 +49,7 @@ func (l *Ledger) callFor(t *task) time.Duration {
 }
 
 // learnCalls passes the timing of a successful batch to callPace.
-func (k *work) learnCalls(x *lease, o *pb.Outcome) {
+func (k *work) learnCalls(x *lease, o *workpb.Outcome) {
 	seeking := o.Seeking.AsDuration()
 	k.callPace.Learn(cut.Timing{
 		Positions: plan.Position(o.Range.To - o.Range.From), Records: o.Counters.GetRecordsIn(),
@@ -58,7 +59,7 @@ func (k *work) learnCalls(x *lease, o *pb.Outcome) {
 }
 
 // workTime is an attempt's time without the start of its process.
-func workTime(o *pb.Outcome) time.Duration {
+func workTime(o *workpb.Outcome) time.Duration {
 	return o.Elapsed.AsDuration() - o.Loading.AsDuration()
 }
 
@@ -98,7 +99,7 @@ func (k *work) enoughAt() plan.Position {
 
 // reportedRange returns the positions for which an outcome has results, or else a failure. The rest of a
 // stopped batch may be done already when a new leader gets the outcome.
-func reportedRange(o *pb.Outcome) plan.Range {
+func reportedRange(o *workpb.Outcome) plan.Range {
 	r := plan.RangeOf(o.Range)
 	switch {
 	case o.Stop == nil:
@@ -111,16 +112,16 @@ func reportedRange(o *pb.Outcome) plan.Range {
 }
 
 // refuseStop fails the attempt of a faulty worker that has ended a batch early without permission.
-func (l *Ledger) refuseStop(x *lease, w *workers.Worker, o *pb.Outcome) {
+func (l *Ledger) refuseStop(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	const reason = "the worker has ended a batch early, which its stage doesn't allow"
 	l.promise(Acknowledge{w.Worker, w.Session, plan.FenceOf(o.Fence), reason})
 	if x != nil {
-		l.batchFailed(x, &pb.Outcome{Class: plan.ClassRetryable, Failure: &pb.Failure{Message: reason, ExitStatus: -1}, Elapsed: o.Elapsed})
+		l.batchFailed(x, &workpb.Outcome{Class: plan.ClassRetryable, Failure: &pb.Failure{Message: reason, ExitStatus: -1}, Elapsed: o.Elapsed})
 	}
 }
 
 // batchStopped handles a successful attempt that ended early. X is its lease, or nil if that has ended.
-func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *pb.Outcome) {
+func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	k := l.workOf(plan.RangeOf(o.Range))
 	from, to := plan.Position(o.Stop.At), plan.Position(o.Stop.FailedTo)
 	var failed *task
@@ -234,7 +235,7 @@ func (x *lease) noteCalled() {
 
 // withRepeats returns an outcome's counters, including the records that earlier attempts have had. How
 // far those attempts got is unknown, so this is an upper estimate.
-func (k *work) withRepeats(o *pb.Outcome) *pb.Counters {
+func (k *work) withRepeats(o *workpb.Outcome) *pb.Counters {
 	r, before := plan.RangeOf(o.Range), k.called.Size
 	if o.Counters == nil || !k.called.Overlaps(r.From, r.To) {
 		return o.Counters

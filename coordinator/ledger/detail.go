@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/chronicle"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // This file tells each job's chronicle what happens. No decision depends on it.
@@ -79,7 +80,7 @@ func (l *Ledger) chronicleBegin(x *lease) {
 	}
 }
 
-func (l *Ledger) chronicleProgress(x *lease, p *pb.Progress) {
+func (l *Ledger) chronicleProgress(x *lease, p *workpb.Progress) {
 	j := x.task.work.job
 	l.chronicleBegin(x)
 	l.chronicleRead(x, p.Records)
@@ -132,7 +133,7 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 
 // chronicleDone notes a batch that counts. It marks the places of its skipped records if the report has
 // them all, and otherwise the whole batch.
-func (l *Ledger) chronicleDone(k *work, o *pb.Outcome) {
+func (l *Ledger) chronicleDone(k *work, o *workpb.Outcome) {
 	c, skipped := k.job.chronicle, o.Counters.GetRecordsSkipped()
 	c.Done(o, l.now)
 	if skipped == 0 || !k.scans() || k.isSerial() {

@@ -9,9 +9,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -38,7 +38,7 @@ func formatDetail(d *pb.JobDetail) (lines []string) {
 	for _, r := range d.Timeline.GetRows() {
 		line := r.Worker + ":"
 		for _, s := range r.Spans {
-			line += fmt.Sprintf(" [%.0f-%.0fs stage %d %s]", float64(s.From)*width, float64(s.To)*width, s.Stage, api.ShortName(s.Outcome))
+			line += fmt.Sprintf(" [%.0f-%.0fs stage %d %s]", float64(s.From)*width, float64(s.To)*width, s.Stage, jobspec.ShortName(s.Outcome))
 		}
 		lines = append(lines, line)
 	}

@@ -5,6 +5,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Event is something that happened. [Ledger.Step] takes these types, by value. The ledger keeps the
@@ -109,9 +110,9 @@ type (
 		// Certificate is the name in the worker's certificate; empty without TLS.
 		Certificate string
 		// Leases are running or waiting on the worker. They exclude those of Outcomes.
-		Leases []*pb.HeldLease
+		Leases []*workpb.HeldLease
 		// Outcomes are the worker's unacknowledged outcomes.
-		Outcomes []*pb.Outcome
+		Outcomes []*workpb.Outcome
 	}
 	// SessionLost: a session broke or fell silent.
 	SessionLost struct {
@@ -141,7 +142,7 @@ type (
 		Session  plan.SessionID
 		Sequence uint64
 		// Progress has an entry for each running lease.
-		Progress []*pb.Progress
+		Progress []*workpb.Progress
 		// UsedCores and UsedMemory, in bytes, include the worker's programs.
 		UsedCores  float32
 		UsedMemory int64
@@ -167,7 +168,7 @@ type (
 	OutcomesReported struct {
 		Worker   plan.WorkerID
 		Session  plan.SessionID
-		Outcomes []*pb.Outcome
+		Outcomes []*workpb.Outcome
 	}
 	// WorkerDraining: a worker wants no more leases.
 	WorkerDraining struct {

@@ -6,9 +6,9 @@ import (
 	"slices"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A stream's keeper reports how many slots it wants. Each slot beyond its own is an executor: a lease
@@ -93,7 +93,7 @@ func (l *Ledger) endExecutors(k *work, reason string) {
 
 // executorReported handles an executor's outcome. A failure costs the job no attempt: the keeper runs the
 // same steps, and fails too if the job is at fault.
-func (l *Ledger) executorReported(x *lease, o *pb.Outcome) {
+func (l *Ledger) executorReported(x *lease, o *workpb.Outcome) {
 	how, pause := reported, exclusion{class: plan.ClassRetryable, until: x.granted.Add(executorPause)}
 	switch {
 	case plan.Succeeded(o.Class):

@@ -7,13 +7,13 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // scope is what a failure excludes its worker from, and for how long.
@@ -78,7 +78,7 @@ type attemptError struct {
 // reasonOf returns the start of a worker's message, for the ledger's own messages.
 func reasonOf(f *pb.Failure) string {
 	const maxBytes = 500
-	return api.Clip(f.GetMessage(), maxBytes)
+	return protocol.Clip(f.GetMessage(), maxBytes)
 }
 
 // fail records a failed attempt and its slot time, and decides what happens to its batch.

@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // format returns an order as a line of a script. It returns "" for orders that scripts omit.
@@ -125,7 +126,7 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 	return s
 }
 
-func outputs(list []*pb.Output) (s string) {
+func outputs(list []*workpb.Output) (s string) {
 	for _, o := range list {
 		s += " " + o.Object + string(o.Data)
 	}

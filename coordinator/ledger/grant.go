@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // workerLoad is the ledger's scheduling state for one worker. Its leases are in grant order.
@@ -296,10 +297,10 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 }
 
 // describe builds the lease that is sent to the worker.
-func (l *Ledger) describe(x *lease) *pb.Lease {
+func (l *Ledger) describe(x *lease) *workpb.Lease {
 	t := x.task
 	k, j := t.work, t.work.job
-	d := &pb.Lease{
+	d := &workpb.Lease{
 		Fence: x.fence.Proto(), Kind: t.kind, Range: t.rangeOf().Proto(), Batch: t.number, Attempt: t.tries,
 		Timeout: plan.Limit(l.timeout(t)), Slots: uint32(x.slots), Gpus: uint64(x.gpus), MayRestart: t.mayRestart(),
 		CallFor: plan.Limit(x.callFor), Guest: x.guest(), LastCall: t.lastCall,
@@ -335,7 +336,7 @@ func (l *Ledger) describe(x *lease) *pb.Lease {
 	for _, r := range k.reads {
 		switch {
 		case r.Table != "":
-			d.Tables = append(d.Tables, &pb.Outputs{Outputs: t.inputs(r)})
+			d.Tables = append(d.Tables, &workpb.Outputs{Outputs: t.inputs(r)})
 		case k.overRecords():
 			d.Inputs, d.InputsFrom = t.numberedInputs()
 		default:
@@ -347,7 +348,7 @@ func (l *Ledger) describe(x *lease) *pb.Lease {
 
 // splits returns the parts of the source that a batch reads, if any. If the plan has a file list,
 // they are only the first and the last, without their sources.
-func (t *task) splits() []*pb.Split {
+func (t *task) splits() []*workpb.Split {
 	k, p := t.work, t.work.job.Plan
 	switch {
 	case !k.scans():
@@ -362,7 +363,7 @@ func (t *task) splits() []*pb.Split {
 	return splits
 }
 
-func appendOutput(list []*pb.Output, o *pb.Output) []*pb.Output {
+func appendOutput(list []*workpb.Output, o *workpb.Output) []*workpb.Output {
 	if o == nil {
 		return list
 	}

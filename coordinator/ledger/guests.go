@@ -4,9 +4,9 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // The calls of a function that mostly waits share one process on a worker, and that process takes one
@@ -26,7 +26,7 @@ func (k *work) shared() bool { return k.calls().GetShared() && k.hasRecords() }
 func (k *work) concurrency() int {
 	limit := int(k.job.Settings.Limits.GetConcurrency())
 	if k.shared() {
-		return min(cmp.Or(limit, api.DefaultSharedCalls), maxSharedCalls)
+		return min(cmp.Or(limit, jobspec.DefaultSharedCalls), maxSharedCalls)
 	}
 	return limit
 }

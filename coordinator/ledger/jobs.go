@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/needs"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // job is the leader's volatile state of a live job.
@@ -63,9 +64,9 @@ type work struct {
 	group      *group
 	needs      needs.Sum // of each lease
 	durable    *state.Stage
-	plan       *pb.StagePlan // nil for planning
-	layout     *cut.Layout   // of a stage whose positions locate records
-	reads      []*pb.Read
+	plan       *workpb.StagePlan // nil for planning
+	layout     *cut.Layout       // of a stage whose positions locate records
+	reads      []*workpb.Read
 	input      cut.Exchange           // the sizes of the reads
 	numbered   cut.Spans[*state.Span] // the outputs that a stage over records reads, by its positions
 	free       cut.Set                // positions that are not cut yet
@@ -118,25 +119,25 @@ type lease struct {
 	granted    plan.Time
 	slots      int
 	gpus       needs.Devices
-	sliceEnd   plan.Time     // of its warm process; 0 for a new process
-	cost       int64         // the estimate charged to its job, in nanoseconds
-	limit      time.Duration // its time limit; 0 for none
-	callFor    time.Duration // see Lease.call_for
-	running    bool          // it has a slot, going by the grant order
-	began      plan.Time     // when it got the slot
-	started    bool          // the worker has reported its start
-	alone      bool          // its batch is isolated, and the worker has had no other lease since its start
-	duplicate  bool          // other tasks also process its range
-	read       *pb.Progress  // the last reported progress, or nil
-	slowRecord string        // from the last report
-	share      float32       // Progress.share_done of the last report
-	progressAt plan.Time     // when read last changed
-	recallAt   plan.Time     // when it may next be recalled
-	readopted  bool          // it had ended in this term, so its failure is counted already
+	sliceEnd   plan.Time        // of its warm process; 0 for a new process
+	cost       int64            // the estimate charged to its job, in nanoseconds
+	limit      time.Duration    // its time limit; 0 for none
+	callFor    time.Duration    // see Lease.call_for
+	running    bool             // it has a slot, going by the grant order
+	began      plan.Time        // when it got the slot
+	started    bool             // the worker has reported its start
+	alone      bool             // its batch is isolated, and the worker has had no other lease since its start
+	duplicate  bool             // other tasks also process its range
+	read       *workpb.Progress // the last reported progress, or nil
+	slowRecord string           // from the last report
+	share      float32          // Progress.share_done of the last report
+	progressAt plan.Time        // when read last changed
+	recallAt   plan.Time        // when it may next be recalled
+	readopted  bool             // it had ended in this term, so its failure is counted already
 
 	attempt   chronicle.Attempt
-	ranUnseen bool        // it was adopted while running, and has not reported since
-	report    *pb.Outcome // the outcome that ends it, unless that is refused
+	ranUnseen bool            // it was adopted while running, and has not reported since
+	report    *workpb.Outcome // the outcome that ends it, unless that is refused
 }
 
 // startJob makes a job live: a new one, a retried one, or one that a new leader finds.

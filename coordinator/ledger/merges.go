@@ -3,8 +3,8 @@ package ledger
 import (
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A merge replaces neighbouring outputs by one, in one fact. A stage's merges run in rounds, each for one
@@ -30,7 +30,7 @@ func (l *Ledger) merges(k *work) (from int, runs [][2]plan.Position) {
 }
 
 // keyedInputs returns the stages whose outputs a stage reads by key.
-func (j *job) keyedInputs(s *pb.StagePlan) (stages []uint32) {
+func (j *job) keyedInputs(s *workpb.StagePlan) (stages []uint32) {
 	for _, r := range s.Reads {
 		for _, n := range r.Stages {
 			if plan.ByKey(r) && plan.Keyed(j.StagePlan(int(n))) {
@@ -44,7 +44,7 @@ func (j *job) keyedInputs(s *pb.StagePlan) (stages []uint32) {
 
 // numbersRecordsOf reports whether a stage's records are the positions of another, so that their order must stay.
 func (j *job) numbersRecordsOf(stage uint32) bool {
-	return slices.ContainsFunc(j.Plan.Stages, func(s *pb.StagePlan) bool {
+	return slices.ContainsFunc(j.Plan.Stages, func(s *workpb.StagePlan) bool {
 		return plan.OverRecords(s) && slices.Contains(s.Reads[0].Stages, stage)
 	})
 }

@@ -1,10 +1,10 @@
 package ledger
 
 import (
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Order is something for the shell to do. The types are returned by value.
@@ -39,7 +39,7 @@ type (
 	Grant struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
-		Lease   *pb.Lease
+		Lease   *workpb.Lease
 		After   uint64
 	}
 	// Revoke ends a lease. With IfWaiting, it applies only if the lease has not started.

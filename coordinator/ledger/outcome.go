@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func (l *Ledger) outcomesReported(e OutcomesReported) {
@@ -28,7 +29,7 @@ func (l *Ledger) outcomesReported(e OutcomesReported) {
 
 // outcome handles the end of an attempt. A success counts if its range is still needed, even if it
 // is late or another leader granted the lease.
-func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
+func (l *Ledger) outcome(w *workers.Worker, o *workpb.Outcome) {
 	fence, r, elapsed := plan.FenceOf(o.Fence), reportedRange(o), o.Elapsed.AsDuration()
 	x := l.leases[fence]
 	if x != nil && x.worker != w {
@@ -80,7 +81,7 @@ func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
 }
 
 // batchFailed handles an outcome of an active lease that is not a success.
-func (l *Ledger) batchFailed(x *lease, o *pb.Outcome) {
+func (l *Ledger) batchFailed(x *lease, o *workpb.Outcome) {
 	elapsed := o.Elapsed.AsDuration()
 	handedBack := o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled
 	switch {
@@ -98,7 +99,7 @@ func (l *Ledger) batchFailed(x *lease, o *pb.Outcome) {
 
 // whyNotOf returns a reason to refuse an outcome that carries the fence of the active lease x, but
 // reports other work. Only a faulty worker sends one. It returns "" if they match, or x is nil.
-func (x *lease) whyNotOf(o *pb.Outcome) string {
+func (x *lease) whyNotOf(o *workpb.Outcome) string {
 	if x == nil || o.Kind == x.kind && plan.RangeOf(o.Range) == x.task.rangeOf() {
 		return ""
 	}
@@ -132,7 +133,7 @@ func (k *work) grants(kind plan.Kind) bool {
 }
 
 // batchDone records a successful attempt, or passes on the cuts that a KindHalve lease found.
-func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *pb.Outcome) {
+func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	r := plan.RangeOf(o.Range)
 	j := l.jobs[r.Job]
 	k := j.workAt(r.Stage)
@@ -219,7 +220,7 @@ func (l *Ledger) replace(by *job) {
 }
 
 // succeeded learns from a success: it updates the speeds, and closes the breaker.
-func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *pb.Outcome) {
+func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *workpb.Outcome) {
 	if x != nil {
 		k.pace.learn(w, plan.Position(o.Range.To-o.Range.From), workTime(o))
 		k.meter.Reported(o)
@@ -242,7 +243,7 @@ func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *pb.Outcome) 
 }
 
 // whyFatal returns why a successful outcome fails its job, or "" if it doesn't.
-func (j *job) whyFatal(o *pb.Outcome) string {
+func (j *job) whyFatal(o *workpb.Outcome) string {
 	r := plan.RangeOf(o.Range)
 	if o.Kind == plan.KindPlan {
 		if o.Plan == nil {
@@ -270,7 +271,7 @@ func (j *job) whyFatal(o *pb.Outcome) string {
 }
 
 // cutsInside reports whether an outcome has at most two cuts, ascending and inside its batch.
-func cutsInside(o *pb.Outcome) bool {
+func cutsInside(o *workpb.Outcome) bool {
 	last := o.Range.From
 	for _, at := range o.Cuts {
 		if at <= last || at >= o.Range.To {
@@ -283,7 +284,7 @@ func cutsInside(o *pb.Outcome) bool {
 
 // advance continues a job after the range of an outcome is done: it packs outputs, opens the next
 // stages, or closes the job.
-func (l *Ledger) advance(j *job, k *work, o *pb.Outcome) {
+func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 	l.notifyJob(j.ID)
 	g := k.durable
 	l.pack(k, plan.Position(o.Range.From))

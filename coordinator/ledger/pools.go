@@ -7,12 +7,12 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 const (
@@ -65,7 +65,7 @@ func (l *Ledger) poolNamed(name string) *pool {
 }
 
 // poolOf returns a worker's pool, or nil.
-func (l *Ledger) poolOf(w *workers.Worker) *pool { return l.poolNamed(w.Labels[api.PoolLabel]) }
+func (l *Ledger) poolOf(w *workers.Worker) *pool { return l.poolNamed(w.Labels[protocol.PoolLabel]) }
 
 // Pools returns the last report of each pool, sorted by name.
 func (l *Ledger) Pools() (list []*pb.Pool) {
@@ -86,7 +86,7 @@ func (l *Ledger) PoolAnswer(name string) *pb.ReportPoolResponse {
 
 // poolReported keeps a pool's report, and counts the workers that the pool should have.
 func (l *Ledger) poolReported(e PoolReported) AnswerCode {
-	p, own := l.poolNamed(e.Pool.Name), map[string]string{api.PoolLabel: e.Pool.Name}
+	p, own := l.poolNamed(e.Pool.Name), map[string]string{protocol.PoolLabel: e.Pool.Name}
 	switch {
 	case e.Ends:
 		l.forgetPool(p)

@@ -3,10 +3,11 @@ package ledger
 import (
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -48,12 +49,12 @@ func (l *Ledger) addRunning(v *why.Job, k *work, at plan.Time) {
 	v.Stats.AddRunning(v.Job, k.stage, positions)
 	switch items := &v.Stats.Items; {
 	case k.plan.Calls != nil && !k.scans(): // its records are not the input's
-		*items = why.Items{Unit: api.UnitRecord, Done: k.durable.Sum.GetRecordsIn() + records}
+		*items = why.Items{Unit: protocol.UnitRecord, Done: k.durable.Sum.GetRecordsIn() + records}
 		if k.durable.Width > 1 && !k.partitioned() {
 			items.Total = int64(k.durable.Width)
 		}
 	case !k.scans():
-	case items.Unit != api.UnitFile || k.plan.Calls != nil && v.RecordsAreFiles():
+	case items.Unit != protocol.UnitFile || k.plan.Calls != nil && v.RecordsAreFiles():
 		items.Done += records
 	}
 }
@@ -108,8 +109,8 @@ func (x *lease) isSlow(at plan.Time) bool {
 }
 
 // showProgress notifies the watchers of a lease's job, if a report changes what they see.
-func (l *Ledger) showProgress(x *lease, p *pb.Progress) {
-	x.slowRecord = api.Clip(p.GetSlowRecord(), api.MaxProgressBytes)
+func (l *Ledger) showProgress(x *lease, p *workpb.Progress) {
+	x.slowRecord = protocol.Clip(p.GetSlowRecord(), protocol.MaxProgressBytes)
 	moved := !sameProgress(p, x.read) || p.ShareDone != x.share
 	x.share = p.ShareDone
 	if k := x.task.work; !k.isSerial() && (moved || x.isSlow(l.now)) {

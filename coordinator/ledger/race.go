@@ -5,10 +5,10 @@ import (
 	"slices"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The search for stragglers runs between raceEvery and raceSeldom apart. Each lease adds
@@ -207,7 +207,7 @@ func (l *Ledger) timeLeft(x *lease) time.Duration {
 }
 
 // progress records a lease's progress.
-func (l *Ledger) progress(x *lease, p *pb.Progress) {
+func (l *Ledger) progress(x *lease, p *workpb.Progress) {
 	if k := x.task.work; k.isSerial() && p.Status != x.read.GetStatus() { // a new lease has no status at first
 		k.status = p.Status
 		l.notifyJob(k.job.ID)
@@ -218,7 +218,7 @@ func (l *Ledger) progress(x *lease, p *pb.Progress) {
 	}
 }
 
-func sameProgress(a, b *pb.Progress) bool {
+func sameProgress(a, b *workpb.Progress) bool {
 	return a.GetRecords() == b.GetRecords() && a.GetBytes() == b.GetBytes() && a.GetStatus() == b.GetStatus()
 }
 

@@ -3,10 +3,10 @@ package ledger
 import (
 	"iter"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A stage reads the outputs of complete stages. Packing moves those outputs into objects, but their
@@ -31,7 +31,7 @@ func (k *work) repeats() bool {
 }
 
 // outputs yields the ranges that have an output for a read, each with its stage.
-func (j *job) outputs(r *pb.Read) iter.Seq2[int, *state.Span] {
+func (j *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
 	return func(yield func(int, *state.Span) bool) {
 		for _, stage := range r.Stages {
 			list := j.Stages[stage].Done.List
@@ -117,7 +117,7 @@ func (k *work) numberInputs() {
 }
 
 // numberedInputs returns the outputs that have the records of a batch, and the position of their first.
-func (t *task) numberedInputs() (list []*pb.Output, from int64) {
+func (t *task) numberedInputs() (list []*workpb.Output, from int64) {
 	all := &t.work.numbered
 	for _, x := range all.List[all.After(t.from):] {
 		if x.From >= t.to {
@@ -131,9 +131,9 @@ func (t *task) numberedInputs() (list []*pb.Output, from int64) {
 }
 
 // inputs returns the outputs that a batch gets of a read.
-func (t *task) inputs(r *pb.Read) (list []*pb.Output) {
+func (t *task) inputs(r *workpb.Read) (list []*workpb.Output) {
 	j := t.work.job
-	if r.Mode != pb.ReadMode_READ_MODE_FORWARD {
+	if r.Mode != workpb.ReadMode_READ_MODE_FORWARD {
 		for _, x := range j.outputs(r) {
 			list = append(list, x.Value)
 		}

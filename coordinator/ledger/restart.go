@@ -4,13 +4,14 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // mayRestart reports whether an attempt at the task can make its job start again.
 func (t *task) mayRestart() bool { return t.ofRecords() && t.work.job.MayRestart() }
 
 // asksForWiderTypes reports whether an attempt failed because a guessed column type was too narrow.
-func asksForWiderTypes(o *pb.Outcome) bool {
+func asksForWiderTypes(o *workpb.Outcome) bool {
 	return o.Class == plan.ClassFatal && len(o.Failure.GetWidenings()) > 0
 }
 
@@ -21,7 +22,7 @@ func (x *lease) restartsJob() bool {
 }
 
 // restart starts a job again with the wider column types that an attempt asks for.
-func (l *Ledger) restart(x *lease, o *pb.Outcome) {
+func (l *Ledger) restart(x *lease, o *workpb.Outcome) {
 	j := x.task.work.job
 	l.end(x, reported, "")
 	j.time.Refused += x.slotTime(o.Elapsed.AsDuration())

@@ -4,9 +4,9 @@ import (
 	"cmp"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Leases returns at most limit active leases of a job, the oldest first.
@@ -75,7 +75,7 @@ func (l *Ledger) remaining(j *job, bySpeed plan.Duration) plan.Duration {
 
 // Failing returns a lease without a fence for a failed batch of a live job, or nil if there is
 // none. It is meant for replay.
-func (l *Ledger) Failing(id plan.JobID) *pb.Lease {
+func (l *Ledger) Failing(id plan.JobID) *workpb.Lease {
 	j := l.jobs[id]
 	if j == nil {
 		return nil

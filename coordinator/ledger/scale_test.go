@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -75,17 +76,17 @@ func (c *cluster) finish(flaky bool) {
 	g := c.granted[0]
 	c.granted = c.granted[1:]
 	x := g.Lease
-	o := &pb.Outcome{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: plan.ClassDone, Elapsed: durationpb.New(batchTime)}
+	o := &workpb.Outcome{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: plan.ClassDone, Elapsed: durationpb.New(batchTime)}
 	switch {
 	case x.Kind == plan.KindPlan:
-		o.Plan = &pb.Plan{
-			Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: c.batches}},
-			Stages:    []*pb.StagePlan{{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
+		o.Plan = &workpb.Plan{
+			Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: c.batches}},
+			Stages:    []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
 		}
 	case flaky && x.Attempt == 1 && x.Range.From == int64(x.Range.Job%jobBatches):
 		o.Class = plan.ClassRetryable
 	}
-	c.step(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*pb.Outcome{o}})
+	c.step(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*workpb.Outcome{o}})
 	c.step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1, Ahead: batchTime / 100})
 }
 

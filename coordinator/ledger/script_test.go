@@ -19,6 +19,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/tests/scripttest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // TestScripts runs the scripts in testdata. A line has a time and an event.
@@ -37,14 +38,14 @@ type harness struct {
 	term    plan.Term
 	at      plan.Time
 	seed    uint64
-	leases  map[string]*pb.Lease // by "job/batch#attempt"; the latest also by "job/batch"
+	leases  map[string]*workpb.Lease // by "job/batch#attempt"; the latest also by "job/batch"
 	session map[plan.WorkerID]plan.SessionID
 	output  []string
 	wakes   bool // print the wake times
 }
 
 func newHarness(t *testing.T) *harness {
-	h := &harness{t: t, cfg: ledger.DefaultConfig(), leases: map[string]*pb.Lease{}, session: map[plan.WorkerID]plan.SessionID{}}
+	h := &harness{t: t, cfg: ledger.DefaultConfig(), leases: map[string]*workpb.Lease{}, session: map[plan.WorkerID]plan.SessionID{}}
 	h.cfg.StandStill = 0 // scripts leave out ticks
 	h.begin(state.New())
 	return h
@@ -282,7 +283,7 @@ func (h *harness) worker(a args) (plan.WorkerID, plan.SessionID) {
 	return w, h.session[w]
 }
 
-func (h *harness) lease(name string) *pb.Lease {
+func (h *harness) lease(name string) *workpb.Lease {
 	x := h.leases[name]
 	if x == nil {
 		h.t.Fatalf("no lease %s was granted", name)
@@ -354,7 +355,7 @@ func (h *harness) workerEvent(a args) ledger.Event {
 	case "beat":
 		e := ledger.Heartbeat{Worker: w, Session: s, Sequence: h.seed}
 		for _, name := range a.list("runs") {
-			e.Progress = append(e.Progress, &pb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read"), Status: a.named["status"], Records: a.num("records"), SlowRecord: a.named["slow"], ShareDone: float32(a.num("share")) / 100})
+			e.Progress = append(e.Progress, &workpb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read"), Status: a.named["status"], Records: a.num("records"), SlowRecord: a.named["slow"], ShareDone: float32(a.num("share")) / 100})
 		}
 		if wanted := a.num("wants"); wanted > 0 {
 			e.Progress[0].Stream = &pb.StreamStatus{WantedSlots: uint32(wanted)}
@@ -376,7 +377,7 @@ func (h *harness) workerEvent(a args) ledger.Event {
 		}
 		return e
 	}
-	return ledger.OutcomesReported{Worker: w, Session: s, Outcomes: []*pb.Outcome{h.outcome(a, a.positional[1])}}
+	return ledger.OutcomesReported{Worker: w, Session: s, Outcomes: []*workpb.Outcome{h.outcome(a, a.positional[1])}}
 }
 
 func kindOf(a args) *pb.WorkerKind {
@@ -427,7 +428,7 @@ func (h *harness) attached(a args) ledger.Event {
 	for _, state := range []string{"runs", "waits"} {
 		for _, name := range a.list(state) {
 			x := h.lease(name)
-			e.Leases = append(e.Leases, &pb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Gpus: x.Gpus, Guest: x.Guest, Started: state == "runs"})
+			e.Leases = append(e.Leases, &workpb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Gpus: x.Gpus, Guest: x.Guest, Started: state == "runs"})
 		}
 	}
 	for _, verb := range []string{"done", "fatal"} {
@@ -444,7 +445,7 @@ var classes = map[string]plan.Class{
 	"gone": plan.ClassInputGone, "unable": plan.ClassUnable, "broken": plan.ClassBadData, "halved": plan.ClassDone, "aside": plan.ClassDone, "killed": plan.ClassKilledTime, "return": plan.ClassReturned, "stopped": plan.ClassCancelled,
 }
 
-func (h *harness) outcome(a args, lease string) *pb.Outcome {
+func (h *harness) outcome(a args, lease string) *workpb.Outcome {
 	class, known := classes[a.verb]
 	if !known {
 		h.t.Fatalf("unknown command %q", a.verb)
@@ -457,7 +458,7 @@ func (h *harness) outcome(a args, lease string) *pb.Outcome {
 	if a.named["records"] != "" {
 		records = a.num("records")
 	}
-	o := &pb.Outcome{
+	o := &workpb.Outcome{
 		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: durationpb.New(a.time("took")),
 		Counters: &pb.Counters{RecordsIn: records, RecordsOut: records, RecordsSkipped: a.num("skipped")},
 	}
@@ -471,7 +472,7 @@ func (h *harness) outcome(a args, lease string) *pb.Outcome {
 		}
 	}
 	if value := a.named["output"]; value != "" {
-		o.Output = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: max(a.num("bytes"), 1), Records: records}
+		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: max(a.num("bytes"), 1), Records: records}
 		if strings.HasPrefix(value, "/") {
 			o.Output.Object = value
 		} else {
@@ -483,12 +484,12 @@ func (h *harness) outcome(a args, lease string) *pb.Outcome {
 		o.Plan, o.Counters = makePlan(a), nil
 	}
 	if a.named["stop"] != "" { // with why, the record there has failed
-		o.Stop, o.Failure = &pb.Stop{At: a.num("stop"), FailedTo: a.num("stop") + 1, Failure: o.Failure}, nil
+		o.Stop, o.Failure = &workpb.Stop{At: a.num("stop"), FailedTo: a.num("stop") + 1, Failure: o.Failure}, nil
 	}
 	o.Last = a.has("last")
 	o.Loading = plan.Limit(a.time("loading"))
 	if value := a.named["letters"]; value != "" {
-		o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.num("skipped"), 1), Data: []byte(value)}
+		o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.num("skipped"), 1), Data: []byte(value)}
 		if strings.HasPrefix(value, "/") {
 			o.Letters.Object, o.Letters.Data = value, nil
 		}

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The times of a closed loop, in seconds.
@@ -39,8 +40,8 @@ type loop struct {
 type loopWorker struct {
 	name     string
 	attaches int
-	lease    *pb.Lease // nil while it is idle
-	since    int       // of the lease, or of being idle
+	lease    *workpb.Lease // nil while it is idle
+	since    int           // of the lease, or of being idle
 }
 
 // do passes a line of a script to the ledger, and hands out the grants.
@@ -58,7 +59,7 @@ func (p *loop) step(e ledger.Event) {
 }
 
 // takes returns the seconds of a lease.
-func (p *loop) takes(x *pb.Lease) int {
+func (p *loop) takes(x *workpb.Lease) int {
 	r := x.Range
 	if r.Stage == 0 {
 		return 0

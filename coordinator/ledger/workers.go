@@ -3,11 +3,11 @@ package ledger
 import (
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/needs"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // workerAttached accepts a worker's session, with its leases and outcomes.
@@ -81,7 +81,7 @@ func (l *Ledger) loadOf(w *workers.Worker) *workerLoad {
 
 // adopt takes over a lease that a worker reports, and returns whether it continues. It does if its
 // range is still needed and no other lease overlaps it.
-func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
+func (l *Ledger) adopt(w *workers.Worker, h *workpb.HeldLease) bool {
 	fence := plan.FenceOf(h.Fence)
 	if x := l.leases[fence]; x != nil {
 		if h.Started && !x.started {
@@ -105,7 +105,7 @@ func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 }
 
 // taskToAdopt returns the task for a lease that the ledger doesn't have, or nil if the lease must end.
-func (l *Ledger) taskToAdopt(w *workers.Worker, h *pb.HeldLease) *task {
+func (l *Ledger) taskToAdopt(w *workers.Worker, h *workpb.HeldLease) *task {
 	fence, r := plan.FenceOf(h.Fence), plan.RangeOf(h.Range)
 	if h.Kind == plan.KindExecute {
 		return l.inheritedExecutor(fence, r)

@@ -6,11 +6,11 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // count returns the number of items in a message.
-func count(m *pb.SessionResponse) int {
+func count(m *workpb.SessionResponse) int {
 	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs) + len(m.StoppedJobs) + len(m.Permits) + len(m.EndedStages)
 	if m.Attached != nil || m.Heartbeat != 0 || m.Drain || m.Warning != "" {
 		n++
@@ -20,14 +20,14 @@ func count(m *pb.SessionResponse) int {
 
 // reopens reports whether a later message has the context of a job that m ends. The two can't be
 // joined, because a worker handles a message's ended jobs last.
-func reopens(m, later *pb.SessionResponse) bool {
-	return len(m.EndedJobs) > 0 && slices.ContainsFunc(later.Jobs, func(c *pb.JobContext) bool {
+func reopens(m, later *workpb.SessionResponse) bool {
+	return len(m.EndedJobs) > 0 && slices.ContainsFunc(later.Jobs, func(c *workpb.JobContext) bool {
 		return slices.Contains(m.EndedJobs, c.GetJob())
 	})
 }
 
 // join appends a later message to m.
-func join(m, later *pb.SessionResponse) {
+func join(m, later *workpb.SessionResponse) {
 	if later.Attached != nil {
 		m.Attached = later.Attached
 	}
@@ -56,8 +56,8 @@ const (
 
 // split takes about room bytes off the front of a message. Contexts go before their grants, grants
 // before their revocations, and the ends of jobs last.
-func split(m *pb.SessionResponse, room int) (first *pb.SessionResponse) {
-	first = &pb.SessionResponse{Attached: m.Attached, Heartbeat: m.Heartbeat, Drain: m.Drain, DrainWithin: m.DrainWithin}
+func split(m *workpb.SessionResponse, room int) (first *workpb.SessionResponse) {
+	first = &workpb.SessionResponse{Attached: m.Attached, Heartbeat: m.Heartbeat, Drain: m.Drain, DrainWithin: m.DrainWithin}
 	m.Attached, m.Heartbeat, m.Drain, m.DrainWithin = nil, 0, false, nil
 	first.Warning, m.Warning = m.Warning, ""
 	first.Permits, m.Permits = m.Permits, nil
@@ -83,20 +83,20 @@ func cut[T any](room *int, list []T, size func(T) int) (first, rest []T) {
 	return list, nil
 }
 
-func ackSize(a *pb.OutcomeAck) int { return fixedBytes + len(a.Refused) }
+func ackSize(a *workpb.OutcomeAck) int { return fixedBytes + len(a.Refused) }
 
 // contextSize measures a context only once. Many messages share it, and it never changes.
-func contextSize(c *pb.JobContext) int {
+func contextSize(c *workpb.JobContext) int {
 	return fixedBytes + proto.MarshalOptions{UseCachedSize: true}.Size(c)
 }
 
-func leaseSize(l *pb.Lease) int {
+func leaseSize(l *workpb.Lease) int {
 	if len(l.Splits) <= 1 && len(l.Inputs)+len(l.Tables) == 0 { // the usual lease is not worth measuring
 		return leaseBytes + len(l.Splits)*splitBytes
 	}
 	return proto.Size(l)
 }
 
-func revokeSize(r *pb.Revoke) int { return fixedBytes + len(r.Reason) }
+func revokeSize(r *workpb.Revoke) int { return fixedBytes + len(r.Reason) }
 
 func jobSize(uint64) int { return 10 }

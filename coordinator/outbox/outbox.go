@@ -11,7 +11,7 @@ import (
 	"slices"
 	"sync"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // ErrSlow ends the session of a worker that doesn't read.
@@ -26,8 +26,8 @@ type Box struct {
 	limit int
 
 	mu    sync.Mutex
-	queue []*pb.SessionResponse // new orders join the last message
-	slow  bool                  // the limit was exceeded; never reset
+	queue []*workpb.SessionResponse // new orders join the last message
+	slow  bool                      // the limit was exceeded; never reset
 
 	signal chan struct{} // holds a token when Take should look again
 }
@@ -39,7 +39,7 @@ func New(limit int) *Box {
 }
 
 // Put adds a message. The box owns it afterwards.
-func (b *Box) Put(m *pb.SessionResponse) error {
+func (b *Box) Put(m *workpb.SessionResponse) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	select {
@@ -62,7 +62,7 @@ func (b *Box) Put(m *pb.SessionResponse) error {
 }
 
 // Take waits for the next message.
-func (b *Box) Take(ctx context.Context) (*pb.SessionResponse, error) {
+func (b *Box) Take(ctx context.Context) (*workpb.SessionResponse, error) {
 	for {
 		m, err := b.take()
 		if m != nil || err != nil {
@@ -76,7 +76,7 @@ func (b *Box) Take(ctx context.Context) (*pb.SessionResponse, error) {
 	}
 }
 
-func (b *Box) take() (*pb.SessionResponse, error) {
+func (b *Box) take() (*workpb.SessionResponse, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.slow {

@@ -10,14 +10,14 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestQueuedOrdersShareOneMessage(t *testing.T) {
 	b := New(100)
-	put(t, b, &pb.SessionResponse{Grants: leases(0, 2), Heartbeat: 3})
-	put(t, b, &pb.SessionResponse{Grants: leases(2, 3), Acks: []*pb.OutcomeAck{{}}, Heartbeat: 4})
-	put(t, b, &pb.SessionResponse{Drain: true, DrainWithin: durationpb.New(5), EndedJobs: []uint64{7}})
+	put(t, b, &workpb.SessionResponse{Grants: leases(0, 2), Heartbeat: 3})
+	put(t, b, &workpb.SessionResponse{Grants: leases(2, 3), Acks: []*workpb.OutcomeAck{{}}, Heartbeat: 4})
+	put(t, b, &workpb.SessionResponse{Drain: true, DrainWithin: durationpb.New(5), EndedJobs: []uint64{7}})
 	m := take(t, b)
 	if got := leaseNumbers(m); !slices.Equal(got, []uint64{0, 1, 2}) || len(m.Acks) != 1 ||
 		m.Heartbeat != 4 || !m.Drain || m.DrainWithin.GetNanos() != 5 || !slices.Equal(m.EndedJobs, []uint64{7}) {
@@ -28,13 +28,13 @@ func TestQueuedOrdersShareOneMessage(t *testing.T) {
 func TestSingleOrderIsTakenAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(100)
-		taken := make(chan *pb.SessionResponse, 1)
+		taken := make(chan *workpb.SessionResponse, 1)
 		go func() {
 			m, _ := b.Take(t.Context())
 			taken <- m
 		}()
 		synctest.Wait()
-		put(t, b, &pb.SessionResponse{Grants: leases(0, 1)})
+		put(t, b, &workpb.SessionResponse{Grants: leases(0, 1)})
 		synctest.Wait()
 		if len(taken) != 1 {
 			t.Fatal("a single lease is held back")
@@ -45,8 +45,8 @@ func TestSingleOrderIsTakenAtOnce(t *testing.T) {
 func TestManyGrantsAreSplitInOrder(t *testing.T) {
 	const n = 10_000
 	b := New(2 * n)
-	jobs := []*pb.JobContext{{Digest: "a"}}
-	put(t, b, &pb.SessionResponse{Jobs: jobs, Grants: leases(0, n), Heartbeat: 9, EndedJobs: []uint64{1}})
+	jobs := []*workpb.JobContext{{Digest: "a"}}
+	put(t, b, &workpb.SessionResponse{Jobs: jobs, Grants: leases(0, n), Heartbeat: 9, EndedJobs: []uint64{1}})
 	var got []uint64
 	for i := 0; ; i++ {
 		m := take(t, b)
@@ -68,8 +68,8 @@ func TestManyGrantsAreSplitInOrder(t *testing.T) {
 
 func TestSlowWorkerGetsErrSlow(t *testing.T) {
 	b := New(16)
-	put(t, b, &pb.SessionResponse{Grants: leases(0, 100)})
-	if err := b.Put(&pb.SessionResponse{Grants: leases(100, 101)}); !errors.Is(err, ErrSlow) {
+	put(t, b, &workpb.SessionResponse{Grants: leases(0, 100)})
+	if err := b.Put(&workpb.SessionResponse{Grants: leases(100, 101)}); !errors.Is(err, ErrSlow) {
 		t.Fatalf("Put over the limit: got %v, want ErrSlow", err)
 	}
 	if _, err := b.Take(t.Context()); !errors.Is(err, ErrSlow) {
@@ -80,7 +80,7 @@ func TestSlowWorkerGetsErrSlow(t *testing.T) {
 func TestRetriedJobsCountTowardTheLimit(t *testing.T) {
 	b := New(16)
 	for range 16 {
-		if b.Put(&pb.SessionResponse{Jobs: []*pb.JobContext{{Job: 1}}, EndedJobs: []uint64{1}}) != nil {
+		if b.Put(&workpb.SessionResponse{Jobs: []*workpb.JobContext{{Job: 1}}, EndedJobs: []uint64{1}}) != nil {
 			return
 		}
 	}
@@ -90,7 +90,7 @@ func TestRetriedJobsCountTowardTheLimit(t *testing.T) {
 func TestTakenItemsMakeRoom(t *testing.T) {
 	b := New(2)
 	for range 10 {
-		put(t, b, &pb.SessionResponse{Grants: leases(0, 2)})
+		put(t, b, &workpb.SessionResponse{Grants: leases(0, 2)})
 		take(t, b)
 	}
 }
@@ -108,20 +108,20 @@ func TestTakeEndsWithItsContext(t *testing.T) {
 func TestQueuedHeartbeatsCountOnce(t *testing.T) {
 	b := New(16)
 	for i := range uint64(1000) {
-		put(t, b, &pb.SessionResponse{Heartbeat: 2*i + 1})
-		put(t, b, &pb.SessionResponse{Heartbeat: 2*i + 2})
+		put(t, b, &workpb.SessionResponse{Heartbeat: 2*i + 1})
+		put(t, b, &workpb.SessionResponse{Heartbeat: 2*i + 2})
 		take(t, b)
 	}
 }
 
-func put(t *testing.T, b *Box, m *pb.SessionResponse) {
+func put(t *testing.T, b *Box, m *workpb.SessionResponse) {
 	t.Helper()
 	if err := b.Put(m); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func take(t *testing.T, b *Box) *pb.SessionResponse {
+func take(t *testing.T, b *Box) *workpb.SessionResponse {
 	t.Helper()
 	m, err := b.Take(t.Context())
 	if err != nil {
@@ -130,15 +130,15 @@ func take(t *testing.T, b *Box) *pb.SessionResponse {
 	return m
 }
 
-func leases(from, to uint64) []*pb.Lease {
-	var ls []*pb.Lease
+func leases(from, to uint64) []*workpb.Lease {
+	var ls []*workpb.Lease
 	for i := from; i < to; i++ {
-		ls = append(ls, &pb.Lease{Fence: &pb.Fence{Lease: i}, Context: fmt.Sprint("c", i)})
+		ls = append(ls, &workpb.Lease{Fence: &workpb.Fence{Lease: i}, Context: fmt.Sprint("c", i)})
 	}
 	return ls
 }
 
-func leaseNumbers(m *pb.SessionResponse) []uint64 {
+func leaseNumbers(m *workpb.SessionResponse) []uint64 {
 	var ids []uint64
 	for _, l := range m.Grants {
 		ids = append(ids, l.GetFence().GetLease())
@@ -148,10 +148,10 @@ func leaseNumbers(m *pb.SessionResponse) []uint64 {
 
 func TestJobEndIsSentBeforeItsNewContext(t *testing.T) {
 	b := New(100)
-	one, two := &pb.JobContext{Job: 7, Digest: "one"}, &pb.JobContext{Job: 7, Digest: "two"}
-	put(t, b, &pb.SessionResponse{Jobs: []*pb.JobContext{one}, Grants: leases(0, 1)})
-	put(t, b, &pb.SessionResponse{EndedJobs: []uint64{7}})
-	put(t, b, &pb.SessionResponse{Jobs: []*pb.JobContext{two}, Grants: leases(1, 2)})
+	one, two := &workpb.JobContext{Job: 7, Digest: "one"}, &workpb.JobContext{Job: 7, Digest: "two"}
+	put(t, b, &workpb.SessionResponse{Jobs: []*workpb.JobContext{one}, Grants: leases(0, 1)})
+	put(t, b, &workpb.SessionResponse{EndedJobs: []uint64{7}})
+	put(t, b, &workpb.SessionResponse{Jobs: []*workpb.JobContext{two}, Grants: leases(1, 2)})
 	if m := take(t, b); len(m.Jobs) != 1 || m.Jobs[0] != one || len(m.EndedJobs) != 1 {
 		t.Errorf("first message: got %v, want the old context and the job's end", m)
 	}

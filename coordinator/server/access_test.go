@@ -15,6 +15,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // catJob returns a small job. It stays queued unless the test attaches a worker.
@@ -106,12 +108,12 @@ func TestAccessToAnotherUsersJob(t *testing.T) {
 			id := job.GetId()
 			reads := map[string]func() error{
 				"get":       func() error { _, err := client.Get(ctx, id); return err },
-				"explain":   func() error { _, err := client.Explain(ctx, id); return err },
+				"explain":   func() error { _, err := rpc.Explain(ctx, client, id); return err },
 				"watch":     func() error { return recvError(jobs.WatchJob(ctx, &pb.WatchJobRequest{Id: id})) },
-				"get batch": func() error { _, err := jobs.GetBatch(ctx, &pb.GetBatchRequest{Id: id}); return err },
+				"get batch": func() error { _, err := rpc.Batch(ctx, client, &workpb.GetBatchRequest{Id: id}); return err },
 				"letters":   func() error { return recvError(jobs.ReadDeadLetters(ctx, &pb.ReadDeadLettersRequest{Id: id})) },
 				"read store": func() error {
-					return recvError(pb.NewStoreServiceClient(conn).ReadObject(ctx, &pb.ReadObjectRequest{Name: "jobs/1/x"}))
+					return recvError(workpb.NewStoreServiceClient(conn).ReadObject(ctx, &workpb.ReadObjectRequest{Name: "jobs/1/x"}))
 				},
 			}
 			changes := map[string]func() error{

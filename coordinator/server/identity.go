@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 const (
@@ -20,7 +21,7 @@ const (
 )
 
 // errNoCAKey has the code Unavailable because another coordinator may have the key.
-var errNoCAKey = api.Errorf(api.Unavailable, "this coordinator signs no certificates: start it with the authority's key (--pki or --tls-ca-key)")
+var errNoCAKey = rpc.Errorf(api.Unavailable, "this coordinator signs no certificates: start it with the authority's key (--pki or --tls-ca-key)")
 
 // identityService signs certificates and tokens with the CA's key.
 type identityService struct {
@@ -74,7 +75,7 @@ func (s *identityService) CreateToken(ctx context.Context, r *pb.CreateTokenRequ
 	}
 	token, err := identity.NewToken(identity.Authority{Cert: s.server.config.TLS.CA, Key: s.server.config.CAKey}, spec)
 	if err != nil {
-		return nil, api.Errorf(api.Invalid, "%v", err)
+		return nil, rpc.Errorf(api.Invalid, "%v", err)
 	}
 	return &pb.CreateTokenResponse{Token: token}, nil
 }

@@ -22,7 +22,9 @@ import (
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/mtls"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // testTimeout limits every wait in a test.
@@ -85,13 +87,13 @@ func testContext(t *testing.T) context.Context {
 }
 
 // attach opens a session, and returns the coordinator's first answer.
-func attach(ctx context.Context, conn *grpc.ClientConn, name string) (grpc.BidiStreamingClient[pb.SessionRequest, pb.SessionResponse], *pb.Attached, error) {
-	stream, err := pb.NewWorkerServiceClient(conn).Session(ctx)
+func attach(ctx context.Context, conn *grpc.ClientConn, name string) (grpc.BidiStreamingClient[workpb.SessionRequest, workpb.SessionResponse], *workpb.Attached, error) {
+	stream, err := workpb.NewWorkerServiceClient(conn).Session(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	_ = stream.Send(&pb.SessionRequest{Attach: &pb.Attach{ // Recv returns the error
-		Worker: name, Session: 1, Slots: 1, Protocol: api.Protocol,
+	_ = stream.Send(&workpb.SessionRequest{Attach: &workpb.Attach{ // Recv returns the error
+		Worker: name, Session: 1, Slots: 1, Protocol: protocol.Version,
 	}})
 	answer, err := stream.Recv()
 	return stream, answer.GetAttached(), err
@@ -456,9 +458,9 @@ func TestEachRoleMayCallOnlyItsMethods(t *testing.T) {
 		checkPermission(t, role, "uncordon workers", err, may.drain)
 		_, _, err = attach(ctx, conn, "w-"+string(role))
 		checkPermission(t, role, "lease", err, may.lease)
-		_, err = pb.NewStoreServiceClient(conn).DeleteObject(ctx, &pb.DeleteObjectRequest{Name: "jobs/1/x"})
+		_, err = workpb.NewStoreServiceClient(conn).DeleteObject(ctx, &workpb.DeleteObjectRequest{Name: "jobs/1/x"})
 		checkPermission(t, role, "delete an output without a lease", err, false)
-		object, err := pb.NewStoreServiceClient(conn).ReadObject(ctx, &pb.ReadObjectRequest{Name: "jobs/9/x"})
+		object, err := workpb.NewStoreServiceClient(conn).ReadObject(ctx, &workpb.ReadObjectRequest{Name: "jobs/9/x"})
 		if err == nil {
 			_, err = object.Recv()
 		}

@@ -13,8 +13,10 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/store/remote"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func keyFile(t *testing.T, key string) string {
@@ -80,23 +82,23 @@ func TestAWorkersNameBelongsToOneCertificate(t *testing.T) {
 	refused("thief-after-a-restart")
 }
 
-type workerStream = grpc.BidiStreamingClient[pb.SessionRequest, pb.SessionResponse]
+type workerStream = grpc.BidiStreamingClient[workpb.SessionRequest, workpb.SessionResponse]
 
 // nextLease reports outcomes, and waits for one more lease.
-func nextLease(t *testing.T, s workerStream, outcomes ...*pb.Outcome) *pb.LeaseProof {
+func nextLease(t *testing.T, s workerStream, outcomes ...*workpb.Outcome) *workpb.LeaseProof {
 	t.Helper()
-	noError(t, s.Send(&pb.SessionRequest{Outcomes: outcomes, Credit: &pb.Credit{Leases: 1}}))
+	noError(t, s.Send(&workpb.SessionRequest{Outcomes: outcomes, Credit: &workpb.Credit{Leases: 1}}))
 	for {
 		m, err := s.Recv()
 		noError(t, err)
 		if g := m.GetGrants(); len(g) > 0 {
-			return &pb.LeaseProof{Worker: "w1", Fence: g[0].GetFence(), Kind: g[0].GetKind(), Range: g[0].GetRange()}
+			return &workpb.LeaseProof{Worker: "w1", Fence: g[0].GetFence(), Kind: g[0].GetKind(), Range: g[0].GetRange()}
 		}
 	}
 }
 
-func doneWith(l *pb.LeaseProof, plan *pb.Plan, out *pb.Output) *pb.Outcome {
-	return &pb.Outcome{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: plan, Output: out}
+func doneWith(l *workpb.LeaseProof, plan *workpb.Plan, out *workpb.Output) *workpb.Outcome {
+	return &workpb.Outcome{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: plan, Output: out}
 }
 
 // callStore does an operation through the coordinator.
@@ -123,10 +125,10 @@ func TestAWorkerReachesOnlyTheObjectsOfItsLease(t *testing.T) {
 	anna := api.NewClient(conns["anna"])
 	job, err := anna.Submit(ctx, catJob(), "")
 	noError(t, err)
-	session, err := pb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
+	session, err := workpb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
 	noError(t, err)
-	noError(t, session.Send(&pb.SessionRequest{Attach: &pb.Attach{
-		Worker: "w1", Session: 1, Slots: 1, Protocol: api.Protocol, Processors: []string{"command:*"},
+	noError(t, session.Send(&workpb.SessionRequest{Attach: &workpb.Attach{
+		Worker: "w1", Session: 1, Slots: 1, Protocol: protocol.Version, Processors: []string{"command:*"},
 	}}))
 	lease := nextLease(t, session)
 	try := func(user string, may bool, name string, ops ...remote.Op) {
@@ -141,9 +143,9 @@ func TestAWorkerReachesOnlyTheObjectsOfItsLease(t *testing.T) {
 	try("honest", false, list, remote.Delete)
 	try("honest", false, list+"0", remote.Create)
 
-	lease = nextLease(t, session, doneWith(lease, &pb.Plan{
-		Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: 2}},
-		Stages:    []*pb.StagePlan{{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: pb.OutputKind_OUTPUT_KIND_BYTES}},
+	lease = nextLease(t, session, doneWith(lease, &workpb.Plan{
+		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: 2}},
+		Stages:    []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}},
 	}, nil))
 	try("honest", true, list, remote.Read)
 	try("honest", false, output.FileListName(lease.Range, lease.Fence), remote.Create) // only a planner writes one
@@ -155,7 +157,7 @@ func TestAWorkerReachesOnlyTheObjectsOfItsLease(t *testing.T) {
 	try("honest", false, "jobs/2/log/page", remote.Create, remote.Read, remote.Delete)
 	try("honest", false, "jobs/1/log/page", remote.Delete)
 
-	nextLease(t, session, doneWith(lease, nil, &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Object: own}))
+	nextLease(t, session, doneWith(lease, nil, &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Object: own}))
 	try("honest", false, own, remote.Delete) // it is part of the result now
 	_, err = anna.Cancel(ctx, job.GetId(), "")
 	noError(t, err)
@@ -173,10 +175,10 @@ func TestAWorkerReadsTheReplacedJobsObjects(t *testing.T) {
 	spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
 	old, err := anna.Submit(ctx, spec, "")
 	noError(t, err)
-	session, err := pb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
+	session, err := workpb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
 	noError(t, err)
-	noError(t, session.Send(&pb.SessionRequest{Attach: &pb.Attach{
-		Worker: "w1", Session: 1, Slots: 2, Protocol: api.Protocol, Processors: []string{"command:*", "stream"},
+	noError(t, session.Send(&workpb.SessionRequest{Attach: &workpb.Attach{
+		Worker: "w1", Session: 1, Slots: 2, Protocol: protocol.Version, Processors: []string{"command:*", "stream"},
 	}}))
 	first := nextLease(t, session)
 	object := output.Name(first.Range, first.Fence)

@@ -10,14 +10,15 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // MaxShown is how many fragments of a plan are shown.
 const MaxShown = 100
 
 // Explained returns a job's plan, the reasons why it waits, and its batch sizes.
-func Explained(v why.Job, waits []why.Reason) *pb.ExplainJobResponse {
-	m := &pb.ExplainJobResponse{Cutting: cutting(v), Waiting: Waiting(waits)}
+func Explained(v why.Job, waits []why.Reason) *workpb.ExplainJobResponse {
+	m := &workpb.ExplainJobResponse{Cutting: cutting(v), Waiting: Waiting(waits)}
 	if v.Plan != nil {
 		m.Fragments = int64(v.Fragments)
 		m.Plan = shown(v.Plan)
@@ -39,21 +40,21 @@ func Waiting(waits []why.Reason) (sentences []string) {
 
 // followed returns a fragment with only a name for each input of a stream. A shortened spec has no
 // source, and gives none.
-func followed(s *pb.Source) (inputs []*pb.Fragment) {
+func followed(s *pb.Source) (inputs []*workpb.Fragment) {
 	for _, pattern := range s.GetFiles() {
-		inputs = append(inputs, &pb.Fragment{Name: pattern})
+		inputs = append(inputs, &workpb.Fragment{Name: pattern})
 	}
 	for _, topic := range s.GetKafka().GetTopics() {
-		inputs = append(inputs, &pb.Fragment{Name: "topic " + topic})
+		inputs = append(inputs, &workpb.Fragment{Name: "topic " + topic})
 	}
 	if s.GetStdin() {
-		inputs = append(inputs, &pb.Fragment{Name: "standard input"})
+		inputs = append(inputs, &workpb.Fragment{Name: "standard input"})
 	}
 	return inputs
 }
 
 // Running describes a job's leased batches. It leaves out the names of files in a file list.
-func Running(p *pb.Plan, leases []why.Lease) []*pb.RunningBatch {
+func Running(p *workpb.Plan, leases []why.Lease) []*pb.RunningBatch {
 	list := make([]*pb.RunningBatch, len(leases))
 	for i, x := range leases {
 		m := &pb.RunningBatch{
@@ -87,14 +88,14 @@ func sentence(clause string) string {
 }
 
 // Shared returns a plan without its fragments, and with the given stages.
-func Shared(p *pb.Plan, stages []*pb.StagePlan) *pb.Plan {
+func Shared(p *workpb.Plan, stages []*workpb.StagePlan) *workpb.Plan {
 	p = plan.Copy(p)
 	p.Fragments, p.FileList, p.Stages, p.Original = nil, nil, stages, nil
 	return p
 }
 
 // shown returns a plan with its first MaxShown inline fragments.
-func shown(p *pb.Plan) *pb.Plan {
+func shown(p *workpb.Plan) *workpb.Plan {
 	m := Shared(p, p.Stages)
 	for _, f := range p.Fragments[:min(len(p.Fragments), MaxShown)] {
 		m.Fragments = append(m.Fragments, plan.WithoutCuts(f))
@@ -129,15 +130,15 @@ func roughly(d time.Duration) time.Duration {
 	return d.Round(unit)
 }
 
-func rule(c *pb.Cut) string {
+func rule(c *workpb.Cut) string {
 	switch c.GetRule() {
-	case pb.CutRule_CUT_RULE_ONE:
+	case workpb.CutRule_CUT_RULE_ONE:
 		return "The source is one batch."
-	case pb.CutRule_CUT_RULE_BATCHES:
+	case workpb.CutRule_CUT_RULE_BATCHES:
 		return fmt.Sprintf("The source is cut into %d batches, as the job asks.", c.GetSize())
-	case pb.CutRule_CUT_RULE_RECORDS:
+	case workpb.CutRule_CUT_RULE_RECORDS:
 		return fmt.Sprintf("The source is cut into batches of %d records, as the job asks.", c.GetSize())
-	case pb.CutRule_CUT_RULE_BYTES:
+	case workpb.CutRule_CUT_RULE_BYTES:
 		return fmt.Sprintf("The source is cut into batches of about %d bytes, as the job asks.", c.GetSize())
 	}
 	if c.GetWholeFiles() {

@@ -6,19 +6,20 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // FileList returns a plan's file list without its layout. It is nil if there is no plan or no list.
-func FileList(p *pb.Plan) *pb.FileList {
+func FileList(p *workpb.Plan) *workpb.FileList {
 	list := p.GetFileList()
 	if list == nil {
 		return nil
 	}
-	return &pb.FileList{Object: list.Object, ObjectBytes: list.ObjectBytes, Sha256: list.Sha256, Files: list.Files}
+	return &workpb.FileList{Object: list.Object, ObjectBytes: list.ObjectBytes, Sha256: list.Sha256, Files: list.Files}
 }
 
 // ListedInput returns the first and last split of a failed batch, if its files are in a file list.
-func ListedInput(v *facts.Fault) []*pb.Split {
+func ListedInput(v *facts.Fault) []*workpb.Split {
 	if ends := v.GetInputs(); len(ends) > 0 && ends[0].Source == nil {
 		return ends
 	}
@@ -26,7 +27,7 @@ func ListedInput(v *facts.Fault) []*pb.Split {
 }
 
 // numbered describes a batch by the numbers of its files, from 1.
-func numbered(ends []*pb.Split) string {
+func numbered(ends []*workpb.Split) string {
 	first, last := ends[0].GetFragment()+1, ends[len(ends)-1].GetFragment()+1
 	if first == last {
 		return fmt.Sprintf("file %d of the job", first)
@@ -35,7 +36,7 @@ func numbered(ends []*pb.Split) string {
 }
 
 // NamedFailure returns why a job failed, with the names of the batch's first splits.
-func NamedFailure(v *facts.Fault, splits []*pb.Split) *pb.Failure {
+func NamedFailure(v *facts.Fault, splits []*workpb.Split) *pb.Failure {
 	v = plan.Copy(v)
 	v.Inputs = splits
 	return failure(v)

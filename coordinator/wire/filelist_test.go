@@ -8,20 +8,20 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/filelist"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // randomPlans returns a random plan with inline fragments, and the same with a file list.
-func randomPlans(t *testing.T, seed uint64) (inline, listed *pb.Plan) {
+func randomPlans(t *testing.T, seed uint64) (inline, listed *workpb.Plan) {
 	rng := rand.New(rand.NewPCG(seed, 0))
-	m := &pb.Plan{Stages: []*pb.StagePlan{{Cut: &pb.Cut{Rule: pb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}}}}
-	unit := pb.Unit(1 + rng.IntN(3))
+	m := &workpb.Plan{Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}}}}
+	unit := workpb.Unit(1 + rng.IntN(3))
 	for range 1 + rng.IntN(8) {
-		f := &pb.Fragment{Unit: unit, Extent: 1 + rng.Int64N(300), SizeBytes: rng.Int64N(300), Whole: rng.IntN(4) == 0}
+		f := &workpb.Fragment{Unit: unit, Extent: 1 + rng.Int64N(300), SizeBytes: rng.Int64N(300), Whole: rng.IntN(4) == 0}
 		for at := 1 + rng.Int64N(400); at < f.Extent; at += 1 + rng.Int64N(200) {
 			f.Cuts = append(f.Cuts, at)
 		}
@@ -31,7 +31,7 @@ func randomPlans(t *testing.T, seed uint64) (inline, listed *pb.Plan) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return m, &pb.Plan{Stages: m.Stages, FileList: list}
+	return m, &workpb.Plan{Stages: m.Stages, FileList: list}
 }
 
 func TestAListIsCutLikeInlineFragments(t *testing.T) {
@@ -47,16 +47,16 @@ func TestAListIsCutLikeInlineFragments(t *testing.T) {
 }
 
 func TestMalformedListIsRejected(t *testing.T) {
-	for name, change := range map[string]func(*pb.Plan){
-		"a truncated layout": func(p *pb.Plan) { p.FileList.Layout = p.FileList.Layout[:len(p.FileList.Layout)-1] },
-		"too many files":     func(p *pb.Plan) { p.FileList.Files++ },
-		"too few files":      func(p *pb.Plan) { p.FileList.Files-- },
-		"no hash":            func(p *pb.Plan) { p.FileList.Sha256 = nil },
-		"inline fragments":   func(p *pb.Plan) { p.Fragments = []*pb.Fragment{{Extent: 1}} },
-		"no extent":          func(p *pb.Plan) { p.FileList.Files, p.FileList.Layout = 1, []byte{0, 0, 0} },
-		"a cut outside":      func(p *pb.Plan) { p.FileList.Files, p.FileList.Layout = 1, []byte{5, 5, 2, 5} },
-		"missing cuts":       func(p *pb.Plan) { p.FileList.Files, p.FileList.Layout = 1, []byte{5, 5, 0xfe, 0xff, 0xff, 0x7f} },
-		"a varint too long":  func(p *pb.Plan) { p.FileList.Files, p.FileList.Layout = 1, slices.Repeat([]byte{0xff}, 12) },
+	for name, change := range map[string]func(*workpb.Plan){
+		"a truncated layout": func(p *workpb.Plan) { p.FileList.Layout = p.FileList.Layout[:len(p.FileList.Layout)-1] },
+		"too many files":     func(p *workpb.Plan) { p.FileList.Files++ },
+		"too few files":      func(p *workpb.Plan) { p.FileList.Files-- },
+		"no hash":            func(p *workpb.Plan) { p.FileList.Sha256 = nil },
+		"inline fragments":   func(p *workpb.Plan) { p.Fragments = []*workpb.Fragment{{Extent: 1}} },
+		"no extent":          func(p *workpb.Plan) { p.FileList.Files, p.FileList.Layout = 1, []byte{0, 0, 0} },
+		"a cut outside":      func(p *workpb.Plan) { p.FileList.Files, p.FileList.Layout = 1, []byte{5, 5, 2, 5} },
+		"missing cuts":       func(p *workpb.Plan) { p.FileList.Files, p.FileList.Layout = 1, []byte{5, 5, 0xfe, 0xff, 0xff, 0x7f} },
+		"a varint too long":  func(p *workpb.Plan) { p.FileList.Files, p.FileList.Layout = 1, slices.Repeat([]byte{0xff}, 12) },
 	} {
 		_, p := randomPlans(t, 1)
 		if change(p); plan.Check(p) == nil {

@@ -10,14 +10,16 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/raw"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Submission converts a user's request into a ledger event. The spec must be valid.
@@ -54,7 +56,7 @@ func Shorten(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
 	rest := r.GetSpec()
 	large := &pb.JobSpec{Source: rest.Source, Stages: rest.Stages, Tables: rest.Tables, TableOptions: rest.TableOptions}
 	rest.Source, rest.Stages, rest.Tables, rest.TableOptions = nil, nil, nil, nil
-	encoded := plan.Marshal(&pb.JobContext{Spec: large, Uploads: r.GetUploads()})
+	encoded := plan.Marshal(&workpb.JobContext{Spec: large, Uploads: r.GetUploads()})
 	sum := sha256.Sum256(encoded)
 	e.Settings.Overflow = &facts.StoredSpec{
 		ObjectBytes: int64(len(encoded)), Sha256: sum[:], Submission: state.Sum(e.Spec, e.Uploads, e.PlanOnly),
@@ -69,11 +71,11 @@ func uploads(files []*pb.Upload) []byte {
 	if len(files) == 0 {
 		return nil
 	}
-	return plan.Marshal(&pb.JobContext{Uploads: files})
+	return plan.Marshal(&workpb.JobContext{Uploads: files})
 }
 
 // Uploads decodes the uploads that Submission encoded.
-func Uploads(b []byte) []*pb.Upload { return unmarshal[pb.JobContext](b).GetUploads() }
+func Uploads(b []byte) []*pb.Upload { return unmarshal[workpb.JobContext](b).GetUploads() }
 
 // Spec decodes the spec that Submission encoded.
 func Spec(b []byte) *pb.JobSpec { return unmarshal[pb.JobSpec](b) }
@@ -137,18 +139,18 @@ func HasCommit(spec []byte) bool {
 
 // Settings extracts the ledger's settings from a spec.
 func Settings(spec *pb.JobSpec) *facts.Settings {
-	limits, bad := spec.GetLimits(), api.MaxBadOf(spec)
+	limits, bad := spec.GetLimits(), jobspec.MaxBadOf(spec)
 	s := &facts.Settings{
 		Priority:    spec.GetPriority(),
 		Weight:      spec.GetWeight(),
 		Delay:       plan.Limit(spec.GetDelay().AsDuration()),
 		Limits:      limits,
-		MaxAttempts: api.DefaultRetries + 1,
+		MaxAttempts: jobspec.DefaultRetries + 1,
 		Speculate:   spec.Speculate,
 		MaxBad:      &facts.Allowance{Records: bad.Records, Share: bad.Share},
 		Labels:      spec.GetLabels(),
 		Requires:    planRequires(spec),
-		Restartable: api.Restartable(spec),
+		Restartable: protocol.Restartable(spec),
 	}
 	if spec.Retries != nil {
 		s.MaxAttempts = spec.GetRetries() + 1
@@ -169,7 +171,7 @@ func Settings(spec *pb.JobSpec) *facts.Settings {
 // asks functions for their columns, and looks at the files where programs may run.
 func planRequires(spec *pb.JobSpec) []string {
 	var requires []string
-	for _, s := range api.Stages(spec) {
+	for _, s := range jobspec.Stages(spec) {
 		switch p := s.GetProcessor().(type) {
 		case *pb.Stage_Sql, *pb.Stage_Repeat:
 			requires = append(requires, "sql")
@@ -178,7 +180,7 @@ func planRequires(spec *pb.JobSpec) []string {
 		case *pb.Stage_Command:
 			requires = append(requires, "command:"+program(s))
 		case *pb.Stage_Python:
-			requires = append(requires, api.PythonProcessor(s.GetPythonOptions()))
+			requires = append(requires, jobspec.PythonProcessor(s.GetPythonOptions()))
 		}
 	}
 	slices.Sort(requires)
@@ -188,7 +190,7 @@ func planRequires(spec *pb.JobSpec) []string {
 // program returns the program that a command stage runs. Validation has rejected commands that
 // can't be split.
 func program(s *pb.Stage) string {
-	argv, err := api.CommandArgv(s.GetCommand(), s.GetCommandOptions())
+	argv, err := jobspec.CommandArgv(s.GetCommand(), s.GetCommandOptions())
 	if err != nil {
 		return s.GetCommand()
 	}

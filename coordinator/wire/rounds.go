@@ -1,9 +1,9 @@
 package wire
 
 import (
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // roundPositions is the number of positions that a round counts for in a job's progress.
@@ -28,7 +28,7 @@ func withRounds(v why.Job) why.Stats {
 func positions(rounds float64) plan.Position { return plan.Position(rounds * roundPositions) }
 
 // nextRepeat returns the step that ends a job's current or next round, or nil.
-func nextRepeat(v why.Job) *pb.RepeatStep {
+func nextRepeat(v why.Job) *workpb.RepeatStep {
 	for n := 1; n < len(v.Stages); n++ {
 		if step := plan.RepeatOf(v.StagePlan(n)); step != nil && !v.Stages[n].Complete() {
 			return step

@@ -6,8 +6,8 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // The limits of a worker's measurements.
@@ -25,14 +25,14 @@ func clipStream(s *pb.StreamStatus) *pb.StreamStatus {
 	}
 	clipped := &pb.StreamStatus{
 		Lag: clipDuration(s.Lag, math.MaxInt64), Target: clipDuration(s.Target, math.MaxInt64),
-		Watermark: validTime(s.Watermark), HeldBackBy: api.Clip(s.HeldBackBy, api.MaxProgressBytes),
+		Watermark: validTime(s.Watermark), HeldBackBy: protocol.Clip(s.HeldBackBy, protocol.MaxProgressBytes),
 		LateRecords: min(max(s.LateRecords, 0), maxFigure), Checkpoint: validTime(s.Checkpoint), EpochRecords: clipFloat(s.EpochRecords, maxFigure),
 		EpochTime: clipDuration(s.EpochTime, math.MaxInt64), EpochDelay: clipDuration(s.EpochDelay, math.MaxInt64),
 		WantedSlots: s.WantedSlots, Executors: s.Executors, Limit: known(s.Limit),
 	}
 	for _, p := range s.Partitions[:min(len(s.Partitions), maxStreamPartitions)] {
 		clipped.Partitions = append(clipped.Partitions, &pb.StreamPartition{
-			Name: api.Clip(p.Name, api.MaxProgressBytes), Backlog: max(p.Backlog, 0), EventTime: validTime(p.EventTime), Idle: p.Idle,
+			Name: protocol.Clip(p.Name, protocol.MaxProgressBytes), Backlog: max(p.Backlog, 0), EventTime: validTime(p.EventTime), Idle: p.Idle,
 		})
 	}
 	for _, w := range s.Windows[:min(len(s.Windows), maxStreamWindows)] {

@@ -5,11 +5,12 @@ import (
 	"path"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 const (
@@ -25,7 +26,7 @@ func Title(j *state.Job) string {
 		return j.Settings.Summary
 	}
 	name, _ := raw.Field(j.Spec, nameField)
-	return api.Clip(string(name), maxTitle)
+	return protocol.Clip(string(name), maxTitle)
 }
 
 // summary returns the start of a job's stages in one line, without secrets. A job with a name needs none.
@@ -35,7 +36,7 @@ func summary(spec *pb.JobSpec) string {
 	}
 	secrets := mask.Of(spec)
 	var stages []string
-	for _, s := range api.Stages(spec) {
+	for _, s := range jobspec.Stages(spec) {
 		_, function := path.Split(s.GetPython())
 		if text, _ := secrets.Start(cmp.Or(s.GetSql(), s.GetCommand(), s.GetFunction(), function), titleSource); text != "" {
 			stages = append(stages, strings.Join(strings.Fields(text), " "))

@@ -10,7 +10,6 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -18,6 +17,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/raw"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // maxUnable is how many workers a job's notes list as unable to run it.
@@ -106,7 +107,7 @@ func ranges(v *facts.Fault) string {
 	parts := make([]string, len(list))
 	for i, in := range list {
 		f := in.Source
-		parts[i] = fmt.Sprintf("%s %d to %d", cmp.Or(api.ShortName(f.GetUnit()), "bytes"), in.From, in.To)
+		parts[i] = fmt.Sprintf("%s %d to %d", cmp.Or(jobspec.ShortName(f.GetUnit()), "bytes"), in.From, in.To)
 		if f.GetPath() != "" {
 			parts[i] = f.GetPath() + ", " + parts[i]
 		}
@@ -119,7 +120,7 @@ func ranges(v *facts.Fault) string {
 func notes(v why.Job) []string {
 	parts := slices.Clip(v.Plan.GetNotes())
 	if v.RestartedBy != nil {
-		parts = append([]string{api.RestartNote(v.RestartedBy.Widenings)}, parts...) // the planner's notes may widen further
+		parts = append([]string{protocol.RestartNote(v.RestartedBy.Widenings)}, parts...) // the planner's notes may widen further
 	}
 	for _, u := range v.Unable[:min(len(v.Unable), maxUnable)] {
 		parts = append(parts, fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason))
@@ -165,7 +166,7 @@ func stats(v why.Job) *pb.JobStats {
 		Items:          &pb.Items{Unit: s.Items.Unit, Done: s.Items.Done, Total: s.Items.Total},
 		Slow:           Running(v.Plan, v.Slow),
 		Reasons:        v.Reasons,
-		Retrying:       api.Clip(s.Retrying, maxRetryingBytes),
+		Retrying:       protocol.Clip(s.Retrying, maxRetryingBytes),
 		Skipped:        skipped(slices.Concat(v.Skips, v.Breaks)),
 		SlotTime:       s.Time.Proto(),
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestFailureJoinsReasonAndDetail(t *testing.T) {
@@ -33,9 +34,9 @@ func TestFailureJoinsReasonAndDetail(t *testing.T) {
 
 // The input is added only if no worker has reported the failure.
 func TestFailureNamesItsInput(t *testing.T) {
-	inputs := []*pb.Split{
-		{Source: &pb.Fragment{Path: "/data/a.csv", Unit: pb.Unit_UNIT_BYTES}, From: 10, To: 20},
-		{Source: &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS}, From: 3, To: 4},
+	inputs := []*workpb.Split{
+		{Source: &workpb.Fragment{Path: "/data/a.csv", Unit: workpb.Unit_UNIT_BYTES}, From: 10, To: 20},
+		{Source: &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS}, From: 3, To: 4},
 	}
 	v := &facts.Fault{Reason: "its worker was lost", Inputs: inputs}
 	if got, want := failure(v).GetMessage(), "its worker was lost (input: /data/a.csv, bytes 10 to 20; records 3 to 4)"; got != want {
@@ -48,7 +49,7 @@ func TestFailureNamesItsInput(t *testing.T) {
 }
 
 func TestRunningBatchesNameStagesAsThePlanDoes(t *testing.T) {
-	p := &pb.Plan{Stages: []*pb.StagePlan{{Name: "2"}, {Name: "2"}, {Name: "join"}, {Name: "join"}, {Name: "last"}}}
+	p := &workpb.Plan{Stages: []*workpb.StagePlan{{Name: "2"}, {Name: "2"}, {Name: "join"}, {Name: "join"}, {Name: "last"}}}
 	for i, want := range []string{"1", "2", "3 (join)", "4 (join)", "last"} {
 		if got := Running(p, []why.Lease{{Range: plan.Range{Stage: i + 1}}})[0].GetStage(); got != want {
 			t.Errorf("stage %d is called %q, want %q", i+1, got, want)
@@ -94,7 +95,7 @@ func TestAStreamIsExplainedByItsInputs(t *testing.T) {
 	source := &pb.Source{Files: []string{"data/*.json"}, Kafka: &pb.Kafka{Topics: []string{"orders"}}}
 	m := Explained(view(func(j *state.Job) {
 		j.Spec = plan.Marshal(&pb.JobSpec{Source: source})
-		j.Plan = &pb.Plan{Fragments: []*pb.Fragment{{}}, Stages: []*pb.StagePlan{{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}}}}
+		j.Plan = &workpb.Plan{Fragments: []*workpb.Fragment{{}}, Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}}}}
 	}), nil)
 	inputs := m.GetPlan().GetFragments()
 	if len(inputs) != 2 || inputs[0].GetName() != "data/*.json" || inputs[1].GetName() != "topic orders" || m.GetFragments() != 2 || len(m.GetCutting()) > 0 {

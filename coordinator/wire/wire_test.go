@@ -10,14 +10,15 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestSettings(t *testing.T) {
@@ -53,48 +54,48 @@ func TestSettings(t *testing.T) {
 }
 
 func TestPlanOfNewerWorkerIsFatal(t *testing.T) {
-	for name, change := range map[string]func(*pb.Plan){
-		"unit":   func(p *pb.Plan) { p.Fragments[0].Unit = 257 },
-		"input":  func(p *pb.Plan) { p.Stages[0].Input = 257 },
-		"output": func(p *pb.Plan) { p.Stages[0].Output = 77 },
-		"rule":   func(p *pb.Plan) { p.Stages[0].Cut.Rule = -1 },
+	for name, change := range map[string]func(*workpb.Plan){
+		"unit":   func(p *workpb.Plan) { p.Fragments[0].Unit = 257 },
+		"input":  func(p *workpb.Plan) { p.Stages[0].Input = 257 },
+		"output": func(p *workpb.Plan) { p.Stages[0].Output = 77 },
+		"rule":   func(p *workpb.Plan) { p.Stages[0].Cut.Rule = -1 },
 	} {
 		p := validPlan()
 		change(p)
-		o := checked(&pb.Outcome{Kind: pb.LeaseKind_LEASE_KIND_PLAN, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: p})
+		o := checked(&workpb.Outcome{Kind: pb.LeaseKind_LEASE_KIND_PLAN, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: p})
 		if o.Class != plan.ClassFatal || o.Plan != nil || !strings.Contains(o.Failure.GetMessage(), "newer") {
 			t.Errorf("%s: got %+v, want a fatal outcome without a plan", name, o)
 		}
 	}
 }
 
-func checked(o *pb.Outcome) *pb.Outcome {
+func checked(o *workpb.Outcome) *workpb.Outcome {
 	checkOutcome(o)
 	return o
 }
 
-func validPlan() *pb.Plan {
-	return &pb.Plan{
-		Fragments: []*pb.Fragment{
+func validPlan() *workpb.Plan {
+	return &workpb.Plan{
+		Fragments: []*workpb.Fragment{
 			{Path: "/a", Extent: 1, Whole: true, Compression: pb.Compression_COMPRESSION_GZIP, Records: -1},
-			{Path: "/b/c", Extent: 10, SizeBytes: 10, Unit: pb.Unit_UNIT_BYTES, Cuts: []int64{3, 7}, Records: 3},
+			{Path: "/b/c", Extent: 10, SizeBytes: 10, Unit: workpb.Unit_UNIT_BYTES, Cuts: []int64{3, 7}, Records: 3},
 		},
-		Stages: []*pb.StagePlan{
+		Stages: []*workpb.StagePlan{
 			{
-				Name: "one", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW,
-				Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_BYTES, Size: 4, MaxFiles: 2, WholeFiles: true}, Requires: []string{"sql"},
+				Name: "one", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW,
+				Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BYTES, Size: 4, MaxFiles: 2, WholeFiles: true}, Requires: []string{"sql"},
 			},
-			{Name: "two", Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_FILES},
+			{Name: "two", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_FILES},
 		},
-		Format: pb.Format_FORMAT_CSV, Columns: []*pb.Column{{Name: "a", Type: "BIGINT"}}, Notes: []string{"n"},
+		Format: pb.Format_FORMAT_CSV, Columns: []*workpb.Column{{Name: "a", Type: "BIGINT"}}, Notes: []string{"n"},
 	}
 }
 
 func TestHeartbeatIsTheFirstEvent(t *testing.T) {
-	events := Events("w", 3, &pb.SessionRequest{
-		Credit:    &pb.Credit{Leases: 2, Ahead: durationpb.New(time.Second)},
-		Outcomes:  []*pb.Outcome{{Class: 99}, {Class: pb.OutcomeClass_OUTCOME_CLASS_DONE}},
-		Heartbeat: &pb.Heartbeat{Sequence: 4, Progress: []*pb.Progress{{Fence: &pb.Fence{Lease: 5}}}},
+	events := Events("w", 3, &workpb.SessionRequest{
+		Credit:    &workpb.Credit{Leases: 2, Ahead: durationpb.New(time.Second)},
+		Outcomes:  []*workpb.Outcome{{Class: 99}, {Class: pb.OutcomeClass_OUTCOME_CLASS_DONE}},
+		Heartbeat: &workpb.Heartbeat{Sequence: 4, Progress: []*workpb.Progress{{Fence: &workpb.Fence{Lease: 5}}}},
 		Drain:     true,
 	})
 	if len(events) != 4 {
@@ -115,24 +116,24 @@ func TestHeartbeatIsTheFirstEvent(t *testing.T) {
 }
 
 func TestOutputsAreChecked(t *testing.T) {
-	r, f := &pb.Range{Job: 1, Stage: 1, To: 5}, &pb.Fence{Log: 1, Term: 2, Lease: 3}
+	r, f := &pb.Range{Job: 1, Stage: 1, To: 5}, &workpb.Fence{Log: 1, Term: 2, Lease: 3}
 	one := output.Append(output.Append(nil, []byte("x")))
 	for name, c := range map[string]struct {
-		output *pb.Output
-		want   *pb.Output
+		output *workpb.Output
+		want   *workpb.Output
 		valid  bool
 	}{
 		"nothing":                {nil, nil, true},
-		"an empty output":        {&pb.Output{Kind: 1, Count: 1}, nil, true},
-		"an inline output":       {&pb.Output{Kind: 1, Records: -1, Data: one}, &pb.Output{Kind: 1, Count: 1, Data: one}, true},
-		"two inline outputs":     {&pb.Output{Data: append(one, one...)}, &pb.Output{Count: 2, Data: append(one, one...)}, true},
-		"an object":              {&pb.Output{Object: output.Name(r, f), ObjectBytes: 9}, &pb.Output{Count: 1, Object: output.Name(r, f), ObjectBytes: 9}, true},
-		"another lease's object": {&pb.Output{Object: output.Name(r, &pb.Fence{})}, nil, false},
-		"a log entry":            {&pb.Output{Object: "log/0000000000000001"}, nil, false},
-		"truncated data":         {&pb.Output{Data: one[:5]}, nil, false},
-		"too much data":          {&pb.Output{Data: make([]byte, 1<<20)}, nil, false},
+		"an empty output":        {&workpb.Output{Kind: 1, Count: 1}, nil, true},
+		"an inline output":       {&workpb.Output{Kind: 1, Records: -1, Data: one}, &workpb.Output{Kind: 1, Count: 1, Data: one}, true},
+		"two inline outputs":     {&workpb.Output{Data: append(one, one...)}, &workpb.Output{Count: 2, Data: append(one, one...)}, true},
+		"an object":              {&workpb.Output{Object: output.Name(r, f), ObjectBytes: 9}, &workpb.Output{Count: 1, Object: output.Name(r, f), ObjectBytes: 9}, true},
+		"another lease's object": {&workpb.Output{Object: output.Name(r, &workpb.Fence{})}, nil, false},
+		"a log entry":            {&workpb.Output{Object: "log/0000000000000001"}, nil, false},
+		"truncated data":         {&workpb.Output{Data: one[:5]}, nil, false},
+		"too much data":          {&workpb.Output{Data: make([]byte, 1<<20)}, nil, false},
 	} {
-		o := checked(&pb.Outcome{Fence: f, Range: r, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Output: c.output})
+		o := checked(&workpb.Outcome{Fence: f, Range: r, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Output: c.output})
 		if c.valid != plan.Succeeded(o.Class) || !proto.Equal(o.Output, c.want) {
 			t.Errorf("%s: got %+v of class %d (%s), want %+v and success %v", name, o.Output, o.Class, o.Failure, c.want, c.valid)
 		}
@@ -174,35 +175,35 @@ func TestOutcomesAreClipped(t *testing.T) {
 	for i := range 1000 {
 		custom[strconv.Itoa(i)] = 1
 	}
-	o := checked(&pb.Outcome{
+	o := checked(&workpb.Outcome{
 		Class:    pb.OutcomeClass_OUTCOME_CLASS_FATAL,
 		Counters: &pb.Counters{RecordsIn: -1, BytesIn: -1, RecordsOut: -1, BytesOut: -1, RecordsSkipped: -1, Custom: custom},
 		Failure:  &pb.Failure{Message: long, Detail: long, BadRecords: []*pb.BadRecord{{Record: long, Reason: long}}},
-		Output:   &pb.Output{Kind: 256 + 1, Bytes: -1, Records: -1},
+		Output:   &workpb.Output{Kind: 256 + 1, Bytes: -1, Records: -1},
 	})
 	if proto.Size(o.Failure) > 32<<10 {
 		t.Errorf("the failure has %d bytes", proto.Size(o.Failure))
 	}
 	c := o.Counters
-	if min(c.RecordsIn, c.BytesIn, c.RecordsOut, c.BytesOut, c.RecordsSkipped) < 0 || len(c.Custom) != api.MaxCounters {
+	if min(c.RecordsIn, c.BytesIn, c.RecordsOut, c.BytesOut, c.RecordsSkipped) < 0 || len(c.Custom) != protocol.MaxCounters {
 		t.Errorf("the counters are %+v", c)
 	}
-	if known(pb.OutputKind(257)) != pb.OutputKind_OUTPUT_KIND_UNSPECIFIED || known(plan.Kind(257)) != plan.KindUnspecified {
+	if known(workpb.OutputKind(257)) != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED || known(plan.Kind(257)) != plan.KindUnspecified {
 		t.Error("an unknown enum value is not mapped to the unspecified one")
 	}
 }
 
 // The ledger logs and keeps parts of an outcome, so a worker must not be able to pad them.
 func TestUnknownFieldsAreNotKept(t *testing.T) {
-	o := &pb.Outcome{
+	o := &workpb.Outcome{
 		Class: plan.ClassDoneWithSkips, Range: &pb.Range{}, Elapsed: durationpb.New(1), Counters: &pb.Counters{},
-		Failure: &pb.Failure{}, Output: &pb.Output{Object: output.Name(nil, nil)}, Letters: &pb.Output{Data: output.Append(nil)},
+		Failure: &pb.Failure{}, Output: &workpb.Output{Object: output.Name(nil, nil)}, Letters: &workpb.Output{Data: output.Append(nil)},
 	}
-	p := &pb.Progress{Fence: &pb.Fence{Seal: make([]byte, 1000)}}
+	p := &workpb.Progress{Fence: &workpb.Fence{Seal: make([]byte, 1000)}}
 	for _, m := range []proto.Message{o.Range, o.Elapsed, o.Counters, o.Failure, o.Output, o.Letters, p} {
 		m.ProtoReflect().SetUnknown(protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), make([]byte, 1000)))
 	}
-	events := Events("w", 1, &pb.SessionRequest{Outcomes: []*pb.Outcome{o}, Heartbeat: &pb.Heartbeat{Progress: []*pb.Progress{p}}})
+	events := Events("w", 1, &workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}, Heartbeat: &workpb.Heartbeat{Progress: []*workpb.Progress{p}}})
 	o, p = events[1].(ledger.OutcomesReported).Outcomes[0], events[0].(ledger.Heartbeat).Progress[0]
 	if size := proto.Size(o) + proto.Size(p); size > 200 || o.Class != plan.ClassDoneWithSkips {
 		t.Errorf("%d bytes are kept of an outcome of class %v", size, o.Class)
@@ -210,11 +211,11 @@ func TestUnknownFieldsAreNotKept(t *testing.T) {
 }
 
 func FuzzSessionRequest(f *testing.F) {
-	f.Add(plan.Marshal(&pb.SessionRequest{Outcomes: []*pb.Outcome{{Class: 1, Plan: validPlan()}}}))
-	f.Add(plan.Marshal(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: 1}, Drain: true}))
-	f.Add(plan.Marshal(&pb.SessionRequest{Attach: &pb.Attach{Worker: "w", Leases: []*pb.HeldLease{{}}, Outcomes: []*pb.Outcome{{}}}}))
+	f.Add(plan.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{{Class: 1, Plan: validPlan()}}}))
+	f.Add(plan.Marshal(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}, Drain: true}))
+	f.Add(plan.Marshal(&workpb.SessionRequest{Attach: &workpb.Attach{Worker: "w", Leases: []*workpb.HeldLease{{}}, Outcomes: []*workpb.Outcome{{}}}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		r := &pb.SessionRequest{}
+		r := &workpb.SessionRequest{}
 		if proto.Unmarshal(b, r) != nil {
 			t.Skip()
 		}
@@ -231,9 +232,9 @@ func FuzzSessionRequest(f *testing.F) {
 }
 
 func TestAMergeReportsOneOutputAndNoPlan(t *testing.T) {
-	o := checked(&pb.Outcome{
+	o := checked(&workpb.Outcome{
 		Kind: pb.LeaseKind_LEASE_KIND_MERGE, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: validPlan(),
-		Output: &pb.Output{Object: output.Name(nil, nil), Count: 1 << 40},
+		Output: &workpb.Output{Object: output.Name(nil, nil), Count: 1 << 40},
 	})
 	if o.Plan != nil || o.Output.Count != 1 {
 		t.Errorf("got %+v, want one output and no plan", o)
@@ -242,14 +243,14 @@ func TestAMergeReportsOneOutputAndNoPlan(t *testing.T) {
 
 func TestStopMustLieInsideItsBatch(t *testing.T) {
 	failed := &pb.Failure{Message: "no"}
-	for stop, valid := range map[*pb.Stop]bool{
+	for stop, valid := range map[*workpb.Stop]bool{
 		{At: 11}: true, {At: 10}: false, {At: 20}: false, {At: -1}: false,
 		{At: 10, FailedTo: 11, Failure: failed}: true, {At: 19, FailedTo: 20, Failure: failed}: true,
 		{At: 9, FailedTo: 11, Failure: failed}: false, {At: 12, FailedTo: 12, Failure: failed}: false,
 		{At: 19, FailedTo: 21, Failure: failed}: false,
 	} {
 		for _, kind := range []plan.Kind{plan.KindProcess, plan.KindSetAside} {
-			o := &pb.Outcome{Kind: kind, Class: plan.ClassDone, Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 20}, Stop: stop}
+			o := &workpb.Outcome{Kind: kind, Class: plan.ClassDone, Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 20}, Stop: stop}
 			if checkOutcome(o); plan.Succeeded(o.Class) != (valid && kind == plan.KindProcess) {
 				t.Errorf("%v with the stop %v has the class %v", kind, stop, o.Class)
 			}
@@ -258,7 +259,7 @@ func TestStopMustLieInsideItsBatch(t *testing.T) {
 }
 
 func TestLoadingAndSeekingArePartsOfElapsed(t *testing.T) {
-	o := &pb.Outcome{Elapsed: durationpb.New(time.Second), Loading: durationpb.New(-time.Hour), Seeking: durationpb.New(time.Hour)}
+	o := &workpb.Outcome{Elapsed: durationpb.New(time.Second), Loading: durationpb.New(-time.Hour), Seeking: durationpb.New(time.Hour)}
 	if checkOutcome(o); o.Loading.AsDuration() != 0 || o.Seeking.AsDuration() != time.Second {
 		t.Errorf("got %v, want no loading and a second of seeking", o)
 	}

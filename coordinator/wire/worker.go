@@ -14,16 +14,17 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Attached converts an attach into a ledger event. It changes the message's leases and outcomes.
-func Attached(a *pb.Attach) ledger.WorkerAttached {
+func Attached(a *workpb.Attach) ledger.WorkerAttached {
 	for _, held := range a.GetLeases() {
 		held.Kind = known(held.Kind)
 	}
@@ -46,7 +47,7 @@ func Attached(a *pb.Attach) ledger.WorkerAttached {
 		Zone:        a.GetZone(),
 		TimeLeft:    timeLeft,
 		Supervisor:  a.GetSupervisor(),
-		Crash:       workers.Crash{Count: crash.GetCount(), Reason: api.Clip(crash.GetReason(), maxCrashBytes), Deliberate: crash.GetDeliberate()},
+		Crash:       workers.Crash{Count: crash.GetCount(), Reason: protocol.Clip(crash.GetReason(), maxCrashBytes), Deliberate: crash.GetDeliberate()},
 	}}
 }
 
@@ -63,12 +64,12 @@ const maxCredit = 100_000
 // Events converts a worker's message into ledger events, and changes it. The heartbeat comes first,
 // to renew the leases. A drain comes before the outcomes, so that the work they free goes to other
 // workers.
-func Events(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) (events []ledger.Event) {
+func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionRequest) (events []ledger.Event) {
 	if h := r.GetHeartbeat(); h != nil {
 		for i, p := range h.Progress {
-			h.Progress[i] = &pb.Progress{
+			h.Progress[i] = &workpb.Progress{
 				Fence: plan.FenceOf(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes,
-				Status: api.Clip(p.Status, api.MaxProgressBytes), SlowRecord: api.Clip(p.SlowRecord, api.MaxProgressBytes),
+				Status: protocol.Clip(p.Status, protocol.MaxProgressBytes), SlowRecord: protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
 				ShareDone: clipFloat(p.ShareDone, 1), Stream: clipStream(p.Stream),
 			}
 		}
@@ -102,8 +103,8 @@ const maxNameBytes = 500
 
 // checkOutcome brings an outcome within the limits, and drops the unknown fields of the parts that
 // the ledger keeps, except in a plan. An invalid plan or output turns a success into a failure.
-func checkOutcome(o *pb.Outcome) {
-	o.Kind, o.Failure = known(o.Kind), api.ClipFailure(o.Failure)
+func checkOutcome(o *workpb.Outcome) {
+	o.Kind, o.Failure = known(o.Kind), protocol.ClipFailure(o.Failure)
 	if o.Class <= plan.ClassUnspecified || o.Class >= plan.ClassExpired && o.Class != plan.ClassUnavailable { // from a newer worker
 		o.Class = plan.ClassRetryable
 	}
@@ -117,7 +118,7 @@ func checkOutcome(o *pb.Outcome) {
 	o.Loading = clipDuration(o.Loading, o.Elapsed.AsDuration())
 	o.RateWait = clipDuration(o.RateWait, o.Elapsed.AsDuration())
 	o.RetryTime = clipDuration(o.RetryTime, o.Elapsed.AsDuration()-o.Loading.AsDuration())
-	o.RetriedError = api.Clip(o.RetriedError, api.MaxProgressBytes)
+	o.RetriedError = protocol.Clip(o.RetriedError, protocol.MaxProgressBytes)
 	o.Seeking = clipDuration(o.Seeking, o.Elapsed.AsDuration()-o.Loading.AsDuration())
 	if o.Counters != nil {
 		clipCounters(o.Counters)
@@ -157,9 +158,9 @@ func clipDuration(part *durationpb.Duration, whole time.Duration) *durationpb.Du
 }
 
 // checkStop rejects a stop that lies outside its batch, or that brings the job no further.
-func checkStop(o *pb.Outcome) error {
+func checkStop(o *workpb.Outcome) error {
 	s, from, to := o.Stop, o.Range.GetFrom(), o.Range.GetTo()
-	s.Failure = api.ClipFailure(s.Failure)
+	s.Failure = protocol.ClipFailure(s.Failure)
 	valid := from < s.At && s.At < to
 	if s.Failure != nil {
 		valid = from <= s.At && s.At < s.FailedTo && s.FailedTo <= to
@@ -171,9 +172,9 @@ func checkStop(o *pb.Outcome) error {
 }
 
 // fail turns an outcome into a failure that the coordinator found.
-func fail(o *pb.Outcome, class plan.Class, why error) {
+func fail(o *workpb.Outcome, class plan.Class, why error) {
 	o.Class, o.Output, o.Plan = class, nil, nil
-	o.Failure = api.ClipFailure(&pb.Failure{Message: why.Error(), ExitStatus: -1})
+	o.Failure = protocol.ClipFailure(&pb.Failure{Message: why.Error(), ExitStatus: -1})
 }
 
 // maxInline is the most inline data in an outcome, in bytes: 64 KiB and the frames' headers.
@@ -181,13 +182,13 @@ const maxInline = 64<<10 + 1<<10
 
 // checkedOutput returns an attempt's output, or nil if it is empty. Inline data must be complete
 // outputs, and an object must have the attempt's own name.
-func checkedOutput(m *pb.Output, r *pb.Range, f *pb.Fence) (_ *pb.Output, err error) {
+func checkedOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Output, err error) {
 	object, data := m.GetObject(), m.GetData()
 	count := int64(1) // readers allocate by the count, so the worker's is not trusted
 	switch {
 	case object != "":
 		if own := output.Name(r, f); object != own {
-			return nil, fmt.Errorf("the output lies in the object %s; that of its lease would be %s", api.Clip(object, maxNameBytes), own)
+			return nil, fmt.Errorf("the output lies in the object %s; that of its lease would be %s", protocol.Clip(object, maxNameBytes), own)
 		}
 		data = nil
 	case len(data) == 0:
@@ -199,7 +200,7 @@ func checkedOutput(m *pb.Output, r *pb.Range, f *pb.Fence) (_ *pb.Output, err er
 			return nil, err
 		}
 	}
-	*m = pb.Output{
+	*m = workpb.Output{
 		Kind: known(m.Kind), Bytes: max(m.Bytes, 0), Records: max(m.Records, 0), Count: count,
 		Object: object, ObjectBytes: max(m.ObjectBytes, 0), Data: data,
 	}
@@ -208,10 +209,10 @@ func checkedOutput(m *pb.Output, r *pb.Range, f *pb.Fence) (_ *pb.Output, err er
 
 // checkPlan rejects a plan with another lease's file list, or with an enum value that this version
 // doesn't know. The ledger checks the rest.
-func checkPlan(o *pb.Outcome) error {
+func checkPlan(o *workpb.Outcome) error {
 	list, own := o.Plan.FileList, output.FileListName(o.Range, o.Fence)
 	if list != nil && list.Object != own {
-		return fmt.Errorf("the plan's files are listed in the object %s; that of its lease would be %s", api.Clip(list.Object, maxNameBytes), own)
+		return fmt.Errorf("the plan's files are listed in the object %s; that of its lease would be %s", protocol.Clip(list.Object, maxNameBytes), own)
 	}
 	if unit := list.GetUnit(); known(unit) != unit {
 		return fmt.Errorf("the files have a unit of number %d: the worker that planned them is newer than its coordinator", unit)
@@ -221,7 +222,7 @@ func checkPlan(o *pb.Outcome) error {
 			return fmt.Errorf("fragment %s has a unit of number %d: the worker that planned it is newer than its coordinator", f.Path, f.Unit)
 		}
 	}
-	unknownMode := func(r *pb.Read) bool { return known(r.Mode) != r.Mode }
+	unknownMode := func(r *workpb.Read) bool { return known(r.Mode) != r.Mode }
 	for _, s := range o.Plan.Stages {
 		if known(s.Input) != s.Input || known(s.Output) != s.Output || known(s.Cut.GetRule()) != s.Cut.GetRule() || slices.ContainsFunc(s.Reads, unknownMode) {
 			return fmt.Errorf("stage %s has an input, output or cut that is not known: the worker that planned it is newer than its coordinator", s.Name)
@@ -247,7 +248,7 @@ func clipCounters(c *pb.Counters) {
 	if len(c.Custom) > 0 {
 		custom = map[string]int64{}
 		for _, name := range slices.Sorted(maps.Keys(c.Custom)) {
-			if len(name) <= api.MaxCounterNameBytes && len(custom) < api.MaxCounters {
+			if len(name) <= protocol.MaxCounterNameBytes && len(custom) < protocol.MaxCounters {
 				custom[name] = c.Custom[name]
 			}
 		}

@@ -34,12 +34,12 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/supervisor"
@@ -264,7 +264,7 @@ func (a *app) report(err error) int {
 	case !known:
 		f = &exitError{statusUsage, err} // from cobra: an unknown command or flag
 	}
-	var faults api.Faults
+	var faults jobspec.Faults
 	switch {
 	case f.err == nil:
 	case errors.As(f.err, &faults):
@@ -411,7 +411,7 @@ func suggestFlag(cmd *cobra.Command, err error) string {
 	}
 	var names []string
 	cmd.Flags().VisitAll(func(f *pflag.Flag) { names = append(names, "--"+f.Name) })
-	if near := api.DidYouMean("--"+unknown.GetSpecifiedName(), names, ""); near != "" {
+	if near := jobspec.DidYouMean("--"+unknown.GetSpecifiedName(), names, ""); near != "" {
 		return ": " + near
 	}
 	if !cmd.HasParent() {
@@ -478,7 +478,7 @@ func rootArgs(cmd *cobra.Command, args []string) error {
 // may be the start of a command's name, a misspelling of it, or another tool's name for the command.
 func similarCommands(root *cobra.Command, typed string) (names []string) {
 	for _, cmd := range root.Commands() {
-		isTypo := api.DidYouMean(typed, []string{cmd.Name()}, "") != ""
+		isTypo := jobspec.DidYouMean(typed, []string{cmd.Name()}, "") != ""
 		isSimilar := isTypo || strings.HasPrefix(cmd.Name(), typed) || slices.Contains(cmd.SuggestFor, typed)
 		if isSimilar && cmd.IsAvailableCommand() {
 			names = append(names, cmd.Name())

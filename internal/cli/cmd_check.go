@@ -5,8 +5,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 func (a *app) checkCommand() *cobra.Command {
@@ -34,11 +34,11 @@ type faultJSON struct {
 }
 
 func (a *app) check(args []string) error {
-	var all api.Faults
+	var all jobspec.Faults
 	for _, arg := range args {
 		faults, err := jobflags.Check(arg)
 		if err != nil {
-			faults = api.Faults{{File: arg, Path: "the file", Problem: "can't be checked", Meant: err.Error()}}
+			faults = jobspec.Faults{{File: arg, Path: "the file", Problem: "can't be checked", Meant: err.Error()}}
 		}
 		all = append(all, faults...)
 	}
@@ -53,7 +53,7 @@ func (a *app) check(args []string) error {
 
 // printFaults prints a job's errors to standard error. With --json, it prints them to standard output
 // as JSON instead.
-func (a *app) printFaults(faults api.Faults) {
+func (a *app) printFaults(faults jobspec.Faults) {
 	if !a.json {
 		for _, fault := range faults {
 			if fault.File == "" {

@@ -10,8 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -222,7 +222,7 @@ func (a *app) unknownVariables() (warnings []string) {
 	for _, variable := range os.Environ() {
 		name, _, _ := strings.Cut(variable, "=")
 		if strings.HasPrefix(name, settings.Prefix) && !slices.Contains(known, name) && !serviceLink.MatchString(variable) {
-			warnings = append(warnings, name+" is not a setting: "+api.DidYouMean(name, known, "it has no effect"))
+			warnings = append(warnings, name+" is not a setting: "+jobspec.DidYouMean(name, known, "it has no effect"))
 		}
 	}
 	return warnings

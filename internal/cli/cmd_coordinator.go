@@ -15,13 +15,13 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/server"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/store/open"
 )
 
@@ -189,10 +189,10 @@ func (o *coordinatorOptions) checkTimes() error {
 	c := &o.config.Coordinator
 	if c.Heartbeat > c.Lease/3 {
 		return usage("--heartbeat %s is more than a third of --lease %s: two lost heartbeats would end a lease",
-			api.FormatDuration(c.Heartbeat), api.FormatDuration(c.Lease))
+			jobspec.FormatDuration(c.Heartbeat), jobspec.FormatDuration(c.Lease))
 	}
 	if c.WorkerGone > 0 && c.WorkerGone < c.Lease {
-		return usage("--worker-gone %s is less than --lease %s", api.FormatDuration(c.WorkerGone), api.FormatDuration(c.Lease))
+		return usage("--worker-gone %s is less than --lease %s", jobspec.FormatDuration(c.WorkerGone), jobspec.FormatDuration(c.Lease))
 	}
 	return nil
 }

@@ -12,12 +12,13 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	sources "github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -232,10 +233,10 @@ func (a *app) exportLetters(ctx context.Context, conn *connection, id string, to
 		if view.IsTruncated(letter) {
 			missing++
 			fmt.Fprintf(a.stderr, "millrace: skipped record %d: it was truncated by %s (%s)\n",
-				n, view.Size(letter.GetRecordBytes()-int64(len(api.LetterRecord(letter)))), view.Plain(view.RecordPlace(letter)))
+				n, view.Size(letter.GetRecordBytes()-int64(len(protocol.LetterRecord(letter)))), view.Plain(view.RecordPlace(letter)))
 			return nil
 		}
-		line := slices.Concat(header, layout.record(bytes.TrimSuffix(api.LetterRecord(letter), []byte("\n"))), []byte{layout.dialect.Newline()})
+		line := slices.Concat(header, layout.record(bytes.TrimSuffix(protocol.LetterRecord(letter), []byte("\n"))), []byte{layout.dialect.Newline()})
 		header = nil
 		if _, err := encoded.Write(line); err != nil {
 			return failed(err)
@@ -262,7 +263,7 @@ type inputLayout struct {
 
 // layoutOf fetches a job's plan, and returns the layout of the job's input files.
 func (a *app) layoutOf(ctx context.Context, conn *connection, id string) (l inputLayout, err error) {
-	explained, err := conn.Explain(ctx, id)
+	explained, err := rpc.Explain(ctx, conn, id)
 	if err != nil {
 		return l, conn.callError(ctx, err)
 	}

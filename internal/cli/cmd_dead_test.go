@@ -11,16 +11,17 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 	outputs "github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // fakeWorker is a worker that processes nothing, and reports the dead letters that a test gives it.
 type fakeWorker struct {
 	*cluster
-	stream grpc.BidiStreamingClient[pb.SessionRequest, pb.SessionResponse]
+	stream grpc.BidiStreamingClient[workpb.SessionRequest, workpb.SessionResponse]
 }
 
 func (c *cluster) fakeWorker() *fakeWorker {
@@ -30,18 +31,18 @@ func (c *cluster) fakeWorker() *fakeWorker {
 		c.Fatal(err)
 	}
 	c.Cleanup(func() { conn.Close() })
-	stream, err := pb.NewWorkerServiceClient(conn).Session(c.Context())
+	stream, err := workpb.NewWorkerServiceClient(conn).Session(c.Context())
 	if err != nil {
 		c.Fatal(err)
 	}
 	k := &fakeWorker{c, stream}
-	k.send(&pb.SessionRequest{
-		Attach: &pb.Attach{Worker: "fake", Protocol: api.Protocol, Session: 1, Slots: 1, Processors: []string{"command:*"}},
+	k.send(&workpb.SessionRequest{
+		Attach: &workpb.Attach{Worker: "fake", Protocol: protocol.Version, Session: 1, Slots: 1, Processors: []string{"command:*"}},
 	})
 	return k
 }
 
-func (k *fakeWorker) send(r *pb.SessionRequest) {
+func (k *fakeWorker) send(r *workpb.SessionRequest) {
 	k.Helper()
 	if err := k.stream.Send(r); err != nil {
 		k.Fatal(err)
@@ -49,28 +50,28 @@ func (k *fakeWorker) send(r *pb.SessionRequest) {
 }
 
 // next takes a lease, and returns a successful outcome for the caller to complete and send.
-func (k *fakeWorker) next() *pb.Outcome {
+func (k *fakeWorker) next() *workpb.Outcome {
 	k.Helper()
-	k.send(&pb.SessionRequest{Credit: &pb.Credit{Leases: 1}})
+	k.send(&workpb.SessionRequest{Credit: &workpb.Credit{Leases: 1}})
 	for {
 		response, err := k.stream.Recv()
 		if err != nil {
 			k.Fatal(err)
 		}
 		for _, l := range response.GetGrants() {
-			return &pb.Outcome{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE}
+			return &workpb.Outcome{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE}
 		}
 	}
 }
 
 // runJob plans a job of one batch, and finishes the batch with the given dead letters.
-func (k *fakeWorker) runJob(plan *pb.Plan, letters ...*pb.DeadLetter) {
+func (k *fakeWorker) runJob(plan *workpb.Plan, letters ...*pb.DeadLetter) {
 	k.Helper()
 	o := k.next()
-	plan.Fragments = []*pb.Fragment{{Path: "/a.csv", Unit: pb.Unit_UNIT_BYTES, Extent: 100}}
-	plan.Stages = []*pb.StagePlan{{Name: "cat", Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}, Output: pb.OutputKind_OUTPUT_KIND_BYTES}}
+	plan.Fragments = []*workpb.Fragment{{Path: "/a.csv", Unit: workpb.Unit_UNIT_BYTES, Extent: 100}}
+	plan.Stages = []*workpb.StagePlan{{Name: "cat", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}}
 	o.Plan = plan
-	k.send(&pb.SessionRequest{Outcomes: []*pb.Outcome{o}})
+	k.send(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
 	o = k.next()
 	o.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
 	o.Counters = &pb.Counters{RecordsIn: 10, RecordsSkipped: int64(len(letters))}
@@ -84,13 +85,13 @@ func (k *fakeWorker) runJob(plan *pb.Plan, letters ...*pb.DeadLetter) {
 		frames = outputs.Append(frames, b)
 	}
 	frames = outputs.Append(frames)
-	o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Bytes: int64(len(frames)), Records: int64(len(letters)), Count: 1, Data: frames}
-	k.send(&pb.SessionRequest{Outcomes: []*pb.Outcome{o}})
+	o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: int64(len(frames)), Records: int64(len(letters)), Count: 1, Data: frames}
+	k.send(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
 }
 
 func letter(offset int64, record, message string) *pb.DeadLetter {
 	l := &pb.DeadLetter{File: "/a.csv", Offset: offset, RecordBytes: int64(len(record)), Failure: &pb.Failure{Message: message}}
-	api.SetLetterRecord(l, []byte(record))
+	protocol.SetLetterRecord(l, []byte(record))
 	return l
 }
 
@@ -106,9 +107,9 @@ func TestDeadLetterCommands(t *testing.T) {
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
 	c.want(c.ask("dead", "list", id), 0, "RECORDS  FIRST  FILE  AT  WHY\n")
 	c.want(c.ask("dead", "show", id), 1, "", "has set no record aside")
-	c.fakeWorker().runJob(&pb.Plan{
+	c.fakeWorker().runJob(&workpb.Plan{
 		Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Delimiter: proto.String(";"), Quote: proto.String(`"`), Escape: proto.String(`"`), Header: proto.Bool(true)},
-		Columns: []*pb.Column{{Name: "k;1"}, {Name: "v"}},
+		Columns: []*workpb.Column{{Name: "k;1"}, {Name: "v"}},
 	}, badLetters()...)
 	c.want(c.ask("watch", "-q", id), 1, "", "3 bad records were set aside; for details, run: millrace dead list "+id)
 	c.want(c.ask("watch", "-q", "--allow-bad", id), 0, "")
@@ -158,7 +159,7 @@ func TestWaitingForAJobThatSetsRecordsAside(t *testing.T) {
 	go func() {
 		waited <- c.ask("submit", "--wait", "--command", "cat", "--max-bad", "50%", "--dead-letters", "bad.jsonl", "/a.csv")
 	}()
-	c.fakeWorker().runJob(&pb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
+	c.fakeWorker().runJob(&workpb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
 	c.want(<-waited, 1, "",
 		"3 bad records were set aside; see bad.jsonl", `/a.csv at offset 4: no number (record: "x,lots")`, "and 2 more", "done in")
 	lines, err := os.ReadFile(filepath.Join(c.dir, "bad.jsonl"))
@@ -174,7 +175,7 @@ func TestResultReportsRecordsThatWereSetAside(t *testing.T) {
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
 	waited := make(chan outcome, 1)
 	go func() { waited <- c.ask("result", "-q", id) }()
-	c.fakeWorker().runJob(&pb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
+	c.fakeWorker().runJob(&workpb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
 	const warning = "3 bad records were set aside"
 	c.want(<-waited, 1, "", warning, "--allow-bad")
 	c.want(c.ask("result", "-q", id), 1, "", warning, "--allow-bad")
@@ -187,7 +188,7 @@ func TestTruncatedRecordsAreNotExported(t *testing.T) {
 	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
 	long := letter(4, "the start", "too long")
 	long.RecordBytes = 2_000_009
-	c.fakeWorker().runJob(&pb.Plan{}, long, letter(5, "whole", "bad"))
+	c.fakeWorker().runJob(&workpb.Plan{}, long, letter(5, "whole", "bad"))
 	c.ask("watch", "-q", id)
 	c.want(c.ask("dead", "export", id), 1, "whole\n", "skipped record 1: it was truncated by 2.0 MB (/a.csv at offset 4)")
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/view"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const describeLong = `Show how Millrace reads an input: its format, its CSV dialect, and its columns
@@ -67,7 +68,7 @@ func (a *app) describe(ctx context.Context, job *newJob, o *runOptions) error {
 	output.SetJobFormat(job.Spec, pb.Format_FORMAT_JSON)
 
 	var input *describe.Input
-	o.Revise = func(explained *pb.ExplainJobResponse) error {
+	o.Revise = func(explained *workpb.ExplainJobResponse) error {
 		size, err := inputBytes(ctx, job.Spec, explained)
 		if err != nil {
 			return err
@@ -94,7 +95,7 @@ func (a *app) describe(ctx context.Context, job *newJob, o *runOptions) error {
 
 // inputBytes returns the size of a planned job's input. It lists the files again if the plan shows only
 // some of them.
-func inputBytes(ctx context.Context, spec *pb.JobSpec, explained *pb.ExplainJobResponse) (size int64, err error) {
+func inputBytes(ctx context.Context, spec *pb.JobSpec, explained *workpb.ExplainJobResponse) (size int64, err error) {
 	files := explained.GetPlan().GetFragments()
 	if int64(len(files)) < explained.GetFragments() {
 		files, err = source.List(ctx, spec.GetSource(), source.Options{})

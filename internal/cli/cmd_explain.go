@@ -7,7 +7,9 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/view"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func (a *app) explainCommand() *cobra.Command {
@@ -24,7 +26,7 @@ without running a job, use millrace run --explain or millrace submit --explain.`
 		if err != nil {
 			return conn.callError(ctx, err)
 		}
-		explained, err := conn.Explain(ctx, args[0])
+		explained, err := rpc.Explain(ctx, conn, args[0])
 		if err != nil {
 			return conn.callError(ctx, err)
 		}
@@ -41,7 +43,7 @@ func notAJobToRun(_ *cobra.Command, args []string) error {
 	return nil
 }
 
-func (a *app) printPlan(explained *pb.ExplainJobResponse, job *pb.Job) error {
+func (a *app) printPlan(explained *workpb.ExplainJobResponse, job *pb.Job) error {
 	if a.json {
 		return a.printJSON(explained)
 	}

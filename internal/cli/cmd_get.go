@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -29,7 +30,7 @@ batch as one line. millrace explain --json has the reasons for waiting.`,
 	leases := cmd.Flags().Bool("leases", false, "list the running batches")
 	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if *leases {
-			running, err := conn.Running(ctx, args[0])
+			running, err := rpc.Running(ctx, conn, args[0])
 			if err != nil {
 				return conn.callError(ctx, err)
 			}
@@ -52,7 +53,7 @@ func (conn *connection) waitReasons(ctx context.Context, job *pb.Job) []string {
 	if api.Ended(job.GetState()) {
 		return nil
 	}
-	explained, err := conn.Explain(ctx, job.GetId())
+	explained, err := rpc.Explain(ctx, conn, job.GetId())
 	if err != nil {
 		return nil
 	}

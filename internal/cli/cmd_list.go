@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -58,7 +58,7 @@ type stateFlag[S interface {
 }] struct{ state *S }
 
 // String returns the state's name.
-func (f stateFlag[S]) String() string { return api.ShortName(*f.state) }
+func (f stateFlag[S]) String() string { return jobspec.ShortName(*f.state) }
 
 // Type names the kind of value.
 func (f stateFlag[S]) Type() string { return "string" }
@@ -67,10 +67,10 @@ func (f stateFlag[S]) Type() string { return "string" }
 func (f stateFlag[S]) Set(name string) error {
 	states := (*f.state).Descriptor()
 	for i := range states.Values().Len() {
-		if state := S(states.Values().Get(i).Number()); strings.EqualFold(api.ShortName(state), name) {
+		if state := S(states.Values().Get(i).Number()); strings.EqualFold(jobspec.ShortName(state), name) {
 			*f.state = state
 			return nil
 		}
 	}
-	return fmt.Errorf("use one of %s", strings.Join(api.ShortNames(states), ", "))
+	return fmt.Errorf("use one of %s", strings.Join(jobspec.ShortNames(states), ", "))
 }

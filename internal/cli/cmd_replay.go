@@ -11,16 +11,18 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/runner/output"
 	far "github.com/millrace/millrace/internal/store/remote"
 	"github.com/millrace/millrace/internal/view"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -41,7 +43,7 @@ person's job needs --trust.`
 
 // batchChoice selects the batch to replay.
 type batchChoice struct {
-	request *pb.GetBatchRequest
+	request *workpb.GetBatchRequest
 	letter  int // the number of the dead letter to replay; 0 to replay a whole batch
 }
 
@@ -94,7 +96,7 @@ var placePattern = regexp.MustCompile(`^(?s:(.*):)?([0-9]{1,18})-([0-9]{1,18})$`
 // parseBatch parses the arguments of `millrace replay`: a job ID, optionally followed by FILE,
 // FILE:FROM-TO, FROM-TO or "letter N".
 func parseBatch(args []string) (batchChoice, error) {
-	which := batchChoice{request: &pb.GetBatchRequest{Id: args[0]}}
+	which := batchChoice{request: &workpb.GetBatchRequest{Id: args[0]}}
 	rest := args[1:]
 	switch {
 	case len(rest) == 0:
@@ -133,13 +135,13 @@ func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, o
 			if err != nil {
 				return err
 			}
-			record := layout.record(api.LetterRecord(letter))
-			api.SetLetterRecord(letter, record)
+			record := layout.record(protocol.LetterRecord(letter))
+			protocol.SetLetterRecord(letter, record)
 			letter.RecordBytes = int64(len(record))
 		}
 		which.request.Range = letter.GetRange()
 	}
-	batch, err := conn.Batch(ctx, which.request)
+	batch, err := rpc.Batch(ctx, conn, which.request)
 	if err != nil {
 		return conn.callError(ctx, err)
 	}
@@ -149,7 +151,7 @@ func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, o
 		return agent.Replay(ctx, agent.Config{
 			Name: "replay", Slots: max(int(batch.GetLease().GetSlots()), 1), MemoryBytes: embedded.DefaultMemory(), TempDir: folder,
 			AllowCommands: command.Allowed{command.Any}, Functions: a.functions, Store: inputs, Logger: a.logger(a.stderr),
-		}, batch, letter, func(o *pb.Outcome, parts []processor.Part) error { return a.printReplayed(ctx, o, parts, out) })
+		}, batch, letter, func(o *workpb.Outcome, parts []processor.Part) error { return a.printReplayed(ctx, o, parts, out) })
 	})
 	if err == nil || errors.As(err, new(*exitError)) {
 		return err
@@ -158,7 +160,7 @@ func (a *app) replay(ctx context.Context, conn *connection, which batchChoice, o
 }
 
 // printReplayed prints a batch's output, or its failure.
-func (a *app) printReplayed(ctx context.Context, o *pb.Outcome, parts []processor.Part, out *output.Writer) error {
+func (a *app) printReplayed(ctx context.Context, o *workpb.Outcome, parts []processor.Part, out *output.Writer) error {
 	if status, ok := isInterrupted(ctx); ok {
 		return &exitError{status, context.Cause(ctx)}
 	}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/cli/early"
@@ -20,6 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -304,7 +304,7 @@ const minGoMemory = 128 << 20
 // queries, Go gets the whole total.
 func goMemory(spec *pb.JobSpec, memory int64) int64 {
 	var queries, functions bool
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		queries = queries || stage.GetSql() != ""
 		functions = functions || stage.GetFunction() != ""
 	}

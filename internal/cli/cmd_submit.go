@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/view"
@@ -116,7 +117,7 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	}), "keep", "", "how long to keep the ended job and its result; 0 streams the result once (default: the coordinator's --keep-for)")
 	settings.Mark(cmd.Flags().Lookup("keep"), "the coordinator's --keep-for")
 	f.VarP(settings.Func("time", func(s string) error {
-		target, err := api.ParseUntil(s, time.Now())
+		target, err := jobspec.ParseUntil(s, time.Now())
 		o.Request = append(o.Request, api.FinishBy(target))
 		return err
 	}), "finish-by", "", "want only enough workers to finish by then: 07:00 local time, 2h, or 2030-12-31T07:00")

@@ -12,10 +12,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/server"
@@ -130,16 +130,16 @@ func addGPUFlag(f settings.Flags, list *string) {
 
 // checkPythonEnv rejects a --python-env that has no path, or that no job could name.
 func checkPythonEnv(name, path string) error {
-	if len(name) > api.MaxLabelBytes || path == "" {
-		return fmt.Errorf("%s=%s: give a name of at most %d bytes, and a path", name, path, api.MaxLabelBytes)
+	if len(name) > jobspec.MaxLabelBytes || path == "" {
+		return fmt.Errorf("%s=%s: give a name of at most %d bytes, and a path", name, path, jobspec.MaxLabelBytes)
 	}
 	return nil
 }
 
-// checkLabel rejects a --label whose name or value is longer than api.MaxLabelBytes.
+// checkLabel rejects a --label whose name or value is longer than jobspec.MaxLabelBytes.
 func checkLabel(name, v string) error {
-	if len(name) > api.MaxLabelBytes || len(v) > api.MaxLabelBytes {
-		return fmt.Errorf("%s=%s: a label's name and value can have at most %d bytes each", name, v, api.MaxLabelBytes)
+	if len(name) > jobspec.MaxLabelBytes || len(v) > jobspec.MaxLabelBytes {
+		return fmt.Errorf("%s=%s: a label's name and value can have at most %d bytes each", name, v, jobspec.MaxLabelBytes)
 	}
 	return nil
 }

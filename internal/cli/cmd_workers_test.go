@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestWorkersAreListed(t *testing.T) {
@@ -44,7 +45,7 @@ func TestCordonAndUncordon(t *testing.T) {
 		t.Errorf("%+v", got)
 	}
 	id := c.submit("--command", "wc -w", "books/a.txt")
-	explained := &pb.ExplainJobResponse{}
+	explained := &workpb.ExplainJobResponse{}
 	for len(explained.GetWaiting()) == 0 {
 		c.decode(c.output(c.ask("explain", "--json", id)), explained)
 	}

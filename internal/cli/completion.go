@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -127,7 +128,7 @@ func jobIDs(prefix string, filter func(*pb.Job) bool) nameSource {
 func workerNames(ctx context.Context, conn *connection) (names []cobra.Completion, err error) {
 	workers, err := conn.AllowStale().Workers(ctx)
 	for _, w := range workers {
-		names = append(names, described(w.GetName(), api.ShortName(w.GetState())+" "+view.Labels(w.GetLabels())))
+		names = append(names, described(w.GetName(), jobspec.ShortName(w.GetState())+" "+view.Labels(w.GetLabels())))
 	}
 	return names, err
 }

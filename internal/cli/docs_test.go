@@ -15,10 +15,10 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // These tests compare the documentation with the code.
@@ -144,7 +144,7 @@ func TestDocsShowValidJobFiles(t *testing.T) {
 	block := regexp.MustCompile("(?s)```yaml\n(.*?)```")
 	for path, text := range pages(t) {
 		for _, found := range block.FindAllStringSubmatch(text, -1) {
-			if _, err := api.ParseJob([]byte(found[1]), path); err != nil {
+			if _, err := jobspec.ParseJob([]byte(found[1]), path); err != nil {
 				t.Error(err)
 			}
 		}
@@ -253,7 +253,7 @@ type part struct {
 func reference(t *testing.T) string {
 	t.Helper()
 	var root part
-	if err := json.Unmarshal(api.Schema(), &root); err != nil {
+	if err := json.Unmarshal(jobspec.Schema(), &root); err != nil {
 		t.Fatal(err)
 	}
 	r := fieldTables{defs: root.Defs, titles: map[string]string{}}

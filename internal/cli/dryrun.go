@@ -6,8 +6,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/placeholder"
 )
 
@@ -33,9 +33,9 @@ func (a *app) makeDryRun(job *newJob, o *runOptions) error {
 	switch {
 	case a.saved != nil:
 		return usage("--dry-run can't show the rest of a saved run: add it to the first command, without --continue")
-	case len(spec.GetStages()) > 1 || api.RunsOf(spec, stage) == api.RunsPerBatch:
+	case len(spec.GetStages()) > 1 || jobspec.RunsOf(spec, stage) == jobspec.RunsPerBatch:
 		return usage("--dry-run needs one --command with {}, ::: or --each-line: for other jobs, --explain shows the plan")
-	case api.HasShell(stage.GetCommandOptions()):
+	case jobspec.HasShell(stage.GetCommandOptions()):
 		return usage(`--dry-run can't expand a script, because its values are variables: to see them in place, leave out --shell and write --command "echo 'SCRIPT'"`)
 	}
 	if o.Incremental {

@@ -8,13 +8,13 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
 // manyFiles is too many files for an inline plan.
-const manyFiles = api.MaxInlineFiles + 100
+const manyFiles = protocol.MaxInlineFiles + 100
 
 // manyFilesWorld creates a world whose files have one line of numbers each. The program picky fails
 // on one of them.

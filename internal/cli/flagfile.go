@@ -25,6 +25,7 @@ import (
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/private"
 	"github.com/millrace/millrace/internal/runner"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The code in this file keeps flags such as --stats and --events from overwriting the user's data. For
@@ -228,10 +229,10 @@ func readsAny(ctx context.Context, spec *pb.JobSpec, bucket string, matches func
 			// Expand each pattern separately, so that an invalid one doesn't hide the matches of the
 			// others. Errors are ignored here, because the job reports them when it starts.
 			found, _ := source.ListNames(ctx, &pb.Source{Folder: s.GetFolder(), Files: []string{pattern}, Hidden: s.GetHidden()}, source.Options{})
-			return slices.ContainsFunc(found, func(f *pb.Fragment) bool { return matches(f.GetPath()) })
+			return slices.ContainsFunc(found, func(f *workpb.Fragment) bool { return matches(f.GetPath()) })
 		})
 	}
-	return includes(spec.GetSource()) || slices.ContainsFunc(catalog.Tables(ctx, spec), func(t *pb.Table) bool { return includes(t.GetSource()) })
+	return includes(spec.GetSource()) || slices.ContainsFunc(catalog.Tables(ctx, spec), func(t *workpb.Table) bool { return includes(t.GetSource()) })
 }
 
 // allows reports whether the file at path may be replaced.

@@ -8,11 +8,11 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/internal/pool/ssh"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/server"
@@ -67,7 +67,7 @@ func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) err
 	}()
 	dial := func(string) (agent.Conn, error) {
 		return grpc.NewClient("passthrough:///origin", grpc.WithContextDialer(c.Tunnel),
-			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(api.MaxMessageBytes)))
+			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes)))
 	}
 	err = runner.RunHost(ctx, agent.Config{
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes, GPUs: gpus, Dial: dial,

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/view"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // evil is a name with control characters that would forge other output on a terminal.
@@ -29,23 +30,23 @@ func TestNamesOfOthersArePlain(t *testing.T) {
 		Failure: &pb.Failure{Message: evil, Signal: evil, BadRecords: bad},
 		Stats:   &pb.JobStats{Skipped: bad, Counters: &pb.Counters{RecordsSkipped: 1}},
 	}
-	plan := &pb.Plan{
-		Columns: []*pb.Column{{Name: evil, Type: evil}},
-		Stages: []*pb.StagePlan{{
+	plan := &workpb.Plan{
+		Columns: []*workpb.Column{{Name: evil, Type: evil}},
+		Stages: []*workpb.StagePlan{{
 			Name: evil, Reason: evil, Requires: []string{evil},
-			Scan:  &pb.Scan{Table: &pb.Table{Name: evil}},
-			Reads: []*pb.Read{{Stages: []uint32{0, 1, 9}, Mode: pb.ReadMode_READ_MODE_HASH, Key: evil, Table: evil}},
-			Steps: []*pb.Step{
-				{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{Query: evil, Tables: []*pb.Table{{Name: evil, Files: &pb.Plan{Fragments: []*pb.Fragment{{Name: evil, Path: evil}}}}}}}},
-				{Processor: &pb.Step_Command{Command: &pb.CommandStep{Argv: []string{"echo", evil}}}},
-				{Processor: &pb.Step_Function{Function: &pb.FunctionStep{Name: evil}}},
+			Scan:  &workpb.Scan{Table: &workpb.Table{Name: evil}},
+			Reads: []*workpb.Read{{Stages: []uint32{0, 1, 9}, Mode: workpb.ReadMode_READ_MODE_HASH, Key: evil, Table: evil}},
+			Steps: []*workpb.Step{
+				{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{Query: evil, Tables: []*workpb.Table{{Name: evil, Files: &workpb.Plan{Fragments: []*workpb.Fragment{{Name: evil, Path: evil}}}}}}}},
+				{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{Argv: []string{"echo", evil}}}},
+				{Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: evil}}},
 			},
 		}},
 	}
 	for _, err := range []error{
 		a.print("%s", jobReport(job, []string{evil})), a.printTable(view.JobTable([]*pb.Job{job}, job.GetSubmitted().AsTime())),
 		view.WriteLogEntry(file, &pb.LogEntry{Worker: evil, Text: evil}),
-		a.printPlan(&pb.ExplainJobResponse{Plan: plan, Cutting: []string{evil}, Waiting: []string{evil}}, &pb.Job{Notes: []string{evil}}),
+		a.printPlan(&workpb.ExplainJobResponse{Plan: plan, Cutting: []string{evil}, Waiting: []string{evil}}, &pb.Job{Notes: []string{evil}}),
 		a.printTable(view.WorkerTable([]*pb.Worker{{Name: evil, Labels: map[string]string{evil: evil}, Zone: evil, Reason: evil}})),
 	} {
 		if err != nil {

@@ -13,8 +13,8 @@ import (
 	"github.com/vbauerster/mpb/v8/decor"
 	"golang.org/x/term"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -254,7 +254,7 @@ func (s *barStatus) jobFigures(age time.Duration) []string {
 	if items.GetDone() > 0 {
 		parts = append(parts, view.Speed(float64(items.GetDone())/elapsed, items.GetUnit()))
 	}
-	if bytes := stats.GetCounters().GetBytesIn(); bytes > 0 && items.GetUnit() != api.UnitRun {
+	if bytes := stats.GetCounters().GetBytesIn(); bytes > 0 && items.GetUnit() != protocol.UnitRun {
 		parts = append(parts, view.Size(int64(float64(bytes)/elapsed))+"/s")
 	}
 	if left := stats.GetRemaining(); left != nil {

@@ -21,10 +21,13 @@ import (
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/engine/planner"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/view"
 	"github.com/millrace/millrace/internal/web"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The flags that name a file to write.
@@ -131,7 +134,8 @@ type reporter struct {
 	first      *pb.Job     // the job's status in the first progress event
 	summary    *pb.Summary // the job's outcome; nil until the end event arrives
 
-	analysis *pb.JobDetail // for EXPLAIN ANALYZE; nil until the job is done
+	analysis *pb.JobDetail              // for EXPLAIN ANALYZE; nil until the job is done
+	plan     *workpb.ExplainJobResponse // nil without --explain
 }
 
 // newReporter creates a reporter, and opens the --events, --stats and --dead-letters files. A wrong
@@ -212,6 +216,7 @@ func (r *reporter) runnerOptions() runner.Options {
 	hasEvents := r.app.events.path != ""
 	return runner.Options{
 		Emit: r.handle, Output: r.out, Stdin: r.app.stdin, Explain: r.options.explain, Analyzed: r.analyzer(), Observe: r.observe,
+		Explained:   func(plan *workpb.ExplainJobResponse) { r.plan = plan },
 		WantWaiting: hasEvents || r.shouldExplainWaiting(), WantProgramOutput: hasEvents || r.page != nil || r.showsProgramOutput(), WantDeadLetters: hasEvents || r.deadLetters != nil,
 	}
 }
@@ -276,7 +281,7 @@ func (r *reporter) showGuesses(job *pb.Job) {
 		return
 	}
 	for _, note := range job.GetNotes() {
-		warns := strings.HasPrefix(note, api.GuessNotePrefix) || strings.HasPrefix(note, planner.StreamNotePrefix)
+		warns := strings.HasPrefix(note, protocol.GuessNotePrefix) || strings.HasPrefix(note, planner.StreamNotePrefix)
 		if warns && !slices.Contains(r.guesses, note) {
 			r.guesses = append(r.guesses, note)
 			fmt.Fprintln(r.bar, view.Plain(note))
@@ -372,8 +377,8 @@ func (r *reporter) hasBadRecords() bool {
 // printOutcome prints the job's plan if --explain is set. Otherwise it prints the job's failure and
 // bad records, if any, and then the job's summary.
 func (r *reporter) printOutcome() error {
-	if explanation := r.summary.GetExplanation(); explanation != nil {
-		return r.app.printPlan(explanation, r.summary.GetJob())
+	if r.plan != nil {
+		return r.app.printPlan(r.plan, r.summary.GetJob())
 	}
 	if r.analysis != nil {
 		return r.printAnalysis()
@@ -428,7 +433,7 @@ func (r *reporter) printProblems() {
 	}
 	switch {
 	case r.options.quiet && !r.hasBadRecords():
-	case len(r.spec.GetStages()) == 1 && api.HasRuns(r.spec, api.RunsPerRecord) && r.spec.Stages[0].GetColumns() == "":
+	case len(r.spec.GetStages()) == 1 && jobspec.HasRuns(r.spec, jobspec.RunsPerRecord) && r.spec.Stages[0].GetColumns() == "":
 		view.WriteFailedRuns(stderr, job.GetStats(), r.lettersHint())
 	default:
 		view.WriteSetAside(stderr, job.GetStats(), r.lettersHint())

@@ -10,10 +10,10 @@ import (
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The round trips write a column of every type, and read it back. It must come back as DuckDB alone computes it,
@@ -60,8 +60,8 @@ var (
 type trip struct {
 	*world
 	db      *duckdb.DB
-	all     string       // a query with a low value, a high value and NULL of each type, in the rows n = 1, 2 and 3
-	columns []*pb.Column // of all, without n
+	all     string           // a query with a low value, a high value and NULL of each type, in the rows n = 1, 2 and 3
+	columns []*workpb.Column // of all, without n
 }
 
 func newTrip(t *testing.T) *trip {
@@ -99,7 +99,7 @@ func (r *trip) exec(statements string) {
 	}
 }
 
-func (r *trip) describe(query string) []*pb.Column {
+func (r *trip) describe(query string) []*workpb.Column {
 	r.Helper()
 	columns, err := r.db.Describe(r.Context(), query)
 	if err != nil {
@@ -109,11 +109,11 @@ func (r *trip) describe(query string) []*pb.Column {
 }
 
 // without returns the columns that are not in a list.
-func (r *trip) without(names ...string) []*pb.Column {
-	return slices.DeleteFunc(slices.Clone(r.columns), func(c *pb.Column) bool { return slices.Contains(names, c.GetName()) })
+func (r *trip) without(names ...string) []*workpb.Column {
+	return slices.DeleteFunc(slices.Clone(r.columns), func(c *workpb.Column) bool { return slices.Contains(names, c.GetName()) })
 }
 
-func (r *trip) only(columns []*pb.Column) string {
+func (r *trip) only(columns []*workpb.Column) string {
 	return "SELECT n, " + duckdb.NameList(columns) + " FROM (" + r.all + ")"
 }
 
@@ -138,7 +138,7 @@ func (r *trip) wantNotes(format string, got outcome) {
 
 // spelled returns a query for the type and the text of each value, as a JSON object for each row. With cast, it
 // first converts the values to their original types, as the reader of a format without these types must.
-func spelled(columns []*pb.Column, from string, cast bool) string {
+func spelled(columns []*workpb.Column, from string, cast bool) string {
 	var items []string
 	for _, c := range columns {
 		value := duckdb.QuoteName(c.GetName())
@@ -160,7 +160,7 @@ func (r *trip) inDuckDB(query string) (rows []string) {
 }
 
 // compare compares the rows of spelled with the original's.
-func (r *trip) compare(what string, columns []*pb.Column, rows []string) {
+func (r *trip) compare(what string, columns []*workpb.Column, rows []string) {
 	r.Helper()
 	wanted := r.inDuckDB(spelled(columns, "original", false))
 	if len(rows) != len(wanted) {
@@ -181,7 +181,7 @@ func (r *trip) compare(what string, columns []*pb.Column, rows []string) {
 }
 
 // readBack checks what Millrace reads from some files.
-func (r *trip) readBack(columns []*pb.Column, cast bool, args ...string) {
+func (r *trip) readBack(columns []*workpb.Column, cast bool, args ...string) {
 	r.Helper()
 	got := r.query(spelled(columns, "input", cast), append(args, "--output-format=lines")...)
 	r.compare("Millrace over "+args[0], columns, strings.Split(strings.TrimSuffix(got.stdout, "\n"), "\n"))
@@ -196,7 +196,7 @@ func TestRoundTripThroughParquet(t *testing.T) {
 	r.compare("DuckDB", r.without(asText...), r.inDuckDB(spelled(r.without(asText...), r.path("a.parquet"), true)))
 	// DuckDB reads these in wider types, as it does from its own files.
 	wider := []string{"time_ns", "hugeint", "nested_native", "timestamp_s", "timestamp_ms", "infinite_s", "infinite_ms"}
-	same := slices.DeleteFunc(r.without(slices.Concat(wider, asText, textForOthers)...), func(c *pb.Column) bool {
+	same := slices.DeleteFunc(r.without(slices.Concat(wider, asText, textForOthers)...), func(c *workpb.Column) bool {
 		return strings.Contains(c.GetType(), "[3]") || strings.Contains(c.GetType(), "ENUM")
 	})
 	r.compare("DuckDB's types", same, r.inDuckDB(spelled(same, r.path("a.parquet"), false)))
@@ -224,7 +224,7 @@ func TestRoundTripThroughJSON(t *testing.T) {
 	declared := slices.Clone(columns)
 	for i, c := range columns {
 		if c.GetType() == "DATE" || strings.HasPrefix(c.GetType(), "TIME") {
-			declared[i] = &pb.Column{Name: c.GetName(), Type: "VARCHAR"}
+			declared[i] = &workpb.Column{Name: c.GetName(), Type: "VARCHAR"}
 		}
 	}
 	r.readBack(columns, true, "a.json", "--types", duckdb.ColumnList(declared))

@@ -11,12 +11,12 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/pool"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/worker/server"
 )
 
@@ -112,7 +112,7 @@ func (o *upOptions) finish() error {
 	if len(o.hosts) > 0 {
 		o.max = min(o.max, len(o.hosts))
 	}
-	_, hasPoolLabel := o.worker.Labels[api.PoolLabel]
+	_, hasPoolLabel := o.worker.Labels[protocol.PoolLabel]
 	switch {
 	case !poolName.MatchString(o.name):
 		return usage("--name %.80q: use up to 30 lower-case letters, digits and hyphens, as in gpu-2", o.name)
@@ -121,7 +121,7 @@ func (o *upOptions) finish() error {
 	case o.max > maxPoolWorkers:
 		return usage("--max: a pool has at most %d workers", maxPoolWorkers)
 	case hasPoolLabel:
-		return usage("the label %s holds the pool's name: set it with --name", api.PoolLabel)
+		return usage("the label %s holds the pool's name: set it with --name", protocol.PoolLabel)
 	}
 	unused, when := clientFlags, "without"
 	if o.joins() {
@@ -208,7 +208,7 @@ func (o *upOptions) args(names ...[]string) (args []string) {
 func (o *upOptions) workerArgs() []string { return append(o.args(upWorkerFlags), "--config=/dev/null") }
 
 func (o *upOptions) poolConfig(id string) pool.Config {
-	kind := &pb.WorkerKind{Labels: map[string]string{api.PoolLabel: o.name}, Slots: uint32(o.worker.Slots)}
+	kind := &pb.WorkerKind{Labels: map[string]string{protocol.PoolLabel: o.name}, Slots: uint32(o.worker.Slots)}
 	maps.Copy(kind.Labels, o.worker.Labels)
 	switch devices := o.worker.GPUDevices; devices {
 	case "", "all": // the coordinator learns the number from the first worker
@@ -219,6 +219,6 @@ func (o *upOptions) poolConfig(id string) pool.Config {
 	}
 	return pool.Config{
 		Name: o.name, ID: id, Launcher: o.cmd.Name(), Kind: kind, Min: o.min, Max: o.max, Hosts: o.hosts, IdleExit: o.idleExit,
-		Args: append(o.workerArgs(), "--label="+api.PoolLabel+"="+o.name),
+		Args: append(o.workerArgs(), "--label="+protocol.PoolLabel+"="+o.name),
 	}
 }

@@ -13,10 +13,10 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -54,7 +54,7 @@ func (r *rotting) run(t *testing.T, file string) (job *pb.Job) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	spec, err := api.ParseJob([]byte(strings.ReplaceAll(file, "FOLDER", t.TempDir())), "job.yaml")
+	spec, err := jobspec.ParseJob([]byte(strings.ReplaceAll(file, "FOLDER", t.TempDir())), "job.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}

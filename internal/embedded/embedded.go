@@ -28,6 +28,8 @@ import (
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/origin"
 	"github.com/millrace/millrace/internal/pool/ssh"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/session"
@@ -197,7 +199,7 @@ func (c *Cluster) startHosts(config Config) (err error) {
 		return nil
 	}
 	if slices.ContainsFunc(config.Origin.Hosts, func(h ssh.Host) bool { return h.Name == workerName }) {
-		return api.Errorf(api.Invalid, "a host can't be called %s, like the worker on this machine: write USER@%[1]s", workerName)
+		return rpc.Errorf(api.Invalid, "a host can't be called %s, like the worker on this machine: write USER@%[1]s", workerName)
 	}
 	setup := config.Origin.Setup
 	setup.ReadsEdited = config.ReadsEdited
@@ -280,7 +282,7 @@ func (c *Cluster) dial() (*grpc.ClientConn, error) {
 		grpc.WithDisableServiceConfig(),
 		grpc.WithStaticStreamWindowSize(windowBytes), grpc.WithStaticConnWindowSize(windowBytes),
 		grpc.WithDefaultCallOptions(
-			grpc.MaxCallRecvMsgSize(api.MaxMessageBytes), grpc.MaxCallSendMsgSize(api.MaxMessageBytes)),
+			grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxCallSendMsgSize(protocol.MaxMessageBytes)),
 	)
 }
 

@@ -6,10 +6,10 @@ import (
 	"io/fs"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Saved is the coordinator's state, from which a later cluster continues a job.
@@ -19,7 +19,7 @@ type Saved = coordinator.Saved
 type Remains struct {
 	Saved Saved
 	// Objects are in Store until Config.Folder is removed.
-	Objects []*pb.Output
+	Objects []*workpb.Output
 	Store   store.Store
 }
 

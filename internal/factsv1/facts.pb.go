@@ -13,6 +13,7 @@ package factsv1
 
 import (
 	millracev1 "github.com/millrace/millrace/api/millracev1"
+	workv1 "github.com/millrace/millrace/internal/workv1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
@@ -1315,16 +1316,16 @@ type RangeDone struct {
 	At       int64                  `protobuf:"fixed64,1,opt,name=at" json:"at,omitempty"`
 	Kind     millracev1.LeaseKind   `protobuf:"varint,2,opt,name=kind,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
 	Range    *millracev1.Range      `protobuf:"bytes,3,opt,name=range" json:"range,omitempty"`
-	Output   *millracev1.Output     `protobuf:"bytes,4,opt,name=output" json:"output,omitempty"`
+	Output   *workv1.Output         `protobuf:"bytes,4,opt,name=output" json:"output,omitempty"`
 	Counters *millracev1.Counters   `protobuf:"bytes,5,opt,name=counters" json:"counters,omitempty"`
 	Elapsed  *durationpb.Duration   `protobuf:"bytes,6,opt,name=elapsed" json:"elapsed,omitempty"`
 	// The worker's report on the first records that it set aside. `letters` holds all of them.
 	Skips   *millracev1.Failure `protobuf:"bytes,7,opt,name=skips" json:"skips,omitempty"`
-	Letters *millracev1.Output  `protobuf:"bytes,8,opt,name=letters" json:"letters,omitempty"`
+	Letters *workv1.Output      `protobuf:"bytes,8,opt,name=letters" json:"letters,omitempty"`
 	// The job's slot time since it was last logged.
 	Time *millracev1.SlotTime `protobuf:"bytes,9,opt,name=time" json:"time,omitempty"`
 	// The result of a planning lease, or the new later stages of a stage that replans.
-	Plan *millracev1.Plan `protobuf:"bytes,10,opt,name=plan" json:"plan,omitempty"`
+	Plan *workv1.Plan `protobuf:"bytes,10,opt,name=plan" json:"plan,omitempty"`
 	// The stage, or its iteration, ends with this range.
 	Last          bool `protobuf:"varint,11,opt,name=last" json:"last,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1382,7 +1383,7 @@ func (x *RangeDone) GetRange() *millracev1.Range {
 	return nil
 }
 
-func (x *RangeDone) GetOutput() *millracev1.Output {
+func (x *RangeDone) GetOutput() *workv1.Output {
 	if x != nil {
 		return x.Output
 	}
@@ -1410,7 +1411,7 @@ func (x *RangeDone) GetSkips() *millracev1.Failure {
 	return nil
 }
 
-func (x *RangeDone) GetLetters() *millracev1.Output {
+func (x *RangeDone) GetLetters() *workv1.Output {
 	if x != nil {
 		return x.Letters
 	}
@@ -1424,7 +1425,7 @@ func (x *RangeDone) GetTime() *millracev1.SlotTime {
 	return nil
 }
 
-func (x *RangeDone) GetPlan() *millracev1.Plan {
+func (x *RangeDone) GetPlan() *workv1.Plan {
 	if x != nil {
 		return x.Plan
 	}
@@ -1442,7 +1443,7 @@ func (x *RangeDone) GetLast() bool {
 type RangeFailed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The attempt's lease, if its worker reported the failure.
-	Fence *millracev1.Fence       `protobuf:"bytes,1,opt,name=fence" json:"fence,omitempty"`
+	Fence *workv1.Fence           `protobuf:"bytes,1,opt,name=fence" json:"fence,omitempty"`
 	Range *millracev1.Range       `protobuf:"bytes,2,opt,name=range" json:"range,omitempty"`
 	Class millracev1.OutcomeClass `protobuf:"varint,3,opt,name=class,enum=millrace.v1.OutcomeClass" json:"class,omitempty"`
 	// The worker's error, if any.
@@ -1485,7 +1486,7 @@ func (*RangeFailed) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{14}
 }
 
-func (x *RangeFailed) GetFence() *millracev1.Fence {
+func (x *RangeFailed) GetFence() *workv1.Fence {
 	if x != nil {
 		return x.Fence
 	}
@@ -1862,7 +1863,7 @@ type Fault struct {
 	Attempt uint32               `protobuf:"varint,8,opt,name=attempt" json:"attempt,omitempty"`
 	// The lease's first 100 splits. If the plan has a file list: the first and the last, without
 	// their sources.
-	Inputs        []*millracev1.Split `protobuf:"bytes,9,rep,name=inputs" json:"inputs,omitempty"`
+	Inputs        []*workv1.Split `protobuf:"bytes,9,rep,name=inputs" json:"inputs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1953,7 +1954,7 @@ func (x *Fault) GetAttempt() uint32 {
 	return 0
 }
 
-func (x *Fault) GetInputs() []*millracev1.Split {
+func (x *Fault) GetInputs() []*workv1.Split {
 	if x != nil {
 		return x.Inputs
 	}
@@ -2357,7 +2358,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\x93\f\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x93\f\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -2458,22 +2459,22 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12\x0e\n" +
 	"\x02at\x18\x03 \x01(\x03R\x02at\"5\n" +
 	"\tHandedOut\x12(\n" +
-	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\xc7\x03\n" +
+	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\xd6\x03\n" +
 	"\tRangeDone\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x10R\x02at\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
-	"\x05range\x18\x03 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12+\n" +
-	"\x06output\x18\x04 \x01(\v2\x13.millrace.v1.OutputR\x06output\x121\n" +
+	"\x05range\x18\x03 \x01(\v2\x12.millrace.v1.RangeR\x05range\x120\n" +
+	"\x06output\x18\x04 \x01(\v2\x18.millrace.work.v1.OutputR\x06output\x121\n" +
 	"\bcounters\x18\x05 \x01(\v2\x15.millrace.v1.CountersR\bcounters\x123\n" +
 	"\aelapsed\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\aelapsed\x12*\n" +
-	"\x05skips\x18\a \x01(\v2\x14.millrace.v1.FailureR\x05skips\x12-\n" +
-	"\aletters\x18\b \x01(\v2\x13.millrace.v1.OutputR\aletters\x12)\n" +
-	"\x04time\x18\t \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12%\n" +
+	"\x05skips\x18\a \x01(\v2\x14.millrace.v1.FailureR\x05skips\x122\n" +
+	"\aletters\x18\b \x01(\v2\x18.millrace.work.v1.OutputR\aletters\x12)\n" +
+	"\x04time\x18\t \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12*\n" +
 	"\x04plan\x18\n" +
-	" \x01(\v2\x11.millrace.v1.PlanR\x04plan\x12\x12\n" +
-	"\x04last\x18\v \x01(\bR\x04last\"\xec\x01\n" +
-	"\vRangeFailed\x12(\n" +
-	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12(\n" +
+	" \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x12\n" +
+	"\x04last\x18\v \x01(\bR\x04last\"\xf1\x01\n" +
+	"\vRangeFailed\x12-\n" +
+	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12/\n" +
 	"\x05class\x18\x03 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
 	"\x06detail\x18\x04 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x16\n" +
@@ -2501,7 +2502,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x05fault\x18\x04 \x01(\v2\x18.millrace.facts.v1.FaultR\x05fault\x12)\n" +
 	"\x04time\x18\x05 \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12\x1c\n" +
 	"\tresumable\x18\x06 \x01(\bR\tresumable\x12\x1a\n" +
-	"\bnumbered\x18\a \x01(\rR\bnumbered\"\xc6\x02\n" +
+	"\bnumbered\x18\a \x01(\rR\bnumbered\"\xcb\x02\n" +
 	"\x05Fault\x12/\n" +
 	"\x05class\x18\x01 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12,\n" +
@@ -2510,8 +2511,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04kind\x18\x05 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
 	"\x05range\x18\x06 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
 	"\x05batch\x18\a \x01(\rR\x05batch\x12\x18\n" +
-	"\aattempt\x18\b \x01(\rR\aattempt\x12*\n" +
-	"\x06inputs\x18\t \x03(\v2\x12.millrace.v1.SplitR\x06inputs\"C\n" +
+	"\aattempt\x18\b \x01(\rR\aattempt\x12/\n" +
+	"\x06inputs\x18\t \x03(\v2\x17.millrace.work.v1.SplitR\x06inputs\"C\n" +
 	"\vJobReopened\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12\x12\n" +
@@ -2584,15 +2585,15 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*millracev1.Limits)(nil),    // 30: millrace.v1.Limits
 	(*millracev1.Range)(nil),     // 31: millrace.v1.Range
 	(millracev1.LeaseKind)(0),    // 32: millrace.v1.LeaseKind
-	(*millracev1.Output)(nil),    // 33: millrace.v1.Output
+	(*workv1.Output)(nil),        // 33: millrace.work.v1.Output
 	(*millracev1.Counters)(nil),  // 34: millrace.v1.Counters
 	(*millracev1.Failure)(nil),   // 35: millrace.v1.Failure
 	(*millracev1.SlotTime)(nil),  // 36: millrace.v1.SlotTime
-	(*millracev1.Plan)(nil),      // 37: millrace.v1.Plan
-	(*millracev1.Fence)(nil),     // 38: millrace.v1.Fence
+	(*workv1.Plan)(nil),          // 37: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),         // 38: millrace.work.v1.Fence
 	(millracev1.OutcomeClass)(0), // 39: millrace.v1.OutcomeClass
 	(millracev1.JobState)(0),     // 40: millrace.v1.JobState
-	(*millracev1.Split)(nil),     // 41: millrace.v1.Split
+	(*workv1.Split)(nil),         // 41: millrace.work.v1.Split
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -2628,14 +2629,14 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	31, // 30: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
 	32, // 31: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
 	31, // 32: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	33, // 33: millrace.facts.v1.RangeDone.output:type_name -> millrace.v1.Output
+	33, // 33: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
 	34, // 34: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
 	29, // 35: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
 	35, // 36: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
-	33, // 37: millrace.facts.v1.RangeDone.letters:type_name -> millrace.v1.Output
+	33, // 37: millrace.facts.v1.RangeDone.letters:type_name -> millrace.work.v1.Output
 	36, // 38: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
-	37, // 39: millrace.facts.v1.RangeDone.plan:type_name -> millrace.v1.Plan
-	38, // 40: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.v1.Fence
+	37, // 39: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	38, // 40: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
 	31, // 41: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
 	39, // 42: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
 	35, // 43: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
@@ -2651,7 +2652,7 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	35, // 53: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
 	32, // 54: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
 	31, // 55: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
-	41, // 56: millrace.facts.v1.Fault.inputs:type_name -> millrace.v1.Split
+	41, // 56: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
 	35, // 57: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
 	36, // 58: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
 	59, // [59:59] is the sub-list for method output_type

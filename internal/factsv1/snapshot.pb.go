@@ -8,6 +8,7 @@ package factsv1
 
 import (
 	millracev1 "github.com/millrace/millrace/api/millracev1"
+	workv1 "github.com/millrace/millrace/internal/workv1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
@@ -361,7 +362,7 @@ type Job struct {
 	Pauses      *Pauses              `protobuf:"bytes,11,opt,name=pauses" json:"pauses,omitempty"`
 	Ended       int64                `protobuf:"varint,12,opt,name=ended" json:"ended,omitempty"`
 	Fault       *Fault               `protobuf:"bytes,13,opt,name=fault" json:"fault,omitempty"`
-	Plan        *millracev1.Plan     `protobuf:"bytes,14,opt,name=plan" json:"plan,omitempty"`
+	Plan        *workv1.Plan         `protobuf:"bytes,14,opt,name=plan" json:"plan,omitempty"`
 	Fragments   int64                `protobuf:"varint,15,opt,name=fragments" json:"fragments,omitempty"`
 	Stages      []*Stage             `protobuf:"bytes,16,rep,name=stages" json:"stages,omitempty"`
 	Retries     int64                `protobuf:"varint,17,opt,name=retries" json:"retries,omitempty"`
@@ -514,7 +515,7 @@ func (x *Job) GetFault() *Fault {
 	return nil
 }
 
-func (x *Job) GetPlan() *millracev1.Plan {
+func (x *Job) GetPlan() *workv1.Plan {
 	if x != nil {
 		return x.Plan
 	}
@@ -746,7 +747,7 @@ func (x *Pauses) GetSince() int64 {
 type Before struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Spec          []byte                 `protobuf:"bytes,1,opt,name=spec" json:"spec,omitempty"`
-	Plan          *millracev1.Plan       `protobuf:"bytes,2,opt,name=plan" json:"plan,omitempty"`
+	Plan          *workv1.Plan           `protobuf:"bytes,2,opt,name=plan" json:"plan,omitempty"`
 	Stages        []*Stage               `protobuf:"bytes,3,rep,name=stages" json:"stages,omitempty"`
 	GoneBounds    []int64                `protobuf:"varint,4,rep,packed,name=gone_bounds,json=goneBounds" json:"gone_bounds,omitempty"`
 	Width         int64                  `protobuf:"varint,5,opt,name=width" json:"width,omitempty"`
@@ -795,7 +796,7 @@ func (x *Before) GetSpec() []byte {
 	return nil
 }
 
-func (x *Before) GetPlan() *millracev1.Plan {
+func (x *Before) GetPlan() *workv1.Plan {
 	if x != nil {
 		return x.Plan
 	}
@@ -1064,7 +1065,7 @@ type DoneRanges struct {
 	// One value for each range.
 	HasOutput []bool `protobuf:"varint,2,rep,packed,name=has_output,json=hasOutput" json:"has_output,omitempty"`
 	// One value for each range that has an output.
-	Outputs       []*millracev1.Output `protobuf:"bytes,3,rep,name=outputs" json:"outputs,omitempty"`
+	Outputs       []*workv1.Output `protobuf:"bytes,3,rep,name=outputs" json:"outputs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1113,7 +1114,7 @@ func (x *DoneRanges) GetHasOutput() []bool {
 	return nil
 }
 
-func (x *DoneRanges) GetOutputs() []*millracev1.Output {
+func (x *DoneRanges) GetOutputs() []*workv1.Output {
 	if x != nil {
 		return x.Outputs
 	}
@@ -1126,7 +1127,7 @@ type FailedRange struct {
 	From          int64                   `protobuf:"varint,1,opt,name=from" json:"from,omitempty"`
 	To            int64                   `protobuf:"varint,2,opt,name=to" json:"to,omitempty"`
 	Spent         uint32                  `protobuf:"varint,3,opt,name=spent" json:"spent,omitempty"`
-	Reported      []*millracev1.Fence     `protobuf:"bytes,4,rep,name=reported" json:"reported,omitempty"`
+	Reported      []*workv1.Fence         `protobuf:"bytes,4,rep,name=reported" json:"reported,omitempty"`
 	Class         millracev1.OutcomeClass `protobuf:"varint,5,opt,name=class,enum=millrace.v1.OutcomeClass" json:"class,omitempty"`
 	Detail        *millracev1.Failure     `protobuf:"bytes,6,opt,name=detail" json:"detail,omitempty"`
 	Isolated      bool                    `protobuf:"varint,7,opt,name=isolated" json:"isolated,omitempty"`
@@ -1186,7 +1187,7 @@ func (x *FailedRange) GetSpent() uint32 {
 	return 0
 }
 
-func (x *FailedRange) GetReported() []*millracev1.Fence {
+func (x *FailedRange) GetReported() []*workv1.Fence {
 	if x != nil {
 		return x.Reported
 	}
@@ -1225,7 +1226,7 @@ var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\n" +
-	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\xfd\x02\n" +
+	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xfd\x02\n" +
 	"\bSnapshot\x12\x14\n" +
 	"\x05facts\x18\x01 \x01(\x04R\x05facts\x12-\n" +
 	"\x05terms\x18\x02 \x03(\v2\x17.millrace.facts.v1.TermR\x05terms\x12\x19\n" +
@@ -1251,7 +1252,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\ttemporary\x18\x06 \x01(\bR\ttemporary\"E\n" +
 	"\tCertified\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\x8a\n" +
+	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\x8f\n" +
 	"\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
@@ -1267,8 +1268,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	" \x01(\bR\x06paused\x121\n" +
 	"\x06pauses\x18\v \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\x12\x14\n" +
 	"\x05ended\x18\f \x01(\x03R\x05ended\x12.\n" +
-	"\x05fault\x18\r \x01(\v2\x18.millrace.facts.v1.FaultR\x05fault\x12%\n" +
-	"\x04plan\x18\x0e \x01(\v2\x11.millrace.v1.PlanR\x04plan\x12\x1c\n" +
+	"\x05fault\x18\r \x01(\v2\x18.millrace.facts.v1.FaultR\x05fault\x12*\n" +
+	"\x04plan\x18\x0e \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x1c\n" +
 	"\tfragments\x18\x0f \x01(\x03R\tfragments\x120\n" +
 	"\x06stages\x18\x10 \x03(\v2\x18.millrace.facts.v1.StageR\x06stages\x12\x18\n" +
 	"\aretries\x18\x11 \x01(\x03R\aretries\x12)\n" +
@@ -1296,10 +1297,10 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\tlast_read\x18% \x01(\x03R\blastRead\"2\n" +
 	"\x06Pauses\x12\x12\n" +
 	"\x04past\x18\x01 \x01(\x03R\x04past\x12\x14\n" +
-	"\x05since\x18\x02 \x01(\x03R\x05since\"\xbb\x02\n" +
+	"\x05since\x18\x02 \x01(\x03R\x05since\"\xc0\x02\n" +
 	"\x06Before\x12\x12\n" +
-	"\x04spec\x18\x01 \x01(\fR\x04spec\x12%\n" +
-	"\x04plan\x18\x02 \x01(\v2\x11.millrace.v1.PlanR\x04plan\x120\n" +
+	"\x04spec\x18\x01 \x01(\fR\x04spec\x12*\n" +
+	"\x04plan\x18\x02 \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x120\n" +
 	"\x06stages\x18\x03 \x03(\v2\x18.millrace.facts.v1.StageR\x06stages\x12\x1f\n" +
 	"\vgone_bounds\x18\x04 \x03(\x03R\n" +
 	"goneBounds\x12\x14\n" +
@@ -1332,18 +1333,18 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\aelapsed\x18\x13 \x01(\x03R\aelapsed\x12'\n" +
 	"\x0fearlier_batches\x18\x14 \x01(\x03R\x0eearlierBatches\x129\n" +
 	"\vpast_rounds\x18\x1e \x01(\v2\x18.millrace.facts.v1.StageR\n" +
-	"pastRounds\"r\n" +
+	"pastRounds\"w\n" +
 	"\n" +
 	"DoneRanges\x12\x16\n" +
 	"\x06bounds\x18\x01 \x03(\x03R\x06bounds\x12\x1d\n" +
 	"\n" +
-	"has_output\x18\x02 \x03(\bR\thasOutput\x12-\n" +
-	"\aoutputs\x18\x03 \x03(\v2\x13.millrace.v1.OutputR\aoutputs\"\x88\x02\n" +
+	"has_output\x18\x02 \x03(\bR\thasOutput\x122\n" +
+	"\aoutputs\x18\x03 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"\x8d\x02\n" +
 	"\vFailedRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\x03R\x02to\x12\x14\n" +
-	"\x05spent\x18\x03 \x01(\rR\x05spent\x12.\n" +
-	"\breported\x18\x04 \x03(\v2\x12.millrace.v1.FenceR\breported\x12/\n" +
+	"\x05spent\x18\x03 \x01(\rR\x05spent\x123\n" +
+	"\breported\x18\x04 \x03(\v2\x17.millrace.work.v1.FenceR\breported\x12/\n" +
 	"\x05class\x18\x05 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
 	"\x06detail\x18\x06 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x1a\n" +
 	"\bisolated\x18\a \x01(\bR\bisolated\x12\x14\n" +
@@ -1376,12 +1377,12 @@ var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*Settings)(nil),             // 10: millrace.facts.v1.Settings
 	(millracev1.JobState)(0),     // 11: millrace.v1.JobState
 	(*Fault)(nil),                // 12: millrace.facts.v1.Fault
-	(*millracev1.Plan)(nil),      // 13: millrace.v1.Plan
+	(*workv1.Plan)(nil),          // 13: millrace.work.v1.Plan
 	(*millracev1.SlotTime)(nil),  // 14: millrace.v1.SlotTime
 	(*millracev1.Failure)(nil),   // 15: millrace.v1.Failure
 	(*millracev1.Counters)(nil),  // 16: millrace.v1.Counters
-	(*millracev1.Output)(nil),    // 17: millrace.v1.Output
-	(*millracev1.Fence)(nil),     // 18: millrace.v1.Fence
+	(*workv1.Output)(nil),        // 17: millrace.work.v1.Output
+	(*workv1.Fence)(nil),         // 18: millrace.work.v1.Fence
 	(millracev1.OutcomeClass)(0), // 19: millrace.v1.OutcomeClass
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
@@ -1393,7 +1394,7 @@ var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	11, // 5: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
 	5,  // 6: millrace.facts.v1.Job.pauses:type_name -> millrace.facts.v1.Pauses
 	12, // 7: millrace.facts.v1.Job.fault:type_name -> millrace.facts.v1.Fault
-	13, // 8: millrace.facts.v1.Job.plan:type_name -> millrace.v1.Plan
+	13, // 8: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
 	7,  // 9: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
 	14, // 10: millrace.facts.v1.Job.time:type_name -> millrace.v1.SlotTime
 	15, // 11: millrace.facts.v1.Job.skips:type_name -> millrace.v1.Failure
@@ -1401,7 +1402,7 @@ var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	7,  // 13: millrace.facts.v1.Job.letters:type_name -> millrace.facts.v1.Stage
 	15, // 14: millrace.facts.v1.Job.restarted_by:type_name -> millrace.v1.Failure
 	6,  // 15: millrace.facts.v1.Job.before:type_name -> millrace.facts.v1.Before
-	13, // 16: millrace.facts.v1.Before.plan:type_name -> millrace.v1.Plan
+	13, // 16: millrace.facts.v1.Before.plan:type_name -> millrace.work.v1.Plan
 	7,  // 17: millrace.facts.v1.Before.stages:type_name -> millrace.facts.v1.Stage
 	15, // 18: millrace.facts.v1.Before.breaks:type_name -> millrace.v1.Failure
 	5,  // 19: millrace.facts.v1.Before.pauses:type_name -> millrace.facts.v1.Pauses
@@ -1410,8 +1411,8 @@ var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	16, // 22: millrace.facts.v1.Stage.aside_sum:type_name -> millrace.v1.Counters
 	16, // 23: millrace.facts.v1.Stage.sum:type_name -> millrace.v1.Counters
 	7,  // 24: millrace.facts.v1.Stage.past_rounds:type_name -> millrace.facts.v1.Stage
-	17, // 25: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.v1.Output
-	18, // 26: millrace.facts.v1.FailedRange.reported:type_name -> millrace.v1.Fence
+	17, // 25: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
+	18, // 26: millrace.facts.v1.FailedRange.reported:type_name -> millrace.work.v1.Fence
 	19, // 27: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
 	15, // 28: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
 	29, // [29:29] is the sub-list for method output_type

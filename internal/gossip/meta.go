@@ -11,11 +11,11 @@ import (
 	"github.com/hashicorp/memberlist"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A member's metadata travels in gossip packets, so it must be small. It is one format byte
-// followed by a pb.MemberMetadata, whose unknown fields are ignored. The member's name and
+// followed by a workpb.MemberMetadata, whose unknown fields are ignored. The member's name and
 // incarnation are in its memberlist name instead.
 const (
 	metaFormat = 1
@@ -31,7 +31,7 @@ var errMeta = errors.New("invalid member metadata")
 
 // encodeMeta encodes a member's metadata. It fails if the result is too large.
 func encodeMeta(m Member) ([]byte, error) {
-	meta := &pb.MemberMetadata{Role: string(m.Role), Addresses: m.Addresses, Slots: uint64(m.Slots), Zone: m.Zone, Version: m.Version}
+	meta := &workpb.MemberMetadata{Role: string(m.Role), Addresses: m.Addresses, Slots: uint64(m.Slots), Zone: m.Zone, Version: m.Version}
 	if m.Role == Coordinator { // fixed size, so that every later term fits
 		meta.Term, meta.Log = &m.Term, m.Log[:]
 	}
@@ -48,7 +48,7 @@ func encodeMeta(m Member) ([]byte, error) {
 
 // decodeMeta decodes metadata into m.
 func decodeMeta(b []byte, m *Member) error {
-	meta := &pb.MemberMetadata{}
+	meta := &workpb.MemberMetadata{}
 	if len(b) == 0 || b[0] != metaFormat || proto.Unmarshal(b[1:], meta) != nil {
 		return errMeta
 	}

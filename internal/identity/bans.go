@@ -8,6 +8,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/mtls"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // Bans holds the banned names. It also tracks a server's open connections, so that a new ban
@@ -50,7 +51,7 @@ func (b *Bans) check(p Peer) error {
 	}
 	for _, name := range p.Names() {
 		if _, banned := slices.BinarySearch(b.names, name); banned {
-			return api.Errorf(api.Forbidden, "%s is banned; an operator can lift the ban (millrace unban)", name)
+			return rpc.Errorf(api.Forbidden, "%s is banned; an operator can lift the ban (millrace unban)", name)
 		}
 	}
 	return nil

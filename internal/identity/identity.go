@@ -14,6 +14,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/mtls"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // These types are defined in package mtls, which the Go client uses too.
@@ -59,7 +60,7 @@ func Require(ctx context.Context, roles ...Role) error {
 	if !secured || p.Has(roles...) {
 		return nil
 	}
-	return api.Errorf(api.Forbidden, "the certificate of %s has %s, and this call takes %s: use a certificate with that role",
+	return rpc.Errorf(api.Forbidden, "the certificate of %s has %s, and this call takes %s: use a certificate with that role",
 		p.Name, p.DescribeRoles(), mtls.JoinRoles(roles, " or "))
 }
 
@@ -68,7 +69,7 @@ func Require(ctx context.Context, roles ...Role) error {
 // displayed. The error is an *api.Error with the code Forbidden.
 func RequireName(ctx context.Context, name string) error {
 	if p, _ := PeerOf(ctx); p.Token != "" && p.Name != name {
-		return api.Errorf(api.Forbidden, "the certificate issued for the token %s has the name %s, not %q", p.Token, p.Name, name)
+		return rpc.Errorf(api.Forbidden, "the certificate issued for the token %s has the name %s, not %q", p.Token, p.Name, name)
 	}
 	return nil
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/mtls"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // refresh calls Refresh against the server at an address.
@@ -105,7 +106,7 @@ func TestRenewalWithoutACoordinator(t *testing.T) {
 	dir := newCA(t)
 	short, _ := startSigner(t, dir, time.Minute)
 	o := ownWithToken(t, dir, "anna", nil, Client)
-	unreachable := func() (Conn, error) { return nil, api.Errorf(api.Unavailable, "no coordinator answers") }
+	unreachable := func() (Conn, error) { return nil, rpc.Errorf(api.Unavailable, "no coordinator answers") }
 	wantError(t, o.Refresh(t.Context(), "", slog.New(slog.DiscardHandler), unreachable), "no coordinator answers")
 	refresh(t, o, short, "")
 	if err := o.Refresh(t.Context(), "", slog.New(slog.DiscardHandler), unreachable); err != nil {

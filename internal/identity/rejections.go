@@ -6,8 +6,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/mtls"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // maxReasonBytes limits a logged reason. It may contain the name in a client's certificate, which
@@ -24,7 +24,7 @@ func reason(err error) string {
 		return op.Op + ": " + op.Err.Error()
 	}
 	text, _, _ := strings.Cut(err.Error(), mtls.NowIs)
-	return api.Clip(text, maxReasonBytes)
+	return protocol.Clip(text, maxReasonBytes)
 }
 
 // logRejection logs a rejected connection, subject to the rate limit.
@@ -33,7 +33,7 @@ func (k *Keeper) logRejection(from net.Addr, err error) {
 	if !log {
 		return
 	}
-	attrs := []any{"from", addrText(from), "error", api.Clip(err.Error(), maxReasonBytes)}
+	attrs := []any{"from", addrText(from), "error", protocol.Clip(err.Error(), maxReasonBytes)}
 	if unlogged > 0 {
 		attrs = append(attrs, "unlogged", unlogged)
 	}

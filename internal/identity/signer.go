@@ -23,6 +23,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/mtls"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // The limits on certificate requests.
@@ -92,22 +93,22 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 	p, _ := peer.FromContext(ctx)
 	info, secured := p.AuthInfo.(credentials.TLSInfo)
 	if !secured {
-		return nil, Peer{}, api.Errorf(api.Invalid, "a certificate request needs a client certificate: use TLS")
+		return nil, Peer{}, rpc.Errorf(api.Invalid, "a certificate request needs a client certificate: use TLS")
 	}
 	chain := info.State.PeerCertificates
 	if err := s.keeper.accept(chain); err != nil {
-		return nil, Peer{}, api.Errorf(api.Forbidden, "%v", err) // expired or banned since the handshake
+		return nil, Peer{}, rpc.Errorf(api.Forbidden, "%v", err) // expired or banned since the handshake
 	}
 	if !s.limit.Allow() {
-		return nil, Peer{}, api.Errorf(api.Full, "too many certificate requests; try again in a moment")
+		return nil, Peer{}, rpc.Errorf(api.Full, "too many certificate requests; try again in a moment")
 	}
 	wanted, err := readRequest(request)
 	if err != nil {
-		return nil, Peer{}, api.Errorf(api.Invalid, "the signing request: %v", err)
+		return nil, Peer{}, rpc.Errorf(api.Invalid, "the signing request: %v", err)
 	}
 	c, err := successor(chain[0], wanted.Subject.CommonName, s.valid)
 	if err != nil {
-		return nil, Peer{}, api.Errorf(api.Invalid, "the signing request: %v", err)
+		return nil, Peer{}, rpc.Errorf(api.Invalid, "the signing request: %v", err)
 	}
 	ca, err := openIssuer(s.keeper.files.CA, s.keyFile)
 	if err != nil {

@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/store/remote"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -59,7 +60,7 @@ type Writer struct {
 // jobLog is the log of one job.
 type jobLog struct {
 	job     uint64
-	lease   *pb.LeaseProof // the latest; it authorizes the writes
+	lease   *workpb.LeaseProof // the latest; it authorizes the writes
 	began   time.Time
 	kept    int
 	waiting *pb.LogPage
@@ -77,7 +78,7 @@ func New(worker string, in store.Store, log *slog.Logger) *Writer {
 }
 
 // Append logs text from a batch's program. The text must be whole lines.
-func (w *Writer) Append(lease *pb.LeaseProof, stage string, batch uint64, attempt uint32, text []byte) {
+func (w *Writer) Append(lease *workpb.LeaseProof, stage string, batch uint64, attempt uint32, text []byte) {
 	if w == nil {
 		return
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/tests/storetest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // said is what a store has of a job's programs, and in how many objects.
@@ -89,7 +90,7 @@ func TestWhoSpeaksTooMuch(t *testing.T) {
 	}
 }
 
-func leaseOf(job uint64) *pb.LeaseProof { return &pb.LeaseProof{Range: &pb.Range{Job: job}} }
+func leaseOf(job uint64) *workpb.LeaseProof { return &workpb.LeaseProof{Range: &pb.Range{Job: job}} }
 
 // The log has one notice for an outage, even if the program writes nothing afterwards.
 func TestLostOutputLeavesANotice(t *testing.T) {

@@ -11,8 +11,9 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // Hidden stands in place of a secret.
@@ -35,7 +36,7 @@ type Secrets []string
 // Of returns the values of a job's environment variables, and the path of its webhook.
 func Of(spec *pb.JobSpec) Secrets {
 	var values []string
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		values = slices.AppendSeq(values, maps.Values(stage.GetCommandOptions().GetEnv()))
 		values = slices.AppendSeq(values, maps.Values(stage.GetPythonOptions().GetEnv()))
 	}
@@ -90,7 +91,7 @@ func (s Secrets) Start(text string, limit int) (_ string, cut bool) {
 	if text = withoutPasswords(text); !cut && len(text) <= limit {
 		return text, false
 	}
-	return api.Clip(text, limit-len(ellipsis)) + ellipsis, true
+	return protocol.Clip(text, limit-len(ellipsis)) + ellipsis, true
 }
 
 func (s Secrets) withoutValues(text string) string {

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestPasswordsInTexts(t *testing.T) {
@@ -67,13 +68,13 @@ func TestMessagesLoseTheirSecrets(t *testing.T) {
 		Stages: []*pb.Stage{{Processor: &pb.Stage_Repeat{Repeat: &pb.Repeat{Stages: []*pb.Stage{python}}}}},
 		Sink:   &pb.Sink{Webhook: &pb.Webhook{Url: "https://chat/services/ZZ"}},
 	}
-	for _, m := range []proto.Message{spec, &pb.Failure{Message: "bad key longer-ZZ"}, &pb.CommandStep{Argv: []string{"x", "--token", "ZZ"}}} {
+	for _, m := range []proto.Message{spec, &pb.Failure{Message: "bad key longer-ZZ"}, &workpb.CommandStep{Argv: []string{"x", "--token", "ZZ"}}} {
 		before, masked := proto.Clone(m), Message(Of(spec), m)
 		if encoded, err := proto.Marshal(masked); err != nil || strings.Contains(string(encoded), "ZZ") || !proto.Equal(m, before) {
 			t.Errorf("%v became %v, %v", m, masked, err)
 		}
 	}
-	if got := Message(nil, (*pb.Plan)(nil)); got != nil {
+	if got := Message(nil, (*workpb.Plan)(nil)); got != nil {
 		t.Errorf("nil became %v", got)
 	}
 }

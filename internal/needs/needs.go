@@ -11,6 +11,7 @@ import (
 	"strconv"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The limits of one process. MaxGPUs also limits a worker.
@@ -70,12 +71,12 @@ func (u *Usage) Lacking(on Devices, s Share) (full Devices) {
 }
 
 // OfSpec returns what a stage of a job asks for, or nil if it asks for nothing.
-func OfSpec(s *pb.Stage) *pb.Needs {
+func OfSpec(s *pb.Stage) *workpb.Needs {
 	if s.GetCpus() == 0 && s.GetGpus() == 0 && len(s.GetLabels()) == 0 {
 		return nil
 	}
 	const inexact = 1e-6 // the share is rounded down, so that six times 0.1666 fit
-	return &pb.Needs{Cpus: s.GetCpus(), MilliGpus: uint32(math.Floor(s.GetGpus()*float64(Whole) + inexact)), Labels: s.GetLabels()}
+	return &workpb.Needs{Cpus: s.GetCpus(), MilliGpus: uint32(math.Floor(s.GetGpus()*float64(Whole) + inexact)), Labels: s.GetLabels()}
 }
 
 // Sum is the total needs of one lease of a stage.
@@ -89,12 +90,12 @@ type Sum struct {
 }
 
 // Of adds up the needs of a stage's steps. The stage may be nil.
-func Of(stage *pb.StagePlan) (sum Sum) {
+func Of(stage *workpb.StagePlan) (sum Sum) {
 	sum.add(stage.GetSteps())
 	return sum
 }
 
-func (s *Sum) add(steps []*pb.Step) {
+func (s *Sum) add(steps []*workpb.Step) {
 	for _, step := range steps {
 		n := step.GetNeeds()
 		s.CPUs = min(s.CPUs+int(n.GetCpus()), MaxCPUs)
@@ -114,7 +115,7 @@ func (s Sum) Slots(ofWorker int) int { return max(min(s.CPUs, ofWorker), 1) }
 
 // Admits reports whether one more step can join the stage, and still find a worker whenever each step
 // alone would. For that, the steps share one GPU, and one step's labels include all others.
-func (s Sum) Admits(n *pb.Needs) bool {
+func (s Sum) Admits(n *workpb.Needs) bool {
 	more := Share(n.GetMilliGpus())
 	if s.GPUs > 0 && more > 0 && s.GPUs+more > Whole {
 		return false
@@ -138,7 +139,7 @@ func Includes(all, some map[string]string) bool {
 }
 
 // IsWarm reports whether a step keeps its processes between batches.
-func IsWarm(step *pb.Step) bool {
+func IsWarm(step *workpb.Step) bool {
 	return step.GetPython() != nil || step.GetCommand().GetOptions().GetWarm()
 }
 

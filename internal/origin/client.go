@@ -16,22 +16,22 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/roots"
-	rpc "github.com/millrace/millrace/internal/originv1"
+	originpb "github.com/millrace/millrace/internal/originv1"
 )
 
 // Client is a host's view of the origin. It implements roots.Origin.
 type Client struct {
-	Setup *rpc.GetSetupResponse
+	Setup *originpb.GetSetupResponse
 
-	stub  rpc.OriginServiceClient
+	stub  originpb.OriginServiceClient
 	reads *semaphore.Weighted // each keeps a file open on the origin
 	mirror
 }
 
 // Connect asks the origin for the setup. The client keeps its copies in a temporary folder.
 func Connect(ctx context.Context, conn grpc.ClientConnInterface, temp string) (_ *Client, err error) {
-	c := &Client{stub: rpc.NewOriginServiceClient(conn), reads: semaphore.NewWeighted(bucket.Requests), mirror: newMirror(temp)}
-	c.Setup, err = c.stub.GetSetup(ctx, &rpc.GetSetupRequest{})
+	c := &Client{stub: originpb.NewOriginServiceClient(conn), reads: semaphore.NewWeighted(bucket.Requests), mirror: newMirror(temp)}
+	c.Setup, err = c.stub.GetSetup(ctx, &originpb.GetSetupRequest{})
 	return c, err
 }
 
@@ -50,13 +50,13 @@ func requestError(ctx context.Context, path string, err error) error {
 	return cmp.Or[error](ctx.Err(), &bucket.Error{Location: path, Kind: kind, Text: status.Convert(err).Message()})
 }
 
-func fileOf(o bucket.Object) *rpc.File {
-	return &rpc.File{Path: o.Key, SizeBytes: o.Size, ModifiedUnixNanos: o.Modified.UnixNano()}
+func fileOf(o bucket.Object) *originpb.File {
+	return &originpb.File{Path: o.Key, SizeBytes: o.Size, ModifiedUnixNanos: o.Modified.UnixNano()}
 }
 
 // Stat implements roots.Origin.
 func (c *Client) Stat(ctx context.Context, path string) (bucket.Object, error) {
-	answer, err := c.stub.StatFile(ctx, &rpc.StatFileRequest{Path: path})
+	answer, err := c.stub.StatFile(ctx, &originpb.StatFileRequest{Path: path})
 	file := answer.GetFile()
 	return bucket.Object{Key: path, Size: file.GetSizeBytes(), Modified: time.Unix(0, file.GetModifiedUnixNanos())}, requestError(ctx, path, err)
 }
@@ -78,13 +78,13 @@ func (d *download) Close() error {
 	return nil
 }
 
-func (c *Client) read(ctx context.Context, file *rpc.File, offset, length int64) (*download, error) {
+func (c *Client) read(ctx context.Context, file *originpb.File, offset, length int64) (*download, error) {
 	if err := c.reads.Acquire(ctx, 1); err != nil {
 		return nil, err
 	}
 	call, cancel := context.WithCancel(ctx)
 	d := &download{end: sync.OnceFunc(func() { cancel(); c.reads.Release(1) })}
-	stream, err := c.stub.ReadFile(call, &rpc.ReadFileRequest{File: file, Offset: offset, Length: length})
+	stream, err := c.stub.ReadFile(call, &originpb.ReadFileRequest{File: file, Offset: offset, Length: length})
 	if err != nil {
 		d.end()
 		return nil, requestError(ctx, file.GetPath(), err)
@@ -100,7 +100,7 @@ func (c *Client) read(ctx context.Context, file *rpc.File, offset, length int64)
 // Stage implements roots.Origin.
 func (c *Client) Stage(ctx context.Context, file roots.Staged) (io.WriteCloser, error) {
 	stream, err := c.stub.StageFile(ctx)
-	first := &rpc.StageFileRequest{Folder: file.Folder, Job: file.Job, Marker: file.Marker, Name: file.Name}
+	first := &originpb.StageFileRequest{Folder: file.Folder, Job: file.Job, Marker: file.Marker, Name: file.Name}
 	return &upload{ctx: ctx, folder: file.Folder, stream: stream, unsent: first}, requestError(ctx, file.Folder, err)
 }
 
@@ -108,8 +108,8 @@ func (c *Client) Stage(ctx context.Context, file roots.Staged) (io.WriteCloser, 
 type upload struct {
 	ctx    context.Context
 	folder string
-	stream rpc.OriginService_StageFileClient
-	unsent *rpc.StageFileRequest
+	stream originpb.OriginService_StageFileClient
+	unsent *originpb.StageFileRequest
 	err    error
 }
 
@@ -129,7 +129,7 @@ func (u *upload) send(last bool) {
 		_, err := u.stream.CloseAndRecv() // it returns the cause of a failed Send
 		u.err = requestError(u.ctx, u.folder, cmp.Or(err, broken))
 	}
-	u.unsent = &rpc.StageFileRequest{}
+	u.unsent = &originpb.StageFileRequest{}
 }
 
 func (u *upload) Close() error {
@@ -141,10 +141,10 @@ func (u *upload) Close() error {
 
 // Output shows a program's standard error to the user. It waits for that, so the job can't end first.
 func (c *Client) Output(ctx context.Context, entry *pb.LogEntry) {
-	_, _ = c.stub.Tell(ctx, &rpc.TellRequest{Output: entry}) // without the origin, the worker ends anyway
+	_, _ = c.stub.Tell(ctx, &originpb.TellRequest{Output: entry}) // without the origin, the worker ends anyway
 }
 
 // Note shows a sentence about this host to the user.
 func (c *Client) Note(ctx context.Context, text string) {
-	_, _ = c.stub.Tell(ctx, &rpc.TellRequest{Note: text}) // as in Output
+	_, _ = c.stub.Tell(ctx, &originpb.TellRequest{Note: text}) // as in Output
 }

@@ -13,15 +13,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
-	rpc "github.com/millrace/millrace/internal/originv1"
+	originpb "github.com/millrace/millrace/internal/originv1"
 )
 
 // chunkBytes is the most file data in one message.
 const chunkBytes = 256 << 10
 
 // Describe returns the current version of a file.
-func Describe(path string, info fs.FileInfo) *rpc.File {
-	return &rpc.File{Path: path, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Executable: info.Mode()&0o100 != 0}
+func Describe(path string, info fs.FileInfo) *originpb.File {
+	return &originpb.File{Path: path, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Executable: info.Mode()&0o100 != 0}
 }
 
 // open opens a file if it belongs to the job.
@@ -48,7 +48,7 @@ func statusOf(err error) error {
 }
 
 // StatFile implements OriginService.
-func (s *Server) StatFile(_ context.Context, r *rpc.StatFileRequest) (*rpc.StatFileResponse, error) {
+func (s *Server) StatFile(_ context.Context, r *originpb.StatFileRequest) (*originpb.StatFileResponse, error) {
 	file, err := s.open(r.GetPath())
 	if err != nil {
 		return nil, err
@@ -58,12 +58,12 @@ func (s *Server) StatFile(_ context.Context, r *rpc.StatFileRequest) (*rpc.StatF
 	if err != nil {
 		return nil, statusOf(err)
 	}
-	return &rpc.StatFileResponse{File: Describe(r.GetPath(), info)}, nil
+	return &originpb.StatFileResponse{File: Describe(r.GetPath(), info)}, nil
 }
 
 // ReadFile implements OriginService. It sends at least one chunk. It checks the version after reading each
 // one, so a host never gets bytes of two versions.
-func (s *Server) ReadFile(r *rpc.ReadFileRequest, stream rpc.OriginService_ReadFileServer) error {
+func (s *Server) ReadFile(r *originpb.ReadFileRequest, stream originpb.OriginService_ReadFileServer) error {
 	wanted, at := r.GetFile(), r.GetOffset()
 	file, err := s.open(wanted.GetPath())
 	if err != nil {
@@ -84,18 +84,18 @@ func (s *Server) ReadFile(r *rpc.ReadFileRequest, stream rpc.OriginService_ReadF
 			return statusOf(unread)
 		}
 		at, left = at+int64(len(chunk)), left-int64(len(chunk))
-		if err := stream.Send(&rpc.ReadFileResponse{Data: chunk, Executable: now.GetExecutable()}); err != nil || left == 0 {
+		if err := stream.Send(&originpb.ReadFileResponse{Data: chunk, Executable: now.GetExecutable()}); err != nil || left == 0 {
 			return err
 		}
 	}
 }
 
-func sameVersion(a, b *rpc.File) bool {
+func sameVersion(a, b *originpb.File) bool {
 	return a.GetSizeBytes() == b.GetSizeBytes() && a.GetModifiedUnixNanos() == b.GetModifiedUnixNanos()
 }
 
 // StageFile implements OriginService.
-func (s *Server) StageFile(stream rpc.OriginService_StageFileServer) error {
+func (s *Server) StageFile(stream originpb.OriginService_StageFileServer) error {
 	first, err := stream.Recv()
 	if err != nil {
 		return err
@@ -108,7 +108,7 @@ func (s *Server) StageFile(stream rpc.OriginService_StageFileServer) error {
 	if err != nil {
 		return statusOf(err)
 	}
-	return stream.SendAndClose(&rpc.StageFileResponse{})
+	return stream.SendAndClose(&originpb.StageFileResponse{})
 }
 
 // chunks reads the data of a stream's messages.

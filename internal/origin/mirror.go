@@ -17,7 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/millrace/millrace/internal/bucket"
-	rpc "github.com/millrace/millrace/internal/originv1"
+	originpb "github.com/millrace/millrace/internal/originv1"
 )
 
 // mirror is a host's folder for copies of the origin's files. Each has the origin's absolute path below it, and
@@ -36,7 +36,7 @@ type mirror struct {
 type copied struct {
 	users    int
 	fetching sync.Mutex
-	version  *rpc.File // as the host's file system has stored it; nil until the copy is complete
+	version  *originpb.File // as the host's file system has stored it; nil until the copy is complete
 }
 
 func newMirror(temp string) mirror {
@@ -70,7 +70,7 @@ func (c *Client) Borrow(ctx context.Context, file bucket.Object, spelling string
 }
 
 // hold adds a user to a file's copy, also if it fails to make that.
-func (c *Client) hold(ctx context.Context, file *rpc.File) (err error) {
+func (c *Client) hold(ctx context.Context, file *originpb.File) (err error) {
 	c.mu.Lock()
 	held := cmp.Or(c.copies[file.GetPath()], &copied{})
 	c.copies[file.GetPath()] = held
@@ -85,7 +85,7 @@ func (c *Client) hold(ctx context.Context, file *rpc.File) (err error) {
 }
 
 // fetch copies a file with its time, and describes the copy.
-func (c *Client) fetch(ctx context.Context, file *rpc.File) (*rpc.File, error) {
+func (c *Client) fetch(ctx context.Context, file *originpb.File) (*originpb.File, error) {
 	from, err := c.read(ctx, file, 0, file.GetSizeBytes())
 	if err != nil {
 		return nil, err
@@ -112,7 +112,7 @@ func (c *Client) fetch(ctx context.Context, file *rpc.File) (*rpc.File, error) {
 }
 
 // versionOf returns nil for a missing file.
-func versionOf(path string) *rpc.File {
+func versionOf(path string) *originpb.File {
 	info, err := os.Stat(path)
 	if err != nil {
 		return nil

@@ -22,8 +22,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
-	rpc "github.com/millrace/millrace/internal/originv1"
+	originpb "github.com/millrace/millrace/internal/originv1"
 	"github.com/millrace/millrace/internal/pool/ssh"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func must(t *testing.T, err error) {
@@ -48,7 +49,7 @@ func connect(t *testing.T) (c *Client, conn *grpc.ClientConn, dir string) {
 	must(t, err)
 	go coord.Run(t.Context()) //nolint:errcheck // it ends with the test
 	s := newServer(Config{
-		Hosts: []ssh.Host{{Name: "bufconn"}}, Setup: &rpc.GetSetupResponse{WorkDir: dir}, Inputs: func() []*source.Scope { return []*source.Scope{scope} },
+		Hosts: []ssh.Host{{Name: "bufconn"}}, Setup: &originpb.GetSetupResponse{WorkDir: dir}, Inputs: func() []*source.Scope { return []*source.Scope{scope} },
 	}, coord, nil)
 	listener := bufconn.Listen(1 << 20)
 	go s.grpc.Serve(listener) //nolint:errcheck // it ends with the test
@@ -88,7 +89,7 @@ func TestHostReadsOnlyTheJobsFiles(t *testing.T) {
 
 func TestHostWritesOnlyIntoStaging(t *testing.T) {
 	c, _, dir := connect(t)
-	job := &pb.JobContext{JobId: "j-1", Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: dir}}}}
+	job := &workpb.JobContext{JobId: "j-1", Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: dir}}}}
 	marker, err := sink.In(nil, job).Mark(t.Context())
 	must(t, err)
 	stage := func(job, marker, name string) error {
@@ -113,11 +114,11 @@ func TestHostCantMakeTheOriginWork(t *testing.T) {
 	if _, err := pb.NewJobServiceClient(conn).SubmitJob(t.Context(), &pb.SubmitJobRequest{}); status.Code(err) != codes.Unimplemented {
 		t.Errorf("submit: %v", err)
 	}
-	for _, request := range []*pb.SessionRequest{
-		{Attach: &pb.Attach{Worker: "embedded"}},
-		{Attach: &pb.Attach{Worker: "bufconn"}, Outcomes: []*pb.Outcome{{Plan: &pb.Plan{}}}},
+	for _, request := range []*workpb.SessionRequest{
+		{Attach: &workpb.Attach{Worker: "embedded"}},
+		{Attach: &workpb.Attach{Worker: "bufconn"}, Outcomes: []*workpb.Outcome{{Plan: &workpb.Plan{}}}},
 	} {
-		session, err := pb.NewWorkerServiceClient(conn).Session(t.Context())
+		session, err := workpb.NewWorkerServiceClient(conn).Session(t.Context())
 		must(t, err)
 		must(t, session.Send(request))
 		if _, err := session.Recv(); status.Code(err) != codes.PermissionDenied {
@@ -128,7 +129,7 @@ func TestHostCantMakeTheOriginWork(t *testing.T) {
 
 func TestHostNeedsALeaseForTheStore(t *testing.T) {
 	_, conn, _ := connect(t)
-	_, err := pb.NewStoreServiceClient(conn).DeleteObject(t.Context(), &pb.DeleteObjectRequest{Name: "jobs/1/files/list"})
+	_, err := workpb.NewStoreServiceClient(conn).DeleteObject(t.Context(), &workpb.DeleteObjectRequest{Name: "jobs/1/files/list"})
 	if status.Code(err) != codes.PermissionDenied {
 		t.Errorf("delete the planner's list of files: %v", err)
 	}

@@ -23,10 +23,13 @@ import (
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/gossip"
-	rpc "github.com/millrace/millrace/internal/originv1"
+	originpb "github.com/millrace/millrace/internal/originv1"
 	"github.com/millrace/millrace/internal/pool/ssh"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/remote"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Config describes a job's hosts, and what they get.
@@ -36,7 +39,7 @@ type Config struct {
 	Args   []string
 	Logger *slog.Logger
 	// Setup has the settings that all hosts share.
-	Setup *rpc.GetSetupResponse
+	Setup *originpb.GetSetupResponse
 	// Programs has the user's spelling for each path in Setup.Programs. The two name different files if ".."
 	// follows a symbolic link.
 	Programs map[string]string
@@ -52,7 +55,7 @@ type Config struct {
 
 // Server serves the hosts. It offers no call that submits a job, because such a job could name any file.
 type Server struct {
-	rpc.UnimplementedOriginServiceServer
+	originpb.UnimplementedOriginServiceServer
 	config      Config
 	coordinator *coordinator.Coordinator
 	grpc        *grpc.Server
@@ -95,9 +98,9 @@ func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *
 	for i, h := range config.Hosts {
 		s.hosts = append(s.hosts, &host{Host: h, worker: h.ShortName(i)})
 	}
-	s.grpc = grpc.NewServer(grpc.MaxRecvMsgSize(api.MaxMessageBytes), grpc.MaxConcurrentStreams(maxCalls), grpc.WaitForHandlers(true))
-	rpc.RegisterOriginServiceServer(s.grpc, s)
-	pb.RegisterWorkerServiceServer(s.grpc, c.HostService(s.checkRequest))
+	s.grpc = grpc.NewServer(grpc.MaxRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxConcurrentStreams(maxCalls), grpc.WaitForHandlers(true))
+	originpb.RegisterOriginServiceServer(s.grpc, s)
+	workpb.RegisterWorkerServiceServer(s.grpc, c.HostService(s.checkRequest))
 	remote.Register(s.grpc, objects, c.PermitHost)
 	return s
 }
@@ -160,13 +163,13 @@ func (s *Server) changed(status ssh.Status) {
 }
 
 // checkRequest keeps a host to its own name, and tells the user if it can't run the job.
-func (s *Server) checkRequest(ctx context.Context, request *pb.SessionRequest) error {
+func (s *Server) checkRequest(ctx context.Context, request *workpb.SessionRequest) error {
 	h := s.caller(ctx)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if attach := request.GetAttach(); attach != nil {
 		if attach.GetWorker() != h.worker {
-			return api.Errorf(api.Forbidden, "the host %s may not take another name", h.Name)
+			return rpc.Errorf(api.Forbidden, "the host %s may not take another name", h.Name)
 		}
 		h.incarnation = attach.GetIncarnation()
 	}
@@ -180,18 +183,18 @@ func (s *Server) checkRequest(ctx context.Context, request *pb.SessionRequest) e
 }
 
 // GetSetup implements OriginService.
-func (s *Server) GetSetup(ctx context.Context, _ *rpc.GetSetupRequest) (*rpc.GetSetupResponse, error) {
+func (s *Server) GetSetup(ctx context.Context, _ *originpb.GetSetupRequest) (*originpb.GetSetupResponse, error) {
 	setup := proto.CloneOf(s.config.Setup)
 	setup.AddSlots = setup.AddSlots && s.caller(ctx).Slots == 0
 	return setup, nil
 }
 
 // Tell implements OriginService.
-func (s *Server) Tell(ctx context.Context, r *rpc.TellRequest) (*rpc.TellResponse, error) {
+func (s *Server) Tell(ctx context.Context, r *originpb.TellRequest) (*originpb.TellResponse, error) {
 	if r.GetOutput() == nil {
 		s.config.Notef("%s: %s", s.caller(ctx).Name, r.GetNote())
 	} else if s.config.Output != nil {
 		s.config.Output(r.GetOutput())
 	}
-	return &rpc.TellResponse{}, nil
+	return &originpb.TellResponse{}, nil
 }

@@ -11,8 +11,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 const (
@@ -217,7 +217,7 @@ var tokenPattern = regexp.MustCompile(`mr1-[\w-]{40,}`)
 
 // publishable turns another program's message into one short line without tokens.
 func publishable(text string) string {
-	return api.Clip(strings.Join(strings.Fields(tokenPattern.ReplaceAllString(text, "mr1-…")), " "), maxReasonBytes)
+	return protocol.Clip(strings.Join(strings.Fields(tokenPattern.ReplaceAllString(text, "mr1-…")), " "), maxReasonBytes)
 }
 
 // Leave frees the pool's name for a successor, and leaves the workers as they are.

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A request is measured before it is decoded, and can nest deeply enough to overflow the stack.
@@ -33,11 +34,11 @@ func TestBytesLimitsItsDepth(t *testing.T) {
 func TestBytesChargesPackedNumbersTheirMemory(t *testing.T) {
 	const cuts = 1000
 	for _, cut := range []int64{0, 1 << 40, -1} {
-		data, err := proto.Marshal(&pb.Fragment{Cuts: slices.Repeat([]int64{cut}, cuts)})
+		data, err := proto.Marshal(&workpb.Fragment{Cuts: slices.Repeat([]int64{cut}, cuts)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got, _ := Bytes(data, (&pb.Fragment{}).ProtoReflect().Descriptor()); got < 8*cuts || got > 9*cuts {
+		if got, _ := Bytes(data, (&workpb.Fragment{}).ProtoReflect().Descriptor()); got < 8*cuts || got > 9*cuts {
 			t.Errorf("%d cuts at %d are charged %d bytes, want about 8 each", cuts, cut, got)
 		}
 	}

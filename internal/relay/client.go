@@ -9,7 +9,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // linger is how long a closed connection may take to deliver its last bytes.
@@ -18,12 +18,12 @@ const linger = 10 * time.Second
 // Connect waits for a partner: an executor if the lease is a keeper's, and otherwise the keeper. Ctx limits
 // only that wait. Closing the connection releases its Read and Write, and the partner still gets the bytes
 // that were written.
-func Connect(ctx context.Context, coordinator grpc.ClientConnInterface, lease *pb.LeaseProof) (io.ReadWriteCloser, error) {
+func Connect(ctx context.Context, coordinator grpc.ClientConnInterface, lease *workpb.LeaseProof) (io.ReadWriteCloser, error) {
 	calling, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	keep := context.AfterFunc(ctx, cancel)
-	stream, err := pb.NewRelayServiceClient(coordinator).Relay(calling)
+	stream, err := workpb.NewRelayServiceClient(coordinator).Relay(calling)
 	if err == nil {
-		if err = stream.Send(&pb.RelayRequest{Proof: lease}); err == nil || errors.Is(err, io.EOF) { // Recv has the reason for EOF
+		if err = stream.Send(&workpb.RelayRequest{Proof: lease}); err == nil || errors.Is(err, io.EOF) { // Recv has the reason for EOF
 			_, err = stream.Recv()
 		}
 	}
@@ -58,7 +58,7 @@ func (c *conn) Close() error {
 }
 
 // download copies the partner's bytes until the call ends.
-func download(from pb.RelayService_RelayClient, to io.Writer) error {
+func download(from workpb.RelayService_RelayClient, to io.Writer) error {
 	for {
 		response, err := from.Recv()
 		if err != nil {
@@ -69,14 +69,14 @@ func download(from pb.RelayService_RelayClient, to io.Writer) error {
 }
 
 // upload sends bytes until the connection is closed.
-func upload(to pb.RelayService_RelayClient, from io.Reader) error {
+func upload(to workpb.RelayService_RelayClient, from io.Reader) error {
 	buffer := make([]byte, maxData)
 	for {
 		n, err := from.Read(buffer)
 		if err != nil {
 			return to.CloseSend()
 		}
-		if to.Send(&pb.RelayRequest{Data: bytes.Clone(buffer[:n])}) != nil { // Read gets the reason
+		if to.Send(&workpb.RelayRequest{Data: bytes.Clone(buffer[:n])}) != nil { // Read gets the reason
 			return errLost
 		}
 	}

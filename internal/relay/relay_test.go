@@ -16,17 +16,18 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // world is a relay that accepts every call.
 type world struct {
-	pb.UnimplementedRelayServiceServer
+	workpb.UnimplementedRelayServiceServer
 	*testing.T
 	pairs Pairs
 	conn  *grpc.ClientConn
 }
 
-func (w *world) Relay(stream pb.RelayService_RelayServer) error {
+func (w *world) Relay(stream workpb.RelayService_RelayServer) error {
 	first, err := stream.Recv()
 	if err != nil {
 		return err
@@ -39,7 +40,7 @@ func inWorld(t *testing.T, test func(*world)) {
 	synctest.Test(t, func(t *testing.T) {
 		const window = 64 << 10
 		w, listener, server := &world{T: t}, bufconn.Listen(window), grpc.NewServer(grpc.StaticStreamWindowSize(window))
-		pb.RegisterRelayServiceServer(server, w)
+		workpb.RegisterRelayServiceServer(server, w)
 		go server.Serve(listener)
 		var err error
 		w.conn, err = grpc.NewClient("passthrough:///relay", grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithStaticStreamWindowSize(window),
@@ -69,7 +70,7 @@ func (w *world) call(worker string, kind pb.LeaseKind, job uint64) <-chan io.Rea
 	go func() {
 		ctx, cancel := context.WithTimeout(w.Context(), time.Minute)
 		defer cancel()
-		conn, err := Connect(ctx, w.conn, &pb.LeaseProof{Worker: worker, Kind: kind, Range: &pb.Range{Job: job}})
+		conn, err := Connect(ctx, w.conn, &workpb.LeaseProof{Worker: worker, Kind: kind, Range: &pb.Range{Job: job}})
 		if err == nil {
 			w.Cleanup(func() { conn.Close() })
 		}
@@ -148,13 +149,13 @@ func TestAFrozenPartnerHoldsUpOnlyItsOwnWriter(t *testing.T) {
 
 func TestALargeMessageEndsTheConnection(t *testing.T) {
 	inWorld(t, func(w *world) {
-		stream, err := pb.NewRelayServiceClient(w.conn).Relay(w.Context())
+		stream, err := workpb.NewRelayServiceClient(w.conn).Relay(w.Context())
 		if err != nil {
 			w.Fatal(err)
 		}
-		stream.Send(&pb.RelayRequest{Proof: &pb.LeaseProof{Kind: executes, Range: &pb.Range{Job: 1}}})
+		stream.Send(&workpb.RelayRequest{Proof: &workpb.LeaseProof{Kind: executes, Range: &pb.Range{Job: 1}}})
 		keeper := <-w.call("w1", keeps, 1)
-		stream.Send(&pb.RelayRequest{Data: make([]byte, maxData+1)})
+		stream.Send(&workpb.RelayRequest{Data: make([]byte, maxData+1)})
 		if got, err := io.ReadAll(keeper); err == nil || len(got) > 0 {
 			w.Errorf("got %d bytes and %v", len(got), err)
 		}

@@ -11,6 +11,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxData limits the data in one message, in bytes.
@@ -21,8 +23,8 @@ const maxData = 32 << 10
 const CallBytes = 4 * maxData
 
 var (
-	errReplaced = api.Errorf(api.Unavailable, "the stream has another keeper")
-	errLost     = api.Errorf(api.Unavailable, "the other worker is gone")
+	errReplaced = rpc.Errorf(api.Unavailable, "the stream has another keeper")
+	errLost     = rpc.Errorf(api.Unavailable, "the other worker is gone")
 )
 
 // Pairs pairs the calls of keepers and executors. The zero value is ready, and safe for concurrent use.
@@ -49,7 +51,7 @@ type call struct {
 
 // Serve waits for a call's partner, and copies bytes until either call or ctx ends. The caller has read and
 // checked the proof, and its handler must return when Serve does.
-func (p *Pairs) Serve(ctx context.Context, proof *pb.LeaseProof, stream pb.RelayService_RelayServer) error {
+func (p *Pairs) Serve(ctx context.Context, proof *workpb.LeaseProof, stream workpb.RelayService_RelayServer) error {
 	c := &call{partner: make(chan *call, 1), data: make(chan []byte)}
 	c.ctx, c.end = context.WithCancelCause(ctx)
 	defer c.end(nil)
@@ -136,10 +138,10 @@ func (p *Pairs) pair(j *job, c *call) *call {
 }
 
 // send tells the worker that it has a partner, and then sends all of the partner's data.
-func (c *call) send(to pb.RelayService_RelayServer, from <-chan []byte) error {
+func (c *call) send(to workpb.RelayService_RelayServer, from <-chan []byte) error {
 	var data []byte
 	for open := true; open; {
-		if err := to.Send(&pb.RelayResponse{Data: data}); err != nil {
+		if err := to.Send(&workpb.RelayResponse{Data: data}); err != nil {
 			return err
 		}
 		select {
@@ -152,7 +154,7 @@ func (c *call) send(to pb.RelayService_RelayServer, from <-chan []byte) error {
 }
 
 // receive passes the worker's messages to the partner, one at a time.
-func (c *call) receive(from pb.RelayService_RelayServer) {
+func (c *call) receive(from workpb.RelayService_RelayServer) {
 	for {
 		request, err := from.Recv()
 		switch size := len(request.GetData()); {
@@ -163,7 +165,7 @@ func (c *call) receive(from pb.RelayService_RelayServer) {
 			c.end(err)
 			return
 		case size > maxData:
-			c.end(api.Errorf(api.Invalid, "a relayed message has %d bytes, and at most %d are allowed", size, maxData))
+			c.end(rpc.Errorf(api.Invalid, "a relayed message has %d bytes, and at most %d are allowed", size, maxData))
 			return
 		}
 		select {

@@ -15,10 +15,12 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The values of Local.IfChanged. Without one, a run refuses to continue after a change.
@@ -40,15 +42,15 @@ func fingerprintOf(ctx context.Context, spec *pb.JobSpec) fingerprint {
 }
 
 // fingerprintWith returns the fingerprint of a job's code and of some files.
-func fingerprintWith(spec *pb.JobSpec, files []*pb.Fragment) fingerprint {
+func fingerprintWith(spec *pb.JobSpec, files []*workpb.Fragment) fingerprint {
 	f := fingerprint{Code: map[string]string{}}
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		for _, path := range codeFiles(stage) {
 			f.Code[path] = fileVersion(path)
 		}
 	}
-	for _, stage := range api.Stages(spec) {
-		if path, _, ok := api.SplitPython(stage.GetPython()); ok {
+	for _, stage := range jobspec.Stages(spec) {
+		if path, _, ok := jobspec.SplitPython(stage.GetPython()); ok {
 			f.Code[path] = hashOf([]byte(cmp.Or(directive(stage, "version"), stage.GetPythonOptions().GetModule())))
 		}
 	}
@@ -61,14 +63,14 @@ func fingerprintWith(spec *pb.JobSpec, files []*pb.Fragment) fingerprint {
 }
 
 // inputFiles lists the files of a job's input and tables. It ignores errors, which the job reports.
-func inputFiles(ctx context.Context, spec *pb.JobSpec) (files []*pb.Fragment) {
+func inputFiles(ctx context.Context, spec *pb.JobSpec) (files []*workpb.Fragment) {
 	if len(spec.GetSource().GetFiles()) > 0 {
 		files, _ = source.List(ctx, spec.GetSource(), source.Options{})
 	}
 	return append(files, tableFiles(ctx, catalog.Tables(ctx, spec))...)
 }
 
-func tableFiles(ctx context.Context, tables []*pb.Table) (files []*pb.Fragment) {
+func tableFiles(ctx context.Context, tables []*workpb.Table) (files []*workpb.Fragment) {
 	for _, table := range tables {
 		more, _ := source.List(ctx, table.GetSource(), source.Options{})
 		files = append(files, more...)
@@ -87,7 +89,7 @@ func codeFiles(stage *pb.Stage) (files []string) {
 		return []string{self}
 	}
 	words := commandWords(stage)
-	if path, _, ok := api.SplitPython(stage.GetPython()); ok {
+	if path, _, ok := jobspec.SplitPython(stage.GetPython()); ok {
 		words = []string{path}
 	}
 	folders := append(filepath.SplitList(os.Getenv("PYTHONPATH")), ".")
@@ -150,7 +152,7 @@ func fileVersion(path string) string {
 // modulesOf returns the source code of a job's Python functions, by FILE.py:FUNCTION.
 func modulesOf(spec *pb.JobSpec) map[string]string {
 	modules := map[string]string{}
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		if stage.GetPython() != "" {
 			modules[stage.GetPython()] = stage.GetPythonOptions().GetModule()
 		}
@@ -162,9 +164,9 @@ func modulesOf(spec *pb.JobSpec) map[string]string {
 // function shares a process, because the plan depends on that.
 func withoutCode(spec *pb.JobSpec) *pb.JobSpec {
 	spec = proto.CloneOf(spec)
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		if o := stage.GetPythonOptions(); o != nil {
-			o.Threads, o.Module = api.SharesProcess(stage.GetPython(), o), ""
+			o.Threads, o.Module = jobspec.SharesProcess(stage.GetPython(), o), ""
 		}
 	}
 	return spec
@@ -204,5 +206,5 @@ func haveChanged(names []string) string {
 	if len(names) == 1 {
 		return names[0] + " has changed"
 	}
-	return api.Clip(strings.Join(names[:len(names)-1], ", "), maxListBytes) + " and " + names[len(names)-1] + " have changed"
+	return protocol.Clip(strings.Join(names[:len(names)-1], ", "), maxListBytes) + " and " + names[len(names)-1] + " have changed"
 }

@@ -13,12 +13,13 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/sink/target"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/store"
 	framing "github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // claim is an object in the store that records which unfinished job uses a --key or an output folder. A
@@ -195,10 +196,10 @@ func discardOutput(job, folder string) error {
 		return nil
 	}
 	spec := &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}
-	if api.IsPostgres(folder) {
+	if jobspec.IsPostgres(folder) {
 		spec.Sink = &pb.Sink{Postgres: &pb.PostgresSink{Url: folder}}
 	}
-	return target.Of(nil, nil, &pb.JobContext{JobId: job, Spec: spec}).Discard(context.Background())
+	return target.Of(nil, nil, &workpb.JobContext{JobId: job, Spec: spec}).Discard(context.Background())
 }
 
 // tableURL returns the database and the table of a job that ends as one text; "" if it writes no table.
@@ -207,7 +208,7 @@ func tableURL(spec *pb.JobSpec) string {
 	if to == nil || spec.GetFollow() != nil {
 		return ""
 	}
-	to = api.ResolvePostgres(to)
+	to = jobspec.ResolvePostgres(to)
 	database, query, _ := strings.Cut(to.GetUrl(), "?")
 	return database + "?" + strings.TrimPrefix(query+"&table=", "&") + strings.ReplaceAll(url.QueryEscape(to.GetTable()), "+", "%20")
 }
@@ -215,7 +216,7 @@ func tableURL(spec *pb.JobSpec) string {
 // sharesOutput reports whether other jobs may write to the job's output folder or table, too.
 func sharesOutput(spec *pb.JobSpec) bool {
 	if table := spec.GetSink().GetPostgres(); table != nil {
-		return table.GetAppend() || len(api.ResolvePostgres(table).GetKey()) > 0
+		return table.GetAppend() || len(jobspec.ResolvePostgres(table).GetKey()) > 0
 	}
 	files := spec.GetSink().GetFiles()
 	return files.GetAppend() || files.GetOverwritePartitions()

@@ -11,7 +11,10 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/runner/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A job can use the result of an earlier job as its input. The client downloads that result and uploads
@@ -68,7 +71,7 @@ func (r *run) copyResult(ctx context.Context, name, folder string) (path string,
 		case err != nil:
 			return "", err
 		case api.Ended(job.GetState()) && !isDone(job):
-			return "", fmt.Errorf("the job has no result, because its state is %s", api.ShortName(job.GetState()))
+			return "", fmt.Errorf("the job has no result, because its state is %s", jobspec.ShortName(job.GetState()))
 		case !job.GetKept():
 			return "", errors.New("the job keeps no result: if it writes files, give their folder as the input")
 		}
@@ -94,17 +97,17 @@ func (r *run) copyResult(ctx context.Context, name, folder string) (path string,
 // would change their column types.
 func copyFormat(header *pb.ResultHeader) string {
 	switch produced := header.GetFormat(); {
-	case produced == pb.Format_FORMAT_ARROW && fitsParquet(header.GetColumns()):
+	case produced == pb.Format_FORMAT_ARROW && fitsParquet(protocol.ColumnsOf(header)):
 		return output.Parquet
 	case produced > pb.Format_FORMAT_LINES:
-		return api.ShortName(produced)
+		return jobspec.ShortName(produced)
 	}
 	return ""
 }
 
 // fitsParquet reports whether the columns are known, and have no intervals, of which Parquet holds only some.
-func fitsParquet(columns []*pb.Column) bool {
-	return len(columns) > 0 && !slices.ContainsFunc(columns, func(c *pb.Column) bool {
+func fitsParquet(columns []*workpb.Column) bool {
+	return len(columns) > 0 && !slices.ContainsFunc(columns, func(c *workpb.Column) bool {
 		return c.GetType() == "" || strings.Contains(c.GetType(), "INTERVAL")
 	})
 }

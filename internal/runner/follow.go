@@ -13,6 +13,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -159,15 +161,16 @@ func cancelledError(job *pb.Job) error {
 	if i := slices.IndexFunc(job.GetNotes(), func(note string) bool { return strings.HasPrefix(note, state) }); i >= 0 {
 		state = job.GetNotes()[i]
 	}
-	return api.Errorf(api.Cancelled, "the job was %s", state)
+	return rpc.Errorf(api.Cancelled, "the job was %s", state)
 }
 
-// report adds details after a job has ended. If the job was only planned, it stores the plan in
-// r.summary. Otherwise it emits a note about any dropped late records. It also emits the dead letters if
+// report adds details after a job has ended. If the job was only planned, it passes the plan to
+// r.Explained. Otherwise it emits a note about any dropped late records. It also emits the dead letters if
 // the caller wants them.
 func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 	if r.Explain && isDone(job) {
-		r.summary.Explanation, err = r.client.Explain(calls, job.GetId())
+		explained, err := rpc.Explain(calls, r.client, job.GetId())
+		r.Explained(explained)
 		return err
 	}
 	if r.Analyzed != nil && isDone(job) {
@@ -241,8 +244,7 @@ func (r *run) explainWaits(ctx context.Context, id string, idleSince *atomic.Poi
 		}
 		var reasons []string
 		if since := idleSince.Load(); since != nil && time.Since(*since) >= explainInterval {
-			explanation, _ := r.client.AllowStale().Explain(ctx, id) // r.watch reports connection errors
-			reasons = explanation.GetWaiting()
+			reasons, _ = rpc.Waiting(ctx, r.client, id) // r.watch reports connection errors
 		}
 		if !slices.Equal(reasons, emitted) {
 			emitted = reasons
@@ -309,7 +311,7 @@ func (r *run) mayHaveLogs() bool {
 		return true
 	}
 	isProgram := func(s *pb.Stage) bool { return s.GetCommand() != "" || s.GetPython() != "" }
-	return !r.Explain && slices.ContainsFunc(api.Stages(r.spec), isProgram)
+	return !r.Explain && slices.ContainsFunc(jobspec.Stages(r.spec), isProgram)
 }
 
 // followLogs emits the output of a job's programs until the job ends.

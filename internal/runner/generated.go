@@ -5,14 +5,14 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // isGenerated reports whether a stage's Python module has no file. As in Python, its name is then in angle
 // brackets. The package headrace makes such modules of pickled functions.
 func isGenerated(stage *pb.Stage) bool {
-	path, _, _ := api.SplitPython(stage.GetPython())
+	path, _, _ := jobspec.SplitPython(stage.GetPython())
 	return strings.HasPrefix(path, "<") && strings.HasSuffix(path, ">")
 }
 
@@ -31,7 +31,7 @@ func directive(stage *pb.Stage, name string) string {
 
 // attachments returns the files that a job's generated modules need on every worker.
 func attachments(spec *pb.JobSpec) (paths []string) {
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		if path := directive(stage, "attach"); path != "" {
 			paths = append(paths, path)
 		}

@@ -9,11 +9,11 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/origin"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -74,7 +74,7 @@ func hostConfig(ctx context.Context, c agent.Config, client *origin.Client) agen
 	c.Alone, c.AllowCommands, c.Roots, c.Labels = true, command.Allowed{command.Any}, roots.OfHost(client), spec.GetLabels()
 	c.Modules, c.ReadsEdited = modulesOf(spec), setup.GetReadsEdited()
 	c.ProgramOutput = func(entry *pb.LogEntry) { client.Output(ctx, entry) }
-	if slices.ContainsFunc(api.Stages(spec), runsUsersCode) {
+	if slices.ContainsFunc(jobspec.Stages(spec), runsUsersCode) {
 		c.AfterAttempt = func() { client.CheckWritten(ctx) }
 	}
 	if setup.GetIncrement() != "" {

@@ -12,14 +12,15 @@ import (
 	"sync"
 	"unicode/utf8"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/origin"
-	rpc "github.com/millrace/millrace/internal/originv1"
+	originpb "github.com/millrace/millrace/internal/originv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // runOnHosts is runWith for a job whose batches run on Local.Hosts. The loss of all hosts stops the job like an
@@ -44,10 +45,10 @@ func (r *run) runOnHosts(ctx context.Context, local Local, config embedded.Confi
 }
 
 // noteUnsentValues warns of a list after ::: that looks like the names of files which the hosts won't get.
-func (r *run) noteUnsentValues(setup *rpc.GetSetupResponse) {
+func (r *run) noteUnsentValues(setup *originpb.GetSetupResponse) {
 	for _, list := range r.spec.GetSource().GetLists() {
 		value := cmp.Or(list.GetValues()...)
-		isSent := func(f *rpc.File) bool { return f.GetPath() == filepath.Join(setup.GetWorkDir(), value) }
+		isSent := func(f *originpb.File) bool { return f.GetPath() == filepath.Join(setup.GetWorkDir(), value) }
 		if !filepath.IsAbs(value) && fileVersion(value) != "" && !slices.ContainsFunc(setup.GetPrograms(), isSent) {
 			r.notef("the hosts don't get the file %s, because a value after ::: is only text: leave out :::, or use --upload-file", value)
 		}
@@ -58,7 +59,7 @@ func (r *run) noteUnsentValues(setup *rpc.GetSetupResponse) {
 func inputScopes(ctx context.Context, spec *pb.JobSpec) (scopes []*source.Scope) {
 	limits := duckdb.DefaultLimits
 	limits.Exceeded = nil // the planner has parsed the same queries
-	for _, t := range append(catalog.Tables(duckdb.WithLimits(ctx, limits), spec), &pb.Table{Source: spec.GetSource()}) {
+	for _, t := range append(catalog.Tables(duckdb.WithLimits(ctx, limits), spec), &workpb.Table{Source: spec.GetSource()}) {
 		if scope, err := source.ScopeOf(t.GetSource()); err == nil { // otherwise planning has failed
 			scopes = append(scopes, scope)
 		}
@@ -67,14 +68,14 @@ func inputScopes(ctx context.Context, spec *pb.JobSpec) (scopes []*source.Scope)
 }
 
 // hostSetup returns the settings of a job's hosts, and origin.Config.Programs.
-func hostSetup(spec *pb.JobSpec, local Local) (*rpc.GetSetupResponse, map[string]string, error) {
+func hostSetup(spec *pb.JobSpec, local Local) (*originpb.GetSetupResponse, map[string]string, error) {
 	workDir, err := os.Getwd()
 	if err != nil {
 		return nil, nil, fmt.Errorf("find the working directory: %w", err)
 	}
 	hosts := uint32(len(local.Hosts))
 	share := &pb.Limits{Concurrency: (spec.GetLimits().GetConcurrency() + hosts - 1) / hosts}
-	setup := &rpc.GetSetupResponse{
+	setup := &originpb.GetSetupResponse{
 		Spec:     &pb.JobSpec{Stages: spec.GetStages(), Labels: spec.GetLabels(), Limits: share, TimeZone: local.TimeZone},
 		AddSlots: local.AddSlots, WorkDir: workDir,
 	}
@@ -85,8 +86,8 @@ func hostSetup(spec *pb.JobSpec, local Local) (*rpc.GetSetupResponse, map[string
 		}
 	}
 	folders := filepath.SplitList(os.Getenv("PYTHONPATH"))
-	for _, stage := range api.Stages(spec) {
-		if path, _, ok := api.SplitPython(stage.GetPython()); ok && filepath.IsAbs(path) {
+	for _, stage := range jobspec.Stages(spec) {
+		if path, _, ok := jobspec.SplitPython(stage.GetPython()); ok && filepath.IsAbs(path) {
 			folders = append(folders, filepath.Dir(path))
 		}
 		paths = append(paths, namedFiles(stage, folders)...)
@@ -128,7 +129,7 @@ func namedFiles(stage *pb.Stage, folders []string) []string {
 		}
 	}
 	paths := slices.DeleteFunc(append(interpreted(words, []string{"."}), words...), filepath.IsAbs)
-	if path, _, ok := api.SplitPython(stage.GetPython()); ok {
+	if path, _, ok := jobspec.SplitPython(stage.GetPython()); ok {
 		paths = []string{path}
 	}
 	for _, path := range paths {

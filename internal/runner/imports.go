@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // importStatement matches "import a, b" and "from a import". Its groups capture the module names.
@@ -27,7 +27,7 @@ func localImports(path string, more ...string) []string {
 		if err != nil {
 			continue // the error appears later, when the file is uploaded
 		}
-		root, own := api.PythonPackage(path, string(text))
+		root, own := jobspec.PythonPackage(path, string(text))
 		for _, name := range importsOf(string(text)) {
 			files := moduleFiles(filepath.Join(folder, name))
 			if name == own && len(files) == 0 { // only modules: the folder may also have the job's data and results

@@ -10,19 +10,20 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/runner/history"
 	"github.com/millrace/millrace/internal/runner/journal"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/open"
 	"github.com/millrace/millrace/internal/view"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
 
 // maxJobFiles is how many new files one job reads. The rest of a plan's fragments are for tables.
-const maxJobFiles = api.MaxFragments / 2
+const maxJobFiles = jobspec.MaxFragments / 2
 
 // incrementalRun is a local run with --incremental. It finishes what the previous run has left, and then
 // runs a job over the new files. Package history describes the steps of a job.
@@ -53,7 +54,7 @@ func checkIncremental(spec *pb.JobSpec, local Local) error {
 		return invalid("--key doesn't work with --incremental: give each job a --store of its own")
 	case spec.GetFollow() != nil:
 		return invalid("--incremental reads whole files, and doesn't work with a stream: for logs that grow, leave it out, and use --until now with --store")
-	case ReadsStdin(spec), len(pipeInputs(spec)) > 0, api.HasInput(spec) && len(spec.GetSource().GetFiles()) == 0:
+	case ReadsStdin(spec), len(pipeInputs(spec)) > 0, jobspec.HasInput(spec) && len(spec.GetSource().GetFiles()) == 0:
 		return errNeedsFiles
 	case spec.GetSink().GetFiles().GetOverwritePartitions():
 		return invalid("--overwrite-partitions would delete what earlier runs of --incremental have added: leave it out, or build everything again with --overwrite")
@@ -66,7 +67,7 @@ var errNeedsFiles = invalid("--incremental needs files as its input, because it 
 // runIncremental runs the job over the files that no earlier run has committed.
 func (r *run) runIncremental(ctx context.Context, local Local, config embedded.Config) (err error) {
 	n := &incrementalRun{run: r, local: local, config: config, target: cmp.Or(local.DryRunOf, r.spec)}
-	if err := api.Check(r.spec); len(err) > 0 { // the coordinator sees the job only if some file is new
+	if err := jobspec.Check(r.spec); len(err) > 0 { // the coordinator sees the job only if some file is new
 		return invalid("%v", err)
 	}
 	n.overwrites = overwrites(n.target.GetSink())
@@ -246,7 +247,7 @@ func (n *incrementalRun) past() *history.History {
 }
 
 // selectNew returns the files that the next job reads, and tells the user about the others.
-func (n *incrementalRun) selectNew() (files []*pb.Fragment, err error) {
+func (n *incrementalRun) selectNew() (files []*workpb.Fragment, err error) {
 	all := n.input.files
 	selection, err := n.past().Select(versionsOf(all), n.outputNamer())
 	if err != nil {

@@ -10,23 +10,25 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/runner/history"
 	"github.com/millrace/millrace/internal/runner/journal"
 	"github.com/millrace/millrace/internal/view"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // growingInput is the listing of an incremental run's input.
 type growingInput struct {
 	name       string // for messages
 	table      string // that is the input, if the job has no other
-	files      []*pb.Fragment
+	files      []*workpb.Fragment
 	bases      []string // see source.Bases
 	grows      bool     // it has a folder or a pattern
 	folders    []string // as in planner.Increment
@@ -74,7 +76,7 @@ func (n *incrementalRun) list(ctx context.Context) error {
 // skipUnreadable reports the paths that no job can read. They don't count as done, so the run goes on without them.
 func (n *incrementalRun) skipUnreadable() {
 	in := n.input
-	in.files = slices.DeleteFunc(in.files, func(f *pb.Fragment) bool {
+	in.files = slices.DeleteFunc(in.files, func(f *workpb.Fragment) bool {
 		if utf8.ValidString(f.GetPath()) {
 			return false
 		}
@@ -92,8 +94,8 @@ func (n *incrementalRun) skipUnreadable() {
 // listGrowing lists a job's input. If the first query names its files itself, the input is its only table, or
 // its only table that can grow. Sizes must not decide that, because they change from run to run.
 func listGrowing(ctx context.Context, spec *pb.JobSpec) (_ *growingInput, err error) {
-	tables := []*pb.Table{{Source: spec.GetSource()}}
-	if !api.HasInput(spec) {
+	tables := []*workpb.Table{{Source: spec.GetSource()}}
+	if !jobspec.HasInput(spec) {
 		if tables, err = catalog.FirstTables(ctx, spec); err != nil {
 			return nil, invalid("%v", err)
 		} else if len(tables) == 0 {
@@ -102,7 +104,7 @@ func listGrowing(ctx context.Context, spec *pb.JobSpec) (_ *growingInput, err er
 	}
 	var found []*growingInput
 	for _, t := range tables {
-		in := &growingInput{table: t.GetName(), name: api.Clip(strings.Join(t.GetSource().GetFiles(), ", "), 200)}
+		in := &growingInput{table: t.GetName(), name: protocol.Clip(strings.Join(t.GetSource().GetFiles(), ", "), 200)}
 		options := source.Options{Growing: true, Note: func(note string) { in.notes = append(in.notes, note) }}
 		options.BrokenLink = func(path string) { in.brokenLinks = append(in.brokenLinks, path) }
 		if in.files, err = source.List(ctx, t.GetSource(), options); err != nil {
@@ -142,7 +144,7 @@ func (in *growingInput) leaveOut(folder, what string) error {
 	}
 	for _, spelling := range slices.Compact(spellings) {
 		prefix := spelling + "/"
-		in.files = slices.DeleteFunc(in.files, func(f *pb.Fragment) bool { return strings.HasPrefix(f.GetPath(), prefix) })
+		in.files = slices.DeleteFunc(in.files, func(f *workpb.Fragment) bool { return strings.HasPrefix(f.GetPath(), prefix) })
 	}
 	return nil
 }
@@ -173,7 +175,7 @@ func (n *incrementalRun) outputNamer() func(path string) string {
 	return func(path string) string { return sink.NameOf(pattern, n.input.definition.InputFolder, path) }
 }
 
-func versionsOf(fragments []*pb.Fragment) []history.File {
+func versionsOf(fragments []*workpb.Fragment) []history.File {
 	files := make([]history.File, len(fragments))
 	for i, f := range fragments {
 		files[i] = history.File{Path: f.GetPath(), Version: source.VersionOf(f)}
@@ -201,12 +203,12 @@ type jobInput struct {
 }
 
 // inputOf describes a new job over some files.
-func (n *incrementalRun) inputOf(ctx context.Context, files []*pb.Fragment) *jobInput {
-	tables := slices.DeleteFunc(catalog.Tables(ctx, n.spec), func(t *pb.Table) bool { return t.GetName() == n.input.table })
+func (n *incrementalRun) inputOf(ctx context.Context, files []*workpb.Fragment) *jobInput {
+	tables := slices.DeleteFunc(catalog.Tables(ctx, n.spec), func(t *workpb.Table) bool { return t.GetName() == n.input.table })
 	settings := withoutCode(n.spec)
 	settings.Source.Files = nil
 	return &jobInput{
-		Files: encode(&pb.Plan{Fragments: files}), Columns: n.past().Columns, Table: n.input.table, Folders: n.input.folders,
+		Files: encode(&workpb.Plan{Fragments: files}), Columns: n.past().Columns, Table: n.input.table, Folders: n.input.folders,
 		Definition: n.input.definition, RetrySink: encode(withMode(n.spec.GetSink(), false)),
 		Settings: n.local.Version + hashOf(encode(settings)), Fingerprint: fingerprintWith(n.spec, tableFiles(ctx, tables)),
 	}
@@ -218,13 +220,13 @@ func (n *incrementalRun) storedInput(ctx context.Context, job string) (*jobInput
 }
 
 func (in *jobInput) files() []history.File {
-	return versionsOf(decode[pb.Plan](in.Files).GetFragments())
+	return versionsOf(decode[workpb.Plan](in.Files).GetFragments())
 }
 
 func (in *jobInput) increment() *planner.Increment {
 	return &planner.Increment{
-		Table: in.Table, Files: decode[pb.Plan](in.Files).GetFragments(),
-		Folders: in.Folders, Earlier: decode[pb.Plan](in.Columns),
+		Table: in.Table, Files: decode[workpb.Plan](in.Files).GetFragments(),
+		Folders: in.Folders, Earlier: decode[workpb.Plan](in.Columns),
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/runner/journal"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/view"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -110,7 +111,7 @@ func (j *incrementalJob) execute(ctx context.Context, in *jobInput) error {
 	config := j.config
 	config.Store, config.Modules = store.Under(j.store, j.folder), modulesOf(j.spec)
 	config.Increment = &agent.Increment{Input: in.increment(), Name: j.Name, Sink: decode[pb.Sink](j.Sink), Replaceable: j.replaceable(in), Staged: j.saveOutput}
-	config.Increment.Input.Guessed = func(ctx context.Context, guesses *pb.Plan) error {
+	config.Increment.Input.Guessed = func(ctx context.Context, guesses *workpb.Plan) error {
 		return j.replace(ctx, j.folder+columnsSuffix, encode(guesses))
 	}
 	cluster, err := embedded.Start(config)

@@ -8,14 +8,15 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/target"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/runner/history"
 	"github.com/millrace/millrace/internal/runner/journal"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func overwrites(to *pb.Sink) bool {
@@ -35,9 +36,9 @@ func withMode(to *pb.Sink, overwrite bool) *pb.Sink {
 }
 
 // targetOf returns the destination of a job's output, or nil for standard output. The plan may be nil.
-func targetOf(job history.Job, plan *pb.Plan) sink.Target {
+func targetOf(job history.Job, plan *workpb.Plan) sink.Target {
 	spec := &pb.JobSpec{Sink: decode[pb.Sink](job.Sink)}
-	return target.Of(nil, nil, &pb.JobContext{JobId: job.Name, Spec: spec, Plan: plan})
+	return target.Of(nil, nil, &workpb.JobContext{JobId: job.Name, Spec: spec, Plan: plan})
 }
 
 // replaceable returns the test for the output files that the job may replace: those of its changed inputs.
@@ -53,7 +54,7 @@ func (j *incrementalJob) replaceable(in *jobInput) func(name string) bool {
 
 // saveOutput is the job's last step. It keeps the commit list for the journal's entry, which can follow only
 // when the job is done.
-func (j *incrementalJob) saveOutput(ctx context.Context, job *pb.JobContext, list *pb.CommitList) (err error) {
+func (j *incrementalJob) saveOutput(ctx context.Context, job *workpb.JobContext, list *workpb.CommitList) (err error) {
 	select {
 	case <-j.begun:
 	case <-ctx.Done():
@@ -80,7 +81,7 @@ func (j *incrementalJob) savedOutput(ctx context.Context) (out history.Output, e
 // output can be replaced.
 func (j *incrementalJob) earlierFiles(ctx context.Context, to *pb.Sink) ([]string, error) {
 	const refusal = "it computes the run's whole result again, but %s: build everything again with --overwrite"
-	if table := to.GetPostgres(); table != nil && len(api.ResolvePostgres(table).GetKey()) > 0 {
+	if table := to.GetPostgres(); table != nil && len(jobspec.ResolvePostgres(table).GetKey()) > 0 {
 		return nil, nil
 	} else if table != nil {
 		return nil, processor.Fatal(refusal, "rows can't be replaced in a table without a key")
@@ -94,7 +95,7 @@ func (j *incrementalJob) earlierFiles(ctx context.Context, to *pb.Sink) ([]strin
 		if err != nil {
 			return nil, err
 		}
-		for _, file := range decode[pb.CommitList](out.List).GetFiles() {
+		for _, file := range decode[workpb.CommitList](out.List).GetFiles() {
 			files[location.Join(to.GetFiles().GetFolder(), file.GetName())] = true
 		}
 		replaced = append(replaced, out.Replaces...)
@@ -114,8 +115,8 @@ func (j *incrementalJob) earlierFiles(ctx context.Context, to *pb.Sink) ([]strin
 
 // placeOutput puts a committed job's output in place.
 func placeOutput(ctx context.Context, job history.Job, out history.Output) (err error) {
-	if to := targetOf(job, decode[pb.Plan](out.Plan)); to != nil {
-		err = sink.Deliver(ctx, to, decode[pb.CommitList](out.List))
+	if to := targetOf(job, decode[workpb.Plan](out.Plan)); to != nil {
+		err = sink.Deliver(ctx, to, decode[workpb.CommitList](out.List))
 	}
 	for i := 0; i < len(out.Replaces) && err == nil; i++ {
 		err = sink.Remove(ctx, nil, out.Replaces[i])
@@ -153,7 +154,7 @@ func removeStaging(ctx context.Context, job history.Job, placed bool) error {
 func (j *incrementalJob) countOutput(out history.Output) {
 	if to := decode[pb.Sink](j.Sink).GetFiles(); to != nil {
 		j.summary.Output = &pb.SavedOutput{Path: to.GetFolder()}
-		for _, file := range decode[pb.CommitList](out.List).GetFiles() {
+		for _, file := range decode[workpb.CommitList](out.List).GetFiles() {
 			j.summary.Output.Files++
 			j.summary.Output.Bytes += file.GetBytes()
 		}

@@ -18,7 +18,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/pool/ssh"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -74,7 +76,7 @@ type Local struct {
 
 	// Revise, if set, gets the job's plan before the job runs, and may change the job's stages. Pipes are
 	// read only once for both. It can't be used with Store.
-	Revise func(*pb.ExplainJobResponse) error
+	Revise func(*workpb.ExplainJobResponse) error
 }
 
 // Run runs a job in this process. It may modify spec. An interruption cancels the job; but if
@@ -101,7 +103,7 @@ func checkLocal(spec *pb.JobSpec, functions *function.Registry) error {
 	if results := resultInputs(spec); len(results) > 0 {
 		return invalid("%s is the result of a job on a cluster: use millrace submit, or write ./%[1]s for a file of that name", results[0])
 	}
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		switch p := stage.GetProcessor().(type) {
 		case *pb.Stage_Sql, *pb.Stage_Repeat:
 			if !duckdb.Built {
@@ -127,7 +129,7 @@ func (r *run) runEmbedded(ctx context.Context, local Local, folder string) error
 	config := embedded.Config{
 		Slots: local.Slots, MemoryBytes: local.MemoryBytes, Folder: folder, Labels: r.spec.GetLabels(), GPUs: local.GPUs, Hosts: len(local.Hosts),
 		Functions: local.Functions, Version: local.Version, Logger: local.Logger, Resumable: local.Store != "",
-		WarmSQL: slices.ContainsFunc(api.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
+		WarmSQL: slices.ContainsFunc(jobspec.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
 	}
 	if r.WantProgramOutput {
 		config.ProgramOutput = r.emitProgramOutput
@@ -199,12 +201,12 @@ func (r *run) runOnce(ctx, calls context.Context) error {
 }
 
 // runRevised plans the job, lets the caller revise it, and then runs it.
-func (r *run) runRevised(ctx, calls context.Context, revise func(*pb.ExplainJobResponse) error) error {
-	r.Explain = true
+func (r *run) runRevised(ctx, calls context.Context, revise func(*workpb.ExplainJobResponse) error) error {
+	var explained *workpb.ExplainJobResponse
+	r.Explain, r.Explained = true, func(e *workpb.ExplainJobResponse) { explained = e }
 	if err := r.runOnce(ctx, calls); err != nil {
 		return err
 	}
-	explained := r.summary.Explanation
 	r.Explain, r.summary = false, &pb.Summary{Local: r.summary.Local}
 	if err := revise(explained); err != nil {
 		return err

@@ -1,9 +1,9 @@
 package runner
 
 import (
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/needs"
 )
 
@@ -13,7 +13,7 @@ func slotsForNeeds(spec *pb.JobSpec, local Local) int {
 		return local.Slots
 	}
 	cpus, leases := 0, 1
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		cpus += int(stage.GetCpus()) // the stages may run in one lease
 		if share := needs.Share(needs.OfSpec(stage).GetMilliGpus()); share > 0 {
 			leases = max(leases, share.FitsInto(len(local.GPUs)))
@@ -27,7 +27,7 @@ func slotsForNeeds(spec *pb.JobSpec, local Local) int {
 
 // checkNeeds returns an error if a job needs GPUs or a Python environment that this process lacks.
 func checkNeeds(spec *pb.JobSpec, gpus int) error {
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		switch name := stage.GetPythonOptions().GetEnvironment(); {
 		case name != "":
 			return invalid("only workers know the Python environment %s: use millrace submit, or name a Python with --python-interpreter", name)
@@ -42,7 +42,7 @@ func checkNeeds(spec *pb.JobSpec, gpus int) error {
 
 // dropStageLabels removes the labels of a job's stages, because a local run has no choice of workers.
 func dropStageLabels(spec *pb.JobSpec) {
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		stage.Labels = nil
 	}
 }

@@ -15,9 +15,9 @@ import (
 	"strings"
 	"sync/atomic"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // Standard input and pipes can be read only once, but a batch may run several times. So the runner
@@ -226,13 +226,13 @@ func (r *run) inlineStdin(ctx context.Context) error {
 	case s.GetCompression() > pb.Compression_COMPRESSION_NONE:
 		return cantInline("it is compressed")
 	case !slices.Contains([]pb.Format{pb.Format_FORMAT_UNSPECIFIED, pb.Format_FORMAT_LINES, pb.Format_FORMAT_JSON}, s.GetFormat()):
-		return cantInline("it is " + api.ShortName(s.GetFormat()) + ", not lines")
+		return cantInline("it is " + jobspec.ShortName(s.GetFormat()) + ", not lines")
 	}
-	data, err := readAll(ctx, io.LimitReader(r.Stdin, api.MaxInlineBytes+1))
+	data, err := readAll(ctx, io.LimitReader(r.Stdin, jobspec.MaxInlineBytes+1))
 	switch {
 	case err != nil:
 		return fmt.Errorf("read standard input: %w", err)
-	case len(data) > api.MaxInlineBytes:
+	case len(data) > jobspec.MaxInlineBytes:
 		return cantInline("it is larger than 1 MiB")
 	case len(data) == 0:
 		return cantInline("it is empty")
@@ -245,7 +245,7 @@ func (r *run) inlineStdin(ctx context.Context) error {
 		}
 	}
 	s.Files, s.Stdin, s.Records = nil, false, strings.Split(strings.TrimSuffix(string(data), "\n"), "\n")
-	if api.HasRuns(r.spec, api.RunsPerRecord) {
+	if jobspec.HasRuns(r.spec, jobspec.RunsPerRecord) {
 		return nil
 	}
 	if r.spec.Batch == nil {

@@ -22,7 +22,10 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/runner/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Options are common to all ways of running a job.
@@ -37,6 +40,8 @@ type Options struct {
 	Stdin *os.File
 	// Explain makes Run and Submit plan the job without running it.
 	Explain bool
+	// Explained receives the plan of such a job.
+	Explained func(*workpb.ExplainJobResponse)
 	// Analyzed receives the details of a job that is done. It may be nil.
 	Analyzed func(*pb.JobDetail)
 	// Observe, if set, is called when a job has started. The client works until the first call of the
@@ -149,12 +154,12 @@ func (r *run) emit(event *pb.Event) {
 }
 
 func (r *run) notef(format string, args ...any) {
-	r.emit(&pb.Event{Kind: &pb.Event_Note{Note: &pb.Note{Text: api.Clip(fmt.Sprintf(format, args...), maxTextBytes)}}})
+	r.emit(&pb.Event{Kind: &pb.Event_Note{Note: &pb.Note{Text: protocol.Clip(fmt.Sprintf(format, args...), maxTextBytes)}}})
 }
 
 // hintf is notef for a note that --quiet hides.
 func (r *run) hintf(format string, args ...any) {
-	r.emit(&pb.Event{Kind: &pb.Event_Note{Note: &pb.Note{Text: api.Clip(fmt.Sprintf(format, args...), maxTextBytes), Hint: true}}})
+	r.emit(&pb.Event{Kind: &pb.Event_Note{Note: &pb.Note{Text: protocol.Clip(fmt.Sprintf(format, args...), maxTextBytes), Hint: true}}})
 }
 
 func (r *run) emitActivity(activity *pb.Activity) {
@@ -218,7 +223,7 @@ func (r *run) end(ctx context.Context, err error) error {
 
 // SetError records an error in a summary.
 func SetError(summary *pb.Summary, code api.Code, err error) {
-	summary.Error, summary.ErrorCode = api.Clip(err.Error(), maxTextBytes), code.String()
+	summary.Error, summary.ErrorCode = protocol.Clip(err.Error(), maxTextBytes), code.String()
 }
 
 // orInterrupted returns context.Cause(ctx) if err is non-nil and ctx has ended. Otherwise it returns err.
@@ -240,7 +245,7 @@ func (e *interruptedError) Error() string { return e.message }
 func (e *interruptedError) Unwrap() error { return e.cause }
 
 // invalid returns an error with the code api.Invalid, which means that the request is wrong.
-func invalid(format string, args ...any) error { return api.Errorf(api.Invalid, format, args...) }
+func invalid(format string, args ...any) error { return rpc.Errorf(api.Invalid, format, args...) }
 
 func isDone(job *pb.Job) bool { return job.GetState() == pb.JobState_JOB_STATE_DONE }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -76,7 +77,7 @@ func (s *savingRun) prepare(ctx context.Context, config *embedded.Config) error 
 	}
 	switch {
 	case len(s.copies) > 0:
-	case slices.ContainsFunc(api.Stages(s.spec), runsUsersCode):
+	case slices.ContainsFunc(jobspec.Stages(s.spec), runsUsersCode):
 		config.RetainBytes = maxSavedBytes
 	default:
 		config.RetainBytes = maxQueryResult

@@ -4,9 +4,9 @@ import (
 	"slices"
 	"syscall"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 const (
@@ -29,8 +29,8 @@ func (r *run) slots(local Local) int {
 // slotsForConcurrency returns the slots for a job's concurrency. If they are too few, it also names their limit.
 func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string) {
 	wanted := int(spec.GetLimits().GetConcurrency())
-	stages := slices.DeleteFunc(api.Stages(spec), func(s *pb.Stage) bool {
-		return !runsUsersCode(s) || api.SharesProcess(s.GetPython(), s.GetPythonOptions())
+	stages := slices.DeleteFunc(jobspec.Stages(spec), func(s *pb.Stage) bool {
+		return !runsUsersCode(s) || jobspec.SharesProcess(s.GetPython(), s.GetPythonOptions())
 	})
 	if wanted <= local.Slots || len(stages) == 0 {
 		return local.Slots, ""

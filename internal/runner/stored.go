@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/open"
 	framing "github.com/millrace/millrace/internal/store/output"
@@ -241,7 +242,7 @@ func (s *storedRun) resume(ctx context.Context) error {
 		s.latest.Store(job)
 		if n := retry.GetRecords(); n > 0 {
 			unit := "failed record"
-			if api.HasRuns(s.spec, api.RunsPerRecord) || api.HasRuns(s.spec, api.RunsPerFile) {
+			if jobspec.HasRuns(s.spec, jobspec.RunsPerRecord) || jobspec.HasRuns(s.spec, jobspec.RunsPerFile) {
 				unit = "failed run"
 			}
 			s.notef("continuing an earlier run: %s tried again", view.Count(n, unit+" is", unit+"s are"))

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/telemetry"
 )
@@ -161,11 +162,11 @@ func makePathsAbsolute(spec *pb.JobSpec) error {
 			return invalid("%v", err)
 		}
 	}
-	if len(spec.GetSource().GetFiles()) > 0 || len(spec.GetTables()) > 0 || len(api.Queries(spec)) > 0 { // their paths stay as they were given
+	if len(spec.GetSource().GetFiles()) > 0 || len(spec.GetTables()) > 0 || len(jobspec.Queries(spec)) > 0 { // their paths stay as they were given
 		s := ensureSource(spec)
 		s.Folder = location.Clean(absolute(workDir, s.GetFolder()))
 	}
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		if p, ok := stage.GetProcessor().(*pb.Stage_Python); ok && !filepath.IsAbs(p.Python) && !isGenerated(stage) {
 			p.Python = filepath.Join(workDir, p.Python)
 		}

@@ -8,8 +8,9 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/runner/output"
 )
 
@@ -19,7 +20,7 @@ func (r *run) summarize(job *pb.Job) {
 	switch folder := r.spec.GetSink().GetFiles().GetFolder(); {
 	case !isDone(job) || r.Explain:
 	case r.spec.GetSink().GetPostgres() != nil:
-		r.summary.Output = &pb.SavedOutput{Path: api.TableName(r.spec.GetSink().GetPostgres()), Bytes: job.GetStats().GetCounters().GetBytesOut()}
+		r.summary.Output = &pb.SavedOutput{Path: jobspec.TableName(r.spec.GetSink().GetPostgres()), Bytes: job.GetStats().GetCounters().GetBytesOut()}
 	case folder != "":
 		written := job.GetStats().GetCounters()
 		r.summary.Output = &pb.SavedOutput{Path: folder, Bytes: written.GetBytesOut(), Files: written.GetFilesOut()}
@@ -40,14 +41,14 @@ func (r *run) noteChanges(job *pb.Job) {
 	}
 	slices.Sort(notes)
 	for _, note := range slices.Compact(notes) {
-		if strings.HasPrefix(note, api.ChangeNotePrefix) || note == api.MoreChangesNote {
+		if strings.HasPrefix(note, protocol.ChangeNotePrefix) || note == protocol.MoreChangesNote {
 			r.notef("%s", note)
 		}
 	}
 	// The planner can't tell whether the client turns Arrow into a table or into text.
-	keepsMetadata := r.spec.GetSink().GetFiles() != nil || r.Output != nil && (r.Output.Format == output.Parquet || r.Output.Format == api.ShortName(pb.Format_FORMAT_ARROW))
+	keepsMetadata := r.spec.GetSink().GetFiles() != nil || r.Output != nil && (r.Output.Format == output.Parquet || r.Output.Format == jobspec.ShortName(pb.Format_FORMAT_ARROW))
 	for _, note := range job.GetNotes() {
-		if keepsMetadata && strings.HasPrefix(note, api.MetadataNotePrefix) {
+		if keepsMetadata && strings.HasPrefix(note, protocol.MetadataNotePrefix) {
 			r.notef("%s", note)
 		}
 	}
@@ -58,7 +59,7 @@ func (r *run) noteChanges(job *pb.Job) {
 func (r *run) noteLateDoubts(job *pb.Job) {
 	for _, doubt := range slices.Sorted(maps.Keys(job.GetStats().GetCounters().GetCustom())) {
 		tells := func(note string) bool { return strings.HasPrefix(note, doubt) }
-		if strings.HasPrefix(doubt, api.GuessNotePrefix) && !slices.ContainsFunc(job.GetNotes(), tells) {
+		if strings.HasPrefix(doubt, protocol.GuessNotePrefix) && !slices.ContainsFunc(job.GetNotes(), tells) {
 			r.notef("%s (--types changes that)", doubt)
 		}
 	}

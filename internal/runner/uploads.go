@@ -20,7 +20,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -55,7 +58,7 @@ func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.U
 	}
 	cancelling, cancel := context.WithTimeout(context.Background(), cancelTimeout)
 	defer cancel()
-	r.cancel(cancelling, api.Clip(reason, maxReasonBytes))
+	r.cancel(cancelling, protocol.Clip(reason, maxReasonBytes))
 	return err
 }
 
@@ -161,7 +164,7 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...stri
 			u.add(uploadOf(f))
 		}
 	}
-	if !duckdb.Built && !api.HasInput(spec) && len(spec.GetTables()) == 0 {
+	if !duckdb.Built && !jobspec.HasInput(spec) && len(spec.GetTables()) == 0 {
 		return nil, invalid("this build has no SQL, so --upload can't find the files that a query names: give them as the input, or with --table NAME=FILE")
 	}
 	// A stream can't use uploaded tables, because it reloads each table when the table changes.
@@ -175,7 +178,7 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...stri
 			return nil, invalid("--upload-file: %v", err)
 		}
 	}
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		if err := u.addPrograms(stage); err != nil {
 			return nil, err
 		}
@@ -191,7 +194,7 @@ func withoutURLs(src *pb.Source) *pb.Source {
 	return local
 }
 
-func uploadOf(f *pb.Fragment) *pb.Upload {
+func uploadOf(f *workpb.Fragment) *pb.Upload {
 	return &pb.Upload{Path: f.GetPath(), Name: f.GetName(), SizeBytes: f.GetSizeBytes(), ModifiedUnixNanos: f.GetModifiedUnixNanos()}
 }
 
@@ -210,7 +213,7 @@ func (u *uploadList) add(file *pb.Upload) {
 
 // addTables adds the files of the tables that exist on this machine. It skips other tables, because
 // their files may exist on the workers.
-func (u *uploadList) addTables(ctx context.Context, tables []*pb.Table, listing source.Options) error {
+func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, listing source.Options) error {
 	for _, table := range tables {
 		// Ignore the error. If the workers lack the table too, the job fails and reports the missing
 		// table.
@@ -229,8 +232,8 @@ func (u *uploadList) addTables(ctx context.Context, tables []*pb.Table, listing 
 
 // lakeProblem checks that no Parquet file belongs to a Delta, Hudi or Iceberg table. The workers can't
 // check that, because they get only the files.
-func lakeProblem(src *pb.Source, files []*pb.Fragment) error {
-	parquet := slices.DeleteFunc(slices.Clone(files), func(f *pb.Fragment) bool {
+func lakeProblem(src *pb.Source, files []*workpb.Fragment) error {
+	parquet := slices.DeleteFunc(slices.Clone(files), func(f *workpb.Fragment) bool {
 		return cmp.Or(src.GetFormat(), source.FormatCalled(f.GetPath())) != pb.Format_FORMAT_PARQUET
 	})
 	return source.LakeProblem(src, parquet, nil)
@@ -240,7 +243,7 @@ func lakeProblem(src *pb.Source, files []*pb.Fragment) error {
 // a leading ./ or ../, such as ./clean.sh. A Python function needs its source file and the local modules
 // that the file imports.
 func (u *uploadList) addPrograms(stage *pb.Stage) error {
-	if path, function, ok := api.SplitPython(stage.GetPython()); ok {
+	if path, function, ok := jobspec.SplitPython(stage.GetPython()); ok {
 		if isGenerated(stage) || len(localImports(path)) == 0 && len(u.programs) == 0 {
 			return nil // nothing to upload: the spec already contains the Python file's text
 		}
@@ -311,8 +314,8 @@ func (u *uploadList) addProgramFile(path string) error {
 
 // commandWords splits a stage's command into words.
 func commandWords(stage *pb.Stage) []string {
-	if !api.HasShell(stage.GetCommandOptions()) {
-		words, _ := api.SplitCommand(stage.GetCommand()) // api.Check reports a malformed command
+	if !jobspec.HasShell(stage.GetCommandOptions()) {
+		words, _ := jobspec.SplitCommand(stage.GetCommand()) // jobspec.Check reports a malformed command
 		return words
 	}
 	return strings.FieldsFunc(stage.GetCommand(), func(c rune) bool { return strings.ContainsRune(" \t\n;|&()<>\"'`$={}", c) })

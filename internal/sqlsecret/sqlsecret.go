@@ -9,8 +9,8 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 )
 
@@ -52,9 +52,9 @@ var forms = sync.OnceValue(func() []form {
 })
 
 // Check returns a fault for each query that holds a secret. No fault quotes the query.
-func Check(spec *pb.JobSpec) api.Faults { return checkStages("stages", spec.GetStages()) }
+func Check(spec *pb.JobSpec) jobspec.Faults { return checkStages("stages", spec.GetStages()) }
 
-func checkStages(list string, stages []*pb.Stage) (faults api.Faults) {
+func checkStages(list string, stages []*pb.Stage) (faults jobspec.Faults) {
 	for i, stage := range stages {
 		at := fmt.Sprintf("%s[%d]", list, i)
 		faults = append(faults, checkQuery(at+".sql", stage.GetSql())...)
@@ -64,7 +64,7 @@ func checkStages(list string, stages []*pb.Stage) (faults api.Faults) {
 	return faults
 }
 
-func checkQuery(field, query string) api.Faults {
+func checkQuery(field, query string) jobspec.Faults {
 	if query == "" {
 		return nil
 	}
@@ -73,7 +73,7 @@ func checkQuery(field, query string) api.Faults {
 		if found := f.pattern.FindStringIndex(query); found != nil {
 			line := 1 + strings.Count(query[:found[0]], "\n")
 			problem := fmt.Sprintf("has %s in line %d, which would be stored with the job", f.name, line)
-			return api.Faults{{Path: field, Problem: problem, Meant: f.advice}}
+			return jobspec.Faults{{Path: field, Problem: problem, Meant: f.advice}}
 		}
 	}
 	return nil

@@ -3,8 +3,8 @@ package view
 import (
 	"regexp"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // unknownSyntax matches DuckDB's errors for the stream syntax of other engines.
@@ -44,7 +44,7 @@ func dialectHint(message string, spec *pb.JobSpec) string {
 	if spec.GetSource().GetKafka() != nil && matches(missingEnvelope, message) {
 		return "the first stage has the columns kafka_key, kafka_headers, kafka_time, kafka_topic, kafka_partition and kafka_offset"
 	}
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		for _, row := range dialectHints {
 			if matches(row.failure, message) && matches("(?i)"+row.query, stage.GetSql()) {
 				return row.hint

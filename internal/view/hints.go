@@ -7,8 +7,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 var (
@@ -29,18 +29,18 @@ var (
 // CommandHint describes a likely mistake in the command of one of the job's stages, such as a pipe
 // without --shell. It returns "" if it finds no mistake.
 func CommandHint(spec *pb.JobSpec) string {
-	for _, stage := range api.Stages(spec) {
+	for _, stage := range jobspec.Stages(spec) {
 		line := stage.GetCommand()
-		if hint := runsHint(line, api.RunsOf(spec, stage)); hint != "" {
+		if hint := runsHint(line, jobspec.RunsOf(spec, stage)); hint != "" {
 			return hint
 		}
 		if spec.GetFollow() != nil && len(stage.GetCommandOptions().GetOkExit()) == 0 && endsWithGrep.MatchString(line) {
 			return "grep exits with 1 if nothing in a batch matches, which makes its records bad: add --ok-exit 0,1"
 		}
-		if api.HasShell(stage.GetCommandOptions()) {
+		if jobspec.HasShell(stage.GetCommandOptions()) {
 			continue
 		}
-		words, _ := api.SplitCommand(line)
+		words, _ := jobspec.SplitCommand(line)
 		unquoted := strings.Fields(line)
 		for _, word := range words {
 			if shellSyntax.MatchString(word) && slices.Contains(unquoted, word) || strings.HasPrefix(word, "$MILLRACE_") {
@@ -52,11 +52,11 @@ func CommandHint(spec *pb.JobSpec) string {
 }
 
 // runsHint describes a likely mistake about placeholders, or about how often a command runs.
-func runsHint(line string, runs api.Runs) string {
+func runsHint(line string, runs jobspec.Runs) string {
 	switch {
-	case runs == api.RunsPerBatch && readsOneLine.MatchString(line):
+	case runs == jobspec.RunsPerBatch && readsOneLine.MatchString(line):
 		return "read takes only the first line of each file or batch: to run a program for each line, use --each-line, with {} for the line"
-	case runs == api.RunsPerBatch:
+	case runs == jobspec.RunsPerBatch:
 	case ownBraces.MatchString(line):
 		return "{} is replaced before the program starts, and standard input is empty: write {{}} for braces that the program should get"
 	case unsupported.MatchString(line):
@@ -75,10 +75,10 @@ func FailureHint(f *pb.Failure, spec *pb.JobSpec) string {
 	switch status, mistake := f.GetExitStatus(), CommandHint(spec); {
 	case status > 0 && mistake != "":
 		return mistake
-	case api.HasRuns(spec, api.RunsPerRecord):
+	case jobspec.HasRuns(spec, jobspec.RunsPerRecord):
 	case status == 1 && f.GetDetail() == "" && strings.Contains(f.GetMessage(), "the command "):
 		return "if status 1 is not an error, as with grep when nothing matches, add --ok-exit 0,1"
-	case status > 0 && usageError.MatchString(f.GetDetail()) && !api.HasRuns(spec, api.RunsPerFile):
+	case status > 0 && usageError.MatchString(f.GetDetail()) && !jobspec.HasRuns(spec, jobspec.RunsPerFile):
 		return "check the program's arguments: it gets the file on standard input; for its path, write {}"
 	case strings.Contains(f.GetMessage(), " crashed a worker "):
 		return "that worker's log has the details; in a query, look for very deep JSON and deeply nested expressions"

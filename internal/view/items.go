@@ -5,13 +5,13 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // Items returns a job's progress in the user's units, such as "3 of 8 files" or "1,000 records".
 func Items(stats *pb.JobStats) string {
-	items := cmp.Or(stats.GetItems(), &pb.Items{Unit: api.UnitRecord, Done: stats.GetCounters().GetRecordsIn()})
+	items := cmp.Or(stats.GetItems(), &pb.Items{Unit: protocol.UnitRecord, Done: stats.GetCounters().GetRecordsIn()})
 	unit := Plain(items.GetUnit())
 	if items.GetTotal() > items.GetDone() {
 		return Grouped(items.GetDone()) + " of " + Count(items.GetTotal(), unit, unit+"s")
@@ -21,7 +21,7 @@ func Items(stats *pb.JobStats) string {
 
 // inputDone returns Items, and the size of the input if it matters.
 func inputDone(stats *pb.JobStats) string {
-	if stats.GetItems().GetUnit() == api.UnitRun {
+	if stats.GetItems().GetUnit() == protocol.UnitRun {
 		return Items(stats)
 	}
 	return Items(stats) + ", " + Size(stats.GetCounters().GetBytesIn())

@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // JobState returns a job's state as one word: "uploading", "paused", or the short name of a pb.JobState.
@@ -23,7 +24,7 @@ func JobState(job *pb.Job) string {
 	if job.GetPaused() && !api.Ended(job.GetState()) {
 		return "paused"
 	}
-	return api.ShortName(job.GetState())
+	return jobspec.ShortName(job.GetState())
 }
 
 // JobTable returns a table with one row for each job. Submission times are shown relative to now, such

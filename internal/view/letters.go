@@ -7,8 +7,8 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // LetterGroups groups a job's dead letters by their errors. The zero value is empty.
@@ -32,7 +32,7 @@ type letterGroup struct {
 // in order.
 func (l *LetterGroups) Add(letter *pb.DeadLetter) {
 	l.letters++
-	fingerprint := api.Fingerprint(letter.GetFailure())
+	fingerprint := protocol.Fingerprint(letter.GetFailure())
 	g := l.byFingerprint[fingerprint]
 	if g == nil {
 		line, _, _ := strings.Cut(letter.GetFailure().GetMessage(), "\n")
@@ -91,13 +91,13 @@ func Letter(letter *pb.DeadLetter) string {
 		size += ", truncated"
 	}
 	labelled(&b, "record", size)
-	fmt.Fprintf(&b, "%s\n", Indent(PlainLines(string(api.LetterRecord(letter))), "  | "))
+	fmt.Fprintf(&b, "%s\n", Indent(PlainLines(string(protocol.LetterRecord(letter))), "  | "))
 	return b.String()
 }
 
 // IsTruncated reports whether a dead letter has only the start of its record.
 func IsTruncated(letter *pb.DeadLetter) bool {
-	return int64(len(api.LetterRecord(letter))) < letter.GetRecordBytes()
+	return int64(len(protocol.LetterRecord(letter))) < letter.GetRecordBytes()
 }
 
 // LettersHint suggests the command that lists a job's dead letters. If the dead letters were dropped,

@@ -10,11 +10,14 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Plan returns a job's execution plan as text. If the job has not ended, the text also says how batches
 // are sized and why the job waits.
-func Plan(explained *pb.ExplainJobResponse, job *pb.Job) string {
+func Plan(explained *workpb.ExplainJobResponse, job *pb.Job) string {
 	var b strings.Builder
 	if explained.GetPlan() != nil {
 		writePlan(&b, explained)
@@ -43,10 +46,10 @@ func writeSentences(to io.Writer, heading string, sentences []string) {
 
 // extraNotes returns a job's notes without duplicates. It also omits each note that equals a stage's
 // Reason, because the printed plan already shows that text.
-func extraNotes(notes []string, plan *pb.Plan) []string {
+func extraNotes(notes []string, plan *workpb.Plan) []string {
 	var extra []string
 	for _, note := range notes {
-		inPlan := slices.ContainsFunc(plan.GetStages(), func(s *pb.StagePlan) bool { return s.GetReason() == note })
+		inPlan := slices.ContainsFunc(plan.GetStages(), func(s *workpb.StagePlan) bool { return s.GetReason() == note })
 		if !inPlan && !slices.Contains(extra, note) {
 			extra = append(extra, note)
 		}
@@ -54,7 +57,7 @@ func extraNotes(notes []string, plan *pb.Plan) []string {
 	return extra
 }
 
-func writePlan(to io.Writer, explained *pb.ExplainJobResponse) {
+func writePlan(to io.Writer, explained *workpb.ExplainJobResponse) {
 	plan := explained.GetPlan()
 	writeSource(to, plan, explained.GetFragments())
 	chain := isChain(plan)
@@ -70,14 +73,14 @@ func writePlan(to io.Writer, explained *pb.ExplainJobResponse) {
 		}
 		writeSteps(to, stage)
 	}
-	fmt.Fprintf(to, "result: %s\n", cmp.Or(api.ShortName(plan.GetResultFormat()), "in the last stage's format"))
+	fmt.Fprintf(to, "result: %s\n", cmp.Or(jobspec.ShortName(plan.GetResultFormat()), "in the last stage's format"))
 	writeColumns(to, plan.GetResultColumns())
 }
 
 // writeSource describes the job's main input. It writes nothing if the plan has stages and none of them
 // reads that input. The parameter fragments is the total number of input files, including the files of
 // tables.
-func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
+func writeSource(to io.Writer, plan *workpb.Plan, fragments int64) {
 	read := len(plan.GetStages()) == 0
 	if len(plan.GetScans()) > 0 {
 		fragments = int64(plan.GetScans()[0].GetCount())
@@ -103,8 +106,8 @@ func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
 
 // streamLine describes a stream by its format and the names of its inputs. If the stream has more inputs
 // than len(listed), the line ends with "and N more".
-func streamLine(plan *pb.Plan, listed []*pb.Fragment, total int64) string {
-	line, before := api.ShortName(plan.GetFormat()), " from "
+func streamLine(plan *workpb.Plan, listed []*workpb.Fragment, total int64) string {
+	line, before := jobspec.ShortName(plan.GetFormat()), " from "
 	for _, input := range listed {
 		if input.GetName() != "" {
 			line, before = line+before+Plain(input.GetName()), ", "
@@ -119,7 +122,7 @@ func streamLine(plan *pb.Plan, listed []*pb.Fragment, total int64) string {
 // maxColumns limits how many columns writeColumns lists by name.
 const maxColumns = 50
 
-func writeColumns(to io.Writer, columns []*pb.Column) {
+func writeColumns(to io.Writer, columns []*workpb.Column) {
 	if len(columns) == 0 {
 		return
 	}
@@ -135,9 +138,9 @@ func writeColumns(to io.Writer, columns []*pb.Column) {
 
 // writeChainInput describes the input of a stage in a linear plan (see isChain). The text follows the
 // heading "stage N:". If the planner gave a reason for the stage, a second line shows that reason.
-func writeChainInput(to io.Writer, stage *pb.StagePlan) {
+func writeChainInput(to io.Writer, stage *workpb.StagePlan) {
 	input := "reads the source, " + cutLine(stage.GetCut())
-	if stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT {
+	if stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT {
 		input = "collects all outputs of the previous stage in one batch"
 	}
 	fmt.Fprintf(to, " %s\n", input)
@@ -148,7 +151,7 @@ func writeChainInput(to io.Writer, stage *pb.StagePlan) {
 
 // writeReads lists the tables that a stage reads and their origins, such as "users is from stage 2". The
 // text follows the heading "stage N:". Linear plans use writeChainInput instead.
-func writeReads(to io.Writer, stage *pb.StagePlan) {
+func writeReads(to io.Writer, stage *workpb.StagePlan) {
 	var names []string
 	if table := stage.GetScan().GetTable(); table != nil {
 		names = append(names, "batch is a part of table "+Plain(table.GetName()))
@@ -163,14 +166,14 @@ func writeReads(to io.Writer, stage *pb.StagePlan) {
 	fmt.Fprintln(to, strings.TrimRight(" "+strings.Join(names, ", "), " "))
 }
 
-func writeSteps(to io.Writer, stage *pb.StagePlan) {
+func writeSteps(to io.Writer, stage *workpb.StagePlan) {
 	for _, step := range stage.GetSteps() {
 		writeStep(to, "step", step)
 	}
 	if stage.GetCombine() != nil {
 		writeStep(to, "merges adjacent outputs with", stage.GetCombine())
 	}
-	isVersion := func(name string) bool { return name == api.PlanVersion }
+	isVersion := func(name string) bool { return name == protocol.PlanVersion }
 	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), isVersion); len(needs) > 0 {
 		fmt.Fprintf(to, "  needs: %s\n", Plain(strings.Join(needs, ", ")))
 	}
@@ -186,19 +189,19 @@ func nameSuffix(name string) string {
 }
 
 // cutLine describes how a stage's input is split into batches.
-func cutLine(cut *pb.Cut) string {
+func cutLine(cut *workpb.Cut) string {
 	if cut.GetSerial() {
 		return "continuously, on one worker"
 	}
 	var line string
 	switch cut.GetRule() {
-	case pb.CutRule_CUT_RULE_ONE:
+	case workpb.CutRule_CUT_RULE_ONE:
 		return "in one batch"
-	case pb.CutRule_CUT_RULE_BATCHES:
+	case workpb.CutRule_CUT_RULE_BATCHES:
 		line = "in " + Count(cut.GetSize(), "batch", "batches")
-	case pb.CutRule_CUT_RULE_RECORDS:
+	case workpb.CutRule_CUT_RULE_RECORDS:
 		line = "in batches of " + Count(cut.GetSize(), "record", "records")
-	case pb.CutRule_CUT_RULE_BYTES:
+	case workpb.CutRule_CUT_RULE_BYTES:
 		line = "in batches of about " + Size(cut.GetSize())
 	default:
 		line = "in batches sized by measured speed"
@@ -212,19 +215,19 @@ func cutLine(cut *pb.Cut) string {
 	return line
 }
 
-func writeStep(to io.Writer, what string, step *pb.Step) {
+func writeStep(to io.Writer, what string, step *workpb.Step) {
 	switch p := step.GetProcessor().(type) {
-	case *pb.Step_Sql:
+	case *workpb.Step_Sql:
 		fmt.Fprintf(to, "  %s: sql\n%s\n", what, Indent(p.Sql.GetQuery(), "    "))
-	case *pb.Step_Command:
+	case *workpb.Step_Command:
 		fmt.Fprintf(to, "  %s: command %s\n", what, strings.ReplaceAll(commandLine(p.Command), "\n", "\n    "))
-	case *pb.Step_Python:
+	case *workpb.Step_Python:
 		each := "record"
 		if p.Python.GetOptions().GetBatches() {
 			each = "batch"
 		}
 		fmt.Fprintf(to, "  %s: python %s, for each %s\n", what, Plain(p.Python.GetFunction()), each)
-	case *pb.Step_Stream:
+	case *workpb.Step_Stream:
 		for _, s := range slices.Concat(p.Stream.GetRows(), p.Stream.GetPartial()) {
 			writeStep(to, what, s)
 		}
@@ -237,36 +240,36 @@ func writeStep(to io.Writer, what string, step *pb.Step) {
 		for _, s := range p.Stream.GetMerge() {
 			writeStep(to, "makes results with", s)
 		}
-	case *pb.Step_Repeat:
+	case *workpb.Step_Repeat:
 		fmt.Fprintf(to, "  %s: repeat stages %d to %d, with stage %d in place of stage %d\n", what,
 			p.Repeat.GetFirst(), p.Repeat.GetLast(), p.Repeat.GetAfter(), p.Repeat.GetBefore())
-	case *pb.Step_Unite:
+	case *workpb.Step_Unite:
 		fmt.Fprintf(to, "  %s: unite the columns of the results\n", what)
-	case *pb.Step_Read:
+	case *workpb.Step_Read:
 		fmt.Fprintf(to, "  %s: read the text as records\n", what)
-	case *pb.Step_Function:
-		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, Plain(p.Function.GetName()), api.ShortName(p.Function.GetPhase()))
-	case *pb.Step_Pair:
+	case *workpb.Step_Function:
+		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, Plain(p.Function.GetName()), jobspec.ShortName(p.Function.GetPhase()))
+	case *workpb.Step_Pair:
 		if p.Pair.GetJoin() {
 			fmt.Fprintf(to, "  %s: join keys and values to lines\n", what)
 		} else {
 			fmt.Fprintf(to, "  %s: split each line at its first tab\n", what)
 		}
-	case *pb.Step_Encode:
+	case *workpb.Step_Encode:
 		each := ""
 		if columns := p.Encode.GetPartitionBy(); len(columns) > 0 {
 			each = ", one file for each " + Plain(strings.Join(columns, ", "))
 		}
-		fmt.Fprintf(to, "  %s: write %s%s\n", what, api.ShortName(p.Encode.GetFormat()), each)
+		fmt.Fprintf(to, "  %s: write %s%s\n", what, jobspec.ShortName(p.Encode.GetFormat()), each)
 	}
 }
 
 // commandLine returns a program and its arguments, quoted as for a shell.
-func commandLine(c *pb.CommandStep) string {
+func commandLine(c *workpb.CommandStep) string {
 	words := make([]string, len(c.GetArgv()))
 	for i, word := range c.GetArgv() {
 		words[i] = word
-		if split, err := api.SplitCommand(word); err != nil || len(split) != 1 || split[0] != word {
+		if split, err := jobspec.SplitCommand(word); err != nil || len(split) != 1 || split[0] != word {
 			words[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
 		}
 	}

@@ -6,8 +6,9 @@ import (
 
 	"google.golang.org/protobuf/encoding/prototext"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestPlanText(t *testing.T) {
@@ -84,7 +85,7 @@ result: in the last stage's format
 `},
 	} {
 		t.Run(name, func(t *testing.T) {
-			explained := &pb.ExplainJobResponse{}
+			explained := &workpb.ExplainJobResponse{}
 			if err := prototext.Unmarshal([]byte(c.explained), explained); err != nil {
 				t.Fatal(err)
 			}
@@ -100,8 +101,8 @@ func TestCommandLineIsTyped(t *testing.T) {
 	for _, argv := range [][]string{
 		{"wc", "-w"}, {"grep", "a b", ""}, {"sed", `s/'/"/`}, {"awk", `{print "$1\n"}`}, {"echo", "#1", "a\nb", `\`},
 	} {
-		line := commandLine(&pb.CommandStep{Argv: argv})
-		if words, err := api.SplitCommand(line); err != nil || !slices.Equal(words, argv) {
+		line := commandLine(&workpb.CommandStep{Argv: argv})
+		if words, err := jobspec.SplitCommand(line); err != nil || !slices.Equal(words, argv) {
 			t.Errorf("%q is shown as %s, which is %q (%v)", argv, line, words, err)
 		}
 	}

@@ -6,24 +6,24 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // isChain reports whether a plan is linear: each stage reads only the job's input or the previous stage.
 // Other plans are drawn as a tree.
-func isChain(plan *pb.Plan) bool {
-	return !slices.ContainsFunc(plan.GetStages(), func(s *pb.StagePlan) bool {
+func isChain(plan *workpb.Plan) bool {
+	return !slices.ContainsFunc(plan.GetStages(), func(s *workpb.StagePlan) bool {
 		return len(s.GetReads()) > 0 || s.GetScan().GetTable() != nil || len(wholeTables(s)) > 0
 	})
 }
 
 // wholeTables returns the tables that every batch of the stage reads in full. It includes tables that
 // come from files, and omits those from earlier stages.
-func wholeTables(stage *pb.StagePlan) (tables []*pb.Table) {
+func wholeTables(stage *workpb.StagePlan) (tables []*workpb.Table) {
 	for _, step := range stage.GetSteps() {
 		for _, t := range step.GetSql().GetTables() {
-			listed := slices.ContainsFunc(tables, func(other *pb.Table) bool { return other.GetName() == t.GetName() })
+			listed := slices.ContainsFunc(tables, func(other *workpb.Table) bool { return other.GetName() == t.GetName() })
 			if !t.GetOfStages() && !listed {
 				tables = append(tables, t)
 			}
@@ -32,16 +32,18 @@ func wholeTables(stage *pb.StagePlan) (tables []*pb.Table) {
 	return tables
 }
 
-func scans(stage *pb.StagePlan) bool { return stage.GetInput() <= pb.StageInput_STAGE_INPUT_SOURCE }
+func scans(stage *workpb.StagePlan) bool {
+	return stage.GetInput() <= workpb.StageInput_STAGE_INPUT_SOURCE
+}
 
-func isOneBatch(stage *pb.StagePlan) bool {
-	return stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT || stage.GetCut().GetRule() == pb.CutRule_CUT_RULE_ONE
+func isOneBatch(stage *workpb.StagePlan) bool {
+	return stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT || stage.GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE
 }
 
 // tree draws a plan as a tree. The last stage is the root, and the input files are the leaves.
 type tree struct {
 	to    io.Writer
-	plan  *pb.Plan
+	plan  *workpb.Plan
 	drawn map[int]bool // the numbers of the stages that are already drawn
 }
 
@@ -54,7 +56,7 @@ type branch struct {
 
 // writeTree draws a plan as a tree, and describes each stage once. If nothing reads a stage's output,
 // that stage becomes the root of its own tree.
-func writeTree(to io.Writer, plan *pb.Plan) {
+func writeTree(to io.Writer, plan *workpb.Plan) {
 	t := tree{to, plan, map[int]bool{}}
 	fmt.Fprintln(to, "plan:")
 	for n := len(plan.GetStages()); n > 0; n-- {
@@ -92,7 +94,7 @@ func (t tree) draw(n int, firstPrefix, indent string) {
 }
 
 // batchesLine says how a stage's work is divided into batches.
-func batchesLine(stage *pb.StagePlan) string {
+func batchesLine(stage *workpb.StagePlan) string {
 	switch {
 	case repeatOf(stage) != nil:
 		return fmt.Sprintf("repeats the stages from %d on", repeatOf(stage).GetFirst())
@@ -100,13 +102,13 @@ func batchesLine(stage *pb.StagePlan) string {
 		return "plans the later stages when its inputs are done"
 	case isOneBatch(stage):
 		return "in one batch"
-	case scans(stage) || stage.GetInput() == pb.StageInput_STAGE_INPUT_RECORDS || stage.GetCut().GetRule() == pb.CutRule_CUT_RULE_BATCHES:
+	case scans(stage) || stage.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS || stage.GetCut().GetRule() == workpb.CutRule_CUT_RULE_BATCHES:
 		return cutLine(stage.GetCut())
 	}
 	return "in batches by size, of " + Count(int64(stage.GetPartitions()), "partition", "partitions")
 }
 
-func (t tree) branches(n int, stage *pb.StagePlan) (branches []branch) {
+func (t tree) branches(n int, stage *workpb.StagePlan) (branches []branch) {
 	scanned, whole := "split", "read whole by each batch"
 	if isOneBatch(stage) {
 		scanned, whole = "read whole", "read whole"
@@ -115,7 +117,7 @@ func (t tree) branches(n int, stage *pb.StagePlan) (branches []branch) {
 	if scans(stage) {
 		branches = append(branches, branch{how: scanned, files: t.scanLine(stage.GetScan())})
 	} else if len(reads) == 0 && n > 1 {
-		reads = []*pb.Read{{Stages: []uint32{uint32(n - 1)}}}
+		reads = []*workpb.Read{{Stages: []uint32{uint32(n - 1)}}}
 	}
 	for _, read := range reads {
 		for _, from := range read.GetStages() {
@@ -146,7 +148,7 @@ func (t tree) producer(inputStage, readerStage int) int {
 
 // repeatOf returns the stage's last step if it is a RepeatStep, which runs earlier stages in a loop.
 // Otherwise it returns nil.
-func repeatOf(stage *pb.StagePlan) *pb.RepeatStep {
+func repeatOf(stage *workpb.StagePlan) *workpb.RepeatStep {
 	if steps := stage.GetSteps(); len(steps) > 0 {
 		return steps[len(steps)-1].GetRepeat()
 	}
@@ -155,7 +157,7 @@ func repeatOf(stage *pb.StagePlan) *pb.RepeatStep {
 
 // scanLine describes the files that a stage reads: the job's input, or one of its tables. The
 // coordinator truncates a plan's list of files, so a table's size may be a lower bound, or missing.
-func (t tree) scanLine(scan *pb.Scan) string {
+func (t tree) scanLine(scan *workpb.Scan) string {
 	table := scan.GetTable()
 	if table == nil {
 		return sourceName(t.plan)
@@ -168,7 +170,7 @@ func (t tree) scanLine(scan *pb.Scan) string {
 
 // sourceName returns the label for the job's main input. If the job names no input files, one of its
 // tables serves as the main input, and the label names that table.
-func sourceName(plan *pb.Plan) string {
+func sourceName(plan *workpb.Plan) string {
 	if plan.GetTable().GetName() == "" {
 		return "the source"
 	}
@@ -177,7 +179,7 @@ func sourceName(plan *pb.Plan) string {
 
 // filesLine describes a set of files by their number, size and format. The parameter sample may list
 // only some of the files. The size then starts with "at least", or is left out if the list is empty.
-func filesLine(plan *pb.Plan, sample []*pb.Fragment, total int64) string {
+func filesLine(plan *workpb.Plan, sample []*workpb.Fragment, total int64) string {
 	line := Count(total, "file", "files") + ", "
 	var bytes int64
 	for _, fragment := range sample {
@@ -188,7 +190,7 @@ func filesLine(plan *pb.Plan, sample []*pb.Fragment, total int64) string {
 	} else if len(sample) > 0 {
 		line += "at least " + Size(bytes) + ", "
 	}
-	line += api.ShortName(plan.GetFormat())
+	line += jobspec.ShortName(plan.GetFormat())
 	if csv := plan.GetCsv(); csv != nil {
 		line += fmt.Sprintf(" (delimiter %q, quote %q, header %t)", csv.GetDelimiter(), csv.GetQuote(), csv.GetHeader())
 	}
@@ -197,21 +199,21 @@ func filesLine(plan *pb.Plan, sample []*pb.Fragment, total int64) string {
 
 // exchangeName says how a stage's batches receive the records of an earlier stage. Examples are "hash
 // exchange" and "broadcast".
-func exchangeName(read *pb.Read, stage *pb.StagePlan) string {
+func exchangeName(read *workpb.Read, stage *workpb.StagePlan) string {
 	key := ""
 	if read.GetKey() != "" {
 		key = " on " + Plain(read.GetKey())
 	}
 	switch mode := read.GetMode(); {
-	case mode == pb.ReadMode_READ_MODE_HASH && read.GetMaySplit():
+	case mode == workpb.ReadMode_READ_MODE_HASH && read.GetMaySplit():
 		return "hash exchange" + key + " (splits frequent keys)"
-	case mode == pb.ReadMode_READ_MODE_HASH:
+	case mode == workpb.ReadMode_READ_MODE_HASH:
 		return "hash exchange" + key
-	case mode == pb.ReadMode_READ_MODE_RANGE:
+	case mode == workpb.ReadMode_READ_MODE_RANGE:
 		return "range exchange" + key
 	case isOneBatch(stage):
 		return "collect"
-	case mode == pb.ReadMode_READ_MODE_FORWARD:
+	case mode == workpb.ReadMode_READ_MODE_FORWARD:
 		return "forward"
 	}
 	return "broadcast"

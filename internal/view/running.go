@@ -6,8 +6,8 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // RunningTable lists the batches that workers are running.
@@ -17,7 +17,7 @@ func RunningTable(running []*pb.RunningBatch) *Table {
 		{Title: "AGE", Right: true}, {Title: "USUAL", Right: true}, {Title: "LEFT", Right: true, Optional: 1}, {Title: "RECORDS", Right: true, Optional: 5}, {Title: "READS"},
 	}}
 	for _, b := range running {
-		what := api.ShortName(b.GetKind())
+		what := jobspec.ShortName(b.GetKind())
 		if b.GetWaiting() {
 			what = "waits"
 		}

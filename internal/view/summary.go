@@ -8,8 +8,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // Summary returns the lines to print after a job has ended. The first lines are the job's notes about
@@ -19,7 +20,7 @@ func Summary(summary *pb.Summary) string {
 	var b strings.Builder
 	job, stats := summary.GetJob(), summary.GetJob().GetStats()
 	for _, note := range Warnings(job) {
-		if strings.HasPrefix(note, api.RestartNotePrefix) {
+		if strings.HasPrefix(note, protocol.RestartNotePrefix) {
 			note = "millrace: the job " + note
 		}
 		fmt.Fprintln(&b, Plain(note))
@@ -27,12 +28,12 @@ func Summary(summary *pb.Summary) string {
 	b.WriteString(slowSummary(job))
 	if saved := summary.GetOutput(); saved.GetFiles() > 0 {
 		fmt.Fprintf(&b, "wrote %s (%s) to %s\n", Count(saved.GetFiles(), "file", "files"), Size(saved.GetBytes()), Plain(saved.GetPath()))
-	} else if strings.HasPrefix(saved.GetPath(), api.TablePrefix) {
+	} else if strings.HasPrefix(saved.GetPath(), jobspec.TablePrefix) {
 		fmt.Fprintf(&b, "wrote %s to %s\n", Count(stats.GetCounters().GetRecordsOut(), "row", "rows"), Plain(saved.GetPath()))
 	} else if saved != nil {
 		fmt.Fprintf(&b, "wrote %s to %s\n", Size(saved.GetBytes()), Plain(saved.GetPath()))
 	}
-	fmt.Fprintf(&b, "%s in %s", api.ShortName(job.GetState()), Duration(summary.GetWallTime().AsDuration().Round(time.Millisecond)))
+	fmt.Fprintf(&b, "%s in %s", jobspec.ShortName(job.GetState()), Duration(summary.GetWallTime().AsDuration().Round(time.Millisecond)))
 	if stats.GetBatchesDone() > 0 || stats.GetRetries() > 0 {
 		fmt.Fprintf(&b, ": %s", inputDone(stats))
 		if stats.GetRetries() > 0 || repeated(stats) == "" { // a repeated call is no retry of a batch
@@ -53,7 +54,7 @@ func RetrySummary(summary *pb.Summary) string {
 	switch {
 	case retry.GetSucceeded() == 0:
 		return text
-	case retry.GetWhole() && !strings.HasPrefix(retry.GetFolder(), api.TablePrefix):
+	case retry.GetWhole() && !strings.HasPrefix(retry.GetFolder(), jobspec.TablePrefix):
 		return text + "; the whole result is in " + Plain(retry.GetFolder()) + ": use it in place of the earlier output"
 	case retry.GetFolder() != "":
 		return text + "; their output is in " + Plain(retry.GetFolder())
@@ -80,7 +81,7 @@ func WithoutDurations(text string) string { return durations.ReplaceAllString(te
 // Warnings returns the job's notes that the user sees without asking for the plan.
 func Warnings(job *pb.Job) (warnings []string) {
 	for _, note := range job.GetNotes() {
-		for _, prefix := range []string{api.RestartNotePrefix, api.SkipNotePrefix, api.GuessNotePrefix, api.UniteNotePrefix, api.ChangeNotePrefix, api.BroadcastNotePrefix} {
+		for _, prefix := range []string{protocol.RestartNotePrefix, protocol.SkipNotePrefix, protocol.GuessNotePrefix, protocol.UniteNotePrefix, protocol.ChangeNotePrefix, protocol.BroadcastNotePrefix} {
 			if strings.HasPrefix(note, prefix) {
 				warnings = append(warnings, note)
 				break
@@ -88,7 +89,7 @@ func Warnings(job *pb.Job) (warnings []string) {
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(job.GetStats().GetCounters().GetCustom())) {
-		if strings.HasPrefix(name, api.BroadcastNotePrefix) {
+		if strings.HasPrefix(name, protocol.BroadcastNotePrefix) {
 			warnings = append(warnings, name)
 		}
 	}

@@ -7,8 +7,8 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // WorkerTable returns a table with one row for each worker.
@@ -21,7 +21,7 @@ func WorkerTable(workers []*pb.Worker) *Table {
 		{Title: "LABELS", Optional: 3}, {Title: "VERSION", Optional: 7}, {Title: "WHY", Optional: 1},
 	}}
 	for _, w := range workers {
-		t.Add(w.GetName(), api.ShortName(w.GetState()),
+		t.Add(w.GetName(), jobspec.ShortName(w.GetState()),
 			number(w.GetSlots()), unlessZero(w.GetGpus()), number(w.GetRunning()), number(w.GetWaiting()),
 			Grouped(w.GetDone()), Grouped(w.GetFailed()), unlessZero(w.GetCrashes()),
 			until(w), w.GetZone(), Labels(w.GetLabels()), w.GetVersion(), w.GetReason())

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/web/page"
 )
@@ -25,7 +26,7 @@ const (
 	// A log can only be read from its start, and each page is an object in the store.
 	maxLogPages, maxLogBytes = 200, 2 << 20
 	// maxCachedJobs limits the jobs whose content is in memory.
-	maxCachedJobs = 2 * api.MaxQuestions
+	maxCachedJobs = 2 * protocol.MaxQuestions
 )
 
 // Cluster is the Source for a coordinator. It has the rights of its client.

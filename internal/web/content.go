@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/view"
 	"github.com/millrace/millrace/internal/web/page"
@@ -85,9 +86,9 @@ func (l *letters) update(ctx context.Context, client *api.Client, job *pb.Job) {
 		}
 		letter = withoutOwnKeys(letter)
 		if text := letter.GetRecord(); text != "" {
-			api.SetLetterRecord(letter, []byte(api.Clip(text, maxRecordBytes)))
+			protocol.SetLetterRecord(letter, []byte(protocol.Clip(text, maxRecordBytes)))
 		} else if binary := letter.GetBinaryRecord(); len(binary) > maxRecordBytes {
-			api.SetLetterRecord(letter, slices.Clone(binary[:maxRecordBytes]))
+			protocol.SetLetterRecord(letter, slices.Clone(binary[:maxRecordBytes]))
 		}
 		if next.first = append(next.first, letter); len(next.first) == maxLetters {
 			break

@@ -9,8 +9,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 const (
@@ -106,7 +106,7 @@ func (p *poller) refresh(first *question, others []*question) {
 func oldestFirst(a, b *question) int { return a.answered.Compare(b.answered) }
 
 func fit(a, b *pb.InspectRequest) bool {
-	return max(len(a.Jobs)+len(b.Jobs), len(a.JobLists)+len(b.JobLists), len(a.WorkerLists)+len(b.WorkerLists)) <= api.MaxQuestions
+	return max(len(a.Jobs)+len(b.Jobs), len(a.JobLists)+len(b.JobLists), len(a.WorkerLists)+len(b.WorkerLists)) <= protocol.MaxQuestions
 }
 
 // take removes a list's first n elements, and returns them.

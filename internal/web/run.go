@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/web/page"
 )
@@ -157,9 +158,9 @@ func (r *Run) act(ctx context.Context, a action, name string) error {
 	defer r.mu.Unlock()
 	switch {
 	case !a.inRun:
-		return api.Errorf(api.Conflict, "%s works only on a cluster", a.verb)
+		return rpc.Errorf(api.Conflict, "%s works only on a cluster", a.verb)
 	case r.client == nil:
-		return api.Errorf(api.Conflict, "the job has ended")
+		return rpc.Errorf(api.Conflict, "the job has ended")
 	}
 	_, err := a.call(ctx, r.client, name)
 	return err

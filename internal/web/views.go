@@ -11,6 +11,9 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/web/page"
 )
 
@@ -30,7 +33,7 @@ func (s *Site) show(build func(*http.Request) (page.View, *pb.Overview, error)) 
 const maxParameterBytes = 200
 
 func parameter(text string) string {
-	return api.Clip(strings.ToValidUTF8(strings.TrimSpace(text), "?"), maxParameterBytes)
+	return protocol.Clip(strings.ToValidUTF8(strings.TrimSpace(text), "?"), maxParameterBytes)
 }
 
 // filterOf reads the filter in an address. Invalid values select everything.
@@ -42,7 +45,7 @@ func filterOf(r *http.Request) page.Filter {
 
 func (s *Site) home(r *http.Request) (page.View, *pb.Overview, error) {
 	f := filterOf(r)
-	state, _ := api.ParseEnum(pb.JobState(0).Descriptor(), f.State)
+	state, _ := jobspec.ParseEnum(pb.JobState(0).Descriptor(), f.State)
 	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{JobLists: []*pb.ListJobsRequest{
 		{Limit: page.Rows, Search: f.Search, Live: true},
 		{Limit: page.Rows, Search: f.Search, Ended: true, State: pb.JobState(state), Skip: uint32(f.Skip)},
@@ -55,7 +58,7 @@ func (s *Site) home(r *http.Request) (page.View, *pb.Overview, error) {
 
 func (s *Site) cluster(r *http.Request) (page.View, *pb.Overview, error) {
 	f := filterOf(r)
-	state, _ := api.ParseEnum(pb.WorkerState(0).Descriptor(), f.State)
+	state, _ := jobspec.ParseEnum(pb.WorkerState(0).Descriptor(), f.State)
 	got, err := s.poller.ask(r.Context(), &pb.InspectRequest{WorkerLists: []*pb.WorkerFilter{{Search: f.Search, State: pb.WorkerState(state), Skip: uint32(f.Skip)}}})
 	if err != nil {
 		return nil, nil, err
@@ -88,7 +91,7 @@ func (s *Site) jobView(ctx context.Context, id string) (page.View, *pb.Overview,
 		return nil, nil, err
 	}
 	if got.Jobs[0].GetJob() == nil {
-		return nil, nil, api.Errorf(api.NotFound, "there is no job %s; millrace list shows the jobs that are kept", id)
+		return nil, nil, rpc.Errorf(api.NotFound, "there is no job %s; millrace list shows the jobs that are kept", id)
 	}
 	return s.source.job(ctx, got.Jobs[0]), got.Overview, nil
 }

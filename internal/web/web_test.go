@@ -12,6 +12,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/web/page"
 )
 
@@ -19,8 +21,8 @@ import (
 type echo struct{ calls, actions int }
 
 func (e *echo) inspect(_ context.Context, r *pb.InspectRequest) (*pb.InspectResponse, error) {
-	if e.calls++; len(r.Jobs) > api.MaxQuestions {
-		return nil, api.Errorf(api.Invalid, "too many questions")
+	if e.calls++; len(r.Jobs) > protocol.MaxQuestions {
+		return nil, rpc.Errorf(api.Invalid, "too many questions")
 	}
 	got := &pb.InspectResponse{Overview: &pb.Overview{}}
 	for _, id := range r.Jobs {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -177,7 +178,7 @@ func signalExecutor(signal syscall.Signal) func(*trialRun) error {
 			return err
 		}
 		defer client.Close()
-		running, err := client.Running(r.ctx, r.job)
+		running, err := rpc.Running(r.ctx, client, r.job)
 		if err != nil {
 			return err
 		}

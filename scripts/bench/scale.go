@@ -18,7 +18,9 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The default sizes for the benchmark named "scale". The flag -size multiplies the number of workers,
@@ -85,7 +87,7 @@ func (s *simulation) run(b *bench) error {
 	group.Go(func() error { return coord.Run(ctx) })
 	var measured bool
 	for i := range s.workers {
-		stream := &memoryStream{ctx: ctx, requests: make(chan *pb.SessionRequest, 64), responses: make(chan *pb.SessionResponse, 64)}
+		stream := &memoryStream{ctx: ctx, requests: make(chan *workpb.SessionRequest, 64), responses: make(chan *workpb.SessionResponse, 64)}
 		group.Go(func() error { return coord.WorkerService().Session(stream) })
 		group.Go(func() error { return s.work("w"+strconv.Itoa(i), stream) })
 	}
@@ -175,8 +177,8 @@ func (s *simulation) work(name string, stream *memoryStream) error {
 	heartbeats := time.NewTicker(time.Second)
 	defer heartbeats.Stop()
 	started, sequence := s.started, uint64(0)
-	request := &pb.SessionRequest{Attach: &pb.Attach{
-		Protocol: api.Protocol, Worker: name, Session: 1, Slots: slotsPerWorker, MemoryBytes: 1 << 30, Processors: []string{"function:nothing"},
+	request := &workpb.SessionRequest{Attach: &workpb.Attach{
+		Protocol: protocol.Version, Worker: name, Session: 1, Slots: slotsPerWorker, MemoryBytes: 1 << 30, Processors: []string{"function:nothing"},
 	}}
 	for {
 		if request != nil {
@@ -186,10 +188,10 @@ func (s *simulation) work(name string, stream *memoryStream) error {
 		}
 		select {
 		case <-started:
-			started, request = nil, &pb.SessionRequest{Credit: &pb.Credit{Leases: slotsPerWorker}}
+			started, request = nil, &workpb.SessionRequest{Credit: &workpb.Credit{Leases: slotsPerWorker}}
 		case <-heartbeats.C:
 			sequence++
-			request = &pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: sequence}}
+			request = &workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: sequence}}
 		case response := <-stream.responses:
 			if err := s.count(response.GetAcks()); err != nil {
 				return err
@@ -203,7 +205,7 @@ func (s *simulation) work(name string, stream *memoryStream) error {
 
 // count counts the outcomes that the coordinator has acknowledged, and closes s.finished after the last
 // one.
-func (s *simulation) count(acks []*pb.OutcomeAck) error {
+func (s *simulation) count(acks []*workpb.OutcomeAck) error {
 	for _, ack := range acks {
 		if ack.GetRefused() != "" {
 			return fmt.Errorf("the coordinator refused an outcome: %s", ack.GetRefused())
@@ -219,26 +221,26 @@ func (s *simulation) count(acks []*pb.OutcomeAck) error {
 var (
 	emptyElapsed  = durationpb.New(time.Millisecond)
 	emptyCounters = &pb.Counters{RecordsIn: 1}
-	emptyPlan     = &pb.Plan{
-		Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: batchesPerJob, Records: batchesPerJob}},
-		Stages: []*pb.StagePlan{{
-			Name: "nothing", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_BYTES,
-			Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: batchesPerJob},
+	emptyPlan     = &workpb.Plan{
+		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: batchesPerJob, Records: batchesPerJob}},
+		Stages: []*workpb.StagePlan{{
+			Name: "nothing", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
+			Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: batchesPerJob},
 		}},
 		ResultFormat:  pb.Format_FORMAT_LINES,
-		ResultColumns: []*pb.Column{{Name: "line", Type: "VARCHAR"}},
+		ResultColumns: []*workpb.Column{{Name: "line", Type: "VARCHAR"}},
 	}
 )
 
 // outcomes builds a worker's message that reports leases as done and asks for as many new ones. It
 // returns nil if leases is empty.
-func outcomes(leases []*pb.Lease) *pb.SessionRequest {
+func outcomes(leases []*workpb.Lease) *workpb.SessionRequest {
 	if len(leases) == 0 {
 		return nil
 	}
-	request := &pb.SessionRequest{Credit: &pb.Credit{Leases: uint32(len(leases))}}
+	request := &workpb.SessionRequest{Credit: &workpb.Credit{Leases: uint32(len(leases))}}
 	for _, l := range leases {
-		o := &pb.Outcome{
+		o := &workpb.Outcome{
 			Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(),
 			Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Elapsed: emptyElapsed, Counters: emptyCounters,
 		}
@@ -255,27 +257,27 @@ func outcomes(leases []*pb.Lease) *pb.SessionRequest {
 type memoryStream struct {
 	grpc.ServerStream
 	ctx       context.Context
-	requests  chan *pb.SessionRequest
-	responses chan *pb.SessionResponse
+	requests  chan *workpb.SessionRequest
+	responses chan *workpb.SessionResponse
 	in, out   []byte // reused buffers
 }
 
 func (m *memoryStream) Context() context.Context { return m.ctx }
 
-func (m *memoryStream) Recv() (_ *pb.SessionRequest, err error) {
+func (m *memoryStream) Recv() (_ *workpb.SessionRequest, err error) {
 	select {
 	case sent := <-m.requests:
 		if m.in, err = (proto.MarshalOptions{}).MarshalAppend(m.in[:0], sent); err != nil {
 			return nil, err
 		}
-		request := &pb.SessionRequest{}
+		request := &workpb.SessionRequest{}
 		return request, proto.Unmarshal(m.in, request)
 	case <-m.ctx.Done():
 		return nil, m.ctx.Err()
 	}
 }
 
-func (m *memoryStream) Send(response *pb.SessionResponse) (err error) {
+func (m *memoryStream) Send(response *workpb.SessionResponse) (err error) {
 	if m.out, err = (proto.MarshalOptions{}).MarshalAppend(m.out[:0], response); err != nil {
 		return err
 	}

@@ -14,6 +14,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/internal/gossip"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // startWithoutLog starts a cluster whose coordinator runs in this process and keeps its state only in
@@ -51,7 +52,7 @@ func (b *bench) startBareStreams() (*cluster, error) {
 		return nil, err
 	}
 	bare := &bareStream{}
-	c, err := b.serveHere(coord, func(server *grpc.Server) { pb.RegisterWorkerServiceServer(server, bare) })
+	c, err := b.serveHere(coord, func(server *grpc.Server) { workpb.RegisterWorkerServiceServer(server, bare) })
 	if err != nil {
 		return nil, err
 	}
@@ -86,21 +87,21 @@ const streamWindow = 4096
 // bareStream imitates a coordinator that grants leases without any scheduling or bookkeeping. Its
 // messages are the same as a real coordinator sends for empty batches.
 type bareStream struct {
-	pb.UnimplementedWorkerServiceServer
+	workpb.UnimplementedWorkerServiceServer
 	done atomic.Int64
 }
 
 // Session grants one new lease for each lease that the client reports as done.
-func (s *bareStream) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, pb.SessionResponse]) error {
+func (s *bareStream) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, workpb.SessionResponse]) error {
 	var granted int64
-	next := func(n int) (leases []*pb.Lease) {
+	next := func(n int) (leases []*workpb.Lease) {
 		for range n {
 			leases = append(leases, emptyLease(granted))
 			granted++
 		}
 		return leases
 	}
-	answer := &pb.SessionResponse{Grants: next(streamWindow)}
+	answer := &workpb.SessionResponse{Grants: next(streamWindow)}
 	for {
 		if err := stream.Send(answer); err != nil {
 			return err
@@ -111,9 +112,9 @@ func (s *bareStream) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, 
 		}
 		outcomes := request.GetOutcomes()
 		s.done.Add(int64(len(outcomes)))
-		answer = &pb.SessionResponse{Grants: next(len(outcomes))}
+		answer = &workpb.SessionResponse{Grants: next(len(outcomes))}
 		for _, o := range outcomes {
-			answer.Acks = append(answer.Acks, &pb.OutcomeAck{Fence: o.GetFence()})
+			answer.Acks = append(answer.Acks, &workpb.OutcomeAck{Fence: o.GetFence()})
 		}
 	}
 }
@@ -122,13 +123,13 @@ func (s *bareStream) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, 
 // realistic size.
 const digest = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
 
-var source = &pb.Fragment{Extent: emptyBatches}
+var source = &workpb.Fragment{Extent: emptyBatches}
 
 // emptyLease returns the lease that a coordinator would grant for an empty batch.
-func emptyLease(at int64) *pb.Lease {
-	return &pb.Lease{
-		Fence: &pb.Fence{Log: 1 << 60, Term: 1, Lease: uint64(at + 1)}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Context: digest,
+func emptyLease(at int64) *workpb.Lease {
+	return &workpb.Lease{
+		Fence: &workpb.Fence{Log: 1 << 60, Term: 1, Lease: uint64(at + 1)}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Context: digest,
 		Range:  &pb.Range{Job: 1, Stage: 1, From: at, To: at + 1},
-		Splits: []*pb.Split{{From: at, To: at + 1, Source: source}}, Batch: uint32(at + 1), Attempt: 1, Slots: 1,
+		Splits: []*workpb.Split{{From: at, To: at + 1, Source: source}}, Batch: uint32(at + 1), Attempt: 1, Slots: 1,
 	}
 }

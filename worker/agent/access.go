@@ -16,10 +16,10 @@ import (
 
 	"google.golang.org/grpc/peer"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/remote"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // access is the worker's store.Store. It uses the coordinator's store directly if the worker can
@@ -42,7 +42,7 @@ func newAccess(temp string) *access {
 
 // connectStore connects to the store of a coordinator that has accepted the worker. All calls go through the
 // coordinator until findStore has found that coordinator's probe.
-func (a *Agent) connectStore(coordinator string, distant bool, r *pb.Attached) {
+func (a *Agent) connectStore(coordinator string, distant bool, r *workpb.Attached) {
 	if a.access == nil {
 		return
 	}

@@ -18,6 +18,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -45,7 +46,7 @@ func (s *seen) Close() error {
 }
 
 // large is a batch whose output is too large for its outcome.
-func large(lease uint64) *pb.SessionResponse { return work(lease, "seq", "100000") }
+func large(lease uint64) *workpb.SessionResponse { return work(lease, "seq", "100000") }
 
 // Outputs go where the coordinator's store is: by the worker itself when it finds the probe
 // there, and else through the coordinator. What is refused is deleted.
@@ -100,13 +101,13 @@ func TestTheWayToTheStore(t *testing.T) {
 				if direct := s.created.Load() > 0; direct && !c.direct {
 					t.Error("it writes to the store by itself")
 				} else if direct == c.direct {
-					b.says <- &pb.SessionResponse{Acks: []*pb.OutcomeAck{{Fence: done.GetFence(), Refused: "the batch is done"}}}
+					b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence(), Refused: "the batch is done"}}}
 					if deleted := <-b.store.deleted; deleted != object {
 						t.Errorf("%s is deleted, not %s", deleted, object)
 					}
 					break
 				}
-				b.says <- &pb.SessionResponse{Acks: []*pb.OutcomeAck{{Fence: done.GetFence()}}}
+				b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence()}}}
 			}
 			h.stop()
 			if c.direct {

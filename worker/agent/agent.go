@@ -16,7 +16,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/processors/command/pool"
@@ -24,6 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/attempt"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -74,8 +74,8 @@ type Agent struct {
 
 // running is an attempt in progress.
 type running struct {
-	lease  *pb.Lease
-	job    *pb.JobContext
+	lease  *workpb.Lease
+	job    *workpb.JobContext
 	live   attempt.Live
 	ctx    context.Context
 	cancel context.CancelCauseFunc

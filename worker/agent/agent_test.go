@@ -18,18 +18,20 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/remote"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
 
 // boss is the coordinator's end of sessions, led by a test.
 type boss struct {
-	pb.UnimplementedWorkerServiceServer
+	workpb.UnimplementedWorkerServiceServer
 	store    *witness
 	listener *bufconn.Listener
-	heard    chan *pb.SessionRequest // of all sessions
-	says     chan *pb.SessionResponse
+	heard    chan *workpb.SessionRequest // of all sessions
+	says     chan *workpb.SessionResponse
 	ends     chan error  // ends the session at hand
 	asked    chan string // the addresses that the worker has dialled, for sessions and outputs alike
 }
@@ -49,12 +51,12 @@ func (w *witness) Delete(ctx context.Context, name string) error {
 
 func newBoss(t *testing.T) *boss {
 	b := &boss{
-		store: &witness{store.NewMemory(), make(chan string, 64)}, listener: bufconn.Listen(1 << 20), heard: make(chan *pb.SessionRequest, 64),
-		says: make(chan *pb.SessionResponse), ends: make(chan error), asked: make(chan string, 64),
+		store: &witness{store.NewMemory(), make(chan string, 64)}, listener: bufconn.Listen(1 << 20), heard: make(chan *workpb.SessionRequest, 64),
+		says: make(chan *workpb.SessionResponse), ends: make(chan error), asked: make(chan string, 64),
 	}
 	server := grpc.NewServer()
-	pb.RegisterWorkerServiceServer(server, b)
-	remote.Register(server, b.store, func(context.Context, remote.Op, string, *pb.LeaseProof) error { return nil })
+	workpb.RegisterWorkerServiceServer(server, b)
+	remote.Register(server, b.store, func(context.Context, remote.Op, string, *workpb.LeaseProof) error { return nil })
 	go server.Serve(b.listener)
 	t.Cleanup(server.Stop)
 	return b
@@ -69,7 +71,7 @@ func (b *boss) dial(address string) (agent.Conn, error) {
 
 // Session passes messages between the worker and the test, each outcome by itself, and
 // answers heartbeats.
-func (b *boss) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, pb.SessionResponse]) error {
+func (b *boss) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, workpb.SessionResponse]) error {
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
 	beats := make(chan uint64, 1000)
@@ -84,7 +86,7 @@ func (b *boss) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, pb.Ses
 				beats <- beat.GetSequence()
 			}
 			for n := len(request.GetOutcomes()); n > 1; n-- {
-				b.heard <- &pb.SessionRequest{Outcomes: request.Outcomes[:1]}
+				b.heard <- &workpb.SessionRequest{Outcomes: request.Outcomes[:1]}
 				request.Outcomes = request.Outcomes[1:]
 			}
 			b.heard <- request
@@ -97,7 +99,7 @@ func (b *boss) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, pb.Ses
 		case err := <-b.ends:
 			return err
 		case beat := <-beats:
-			if err := stream.Send(&pb.SessionResponse{Heartbeat: beat}); err != nil {
+			if err := stream.Send(&workpb.SessionResponse{Heartbeat: beat}); err != nil {
 				return err
 			}
 		case response := <-b.says:
@@ -109,7 +111,7 @@ func (b *boss) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, pb.Ses
 }
 
 // hear waits for a message that has what the test wants.
-func hear[T any](t *testing.T, b *boss, want func(*pb.SessionRequest) (T, bool)) T {
+func hear[T any](t *testing.T, b *boss, want func(*workpb.SessionRequest) (T, bool)) T {
 	t.Helper()
 	for {
 		select {
@@ -123,17 +125,19 @@ func hear[T any](t *testing.T, b *boss, want func(*pb.SessionRequest) (T, bool))
 	}
 }
 
-func attach(r *pb.SessionRequest) (*pb.Attach, bool) { return r.GetAttach(), r.GetAttach() != nil }
+func attach(r *workpb.SessionRequest) (*workpb.Attach, bool) {
+	return r.GetAttach(), r.GetAttach() != nil
+}
 
-func outcome(r *pb.SessionRequest) (*pb.Outcome, bool) {
+func outcome(r *workpb.SessionRequest) (*workpb.Outcome, bool) {
 	if len(r.GetOutcomes()) == 0 {
 		return nil, false
 	}
 	return r.GetOutcomes()[0], true
 }
 
-func answer(keep ...*pb.Fence) *pb.SessionResponse {
-	return &pb.SessionResponse{Attached: &pb.Attached{
+func answer(keep ...*workpb.Fence) *workpb.SessionResponse {
+	return &workpb.SessionResponse{Attached: &workpb.Attached{
 		Term: 1, Lease: durationpb.New(10 * time.Second), Heartbeat: durationpb.New(time.Second), Keep: keep,
 	}}
 }
@@ -173,30 +177,30 @@ func start(t *testing.T, change ...func(*agent.Config)) (*boss, *hand) {
 }
 
 // work is a batch of inline records for a program.
-func work(lease uint64, argv ...string) *pb.SessionResponse {
+func work(lease uint64, argv ...string) *workpb.SessionResponse {
 	var quoted []string
 	for _, arg := range argv {
 		quoted = append(quoted, "'"+strings.ReplaceAll(arg, "'", `'"'"'`)+"'")
 	}
-	return &pb.SessionResponse{
-		Jobs: []*pb.JobContext{{
+	return &workpb.SessionResponse{
+		Jobs: []*workpb.JobContext{{
 			Digest: strings.Join(argv, " "), Job: 1, JobId: "job",
 			Spec: &pb.JobSpec{
 				Source: &pb.Source{Records: []string{"a", "b"}},
 				Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: strings.Join(quoted, " ")}}},
 			},
-			Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES},
-			Stage: &pb.StagePlan{
-				Name: "stage", Output: pb.OutputKind_OUTPUT_KIND_BYTES,
-				Steps: []*pb.Step{{Processor: &pb.Step_Command{Command: &pb.CommandStep{
+			Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES},
+			Stage: &workpb.StagePlan{
+				Name: "stage", Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
+				Steps: []*workpb.Step{{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{
 					Argv: argv, Options: &pb.CommandOptions{InputFormat: pb.Format_FORMAT_LINES, OutputFormat: pb.Format_FORMAT_LINES},
 				}}}},
 			},
 		}},
-		Grants: []*pb.Lease{{
-			Fence: &pb.Fence{Log: 9, Term: 1, Lease: lease}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Slots: 1,
+		Grants: []*workpb.Lease{{
+			Fence: &workpb.Fence{Log: 9, Term: 1, Lease: lease}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Slots: 1,
 			Range: &pb.Range{Job: 1, Stage: 1, From: int64(2 * lease), To: int64(2*lease + 2)}, Context: strings.Join(argv, " "),
-			Splits: []*pb.Split{{From: 0, To: 2, Source: &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: 2}}},
+			Splits: []*workpb.Split{{From: 0, To: 2, Source: &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 2}}},
 		}},
 	}
 }
@@ -216,7 +220,7 @@ func TestALeaseFromGrantToAcknowledgement(t *testing.T) {
 		done.GetCounters().GetRecordsOut() != 2 || !strings.Contains(string(done.GetOutput().GetData()), "A\nB\n") {
 		t.Errorf("the outcome is %v", done)
 	}
-	b.says <- &pb.SessionResponse{Acks: []*pb.OutcomeAck{{Fence: done.GetFence()}}}
+	b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence()}}}
 	h.stop()
 	if left, _ := os.ReadDir(h.folder); len(left) > 0 {
 		t.Errorf("the worker left %v behind", left)
@@ -234,11 +238,11 @@ func TestAnotherCoordinatorIsToldAll(t *testing.T) {
 	told := hear(t, b, outcome)
 	running := work(4, "sleep", "600")
 	b.says <- running
-	hear(t, b, func(r *pb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
+	hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
 	for len(b.asked) > 0 {
 		<-b.asked
 	}
-	elsewhere := api.Errorf(api.NotLeader, "another coordinator leads")
+	elsewhere := rpc.Errorf(api.NotLeader, "another coordinator leads")
 	elsewhere.Leader = "leader:1"
 	b.ends <- elsewhere
 	again := hear(t, b, attach)
@@ -255,12 +259,12 @@ func TestAnotherCoordinatorIsToldAll(t *testing.T) {
 	if repeated := hear(t, b, outcome); repeated.String() != told.String() {
 		t.Errorf("first it says %v, then %v", told, repeated)
 	}
-	b.says <- &pb.SessionResponse{Acks: []*pb.OutcomeAck{{Fence: told.GetFence()}}, Revokes: []*pb.Revoke{{Fence: running.GetGrants()[0].GetFence()}}}
+	b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: told.GetFence()}}, Revokes: []*workpb.Revoke{{Fence: running.GetGrants()[0].GetFence()}}}
 	if ended := hear(t, b, outcome); ended.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_CANCELLED {
 		t.Errorf("a lease that goes on, and is revoked, ends as %v", ended)
 	}
-	b.says <- &pb.SessionResponse{EndedJobs: []uint64{1}}
-	b.ends <- api.Errorf(api.Unavailable, "the coordinator stops")
+	b.says <- &workpb.SessionResponse{EndedJobs: []uint64{1}}
+	b.ends <- rpc.Errorf(api.Unavailable, "the coordinator stops")
 	if last := hear(t, b, attach); len(last.GetJobs()) > 0 {
 		t.Errorf("it caches data of the ended jobs %v", last.GetJobs())
 	}
@@ -272,7 +276,7 @@ func TestAWorkerFollowsTheLatestTerm(t *testing.T) {
 	defer h.stop()
 	first := hear(t, b, attach)
 	b.says <- answer()
-	hear(t, b, func(r *pb.SessionRequest) (bool, bool) { return true, r.GetCredit().GetAhead().AsDuration() > 0 })
+	hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, r.GetCredit().GetAhead().AsDuration() > 0 })
 	h.Follow(1)
 	h.Follow(2)
 	if second := hear(t, b, attach); second.GetSession() != first.GetSession()+1 {
@@ -285,11 +289,11 @@ func TestAWorkerFollowsTheLatestTerm(t *testing.T) {
 func TestRefusals(t *testing.T) {
 	b, h := start(t)
 	hear(t, b, attach)
-	b.ends <- api.Errorf(api.Conflict, "another worker is called w1")
+	b.ends <- rpc.Errorf(api.Conflict, "another worker is called w1")
 	hear(t, b, attach)
-	b.ends <- api.Errorf(api.Full, "too many sessions")
+	b.ends <- rpc.Errorf(api.Full, "too many sessions")
 	hear(t, b, attach)
-	b.ends <- api.Errorf(api.Invalid, "upgrade the worker")
+	b.ends <- rpc.Errorf(api.Invalid, "upgrade the worker")
 	if err := <-h.ended; api.CodeOf(err) != api.Invalid || !strings.Contains(err.Error(), "upgrade the worker") {
 		t.Errorf("Run = %v", err)
 	}
@@ -314,7 +318,7 @@ func TestADrainedWorkerLeaves(t *testing.T) {
 	hear(t, b, attach)
 	b.says <- answer()
 	h.Drain(time.Minute)
-	hear(t, b, func(r *pb.SessionRequest) (bool, bool) { return true, r.GetDrain() })
+	hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, r.GetDrain() })
 	if err := <-h.ended; err != nil {
 		t.Errorf("Run = %v", err)
 	}
@@ -327,14 +331,14 @@ func TestADrainWithATime(t *testing.T) {
 	b.says <- answer()
 	b.says <- work(1, "sleep", "600")
 	b.says <- work(2, "cat")
-	hear(t, b, func(r *pb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
-	b.says <- &pb.SessionResponse{Drain: true, DrainWithin: durationpb.New(time.Millisecond)}
+	hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
+	b.says <- &workpb.SessionResponse{Drain: true, DrainWithin: durationpb.New(time.Millisecond)}
 	for _, lease := range []uint64{2, 1} { // what waits goes first
 		returned := hear(t, b, outcome)
 		if returned.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_RETURNED || returned.GetFence().GetLease() != lease || returned.GetRange().GetFrom() != int64(2*lease) {
 			t.Errorf("the outcome is %v", returned)
 		}
-		b.says <- &pb.SessionResponse{Acks: []*pb.OutcomeAck{{Fence: returned.GetFence()}}}
+		b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: returned.GetFence()}}}
 	}
 	if err := <-h.ended; err != nil {
 		t.Errorf("Run = %v", err)
@@ -370,15 +374,15 @@ func TestAJobLivesAgain(t *testing.T) {
 	b.says <- answer()
 	old := work(3, "sleep", "600")
 	b.says <- old
-	hear(t, b, func(r *pb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
-	b.says <- &pb.SessionResponse{EndedJobs: []uint64{1}}
+	hear(t, b, func(r *workpb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 })
+	b.says <- &workpb.SessionResponse{EndedJobs: []uint64{1}}
 	b.says <- work(4, "cat")
-	b.says <- &pb.SessionResponse{Revokes: []*pb.Revoke{{Fence: old.GetGrants()[0].GetFence()}}}
+	b.says <- &workpb.SessionResponse{Revokes: []*workpb.Revoke{{Fence: old.GetGrants()[0].GetFence()}}}
 	for _, want := range []uint64{3, 4} {
 		if got := hear(t, b, outcome); got.GetFence().GetLease() != want || want == 4 && got.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
 			t.Errorf("lease %d ends as %v, want one of %d", got.GetFence().GetLease(), got, want)
 		}
-		b.says <- &pb.SessionResponse{Acks: []*pb.OutcomeAck{{Fence: &pb.Fence{Log: 9, Term: 1, Lease: want}}}}
+		b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: &workpb.Fence{Log: 9, Term: 1, Lease: want}}}}
 	}
 	next := work(5, "cat")
 	next.Jobs = nil // it was told

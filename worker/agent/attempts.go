@@ -6,8 +6,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store/remote"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/attempt"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -76,7 +76,7 @@ func (a *Agent) attempt(r *running) {
 }
 
 // withTimeout applies a lease's timeout to a context.
-func withTimeout(ctx context.Context, lease *pb.Lease) (context.Context, context.CancelFunc) {
+func withTimeout(ctx context.Context, lease *workpb.Lease) (context.Context, context.CancelFunc) {
 	if limit := lease.GetTimeout().AsDuration(); limit > 0 {
 		return context.WithTimeoutCause(ctx, limit, attempt.ErrTimeout)
 	}
@@ -88,7 +88,7 @@ const discardWithin = time.Minute
 
 // discard deletes the outputs of a refused outcome. If that fails, they are deleted with their job.
 func (a *Agent) discard(o session.Outcome) {
-	result, _ := o.Result.(*pb.Outcome) // nil for a returned lease
+	result, _ := o.Result.(*workpb.Outcome) // nil for a returned lease
 	for _, object := range []string{result.GetOutput().GetObject(), result.GetLetters().GetObject()} {
 		if object == "" {
 			continue

@@ -3,20 +3,21 @@ package agent
 import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
 
 // This file alone converts between the contract and the session machine.
 
-func (a *Agent) decode(r *pb.SessionResponse) session.Response {
+func (a *Agent) decode(r *workpb.SessionResponse) session.Response {
 	response := session.Response{
 		Grants: mapped(r.GetGrants(), a.decodeLease),
-		Acks: mapped(r.GetAcks(), func(ack *pb.OutcomeAck) session.Ack {
+		Acks: mapped(r.GetAcks(), func(ack *workpb.OutcomeAck) session.Ack {
 			return session.Ack{Fence: fence(ack.GetFence()), Refused: ack.GetRefused() != ""}
 		}),
-		Revokes: mapped(r.GetRevokes(), func(revoke *pb.Revoke) session.Revoke {
+		Revokes: mapped(r.GetRevokes(), func(revoke *workpb.Revoke) session.Revoke {
 			return session.Revoke{Fence: fence(revoke.GetFence()), IfWaiting: revoke.GetIfWaiting()}
 		}),
 		Heartbeat: r.GetHeartbeat(), Drain: r.GetDrain(), DrainWithin: r.GetDrainWithin().AsDuration(),
@@ -30,26 +31,26 @@ func (a *Agent) decode(r *pb.SessionResponse) session.Response {
 	return response
 }
 
-func (a *Agent) decodeLease(lease *pb.Lease) session.Lease {
+func (a *Agent) decodeLease(lease *workpb.Lease) session.Lease {
 	return session.Lease{
 		Fence: fence(lease.GetFence()), Slots: int(lease.GetSlots()), Guest: lease.GetGuest(),
 		Work: &running{lease: lease, job: a.known[lease.GetRange().GetJob()].complete(lease)},
 	}
 }
 
-func fence(f *pb.Fence) session.Fence {
+func fence(f *workpb.Fence) session.Fence {
 	return session.Fence{Log: f.GetLog(), Term: f.GetTerm(), Lease: f.GetLease()}
 }
 
 // send queues a message of the machine.
 func (a *Agent) send(m session.Message) {
-	a.link.queue(func(request *pb.SessionRequest) {
+	a.link.queue(func(request *workpb.SessionRequest) {
 		if m.Attach != nil {
 			request.Attach = a.addCrash(a.encodeAttach(m.Attach))
 		}
 		if m.Credit > 0 {
 			if request.Credit == nil {
-				request.Credit = &pb.Credit{Ahead: durationpb.New(m.Ahead)}
+				request.Credit = &workpb.Credit{Ahead: durationpb.New(m.Ahead)}
 			}
 			request.Credit.Leases += uint32(m.Credit)
 		}
@@ -63,14 +64,14 @@ func (a *Agent) send(m session.Message) {
 
 // heartbeat sends a heartbeat.
 func (a *Agent) heartbeat(e session.SendHeartbeat) {
-	beat := &pb.Heartbeat{Sequence: e.Sequence, UsedCores: a.usage.cores, UsedMemoryBytes: a.usage.memory}
+	beat := &workpb.Heartbeat{Sequence: e.Sequence, UsedCores: a.usage.cores, UsedMemoryBytes: a.usage.memory}
 	a.measureUsage()
 	if e.Progress {
 		for _, r := range a.running {
 			beat.Progress = append(beat.Progress, r.live.Progress(r.lease.GetFence()))
 		}
 	}
-	a.link.queue(func(request *pb.SessionRequest) {
+	a.link.queue(func(request *workpb.SessionRequest) {
 		if !e.Progress {
 			beat.Progress = request.GetHeartbeat().GetProgress() // keep the progress of an unsent heartbeat
 		}
@@ -78,20 +79,20 @@ func (a *Agent) heartbeat(e session.SendHeartbeat) {
 	})
 }
 
-func (a *Agent) encodeAttach(attach *session.Attach) *pb.Attach {
+func (a *Agent) encodeAttach(attach *session.Attach) *workpb.Attach {
 	c := &a.config
 	var left *durationpb.Duration
 	if attach.TimeLeft > 0 {
 		left = durationpb.New(attach.TimeLeft)
 	}
-	return &pb.Attach{
-		Worker: c.Name, Session: uint64(attach.Session), Incarnation: c.Incarnation, Protocol: api.Protocol, Version: c.Version,
+	return &workpb.Attach{
+		Worker: c.Name, Session: uint64(attach.Session), Incarnation: c.Incarnation, Protocol: protocol.Version, Version: c.Version,
 		Slots: uint32(c.Slots), Gpus: uint32(len(c.GPUs)), MemoryBytes: c.MemoryBytes, Labels: c.Labels, Zone: c.Zone,
 		Processors: a.processors(), DataRoots: c.Roots.All(), Jobs: a.jobs(),
 		ReadsPrivateStore: a.private.readable.Load(), TimeLeft: left,
-		Leases: mapped(attach.Leases, func(held session.Held) *pb.HeldLease {
+		Leases: mapped(attach.Leases, func(held session.Held) *workpb.HeldLease {
 			lease := held.Lease.Work.(*running).lease
-			return &pb.HeldLease{
+			return &workpb.HeldLease{
 				Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Gpus: lease.GetGpus(),
 				Slots: uint32(held.Lease.Slots), Started: held.Started, Guest: held.Lease.Guest,
 			}
@@ -101,12 +102,12 @@ func (a *Agent) encodeAttach(attach *session.Attach) *pb.Attach {
 
 // encodeOutcome returns an outcome's report. The report describes the lease, because it may reach a
 // coordinator that did not grant it.
-func encodeOutcome(o session.Outcome) *pb.Outcome {
-	if result, ok := o.Result.(*pb.Outcome); ok {
+func encodeOutcome(o session.Outcome) *workpb.Outcome {
+	if result, ok := o.Result.(*workpb.Outcome); ok {
 		return result
 	}
 	lease := o.Lease.Work.(*running).lease
-	return &pb.Outcome{
+	return &workpb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED,
 	}
 }

@@ -7,9 +7,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A thread that DuckDB holds can't be stopped. It would keep its core and its memory, so a supervised
@@ -60,7 +60,7 @@ func (a *Agent) restart(ctx context.Context, r *running, reason string) {
 }
 
 // addCrash adds the supervisor and its last crash to an attach. A coordinator ignores a crash that it knows.
-func (a *Agent) addCrash(attach *pb.Attach) *pb.Attach {
+func (a *Agent) addCrash(attach *workpb.Attach) *workpb.Attach {
 	s := a.config.Supervisor
 	if s == nil {
 		return attach
@@ -69,9 +69,9 @@ func (a *Agent) addCrash(attach *pb.Attach) *pb.Attach {
 	if s.Crash == nil {
 		return attach
 	}
-	attach.Crash = &pb.Crash{Count: s.Crash.Count, Reason: s.Crash.Reason}
-	if outcome := new(pb.Outcome); len(s.Crash.Note) > 0 && proto.Unmarshal(s.Crash.Note, outcome) == nil {
-		attach.Crash.Deliberate, attach.Outcomes = true, []*pb.Outcome{outcome}
+	attach.Crash = &workpb.Crash{Count: s.Crash.Count, Reason: s.Crash.Reason}
+	if outcome := new(workpb.Outcome); len(s.Crash.Note) > 0 && proto.Unmarshal(s.Crash.Note, outcome) == nil {
+		attach.Crash.Deliberate, attach.Outcomes = true, []*workpb.Outcome{outcome}
 	}
 	return attach
 }

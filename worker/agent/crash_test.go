@@ -8,6 +8,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/supervisor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/attempt"
 )
 
@@ -22,14 +23,14 @@ func TestStuckAttemptRestartsTheWorker(t *testing.T) {
 			}
 			a := &Agent{config: Config{Supervisor: child}, runner: &attempt.Runner{}}
 			ctx, cancel := context.WithTimeoutCause(t.Context(), timeout, attempt.ErrTimeout)
-			returned := a.restartIfStuck(ctx, &running{lease: &pb.Lease{Fence: &pb.Fence{Lease: 7}}})
+			returned := a.restartIfStuck(ctx, &running{lease: &workpb.Lease{Fence: &workpb.Fence{Lease: 7}}})
 			<-time.After(runs) // in virtual time
 			returned()
 			cancel()
 			<-time.After(2 * stopWithin)
 			synctest.Wait()
 
-			attach := a.addCrash(&pb.Attach{})
+			attach := a.addCrash(&workpb.Attach{})
 			if attach.GetCrash().GetDeliberate() != restarts {
 				t.Fatalf("after %v: %v", runs, attach)
 			}

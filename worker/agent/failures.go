@@ -6,8 +6,9 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxLoggedFailure is how many bytes of a failure's message go into the log.
@@ -21,7 +22,7 @@ type failureLog struct {
 }
 
 // noteFailure remembers a failed outcome. If a disk is full, it logs that and marks the outcome.
-func (a *Agent) noteFailure(o *pb.Outcome) {
+func (a *Agent) noteFailure(o *workpb.Outcome) {
 	switch o.GetClass() {
 	case pb.OutcomeClass_OUTCOME_CLASS_DONE, pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS,
 		pb.OutcomeClass_OUTCOME_CLASS_RETURNED, pb.OutcomeClass_OUTCOME_CLASS_CANCELLED:
@@ -34,7 +35,7 @@ func (a *Agent) noteFailure(o *pb.Outcome) {
 	t := &a.failures
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.last = api.Clip(o.GetFailure().GetMessage(), maxLoggedFailure)
+	t.last = protocol.Clip(o.GetFailure().GetMessage(), maxLoggedFailure)
 	if o.DiskFull && time.Since(t.fullLogged) >= repeatAfter {
 		t.fullLogged = time.Now()
 		a.log.Warn("a batch failed on a full disk: check --temp-dir, the output folder and the store", "temp", a.temp.Path(), "error", t.last)

@@ -7,11 +7,12 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -27,7 +28,7 @@ func TestWhatAWorkerSaysOfItself(t *testing.T) {
 	})
 	defer h.stop()
 	a := hear(t, b, attach)
-	if a.GetProtocol() != api.Protocol || a.GetZone() != "rack" || a.GetVersion() != "v7" || a.GetIncarnation() != 70 || a.GetSession() != 71 ||
+	if a.GetProtocol() != protocol.Version || a.GetZone() != "rack" || a.GetVersion() != "v7" || a.GetIncarnation() != 70 || a.GetSession() != 71 ||
 		!slices.Equal(a.GetDataRoots(), []string{root}) {
 		t.Errorf("the attach is %v", a)
 	}
@@ -86,13 +87,13 @@ func TestFilesOutsideOfTheRoots(t *testing.T) {
 	b.says <- answer()
 	read := work(1, "cat")
 	read.Jobs[0].Spec.Source = &pb.Source{Files: []string{base + "/secret"}}
-	read.Grants[0].Splits[0] = &pb.Split{To: info.Size(), Source: &pb.Fragment{
-		Path: base + "/secret", SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Unit: pb.Unit_UNIT_BYTES, Extent: info.Size(),
+	read.Grants[0].Splits[0] = &workpb.Split{To: info.Size(), Source: &workpb.Fragment{
+		Path: base + "/secret", SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Unit: workpb.Unit_UNIT_BYTES, Extent: info.Size(),
 	}}
 	written := work(2, "cat", "-")
 	written.Jobs[0].Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: base + "/out"}}
-	written.Jobs[0].Stage.Output = pb.OutputKind_OUTPUT_KIND_FILES
-	for class, says := range map[pb.OutcomeClass]*pb.SessionResponse{
+	written.Jobs[0].Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
+	for class, says := range map[pb.OutcomeClass]*workpb.SessionResponse{
 		pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE: read, pb.OutcomeClass_OUTCOME_CLASS_UNABLE: written,
 	} {
 		b.says <- says
@@ -116,7 +117,7 @@ func TestWhatLiesAsideGoesWithTheLastWorker(t *testing.T) {
 		around, grant := t.TempDir(), work(5, "cat")
 		job := grant.GetJobs()[0]
 		job.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: filepath.Join(around, "out")}}
-		job.Stage.Output = pb.OutputKind_OUTPUT_KIND_FILES
+		job.Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
 		var err error
 		if job.Plan.SinkMarker, err = sink.In(nil, job).Mark(t.Context()); err != nil {
 			t.Fatal(err)

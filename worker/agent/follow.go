@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -18,6 +17,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Console is the standard input and output of the process that runs a job.
@@ -31,7 +33,7 @@ type Console struct {
 }
 
 // follow makes the step that runs a stream.
-func (a *Agent) follow(job *pb.JobContext, step *pb.StreamStep) processor.Step {
+func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processor.Step {
 	options := a.sqlOptions()
 	options.Idle = stream.Instances
 	engine := sql.NewEngine(options) // closing its steps frees everything
@@ -40,13 +42,13 @@ func (a *Agent) follow(job *pb.JobContext, step *pb.StreamStep) processor.Step {
 		Stop: console.Stop, Draining: a.draining.Done(), Resumable: console.Resumable, Roots: a.config.Roots,
 		TempDir: a.temp.Path(), TempBytes: a.config.TempBytes, Every: job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
 		MemoryBytes: min(a.config.MemoryBytes, cmp.Or(job.GetSpec().GetLimits().GetMaxMemoryBytes(), a.config.MemoryBytes)),
-		Make: func(step *pb.Step) (processor.Step, error) {
+		Make: func(step *workpb.Step) (processor.Step, error) {
 			if step.GetSql() != nil {
 				return a.query(engine, job, step.GetSql())
 			}
 			return a.makeStep(job, step)
 		},
-		PackTable: func(ctx context.Context, attempt *processor.Attempt, step *pb.Step, t *pb.Table, to processor.Output) error {
+		PackTable: func(ctx context.Context, attempt *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error {
 			return (&withTables{agent: a, job: job, planned: step}).pack(ctx, attempt, t, to)
 		},
 		Source: func() (sources.Source, error) { return a.input(job.GetSpec()) },
@@ -84,7 +86,7 @@ func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
 }
 
 // results returns a stream's sink.
-func (a *Agent) results(job *pb.JobContext) (streaming.Sink, error) {
+func (a *Agent) results(job *workpb.JobContext) (streaming.Sink, error) {
 	c, writer := a.config.Console, cmp.Or(job.GetWriter(), job.GetJobId())
 	switch to := job.GetSpec().GetSink(); {
 	case to.GetKafka() != nil:
@@ -101,7 +103,7 @@ func (a *Agent) results(job *pb.JobContext) (streaming.Sink, error) {
 		return &streaming.Files{Roots: a.config.Roots, To: to.GetFiles(), Format: job.GetPlan().GetResultFormat(), Job: writer}, nil
 	}
 	if c == nil || c.Results == nil {
-		return nil, processor.Fatal("%v", api.RequireSink(job.GetSpec()))
+		return nil, processor.Fatal("%v", rpc.RequireSink(job.GetSpec()))
 	}
 	return c.Results, nil
 }
@@ -117,7 +119,7 @@ func (a *Agent) beginning(ctx context.Context, of *pb.JobSpec) (*planner.Beginni
 		return nil, err
 	}
 	if since := of.GetFollow().GetSince(); since != "" {
-		if b.Since, err = api.ParseSince(since, time.Now()); err == nil {
+		if b.Since, err = jobspec.ParseSince(since, time.Now()); err == nil {
 			b.Positions, err = input.Since(ctx, b.Since)
 		}
 		if len(of.GetSource().GetFiles()) > 0 && of.GetSource().GetKafka() != nil { // in a backfill, since applies only to the topics
@@ -138,7 +140,7 @@ func (a *Agent) beginning(ctx context.Context, of *pb.JobSpec) (*planner.Beginni
 		return nil, err
 	}
 	b.Name = cmp.Or(name, "the input")
-	_, unpacked := api.CompressionOf(name)
+	_, unpacked := jobspec.CompressionOf(name)
 	b.Path = filepath.Join(folder, "start"+filepath.Ext(unpacked))
 	return b, os.WriteFile(b.Path, text, 0o600)
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Increment makes a worker run one job of an incremental run. The worker stages the job's output, and the
@@ -24,15 +25,15 @@ type Increment struct {
 	// Replaceable is as in sink.FileTarget.AllowReplacing.
 	Replaceable func(name string) bool
 	// Staged replaces the last step of the commit.
-	Staged func(context.Context, *pb.JobContext, *pb.CommitList) error
+	Staged func(context.Context, *workpb.JobContext, *workpb.CommitList) error
 
 	revised sync.Map // of contexts, by their digest
 }
 
 // revise returns the context that a job's attempts get.
-func (n *Increment) revise(job *pb.JobContext) *pb.JobContext {
+func (n *Increment) revise(job *workpb.JobContext) *workpb.JobContext {
 	if known, ok := n.revised.Load(job.GetDigest()); ok {
-		return known.(*pb.JobContext)
+		return known.(*workpb.JobContext)
 	}
 	job = proto.CloneOf(job)
 	job.JobId, job.Retry, job.Spec.Sink = n.Name, 0, n.Sink
@@ -41,9 +42,9 @@ func (n *Increment) revise(job *pb.JobContext) *pb.JobContext {
 }
 
 // commit makes the step for one phase of a commit. For a nil Increment, that is the usual step.
-func (n *Increment) commit(to sink.Target, job *pb.JobContext, step *pb.CommitStep) processor.Step {
-	if n != nil && step.GetPhase() == pb.CommitPhase_COMMIT_PHASE_PLACE {
-		return sink.NewPlaceStep(func(ctx context.Context, list *pb.CommitList) error { return n.Staged(ctx, job, list) })
+func (n *Increment) commit(to sink.Target, job *workpb.JobContext, step *workpb.CommitStep) processor.Step {
+	if n != nil && step.GetPhase() == workpb.CommitPhase_COMMIT_PHASE_PLACE {
+		return sink.NewPlaceStep(func(ctx context.Context, list *workpb.CommitList) error { return n.Staged(ctx, job, list) })
 	}
 	if folder, ok := to.(sink.FileTarget); ok && n != nil {
 		folder.AllowReplacing(n.Replaceable)

@@ -5,20 +5,20 @@ import (
 	"maps"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // knownJob is the data that the coordinator has sent for a job's later grants.
 type knownJob struct {
-	contexts []*pb.JobContext // in order of arrival
-	inputs   []*pb.Output     // of the latest grant
-	tables   []*pb.Outputs
-	overflow *pb.Overflow
+	contexts []*workpb.JobContext // in order of arrival
+	inputs   []*workpb.Output     // of the latest grant
+	tables   []*workpb.Outputs
+	overflow *workpb.Overflow
 	permits  permits
 }
 
 // learn keeps a context for the grants that follow it.
-func (a *Agent) learn(c *pb.JobContext) {
+func (a *Agent) learn(c *workpb.JobContext) {
 	k := a.known[c.GetJob()]
 	if k == nil {
 		k = &knownJob{}
@@ -30,7 +30,7 @@ func (a *Agent) learn(c *pb.JobContext) {
 // complete adds the inputs that the coordinator has left out of a grant, and returns the grant's
 // context, or nil. It forgets superseded contexts, but keeps one for each retry of the job, because
 // each retry has its own files to remove.
-func (k *knownJob) complete(grant *pb.Lease) *pb.JobContext {
+func (k *knownJob) complete(grant *workpb.Lease) *workpb.JobContext {
 	if k == nil {
 		return nil
 	}
@@ -38,12 +38,12 @@ func (k *knownJob) complete(grant *pb.Lease) *pb.JobContext {
 		grant.Inputs, grant.Tables, grant.Overflow, grant.SameInputs = k.inputs, k.tables, k.overflow, false
 	}
 	k.inputs, k.tables, k.overflow = grant.GetInputs(), grant.GetTables(), grant.GetOverflow()
-	i := slices.IndexFunc(k.contexts, func(c *pb.JobContext) bool { return c.GetDigest() == grant.GetContext() })
+	i := slices.IndexFunc(k.contexts, func(c *workpb.JobContext) bool { return c.GetDigest() == grant.GetContext() })
 	if i < 0 {
 		return nil
 	}
 	found := k.contexts[i]
-	kept := slices.DeleteFunc(k.contexts[:i], func(c *pb.JobContext) bool { return c.GetRetry() == found.GetRetry() })
+	kept := slices.DeleteFunc(k.contexts[:i], func(c *workpb.JobContext) bool { return c.GetRetry() == found.GetRetry() })
 	k.contexts = slices.Delete(k.contexts, len(kept), i)
 	return found
 }
@@ -52,7 +52,7 @@ func (k *knownJob) complete(grant *pb.Lease) *pb.JobContext {
 // it is retried: what begins then waits until this is tidied.
 type ended struct {
 	job      uint64
-	contexts []*pb.JobContext
+	contexts []*workpb.JobContext
 	running  []*running // to their end nothing is removed
 	begun    bool
 	tidied   chan struct{} // closed when nothing is left

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"unicode"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // In a script, an upper-case letter is a context that arrives, and a lower-case letter is a grant
@@ -23,8 +23,8 @@ func TestSupersededContextsAreForgotten(t *testing.T) {
 		for _, letter := range c.script {
 			digest := string(unicode.ToUpper(letter))
 			if unicode.IsUpper(letter) {
-				a.learn(&pb.JobContext{Digest: digest, Retry: uint32(strings.Count(digest, "R"))})
-			} else if got := a.known[0].complete(&pb.Lease{Context: digest}).GetDigest(); got != digest {
+				a.learn(&workpb.JobContext{Digest: digest, Retry: uint32(strings.Count(digest, "R"))})
+			} else if got := a.known[0].complete(&workpb.Lease{Context: digest}).GetDigest(); got != digest {
 				t.Errorf("%s: a grant for %s gets the context %q", c.name, digest, got)
 			}
 		}
@@ -41,10 +41,10 @@ func TestSupersededContextsAreForgotten(t *testing.T) {
 func TestAGrantGetsThePreviousInputs(t *testing.T) {
 	k := &knownJob{}
 	for _, object := range []string{"a", "b"} {
-		outputs := []*pb.Output{{Object: object}}
-		k.complete(&pb.Lease{Inputs: outputs, Tables: []*pb.Outputs{{Outputs: outputs}}})
+		outputs := []*workpb.Output{{Object: object}}
+		k.complete(&workpb.Lease{Inputs: outputs, Tables: []*workpb.Outputs{{Outputs: outputs}}})
 		for range 2 {
-			grant := &pb.Lease{SameInputs: true}
+			grant := &workpb.Lease{SameInputs: true}
 			if k.complete(grant); grant.GetInputs()[0].GetObject() != object || grant.GetTables()[0].GetOutputs()[0].GetObject() != object {
 				t.Errorf("the grant after a grant that reads %s is %v", object, grant)
 			}

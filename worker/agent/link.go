@@ -15,7 +15,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -28,7 +30,7 @@ type link struct {
 	dirty  bool // queue was called since the last flush; guarded by the agent's mutex
 
 	mu     sync.Mutex
-	unsent *pb.SessionRequest
+	unsent *workpb.SessionRequest
 	bytes  int64 // of the outcomes in unsent
 }
 
@@ -40,7 +42,7 @@ const maxResponse = 1 << 30
 func (a *Agent) connect(number session.Number) {
 	a.disconnect()
 	ctx, cancel := context.WithCancel(a.ctx)
-	l := &link{number: number, cancel: cancel, wake: make(chan struct{}, 1), unsent: &pb.SessionRequest{}}
+	l := &link{number: number, cancel: cancel, wake: make(chan struct{}, 1), unsent: &workpb.SessionRequest{}}
 	a.link = l
 	leader := cmp.Or(a.lost.err, &api.Error{}).Leader
 	a.workers.Go(func() {
@@ -63,7 +65,7 @@ func (a *Agent) serve(ctx context.Context, l *link, leader string) error {
 		return err
 	}
 	defer conn.Close()
-	stream, err := pb.NewWorkerServiceClient(conn).Session(ctx, grpc.MaxCallRecvMsgSize(maxResponse))
+	stream, err := workpb.NewWorkerServiceClient(conn).Session(ctx, grpc.MaxCallRecvMsgSize(maxResponse))
 	if err != nil {
 		return err
 	}
@@ -71,7 +73,7 @@ func (a *Agent) serve(ctx context.Context, l *link, leader string) error {
 	written := make(chan error, 1)
 	go func() { written <- l.write(ctx, stream) }()
 	for err == nil {
-		var response *pb.SessionResponse
+		var response *workpb.SessionResponse
 		if response, err = stream.Recv(); err == nil {
 			a.config.Roots.HideStore(response.GetAttached().GetStore()) // before the first lease
 			err = a.checkPrivate(ctx, response.GetAttached())
@@ -89,7 +91,7 @@ func (a *Agent) serve(ctx context.Context, l *link, leader string) error {
 }
 
 // write sends the queued messages until the link ends.
-func (l *link) write(ctx context.Context, to pb.WorkerService_SessionClient) error {
+func (l *link) write(ctx context.Context, to workpb.WorkerService_SessionClient) error {
 	for {
 		select {
 		case <-ctx.Done():
@@ -107,14 +109,14 @@ func (l *link) write(ctx context.Context, to pb.WorkerService_SessionClient) err
 }
 
 // send sends a request, in pieces if it is too large for one message.
-func send(to pb.WorkerService_SessionClient, request *pb.SessionRequest) error {
-	if proto.Size(request) <= api.MaxPieceBytes {
+func send(to workpb.WorkerService_SessionClient, request *workpb.SessionRequest) error {
+	if proto.Size(request) <= protocol.MaxPieceBytes {
 		return to.Send(request)
 	}
 	rest, err := proto.Marshal(request)
 	for err == nil && len(rest) > 0 {
-		n := min(len(rest), api.MaxPieceBytes)
-		err = to.Send(&pb.SessionRequest{Piece: rest[:n], LastPiece: n == len(rest)})
+		n := min(len(rest), protocol.MaxPieceBytes)
+		err = to.Send(&workpb.SessionRequest{Piece: rest[:n], LastPiece: n == len(rest)})
 		rest = rest[n:]
 	}
 	return err
@@ -125,14 +127,14 @@ func send(to pb.WorkerService_SessionClient, request *pb.SessionRequest) error {
 const outcomeBytes = 512 << 10
 
 // take removes and returns the next message; nil if nothing is queued.
-func (l *link) take() *pb.SessionRequest {
+func (l *link) take() *workpb.SessionRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	next := l.unsent
 	if next.Attach == nil && next.Credit == nil && next.Heartbeat == nil && !next.Drain && len(next.Outcomes)+len(next.Permits) == 0 {
 		return nil
 	}
-	l.unsent = &pb.SessionRequest{}
+	l.unsent = &workpb.SessionRequest{}
 	if l.bytes <= outcomeBytes {
 		l.bytes = 0
 		return next
@@ -147,7 +149,7 @@ func (l *link) take() *pb.SessionRequest {
 }
 
 // queue adds to the message that the next flush sends.
-func (l *link) queue(add func(*pb.SessionRequest)) {
+func (l *link) queue(add func(*workpb.SessionRequest)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	add(l.unsent)
@@ -167,7 +169,7 @@ func (l *link) flush() {
 }
 
 // received handles a message from the coordinator.
-func (a *Agent) received(l *link, from grpc.ClientStream, r *pb.SessionResponse) {
+func (a *Agent) received(l *link, from grpc.ClientStream, r *workpb.SessionResponse) {
 	if l != a.link {
 		return
 	}
@@ -193,7 +195,7 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *pb.SessionResponse)
 }
 
 // attached handles the coordinator's answer to an attach.
-func (a *Agent) attached(from grpc.ClientStream, r *pb.Attached) {
+func (a *Agent) attached(from grpc.ClientStream, r *workpb.Attached) {
 	a.lost = lost{}
 	at, distant := "", false
 	if p, ok := peer.FromContext(from.Context()); ok {
@@ -224,7 +226,7 @@ func (a *Agent) broken(l *link, err error) {
 		return
 	}
 	if err == nil {
-		err = api.Errorf(api.Unavailable, "the coordinator has ended the session")
+		err = rpc.Errorf(api.Unavailable, "the coordinator has ended the session")
 	}
 	a.lost.err = api.AsError(err)
 	why, message := whyBroken(a.lost.err), a.lost.err.Message

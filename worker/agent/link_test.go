@@ -6,14 +6,14 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
 
 func TestLargeOutcomesLeaveInPieces(t *testing.T) {
-	a := &Agent{link: &link{unsent: &pb.SessionRequest{}}}
-	outcome := &pb.Outcome{Output: &pb.Output{Data: make([]byte, outcomeBytes/3)}}
+	a := &Agent{link: &link{unsent: &workpb.SessionRequest{}}}
+	outcome := &workpb.Outcome{Output: &workpb.Output{Data: make([]byte, outcomeBytes/3)}}
 	for _, want := range [][]int{{2}, {3, 3, 1}, {1}, {3, 2}} { // outcomes per message
 		for _, n := range want {
 			a.send(session.Message{Outcomes: slices.Repeat([]session.Outcome{{Result: outcome, Bytes: int64(proto.Size(outcome))}}, n)})
@@ -30,28 +30,28 @@ func TestLargeOutcomesLeaveInPieces(t *testing.T) {
 
 // recording is a session that keeps what the worker sends.
 type recording struct {
-	pb.WorkerService_SessionClient
-	sent []*pb.SessionRequest
+	workpb.WorkerService_SessionClient
+	sent []*workpb.SessionRequest
 }
 
-func (r *recording) Send(m *pb.SessionRequest) error {
+func (r *recording) Send(m *workpb.SessionRequest) error {
 	r.sent = append(r.sent, m)
 	return nil
 }
 
 func TestALargeRequestIsSentInPieces(t *testing.T) {
-	want := &pb.SessionRequest{Outcomes: []*pb.Outcome{{Output: &pb.Output{Data: make([]byte, 2*api.MaxPieceBytes)}}}}
+	want := &workpb.SessionRequest{Outcomes: []*workpb.Outcome{{Output: &workpb.Output{Data: make([]byte, 2*protocol.MaxPieceBytes)}}}}
 	to := &recording{}
 	if err := send(to, want); err != nil {
 		t.Fatal(err)
 	}
 	var joined []byte
 	for i, m := range to.sent {
-		if joined = append(joined, m.GetPiece()...); len(m.GetPiece()) > api.MaxPieceBytes || m.GetLastPiece() != (i == 2) {
+		if joined = append(joined, m.GetPiece()...); len(m.GetPiece()) > protocol.MaxPieceBytes || m.GetLastPiece() != (i == 2) {
 			t.Errorf("piece %d has %d bytes, and last_piece is %t", i, len(m.GetPiece()), m.GetLastPiece())
 		}
 	}
-	got := &pb.SessionRequest{}
+	got := &workpb.SessionRequest{}
 	if err := proto.Unmarshal(joined, got); err != nil || !proto.Equal(got, want) {
 		t.Errorf("the pieces are not the request: %v", err)
 	}

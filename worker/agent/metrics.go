@@ -3,8 +3,9 @@ package agent
 import (
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // totals are sums over all attempts that have ended.
@@ -27,14 +28,14 @@ func newTotals() totals {
 			Name: "millrace_worker_written_bytes_total", Help: "Bytes in their outputs.",
 		}),
 	}
-	t.done = t.times.WithLabelValues(api.ShortName(pb.OutcomeClass_OUTCOME_CLASS_DONE))
+	t.done = t.times.WithLabelValues(jobspec.ShortName(pb.OutcomeClass_OUTCOME_CLASS_DONE))
 	return t
 }
 
-func (t *totals) add(o *pb.Outcome) {
+func (t *totals) add(o *workpb.Outcome) {
 	times := t.done
 	if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
-		times = t.times.WithLabelValues(api.ShortName(o.GetClass()))
+		times = t.times.WithLabelValues(jobspec.ShortName(o.GetClass()))
 	}
 	times.Observe(o.GetElapsed().AsDuration().Seconds())
 	t.read.Add(float64(o.GetCounters().GetBytesIn()))

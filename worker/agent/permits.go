@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // spareLife is how long a permit stays valid if no call waits for it. Saved permits would allow a burst.
@@ -64,13 +64,15 @@ func (a *Agent) permit(ctx context.Context, job uint64) error {
 // askPermits asks the leader for the permits of a job's waiting calls.
 func (a *Agent) askPermits(job uint64) {
 	if n := len(a.known[job].permits.waiting); n > 0 && a.machine.Attached() {
-		a.link.queue(func(r *pb.SessionRequest) { r.Permits = append(r.Permits, &pb.Permits{Job: job, Calls: uint32(n)}) })
+		a.link.queue(func(r *workpb.SessionRequest) {
+			r.Permits = append(r.Permits, &workpb.Permits{Job: job, Calls: uint32(n)})
+		})
 	}
 }
 
 // receivePermits hands out the permits of a message, and asks for the missing ones. It also repeats the
 // requests that may be lost: with an earlier session, or while the job had no lease here.
-func (a *Agent) receivePermits(r *pb.SessionResponse) {
+func (a *Agent) receivePermits(r *workpb.SessionResponse) {
 	for _, p := range r.GetPermits() {
 		if k := a.known[p.GetJob()]; k != nil {
 			k.permits.add(int(p.GetCalls()), time.Now())

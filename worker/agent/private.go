@@ -8,8 +8,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // privateCheckWait is how long the first session waits for the check of a private store.
@@ -27,7 +27,7 @@ type privateStore struct {
 
 // checkPrivate ends the session if the worker can read a private store. The next attach
 // reports that, and the coordinator refuses the worker.
-func (a *Agent) checkPrivate(ctx context.Context, r *pb.Attached) error {
+func (a *Agent) checkPrivate(ctx context.Context, r *workpb.Attached) error {
 	if !r.GetStorePrivate() || r.GetStoreProbe() == "" {
 		return nil
 	}

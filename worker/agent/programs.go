@@ -13,10 +13,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/python"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // checkUser refuses the job of a user whom the worker doesn't serve.
-func (a *Agent) checkUser(job *pb.JobContext) error {
+func (a *Agent) checkUser(job *workpb.JobContext) error {
 	if users := a.config.OnlyFor; len(users) > 0 && !slices.Contains(users, job.GetUser()) {
 		return processor.Unable("this worker is only for %s, and the job belongs to %s (--only-for)", strings.Join(users, ", "), job.GetUser())
 	}
@@ -33,7 +34,7 @@ func (a *Agent) offered() command.Allowed {
 
 // allowedFor returns the programs that a job may run. A worker with an owner may lack a sandbox, so it
 // also refuses other users' Python functions unless it allows them some program.
-func (a *Agent) allowedFor(job *pb.JobContext) (command.Allowed, error) {
+func (a *Agent) allowedFor(job *workpb.JobContext) (command.Allowed, error) {
 	switch c := &a.config; {
 	case c.Owner == "" || c.Owner == job.GetUser():
 		return a.offered(), nil
@@ -45,7 +46,7 @@ func (a *Agent) allowedFor(job *pb.JobContext) (command.Allowed, error) {
 }
 
 // makeCommand makes the step of a program, if this worker allows it.
-func (a *Agent) makeCommand(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
+func (a *Agent) makeCommand(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	allowed, err := a.allowedFor(job)
 	if err != nil {
 		return nil, err
@@ -60,7 +61,7 @@ func (a *Agent) makeCommand(job *pb.JobContext, step *pb.Step) (processor.Step, 
 
 // makePython makes the step of a Python function, if this worker has its environment or allows its
 // interpreter.
-func (a *Agent) makePython(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
+func (a *Agent) makePython(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	allowed, err := a.allowedFor(job)
 	if err != nil {
 		return nil, err

@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/relay"
 	"github.com/millrace/millrace/internal/store/remote"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -92,7 +93,7 @@ func (a *Agent) keeperOf(job uint64) *running {
 
 // callRelay waits for a partner at the coordinator. After a failure it pauses, and returns nil. The call uses
 // the store's connection, so it delays no renewal, and ends when the worker attaches to another leader.
-func (a *Agent) callRelay(ctx context.Context, lease *pb.LeaseProof) (conn io.ReadWriteCloser) {
+func (a *Agent) callRelay(ctx context.Context, lease *workpb.LeaseProof) (conn io.ReadWriteCloser) {
 	a.mu.Lock()
 	coordinator := a.access.conn
 	a.mu.Unlock()

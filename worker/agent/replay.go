@@ -11,7 +11,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -19,15 +18,18 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/attempt"
 )
 
 // Replay runs one batch as a worker with this config would, and passes the outcome and the output to take. It
 // only reads config.Store, and it returns the content of a sink's files as output. If letter is set, the
 // batch is that dead letter's record.
-func Replay(ctx context.Context, config Config, batch *pb.GetBatchResponse, letter *pb.DeadLetter, take func(*pb.Outcome, []processor.Part) error) error {
+func Replay(ctx context.Context, config Config, batch *workpb.GetBatchResponse, letter *pb.DeadLetter, take func(*workpb.Outcome, []processor.Part) error) error {
 	config = config.withDefaults()
 	if err := config.Check(); err != nil {
 		return err
@@ -47,17 +49,17 @@ func Replay(ctx context.Context, config Config, batch *pb.GetBatchResponse, lett
 	return errors.Join(err, a.runner.Close(), a.engine.Close(), a.store.Close(), folder.Close())
 }
 
-func (a *Agent) replay(ctx context.Context, batch *pb.GetBatchResponse, letter *pb.DeadLetter, take func(*pb.Outcome, []processor.Part) error) error {
+func (a *Agent) replay(ctx context.Context, batch *workpb.GetBatchResponse, letter *pb.DeadLetter, take func(*workpb.Outcome, []processor.Part) error) error {
 	job, lease := batch.GetContext(), batch.GetLease()
 	if letter != nil {
 		if err := a.readLetter(ctx, job, lease, letter); err != nil {
 			return err
 		}
 	}
-	if job.GetStage().GetOutput() == pb.OutputKind_OUTPUT_KIND_FILES {
-		job.Stage.Output = pb.OutputKind_OUTPUT_KIND_BYTES
+	if job.GetStage().GetOutput() == workpb.OutputKind_OUTPUT_KIND_FILES {
+		job.Stage.Output = workpb.OutputKind_OUTPUT_KIND_BYTES
 		if job.GetSpec().GetSink().GetPostgres() != nil {
-			job.Stage.Output = pb.OutputKind_OUTPUT_KIND_ARROW
+			job.Stage.Output = workpb.OutputKind_OUTPUT_KIND_ARROW
 		}
 	}
 	if calls := job.GetStage().GetCalls(); calls != nil { // the first failed call is the answer
@@ -68,7 +70,7 @@ func (a *Agent) replay(ctx context.Context, batch *pb.GetBatchResponse, letter *
 	outcome := a.runner.Run(limited, lease, job, &attempt.Live{})
 	var parts []processor.Part
 	if outcome.GetOutput() != nil {
-		parts = exchange.Parts(a.store, []*pb.Output{outcome.GetOutput()})
+		parts = exchange.Parts(a.store, []*workpb.Output{outcome.GetOutput()})
 	}
 	return take(outcome, parts)
 }
@@ -90,26 +92,26 @@ func (b *overlay) Read(ctx context.Context, name string, offset, length int64) (
 
 // readLetter points a lease at a dead letter's record: in the original file if that is here and unchanged,
 // and otherwise in a file made from the letter.
-func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Lease, letter *pb.DeadLetter) error {
+func (a *Agent) readLetter(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, letter *pb.DeadLetter) error {
 	lease.Batch, lease.Attempt, lease.MaySkip = letter.GetBatch(), max(letter.GetAttempt(), 1), 0
-	i := slices.IndexFunc(lease.GetSplits(), func(s *pb.Split) bool { return s.GetSource().GetPath() == letter.GetFile() })
+	i := slices.IndexFunc(lease.GetSplits(), func(s *workpb.Split) bool { return s.GetSource().GetPath() == letter.GetFile() })
 	if i < 0 {
 		return fmt.Errorf("the record comes from %s, which its batch did not read", letter.GetFile())
 	}
 	source := lease.GetSplits()[i].GetSource()
-	_, plan := api.Scanned(job)
+	_, plan := protocol.Scanned(job)
 	if plan.GetFormat() == pb.Format_FORMAT_FILES {
 		lease.Splits = lease.GetSplits()[i : i+1]
 		return nil
 	}
-	if alone := letter.GetAttempts() > 0; alone && (source.GetUnit() == pb.Unit_UNIT_RECORDS || isUploaded(job, source) || a.isUnchanged(ctx, source)) {
+	if alone := letter.GetAttempts() > 0; alone && (source.GetUnit() == workpb.Unit_UNIT_RECORDS || isUploaded(job, source) || a.isUnchanged(ctx, source)) {
 		return nil
 	}
 	switch as := plan.GetFormat(); {
-	case int64(len(api.LetterRecord(letter))) < letter.GetRecordBytes():
-		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is missing here or has changed", len(api.LetterRecord(letter)), letter.GetRecordBytes(), letter.GetFile())
+	case int64(len(protocol.LetterRecord(letter))) < letter.GetRecordBytes():
+		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is missing here or has changed", len(protocol.LetterRecord(letter)), letter.GetRecordBytes(), letter.GetFile())
 	case as == pb.Format_FORMAT_PARQUET || as == pb.Format_FORMAT_ARROW:
-		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed", api.ShortName(as), letter.GetFile())
+		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed", jobspec.ShortName(as), letter.GetFile())
 	}
 	dialect, err := format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()})
 	if err != nil {
@@ -117,23 +119,23 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 	}
 	head := headOf(plan, dialect, source, letter)
 	a.runner.Shift = letter.GetOffset() - int64(len(head))
-	text := slices.Concat(head, bytes.TrimSuffix(api.LetterRecord(letter), []byte("\n")), []byte{dialect.Newline()})
+	text := slices.Concat(head, bytes.TrimSuffix(protocol.LetterRecord(letter), []byte("\n")), []byte{dialect.Newline()})
 	return a.substitute(ctx, job, lease, source, text)
 }
 
 // isUnchanged reports whether a file can be read here, and is unchanged since planning.
-func (a *Agent) isUnchanged(ctx context.Context, f *pb.Fragment) bool {
+func (a *Agent) isUnchanged(ctx context.Context, f *workpb.Fragment) bool {
 	now, err := source.Current(ctx, f, a.config.Roots)
 	return err == nil && proto.Equal(now, f)
 }
 
-func isUploaded(job *pb.JobContext, f *pb.Fragment) bool {
+func isUploaded(job *workpb.JobContext, f *workpb.Fragment) bool {
 	return slices.ContainsFunc(job.GetUploads(), func(u *pb.Upload) bool { return !u.GetProgram() && u.GetPath() == f.GetPath() })
 }
 
 // headOf returns the CSV header for a file with only the letter's record. A record at the start of its
 // file includes the header.
-func headOf(plan *pb.Plan, dialect *reader.Dialect, f *pb.Fragment, letter *pb.DeadLetter) []byte {
+func headOf(plan *workpb.Plan, dialect *reader.Dialect, f *workpb.Fragment, letter *pb.DeadLetter) []byte {
 	if plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader() || letter.GetOffset() == 0 {
 		return nil
 	}
@@ -145,16 +147,16 @@ func headOf(plan *pb.Plan, dialect *reader.Dialect, f *pb.Fragment, letter *pb.D
 }
 
 // substitute makes a lease read text in place of its file. The text becomes an upload with the file's path.
-func (a *Agent) substitute(ctx context.Context, job *pb.JobContext, lease *pb.Lease, f *pb.Fragment, text []byte) error {
-	size, table := int64(len(text)), api.ScannedTable(job)
-	src, plan := api.Scanned(job)
+func (a *Agent) substitute(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, f *workpb.Fragment, text []byte) error {
+	size, table := int64(len(text)), protocol.ScannedTable(job)
+	src, plan := protocol.Scanned(job)
 	job.Uploads = append(job.GetUploads(), &pb.Upload{ // the last upload of a path wins
 		Path: f.GetPath(), Name: f.GetName(), SizeBytes: size, ModifiedUnixNanos: f.GetModifiedUnixNanos(),
 		Table: table != nil, TableName: table.GetName(),
 	})
 	f.SizeBytes, f.Extent, f.Records, f.Compression, f.Whole = size, size, -1, pb.Compression_COMPRESSION_NONE, false
 	f.Numbered, f.Assumed = false, false
-	lease.Splits = []*pb.Split{{To: size, Source: f}}
+	lease.Splits = []*workpb.Split{{To: size, Source: f}}
 	if csv := plan.GetCsv(); csv != nil {
 		csv.Skip = nil
 	}

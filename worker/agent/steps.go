@@ -8,8 +8,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner"
@@ -24,6 +22,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/joblog"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/attempt"
 )
 
@@ -92,7 +92,7 @@ func (a *Agent) sqlOptions() sql.Options {
 
 // processors returns what this worker can run, by the names that plans require.
 func (a *Agent) processors() []string {
-	list := append(a.offered().Processors(), api.PlanVersion)
+	list := append(a.offered().Processors(), protocol.PlanVersion)
 	if duckdb.Built {
 		list = append(list, "sql")
 	}
@@ -106,7 +106,7 @@ func (a *Agent) processors() []string {
 }
 
 // makeStep makes the processor for a step of a plan.
-func (a *Agent) makeStep(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
+func (a *Agent) makeStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	if module, ok := a.config.Modules[step.GetPython().GetFunction()]; ok {
 		step = proto.CloneOf(step)
 		step.GetPython().Options.Module = module
@@ -118,41 +118,41 @@ func (a *Agent) makeStep(job *pb.JobContext, step *pb.Step) (processor.Step, err
 	return &withTables{Step: made, agent: a, job: job, planned: step}, nil
 }
 
-func (a *Agent) makeProcessor(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
+func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	switch p := step.GetProcessor().(type) {
-	case *pb.Step_Sql:
+	case *workpb.Step_Sql:
 		return a.query(a.engine, job, p.Sql)
-	case *pb.Step_Command:
+	case *workpb.Step_Command:
 		return a.makeCommand(job, step)
-	case *pb.Step_Python:
+	case *workpb.Step_Python:
 		return a.makePython(job, step)
-	case *pb.Step_Unite:
+	case *workpb.Step_Unite:
 		return processor.StepFunc(python.Unite), nil
-	case *pb.Step_Function:
+	case *workpb.Step_Function:
 		return function.New(p.Function, a.config.Functions), nil
-	case *pb.Step_Commit:
+	case *workpb.Step_Commit:
 		return a.config.Increment.commit(target.Of(a.config.Roots, a.config.Network, job), job, p.Commit), nil
-	case *pb.Step_Read:
+	case *workpb.Step_Read:
 		return format.NewReadStep(p.Read), nil
-	case *pb.Step_Pair:
+	case *workpb.Step_Pair:
 		return format.NewPairStep(p.Pair), nil
-	case *pb.Step_Encode:
+	case *workpb.Step_Encode:
 		if len(p.Encode.GetPartitionBy()) > 0 {
 			return sink.NewPartitionStep(p.Encode), nil
 		}
 		return format.NewEncodeStep(p.Encode), nil
-	case *pb.Step_Replan:
+	case *workpb.Step_Replan:
 		return planner.Replan{Step: p.Replan, Job: job, Deps: func(ctx context.Context) planner.Deps { return a.plannerDeps(a.runner.Uploads.Of(ctx, job)) }}, nil
-	case *pb.Step_Repeat:
+	case *workpb.Step_Repeat:
 		return planner.RoundEnd{Step: p.Repeat}, nil
-	case *pb.Step_Stream:
+	case *workpb.Step_Stream:
 		return a.follow(job, p.Stream), nil
 	}
 	return nil, processor.Unable("this worker knows no processor of kind %T: it is older than its coordinator", step.GetProcessor())
 }
 
 // plan makes the plan of a job.
-func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Files, slots int) (*pb.Plan, error) {
+func (a *Agent) plan(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error) {
 	deps, trial := a.plannerDeps(files), a.runner.Trial(job)
 	if deps.SlotBytes = trial.MemoryBytes; !a.config.Alone {
 		deps.FleetSlots = slots
@@ -160,7 +160,7 @@ func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Fil
 	if deps.ForHosts { // they may not have attached yet, so they count as machines like this one
 		deps.FleetSlots = a.config.Hosts * a.config.Cores
 	}
-	deps.Try = func(ctx context.Context, query *pb.SqlStep, in processor.Input, out processor.Output) error {
+	deps.Try = func(ctx context.Context, query *workpb.SqlStep, in processor.Input, out processor.Output) error {
 		step := a.engine.Step(query, nil)
 		defer step.Close()
 		return step.Run(ctx, trial, in, out)
@@ -177,7 +177,7 @@ func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 }
 
 // query makes a query's step, if this worker can read its tables.
-func (a *Agent) query(engine *sql.Engine, job *pb.JobContext, step *pb.SqlStep) (processor.Step, error) {
+func (a *Agent) query(engine *sql.Engine, job *workpb.JobContext, step *workpb.SqlStep) (processor.Step, error) {
 	for _, t := range step.GetTables() {
 		if t.GetOfStages() || a.runner.Uploads.Of(context.Background(), job).Table(t) != nil {
 			continue

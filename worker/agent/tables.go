@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // withTables is the step of a program or a function that has small tables beside its input. It reads
@@ -27,8 +28,8 @@ import (
 type withTables struct {
 	processor.Step
 	agent   *Agent
-	job     *pb.JobContext
-	planned *pb.Step
+	job     *workpb.JobContext
+	planned *workpb.Step
 
 	mu     sync.Mutex
 	tables []processor.Table // nil until they are read
@@ -75,12 +76,12 @@ func (w *withTables) load(ctx context.Context, a *processor.Attempt) (tables []p
 }
 
 // options say how a table's files are reached. The caller closes their uploads.
-func (w *withTables) options(ctx context.Context, t *pb.Table) source.Options {
+func (w *withTables) options(ctx context.Context, t *workpb.Table) source.Options {
 	return source.Options{Roots: w.agent.config.Roots, Uploads: w.agent.runner.Uploads.Of(ctx, w.job).Table(t), MaxCopyBytes: w.agent.runner.MaxCopyBytes}
 }
 
 // snapshotOf returns the bytes that pack has written for a table of a stream.
-func snapshotOf(ctx context.Context, a *processor.Attempt, t *pb.Table) ([]byte, error) {
+func snapshotOf(ctx context.Context, a *processor.Attempt, t *workpb.Table) ([]byte, error) {
 	for _, read := range a.Reads {
 		if read.Table == t.GetName() && len(read.Parts) == 1 && read.Parts[0].Open != nil {
 			content, err := read.Parts[0].Open(ctx)
@@ -95,7 +96,7 @@ func snapshotOf(ctx context.Context, a *processor.Attempt, t *pb.Table) ([]byte,
 }
 
 // copy copies a program's table into a new folder, and returns the path for the program.
-func (w *withTables) copy(ctx context.Context, a *processor.Attempt, t *pb.Table, folder string) (string, error) {
+func (w *withTables) copy(ctx context.Context, a *processor.Attempt, t *workpb.Table, folder string) (string, error) {
 	if !t.GetOfStages() {
 		o := w.options(ctx, t)
 		defer o.Uploads.Close()
@@ -113,7 +114,7 @@ func (w *withTables) copy(ctx context.Context, a *processor.Attempt, t *pb.Table
 }
 
 // read reads a function's table into memory.
-func (w *withTables) read(ctx context.Context, a *processor.Attempt, t *pb.Table) (in processor.Input, err error) {
+func (w *withTables) read(ctx context.Context, a *processor.Attempt, t *workpb.Table) (in processor.Input, err error) {
 	var content []byte
 	if t.GetOfStages() {
 		content, err = snapshotOf(ctx, a, t)
@@ -133,7 +134,7 @@ func (w *withTables) read(ctx context.Context, a *processor.Attempt, t *pb.Table
 
 // pack writes a table's content. A program's files become a ZIP archive. A function gets lines as text,
 // and other formats as records with a query's columns.
-func (w *withTables) pack(ctx context.Context, a *processor.Attempt, t *pb.Table, to processor.Output) error {
+func (w *withTables) pack(ctx context.Context, a *processor.Attempt, t *workpb.Table, to processor.Output) error {
 	if w.planned.GetCommand() != nil {
 		return w.packFiles(ctx, a, t, to)
 	}
@@ -148,16 +149,16 @@ func (w *withTables) pack(ctx context.Context, a *processor.Attempt, t *pb.Table
 	if in.Format == pb.Format_FORMAT_LINES {
 		return format.Encode(ctx, &quiet, in, in.Format, format.EncoderOptions{}, to)
 	}
-	convert := format.NewReadStep(&pb.ReadStep{Columns: t.GetColumns()})
+	convert := format.NewReadStep(&workpb.ReadStep{Columns: t.GetColumns()})
 	if in.Format == pb.Format_FORMAT_PARQUET || in.Format == pb.Format_FORMAT_ARROW {
-		convert = w.agent.engine.Step(&pb.SqlStep{Query: sql.Table, Columns: t.GetColumns(), Result: t.GetColumns()}, nil)
+		convert = w.agent.engine.Step(&workpb.SqlStep{Query: sql.Table, Columns: t.GetColumns(), Result: t.GetColumns()}, nil)
 	}
 	defer convert.Close()
 	return convert.Run(ctx, &quiet, in, to)
 }
 
 // packFiles writes a table's files as a ZIP archive. Its comment is the program's path in it.
-func (w *withTables) packFiles(ctx context.Context, a *processor.Attempt, t *pb.Table, to io.Writer) error {
+func (w *withTables) packFiles(ctx context.Context, a *processor.Attempt, t *workpb.Table, to io.Writer) error {
 	folder, err := os.MkdirTemp(w.agent.temp.Path(), "tables-")
 	if err != nil {
 		return err

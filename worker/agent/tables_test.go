@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/roots"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -40,15 +41,15 @@ func TestTablesOfOthers(t *testing.T) {
 	defer h.stop()
 	hear(t, b, attach)
 	b.says <- answer()
-	modified, columns := at.UnixNano(), []*pb.Column{{Name: "a", Type: "BIGINT"}}
+	modified, columns := at.UnixNano(), []*workpb.Column{{Name: "a", Type: "BIGINT"}}
 	for lease, path := range []string{table, swapped} {
 		m := work(uint64(lease+1), path)
 		m.Jobs[0].Spec.Tables = map[string]string{"t": path}
-		m.Jobs[0].Stage.Output = pb.OutputKind_OUTPUT_KIND_ARROW
-		m.Jobs[0].Stage.Steps = []*pb.Step{{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{
-			Query: "SELECT a FROM batch, t", Tables: []*pb.Table{{
+		m.Jobs[0].Stage.Output = workpb.OutputKind_OUTPUT_KIND_ARROW
+		m.Jobs[0].Stage.Steps = []*workpb.Step{{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{
+			Query: "SELECT a FROM batch, t", Tables: []*workpb.Table{{
 				Name: "t", Source: &pb.Source{Files: []string{path}}, Columns: columns,
-				Files: &pb.Plan{Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Header: new(true)}, Columns: columns, Fragments: []*pb.Fragment{
+				Files: &workpb.Plan{Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Header: new(true)}, Columns: columns, Fragments: []*workpb.Fragment{
 					{Path: path, SizeBytes: 8, Extent: 8, ModifiedUnixNanos: modified, Whole: true},
 				}},
 			}},
@@ -61,6 +62,6 @@ func TestTablesOfOthers(t *testing.T) {
 		case path == swapped && (done.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || !strings.Contains(done.GetFailure().GetMessage(), swapped+" lies outside")):
 			t.Errorf("a link that took its place: %v", done)
 		}
-		b.says <- &pb.SessionResponse{Acks: []*pb.OutcomeAck{{Fence: done.GetFence()}}}
+		b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence()}}}
 	}
 }

@@ -7,9 +7,10 @@ import (
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/codes"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/telemetry"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Limits on the spans of one job.
@@ -21,22 +22,22 @@ const (
 	tracedAttempts = 5
 )
 
-func isTraced(lease *pb.Lease) bool {
+func isTraced(lease *workpb.Lease) bool {
 	n := lease.GetBatch()
 	return bits.Len32(n)-bits.TrailingZeros32(n) <= tracedBits && lease.GetAttempt() <= tracedAttempts
 }
 
 // trace starts a lease's span if its job is traced. The returned function ends the span.
-func (a *Agent) trace(ctx context.Context, r *running) (context.Context, func(*pb.Outcome)) {
+func (a *Agent) trace(ctx context.Context, r *running) (context.Context, func(*workpb.Outcome)) {
 	if r.job.GetTrace() == "" || !isTraced(r.lease) {
-		return ctx, func(*pb.Outcome) {}
+		return ctx, func(*workpb.Outcome) {}
 	}
 	ctx, span := telemetry.StartChildSpan(telemetry.WithTraceParent(ctx, r.job.GetTrace()), "lease",
-		attribute.String("millrace.job", r.job.GetJobId()), attribute.String("millrace.kind", api.ShortName(r.lease.GetKind())),
+		attribute.String("millrace.job", r.job.GetJobId()), attribute.String("millrace.kind", jobspec.ShortName(r.lease.GetKind())),
 		attribute.String("millrace.stage", r.job.GetStage().GetName()), attribute.Int64("millrace.batch", int64(r.lease.GetBatch())),
 		attribute.Int64("millrace.attempt", int64(r.lease.GetAttempt())), attribute.String("millrace.worker", a.config.Name))
-	return ctx, func(o *pb.Outcome) {
-		span.SetAttributes(attribute.String("millrace.outcome", api.ShortName(o.GetClass())),
+	return ctx, func(o *workpb.Outcome) {
+		span.SetAttributes(attribute.String("millrace.outcome", jobspec.ShortName(o.GetClass())),
 			attribute.Int64("millrace.records", o.GetCounters().GetRecordsIn()), attribute.Int64("millrace.bytes", o.GetCounters().GetBytesIn()))
 		if o.GetClass() > pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS {
 			span.SetStatus(codes.Error, o.GetFailure().GetMessage())

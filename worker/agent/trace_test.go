@@ -3,14 +3,14 @@ package agent
 import (
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // All batches of a small job have spans, and few of a large one.
 func TestSpansAreFew(t *testing.T) {
 	traced := 0
 	for n := uint32(1); n <= 1_000_000; n++ {
-		if isTraced(&pb.Lease{Batch: n, Attempt: 1}) {
+		if isTraced(&workpb.Lease{Batch: n, Attempt: 1}) {
 			traced++
 		}
 		if n == 1024 && traced != 1024 {
@@ -20,7 +20,7 @@ func TestSpansAreFew(t *testing.T) {
 	if traced < 5000 || traced > 6500 {
 		t.Errorf("%d of a million batches", traced)
 	}
-	if isTraced(&pb.Lease{Batch: 1, Attempt: 1000}) {
+	if isTraced(&workpb.Lease{Batch: 1, Attempt: 1000}) {
 		t.Error("the thousandth attempt has a span")
 	}
 }

@@ -3,15 +3,15 @@ package agent
 import (
 	"context"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // verify checks a lease's steps and files against the job's spec. They come from the
 // worker that planned the job, which this worker does not trust.
-func (a *Agent) verify(ctx context.Context, lease *pb.Lease, job *pb.JobContext) error {
+func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) error {
 	if err := a.checkUser(job); err != nil {
 		return err
 	}
@@ -39,14 +39,14 @@ type verifiedContext struct {
 
 // verifyContext checks a context unless it is the job's latest verified one. It returns the scope of
 // the files that the stage scans.
-func (a *Agent) verifyContext(ctx context.Context, job *pb.JobContext) (*source.Scope, error) {
+func (a *Agent) verifyContext(ctx context.Context, job *workpb.JobContext) (*source.Scope, error) {
 	if v, ok := a.verified.Load(job.GetJob()); ok && v.(verifiedContext).digest == job.GetDigest() {
 		return v.(verifiedContext).scope, nil
 	}
 	if err := planner.Verify(ctx, job, planner.Deps{Roots: a.config.Roots, Queries: a.engine.Planner, Uploads: a.runner.Uploads.Of(ctx, job)}); err != nil {
 		return nil, err
 	}
-	scanned, _ := api.Scanned(job)
+	scanned, _ := protocol.Scanned(job)
 	scope, err := source.ScopeOf(scanned)
 	if err == nil {
 		a.verified.Store(job.GetJob(), verifiedContext{job.GetDigest(), scope})

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -22,14 +23,14 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 	defer h.stop()
 	hear(t, b, attach)
 	b.says <- answer()
-	refused := func(what string, m *pb.SessionResponse) {
+	refused := func(what string, m *workpb.SessionResponse) {
 		m.Jobs[0].Digest, m.Grants[0].Context = what, what
 		b.says <- m
 		done := hear(t, b, outcome)
 		if !isForged(done) {
 			t.Errorf("%s: %v", what, done)
 		}
-		b.says <- &pb.SessionResponse{Acks: []*pb.OutcomeAck{{Fence: done.GetFence()}}}
+		b.says <- &workpb.SessionResponse{Acks: []*workpb.OutcomeAck{{Fence: done.GetFence()}}}
 	}
 	for i, step := range []string{
 		`command {argv: "id" options {` + lines + `}}`,
@@ -58,35 +59,35 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 	}
 	m := work(100, "cat")
 	m.Jobs[0].Spec.Follow = &pb.Follow{}
-	m.Jobs[0].Stage.Steps[0].Processor = &pb.Step_Stream{Stream: &pb.StreamStep{Merge: work(0, "id").Jobs[0].Stage.Steps}}
+	m.Jobs[0].Stage.Steps[0].Processor = &workpb.Step_Stream{Stream: &workpb.StreamStep{Merge: work(0, "id").Jobs[0].Stage.Steps}}
 	refused("a program inside a stream", m)
 	m = work(101, "cat")
-	m.Grants[0].Splits[0].Source = &pb.Fragment{Path: "/etc/passwd", Unit: pb.Unit_UNIT_BYTES, Extent: 2}
+	m.Grants[0].Splits[0].Source = &workpb.Fragment{Path: "/etc/passwd", Unit: workpb.Unit_UNIT_BYTES, Extent: 2}
 	refused("another file", m)
 	m = work(102, "cat")
-	m.Grants[0].Splits[0].Source = &pb.Fragment{Path: "/etc/passwd", Unit: pb.Unit_UNIT_BYTES, Extent: 2}
+	m.Grants[0].Splits[0].Source = &workpb.Fragment{Path: "/etc/passwd", Unit: workpb.Unit_UNIT_BYTES, Extent: 2}
 	m.Jobs[0].Uploads = []*pb.Upload{{Path: "/t.csv", Table: true}}
 	refused("another file, in a job that uploads only a table", m)
-	for i, table := range []*pb.Table{{}, {Source: &pb.Source{Files: []string{"/t.csv"}}, Columns: []*pb.Column{{Name: "a", Type: "INT); SELECT (1"}}}} {
+	for i, table := range []*workpb.Table{{}, {Source: &pb.Source{Files: []string{"/t.csv"}}, Columns: []*workpb.Column{{Name: "a", Type: "INT); SELECT (1"}}}} {
 		m = work(uint64(110+i), "cat")
 		table.Name, m.Jobs[0].Spec.Tables = "t", map[string]string{"t": "/t.csv"}
-		m.Jobs[0].Stage.Steps[0].Processor = &pb.Step_Sql{Sql: &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{table}}}
+		m.Jobs[0].Stage.Steps[0].Processor = &workpb.Step_Sql{Sql: &workpb.SqlStep{Query: "FROM t", Tables: []*workpb.Table{table}}}
 		refused(table.String(), m)
 	}
-	own, secret := &pb.Source{Files: []string{"/t/*.csv"}}, &pb.Fragment{Path: "/etc/passwd", Unit: pb.Unit_UNIT_BYTES, Extent: 2}
-	for i, forge := range []func(*pb.JobContext, *pb.Lease){
-		func(j *pb.JobContext, _ *pb.Lease) {
-			j.Stage.Steps[0].Tables = []*pb.Table{{Name: "t", Source: own, Files: &pb.Plan{Fragments: []*pb.Fragment{secret}}}}
+	own, secret := &pb.Source{Files: []string{"/t/*.csv"}}, &workpb.Fragment{Path: "/etc/passwd", Unit: workpb.Unit_UNIT_BYTES, Extent: 2}
+	for i, forge := range []func(*workpb.JobContext, *workpb.Lease){
+		func(j *workpb.JobContext, _ *workpb.Lease) {
+			j.Stage.Steps[0].Tables = []*workpb.Table{{Name: "t", Source: own, Files: &workpb.Plan{Fragments: []*workpb.Fragment{secret}}}}
 		},
-		func(j *pb.JobContext, _ *pb.Lease) {
-			j.Stage.Steps[0].Tables = []*pb.Table{{Name: "t", Source: &pb.Source{Files: []string{"/etc"}}, Reloads: true}}
+		func(j *workpb.JobContext, _ *workpb.Lease) {
+			j.Stage.Steps[0].Tables = []*workpb.Table{{Name: "t", Source: &pb.Source{Files: []string{"/etc"}}, Reloads: true}}
 		},
-		func(j *pb.JobContext, l *pb.Lease) {
-			j.Stage.Scan, l.Splits[0].Source = &pb.Scan{Table: &pb.Table{Name: "t", Source: own}}, secret
+		func(j *workpb.JobContext, l *workpb.Lease) {
+			j.Stage.Scan, l.Splits[0].Source = &workpb.Scan{Table: &workpb.Table{Name: "t", Source: own}}, secret
 			j.Uploads = []*pb.Upload{{Path: "/in.csv"}} // of the input, and not of the table
 		},
-		func(j *pb.JobContext, l *pb.Lease) {
-			j.Plan, l.Splits[0].Source = &pb.Plan{Table: &pb.Table{Name: "/etc", Source: &pb.Source{Files: []string{"/etc"}}}}, secret
+		func(j *workpb.JobContext, l *workpb.Lease) {
+			j.Plan, l.Splits[0].Source = &workpb.Plan{Table: &workpb.Table{Name: "/etc", Source: &pb.Source{Files: []string{"/etc"}}}}, secret
 		},
 	} {
 		m = work(uint64(120+i), "cat")
@@ -94,10 +95,10 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 		forge(m.Jobs[0], m.Grants[0])
 		refused(m.Jobs[0].String(), m)
 	}
-	for i, forge := range []func(*pb.StagePlan){
-		func(s *pb.StagePlan) { s.Commits = true },
-		func(s *pb.StagePlan) { s.Cut = &pb.Cut{Serial: true} },
-		func(s *pb.StagePlan) { s.Steps = nil },
+	for i, forge := range []func(*workpb.StagePlan){
+		func(s *workpb.StagePlan) { s.Commits = true },
+		func(s *workpb.StagePlan) { s.Cut = &workpb.Cut{Serial: true} },
+		func(s *workpb.StagePlan) { s.Steps = nil },
 	} {
 		m = work(uint64(200+i), "cat")
 		forge(m.Jobs[0].Stage)
@@ -105,7 +106,7 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 	}
 }
 
-func isForged(o *pb.Outcome) bool {
+func isForged(o *workpb.Outcome) bool {
 	return o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL && strings.Contains(o.GetFailure().GetMessage(), "the plan does not match the job")
 }
 
@@ -115,10 +116,10 @@ func TestAForgedPlanIsNotReplayed(t *testing.T) {
 	refusedInReplay(t, m)
 }
 
-func refusedInReplay(t *testing.T, m *pb.SessionResponse) {
+func refusedInReplay(t *testing.T, m *workpb.SessionResponse) {
 	t.Helper()
 	config := agent.Config{Name: "client", Slots: 1, MemoryBytes: 1 << 28, TempDir: t.TempDir(), Alone: true, AllowCommands: command.Allowed{command.Any}}
-	err := agent.Replay(t.Context(), config, &pb.GetBatchResponse{Context: m.Jobs[0], Lease: m.Grants[0]}, nil, func(o *pb.Outcome, _ []processor.Part) error {
+	err := agent.Replay(t.Context(), config, &workpb.GetBatchResponse{Context: m.Jobs[0], Lease: m.Grants[0]}, nil, func(o *workpb.Outcome, _ []processor.Part) error {
 		if !isForged(o) {
 			t.Errorf("the outcome is %v", o)
 		}
@@ -151,14 +152,14 @@ func TestForgedWindowsDoNotRun(t *testing.T) {
 	if !duckdb.Built {
 		t.Skip("needs SQL")
 	}
-	for _, w := range []*pb.Window{
+	for _, w := range []*workpb.Window{
 		{Start: "1", Of: "FROM read_text('/tmp/*')"},
 		{Start: "(FROM read_text('/tmp/*'))", Of: "SELECT 1"},
 		{Start: "1) --", Of: "SELECT 1"},
 	} {
 		m := work(1, "cat")
 		m.Jobs[0].Spec.Follow = &pb.Follow{}
-		m.Jobs[0].Stage.Steps[0].Processor = &pb.Step_Stream{Stream: &pb.StreamStep{Window: w}}
+		m.Jobs[0].Stage.Steps[0].Processor = &workpb.Step_Stream{Stream: &workpb.StreamStep{Window: w}}
 		refusedInReplay(t, m)
 	}
 }

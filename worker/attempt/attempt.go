@@ -19,7 +19,6 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -32,12 +31,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/joblog"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/filelist"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/store/overflow"
 	"github.com/millrace/millrace/internal/store/remote"
 	"github.com/millrace/millrace/internal/telemetry"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Causes of a cancelled attempt, given to the context that it runs in. A *processor.Failure is a cause
@@ -52,7 +53,7 @@ var (
 )
 
 // Planner makes a job's plan from its spec, its ID and its uploads, for a cluster with some slots.
-type Planner func(ctx context.Context, job *pb.JobContext, files *uploads.Files, slots int) (*pb.Plan, error)
+type Planner func(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error)
 
 // Config configures a Runner.
 type Config struct {
@@ -79,17 +80,17 @@ type Config struct {
 	// ReadsEdited accepts input files that have changed since the job was planned, where possible.
 	ReadsEdited bool
 	// Revise replaces the context of each attempt. It may be nil.
-	Revise func(*pb.JobContext) *pb.JobContext
+	Revise func(*workpb.JobContext) *workpb.JobContext
 	// Uploads reads the files that clients have uploaded; there are none when nil.
 	Uploads *uploads.Uploads
 	// Verify refuses a lease whose plan does not match its job; nil trusts every plan.
-	Verify func(context.Context, *pb.Lease, *pb.JobContext) error
+	Verify func(context.Context, *workpb.Lease, *workpb.JobContext) error
 	// Permit waits until a job's rate allows one more call; nil ignores rates.
 	Permit func(ctx context.Context, job uint64) error
 	// Plan makes plans.
 	Plan Planner
 	// Steps makes the processor for a step of a job's plan.
-	Steps func(job *pb.JobContext, step *pb.Step) (processor.Step, error)
+	Steps func(job *workpb.JobContext, step *workpb.Step) (processor.Step, error)
 }
 
 // Runner runs attempts. It is safe for use by several goroutines.
@@ -116,7 +117,7 @@ func (r *Runner) Close() error { return r.stages.close(func(stageKey, *stage) bo
 
 // EndJob closes an ended job's steps, and removes its uncommitted output files. No attempt of the job may be
 // running. It needs all contexts of the job, because each retry has its own files.
-func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
+func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
 	err := r.stages.close(func(key stageKey, _ *stage) bool { return key.job == number })
 	r.starts.Forget(number)
 	r.spool.Forget(number)
@@ -140,9 +141,9 @@ func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
 }
 
 // Run runs one attempt, and shows its progress in live. A panic becomes a failure.
-func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, live *Live) *pb.Outcome {
+func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, live *Live) *workpb.Outcome {
 	started, generation := time.Now(), r.Temp.Generation()
-	outcome := &pb.Outcome{
+	outcome := &workpb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
 	}
 	var damage atomic.Pointer[store.Damage]
@@ -181,12 +182,12 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 		outcome.Stop = nil
 		class, failure := r.classify(ctx, r.checkTemp(ctx, err, generation), lease, job)
 		files.Name(failure)
-		outcome.Class, outcome.Failure = class, api.ClipFailure(withInput(failure, err, lease))
+		outcome.Class, outcome.Failure = class, protocol.ClipFailure(withInput(failure, err, lease))
 		return outcome
 	}
 	if stop := outcome.GetStop(); stop.GetFailure() != nil {
 		files.Name(stop.Failure)
-		stop.Failure = api.ClipFailure(stop.Failure)
+		stop.Failure = protocol.ClipFailure(stop.Failure)
 	}
 	outcome.Counters = live.counters(outcome.GetCounters())
 	if bad := live.skipped(); bad != nil {
@@ -197,7 +198,7 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 
 // withoutFreeRerun makes a failed request use up the attempt of a batch that has no retries. The ledger would
 // take UNABLE to mean that its program has not started, and give it to another worker.
-func withoutFreeRerun(failed *processor.Failure, lease *pb.Lease, job *pb.JobContext) *processor.Failure {
+func withoutFreeRerun(failed *processor.Failure, lease *workpb.Lease, job *workpb.JobContext) *processor.Failure {
 	spec := job.GetSpec()
 	noRetries := spec != nil && spec.Retries != nil && spec.GetRetries() == 0
 	if noRetries && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
@@ -208,23 +209,23 @@ func withoutFreeRerun(failed *processor.Failure, lease *pb.Lease, job *pb.JobCon
 
 // survivesRead reports whether an attempt's success counts although an object could not be read. A batch of
 // calls may have stopped before that object, and a stream keeps its table as it was.
-func survivesRead(outcome *pb.Outcome, job *pb.JobContext) bool {
+func survivesRead(outcome *workpb.Outcome, job *workpb.JobContext) bool {
 	stop := outcome.GetStop()
 	return stop != nil && stop.GetFailure() == nil || job.GetStage().GetCut().GetSerial()
 }
 
 // Unfinished returns the outcome of an attempt whose context has ended, without waiting for the attempt.
-func (r *Runner) Unfinished(ctx context.Context, lease *pb.Lease, job *pb.JobContext) *pb.Outcome {
+func (r *Runner) Unfinished(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) *workpb.Outcome {
 	class, failure := r.classify(ctx, nil, lease, job)
-	return &pb.Outcome{
+	return &workpb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: class,
-		Failure: api.ClipFailure(withInput(failure, nil, lease)), Elapsed: durationpb.New(time.Nanosecond), // it has started
+		Failure: protocol.ClipFailure(withInput(failure, nil, lease)), Elapsed: durationpb.New(time.Nanosecond), // it has started
 	}
 }
 
 // Proof returns the authorization for the store calls of a lease.
-func (r *Runner) Proof(lease *pb.Lease) *pb.LeaseProof {
-	return &pb.LeaseProof{Worker: r.Worker, Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange()}
+func (r *Runner) Proof(lease *workpb.Lease) *workpb.LeaseProof {
+	return &workpb.LeaseProof{Worker: r.Worker, Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange()}
 }
 
 // checkTemp returns an attempt's error, or the class RETURNED if the temporary folder caused it.
@@ -236,7 +237,7 @@ func (r *Runner) checkTemp(ctx context.Context, err error, generation int) error
 	return errors.Join(err, fault)
 }
 
-func (r *Runner) dispatch(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files, live *Live, outcome *pb.Outcome) (err error) {
+func (r *Runner) dispatch(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live, outcome *workpb.Outcome) (err error) {
 	if ctx.Err() != nil {
 		return context.Cause(ctx) // it was cancelled before it began
 	}
@@ -272,7 +273,7 @@ func (r *Runner) dispatch(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	return err
 }
 
-func (r *Runner) plan(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files) (*pb.Plan, error) {
+func (r *Runner) plan(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files) (*workpb.Plan, error) {
 	plan, err := r.Plan(ctx, job, files, int(lease.GetFleetSlots()))
 	if err == nil {
 		err = r.storeFiles(ctx, lease, job, plan)
@@ -284,10 +285,10 @@ func (r *Runner) plan(ctx context.Context, lease *pb.Lease, job *pb.JobContext, 
 }
 
 // finishPlan adds the plan's version to the requirements of its stages, and checks the plan.
-func finishPlan(plan *pb.Plan) error {
+func finishPlan(plan *workpb.Plan) error {
 	for _, stage := range plan.GetStages() {
-		if !slices.Contains(stage.GetRequires(), api.PlanVersion) {
-			stage.Requires = append(stage.Requires, api.PlanVersion)
+		if !slices.Contains(stage.GetRequires(), protocol.PlanVersion) {
+			stage.Requires = append(stage.Requires, protocol.PlanVersion)
 		}
 	}
 	return checkPlan(plan)
@@ -297,7 +298,7 @@ func finishPlan(plan *pb.Plan) error {
 const maxPlan = 60 << 20
 
 // checkPlan refuses a plan that can't be sent. It would break every session.
-func checkPlan(plan *pb.Plan) error {
+func checkPlan(plan *workpb.Plan) error {
 	encoded, err := proto.Marshal(plan)
 	if err != nil {
 		return processor.Fatal("the plan contains a name that is not UTF-8, such as a column name: %v", err)
@@ -310,7 +311,7 @@ func checkPlan(plan *pb.Plan) error {
 }
 
 // process runs the steps of a stage over the lease's input.
-func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files, live *Live, outcome *pb.Outcome) error {
+func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live, outcome *workpb.Outcome) error {
 	stage, err := r.stage(lease, job)
 	if err != nil {
 		return err
@@ -340,7 +341,7 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	links, last := b.tap.insert(stage.links)
 	b.describe(files, reads)
 	if job.GetStage().GetCut().GetSerial() {
-		early := &earlyWriter{writer: out, drop: func(o *pb.Output) { exchange.Drop(ctx, r.Store, o) }}
+		early := &earlyWriter{writer: out, drop: func(o *workpb.Output) { exchange.Drop(ctx, r.Store, o) }}
 		out, b.attempt.FinishOutput = early, early.finish
 	}
 	in := input(from, lease, job, reads)
@@ -385,8 +386,8 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	return ctx.Err()
 }
 
-func (r *Runner) output(ctx context.Context, name string, lease *pb.Lease, job *pb.JobContext) (writer, error) {
-	if kind := job.GetStage().GetOutput(); kind != pb.OutputKind_OUTPUT_KIND_FILES {
+func (r *Runner) output(ctx context.Context, name string, lease *workpb.Lease, job *workpb.JobContext) (writer, error) {
+	if kind := job.GetStage().GetOutput(); kind != workpb.OutputKind_OUTPUT_KIND_FILES {
 		return exchange.Create(ctx, r.Store, name, kind), nil
 	}
 	to := target.Of(r.Roots, r.Network, job)
@@ -397,29 +398,29 @@ func (r *Runner) output(ctx context.Context, name string, lease *pb.Lease, job *
 }
 
 // Trial returns an attempt of one slot for a step that only the planner sees. Its first bad record fails it.
-func (r *Runner) Trial(job *pb.JobContext) *processor.Attempt {
+func (r *Runner) Trial(job *workpb.JobContext) *processor.Attempt {
 	return &processor.Attempt{
 		JobID: job.GetJobId(), TimeZone: job.GetSpec().GetTimeZone(), Threads: 1, MemoryBytes: r.memory(job) / int64(r.Slots),
 		Read: func(int64, int64) {}, Skip: func(bad *processor.BadRecord) error { return errors.New(bad.Reason) },
 	}
 }
 
-func (r *Runner) memory(job *pb.JobContext) int64 {
+func (r *Runner) memory(job *workpb.JobContext) int64 {
 	if limit := job.GetSpec().GetLimits().GetMaxMemoryBytes(); limit > 0 {
 		return min(limit, r.MemoryBytes)
 	}
 	return r.MemoryBytes
 }
 
-func (r *Runner) reader(job *pb.JobContext, files *uploads.Files) *source.Reader {
-	src, plan := api.Scanned(job)
+func (r *Runner) reader(job *workpb.JobContext, files *uploads.Files) *source.Reader {
+	src, plan := protocol.Scanned(job)
 	return source.NewReader(src, plan, source.Options{
 		Roots: r.Roots, Uploads: files, Starts: &r.starts, Spool: &r.spool, MaxCopyBytes: r.MaxCopyBytes, Job: job.GetJob(), Shift: r.Shift,
 	})
 }
 
 // input returns the input of a lease's first step.
-func input(from *source.Reader, lease *pb.Lease, job *pb.JobContext, reads []processor.Read) processor.Input {
+func input(from *source.Reader, lease *workpb.Lease, job *workpb.JobContext, reads []processor.Read) processor.Input {
 	in := from.Input(lease.GetSplits())
 	if len(lease.GetSplits()) > 0 {
 		return in
@@ -433,9 +434,9 @@ func input(from *source.Reader, lease *pb.Lease, job *pb.JobContext, reads []pro
 }
 
 // collectedFormat returns the format of the outputs that a stage reads.
-func collectedFormat(lease *pb.Lease, job *pb.JobContext) pb.Format {
+func collectedFormat(lease *workpb.Lease, job *workpb.JobContext) pb.Format {
 	for _, ref := range lease.GetInputs() {
-		if ref.GetKind() != pb.OutputKind_OUTPUT_KIND_BYTES {
+		if ref.GetKind() != workpb.OutputKind_OUTPUT_KIND_BYTES {
 			return pb.Format_FORMAT_ARROW
 		}
 	}
@@ -446,7 +447,7 @@ func collectedFormat(lease *pb.Lease, job *pb.JobContext) pb.Format {
 }
 
 // classify returns the class and the failure for an attempt's error.
-func (r *Runner) classify(ctx context.Context, err error, lease *pb.Lease, job *pb.JobContext) (pb.OutcomeClass, *pb.Failure) {
+func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, job *workpb.JobContext) (pb.OutcomeClass, *pb.Failure) {
 	failure, classified := errors.AsType[*processor.Failure](err)
 	if !classified {
 		failure = source.RequestFailure(err)

@@ -16,7 +16,6 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -25,8 +24,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/tests/storetest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // attemptFunc is a step that sees its attempt.
@@ -57,8 +58,8 @@ func newBench(t *testing.T) *bench {
 	b := &bench{T: t, steps: map[string]processor.Step{}}
 	b.Runner = NewRunner(Config{
 		Worker: "w", Slots: 4, MemoryBytes: 400, Store: store.NewMemory(), Temp: folder,
-		Plan: func(context.Context, *pb.JobContext, *uploads.Files, int) (*pb.Plan, error) {
-			return &pb.Plan{Notes: []string{"planned"}, Stages: []*pb.StagePlan{{}}}, nil
+		Plan: func(context.Context, *workpb.JobContext, *uploads.Files, int) (*workpb.Plan, error) {
+			return &workpb.Plan{Notes: []string{"planned"}, Stages: []*workpb.StagePlan{{}}}, nil
 		},
 		Steps: b.step,
 	})
@@ -70,13 +71,13 @@ func newBench(t *testing.T) *bench {
 	return b
 }
 
-func (b *bench) step(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
+func (b *bench) step(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	switch p := step.GetProcessor().(type) {
-	case *pb.Step_Commit:
+	case *workpb.Step_Commit:
 		return sink.NewCommit(sink.In(nil, job), p.Commit), nil
-	case *pb.Step_Command:
+	case *workpb.Step_Command:
 		return command.New(p.Command, nil), nil
-	case *pb.Step_Encode:
+	case *workpb.Step_Encode:
 		return format.NewEncodeStep(p.Encode), nil
 	}
 	if s := b.steps[step.GetFunction().GetName()]; s != nil {
@@ -85,23 +86,23 @@ func (b *bench) step(job *pb.JobContext, step *pb.Step) (processor.Step, error) 
 	return nil, processor.Fatal("no step %s", step)
 }
 
-func program(argv ...string) *pb.Step {
-	return &pb.Step{Processor: &pb.Step_Command{Command: &pb.CommandStep{Argv: argv, Options: &pb.CommandOptions{
+func program(argv ...string) *workpb.Step {
+	return &workpb.Step{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{Argv: argv, Options: &pb.CommandOptions{
 		InputFormat: pb.Format_FORMAT_LINES, OutputFormat: pb.Format_FORMAT_LINES,
 	}}}}
 }
 
-func function(name string) *pb.Step {
-	return &pb.Step{Processor: &pb.Step_Function{Function: &pb.FunctionStep{Name: name}}}
+func function(name string) *workpb.Step {
+	return &workpb.Step{Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: name}}}
 }
 
 // job is a job over the lines a and b, with a stage of some steps.
-func job(steps ...*pb.Step) *pb.JobContext {
-	c := &pb.JobContext{
+func job(steps ...*workpb.Step) *workpb.JobContext {
+	c := &workpb.JobContext{
 		Job: 1, JobId: "job-1", Spec: &pb.JobSpec{Source: &pb.Source{Records: []string{"a", "b"}}},
-		Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES},
-		Stage: &pb.StagePlan{
-			Name: "mill", Steps: steps, Output: pb.OutputKind_OUTPUT_KIND_BYTES, InputFormat: pb.Format_FORMAT_LINES,
+		Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES},
+		Stage: &workpb.StagePlan{
+			Name: "mill", Steps: steps, Output: workpb.OutputKind_OUTPUT_KIND_BYTES, InputFormat: pb.Format_FORMAT_LINES,
 		},
 	}
 	c.Digest = fmt.Sprint(steps)
@@ -109,18 +110,18 @@ func job(steps ...*pb.Step) *pb.JobContext {
 }
 
 // run runs a lease of the next batch.
-func (b *bench) run(c *pb.JobContext, change ...func(*pb.Lease)) *pb.Outcome {
+func (b *bench) run(c *workpb.JobContext, change ...func(*workpb.Lease)) *workpb.Outcome {
 	b.Helper()
 	return b.runIn(b.Context(), c, change...)
 }
 
-func (b *bench) runIn(ctx context.Context, c *pb.JobContext, change ...func(*pb.Lease)) *pb.Outcome {
+func (b *bench) runIn(ctx context.Context, c *workpb.JobContext, change ...func(*workpb.Lease)) *workpb.Outcome {
 	b.Helper()
 	b.lease++
-	lease := &pb.Lease{
-		Fence: &pb.Fence{Log: 7, Term: 1, Lease: b.lease}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS,
+	lease := &workpb.Lease{
+		Fence: &workpb.Fence{Log: 7, Term: 1, Lease: b.lease}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS,
 		Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 12}, Batch: 3, Attempt: 2,
-		Splits: []*pb.Split{{From: 0, To: 2, Source: &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: 2}}},
+		Splits: []*workpb.Split{{From: 0, To: 2, Source: &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 2}}},
 	}
 	for _, f := range change {
 		f(lease)
@@ -134,11 +135,11 @@ func (b *bench) runIn(ctx context.Context, c *pb.JobContext, change ...func(*pb.
 }
 
 // reads has a lease read outputs in place of the source.
-func reads(kind pb.LeaseKind, inputs ...*pb.Output) func(*pb.Lease) {
-	return func(l *pb.Lease) { l.Kind, l.Splits, l.Inputs = kind, nil, inputs }
+func reads(kind pb.LeaseKind, inputs ...*workpb.Output) func(*workpb.Lease) {
+	return func(l *workpb.Lease) { l.Kind, l.Splits, l.Inputs = kind, nil, inputs }
 }
 
-func (b *bench) done(o *pb.Outcome) *pb.Output {
+func (b *bench) done(o *workpb.Outcome) *workpb.Output {
 	b.Helper()
 	if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
 		b.Fatalf("the outcome is %v", o)
@@ -147,7 +148,7 @@ func (b *bench) done(o *pb.Outcome) *pb.Output {
 }
 
 // content is the text that outputs are.
-func (b *bench) content(outputs ...*pb.Output) string {
+func (b *bench) content(outputs ...*workpb.Output) string {
 	b.Helper()
 	r, err := exchange.Parts(b.Store, outputs)[0].Open(b.Context())
 	if err != nil {
@@ -236,11 +237,11 @@ func TestAMissingInputFailsTheAttempt(t *testing.T) {
 }
 
 // commit is a job's context in a stage of the commit.
-func commit(c *pb.JobContext, phase pb.CommitPhase, output pb.OutputKind) *pb.JobContext {
+func commit(c *workpb.JobContext, phase workpb.CommitPhase, output workpb.OutputKind) *workpb.JobContext {
 	c = proto.CloneOf(c)
 	c.Digest = phase.String()
-	c.Stage = &pb.StagePlan{
-		Steps: []*pb.Step{{Processor: &pb.Step_Commit{Commit: &pb.CommitStep{Phase: phase}}}}, Output: output, Commits: true,
+	c.Stage = &workpb.StagePlan{
+		Steps: []*workpb.Step{{Processor: &workpb.Step_Commit{Commit: &workpb.CommitStep{Phase: phase}}}}, Output: output, Commits: true,
 	}
 	return c
 }
@@ -250,7 +251,7 @@ func TestFilesAreCommitted(t *testing.T) {
 	folder := filepath.Join(t.TempDir(), "out")
 	c := job(program("cat"))
 	c.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: folder}}
-	c.Stage.Output = pb.OutputKind_OUTPUT_KIND_FILES
+	c.Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
 	if o := b.run(c); o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
 		t.Errorf("a worker that does not see the folder says %v", o)
 	}
@@ -260,9 +261,9 @@ func TestFilesAreCommitted(t *testing.T) {
 	}
 	first, second := b.done(b.run(c)), b.done(b.run(c))
 	b.done(b.run(c)) // it loses
-	packed := &pb.Output{Kind: first.GetKind(), Count: 2, Data: append(first.GetData(), second.GetData()...)}
-	list := b.done(b.run(commit(c, pb.CommitPhase_COMMIT_PHASE_LIST, pb.OutputKind_OUTPUT_KIND_BYTES), reads(pb.LeaseKind_LEASE_KIND_PROCESS, packed)))
-	b.done(b.run(commit(c, pb.CommitPhase_COMMIT_PHASE_PLACE, pb.OutputKind_OUTPUT_KIND_UNSPECIFIED), reads(pb.LeaseKind_LEASE_KIND_PROCESS, list)))
+	packed := &workpb.Output{Kind: first.GetKind(), Count: 2, Data: append(first.GetData(), second.GetData()...)}
+	list := b.done(b.run(commit(c, workpb.CommitPhase_COMMIT_PHASE_LIST, workpb.OutputKind_OUTPUT_KIND_BYTES), reads(pb.LeaseKind_LEASE_KIND_PROCESS, packed)))
+	b.done(b.run(commit(c, workpb.CommitPhase_COMMIT_PHASE_PLACE, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED), reads(pb.LeaseKind_LEASE_KIND_PROCESS, list)))
 	names, _ := filepath.Glob(filepath.Join(folder, "*"))
 	text, _ := os.ReadFile(filepath.Join(folder, "part-job-1-00001.txt"))
 	if len(names) != 3 || string(text) != "a\nb\n" {
@@ -276,7 +277,7 @@ func TestAnEndedJobLeavesNoFilesAside(t *testing.T) {
 	around := t.TempDir()
 	c := job(program("cat"))
 	c.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: filepath.Join(around, "out")}}
-	c.Stage.Output = pb.OutputKind_OUTPUT_KIND_FILES
+	c.Stage.Output = workpb.OutputKind_OUTPUT_KIND_FILES
 	c.Plan.SinkMarker, _ = sink.In(nil, c).Mark(t.Context())
 	b.done(b.run(c))
 	if err := b.EndJob(1, c); err != nil {
@@ -290,10 +291,10 @@ func TestAnEndedJobLeavesNoFilesAside(t *testing.T) {
 func TestAPlanIsMade(t *testing.T) {
 	b := newBench(t)
 	o := b.run(job(), reads(pb.LeaseKind_LEASE_KIND_PLAN))
-	if b.done(o) != nil || len(o.GetPlan().GetNotes()) != 1 || !slices.Contains(o.GetPlan().GetStages()[0].GetRequires(), api.PlanVersion) {
+	if b.done(o) != nil || len(o.GetPlan().GetNotes()) != 1 || !slices.Contains(o.GetPlan().GetStages()[0].GetRequires(), protocol.PlanVersion) {
 		t.Errorf("the outcome is %v", o)
 	}
-	b.Config.Plan = func(context.Context, *pb.JobContext, *uploads.Files, int) (*pb.Plan, error) { panic("no plan") }
+	b.Config.Plan = func(context.Context, *workpb.JobContext, *uploads.Files, int) (*workpb.Plan, error) { panic("no plan") }
 	if o := b.run(job(), reads(pb.LeaseKind_LEASE_KIND_PLAN)); o.GetPlan() != nil ||
 		!strings.Contains(o.GetFailure().GetMessage(), "no plan") {
 		t.Errorf("a planner that panics gives %v", o)
@@ -335,7 +336,7 @@ func TestEveryFailureHasItsClass(t *testing.T) {
 				}
 				return test.err
 			})
-			o := b.runIn(ctx, job(function("fails")), func(l *pb.Lease) { l.Timeout = durationpb.New(3 * time.Second) })
+			o := b.runIn(ctx, job(function("fails")), func(l *workpb.Lease) { l.Timeout = durationpb.New(3 * time.Second) })
 			if o.GetClass() != test.class || !strings.Contains(o.GetFailure().GetMessage(), test.says) {
 				t.Errorf("the outcome is %v, want %s and %q", o, test.class, test.says)
 			}
@@ -380,9 +381,9 @@ func TestWhatWasCancelledBeforeItBeganDoesNothing(t *testing.T) {
 
 func TestALeaseThatCannotBeUnderstoodFails(t *testing.T) {
 	b := newBench(t)
-	for want, o := range map[string]*pb.Outcome{
+	for want, o := range map[string]*workpb.Outcome{
 		"without its job": b.run(nil),
-		"leases of":       b.run(job(), func(l *pb.Lease) { l.Kind = 99 }),
+		"leases of":       b.run(job(), func(l *workpb.Lease) { l.Kind = 99 }),
 		"no step":         b.run(job(function("unknown"))),
 		"unregistered":    b.run(job(program("cat"), function("unregistered"))),
 	} {
@@ -404,12 +405,12 @@ func TestABatchGetsItsSlots(t *testing.T) {
 	limited := job(function("look"))
 	limited.Spec.Limits = &pb.Limits{MaxMemoryBytes: 40}
 	for _, test := range []struct {
-		job     *pb.JobContext
+		job     *workpb.JobContext
 		slots   uint32
 		threads int
 		memory  int64
 	}{{c, 1, 1, 100}, {c, 3, 3, 300}, {c, 4, 4, 400}, {limited, 0, 1, 10}, {limited, 9, 4, 40}} {
-		b.done(b.run(test.job, func(l *pb.Lease) { l.Slots = test.slots }))
+		b.done(b.run(test.job, func(l *workpb.Lease) { l.Slots = test.slots }))
 		if threads != test.threads || memory != test.memory {
 			t.Errorf("with %d slots: %d threads and %d bytes, want %d and %d", test.slots, threads, memory, test.threads, test.memory)
 		}
@@ -433,7 +434,7 @@ func TestBadRecordsAreSkippedUpToTheLimit(t *testing.T) {
 		bad - 1: pb.OutcomeClass_OUTCOME_CLASS_FATAL,
 		bad:     pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS,
 	} {
-		o := b.run(job(function("skips")), func(l *pb.Lease) { l.MaySkip = limit })
+		o := b.run(job(function("skips")), func(l *workpb.Lease) { l.MaySkip = limit })
 		if o.GetClass() != class || len(o.GetFailure().GetBadRecords()) != 20 {
 			t.Errorf("with %d allowed the outcome is %v", limit, o)
 		}
@@ -461,8 +462,8 @@ func TestDamagedInputIsFatal(t *testing.T) {
 		_, err = io.ReadAll(text)
 		return a.Skip(&processor.BadRecord{Reason: fmt.Sprint(err)})
 	})
-	for _, step := range []*pb.Step{program("cat"), function("skips")} {
-		o := b.run(job(step), reads(pb.LeaseKind_LEASE_KIND_PROCESS, large), func(l *pb.Lease) { l.MaySkip = 5 })
+	for _, step := range []*workpb.Step{program("cat"), function("skips")} {
+		o := b.run(job(step), reads(pb.LeaseKind_LEASE_KIND_PROCESS, large), func(l *workpb.Lease) { l.MaySkip = 5 })
 		if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_FATAL || o.GetLetters() != nil || !strings.Contains(o.GetFailure().GetMessage(), large.GetObject()) {
 			t.Errorf("%v: the outcome is %v", step, o)
 		}

@@ -6,16 +6,17 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // halve finds where a failed batch can be split. If it can't be split, the outcome names its record.
-func (r *Runner) halve(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files, outcome *pb.Outcome) error {
+func (r *Runner) halve(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, outcome *workpb.Outcome) error {
 	var bad *pb.BadRecord
 	if named := lease.GetFailure().GetBadRecords(); len(named) > 0 {
 		bad = named[0]
@@ -36,8 +37,8 @@ func (r *Runner) halve(ctx context.Context, lease *pb.Lease, job *pb.JobContext,
 		return nil // the failure already names a record in the file
 	}
 	outcome.Failure.Message, outcome.Failure.BadRecords = withoutInput(lease.GetFailure().GetMessage()), nil
-	return reader.Each(ctx, lease.GetSplits(), api.MaxBadRecordBytes, func(record source.Record) error {
-		if len(outcome.Failure.BadRecords) < api.MaxBadRecords {
+	return reader.Each(ctx, lease.GetSplits(), protocol.MaxBadRecordBytes, func(record source.Record) error {
+		if len(outcome.Failure.BadRecords) < protocol.MaxBadRecords {
 			outcome.Failure.BadRecords = append(outcome.Failure.BadRecords, badRecord(record, lease.GetFailure()))
 		}
 		return nil
@@ -45,19 +46,21 @@ func (r *Runner) halve(ctx context.Context, lease *pb.Lease, job *pb.JobContext,
 }
 
 // filePerInput reports whether each input file has its own output file, and so can't be split.
-func filePerInput(job *pb.JobContext) bool { return job.GetSpec().GetSink().GetFiles().GetName() != "" }
+func filePerInput(job *workpb.JobContext) bool {
+	return job.GetSpec().GetSink().GetFiles().GetName() != ""
+}
 
 // recordFinder finds the units of a batch that can be set aside: see source.Reader.
 type recordFinder interface {
-	Halve(ctx context.Context, splits []*pb.Split, bad *pb.BadRecord) (cuts []int64, err error)
-	Each(ctx context.Context, splits []*pb.Split, most int, f func(source.Record) error) error
+	Halve(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error)
+	Each(ctx context.Context, splits []*workpb.Split, most int, f func(source.Record) error) error
 }
 
 // storedRecords is the recordFinder of a batch of earlier stages' records.
 type storedRecords struct{ processor.Read }
 
 // Halve returns the middle of the batch.
-func (s storedRecords) Halve(context.Context, []*pb.Split, *pb.BadRecord) ([]int64, error) {
+func (s storedRecords) Halve(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
 	if s.Records < 2 {
 		return nil, nil
 	}
@@ -65,14 +68,14 @@ func (s storedRecords) Halve(context.Context, []*pb.Split, *pb.BadRecord) ([]int
 }
 
 // Each calls f for each record, which lies in no file.
-func (s storedRecords) Each(ctx context.Context, _ []*pb.Split, most int, f func(source.Record) error) error {
+func (s storedRecords) Each(ctx context.Context, _ []*workpb.Split, most int, f func(source.Record) error) error {
 	return source.EachRow(ctx, s.Parts[0], most, func(record source.Record) error {
 		record.Offset = -1
 		return f(record)
 	})
 }
 
-func (r *Runner) records(lease *pb.Lease, job *pb.JobContext, files *uploads.Files) recordFinder {
+func (r *Runner) records(lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files) recordFinder {
 	if overRecords(job) {
 		return storedRecords{r.ownRecords(lease)}
 	}
@@ -83,7 +86,7 @@ func (r *Runner) records(lease *pb.Lease, job *pb.JobContext, files *uploads.Fil
 }
 
 // setAside turns the records of a failed batch into dead letters.
-func (r *Runner) setAside(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files, live *Live, outcome *pb.Outcome) error {
+func (r *Runner) setAside(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live, outcome *workpb.Outcome) error {
 	failure := lease.GetFailure()
 	cause := proto.CloneOf(failure)
 	if cause != nil {
@@ -119,5 +122,5 @@ func badRecord(record source.Record, failure *pb.Failure) *pb.BadRecord {
 			reason = known.GetReason()
 		}
 	}
-	return api.ClipBadRecord(&pb.BadRecord{File: record.File, Offset: record.Offset, Record: format.Excerpt(record.Start, api.MaxBadRecordBytes), Reason: reason})
+	return protocol.ClipBadRecord(&pb.BadRecord{File: record.File, Offset: record.Offset, Record: format.Excerpt(record.Start, protocol.MaxBadRecordBytes), Reason: reason})
 }

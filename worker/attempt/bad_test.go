@@ -15,15 +15,16 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // letters are the records that an outcome says were set aside.
-func (b *bench) letters(o *pb.Outcome) (list []*pb.DeadLetter) {
+func (b *bench) letters(o *workpb.Outcome) (list []*pb.DeadLetter) {
 	b.Helper()
 	frames := o.GetLetters()
 	r, err := output.Open(b.Context(), b.Store, frames)
@@ -52,7 +53,7 @@ func (b *bench) letters(o *pb.Outcome) (list []*pb.DeadLetter) {
 }
 
 // over has a job's batches read a file.
-func (b *bench) over(c *pb.JobContext, name, text string) func(*pb.Lease) {
+func (b *bench) over(c *workpb.JobContext, name, text string) func(*workpb.Lease) {
 	b.Helper()
 	path := filepath.Join(b.TempDir(), name)
 	if strings.HasSuffix(name, ".gz") {
@@ -73,19 +74,19 @@ func (b *bench) over(c *pb.JobContext, name, text string) func(*pb.Lease) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	return func(l *pb.Lease) {
-		l.Splits = []*pb.Split{{To: fragments[0].GetExtent(), Source: fragments[0]}}
+	return func(l *workpb.Lease) {
+		l.Splits = []*workpb.Split{{To: fragments[0].GetExtent(), Source: fragments[0]}}
 		l.Range.To = l.Range.From + fragments[0].GetExtent()
 	}
 }
 
-func kind(k pb.LeaseKind, said *pb.Failure) func(*pb.Lease) {
-	return func(l *pb.Lease) { l.Kind, l.Failure, l.Failed, l.MaySkip = k, said, 4, 9 }
+func kind(k pb.LeaseKind, said *pb.Failure) func(*workpb.Lease) {
+	return func(l *workpb.Lease) { l.Kind, l.Failure, l.Failed, l.MaySkip = k, said, 4, 9 }
 }
 
 // part has a lease ask for a part of what it did, from one position to another.
-func part(from, to int64) func(*pb.Lease) {
-	return func(l *pb.Lease) {
+func part(from, to int64) func(*workpb.Lease) {
+	return func(l *workpb.Lease) {
 		at := l.Range.From - l.Splits[0].From
 		l.Range.From, l.Range.To = from, to
 		l.Splits[0].From, l.Splits[0].To = from-at, to-at
@@ -175,11 +176,11 @@ func TestSkippedRecordsAreDeadLetters(t *testing.T) {
 		}
 		return failure
 	})
-	allowed := func(l *pb.Lease) { l.MaySkip = 3 }
+	allowed := func(l *workpb.Lease) { l.MaySkip = 3 }
 	o := b.run(job(function("skips")), allowed)
 	var got []int
 	for _, l := range b.letters(o) {
-		got = append(got, len(api.LetterRecord(l)), int(l.GetRecordBytes()))
+		got = append(got, len(protocol.LetterRecord(l)), int(l.GetRecordBytes()))
 		if l.GetFile() != "f" || l.GetFailure().GetMessage() != "odd" || l.GetAttempts() != 0 {
 			t.Errorf("a letter says %v", l.GetFailure())
 		}

@@ -15,16 +15,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/needs"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // batch is the state of an attempt that runs a stage's steps. It is one allocation, because
 // allocations are most of the cost of a small batch.
 type batch struct {
 	runner  *Runner
-	lease   *pb.Lease
-	job     *pb.JobContext
+	lease   *workpb.Lease
+	job     *workpb.JobContext
 	live    *Live
-	outcome *pb.Outcome
+	outcome *workpb.Outcome
 
 	attempt  processor.Attempt
 	tap      tap
@@ -49,10 +50,10 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.memory(job) * int64(slots) / int64(r.Slots),
 		OnlyBatch: onlyBatch(lease, job.GetStage()), Reads: reads, Programs: files.Programs,
 		Read: live.read, Delivered: live.delivered, Status: live.setStatus, Count: live.count,
-		MaySkip: lease.GetMaySkip() > 0, Divisible: cut.GetRule() != pb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
+		MaySkip: lease.GetMaySkip() > 0, Divisible: cut.GetRule() != workpb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
 		Skip: b.skip, Log: b.log, TempDir: b.tempDir,
 		Last:   func() { b.outcome.Last = true },
-		Replan: func(stages []*pb.StagePlan) { b.outcome.Plan = &pb.Plan{Stages: stages} },
+		Replan: func(stages []*workpb.StagePlan) { b.outcome.Plan = &workpb.Plan{Stages: stages} },
 	}
 	if cut.GetSerial() {
 		b.attempt.Stream = live.setStream

@@ -9,11 +9,11 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // calling runs a batch of a stage of calls. Such a batch may stop before any record, while its input is
@@ -50,7 +50,7 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	}
 	report := calls.Report()
 	if report.RetryTime > 0 {
-		c.outcome.RetryTime, c.outcome.RetriedError = durationpb.New(report.RetryTime), api.Clip(report.RetriedError, api.MaxProgressBytes)
+		c.outcome.RetryTime, c.outcome.RetriedError = durationpb.New(report.RetryTime), protocol.Clip(report.RetriedError, protocol.MaxProgressBytes)
 	}
 	if report.Loading > 0 {
 		c.outcome.Loading = durationpb.New(report.Loading)
@@ -124,7 +124,7 @@ func (c *calling) settle(report processor.CallReport, in processor.Input) error 
 			c.forgetFrom(*mark, splits[at.Split+1:])
 		}
 		start := c.lease.GetRange().GetFrom()
-		bytes, c.outcome.Stop = at.BytesBefore, &pb.Stop{At: start + at.From}
+		bytes, c.outcome.Stop = at.BytesBefore, &workpb.Stop{At: start + at.From}
 		if report.Failure != nil {
 			c.outcome.Stop.Failure, c.outcome.Stop.FailedTo = report.Failure.Detail, start+at.To
 		}
@@ -139,7 +139,7 @@ func (c *calling) settle(report processor.CallReport, in processor.Input) error 
 }
 
 // forgetFrom drops the unreadable records from a mark on. Later are the splits after the mark's.
-func (c *calling) forgetFrom(mark processor.Mark, later []*pb.Split) {
+func (c *calling) forgetFrom(mark processor.Mark, later []*workpb.Split) {
 	files := map[string]bool{}
 	for _, s := range later {
 		files[s.GetSource().GetPath()] = true

@@ -6,24 +6,25 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // withEdits returns a lease that reads its files as they are now. It changes only splits whose bounds
 // survive an edit: whole files, and ranges of counted records. Any other split of an edited file fails as usual.
-func (r *Runner) withEdits(ctx context.Context, lease *pb.Lease, job *pb.JobContext) (*pb.Lease, error) {
+func (r *Runner) withEdits(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) (*workpb.Lease, error) {
 	lease = proto.CloneOf(lease)
-	_, plan := api.Scanned(job)
-	var fragments []*pb.Fragment
+	_, plan := protocol.Scanned(job)
+	var fragments []*workpb.Fragment
 	for _, s := range lease.GetSplits() {
-		fragments = append(fragments, cmp.Or(s.GetSource(), &pb.Fragment{}))
+		fragments = append(fragments, cmp.Or(s.GetSource(), &workpb.Fragment{}))
 	}
 	return lease, source.Options{Threads: 1}.ForEach(ctx, fragments, func(i int) error {
 		s, f := lease.GetSplits()[i], fragments[i]
 		now, err := source.Current(ctx, f, r.Roots)
-		whole := f.GetUnit() == pb.Unit_UNIT_BYTES && s.GetFrom() == 0 && s.GetTo() == max(f.GetSizeBytes(), 1)
+		whole := f.GetUnit() == workpb.Unit_UNIT_BYTES && s.GetFrom() == 0 && s.GetTo() == max(f.GetSizeBytes(), 1)
 		counted := f.GetNumbered() && !f.GetWhole()
 		switch {
 		case err != nil, proto.Equal(now, f):

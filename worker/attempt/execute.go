@@ -3,15 +3,15 @@ package attempt
 import (
 	"context"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // execute runs a stream's step as an executor. Results, counts and bad records go to the keeper, so the
 // outcome has none.
-func (r *Runner) execute(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files, live *Live) error {
+func (r *Runner) execute(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live) error {
 	if steps := job.GetStage().GetSteps(); len(steps) != 1 || steps[0].GetStream() == nil {
 		return processor.Fatal("stage %s is no stream, and has no executors", job.GetStage().GetName())
 	}

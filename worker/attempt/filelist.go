@@ -5,21 +5,21 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store/filelist"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/store/overflow"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // storeFiles moves the fragments of a large plan into the store, if the coordinator allows it.
-func (r *Runner) storeFiles(ctx context.Context, lease *pb.Lease, job *pb.JobContext, plan *pb.Plan) (err error) {
+func (r *Runner) storeFiles(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, plan *workpb.Plan) (err error) {
 	if job.GetFileList() != nil {
 		if plan.Fragments, err = r.onlyListed(ctx, job.GetFileList(), plan.GetFragments()); err != nil {
 			return err
 		}
 	}
-	small := len(plan.GetFragments()) <= api.MaxInlineFiles && proto.Size(&pb.Plan{Fragments: plan.GetFragments()}) <= overflow.InlineBytes
+	small := len(plan.GetFragments()) <= protocol.MaxInlineFiles && proto.Size(&workpb.Plan{Fragments: plan.GetFragments()}) <= overflow.InlineBytes
 	if small || !job.GetMayListFiles() {
 		return nil
 	}
@@ -30,7 +30,7 @@ func (r *Runner) storeFiles(ctx context.Context, lease *pb.Lease, job *pb.JobCon
 
 // onlyListed leaves out the files that were added since a list was made. If no listed file has
 // changed, the result has the list's hash. The coordinator checks that.
-func (r *Runner) onlyListed(ctx context.Context, list *pb.FileList, found []*pb.Fragment) (kept []*pb.Fragment, _ error) {
+func (r *Runner) onlyListed(ctx context.Context, list *workpb.FileList, found []*workpb.Fragment) (kept []*workpb.Fragment, _ error) {
 	for listed, err := range r.lists.From(ctx, list, 0) {
 		if err != nil {
 			return nil, err
@@ -47,7 +47,7 @@ func (r *Runner) onlyListed(ctx context.Context, list *pb.FileList, found []*pb.
 }
 
 // complete returns a lease and its context with the fields that are in the store.
-func (r *Runner) complete(ctx context.Context, lease *pb.Lease, job *pb.JobContext) (*pb.Lease, *pb.JobContext, error) {
+func (r *Runner) complete(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) (*workpb.Lease, *workpb.JobContext, error) {
 	job, err := r.stored.Context(ctx, job)
 	if err == nil {
 		lease, err = r.withFiles(ctx, lease, job)
@@ -60,14 +60,14 @@ func (r *Runner) complete(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 
 // withFiles returns a lease with all its splits and their fragments. It reads them from the job's
 // file list if the lease has only its first and last split.
-func (r *Runner) withFiles(ctx context.Context, lease *pb.Lease, job *pb.JobContext) (*pb.Lease, error) {
+func (r *Runner) withFiles(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext) (*workpb.Lease, error) {
 	ends := lease.GetSplits()
 	if job.GetFileList() == nil || len(ends) == 0 || ends[0].GetSource() != nil {
 		return lease, nil
 	}
 	full := proto.CloneOf(lease)
 	full.Splits = nil
-	var splits []*pb.Split
+	var splits []*workpb.Split
 	for split, err := range r.lists.Splits(ctx, job.GetFileList(), ends) {
 		if err != nil {
 			return full, err

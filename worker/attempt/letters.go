@@ -6,13 +6,14 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxLetter limits the record in a dead letter, in bytes.
@@ -22,7 +23,7 @@ const maxLetter = 1 << 20
 type letters struct {
 	ctx   context.Context
 	store store.Store
-	lease *pb.Lease
+	lease *workpb.Lease
 
 	mu  sync.Mutex
 	out *exchange.Writer // nil before the first letter
@@ -35,13 +36,13 @@ func (l *letters) skipped(bad *processor.BadRecord) error {
 	failure := &pb.Failure{Message: clipped.GetReason(), ExitStatus: -1, Detail: bad.Trace, Call: bad.Call}
 	return l.add(&pb.DeadLetter{
 		File: clipped.GetFile(), Offset: bad.Offset, RecordBytes: int64(len(bad.Record)),
-		Failure: api.ClipFailure(failure), Attempt: l.lease.GetAttempt(),
+		Failure: protocol.ClipFailure(failure), Attempt: l.lease.GetAttempt(),
 	}, bad.Record)
 }
 
 // add writes a letter with the start of its record.
 func (l *letters) add(letter *pb.DeadLetter, record []byte) error {
-	api.SetLetterRecord(letter, record[:min(len(record), maxLetter)])
+	protocol.SetLetterRecord(letter, record[:min(len(record), maxLetter)])
 	letter.Range, letter.Batch = l.lease.GetRange(), l.lease.GetBatch()
 	frame, err := proto.Marshal(letter)
 	if err != nil {
@@ -51,13 +52,13 @@ func (l *letters) add(letter *pb.DeadLetter, record []byte) error {
 	defer l.mu.Unlock()
 	if l.n++; l.out == nil {
 		name := output.Name(output.Letters(l.lease.GetRange()), l.lease.GetFence())
-		l.out = exchange.Create(l.ctx, l.store, name, pb.OutputKind_OUTPUT_KIND_BYTES)
+		l.out = exchange.Create(l.ctx, l.store, name, workpb.OutputKind_OUTPUT_KIND_BYTES)
 	}
 	return l.out.WriteFrame(frame)
 }
 
 // finish returns the output with the dead letters; nil if there are none.
-func (l *letters) finish() (*pb.Output, error) {
+func (l *letters) finish() (*workpb.Output, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.out == nil {

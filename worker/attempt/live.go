@@ -6,10 +6,11 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Live is the progress of a running attempt. Its zero value is ready.
@@ -35,12 +36,12 @@ type Live struct {
 }
 
 // Progress returns the attempt's progress.
-func (l *Live) Progress(fence *pb.Fence) *pb.Progress {
+func (l *Live) Progress(fence *workpb.Fence) *workpb.Progress {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	slow := api.Clip(l.calls.Load().Report().SlowRecord, api.MaxProgressBytes)
+	slow := protocol.Clip(l.calls.Load().Report().SlowRecord, protocol.MaxProgressBytes)
 	records, bytes := l.records.Load(), l.bytes.Load()
-	return &pb.Progress{
+	return &workpb.Progress{
 		Fence: fence, Records: records, Bytes: bytes, ShareDone: l.gauge.Load().share(records, bytes),
 		Status: l.status, SlowRecord: slow, Stream: l.stream,
 	}
@@ -60,7 +61,7 @@ func (l *Live) delivered(c *pb.Counters) {
 func (l *Live) setStatus(text string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.status = api.Clip(text, api.MaxProgressBytes)
+	l.status = protocol.Clip(text, protocol.MaxProgressBytes)
 }
 
 func (l *Live) setStream(status *pb.StreamStatus) {
@@ -75,13 +76,13 @@ func (l *Live) setStream(status *pb.StreamStatus) {
 
 // count adds to a counter; counters beyond the limit are dropped.
 func (l *Live) count(name string, delta int64) {
-	name = api.Clip(name, api.MaxCounterNameBytes)
+	name = protocol.Clip(name, protocol.MaxCounterNameBytes)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.custom == nil {
 		l.custom = map[string]int64{}
 	}
-	api.AddCounter(l.custom, name, delta)
+	protocol.AddCounter(l.custom, name, delta)
 }
 
 // keepFirstCall keeps the call of a record that is about to be skipped, if it is the first one.
@@ -93,16 +94,16 @@ func (l *Live) keepFirstCall(bad *processor.BadRecord) {
 	}
 }
 
-// skip counts a bad record. Unless atOnce is set, it collects api.MaxBadRecords before it fails, so that the
+// skip counts a bad record. Unless atOnce is set, it collects protocol.MaxBadRecords before it fails, so that the
 // user sees several at a time.
 func (l *Live) skip(bad *pb.BadRecord, limit uint64, atOnce bool) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.nbad++
-	if len(l.bad) < api.MaxBadRecords {
+	if len(l.bad) < protocol.MaxBadRecords {
 		l.bad = append(l.bad, bad)
 	}
-	if uint64(l.nbad) > limit && (atOnce || l.nbad >= api.MaxBadRecords) {
+	if uint64(l.nbad) > limit && (atOnce || l.nbad >= protocol.MaxBadRecords) {
 		return l.failure(limit)
 	}
 	return nil

@@ -8,11 +8,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // merge makes one output of a lease's inputs: by their keys if they have some, or else with the stage's combiner.
-func (r *Runner) merge(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files, live *Live, outcome *pb.Outcome) (err error) {
-	if job.GetStage().GetOutput() != pb.OutputKind_OUTPUT_KIND_KEYED {
+func (r *Runner) merge(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live, outcome *workpb.Outcome) (err error) {
+	if job.GetStage().GetOutput() != workpb.OutputKind_OUTPUT_KIND_KEYED {
 		return r.process(ctx, lease, job, files, live, outcome)
 	}
 	outcome.Output, err = exchange.Merge(ctx, r.Store, output.Name(lease.GetRange(), lease.GetFence()), lease.GetInputs(), live.read)

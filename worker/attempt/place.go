@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/temp"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // inputMark precedes the input's name at the end of a failure's first line.
@@ -15,7 +16,7 @@ const inputMark = " (input: "
 
 // withInput adds the attempt's input to a failure's message, unless the message already names the input or
 // doesn't depend on it.
-func withInput(f *pb.Failure, err error, lease *pb.Lease) *pb.Failure {
+func withInput(f *pb.Failure, err error, lease *workpb.Lease) *pb.Failure {
 	where := inputOf(lease.GetSplits())
 	cause, known := errors.AsType[*processor.Failure](err)
 	if f == nil || where == "" || len(f.GetBadRecords()) > 0 && f.GetBadRecords()[0].GetFile() != "" || temp.IsFull(err) || known && cause.InTable {
@@ -39,7 +40,7 @@ func withoutInput(message string) string {
 }
 
 // inputOf names the input of a batch.
-func inputOf(splits []*pb.Split) string {
+func inputOf(splits []*workpb.Split) string {
 	switch len(splits) {
 	case 0:
 		return ""
@@ -50,12 +51,12 @@ func inputOf(splits []*pb.Split) string {
 }
 
 // splitName returns a split's file, with its range unless it is the whole file.
-func splitName(s *pb.Split) string {
+func splitName(s *workpb.Split) string {
 	source, unit := s.GetSource(), "bytes"
 	switch {
-	case source.GetUnit() == pb.Unit_UNIT_ROWS:
+	case source.GetUnit() == workpb.Unit_UNIT_ROWS:
 		unit = "rows"
-	case source.GetUnit() == pb.Unit_UNIT_RECORDS || source.GetNumbered():
+	case source.GetUnit() == workpb.Unit_UNIT_RECORDS || source.GetNumbered():
 		unit = "records"
 	}
 	span := fmt.Sprintf("%s %d to %d", unit, s.GetFrom(), s.GetTo())

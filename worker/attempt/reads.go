@@ -6,18 +6,19 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // reads opens the outputs that a lease lists, in the order of the stage's reads. A merge reads only its
 // inputs, and so does a stage that names no reads.
-func (r *Runner) reads(ctx context.Context, lease *pb.Lease, job *pb.JobContext, from *exchange.Reader) ([]processor.Read, error) {
+func (r *Runner) reads(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, from *exchange.Reader) ([]processor.Read, error) {
 	stage, tables := job.GetStage(), lease.GetTables()
 	reads := stage.GetReads()
 	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_MERGE || len(reads) == 0 {
 		return []processor.Read{exchange.Whole(r.Store, lease.GetInputs())}, nil
 	}
 	share := exchange.Share{From: lease.GetRange().GetFrom(), To: lease.GetRange().GetTo(), Partitions: int64(stage.GetPartitions())}
-	if stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT {
+	if stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT {
 		share = exchange.Share{To: 1, Partitions: 1}
 	}
 	inputs := make([]exchange.Input, len(reads))
@@ -41,23 +42,23 @@ func (r *Runner) reads(ctx context.Context, lease *pb.Lease, job *pb.JobContext,
 }
 
 // overRecords reports whether the positions of a job's stage are the records of earlier stages.
-func overRecords(job *pb.JobContext) bool {
-	return job.GetStage().GetInput() == pb.StageInput_STAGE_INPUT_RECORDS
+func overRecords(job *workpb.JobContext) bool {
+	return job.GetStage().GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
 // ownRecords returns the records of a lease in a stage over records.
-func (r *Runner) ownRecords(lease *pb.Lease) processor.Read {
+func (r *Runner) ownRecords(lease *workpb.Lease) processor.Read {
 	first := lease.GetInputsFrom()
 	return exchange.Slice(r.Store, lease.GetInputs(), lease.GetRange().GetFrom()-first, lease.GetRange().GetTo()-first)
 }
 
 // onlyBatch reports whether a lease is certain to be its stage's only batch.
-func onlyBatch(lease *pb.Lease, stage *pb.StagePlan) bool {
+func onlyBatch(lease *workpb.Lease, stage *workpb.StagePlan) bool {
 	switch {
 	case lease.GetKind() == pb.LeaseKind_LEASE_KIND_MERGE, stage.GetCut().GetSerial():
 		return false
-	case stage.GetInput() == pb.StageInput_STAGE_INPUT_PARTITIONS:
+	case stage.GetInput() == workpb.StageInput_STAGE_INPUT_PARTITIONS:
 		return lease.GetRange().GetTo()-lease.GetRange().GetFrom() == int64(stage.GetPartitions())
 	}
-	return stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT || stage.GetCut().GetRule() == pb.CutRule_CUT_RULE_ONE
+	return stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT || stage.GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE
 }

@@ -11,13 +11,14 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // keyedOutput runs a stage that writes one record for each partition number, with the value 10 times that.
-func (b *bench) keyedOutput(name string, partitions ...uint32) *pb.Output {
+func (b *bench) keyedOutput(name string, partitions ...uint32) *workpb.Output {
 	b.steps[name] = attemptFunc(func(_ context.Context, _ *processor.Attempt, _ processor.Input, out processor.Output) error {
 		number := arrow.PrimitiveTypes.Uint32
 		records := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "n", Type: number}, {Name: "key", Type: number}}, nil))
@@ -28,7 +29,7 @@ func (b *bench) keyedOutput(name string, partitions ...uint32) *pb.Output {
 		return out.WriteRecords(records.NewRecordBatch())
 	})
 	c := job(function(name))
-	c.Stage.Output = pb.OutputKind_OUTPUT_KIND_KEYED
+	c.Stage.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 	return b.done(b.run(c))
 }
 
@@ -60,21 +61,21 @@ func TestStepsGetTheirShareOfEachRead(t *testing.T) {
 		return nil
 	})
 	c := job(function("show"))
-	c.Stage.Input, c.Stage.Partitions = pb.StageInput_STAGE_INPUT_PARTITIONS, 4
-	c.Stage.Reads = []*pb.Read{{Mode: pb.ReadMode_READ_MODE_HASH}, {Mode: pb.ReadMode_READ_MODE_HASH, Table: "h"}, {Table: "all"}}
+	c.Stage.Input, c.Stage.Partitions = workpb.StageInput_STAGE_INPUT_PARTITIONS, 4
+	c.Stage.Reads = []*workpb.Read{{Mode: workpb.ReadMode_READ_MODE_HASH}, {Mode: workpb.ReadMode_READ_MODE_HASH, Table: "h"}, {Table: "all"}}
 	for share, want := range map[[2]int64]string{
 		{0, 1}: "false [0 10] h[] 2 false all[0 10 20 30] 4 true", // a quarter of the hashed records
 		{1, 3}: "false [20 20] h[20] 2 false all[0 10 20 30] 4 true",
 		{0, 4}: "true [0 10 20 30 20 30] h[20 30] 2 false all[0 10 20 30] 4 true",
 	} {
-		got := b.content(b.done(b.run(c, reads(pb.LeaseKind_LEASE_KIND_PROCESS, x, y), func(l *pb.Lease) {
-			l.Range.From, l.Range.To, l.Tables = share[0], share[1], []*pb.Outputs{{Outputs: []*pb.Output{y}}, {Outputs: []*pb.Output{x}}}
+		got := b.content(b.done(b.run(c, reads(pb.LeaseKind_LEASE_KIND_PROCESS, x, y), func(l *workpb.Lease) {
+			l.Range.From, l.Range.To, l.Tables = share[0], share[1], []*workpb.Outputs{{Outputs: []*workpb.Output{y}}, {Outputs: []*workpb.Output{x}}}
 		})))
 		if got != want {
 			t.Errorf("%v: got %s, want %s", share, got, want)
 		}
 	}
-	o := b.run(c, reads(pb.LeaseKind_LEASE_KIND_PROCESS, x), func(l *pb.Lease) { l.Range.From, l.Range.To = 0, 1 })
+	o := b.run(c, reads(pb.LeaseKind_LEASE_KIND_PROCESS, x), func(l *workpb.Lease) { l.Range.From, l.Range.To = 0, 1 })
 	if !strings.Contains(o.GetFailure().GetMessage(), "a lease without the table h") {
 		t.Errorf("got %v", o)
 	}
@@ -95,26 +96,26 @@ func TestAStageReplansWithMeasuredSizes(t *testing.T) {
 	b := newBench(t)
 	x := b.keyedOutput("x", 0, 1, 2)
 	step := &closeCounter{attemptFunc: func(_ context.Context, a *processor.Attempt, _ processor.Input, out processor.Output) error {
-		a.Replan([]*pb.StagePlan{{Name: fmt.Sprint(a.Reads[0].Records, a.Reads[0].Bytes)}})
+		a.Replan([]*workpb.StagePlan{{Name: fmt.Sprint(a.Reads[0].Records, a.Reads[0].Bytes)}})
 		_, err := fmt.Fprint(out, "ignored")
 		return err
 	}}
 	b.steps["replan"] = step
 	c := job(function("replan"))
-	c.Stage.Input, c.Stage.Replans, c.Stage.Reads = pb.StageInput_STAGE_INPUT_COLLECT, true, []*pb.Read{{}}
+	c.Stage.Input, c.Stage.Replans, c.Stage.Reads = workpb.StageInput_STAGE_INPUT_COLLECT, true, []*workpb.Read{{}}
 	o := b.run(c, reads(pb.LeaseKind_LEASE_KIND_PROCESS, x, x))
 	if b.done(o) != nil || len(o.GetPlan().GetStages()) != 1 {
 		t.Fatalf("got %v", o)
 	}
-	if next := o.GetPlan().GetStages()[0]; next.GetName() != fmt.Sprint(6, 2*x.GetBytes()) || !slices.Contains(next.GetRequires(), api.PlanVersion) {
+	if next := o.GetPlan().GetStages()[0]; next.GetName() != fmt.Sprint(6, 2*x.GetBytes()) || !slices.Contains(next.GetRequires(), protocol.PlanVersion) {
 		t.Errorf("got %v", next)
 	}
 	// The step stays open for its own stage, and the next stage closes it.
 	b.steps["next"] = attemptFunc(func(context.Context, *processor.Attempt, processor.Input, processor.Output) error { return nil })
 	c = job(function("next"))
-	c.Stage.Reads = []*pb.Read{{}}
+	c.Stage.Reads = []*workpb.Read{{}}
 	for closed, stage := range []uint32{1, 2} {
-		b.done(b.run(c, func(l *pb.Lease) { l.Range.Stage = stage }))
+		b.done(b.run(c, func(l *workpb.Lease) { l.Range.Stage = stage }))
 		if step.closed != closed {
 			t.Errorf("in stage %d, the step was closed %d times", stage, step.closed)
 		}
@@ -124,9 +125,9 @@ func TestAStageReplansWithMeasuredSizes(t *testing.T) {
 func TestTheEndsOfRoundsDoNotPileUp(t *testing.T) {
 	b := newBench(t)
 	step := &closeCounter{attemptFunc: func(context.Context, *processor.Attempt, processor.Input, processor.Output) error { return nil }}
-	b.Steps = func(*pb.JobContext, *pb.Step) (processor.Step, error) { return step, nil }
+	b.Steps = func(*workpb.JobContext, *workpb.Step) (processor.Step, error) { return step, nil }
 	for round := range uint32(3) {
-		b.done(b.run(job(&pb.Step{Processor: &pb.Step_Repeat{Repeat: &pb.RepeatStep{Round: round + 1}}})))
+		b.done(b.run(job(&workpb.Step{Processor: &workpb.Step_Repeat{Repeat: &workpb.RepeatStep{Round: round + 1}}})))
 	}
 	if step.closed != 3 {
 		t.Errorf("got %d closed steps after 3 rounds, want 3", step.closed)

@@ -6,9 +6,9 @@ import (
 	"sync"
 	"sync/atomic"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -49,7 +49,7 @@ func (b *batch) addGauge(ctx context.Context, in processor.Input) context.Contex
 	if stage.GetCalls() == nil {
 		g.ahead = readAhead
 	}
-	if b.attempt.OnlyBatch && slices.ContainsFunc(stage.GetSteps(), func(s *pb.Step) bool { return s.GetSql() != nil }) {
+	if b.attempt.OnlyBatch && slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return s.GetSql() != nil }) {
 		g.written, g.ahead = &b.tap.records, 0
 	}
 	b.attempt.Track = g.track

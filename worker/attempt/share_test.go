@@ -3,12 +3,12 @@ package attempt
 import (
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestAQueryInOneBatchShowsProgress(t *testing.T) {
-	query := &pb.Step{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{}}}
+	query := &workpb.Step{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{}}}
 	b := &batch{job: job(query), live: &Live{}, attempt: processor.Attempt{OnlyBatch: true}}
 	b.addGauge(t.Context(), processor.Input{Parts: []processor.Part{{Bytes: 1000, ToRow: -1}}})
 	for i, c := range []struct {

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // stages keeps the steps of stages between batches, since some are expensive to make.
@@ -40,7 +41,7 @@ type stage struct {
 
 // stage finds or makes the steps that a lease runs. The caller releases the result. A stage of a graph closes
 // the job's other stages, because a graph may have many, and each may hold tables and indexes.
-func (r *Runner) stage(lease *pb.Lease, job *pb.JobContext) (*stage, error) {
+func (r *Runner) stage(lease *workpb.Lease, job *workpb.JobContext) (*stage, error) {
 	number := lease.GetRange().GetStage()
 	found, err := r.acquire(job, lease.GetKind(), number)
 	if err == nil && len(job.GetStage().GetReads()) > 0 {
@@ -51,7 +52,7 @@ func (r *Runner) stage(lease *pb.Lease, job *pb.JobContext) (*stage, error) {
 	return found, err
 }
 
-func (r *Runner) acquire(job *pb.JobContext, kind pb.LeaseKind, number uint32) (*stage, error) {
+func (r *Runner) acquire(job *workpb.JobContext, kind pb.LeaseKind, number uint32) (*stage, error) {
 	s, key := &r.stages, stageKey{job.GetJob(), job.GetDigest(), kind == pb.LeaseKind_LEASE_KIND_MERGE}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -69,8 +70,8 @@ func (r *Runner) acquire(job *pb.JobContext, kind pb.LeaseKind, number uint32) (
 
 // endsRound reports whether a stage ends a round of an iteration. Its steps have the round's number, so no
 // other batch can use them.
-func endsRound(stage *pb.StagePlan) bool {
-	return slices.ContainsFunc(stage.GetSteps(), func(s *pb.Step) bool { return s.GetRepeat() != nil })
+func endsRound(stage *workpb.StagePlan) bool {
+	return slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return s.GetRepeat() != nil })
 }
 
 func (s *stages) release(used *stage) {
@@ -100,15 +101,15 @@ func (s *stages) end(match func(stageKey, *stage) bool) {
 }
 
 // links makes the steps of a stage, or the step that merges its outputs.
-func (r *Runner) links(job *pb.JobContext, merge bool) ([]chain.Link, error) {
+func (r *Runner) links(job *workpb.JobContext, merge bool) ([]chain.Link, error) {
 	stage := job.GetStage()
 	steps := stage.GetSteps()
 	if merge && stage.GetCombine() == nil {
 		return nil, processor.Fatal("stage %s has nothing to merge its outputs with", stage.GetName())
 	} else if merge {
-		steps = []*pb.Step{stage.GetCombine()}
+		steps = []*workpb.Step{stage.GetCombine()}
 	}
-	links, err := chain.New(steps, func(step *pb.Step) (processor.Step, error) { return r.Steps(job, step) })
+	links, err := chain.New(steps, func(step *workpb.Step) (processor.Step, error) { return r.Steps(job, step) })
 	if err != nil {
 		return nil, errors.Join(err, chain.Close(links))
 	}

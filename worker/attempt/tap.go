@@ -8,23 +8,23 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // writer is the output of a stage's last step.
 type writer interface {
 	processor.Output
-	Finish() (*pb.Output, error)
+	Finish() (*workpb.Output, error)
 	Abandon()
 }
 
 // earlyWriter is a writer that its step may finish.
 type earlyWriter struct {
 	writer
-	drop     func(*pb.Output)
-	finished *pb.Output // by the step
+	drop     func(*workpb.Output)
+	finished *workpb.Output // by the step
 }
 
 func (w *earlyWriter) finish() (err error) {
@@ -33,7 +33,7 @@ func (w *earlyWriter) finish() (err error) {
 }
 
 // Finish returns the complete output.
-func (w *earlyWriter) Finish() (*pb.Output, error) {
+func (w *earlyWriter) Finish() (*workpb.Output, error) {
 	if w.finished != nil {
 		return w.finished, nil
 	}

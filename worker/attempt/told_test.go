@@ -7,10 +7,10 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Whatever programs and file names hold, it can be encoded, or the session would
@@ -26,7 +26,7 @@ func TestWhatIsToldCanBeSent(t *testing.T) {
 			t.Errorf("%T: %v", m, err)
 		}
 	}
-	if status := live.Progress(nil).GetStatus(); len(status) > api.MaxProgressBytes || !utf8.ValidString(status) {
+	if status := live.Progress(nil).GetStatus(); len(status) > protocol.MaxProgressBytes || !utf8.ValidString(status) {
 		t.Errorf("the status is %q", status)
 	}
 }
@@ -37,26 +37,26 @@ func TestCountersAreBounded(t *testing.T) {
 		live.count(strings.Repeat("n", i), 1)
 	}
 	custom := live.counters(nil).GetCustom()
-	if len(custom) > api.MaxCounters {
+	if len(custom) > protocol.MaxCounters {
 		t.Errorf("%d counters", len(custom))
 	}
 	for name := range custom {
-		if len(name) > api.MaxCounterNameBytes {
+		if len(name) > protocol.MaxCounterNameBytes {
 			t.Errorf("a name of %d bytes", len(name))
 		}
 	}
 }
 
 func TestPlansThatCannotBeToldAreRefused(t *testing.T) {
-	if err := checkPlan(&pb.Plan{Fragments: []*pb.Fragment{{Path: "/data/ö.csv"}}}); err != nil {
+	if err := checkPlan(&workpb.Plan{Fragments: []*workpb.Fragment{{Path: "/data/ö.csv"}}}); err != nil {
 		t.Error(err)
 	}
-	large := &pb.Plan{Fragments: make([]*pb.Fragment, 70)}
+	large := &workpb.Plan{Fragments: make([]*workpb.Fragment, 70)}
 	for i := range large.Fragments {
-		large.Fragments[i] = &pb.Fragment{Path: strings.Repeat("p", 1<<20)}
+		large.Fragments[i] = &workpb.Fragment{Path: strings.Repeat("p", 1<<20)}
 	}
-	for want, plan := range map[string]*pb.Plan{
-		"not UTF-8": {Columns: []*pb.Column{{Name: "\xff"}}},
+	for want, plan := range map[string]*workpb.Plan{
+		"not UTF-8": {Columns: []*workpb.Column{{Name: "\xff"}}},
 		"too large": large,
 	} {
 		if err := checkPlan(plan); err == nil || !strings.Contains(err.Error(), want) {

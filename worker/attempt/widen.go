@@ -4,11 +4,11 @@ import (
 	"cmp"
 	"sync"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // restart collects the wider column types that the values of a batch need.
@@ -20,8 +20,8 @@ type restart struct {
 	first *processor.BadRecord // the first record that needs a wider type
 }
 
-func newRestart(lease *pb.Lease, job *pb.JobContext) restart {
-	_, plan := api.Scanned(job)
+func newRestart(lease *workpb.Lease, job *workpb.JobContext) restart {
+	_, plan := protocol.Scanned(job)
 	types := source.Widenings{Plan: plan, Table: job.GetStage().GetScan().GetTable().GetName(), Splits: lease.GetSplits()}
 	return restart{allowed: lease.GetMayRestart(), types: types}
 }

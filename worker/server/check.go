@@ -10,7 +10,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -46,10 +46,10 @@ func (c Config) check() error {
 	require(c.Owner == "" || c.hasTLS(), "--owner needs --token or a certificate: without TLS, every caller can claim that name")
 	require(len(c.OnlyFor) == 0 || c.hasTLS(), "--only-for needs --token or a certificate: without TLS, every caller can claim those names")
 
-	require(len(c.Labels) <= api.MaxLabels, "%d labels: a worker has at most %d (--label)", len(c.Labels), api.MaxLabels)
+	require(len(c.Labels) <= jobspec.MaxLabels, "%d labels: a worker has at most %d (--label)", len(c.Labels), jobspec.MaxLabels)
 	for name, value := range c.Labels {
-		require(name != "" && max(len(name), len(value)) <= api.MaxLabelBytes && utf8.ValidString(name+value),
-			"the label %.140q: its name has 1 to %d bytes, its value at most as many, in UTF-8 (--label)", name+"="+value, api.MaxLabelBytes)
+		require(name != "" && max(len(name), len(value)) <= jobspec.MaxLabelBytes && utf8.ValidString(name+value),
+			"the label %.140q: its name has 1 to %d bytes, its value at most as many, in UTF-8 (--label)", name+"="+value, jobspec.MaxLabelBytes)
 	}
 	require(len(c.Zone) <= maxZone && utf8.ValidString(c.Zone), "the zone %.80q: it has at most %d bytes, in UTF-8 (--zone)", c.Zone, maxZone)
 

@@ -21,6 +21,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -65,7 +67,7 @@ func newCoordinators(creds credentials.TransportCredentials, fromToken func() []
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: probeAfter, Timeout: probeAnswer, PermitWithoutStream: true}),
 		grpc.WithStaticStreamWindowSize(windowBytes), grpc.WithStaticConnWindowSize(windowBytes),
 		grpc.WithIdleTimeout(0),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(api.MaxMessageBytes), grpc.MaxCallSendMsgSize(api.MaxMessageBytes)),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxCallSendMsgSize(protocol.MaxMessageBytes)),
 	}}
 }
 
@@ -85,7 +87,7 @@ func (c *coordinators) dial(address string) (agent.Conn, error) {
 		addresses = append([]string{address}, addresses...)
 	}
 	if len(addresses) == 0 {
-		return nil, api.Errorf(api.Unavailable, "no coordinator is known yet")
+		return nil, rpc.Errorf(api.Unavailable, "no coordinator is known yet")
 	}
 	state := resolver.State{}
 	for _, address := range addresses {

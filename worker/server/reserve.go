@@ -7,6 +7,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // Reservation holds a worker's name, its certificate folder and its gossip ports. A supervisor keeps it
@@ -30,7 +31,7 @@ func Reserve(ctx context.Context, config Config) (*Reservation, error) {
 	}
 	if err != nil {
 		s := &Server{config: config}
-		err = errors.Join(api.Errorf(api.Invalid, "%v", errors.Join(err, s.open())), s.roots.Close())
+		err = errors.Join(rpc.Errorf(api.Invalid, "%v", errors.Join(err, s.open())), s.roots.Close())
 	} else if !config.Tunneled {
 		err = config.bind(ctx)
 	}

@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/telemetry"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -45,7 +46,7 @@ type Server struct {
 func New(ctx context.Context, config Config) (*Server, error) {
 	s := &Server{config: config, incarnation: uint64(time.Now().UnixNano())}
 	if err := s.open(); err != nil {
-		return nil, errors.Join(api.Errorf(api.Invalid, "%v", err), s.release())
+		return nil, errors.Join(rpc.Errorf(api.Invalid, "%v", err), s.release())
 	}
 	err := s.join(ctx)
 	if err == nil {

@@ -22,13 +22,16 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // boss is a coordinator, led by a test: a server that gossips.
 type boss struct {
-	pb.UnimplementedWorkerServiceServer
-	heard  chan *pb.SessionRequest // of all sessions
-	says   chan *pb.SessionResponse
+	workpb.UnimplementedWorkerServiceServer
+	heard  chan *workpb.SessionRequest // of all sessions
+	says   chan *workpb.SessionResponse
 	refuse error       // of new sessions
 	mute   atomic.Bool // answers no heartbeat
 	peers  chan string // where sessions come from
@@ -41,7 +44,7 @@ type boss struct {
 }
 
 // Session passes messages between a worker and the test.
-func (b *boss) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, pb.SessionResponse]) error {
+func (b *boss) Session(stream grpc.BidiStreamingServer[workpb.SessionRequest, workpb.SessionResponse]) error {
 	if b.refuse != nil {
 		return b.refuse
 	}
@@ -57,7 +60,7 @@ func (b *boss) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, pb.Ses
 				return
 			}
 			if beat := request.GetHeartbeat(); beat != nil && !b.mute.Load() {
-				stream.Send(&pb.SessionResponse{Heartbeat: beat.GetSequence()})
+				stream.Send(&workpb.SessionResponse{Heartbeat: beat.GetSequence()})
 			}
 			select {
 			case b.heard <- request:
@@ -89,9 +92,9 @@ func openWith(t *testing.T, bind string, join []string, options ...grpc.ServerOp
 	if err != nil {
 		t.Fatal(err)
 	}
-	b := &boss{heard: make(chan *pb.SessionRequest, 1024), says: make(chan *pb.SessionResponse), ended: make(chan error, 1), peers: make(chan string, 64), addr: listener.Addr().String()}
+	b := &boss{heard: make(chan *workpb.SessionRequest, 1024), says: make(chan *workpb.SessionResponse), ended: make(chan error, 1), peers: make(chan string, 64), addr: listener.Addr().String()}
 	b.server = grpc.NewServer(append(options, grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}))...)
-	pb.RegisterWorkerServiceServer(b.server, b)
+	workpb.RegisterWorkerServiceServer(b.server, b)
 	ctx, cancel := context.WithCancel(context.Background())
 	b.end = cancel
 	b.gossip, err = gossip.Start(ctx, gossip.Config{
@@ -167,7 +170,7 @@ func (h *hand) wait() error {
 }
 
 // hear waits for a message that has what the test wants.
-func hear[T any](t *testing.T, b *boss, want func(*pb.SessionRequest) (T, bool)) T {
+func hear[T any](t *testing.T, b *boss, want func(*workpb.SessionRequest) (T, bool)) T {
 	t.Helper()
 	deadline := time.After(20 * time.Second)
 	for {
@@ -182,43 +185,45 @@ func hear[T any](t *testing.T, b *boss, want func(*pb.SessionRequest) (T, bool))
 	}
 }
 
-func attach(r *pb.SessionRequest) (*pb.Attach, bool) { return r.GetAttach(), r.GetAttach() != nil }
+func attach(r *workpb.SessionRequest) (*workpb.Attach, bool) {
+	return r.GetAttach(), r.GetAttach() != nil
+}
 
-func outcome(r *pb.SessionRequest) (*pb.Outcome, bool) {
+func outcome(r *workpb.SessionRequest) (*workpb.Outcome, bool) {
 	if len(r.GetOutcomes()) == 0 {
 		return nil, false
 	}
 	return r.GetOutcomes()[0], true
 }
 
-func answer() *pb.SessionResponse {
-	return &pb.SessionResponse{Attached: &pb.Attached{
-		Term: 1, Protocol: api.Protocol, Lease: durationpb.New(20 * time.Second), Heartbeat: durationpb.New(time.Second),
+func answer() *workpb.SessionResponse {
+	return &workpb.SessionResponse{Attached: &workpb.Attached{
+		Term: 1, Protocol: protocol.Version, Lease: durationpb.New(20 * time.Second), Heartbeat: durationpb.New(time.Second),
 	}}
 }
 
 // work is a batch of inline records for a program.
-func work(lease uint64, argv ...string) *pb.SessionResponse {
-	return &pb.SessionResponse{
-		Jobs: []*pb.JobContext{{
+func work(lease uint64, argv ...string) *workpb.SessionResponse {
+	return &workpb.SessionResponse{
+		Jobs: []*workpb.JobContext{{
 			Digest: strings.Join(argv, " "), Job: 1, JobId: "job",
 			Spec: &pb.JobSpec{
 				Source: &pb.Source{Records: []string{"a", "b"}},
 				Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "'" + strings.Join(argv, "' '") + "'"}}},
 			},
-			Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES},
-			Stage: &pb.StagePlan{
-				Name: "stage", Output: pb.OutputKind_OUTPUT_KIND_BYTES,
-				Steps: []*pb.Step{{Processor: &pb.Step_Command{Command: &pb.CommandStep{
+			Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES},
+			Stage: &workpb.StagePlan{
+				Name: "stage", Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
+				Steps: []*workpb.Step{{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{
 					Argv: argv, Options: &pb.CommandOptions{InputFormat: pb.Format_FORMAT_LINES, OutputFormat: pb.Format_FORMAT_LINES},
 				}}}},
 			},
 		}},
-		Grants: []*pb.Lease{{
-			Fence: &pb.Fence{Log: 1, Term: 1, Lease: lease}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Slots: 1,
+		Grants: []*workpb.Lease{{
+			Fence: &workpb.Fence{Log: 1, Term: 1, Lease: lease}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Slots: 1,
 			Range:   &pb.Range{Job: 1, Stage: 1, From: int64(2 * lease), To: int64(2*lease + 2)},
 			Context: strings.Join(argv, " "),
-			Splits:  []*pb.Split{{To: 2, Source: &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: 2, Records: 2}}},
+			Splits:  []*workpb.Split{{To: 2, Source: &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 2, Records: 2}}},
 		}},
 	}
 }
@@ -228,7 +233,7 @@ func TestAWorkerTakesPart(t *testing.T) {
 	b := open(t, "127.0.0.1:0")
 	h := start(t, b.gossip.Addr(), func(c *Config) { c.DataRoots = []string{t.TempDir()} })
 	a := hear(t, b, attach)
-	if a.GetWorker() != "w1" || a.GetProtocol() != api.Protocol || a.GetZone() != "here" || a.GetIncarnation() == 0 ||
+	if a.GetWorker() != "w1" || a.GetProtocol() != protocol.Version || a.GetZone() != "here" || a.GetIncarnation() == 0 ||
 		a.GetSession() <= a.GetIncarnation() || len(a.GetDataRoots()) != 1 || !strings.HasPrefix(h.GossipAddr(), "127.0.0.1:") {
 		t.Errorf("the attach is %v; gossip %s", a, h.GossipAddr())
 	}
@@ -346,7 +351,7 @@ func TestADrainedWorkerLeaves(t *testing.T) {
 
 func TestARefusedWorkerEnds(t *testing.T) {
 	b := open(t, "127.0.0.1:0")
-	b.refuse = api.Errorf(api.Invalid, "worker w1 speaks protocol 1: upgrade it")
+	b.refuse = rpc.Errorf(api.Invalid, "worker w1 speaks protocol 1: upgrade it")
 	log := newWatched("level=WARN", "refuses the worker", "upgrade it")
 	h := start(t, b.gossip.Addr(), func(c *Config) { c.Logger = log.logger() })
 	<-log.seen
@@ -361,7 +366,7 @@ func TestAStoppedWorkerEndsAtOnce(t *testing.T) {
 	hear(t, b, attach)
 	b.says <- answer()
 	b.says <- work(1, "sleep", "600")
-	running := func(r *pb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 }
+	running := func(r *workpb.SessionRequest) (bool, bool) { return true, len(r.GetHeartbeat().GetProgress()) > 0 }
 	hear(t, b, running)
 	h.cancel()
 	if err := h.wait(); !errors.Is(err, context.Canceled) {

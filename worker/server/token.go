@@ -10,8 +10,8 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -40,7 +40,7 @@ func (c Config) enrol() (Config, *os.File, error) {
 	if len(c.Join) == 0 {
 		c.Join = c.TokenAddresses.Gossip
 	}
-	if c.Labels[api.PoolLabel] != "" {
+	if c.Labels[protocol.PoolLabel] != "" {
 		if c.Keys, err = token.Content(); err != nil {
 			err = fmt.Errorf("--token: %w", err)
 		}

@@ -12,6 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Chronicle is the history of one job under one leader. The times of its calls must not decrease.
@@ -95,7 +96,7 @@ func (c *Chronicle) End(a *Attempt, how pb.SpanOutcome, at plan.Time) {
 }
 
 // Done notes the outcome of a batch that counts.
-func (c *Chronicle) Done(o *pb.Outcome, at plan.Time) {
+func (c *Chronicle) Done(o *workpb.Outcome, at plan.Time) {
 	n := int(o.Range.Stage)
 	if bad := o.Counters.GetRecordsSkipped(); bad > 0 {
 		c.errors.setAside(bad, reasonsOf(o.Failure), at)
@@ -117,7 +118,7 @@ func (c *Chronicle) Failed(f *pb.Failure, fallback string, at plan.Time) {
 }
 
 // Retried counts the repeated calls of a successful attempt. Its latest error stands for all.
-func (c *Chronicle) Retried(o *pb.Outcome, at plan.Time) {
+func (c *Chronicle) Retried(o *workpb.Outcome, at plan.Time) {
 	c.errors.of(o.RetriedError, at).failures += max(o.Counters.GetRecordsRepeated(), 1)
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -23,12 +24,12 @@ const (
 	failed = pb.SpanOutcome_SPAN_OUTCOME_FAILED
 )
 
-var query = &pb.Step{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{Query: "SELECT __k0 FROM batch"}}}
+var query = &workpb.Step{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{Query: "SELECT __k0 FROM batch"}}}
 
 // ofScan returns the chronicle of a job with one stage.
 func ofScan(width int64) *Chronicle {
 	return New(&state.Job{
-		Plan:   &pb.Plan{Stages: []*pb.StagePlan{{Steps: []*pb.Step{query}}}},
+		Plan:   &workpb.Plan{Stages: []*workpb.StagePlan{{Steps: []*workpb.Step{query}}}},
 		Stages: []*state.Stage{{}, {Width: plan.Position(width), Weight: width}},
 	}, MaxColumns)
 }
@@ -41,7 +42,7 @@ func TestTenMillionBatches(t *testing.T) {
 	const workers = 1000
 	batches := longtest.Size(200_000, 10_000_000)
 	c, at := ofScan(int64(batches)), plan.Time(0)
-	o := &pb.Outcome{
+	o := &workpb.Outcome{
 		Kind: plan.KindProcess, Range: &pb.Range{Stage: 1}, Counters: &pb.Counters{RecordsIn: 7},
 		Elapsed: durationpb.New(time.Second), StepTimes: []*durationpb.Duration{durationpb.New(time.Millisecond)},
 	}
@@ -153,7 +154,7 @@ func TestErrorsDifferByTheirCodes(t *testing.T) {
 
 func TestStripNamesFilesWithoutSecrets(t *testing.T) {
 	c := ofScan(4000)
-	c.job.Plan.Fragments = []*pb.Fragment{{Name: "a.csv", Extent: 1000}, {Path: "https://me:secret@host/b.csv?sig=secret", Extent: 3000}}
+	c.job.Plan.Fragments = []*workpb.Fragment{{Name: "a.csv", Extent: 1000}, {Path: "https://me:secret@host/b.csv?sig=secret", Extent: 3000}}
 	strip := c.strip(nil, 0)
 	if a, b := strip[99].File, strip[100].File; a != "a.csv" || b != "https://host/b.csv" {
 		t.Errorf("got %q and %q", a, b)
@@ -171,10 +172,10 @@ func TestMarksOfBadRecordsAreBounded(t *testing.T) {
 }
 
 func TestStagesHaveTheUsersWords(t *testing.T) {
-	program := &pb.Step{Processor: &pb.Step_Command{Command: &pb.CommandStep{Argv: []string{"/bin/curl", "secret"}}}}
-	p := &pb.Plan{Stages: []*pb.StagePlan{
-		{Name: "1", Steps: []*pb.Step{query, program}}, {Name: "2", Steps: []*pb.Step{query}},
-		{Name: "revenue"}, {Name: "revenue", Input: pb.StageInput_STAGE_INPUT_COLLECT},
+	program := &workpb.Step{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{Argv: []string{"/bin/curl", "secret"}}}}
+	p := &workpb.Plan{Stages: []*workpb.StagePlan{
+		{Name: "1", Steps: []*workpb.Step{query, program}}, {Name: "2", Steps: []*workpb.Step{query}},
+		{Name: "revenue"}, {Name: "revenue", Input: workpb.StageInput_STAGE_INPUT_COLLECT},
 	}}
 	for i, want := range []string{"curl", "query", "revenue", "revenue (merge)"} {
 		if got := stageName(p, i+1); got != want {

@@ -6,10 +6,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 const (
@@ -34,7 +34,7 @@ func (e *errorCount) rank() int64  { return e.count() + e.inherited }
 
 // of returns the entry for a message that has just occurred.
 func (list *errorCounts) of(message string, at plan.Time) *errorCount {
-	message = cmp.Or(api.Clip(message, maxErrorBytes), "no reason was reported")
+	message = cmp.Or(protocol.Clip(message, maxErrorBytes), "no reason was reported")
 	kind := kindOf(message)
 	var e *errorCount
 	switch i := slices.IndexFunc(*list, func(e *errorCount) bool { return e.kind == kind }); {

@@ -6,9 +6,10 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxNameBytes limits the name of a stage, a step or a file.
@@ -16,20 +17,20 @@ const maxNameBytes = 48
 
 func shortName(name string) string {
 	if len(name) > maxNameBytes {
-		return api.Clip(name, maxNameBytes-len("…")) + "…"
+		return protocol.Clip(name, maxNameBytes-len("…")) + "…"
 	}
 	return name
 }
 
 // stageName returns the user's name for a stage, or else says what it runs. If one stage of the job
 // has become several, each also has its role.
-func stageName(p *pb.Plan, n int) string {
+func stageName(p *workpb.Plan, n int) string {
 	s := p.Stages[n-1]
 	name := s.Name
 	if numbered := strings.Trim(name, "0123456789.") == ""; numbered || s.Commits {
 		name = mainStep(s)
 	}
-	sibling := func(other *pb.StagePlan) bool { return other != s && other.Name == s.Name }
+	sibling := func(other *workpb.StagePlan) bool { return other != s && other.Name == s.Name }
 	if role := roleOf(s); role != "" && slices.ContainsFunc(p.Stages, sibling) {
 		name += " (" + role + ")"
 	}
@@ -37,14 +38,14 @@ func stageName(p *pb.Plan, n int) string {
 }
 
 // mainStep names a stage's first step with the user's code, or else its query, or else its last step.
-func mainStep(s *pb.StagePlan) string {
+func mainStep(s *workpb.StagePlan) string {
 	var query, last string
 	for _, step := range s.Steps {
 		last = stepName(step)
 		switch step.Processor.(type) {
-		case *pb.Step_Command, *pb.Step_Python, *pb.Step_Function:
+		case *workpb.Step_Command, *workpb.Step_Python, *workpb.Step_Function:
 			return last
-		case *pb.Step_Sql:
+		case *workpb.Step_Sql:
 			query = last
 		}
 	}
@@ -52,17 +53,17 @@ func mainStep(s *pb.StagePlan) string {
 }
 
 // roleOf says how a stage gets its records; it is empty if that needs no words.
-func roleOf(s *pb.StagePlan) string {
-	has := func(mode pb.ReadMode) bool {
-		return slices.ContainsFunc(s.Reads, func(r *pb.Read) bool { return r.Mode == mode })
+func roleOf(s *workpb.StagePlan) string {
+	has := func(mode workpb.ReadMode) bool {
+		return slices.ContainsFunc(s.Reads, func(r *workpb.Read) bool { return r.Mode == mode })
 	}
 	switch table := s.Scan.GetTable().GetName(); {
 	case s.Commits || s.Replans:
 	case table != "" && !strings.HasPrefix(table, "__"):
 		return "read " + table
-	case has(pb.ReadMode_READ_MODE_RANGE):
+	case has(workpb.ReadMode_READ_MODE_RANGE):
 		return "sort"
-	case has(pb.ReadMode_READ_MODE_HASH):
+	case has(workpb.ReadMode_READ_MODE_HASH):
 		return "by key"
 	case !plan.HasRecords(s) && !plan.Partitioned(s):
 		return "merge"
@@ -72,39 +73,39 @@ func roleOf(s *pb.StagePlan) string {
 
 // stepName says what a step does. It omits queries, which the planner has rewritten, and a program's
 // arguments, which may be secret.
-func stepName(step *pb.Step) string {
+func stepName(step *workpb.Step) string {
 	switch p := step.Processor.(type) {
-	case *pb.Step_Sql:
+	case *workpb.Step_Sql:
 		return "query"
-	case *pb.Step_Command:
+	case *workpb.Step_Command:
 		if argv := p.Command.GetArgv(); len(argv) > 0 {
 			return path.Base(argv[0])
 		}
-	case *pb.Step_Python:
+	case *workpb.Step_Python:
 		return path.Base(p.Python.GetFunction())
-	case *pb.Step_Function:
+	case *workpb.Step_Function:
 		return p.Function.GetName()
-	case *pb.Step_Encode:
-		return "write " + api.ShortName(p.Encode.GetFormat())
-	case *pb.Step_Commit:
-		if p.Commit.GetPhase() == pb.CommitPhase_COMMIT_PHASE_PLACE {
+	case *workpb.Step_Encode:
+		return "write " + jobspec.ShortName(p.Encode.GetFormat())
+	case *workpb.Step_Commit:
+		if p.Commit.GetPhase() == workpb.CommitPhase_COMMIT_PHASE_PLACE {
 			return "move files into place"
 		}
 		return "check output files"
-	case *pb.Step_Stream:
+	case *workpb.Step_Stream:
 		return "stream"
-	case *pb.Step_Unite:
+	case *workpb.Step_Unite:
 		return "unite columns"
-	case *pb.Step_Read:
+	case *workpb.Step_Read:
 		return "read records"
-	case *pb.Step_Pair:
+	case *workpb.Step_Pair:
 		if p.Pair.GetJoin() {
 			return "join keys and values"
 		}
 		return "split off keys"
-	case *pb.Step_Replan:
+	case *workpb.Step_Replan:
 		return "plan the rest"
-	case *pb.Step_Repeat:
+	case *workpb.Step_Repeat:
 		return "end the round"
 	}
 	return "step"

@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The most stages in a detail, and the most steps and reads of each.
@@ -39,7 +40,7 @@ func (c *Chronicle) peek(n int) stage {
 	return stage{slotTime: c.job.Stages[n].Total().Elapsed}
 }
 
-func (s *stage) addSteps(p *pb.StagePlan, o *pb.Outcome) {
+func (s *stage) addSteps(p *workpb.StagePlan, o *workpb.Outcome) {
 	for i, took := range o.StepTimes[:min(len(o.StepTimes), len(p.Steps), maxSteps)] {
 		if i == len(s.steps) {
 			s.steps = append(s.steps, 0)
@@ -91,7 +92,7 @@ func (c *Chronicle) stageStats(running []Running, at plan.Time) (list []*pb.Stag
 }
 
 // readStages returns the stages that a stage reads, each once.
-func readStages(p *pb.Plan, n int) (stages []uint32) {
+func readStages(p *workpb.Plan, n int) (stages []uint32) {
 	for _, r := range plan.Reads(p, n) {
 		stages = append(stages, r.Stages...)
 	}

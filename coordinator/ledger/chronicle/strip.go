@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxCells is the most cells of a strip.
@@ -137,7 +138,7 @@ func (c *Chronicle) drawFiles(s section, stage int) {
 }
 
 // fileName returns the end of a file's name. Secrets go first, because a part of a URL can't be masked.
-func fileName(f *pb.Fragment) string {
+func fileName(f *workpb.Fragment) string {
 	name := location.Redacted(cmp.Or(f.Name, f.Path))
 	if extra := len(name) - maxNameBytes; extra > 0 {
 		return "…" + strings.ToValidUTF8(name[extra+len("…"):], "")

@@ -5,14 +5,14 @@ import (
 	"math"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // OfRecords lays out a stage whose positions are the records of earlier stages, of some bytes in all.
-func OfRecords(c *pb.Cut, records plan.Position, bytes int64) *Layout {
-	all := &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: int64(max(records, 1)), SizeBytes: bytes}
-	return New(&pb.Plan{Fragments: []*pb.Fragment{all}}, &pb.StagePlan{Cut: c})
+func OfRecords(c *workpb.Cut, records plan.Position, bytes int64) *Layout {
+	all := &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: int64(max(records, 1)), SizeBytes: bytes}
+	return New(&workpb.Plan{Fragments: []*workpb.Fragment{all}}, &workpb.StagePlan{Cut: c})
 }
 
 // CallPace sizes the batches of a stage of calls, in which a record may take a microsecond or an hour.
@@ -20,7 +20,7 @@ func OfRecords(c *pb.Cut, records plan.Position, bytes int64) *Layout {
 // a surprisingly slow record (as in TCP's slow start: V. Jacobson, SIGCOMM 1988).
 type CallPace struct {
 	// Calls describes the stage.
-	Calls *pb.Calls
+	Calls *workpb.Calls
 
 	window             float64 // the largest next batch, in positions; at least one call
 	positions, seconds float64 // of recent batches, without seeking and loading
@@ -125,7 +125,7 @@ func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan
 		return y.late(from, end, want, s.MaxFiles)
 	case y.whole[f] && a.Most == 0 && p.takesWhole(last-from, s, a):
 		return last
-	case y.whole[f], p.call() > 1 && y.unit == pb.Unit_UNIT_ROWS: // the end of a row group would make a smaller call
+	case y.whole[f], p.call() > 1 && y.unit == workpb.Unit_UNIT_ROWS: // the end of a row group would make a smaller call
 		return from + want
 	}
 	return y.cutNear(f, from, last, from+want)

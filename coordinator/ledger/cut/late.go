@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Sizes bound the batches that are cut by measured speed.
@@ -40,7 +40,7 @@ type bounds struct{ first, least, most float64 }
 func (y *Layout) bounds(s *Sizes) bounds {
 	per := 1.0 // positions per byte
 	switch {
-	case y.unit == pb.Unit_UNIT_BYTES:
+	case y.unit == workpb.Unit_UNIT_BYTES:
 	case y.bytes == 0:
 		return bounds{float64(s.FirstRecords), float64(s.MinRecords), float64(s.MaxRecords)}
 	default:
@@ -114,7 +114,7 @@ func (a Ask) wanted(b bounds, s *Sizes) plan.Position {
 func (y *Layout) Probe(s *Sizes, records int64, front plan.Position, slots int) plan.Position {
 	b := y.bounds(s)
 	least := b.least
-	if y.unit != pb.Unit_UNIT_BYTES {
+	if y.unit != workpb.Unit_UNIT_BYTES {
 		least = max(least, min(float64(records), b.first))
 	}
 	return plan.Position(max(least, float64(front)/float64(max(slots, 1)), 1))
@@ -169,7 +169,7 @@ func (y *Layout) cutNear(f int, from, last, want plan.Position) plan.Position {
 			nearest = before
 		}
 	}
-	if far := max(nearest-want, want-nearest) > (want-from)/2; len(cuts) == 0 || far && y.unit == pb.Unit_UNIT_ROWS {
+	if far := max(nearest-want, want-nearest) > (want-from)/2; len(cuts) == 0 || far && y.unit == workpb.Unit_UNIT_ROWS {
 		return want
 	}
 	return nearest

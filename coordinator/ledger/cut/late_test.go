@@ -4,26 +4,26 @@ import (
 	"slices"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestLateCuts(t *testing.T) {
-	file := func(rows int64, cuts ...int64) *pb.Fragment {
-		return &pb.Fragment{Unit: pb.Unit_UNIT_ROWS, Extent: rows, SizeBytes: columnar * rows, Cuts: cuts}
+	file := func(rows int64, cuts ...int64) *workpb.Fragment {
+		return &workpb.Fragment{Unit: workpb.Unit_UNIT_ROWS, Extent: rows, SizeBytes: columnar * rows, Cuts: cuts}
 	}
 	for _, c := range []struct {
 		name       string
-		files      []*pb.Fragment
+		files      []*workpb.Fragment
 		leastBytes int64
 		ends       []plan.Position
 	}{
-		{"near row groups", []*pb.Fragment{file(400, 90, 210, 320)}, 0, []plan.Position{90, 210, 320, 400}},
-		{"large row groups", []*pb.Fragment{file(400, 280)}, 0, []plan.Position{100, 200, 280, 400}},
-		{"repeated work", []*pb.Fragment{file(300), file(301), file(300), file(299)}, 1e6, []plan.Position{601, 1200}},
-		{"repeated work in two rounds", []*pb.Fragment{file(1000)}, 900, []plan.Position{250, 500, 750, 1000}},
+		{"near row groups", []*workpb.Fragment{file(400, 90, 210, 320)}, 0, []plan.Position{90, 210, 320, 400}},
+		{"large row groups", []*workpb.Fragment{file(400, 280)}, 0, []plan.Position{100, 200, 280, 400}},
+		{"repeated work", []*workpb.Fragment{file(300), file(301), file(300), file(299)}, 1e6, []plan.Position{601, 1200}},
+		{"repeated work in two rounds", []*workpb.Fragment{file(1000)}, 900, []plan.Position{250, 500, 750, 1000}},
 	} {
-		p := &pb.Plan{Fragments: c.files, Stages: []*pb.StagePlan{{Cut: &pb.Cut{LeastBytes: c.leastBytes}}}}
+		p := &workpb.Plan{Fragments: c.files, Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{LeastBytes: c.leastBytes}}}}
 		y := New(p, p.Stages[0])
 		var ends []plan.Position
 		for at := plan.Position(0); at < y.Total(); ends = append(ends, at) {

@@ -9,19 +9,20 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Layout maps a stage's fragments to one line of positions, and holds the cuts of a fixed rule. It
 // depends only on the plan, and takes at most BytesPerFragment, and 8 bytes for each cut.
 type Layout struct {
-	cut      *pb.Cut
+	cut      *workpb.Cut
 	first    int             // the index of the first fragment in the plan
 	starts   []plan.Position // of each fragment, and the end of the last
 	whole    []bool          // the fragment must be one split
 	cuts     []int64         // of all fragments, each relative to its fragment
 	firstCut []int32         // each fragment's index in cuts, and the end of the last
 	bytes    int64           // of all fragments; 0 if they have no size
-	unit     pb.Unit
+	unit     workpb.Unit
 	keyed    bool // the outputs go into an exchange
 	// pieces is the number of batches per fragment under a fixed rule. 0 means that the fragment
 	// joins the previous batch. The slice is nil if batches are cut late.
@@ -33,11 +34,11 @@ type Layout struct {
 const BytesPerFragment = 17
 
 // New lays out the fragments of a scanning stage of a checked plan.
-func New(p *pb.Plan, s *pb.StagePlan) *Layout {
+func New(p *workpb.Plan, s *workpb.StagePlan) *Layout {
 	first, end := plan.ScanOf(s, plan.Count(p))
 	n := end - first
 	y := &Layout{
-		cut: s.Cut, first: first, unit: pb.Unit_UNIT_BYTES, keyed: plan.Keyed(s),
+		cut: s.Cut, first: first, unit: workpb.Unit_UNIT_BYTES, keyed: plan.Keyed(s),
 		starts: make([]plan.Position, n+1), whole: make([]bool, n), firstCut: make([]int32, n+1),
 	}
 	for i, f := range plan.Scanned(p, s) {
@@ -46,7 +47,7 @@ func New(p *pb.Plan, s *pb.StagePlan) *Layout {
 		y.cuts = append(y.cuts, f.Cuts...)
 		y.firstCut[i+1] = int32(len(y.cuts))
 		y.bytes += f.SizeBytes
-		if i == 0 && f.Unit != pb.Unit_UNIT_UNSPECIFIED {
+		if i == 0 && f.Unit != workpb.Unit_UNIT_UNSPECIFIED {
 			y.unit = f.Unit
 		}
 	}
@@ -59,14 +60,14 @@ func New(p *pb.Plan, s *pb.StagePlan) *Layout {
 
 // tableUnit returns the unit of the table that a stage scans, which a file list doesn't record. It
 // is unspecified for the job's source.
-func tableUnit(s *pb.StagePlan) pb.Unit {
+func tableUnit(s *workpb.StagePlan) workpb.Unit {
 	switch s.GetScan().GetTable().GetFiles().GetFormat() {
 	case pb.Format_FORMAT_UNSPECIFIED:
-		return pb.Unit_UNIT_UNSPECIFIED
+		return workpb.Unit_UNIT_UNSPECIFIED
 	case pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_ARROW, pb.Format_FORMAT_FILES:
-		return pb.Unit_UNIT_ROWS
+		return workpb.Unit_UNIT_ROWS
 	}
-	return pb.Unit_UNIT_BYTES
+	return workpb.Unit_UNIT_BYTES
 }
 
 func (y *Layout) count() int { return len(y.whole) }
@@ -84,19 +85,19 @@ func (y *Layout) at(p plan.Position) int {
 }
 
 // split returns a fragment's part of [from, to).
-func (y *Layout) split(f int, from, to plan.Position) *pb.Split {
+func (y *Layout) split(f int, from, to plan.Position) *workpb.Split {
 	start := y.starts[f]
-	return &pb.Split{Fragment: uint32(y.first + f), From: int64(max(from, start) - start), To: int64(min(to, y.starts[f+1]) - start)}
+	return &workpb.Split{Fragment: uint32(y.first + f), From: int64(max(from, start) - start), To: int64(min(to, y.starts[f+1]) - start)}
 }
 
 // Splits returns the splits of [from, to), without their sources.
-func (y *Layout) Splits(from, to plan.Position) []*pb.Split {
+func (y *Layout) Splits(from, to plan.Position) []*workpb.Split {
 	f := y.at(from)
 	last := f
 	for y.starts[last+1] < to {
 		last++
 	}
-	out := make([]*pb.Split, 0, last-f+1)
+	out := make([]*workpb.Split, 0, last-f+1)
 	for ; f <= last; f++ {
 		out = append(out, y.split(f, from, to))
 	}
@@ -104,9 +105,9 @@ func (y *Layout) Splits(from, to plan.Position) []*pb.Split {
 }
 
 // Ends returns the first and the last split of [from, to), or its only one.
-func (y *Layout) Ends(from, to plan.Position) []*pb.Split {
+func (y *Layout) Ends(from, to plan.Position) []*workpb.Split {
 	if first, last := y.at(from), y.at(to-1); first < last {
-		return []*pb.Split{y.split(first, from, to), y.split(last, from, to)}
+		return []*workpb.Split{y.split(first, from, to), y.split(last, from, to)}
 	}
 	return y.Splits(from, to)
 }
@@ -132,7 +133,7 @@ func (y *Layout) Start(p plan.Position) plan.Position {
 
 // SizeOf estimates the bytes in [from, to).
 func (y *Layout) SizeOf(from, to plan.Position) int64 {
-	if y.unit == pb.Unit_UNIT_BYTES {
+	if y.unit == workpb.Unit_UNIT_BYTES {
 		return int64(to - from)
 	}
 	return mulDiv(y.bytes, int64(to-from), int64(y.Total()))
@@ -193,19 +194,19 @@ func (y *Layout) most(f int) int64 {
 }
 
 // fix computes the pieces of a fixed rule.
-func (y *Layout) fix(fragments iter.Seq2[int, *pb.Fragment]) {
-	if y.cut.GetRule() == pb.CutRule_CUT_RULE_UNSPECIFIED || y.cut.GetRule() == pb.CutRule_CUT_RULE_LATE {
+func (y *Layout) fix(fragments iter.Seq2[int, *workpb.Fragment]) {
+	if y.cut.GetRule() == workpb.CutRule_CUT_RULE_UNSPECIFIED || y.cut.GetRule() == workpb.CutRule_CUT_RULE_LATE {
 		return
 	}
 	y.pieces = make([]int32, y.count())
 	n := int64(y.count())
 	switch {
 	case n == 0:
-	case y.cut.GetRule() == pb.CutRule_CUT_RULE_ONE:
+	case y.cut.GetRule() == workpb.CutRule_CUT_RULE_ONE:
 		y.pieces[0] = 1
-	case y.cut.GetRule() == pb.CutRule_CUT_RULE_RECORDS:
+	case y.cut.GetRule() == workpb.CutRule_CUT_RULE_RECORDS:
 		y.fixRecords()
-	case y.cut.GetRule() == pb.CutRule_CUT_RULE_BYTES:
+	case y.cut.GetRule() == workpb.CutRule_CUT_RULE_BYTES:
 		y.fixBytes(fragments)
 	case y.cut.GetSize() < n:
 		y.fixGroups()
@@ -217,7 +218,7 @@ func (y *Layout) fix(fragments iter.Seq2[int, *pb.Fragment]) {
 // fixRecords makes a batch of each interval between cuts. If positions are records, it counts them
 // instead.
 func (y *Layout) fixRecords() {
-	if y.unit != pb.Unit_UNIT_BYTES {
+	if y.unit != workpb.Unit_UNIT_BYTES {
 		y.stride = max(y.cut.GetSize(), 1)
 	}
 	for f := range y.pieces {
@@ -234,7 +235,7 @@ func (y *Layout) fixRecords() {
 }
 
 // fixBytes cuts large fragments in equal pieces and packs small ones.
-func (y *Layout) fixBytes(fragments iter.Seq2[int, *pb.Fragment]) {
+func (y *Layout) fixBytes(fragments iter.Seq2[int, *workpb.Fragment]) {
 	size := max(y.cut.GetSize(), 1)
 	var packed, files int64
 	for f, fragment := range fragments {

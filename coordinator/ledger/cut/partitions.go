@@ -1,13 +1,13 @@
 package cut
 
 import (
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Exchange is the input of a partitioned stage. Its records are assumed to be spread evenly.
 type Exchange struct {
-	Cut   *pb.Cut
+	Cut   *workpb.Cut
 	Width plan.Position
 	// Divided is the bytes that the batches divide. Shared is the bytes that each batch reads.
 	Divided, Shared int64
@@ -22,7 +22,7 @@ func (x Exchange) End(from, end plan.Position, s *Sizes, small int64, a Ask) pla
 	n := min(x.batches(s, small, x.usefulSlots(s, a)), width)
 	next := (int64(from+1)*n + width - 1) / width // the first batch that starts after from
 	end = min(end, plan.Position(next*width/n))
-	if a.Most > 0 && x.Cut.GetRule() <= pb.CutRule_CUT_RULE_LATE {
+	if a.Most > 0 && x.Cut.GetRule() <= workpb.CutRule_CUT_RULE_LATE {
 		end = min(end, from+a.Most)
 	}
 	return end
@@ -44,9 +44,9 @@ const manyBatches = 2048
 // idle in the last round. A very large exchange has the same number on most fleets, which Merges expects.
 func (x Exchange) batches(s *Sizes, small, slots int64) int64 {
 	switch {
-	case x.Cut.GetRule() == pb.CutRule_CUT_RULE_BATCHES:
+	case x.Cut.GetRule() == workpb.CutRule_CUT_RULE_BATCHES:
 		return x.Cut.GetSize()
-	case x.Cut.GetRule() == pb.CutRule_CUT_RULE_ONE || x.Divided < small:
+	case x.Cut.GetRule() == workpb.CutRule_CUT_RULE_ONE || x.Divided < small:
 		return 1
 	}
 	rounds := (x.Divided-1)/s.Exchange/slots + 1

@@ -3,8 +3,8 @@ package cut
 import (
 	"math"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A piece is the part of one keyed output that one consumer reads. Each costs a request and about a frame of
@@ -45,9 +45,9 @@ func (y *Layout) leastProducer(s *Sizes, a Ask) plan.Position {
 //
 // The answer must not depend on the fleet. Consumers compute their bounds from the outputs, so a new leader
 // must not merge outputs whose consumers an earlier leader has started.
-func (x Exchange) Merges(outputs []Span[*pb.Output], apart *Set, s *Sizes) [][2]plan.Position {
+func (x Exchange) Merges(outputs []Span[*workpb.Output], apart *Set, s *Sizes) [][2]plan.Position {
 	consumers, cost := x.Cut.GetSize(), s.MergeCost
-	if x.Cut.GetRule() != pb.CutRule_CUT_RULE_BATCHES {
+	if x.Cut.GetRule() != workpb.CutRule_CUT_RULE_BATCHES {
 		consumers, cost = x.batches(s, 0, s.side(float64(x.Divided))), cost*guessMargin
 	}
 	consumers = min(consumers, int64(x.Width))
@@ -69,7 +69,7 @@ func (x Exchange) Merges(outputs []Span[*pb.Output], apart *Set, s *Sizes) [][2]
 
 // runsOf groups small neighbours until they have the target's bytes, or fanIn outputs. It also returns by how
 // many the outputs become fewer.
-func runsOf(list []Span[*pb.Output], apart *Set, target, fanIn int64) (runs [][2]plan.Position, fewer int64) {
+func runsOf(list []Span[*workpb.Output], apart *Set, target, fanIn int64) (runs [][2]plan.Position, fewer int64) {
 	joins := func(first, next int) bool {
 		o := list[next].Value
 		return OutputBytes(o)/max(o.GetCount(), 1) <= target/2 && !apart.Overlaps(list[first].From, list[next].To)
@@ -90,4 +90,4 @@ func runsOf(list []Span[*pb.Output], apart *Set, target, fanIn int64) (runs [][2
 }
 
 // OutputBytes returns the size of an output. It caps the worker's number, so that sums can't overflow.
-func OutputBytes(o *pb.Output) int64 { return min(o.GetBytes(), 1<<40) }
+func OutputBytes(o *workpb.Output) int64 { return min(o.GetBytes(), 1<<40) }

@@ -7,8 +7,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // TestSet compares a set with a slice of booleans.
@@ -74,9 +74,9 @@ func TestSpans(t *testing.T) {
 func TestBatchesCoverSourceAtAllowedCuts(t *testing.T) {
 	for seed := range uint64(500) {
 		rng := rand.New(rand.NewPCG(seed, 2))
-		fragments := make([]*pb.Fragment, 1+rng.IntN(6))
+		fragments := make([]*workpb.Fragment, 1+rng.IntN(6))
 		for i := range fragments {
-			f := &pb.Fragment{}
+			f := &workpb.Fragment{}
 			fragments[i] = f
 			f.Extent = 1 + rng.Int64N(200)
 			f.SizeBytes, f.Whole = f.Extent, rng.IntN(4) == 0
@@ -84,8 +84,8 @@ func TestBatchesCoverSourceAtAllowedCuts(t *testing.T) {
 				f.Cuts = append(f.Cuts, at)
 			}
 		}
-		rule := &pb.Cut{Rule: pb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}
-		y := New(&pb.Plan{Fragments: fragments}, &pb.StagePlan{Cut: rule})
+		rule := &workpb.Cut{Rule: workpb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}
+		y := New(&workpb.Plan{Fragments: fragments}, &workpb.StagePlan{Cut: rule})
 		sizes := &Sizes{Target: 1e9, Least: 1e6, First: 20, Min: 5, Max: 50, MaxFiles: 3}
 		at, batches := plan.Position(0), 0
 		for at < y.Total() {
@@ -103,13 +103,13 @@ func TestBatchesCoverSourceAtAllowedCuts(t *testing.T) {
 		if from := y.Start(plan.Position(rng.Int64N(int64(y.Total())))); from < y.Total() {
 			checkSplits(t, seed, fragments, y.Splits(from, y.End(from, y.Total(), sizes, Ask{Slots: 1})))
 		}
-		if one := rule.Rule == pb.CutRule_CUT_RULE_ONE; one && batches != 1 {
+		if one := rule.Rule == workpb.CutRule_CUT_RULE_ONE; one && batches != 1 {
 			t.Errorf("seed %d: %d batches, want one", seed, batches)
 		}
 	}
 }
 
-func checkSplits(t *testing.T, seed uint64, fragments []*pb.Fragment, splits []*pb.Split) {
+func checkSplits(t *testing.T, seed uint64, fragments []*workpb.Fragment, splits []*workpb.Split) {
 	t.Helper()
 	for _, s := range splits {
 		f := fragments[s.Fragment]

@@ -7,8 +7,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Fair reports whether a user may take n more of a resource with capacity most, of which the user
@@ -28,21 +28,21 @@ const (
 )
 
 // Check returns the first error in each part of a plan, joined. An invalid plan fails its job.
-func Check(p *pb.Plan) error {
+func Check(p *workpb.Plan) error {
 	var faults []error
-	if n := Count(p); n > api.MaxFragments {
-		faults = append(faults, fmt.Errorf("the plan has %d fragments: at most %d are allowed", n, api.MaxFragments))
+	if n := Count(p); n > jobspec.MaxFragments {
+		faults = append(faults, fmt.Errorf("the plan has %d fragments: at most %d are allowed", n, jobspec.MaxFragments))
 	}
 	return errors.Join(append(faults, checkFragments(p), CheckStages(p))...)
 }
 
-func checkFragments(p *pb.Plan) error {
+func checkFragments(p *workpb.Plan) error {
 	var total int64
 	var count, cuts int
 	for i, f := range Fragments(p) {
 		count, cuts = i+1, cuts+len(f.Cuts)
-		if p.FileList != nil && cuts > api.MaxBatches {
-			return fmt.Errorf("the fragments have more than %d cuts", api.MaxBatches)
+		if p.FileList != nil && cuts > jobspec.MaxBatches {
+			return fmt.Errorf("the fragments have more than %d cuts", jobspec.MaxBatches)
 		}
 		if !within(f.Extent, 1, maxPositions-total) || !within(f.SizeBytes, 0, maxPositions) {
 			return fmt.Errorf("fragment %d has extent %d and size %d: an extent is at least 1, and all together at most 2^60",
@@ -65,7 +65,7 @@ func checkFragments(p *pb.Plan) error {
 
 // listIsValid reports whether a file list has as many files as it claims, has a hash, and is the
 // plan's only source of fragments.
-func listIsValid(p *pb.Plan, files int) bool {
+func listIsValid(p *workpb.Plan, files int) bool {
 	return files == Count(p) && len(p.FileList.Sha256) == sumBytes && len(p.Fragments) == 0
 }
 
@@ -73,9 +73,9 @@ func listIsValid(p *pb.Plan, files int) bool {
 func within(n, least, most int64) bool { return least <= n && n <= most }
 
 // CheckStages returns the first error in a plan's stages.
-func CheckStages(p *pb.Plan) error {
-	if n := len(p.Stages); n < 1 || n > api.MaxPlanStages {
-		return fmt.Errorf("the plan has %d stages: 1 to %d are allowed", n, api.MaxPlanStages)
+func CheckStages(p *workpb.Plan) error {
+	if n := len(p.Stages); n < 1 || n > jobspec.MaxPlanStages {
+		return fmt.Errorf("the plan has %d stages: 1 to %d are allowed", n, jobspec.MaxPlanStages)
 	}
 	replans := false
 	for i, s := range p.Stages {
@@ -84,54 +84,54 @@ func CheckStages(p *pb.Plan) error {
 		}
 		replans = replans || s.Replans
 	}
-	if bytes := proto.Size(&pb.Plan{Stages: p.Stages}); replans && bytes > maxReplanned {
+	if bytes := proto.Size(&workpb.Plan{Stages: p.Stages}); replans && bytes > maxReplanned {
 		return fmt.Errorf("the stages have %d bytes: at most %d are allowed if a stage replans", bytes, maxReplanned)
 	}
 	return nil
 }
 
-func checkStage(p *pb.Plan, n int, s *pb.StagePlan) error {
+func checkStage(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 	switch first, end := ScanOf(s, Count(p)); {
 	case n == 1 && !Scans(s):
 		return errors.New("reads no fragments: the first stage must")
 	case first > end || end > Count(p):
 		return fmt.Errorf("reads %d fragments from number %d: the plan has %d", end-first, first, Count(p))
-	case Partitioned(s) && (s.Partitions < 1 || s.Partitions > api.MaxPartitions):
-		return fmt.Errorf("has %d partitions: 1 to %d are allowed", s.Partitions, api.MaxPartitions)
+	case Partitioned(s) && (s.Partitions < 1 || s.Partitions > jobspec.MaxPartitions):
+		return fmt.Errorf("has %d partitions: 1 to %d are allowed", s.Partitions, jobspec.MaxPartitions)
 	case OverRecords(s) && !forwardsInput(s):
 		return errors.New("reads records: its first read must forward them")
-	case !within(s.Calls.GetPositions(), 0, maxPositions) || s.Calls.GetRetries() > api.MaxRetries:
+	case !within(s.Calls.GetPositions(), 0, maxPositions) || s.Calls.GetRetries() > jobspec.MaxRetries:
 		return errors.New("makes calls of an impossible size, or repeats them too often")
 	case s.PrefixLimit != nil && (!HasRecords(s) || *s.PrefixLimit < 0):
 		return errors.New("ends after a number of records: it must read fragments, and the number can't be negative")
-	case s.Replans && (s.Input != pb.StageInput_STAGE_INPUT_COLLECT || s.Commits):
+	case s.Replans && (s.Input != workpb.StageInput_STAGE_INPUT_COLLECT || s.Commits):
 		return errors.New("replans: it must be one batch that collects outputs")
 	case s.Commits && n < len(p.Stages) && !p.Stages[n].Commits:
 		return fmt.Errorf("commits files, and stage %d does more with them", n+1)
 	case s.Cut.GetSerial() && (len(p.Stages) > 1 || !onePositionEach(s.Cut)):
 		return errors.New("is serial: it must be the only stage, with one position per batch")
-	case s.Cut.GetSize() < 0 || s.Cut.GetRule() == pb.CutRule_CUT_RULE_BATCHES && !within(s.Cut.GetSize(), 1, api.MaxBatches):
-		return fmt.Errorf("is cut by size %d: 1 to %d batches are allowed", s.Cut.GetSize(), api.MaxBatches)
+	case s.Cut.GetSize() < 0 || s.Cut.GetRule() == workpb.CutRule_CUT_RULE_BATCHES && !within(s.Cut.GetSize(), 1, jobspec.MaxBatches):
+		return fmt.Errorf("is cut by size %d: 1 to %d batches are allowed", s.Cut.GetSize(), jobspec.MaxBatches)
 	}
 	return nil
 }
 
 // forwardsInput reports whether a stage's first read gives each record to the first step of one batch.
-func forwardsInput(s *pb.StagePlan) bool {
-	return len(s.Reads) > 0 && s.Reads[0].Table == "" && s.Reads[0].Mode == pb.ReadMode_READ_MODE_FORWARD
+func forwardsInput(s *workpb.StagePlan) bool {
+	return len(s.Reads) > 0 && s.Reads[0].Table == "" && s.Reads[0].Mode == workpb.ReadMode_READ_MODE_FORWARD
 }
 
 // onePositionEach reports whether a cut makes a batch of each position.
-func onePositionEach(c *pb.Cut) bool {
-	return c.GetRule() == pb.CutRule_CUT_RULE_RECORDS && c.GetSize() == 1
+func onePositionEach(c *workpb.Cut) bool {
+	return c.GetRule() == workpb.CutRule_CUT_RULE_RECORDS && c.GetSize() == 1
 }
 
-func checkReads(n int, s *pb.StagePlan) error {
+func checkReads(n int, s *workpb.StagePlan) error {
 	edges := 0
 	for i, r := range s.Reads {
 		switch edges += max(len(r.Stages), 1); {
-		case edges > api.MaxPlanStages:
-			return fmt.Errorf("reads more than %d stages", api.MaxPlanStages)
+		case edges > jobspec.MaxPlanStages:
+			return fmt.Errorf("reads more than %d stages", jobspec.MaxPlanStages)
 		case r.Table == "" && (i > 0 || Scans(s)):
 			return errors.New("has two inputs for its first step: its other reads must name tables")
 		case Divided(r) && Scans(s):

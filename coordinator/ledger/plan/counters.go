@@ -6,8 +6,8 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // Add adds c to sum in place and returns sum, as append does. Nil means all zeros, also in the
@@ -38,7 +38,7 @@ func Minus(a, b *pb.Counters) *pb.Counters {
 	})
 }
 
-// AddCustom adds custom counters to sum. It ignores new names once sum has api.MaxCounters.
+// AddCustom adds custom counters to sum. It ignores new names once sum has protocol.MaxCounters.
 func AddCustom(sum *pb.Counters, custom map[string]int64) {
 	var added []string
 	for name, n := range custom {
@@ -53,7 +53,7 @@ func AddCustom(sum *pb.Counters, custom map[string]int64) {
 	}
 	slices.Sort(added) // every replica must keep the same names
 	for _, name := range added {
-		api.AddCounter(sum.Custom, name, custom[name])
+		protocol.AddCounter(sum.Custom, name, custom[name])
 	}
 }
 

@@ -4,32 +4,32 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // A program may report a new counter name in every batch.
 func TestAddLimitsCustomCounters(t *testing.T) {
-	const batches = 2 * api.MaxCounters
+	const batches = 2 * protocol.MaxCounters
 	var sum *pb.Counters
 	for i := range batches {
 		sum = Add(sum, &pb.Counters{Custom: map[string]int64{"rows": 1, fmt.Sprint("a", i): 1, fmt.Sprint("b", i): 1}})
 	}
-	if len(sum.Custom) != api.MaxCounters || sum.Custom["rows"] != batches {
-		t.Errorf("got %d counters and %d rows, want %d and %d", len(sum.Custom), sum.Custom["rows"], api.MaxCounters, batches)
+	if len(sum.Custom) != protocol.MaxCounters || sum.Custom["rows"] != batches {
+		t.Errorf("got %d counters and %d rows, want %d and %d", len(sum.Custom), sum.Custom["rows"], protocol.MaxCounters, batches)
 	}
-	if last := api.MaxCounters/2 - 1; sum.Custom[fmt.Sprint("a", last)] != 1 {
+	if last := protocol.MaxCounters/2 - 1; sum.Custom[fmt.Sprint("a", last)] != 1 {
 		t.Errorf("got %v, want a%d, which sorts before b%[2]d", sum.Custom, last)
 	}
 }
 
 func TestChangeNotesLeaveRoomForOtherCounters(t *testing.T) {
 	sum := &pb.Counters{}
-	for i := range api.MaxCounters {
-		AddCustom(sum, map[string]int64{api.ChangeNote(fmt.Sprint(i), "changes"): 1})
+	for i := range protocol.MaxCounters {
+		AddCustom(sum, map[string]int64{protocol.ChangeNote(fmt.Sprint(i), "changes"): 1})
 	}
 	AddCustom(sum, map[string]int64{"late": 1})
-	if sum.Custom["late"] != 1 || sum.Custom[api.MoreChangesNote] != api.MaxCounters/2 {
+	if sum.Custom["late"] != 1 || sum.Custom[protocol.MoreChangesNote] != protocol.MaxCounters/2 {
 		t.Errorf("got %v", sum.Custom)
 	}
 }

@@ -6,34 +6,40 @@ import (
 	"strconv"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Divided reports whether each record of a read goes to only one batch.
-func Divided(r *pb.Read) bool { return r.Mode > pb.ReadMode_READ_MODE_ALL }
+func Divided(r *workpb.Read) bool { return r.Mode > workpb.ReadMode_READ_MODE_ALL }
 
 // ByKey reports whether a read divides its records by their keys.
-func ByKey(r *pb.Read) bool {
-	return r.Mode == pb.ReadMode_READ_MODE_HASH || r.Mode == pb.ReadMode_READ_MODE_RANGE
+func ByKey(r *workpb.Read) bool {
+	return r.Mode == workpb.ReadMode_READ_MODE_HASH || r.Mode == workpb.ReadMode_READ_MODE_RANGE
 }
 
 // Keyed reports whether a stage's outputs are sorted by a key. It is false for nil.
-func Keyed(s *pb.StagePlan) bool { return s.GetOutput() == pb.OutputKind_OUTPUT_KIND_KEYED }
+func Keyed(s *workpb.StagePlan) bool { return s.GetOutput() == workpb.OutputKind_OUTPUT_KIND_KEYED }
 
 // Scans reports whether a stage reads fragments. It is false for nil, the planning stage.
-func Scans(s *pb.StagePlan) bool { return s != nil && s.Input <= pb.StageInput_STAGE_INPUT_SOURCE }
+func Scans(s *workpb.StagePlan) bool {
+	return s != nil && s.Input <= workpb.StageInput_STAGE_INPUT_SOURCE
+}
 
 // OverRecords reports whether a stage's positions are the records of earlier stages. It is false for nil.
-func OverRecords(s *pb.StagePlan) bool { return s.GetInput() == pb.StageInput_STAGE_INPUT_RECORDS }
+func OverRecords(s *workpb.StagePlan) bool {
+	return s.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
+}
 
 // HasRecords reports whether a stage's positions locate records, so that one can be set aside.
-func HasRecords(s *pb.StagePlan) bool { return Scans(s) || OverRecords(s) }
+func HasRecords(s *workpb.StagePlan) bool { return Scans(s) || OverRecords(s) }
 
 // Partitioned reports whether a stage's positions are partitions. It is false for nil.
-func Partitioned(s *pb.StagePlan) bool { return s.GetInput() == pb.StageInput_STAGE_INPUT_PARTITIONS }
+func Partitioned(s *workpb.StagePlan) bool {
+	return s.GetInput() == workpb.StageInput_STAGE_INPUT_PARTITIONS
+}
 
 // RunsUsersCode reports whether a stage runs a program or a function.
-func RunsUsersCode(s *pb.StagePlan) bool {
+func RunsUsersCode(s *workpb.StagePlan) bool {
 	usersCode := func(name string) bool {
 		return strings.HasPrefix(name, "command:") || strings.HasPrefix(name, "function:") || strings.HasPrefix(name, "python:")
 	}
@@ -42,7 +48,7 @@ func RunsUsersCode(s *pb.StagePlan) bool {
 
 // ScanOf returns the indexes [first, end) of the fragments that a scanning stage reads, in a plan
 // with count fragments. The stage's positions start at 0 in the first one.
-func ScanOf(s *pb.StagePlan, count int) (first, end int) {
+func ScanOf(s *workpb.StagePlan, count int) (first, end int) {
 	if s.Scan == nil {
 		return 0, count
 	}
@@ -50,9 +56,9 @@ func ScanOf(s *pb.StagePlan, count int) (first, end int) {
 }
 
 // Scanned yields the fragments of a scanning stage as Fragments does, but numbered from 0.
-func Scanned(p *pb.Plan, s *pb.StagePlan) iter.Seq2[int, *pb.Fragment] {
+func Scanned(p *workpb.Plan, s *workpb.StagePlan) iter.Seq2[int, *workpb.Fragment] {
 	first, end := ScanOf(s, Count(p))
-	return func(yield func(int, *pb.Fragment) bool) {
+	return func(yield func(int, *workpb.Fragment) bool) {
 		for i, f := range Fragments(p) {
 			if i >= end || i >= first && !yield(i-first, f) {
 				return
@@ -63,24 +69,24 @@ func Scanned(p *pb.Plan, s *pb.StagePlan) iter.Seq2[int, *pb.Fragment] {
 
 // Reads returns the reads of a stage, numbered from 1. A stage that names no input reads all
 // outputs of the previous stage.
-func Reads(p *pb.Plan, stage int) []*pb.Read {
+func Reads(p *workpb.Plan, stage int) []*workpb.Read {
 	if s := p.Stages[stage-1]; Scans(s) || len(s.Reads) > 0 {
 		return s.Reads
 	}
-	return []*pb.Read{{Stages: []uint32{uint32(stage - 1)}}}
+	return []*workpb.Read{{Stages: []uint32{uint32(stage - 1)}}}
 }
 
 // Collects reports whether a stage is one batch that reads only the previous stage.
-func Collects(p *pb.Plan, stage int) bool {
+func Collects(p *workpb.Plan, stage int) bool {
 	reads := Reads(p, stage)
-	if p.Stages[stage-1].Input != pb.StageInput_STAGE_INPUT_COLLECT || len(reads) != 1 {
+	if p.Stages[stage-1].Input != workpb.StageInput_STAGE_INPUT_COLLECT || len(reads) != 1 {
 		return false
 	}
 	return reads[0].Table == "" && slices.Equal(reads[0].Stages, []uint32{uint32(stage - 1)})
 }
 
 // WithTail returns a plan in which tail replaces the stages after the first n.
-func WithTail(p *pb.Plan, n int, tail []*pb.StagePlan) *pb.Plan {
+func WithTail(p *workpb.Plan, n int, tail []*workpb.StagePlan) *workpb.Plan {
 	q := Copy(p)
 	q.Stages = slices.Concat(p.Stages[:n], tail)
 	if q.Original == nil {
@@ -90,7 +96,7 @@ func WithTail(p *pb.Plan, n int, tail []*pb.StagePlan) *pb.Plan {
 }
 
 // AsPlanned returns a plan as it was before any stage replaced its tail.
-func AsPlanned(p *pb.Plan) *pb.Plan {
+func AsPlanned(p *workpb.Plan) *workpb.Plan {
 	if p.Original != nil {
 		p = Copy(p)
 		p.Stages, p.Original = p.Original, nil
@@ -99,9 +105,9 @@ func AsPlanned(p *pb.Plan) *pb.Plan {
 }
 
 // SameGraph reports whether two plans have the same stages with the same inputs.
-func SameGraph(p, q *pb.Plan) bool {
-	sameRead := func(a, b *pb.Read) bool { return a.Mode == b.Mode && slices.Equal(a.Stages, b.Stages) }
-	return slices.EqualFunc(p.Stages, q.Stages, func(a, b *pb.StagePlan) bool {
+func SameGraph(p, q *workpb.Plan) bool {
+	sameRead := func(a, b *workpb.Read) bool { return a.Mode == b.Mode && slices.Equal(a.Stages, b.Stages) }
+	return slices.EqualFunc(p.Stages, q.Stages, func(a, b *workpb.StagePlan) bool {
 		aFirst, aEnd := ScanOf(a, Count(p))
 		bFirst, bEnd := ScanOf(b, Count(p))
 		sameScan := Scans(a) == Scans(b) && aFirst == bFirst && aEnd == bEnd
@@ -111,9 +117,9 @@ func SameGraph(p, q *pb.Plan) bool {
 
 // Label names a stage, from 1, for the user. One stage of a job can become several of its plan, so
 // the label has the stage's number in the plan unless the user's name for it is unique.
-func Label(p *pb.Plan, stage int) string {
+func Label(p *workpb.Plan, stage int) string {
 	name := p.Stages[stage-1].Name
-	same := func(s *pb.StagePlan) bool { return s.Name == name }
+	same := func(s *workpb.StagePlan) bool { return s.Name == name }
 	if _, err := strconv.Atoi(name); err == nil {
 		return strconv.Itoa(stage)
 	}

@@ -1,6 +1,9 @@
 package plan
 
-import pb "github.com/millrace/millrace/api/millracev1"
+import (
+	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
 
 // Kind is what a lease asks for.
 type Kind = pb.LeaseKind
@@ -52,7 +55,7 @@ func OfWorker(c Class) bool { return c == ClassInputGone || c == ClassUnable }
 // if it spends an attempt, and the kept one describes only a worker.
 func Replaces(kept Class, spends bool) bool { return spends && OfWorker(kept) }
 
-// Fence is a pb.Fence without its seal, as a value that can be compared.
+// Fence is a workpb.Fence without its seal, as a value that can be compared.
 type Fence struct {
 	Log   LogID
 	Term  Term
@@ -61,13 +64,13 @@ type Fence struct {
 }
 
 // FenceOf returns the value of a message; zero for nil.
-func FenceOf(m *pb.Fence) Fence {
+func FenceOf(m *workpb.Fence) Fence {
 	return Fence{LogID(m.GetLog()), Term(m.GetTerm()), m.GetLease(), m.GetBasis()}
 }
 
 // Proto returns a new message.
-func (f Fence) Proto() *pb.Fence {
-	return &pb.Fence{Log: uint64(f.Log), Term: uint64(f.Term), Lease: f.Lease, Basis: f.Basis}
+func (f Fence) Proto() *workpb.Fence {
+	return &workpb.Fence{Log: uint64(f.Log), Term: uint64(f.Term), Lease: f.Lease, Basis: f.Basis}
 }
 
 // Range is a pb.Range as a value that can be compared. Stage 0 is planning, and stage n is the plan's

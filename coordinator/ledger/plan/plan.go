@@ -17,8 +17,8 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Copy returns a shallow copy of a message. Its fields may be replaced, but their contents are
@@ -45,7 +45,7 @@ func Marshal(m proto.Message) []byte {
 }
 
 // Count returns the number of a plan's fragments, inline or listed.
-func Count(p *pb.Plan) int {
+func Count(p *workpb.Plan) int {
 	if p.FileList != nil {
 		return int(p.FileList.Files)
 	}
@@ -54,25 +54,25 @@ func Count(p *pb.Plan) int {
 
 // Fragments yields a plan's fragments. A listed one has only the fields that cutting needs, and is
 // valid only until the next one. The sequence ends early if the list's layout is malformed.
-func Fragments(p *pb.Plan) iter.Seq2[int, *pb.Fragment] {
+func Fragments(p *workpb.Plan) iter.Seq2[int, *workpb.Fragment] {
 	if p.FileList == nil {
 		return slices.All(p.Fragments)
 	}
-	return func(yield func(int, *pb.Fragment) bool) {
+	return func(yield func(int, *workpb.Fragment) bool) {
 		rest, valid := p.FileList.Layout, true
 		next := func() int64 {
 			value, n := binary.Uvarint(rest)
 			rest, valid = rest[max(n, 0):], valid && n > 0
 			return int64(value)
 		}
-		f := &pb.Fragment{Unit: p.FileList.Unit}
+		f := &workpb.Fragment{Unit: p.FileList.Unit}
 		for i := 0; len(rest) > 0; i++ {
 			f.Extent, f.SizeBytes = next(), next()
 			flags := next()
 			f.Whole, f.Cuts = flags&1 != 0, f.Cuts[:0]
 			for at := int64(0); valid && int64(len(f.Cuts)) < flags>>1; {
 				at += next()
-				f.Cuts, valid = append(f.Cuts, at), valid && len(f.Cuts) < api.MaxBatches
+				f.Cuts, valid = append(f.Cuts, at), valid && len(f.Cuts) < jobspec.MaxBatches
 			}
 			if !valid || !yield(i, f) {
 				return
@@ -82,7 +82,7 @@ func Fragments(p *pb.Plan) iter.Seq2[int, *pb.Fragment] {
 }
 
 // WithoutCuts returns a fragment as workers and clients get it.
-func WithoutCuts(f *pb.Fragment) *pb.Fragment {
+func WithoutCuts(f *workpb.Fragment) *workpb.Fragment {
 	if len(f.Cuts) > 0 {
 		f = Copy(f)
 		f.Cuts = nil
@@ -91,6 +91,6 @@ func WithoutCuts(f *pb.Fragment) *pb.Fragment {
 }
 
 // Whole reports whether a stage's batches must never be split, even after a failure.
-func Whole(s *pb.StagePlan) bool {
-	return s.Cut.GetRule() == pb.CutRule_CUT_RULE_ONE || s.Cut.GetSerial()
+func Whole(s *workpb.StagePlan) bool {
+	return s.Cut.GetRule() == workpb.CutRule_CUT_RULE_ONE || s.Cut.GetSerial()
 }

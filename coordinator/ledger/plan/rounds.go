@@ -4,12 +4,12 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // RepeatOf returns the step with which a stage ends a round of an iteration, or nil.
-func RepeatOf(s *pb.StagePlan) *pb.RepeatStep {
+func RepeatOf(s *workpb.StagePlan) *workpb.RepeatStep {
 	if steps := s.GetSteps(); len(steps) > 0 {
 		return steps[len(steps)-1].GetRepeat()
 	}
@@ -17,7 +17,7 @@ func RepeatOf(s *pb.StagePlan) *pb.RepeatStep {
 }
 
 // IterationOf returns the step of the iteration whose rounds replace a stage's outputs, or nil.
-func IterationOf(p *pb.Plan, stage int) *pb.RepeatStep {
+func IterationOf(p *workpb.Plan, stage int) *workpb.RepeatStep {
 	for _, s := range p.GetStages() {
 		if r := RepeatOf(s); r != nil && (stage == int(r.Before) || within(int64(stage), int64(r.First), int64(r.Last))) {
 			return r
@@ -27,7 +27,7 @@ func IterationOf(p *pb.Plan, stage int) *pb.RepeatStep {
 }
 
 // checkRepeat checks the iteration that stage n ends, if it ends one.
-func checkRepeat(p *pb.Plan, n int, s *pb.StagePlan) error {
+func checkRepeat(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 	r := RepeatOf(s)
 	if r == nil {
 		return nil
@@ -36,11 +36,11 @@ func checkRepeat(p *pb.Plan, n int, s *pb.StagePlan) error {
 	switch inOrder := within(int64(r.Before), 1, first-1) && within(int64(r.After), first, last-1); {
 	case !inOrder || last != int64(n):
 		return errors.New("ends a round whose stages are out of order")
-	case !s.Replans || slices.ContainsFunc(p.Stages[r.Before-1:n-1], (*pb.StagePlan).GetReplans):
+	case !s.Replans || slices.ContainsFunc(p.Stages[r.Before-1:n-1], (*workpb.StagePlan).GetReplans):
 		return errors.New("ends a round: it must replan, and no other stage of the round may")
 	case HasRecords(p.Stages[r.Before-1]):
 		return errors.New("ends a round: the first state must be made of outputs")
-	case !within(int64(r.MaxRounds), 1, api.MaxRounds):
+	case !within(int64(r.MaxRounds), 1, jobspec.MaxRounds):
 		return errors.New("ends a round, and allows none or too many")
 	}
 	return nil

@@ -6,10 +6,10 @@ import (
 	"fmt"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Apply applies a fact. A fact that doesn't fit the state is an error and changes nothing. No
@@ -191,7 +191,7 @@ func (s *State) keysDropped(f *facts.KeysDropped) {
 }
 
 // planned gives the job its stages.
-func (j *Job) planned(p *pb.Plan) error {
+func (j *Job) planned(p *workpb.Plan) error {
 	if p == nil {
 		return fmt.Errorf("job %d has no plan", j.ID)
 	}
@@ -245,7 +245,7 @@ func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 }
 
 // forDisplay returns a plan without the bulk that only cutting and retries need.
-func forDisplay(p *pb.Plan) *pb.Plan {
+func forDisplay(p *workpb.Plan) *workpb.Plan {
 	p = plan.Copy(p)
 	p.Fragments, p.Original = slices.Clone(p.Fragments[:min(len(p.Fragments), keptFragments)]), nil
 	for i, f := range p.Fragments {

@@ -5,18 +5,19 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestAnEndedJobKeepsNoCuts(t *testing.T) {
 	const cuts = 100_000
-	file := &pb.Fragment{Path: "/a", Extent: cuts + 1}
+	file := &workpb.Fragment{Path: "/a", Extent: cuts + 1}
 	for at := range int64(cuts) {
 		file.Cuts = append(file.Cuts, at+1)
 	}
 	s := New()
 	for _, f := range []Fact{
 		&facts.JobAdded{Settings: &facts.Settings{}},
-		&facts.RangeDone{Range: &pb.Range{Job: 1, To: 1}, Plan: &pb.Plan{Fragments: []*pb.Fragment{file}, Stages: []*pb.StagePlan{{}}}},
+		&facts.RangeDone{Range: &pb.Range{Job: 1, To: 1}, Plan: &workpb.Plan{Fragments: []*workpb.Fragment{file}, Stages: []*workpb.StagePlan{{}}}},
 		&facts.RangeDone{Range: &pb.Range{Job: 1, Stage: 1, To: file.Extent}},
 	} {
 		if err := s.Apply(f); err != nil {

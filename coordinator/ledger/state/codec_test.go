@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Names from certificates can have any bytes.
@@ -74,7 +75,7 @@ func TestANewerVersionIsRefused(t *testing.T) {
 
 // A newer worker's plan must not make the log unreadable.
 func TestUnknownFieldsOfAPlanAreKept(t *testing.T) {
-	f := &facts.RangeDone{Plan: withUnknown(&pb.Plan{})}
+	f := &facts.RangeDone{Plan: withUnknown(&workpb.Plan{})}
 	if got, err := Decode(Encode(f)); err != nil || !proto.Equal(got, f) {
 		t.Errorf("got %v, %v, want %v", got, err, f)
 	}
@@ -86,7 +87,7 @@ func FuzzFact(f *testing.F) {
 	for _, fact := range []Fact{
 		&facts.TermBegan{Term: 1},
 		&facts.JobAdded{Key: "k", Settings: &facts.Settings{User: "u"}},
-		&facts.RangeDone{Range: planning, Plan: &pb.Plan{Fragments: []*pb.Fragment{{Extent: 9}}, Stages: []*pb.StagePlan{{}}}},
+		&facts.RangeDone{Range: planning, Plan: &workpb.Plan{Fragments: []*workpb.Fragment{{Extent: 9}}, Stages: []*workpb.StagePlan{{}}}},
 		&facts.RangeFailed{Range: planning, Spends: true, Detail: &pb.Failure{Message: "m"}},
 		&facts.RangeSplit{Range: planning, Cuts: []int64{1}},
 		&facts.JobEnded{Job: 1, Phase: pb.JobState_JOB_STATE_FAILED, Fault: &facts.Fault{Spent: true}},

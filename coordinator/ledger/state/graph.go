@@ -6,8 +6,8 @@ import (
 	"iter"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A scan larger than smallSource bytes is handed out in steps. A new leader can then lease the
@@ -67,16 +67,18 @@ func (j *Job) countRecords() {
 }
 
 // RecordsOf returns the records of an output. It caps the worker's number, so that sums can't overflow.
-func RecordsOf(o *pb.Output) plan.Position { return plan.Position(min(max(o.GetRecords(), 0), 1<<38)) }
+func RecordsOf(o *workpb.Output) plan.Position {
+	return plan.Position(min(max(o.GetRecords(), 0), 1<<38))
+}
 
 // fragmentSum is the size of the fragments before one.
 type fragmentSum struct{ positions, bytes int64 }
 
-func fragmentSums(p *pb.Plan) []fragmentSum {
+func fragmentSums(p *workpb.Plan) []fragmentSum {
 	sums := make([]fragmentSum, plan.Count(p)+1)
 	for i, f := range plan.Fragments(p) {
 		bytes := min(f.SizeBytes, maxWeight)
-		if f.Unit <= pb.Unit_UNIT_BYTES {
+		if f.Unit <= workpb.Unit_UNIT_BYTES {
 			bytes = max(bytes, f.Extent)
 		}
 		sums[i+1] = fragmentSum{sums[i].positions + f.Extent, min(sums[i].bytes+bytes, 1<<62)}
@@ -125,7 +127,7 @@ func (j *Job) Combines() bool {
 	if j.Before != nil {
 		stages = j.Before.Stages
 	}
-	return slices.ContainsFunc(j.Plan.Stages[j.retryFrom(stages):], func(s *pb.StagePlan) bool { return !s.Commits })
+	return slices.ContainsFunc(j.Plan.Stages[j.retryFrom(stages):], func(s *workpb.StagePlan) bool { return !s.Commits })
 }
 
 // Progress returns how much of a planned job is done. The unit is the first stage's positions, or
@@ -146,11 +148,11 @@ func (j *Job) Progress() (done, total plan.Position) {
 
 // MayReplan reports whether an unfinished stage may replace the end of the plan.
 func (j *Job) MayReplan() bool {
-	return j.anyUnfinished(func(_ int, s *pb.StagePlan) bool { return s.Replans })
+	return j.anyUnfinished(func(_ int, s *workpb.StagePlan) bool { return s.Replans })
 }
 
 // anyUnfinished reports whether an incomplete stage of the plan matches.
-func (j *Job) anyUnfinished(match func(stage int, s *pb.StagePlan) bool) bool {
+func (j *Job) anyUnfinished(match func(stage int, s *workpb.StagePlan) bool) bool {
 	for n := len(j.Stages) - 1; n > 0; n-- {
 		if !j.Stages[n].Complete() && match(n, j.StagePlan(n)) {
 			return true
@@ -160,7 +162,7 @@ func (j *Job) anyUnfinished(match func(stage int, s *pb.StagePlan) bool) bool {
 }
 
 // CheckTail returns an error if the stages of tail can't follow a stage that replans.
-func (j *Job) CheckTail(stage int, tail *pb.Plan) error {
+func (j *Job) CheckTail(stage int, tail *workpb.Plan) error {
 	if plan.Count(tail) > 0 || len(tail.Stages) == 0 {
 		return fmt.Errorf("it has %d fragments and %d stages: it needs stages, and can't add fragments", plan.Count(tail), len(tail.Stages))
 	}
@@ -181,7 +183,7 @@ func (j *Job) CheckTail(stage int, tail *pb.Plan) error {
 }
 
 // replan replaces the stages after one.
-func (j *Job) replan(stage int, tail *pb.Plan) {
+func (j *Job) replan(stage int, tail *workpb.Plan) {
 	j.setPlan(plan.WithTail(j.Plan, stage, tail.Stages))
 	j.Stages = slices.Clone(j.Stages[:stage+1])
 	j.addStages()
@@ -224,9 +226,9 @@ func (j *Job) release(current int) {
 
 // maySetAside reports whether a scan that is still to run can make the job Retriable.
 func (j *Job) maySetAside() bool {
-	scansLater := func(_ int, s *pb.StagePlan) bool { return plan.HasRecords(s) || s.Replans }
+	scansLater := func(_ int, s *workpb.StagePlan) bool { return plan.HasRecords(s) || s.Replans }
 	return !j.MaxBad().None() && !j.Consumed() && j.anyUnfinished(scansLater)
 }
 
 // reusable reports whether a stage's outputs depend only on its fragments.
-func reusable(s *pb.StagePlan) bool { return plan.Scans(s) && len(s.Reads) == 0 }
+func reusable(s *workpb.StagePlan) bool { return plan.Scans(s) && len(s.Reads) == 0 }

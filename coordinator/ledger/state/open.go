@@ -3,8 +3,8 @@ package state
 import (
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A stage is open while its batches may run. That follows from the plan and the complete stages, so
@@ -72,8 +72,8 @@ func (j *Job) waitsFor(stage, earlier int) bool {
 }
 
 // mergeable reports whether a stage's outputs may be merged before they are read.
-func mergeable(s *pb.StagePlan) bool {
-	return s.Combine != nil || s.Output == pb.OutputKind_OUTPUT_KIND_KEYED
+func mergeable(s *workpb.StagePlan) bool {
+	return s.Combine != nil || s.Output == workpb.OutputKind_OUTPUT_KIND_KEYED
 }
 
 // openReader returns the open stage that reads a mergeable stage, or nil.
@@ -99,7 +99,7 @@ func (j *Job) reads(stage, from int) bool {
 
 // readsAny reports whether a stage reads the outputs of a stage that matches.
 func (j *Job) readsAny(stage int, match func(from int) bool) bool {
-	return slices.ContainsFunc(plan.Reads(j.Plan, stage), func(r *pb.Read) bool {
+	return slices.ContainsFunc(plan.Reads(j.Plan, stage), func(r *workpb.Read) bool {
 		return slices.ContainsFunc(r.Stages, func(from uint32) bool { return match(int(from)) })
 	})
 }

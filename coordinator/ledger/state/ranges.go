@@ -4,11 +4,11 @@ import (
 	"fmt"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // stage returns a range's stage, or an error if the range is out of bounds.
@@ -126,7 +126,7 @@ func (g *Stage) tiles(from, to plan.Position) bool {
 // each of them is sorted on its own.
 func (g *Stage) isMerged(from, to plan.Position) bool {
 	x := g.Done.Get(from, to)
-	return x != nil && (x.Value.GetKind() != pb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetCount() <= 1)
+	return x != nil && (x.Value.GetKind() != workpb.OutputKind_OUTPUT_KIND_KEYED || x.Value.GetCount() <= 1)
 }
 
 // rangeDone applies a fact. Basis is the number of facts with this one.
@@ -194,7 +194,7 @@ func (j *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 const maxSkips = 20
 
 // add appends an output, and returns its first position.
-func (g *Stage) add(out *pb.Output) (from plan.Position) {
+func (g *Stage) add(out *workpb.Output) (from plan.Position) {
 	from = g.Width
 	if out != nil {
 		g.Width += plan.Position(max(out.Records, 1))
@@ -219,7 +219,7 @@ func (j *Job) advance(at plan.Time) {
 }
 
 // insert adds a done range, and joins it with its neighbours if possible.
-func (g *Stage) insert(from, to plan.Position, out *pb.Output) {
+func (g *Stage) insert(from, to plan.Position, out *workpb.Output) {
 	i := g.Done.Put(from, to, out)
 	g.Bytes += out.GetBytes()
 	for n := i; n < len(g.Done.List) && g.Done.List[n].From == g.Front; n++ {
@@ -234,7 +234,7 @@ func (g *Stage) insert(from, to plan.Position, out *pb.Output) {
 const FullPile = 1 << 20
 
 // mayGrow reports whether an output is an inline pile that is not full.
-func mayGrow(o *pb.Output) bool { return o.Object == "" && len(o.Data) < FullPile }
+func mayGrow(o *workpb.Output) bool { return o.Object == "" && len(o.Data) < FullPile }
 
 // join joins the ranges i and i+1 if they touch, and one has no output or both have small ones.
 func (g *Stage) join(i int) {
@@ -255,7 +255,7 @@ func (g *Stage) join(i int) {
 	case !mayGrow(a) || !mayGrow(b):
 		return
 	default:
-		list[i].Value = &pb.Output{Kind: a.Kind, Bytes: a.Bytes + b.Bytes, Records: a.Records + b.Records, Count: a.Count + b.Count, Data: append(a.Data, b.Data...)}
+		list[i].Value = &workpb.Output{Kind: a.Kind, Bytes: a.Bytes + b.Bytes, Records: a.Records + b.Records, Count: a.Count + b.Count, Data: append(a.Data, b.Data...)}
 	}
 	g.extend(i)
 }
@@ -285,7 +285,7 @@ func (g *Stage) dropOutputs() {
 	if g.Bytes == 0 && len(g.Done.List) <= 1 {
 		return
 	}
-	done := cut.Spans[*pb.Output]{}
+	done := cut.Spans[*workpb.Output]{}
 	for _, x := range g.Done.List {
 		if n := len(done.List); n > 0 && done.List[n-1].To == x.From {
 			done.List[n-1].To = x.To
@@ -298,7 +298,7 @@ func (g *Stage) dropOutputs() {
 }
 
 // merged replaces the outputs of neighbours by one.
-func (g *Stage) merged(r plan.Range, out *pb.Output) error {
+func (g *Stage) merged(r plan.Range, out *workpb.Output) error {
 	if !g.tiles(r.From, r.To) {
 		return fmt.Errorf("outputs of stage %d of job %d are merged that are not there", r.Stage, r.Job)
 	}

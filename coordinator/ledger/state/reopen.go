@@ -11,12 +11,13 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Before is a done job's state before a retry of its dead letters.
 type Before struct {
 	Spec   []byte
-	Plan   *pb.Plan
+	Plan   *workpb.Plan
 	Stages []*Stage
 	Gone   cut.Set
 	Width  plan.Position // of the dead letters
@@ -112,7 +113,7 @@ func (j *Job) undoSetAside(spec []byte) {
 		case n < from:
 			j.Stages[n], old[n] = old[n].undo(false), &Stage{}
 		case (reusable(s) || n == from) && !old[n].Dropped:
-			j.Stages[n] = old[n].undo(len(spec) > 0 && (!whole || s.Output == pb.OutputKind_OUTPUT_KIND_FILES))
+			j.Stages[n] = old[n].undo(len(spec) > 0 && (!whole || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES))
 			old[n] = &Stage{}
 		}
 	}
@@ -132,7 +133,7 @@ func (j *Job) undoSetAside(spec []byte) {
 // were committed, the copy omits them.
 func (g *Stage) undo(committed bool) *Stage {
 	again := *g
-	again.Done, again.Aside, again.AsideSum = cut.Spans[*pb.Output]{}, cut.Set{}, nil
+	again.Done, again.Aside, again.AsideSum = cut.Spans[*workpb.Output]{}, cut.Set{}, nil
 	again.Letters.List = slices.Clone(g.Letters.List)
 	again.Front, again.Records, again.Bytes = 0, 0, 0
 	again.Sum = plan.Minus(g.Sum, g.AsideSum)
@@ -166,12 +167,12 @@ func (j *Job) Began() plan.Time { return max(j.Submitted, j.Reopened) }
 
 // SamePlan reports whether a new plan has the job's source and stages. It removes files from p that were added
 // since. For a file list, the planner has done that.
-func (j *Job) SamePlan(p *pb.Plan) bool {
+func (j *Job) SamePlan(p *workpb.Plan) bool {
 	if list := j.Plan.FileList; list != nil {
 		return bytes.Equal(p.FileList.GetSha256(), list.Sha256) && plan.SameGraph(j.Plan, p)
 	}
 	had := j.Plan.Fragments
-	p.Fragments = slices.DeleteFunc(p.Fragments, func(f *pb.Fragment) bool {
+	p.Fragments = slices.DeleteFunc(p.Fragments, func(f *workpb.Fragment) bool {
 		if len(had) == 0 || !proto.Equal(plan.WithoutCuts(f), plan.WithoutCuts(had[0])) {
 			return true
 		}

@@ -4,9 +4,9 @@ import (
 	"slices"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A worker that missed its acknowledgement must not delete an output that a failed retry restores.
@@ -14,7 +14,7 @@ func TestRetryKeepsEarlierResults(t *testing.T) {
 	const object = "result"
 	stageWith := func(object string) *Stage {
 		g := &Stage{Width: 1}
-		g.Done.Put(0, 1, &pb.Output{Object: object})
+		g.Done.Put(0, 1, &workpb.Output{Object: object})
 		return g
 	}
 	s := New()
@@ -32,13 +32,13 @@ func TestRetryKeepsEarlierResults(t *testing.T) {
 // A done job needs its spec and its file list for a replay, and its scans for a retry of dead letters.
 func TestObjectsOfADoneJob(t *testing.T) {
 	scan, result := &Stage{Width: 2}, &Stage{Width: 1}
-	scan.Done.Put(0, 1, &pb.Output{Object: "scan"})
-	result.Done.Put(0, 1, &pb.Output{Object: "result"})
+	scan.Done.Put(0, 1, &workpb.Output{Object: "scan"})
+	result.Done.Put(0, 1, &workpb.Output{Object: "result"})
 	j := &Job{
 		ID: 1, Phase: PhaseDone, Settings: &facts.Settings{Overflow: &facts.StoredSpec{Sha256: make([]byte, 32)}},
-		Plan: &pb.Plan{
-			FileList: &pb.FileList{Object: "list"},
-			Stages:   []*pb.StagePlan{{}, {Input: pb.StageInput_STAGE_INPUT_PARTITIONS}},
+		Plan: &workpb.Plan{
+			FileList: &workpb.FileList{Object: "list"},
+			Stages:   []*workpb.StagePlan{{}, {Input: workpb.StageInput_STAGE_INPUT_PARTITIONS}},
 		},
 		Stages: []*Stage{{Width: 1}, scan, result},
 	}

@@ -3,9 +3,9 @@ package state
 import (
 	"fmt"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // MayRestart reports whether the job can start again with wider column types, now or in a later
@@ -15,8 +15,8 @@ func (j *Job) MayRestart() bool {
 	if !j.Settings.Restartable || !firstRun || j.Phase != PhaseRunning {
 		return false
 	}
-	return j.anyUnfinished(func(stage int, s *pb.StagePlan) bool {
-		streamed := j.Settings.Once && j.ResultStage() == stage && s.Cut.GetRule() != pb.CutRule_CUT_RULE_ONE
+	return j.anyUnfinished(func(stage int, s *workpb.StagePlan) bool {
+		streamed := j.Settings.Once && j.ResultStage() == stage && s.Cut.GetRule() != workpb.CutRule_CUT_RULE_ONE
 		clientKeepsRows := streamed && !j.Settings.Rereads
 		return s.Replans || plan.Scans(s) && !clientKeepsRows
 	})

@@ -4,10 +4,10 @@ import (
 	"errors"
 	"fmt"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Restore undoes Snapshot. An empty snapshot gives a new state.
@@ -154,8 +154,8 @@ func countsFrom(m *facts.Stage) Counts {
 
 var errColumns = errors.New("the lists that describe its ranges differ in length")
 
-func (r *restorer) done(m *facts.DoneRanges) cut.Spans[*pb.Output] {
-	done, outputs := spansFrom[*pb.Output](r, m.GetBounds()), m.GetOutputs()
+func (r *restorer) done(m *facts.DoneRanges) cut.Spans[*workpb.Output] {
+	done, outputs := spansFrom[*workpb.Output](r, m.GetBounds()), m.GetOutputs()
 	if len(m.GetHasOutput()) != len(done.List) || count(m.GetHasOutput()) != len(outputs) {
 		r.err = errColumns
 		return done

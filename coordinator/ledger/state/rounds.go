@@ -5,18 +5,19 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // All rounds of an iteration run the same stages of the plan, so neither the plan nor the state grows.
 // A range means other work in each round. Job.Basis therefore rises, and voids the earlier leases.
 
 // Round returns the number of an iteration's current round, from 1. Each round ends with one batch.
-func (j *Job) Round(step *pb.RepeatStep) uint32 {
+func (j *Job) Round(step *workpb.RepeatStep) uint32 {
 	return uint32(j.Stages[step.Last].PastRounds.Batches) + 1
 }
 
 // nextRound makes a round's result the state, and its stages new.
-func (j *Job) nextRound(step *pb.RepeatStep, basis uint64) {
+func (j *Job) nextRound(step *workpb.RepeatStep, basis uint64) {
 	old := j.Stages
 	before, after := old[step.Before], old[step.After]
 	j.released = append(j.released, Release{int(step.Before), before.Done.List})

@@ -5,19 +5,19 @@ import (
 	"slices"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestRoundsTakeNoRoom(t *testing.T) {
-	const rounds, collect = 1000, pb.StageInput_STAGE_INPUT_COLLECT
-	step := &pb.RepeatStep{Before: 2, First: 3, After: 3, Last: 4, MaxRounds: rounds}
-	p := &pb.Plan{Fragments: []*pb.Fragment{{Extent: 1}}, Stages: []*pb.StagePlan{
+	const rounds, collect = 1000, workpb.StageInput_STAGE_INPUT_COLLECT
+	step := &workpb.RepeatStep{Before: 2, First: 3, After: 3, Last: 4, MaxRounds: rounds}
+	p := &workpb.Plan{Fragments: []*workpb.Fragment{{Extent: 1}}, Stages: []*workpb.StagePlan{
 		{}, {Input: collect},
-		{Input: collect, Reads: []*pb.Read{{Stages: []uint32{1, 2}}}},
-		{Input: collect, Replans: true, Steps: []*pb.Step{{Processor: &pb.Step_Repeat{Repeat: step}}}},
-		{Input: collect, Reads: []*pb.Read{{Stages: []uint32{3}}}},
+		{Input: collect, Reads: []*workpb.Read{{Stages: []uint32{1, 2}}}},
+		{Input: collect, Replans: true, Steps: []*workpb.Step{{Processor: &workpb.Step_Repeat{Repeat: step}}}},
+		{Input: collect, Reads: []*workpb.Read{{Stages: []uint32{3}}}},
 	}}
 	s := New()
 	apply := func(f Fact) {
@@ -27,7 +27,7 @@ func TestRoundsTakeNoRoom(t *testing.T) {
 	}
 	at := func(stage int) plan.Range { return plan.Range{Job: 1, Stage: stage, To: 1} }
 	done := func(stage int, object string) {
-		apply(&facts.RangeDone{Kind: plan.KindProcess, Range: at(stage).Proto(), Output: &pb.Output{Object: object, Bytes: 1}})
+		apply(&facts.RangeDone{Kind: plan.KindProcess, Range: at(stage).Proto(), Output: &workpb.Output{Object: object, Bytes: 1}})
 	}
 	apply(&facts.JobAdded{Settings: &facts.Settings{}})
 	apply(&facts.RangeDone{Kind: plan.KindPlan, Range: at(0).Proto(), Plan: p})

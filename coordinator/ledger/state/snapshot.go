@@ -7,6 +7,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Snapshot encodes the whole state as a facts.Snapshot. Equal states give equal bytes.
@@ -143,9 +144,9 @@ func (c Counts) stored() *facts.Stage {
 	return &facts.Stage{Sum: c.Sum, AsideSum: c.AsideSum, Batches: c.Batches, Merges: c.Merges, Elapsed: int64(c.Elapsed)}
 }
 
-func storedDone(done cut.Spans[*pb.Output]) *facts.DoneRanges {
+func storedDone(done cut.Spans[*workpb.Output]) *facts.DoneRanges {
 	n := len(done.List)
-	m := &facts.DoneRanges{Bounds: boundsOf(done), HasOutput: make([]bool, n), Outputs: make([]*pb.Output, 0, n)}
+	m := &facts.DoneRanges{Bounds: boundsOf(done), HasOutput: make([]bool, n), Outputs: make([]*workpb.Output, 0, n)}
 	for i, x := range done.List {
 		if x.Value != nil {
 			m.HasOutput[i], m.Outputs = true, append(m.Outputs, x.Value)

@@ -13,6 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // unstored lists the fields that a snapshot leaves out. Restore computes them, except for released,
@@ -138,7 +139,7 @@ func TestAMalformedSnapshotIsRefused(t *testing.T) {
 		"no dead letters":  withLetters(nil),
 		"half a range":     withLetters(&facts.Stage{AsideBounds: []int64{1}}),
 		"a missing output": withLetters(&facts.Stage{Done: &facts.DoneRanges{Bounds: []int64{0, 1}, HasOutput: []bool{true}}}),
-		"a missing range":  withLetters(&facts.Stage{Done: &facts.DoneRanges{HasOutput: []bool{true}, Outputs: []*pb.Output{{}}}}),
+		"a missing range":  withLetters(&facts.Stage{Done: &facts.DoneRanges{HasOutput: []bool{true}, Outputs: []*workpb.Output{{}}}}),
 	} {
 		if _, err := Restore(plan.Marshal(&facts.Snapshot{Jobs: []*facts.Job{job}})); err == nil {
 			t.Errorf("a job with %s is restored", what)
@@ -157,7 +158,7 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 	s := New()
 	for _, f := range []Fact{&facts.JobAdded{Settings: &facts.Settings{}}, &facts.RangeDone{
 		Range: &pb.Range{Job: 1, To: 1},
-		Plan:  &pb.Plan{Fragments: []*pb.Fragment{{Extent: objects*batches + 1}}, Stages: []*pb.StagePlan{{}}},
+		Plan:  &workpb.Plan{Fragments: []*workpb.Fragment{{Extent: objects*batches + 1}}, Stages: []*workpb.StagePlan{{}}},
 	}} {
 		if err := s.Apply(f); err != nil {
 			b.Fatal(err)
@@ -165,8 +166,8 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 	}
 	g := s.Jobs[0].Stages[1]
 	for i := range objects {
-		g.insert(plan.Position(i*batches), plan.Position((i+1)*batches), &pb.Output{
-			Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 1 << 20, Records: 1000, Count: batches,
+		g.insert(plan.Position(i*batches), plan.Position((i+1)*batches), &workpb.Output{
+			Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 1 << 20, Records: 1000, Count: batches,
 			Object: fmt.Sprintf("jobs/1/stage-1/0123456789abcdef-1-%d", i), ObjectBytes: 1 << 20,
 		})
 	}
@@ -187,11 +188,11 @@ func BenchmarkFreeze(b *testing.B) {
 			b.Fatal(err)
 		}
 	}
-	files := make([]*pb.Fragment, 500_000)
+	files := make([]*workpb.Fragment, 500_000)
 	for i := range files {
-		files[i] = &pb.Fragment{Extent: 1000, Path: strings.Repeat("x", 100)}
+		files[i] = &workpb.Fragment{Extent: 1000, Path: strings.Repeat("x", 100)}
 	}
-	s.Jobs[0].Plan = &pb.Plan{Fragments: files}
+	s.Jobs[0].Plan = &workpb.Plan{Fragments: files}
 	b.Run("freeze", func(b *testing.B) {
 		for b.Loop() {
 			s.Freeze()

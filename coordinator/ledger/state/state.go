@@ -9,13 +9,14 @@ import (
 	"iter"
 	"slices"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protolist"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // State is the result of all facts so far. A snapshot stores every exported field of it, and of the
@@ -113,7 +114,7 @@ type Job struct {
 	Paused    bool
 	Ended     plan.Time    // 0 before the end
 	Fault     *facts.Fault // why it failed, or was cancelled
-	Plan      *pb.Plan
+	Plan      *workpb.Plan
 	Fragments int           // the plan's original number of fragments
 	Stages    []*Stage      // planning, then those of the plan
 	Retries   int64         // attempts that failed, and were or will be tried again
@@ -154,7 +155,7 @@ type Stage struct {
 	HandedOut plan.Position
 	// Done holds the finished ranges with their outputs. Neighbours with no or small outputs are
 	// joined. A range without an output has nil.
-	Done cut.Spans[*pb.Output]
+	Done cut.Spans[*workpb.Output]
 	// Apart: outputs are not joined, because a client reads them as they are made.
 	Apart bool
 	// Failed holds the unfinished ranges that have failed. They keep their bounds.
@@ -185,7 +186,7 @@ type Stage struct {
 }
 
 // Span is a done range with its output.
-type Span = cut.Span[*pb.Output]
+type Span = cut.Span[*workpb.Output]
 
 // Failure is the history of a failed range.
 type Failure struct {
@@ -232,17 +233,17 @@ func (s *State) HasCordoned(w plan.WorkerID) bool {
 
 // StoredSpec names the object with the large fields of the job's submission. It is nil if Spec and
 // Uploads are complete.
-func (j *Job) StoredSpec() *pb.Overflow {
+func (j *Job) StoredSpec() *workpb.Overflow {
 	o := j.Settings.Overflow
 	if o == nil {
 		return nil
 	}
-	return &pb.Overflow{Object: output.OverflowName(output.JobPrefix(uint64(j.ID)), o.Sha256), ObjectBytes: o.ObjectBytes, Sha256: o.Sha256}
+	return &workpb.Overflow{Object: output.OverflowName(output.JobPrefix(uint64(j.ID)), o.Sha256), ObjectBytes: o.ObjectBytes, Sha256: o.Sha256}
 }
 
 // MaxBad returns how many bad records the job may set aside.
-func (j *Job) MaxBad() api.MaxBad {
-	return api.MaxBad{Records: j.Settings.MaxBad.GetRecords(), Share: j.Settings.MaxBad.GetShare()}
+func (j *Job) MaxBad() jobspec.MaxBad {
+	return jobspec.MaxBad{Records: j.Settings.MaxBad.GetRecords(), Share: j.Settings.MaxBad.GetShare()}
 }
 
 // mayRun reports whether a batch of the job can still run: the job is live, or a retry can continue
@@ -254,7 +255,7 @@ func (j *Job) Planned() int64 { return j.planBytes }
 
 // setPlan replaces the job's plan. It may be nil. A job that can't run again keeps only the part
 // for display.
-func (j *Job) setPlan(p *pb.Plan) {
+func (j *Job) setPlan(p *workpb.Plan) {
 	if p != nil && !j.mayRun() {
 		p = forDisplay(p)
 	}
@@ -278,7 +279,7 @@ func (j *Job) Current() (int, *Stage) {
 }
 
 // StagePlan returns a stage's plan, or nil for the planning stage.
-func (j *Job) StagePlan(stage int) *pb.StagePlan {
+func (j *Job) StagePlan(stage int) *workpb.StagePlan {
 	if stage == 0 {
 		return nil
 	}
@@ -308,7 +309,7 @@ func (j *Job) Result() *Stage {
 
 // Checkpoint returns the last output of a serial stage, or nil. A job that replaces this one starts
 // from it.
-func (j *Job) Checkpoint() *pb.Output {
+func (j *Job) Checkpoint() *workpb.Output {
 	if j.Plan == nil || j.PlanOnly || !j.Plan.Stages[0].Cut.GetSerial() {
 		return nil
 	}
@@ -350,13 +351,13 @@ func (j *Job) NeedsUploads() bool { return !j.Uploading && j.mayRun() }
 
 // Objects yields the objects in the store that a job still needs, except its uploads: its spec, its
 // file list, its result, its dead letters, and the inputs of the stages that may still run.
-func (j *Job) Objects() iter.Seq[*pb.Output] {
-	return func(yield func(*pb.Output) bool) {
+func (j *Job) Objects() iter.Seq[*workpb.Output] {
+	return func(yield func(*workpb.Output) bool) {
 		needsSpec := j.NeedsUploads() || j.Plan != nil // a job with a plan can be shown and replayed
-		if o := j.StoredSpec(); o != nil && needsSpec && !yield(&pb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
+		if o := j.StoredSpec(); o != nil && needsSpec && !yield(&workpb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
 			return
 		}
-		if list := j.Plan.GetFileList(); list != nil && !yield(&pb.Output{Object: list.Object, ObjectBytes: list.ObjectBytes}) {
+		if list := j.Plan.GetFileList(); list != nil && !yield(&workpb.Output{Object: list.Object, ObjectBytes: list.ObjectBytes}) {
 			return
 		}
 		for _, x := range j.Letters.Done.List {

@@ -3,9 +3,10 @@ package why
 import (
 	"slices"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Items is a job's progress in files, runs or records. Total is 0 if it is unknown.
@@ -17,20 +18,20 @@ type Items struct {
 // CountItems counts the input of a job's finished batches. The layout is that of the first stage, or
 // nil unless that stage is running.
 func (v *Job) CountItems(layout *cut.Layout) Items {
-	items := Items{Unit: api.UnitRecord, Done: v.Stats.Counters.RecordsIn}
+	items := Items{Unit: protocol.UnitRecord, Done: v.Stats.Counters.RecordsIn}
 	if v.Plan == nil || v.Plan.Stages[0].Scan != nil || v.Plan.Stages[0].Cut.GetSerial() {
 		return items
 	}
 	s, g := v.Plan.Stages[0], v.Stages[1]
 	runsEach := len(s.Steps) > 0 && s.Steps[0].GetCommand().GetEach()
-	runsProgram := slices.ContainsFunc(s.Steps, func(step *pb.Step) bool { return step.GetCommand() != nil })
+	runsProgram := slices.ContainsFunc(s.Steps, func(step *workpb.Step) bool { return step.GetCommand() != nil })
 	switch {
 	case v.RecordsAreFiles():
-		items.Unit, items.Total = api.UnitFile, int64(v.Fragments)
+		items.Unit, items.Total = protocol.UnitFile, int64(v.Fragments)
 	case runsProgram && s.Cut.GetWholeFiles() && !runsEach:
-		items = Items{api.UnitFile, v.filesDone(layout), int64(v.Fragments)}
+		items = Items{protocol.UnitFile, v.filesDone(layout), int64(v.Fragments)}
 	case runsEach:
-		items.Unit, items.Total = api.UnitRun, v.records()
+		items.Unit, items.Total = protocol.UnitRun, v.records()
 	default:
 		items.Total = v.records()
 	}

@@ -5,6 +5,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Job is a read-only view of a job. It is valid until the ledger's next step.
@@ -31,14 +32,14 @@ type Lease struct {
 	Worker         plan.WorkerID
 	Kind           plan.Kind
 	Range          plan.Range
-	Ends           []*pb.Split // the first and last split of its input from the source
+	Ends           []*workpb.Split // the first and last split of its input from the source
 	Batch, Attempt uint32
 	// Age is the time since the grant. Usual is the expected duration on this worker, or 0 if
 	// unknown. Left is the estimated remaining time.
 	Age, Usual, Left plan.Duration
 	// Waits: the lease has no slot on its worker yet.
 	Waits bool
-	Read  *pb.Progress // nil before the first report
+	Read  *workpb.Progress // nil before the first report
 	// SlowRecord is the record of a call that takes long, if any.
 	SlowRecord string
 }

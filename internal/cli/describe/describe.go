@@ -6,8 +6,9 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Input describes the files of an input. Its JSON form is the output of --json.
@@ -66,14 +67,14 @@ type Summary struct {
 
 // New describes an input from the plan of the query FROM input. The parameter bytes is the size of all
 // files, of which the plan shows only the first.
-func New(explained *pb.ExplainJobResponse, bytes int64) *Input {
+func New(explained *workpb.ExplainJobResponse, bytes int64) *Input {
 	plan := explained.GetPlan()
 	in := &Input{
-		Files: explained.GetFragments(), Bytes: bytes, Format: api.ShortName(plan.GetFormat()),
+		Files: explained.GetFragments(), Bytes: bytes, Format: jobspec.ShortName(plan.GetFormat()),
 		Compression: []string{}, Notes: append([]string{}, plan.GetNotes()...),
 	}
 	for _, f := range plan.GetFragments() {
-		if name := api.ShortName(f.GetCompression()); f.GetCompression() > pb.Compression_COMPRESSION_NONE && !slices.Contains(in.Compression, name) {
+		if name := jobspec.ShortName(f.GetCompression()); f.GetCompression() > pb.Compression_COMPRESSION_NONE && !slices.Contains(in.Compression, name) {
 			in.Compression = append(in.Compression, name)
 		}
 	}
@@ -81,7 +82,7 @@ func New(explained *pb.ExplainJobResponse, bytes int64) *Input {
 		in.CSV = dialectOf(plan.GetCsv())
 	}
 	// The result has the columns of *, but some in the types that carry them, such as VARCHAR for TIMETZ.
-	read := map[string]*pb.Column{}
+	read := map[string]*workpb.Column{}
 	for _, c := range plan.GetColumns() {
 		read[c.GetName()] = c
 	}
@@ -98,7 +99,7 @@ func dialectOf(csv *pb.Csv) *Dialect {
 		Delimiter: csv.GetDelimiter(), Quote: csv.GetQuote(), Escape: csv.GetEscape(), Header: csv.GetHeader(), Skip: csv.GetSkip(),
 		Comment: csv.GetComment(), Null: csv.GetNulls(), Decimal: csv.GetDecimal(), Thousands: csv.GetThousands(),
 	}
-	if d.Delimiter == api.WhitespaceDelimiter {
+	if d.Delimiter == jobspec.WhitespaceDelimiter {
 		d.Delimiter = "whitespace"
 	}
 	return d

@@ -11,26 +11,26 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/sqlsecret"
 )
 
 // Check returns the faults of a job file, a query file or a query. It finds the faults that need
 // neither the data nor a worker. The error says that the file can't be read.
-func Check(arg string) (api.Faults, error) {
+func Check(arg string) (jobspec.Faults, error) {
 	if IsSQL(arg) {
 		q, err := readQuery(arg)
 		if err != nil {
 			return nil, err
 		}
 		spec := queryOver([]string{"any.csv"}, q.Text) // the input is only named when the query runs
-		return q.placed(append(api.Check(spec), localFaults(spec)...)), nil
+		return q.placed(append(jobspec.Check(spec), localFaults(spec)...)), nil
 	}
 	_, err := readJob(arg, localFaults)
-	if faults, ok := errors.AsType[api.Faults](err); ok {
+	if faults, ok := errors.AsType[jobspec.Faults](err); ok {
 		return faults, nil
 	}
 	return nil, err
@@ -41,8 +41,8 @@ func queryOver(files []string, query string) *pb.JobSpec {
 	return &pb.JobSpec{Source: &pb.Source{Files: files}, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: query}}}}
 }
 
-// localFaults returns the faults that api.Check can't see, because they depend on files or on the engine.
-func localFaults(spec *pb.JobSpec) api.Faults {
+// localFaults returns the faults that jobspec.Check can't see, because they depend on files or on the engine.
+func localFaults(spec *pb.JobSpec) jobspec.Faults {
 	faults := append(checkTimeZone(spec.GetTimeZone()), checkEncoding("source", spec.GetSource())...)
 	for name, options := range spec.GetTableOptions() {
 		faults = append(faults, checkEncoding("table_options."+name, options)...)
@@ -51,14 +51,14 @@ func localFaults(spec *pb.JobSpec) api.Faults {
 }
 
 // checkQueries returns the faults of a job's queries, and of a COPY around the last one.
-func checkQueries(spec *pb.JobSpec) (faults api.Faults) {
+func checkQueries(spec *pb.JobSpec) (faults jobspec.Faults) {
 	if faults = sqlsecret.Check(spec); len(faults) > 0 {
 		return faults
 	}
 	job := &Job{Spec: proto.CloneOf(spec)}
 	if err := takeCopy(job); err != nil {
 		last := len(spec.GetStages()) - 1
-		faults = api.Faults{{Path: fmt.Sprintf("stages[%d].sql", last), Problem: "is wrong", Meant: err.Error()}}
+		faults = jobspec.Faults{{Path: fmt.Sprintf("stages[%d].sql", last), Problem: "is wrong", Meant: err.Error()}}
 		if job.Spec.Stages[last].GetSql() == spec.Stages[last].GetSql() { // its query is unknown
 			return faults
 		}
@@ -66,28 +66,28 @@ func checkQueries(spec *pb.JobSpec) (faults api.Faults) {
 	return append(faults, catalog.Check(context.Background(), job.Spec)...)
 }
 
-func checkEncoding(at string, s *pb.Source) api.Faults {
+func checkEncoding(at string, s *pb.Source) jobspec.Faults {
 	if source.KnowsEncoding(s.GetEncoding()) {
 		return nil
 	}
-	return api.Faults{{Path: at + ".encoding", Problem: "is " + strconv.Quote(s.GetEncoding()), Meant: "a known encoding, such as latin-1 or utf-16"}}
+	return jobspec.Faults{{Path: at + ".encoding", Problem: "is " + strconv.Quote(s.GetEncoding()), Meant: "a known encoding, such as latin-1 or utf-16"}}
 }
 
 // checkModules returns a fault for each Python stage whose file can't be read or lacks the function. The
 // parameter list is the path of the stages in the job.
-func checkModules(list string, stages []*pb.Stage) (faults api.Faults) {
+func checkModules(list string, stages []*pb.Stage) (faults jobspec.Faults) {
 	for i, stage := range stages {
 		at := fmt.Sprintf("%s[%d]", list, i)
 		faults = append(faults, checkModules(at+".repeat.stages", stage.GetRepeat().GetStages())...)
-		path, function, ok := api.SplitPython(stage.GetPython())
+		path, function, ok := jobspec.SplitPython(stage.GetPython())
 		if !ok || stage.GetPythonOptions().GetModule() != "" {
 			continue
 		}
 		text, err := readText(path)
 		if failed, ok := errors.AsType[*fs.PathError](err); ok {
-			faults = append(faults, api.Fault{Path: at + ".python", Problem: "names the file " + path, Meant: failed.Err.Error()})
+			faults = append(faults, jobspec.Fault{Path: at + ".python", Problem: "names the file " + path, Meant: failed.Err.Error()})
 		} else if !mayDefine(text, function) {
-			faults = append(faults, api.Fault{Path: at + ".python", Problem: "names the function " + function, Meant: path + " doesn't define it"})
+			faults = append(faults, jobspec.Fault{Path: at + ".python", Problem: "names the function " + function, Meant: path + " doesn't define it"})
 		}
 	}
 	return faults

@@ -8,10 +8,10 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/script"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/runner/output"
 )
 
@@ -66,7 +66,7 @@ func (c *copyTarget) set(v script.Value) (err error) {
 	var yes bool
 	switch v.Name {
 	case "format":
-		n, known := api.ParseEnum(c.format.Descriptor(), strings.ToLower(v.Text))
+		n, known := jobspec.ParseEnum(c.format.Descriptor(), strings.ToLower(v.Text))
 		if c.format = pb.Format(n); !known || c.format <= pb.Format_FORMAT_LINES {
 			return fmt.Errorf("is %q: write csv, json, parquet or arrow", v.Text)
 		}
@@ -115,12 +115,12 @@ const delimiters = ",;|\t#~^*!$%&=@/\x01\x1f"
 func (c *copyTarget) apply(job *Job) error {
 	sink := &pb.Sink{Format: max(c.format, pb.Format_FORMAT_CSV)}
 	if c.csv.Delimiter != 0 && sink.Format != pb.Format_FORMAT_CSV {
-		return errors.New("DELIMITER is for CSV, and the format is " + api.ShortName(sink.Format))
+		return errors.New("DELIMITER is for CSV, and the format is " + jobspec.ShortName(sink.Format))
 	}
 	if err := c.compress(sink); err != nil {
 		return err
 	}
-	job.Spec.Sink, job.Format = sink, api.ShortName(sink.Format)
+	job.Spec.Sink, job.Format = sink, jobspec.ShortName(sink.Format)
 	if sink.Format == pb.Format_FORMAT_CSV {
 		job.CSV = c.csv
 	}
@@ -154,18 +154,18 @@ func (c *copyTarget) isFolder() bool {
 func (c *copyTarget) compress(sink *pb.Sink) error {
 	if sink.GetFormat() == pb.Format_FORMAT_PARQUET {
 		codecs := pb.ParquetCodec(0).Descriptor()
-		n, known := api.ParseEnum(codecs, c.compression)
+		n, known := jobspec.ParseEnum(codecs, c.compression)
 		if !known && c.compression != "" {
-			return fmt.Errorf("COMPRESSION is %q: write one of %s", c.compression, strings.Join(api.ShortNames(codecs), ", "))
+			return fmt.Errorf("COMPRESSION is %q: write one of %s", c.compression, strings.Join(jobspec.ShortNames(codecs), ", "))
 		}
 		sink.Parquet = &pb.ParquetOptions{Compression: pb.ParquetCodec(n), RowGroupSize: uint32(c.groupRows)}
 		return nil
 	}
-	named, _ := api.CompressionOf(c.path)
+	named, _ := jobspec.CompressionOf(c.path)
 	switch {
 	case c.groupRows > 0:
-		return errors.New("ROW_GROUP_SIZE is for Parquet, and the format is " + api.ShortName(sink.GetFormat()))
-	case !slices.Contains([]string{"", cmp.Or(api.ShortName(named), "none")}, c.compression):
+		return errors.New("ROW_GROUP_SIZE is for Parquet, and the format is " + jobspec.ShortName(sink.GetFormat()))
+	case !slices.Contains([]string{"", cmp.Or(jobspec.ShortName(named), "none")}, c.compression):
 		return fmt.Errorf("COMPRESSION is %s, but only a single file's name sets the compression of text: end it with .gz for gzip, or with .zst for zstd", c.compression)
 	}
 	return nil

@@ -11,9 +11,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // Flags holds a command's job flags, such as --sql. If the user gives both a flag and a job file, the
@@ -117,7 +117,7 @@ func (f *Flags) field(name, path, usage string) *jobFlag {
 	case kind == protoreflect.DoubleKind:
 		return flag(f, name, path, "number", usage, parseFloat)
 	case kind == protoreflect.Int64Kind && strings.HasSuffix(path, "bytes"):
-		return flag(f, name, path, "size", usage, api.ParseBytes)
+		return flag(f, name, path, "size", usage, jobspec.ParseBytes)
 	case kind == protoreflect.MessageKind && field.Message().Name() == "Duration":
 		return flag(f, name, path, "time", usage, parseDuration)
 	}
@@ -145,9 +145,9 @@ func (f *Flags) boolean(name, path, usage string) *jobFlag {
 // for FORMAT_CSV. It rejects the excluded names.
 func (f *Flags) enum(name, path, usage string, excluded ...string) *jobFlag {
 	enum := fieldAt(path).Enum()
-	names := slices.DeleteFunc(api.ShortNames(enum), func(name string) bool { return slices.Contains(excluded, name) })
+	names := slices.DeleteFunc(jobspec.ShortNames(enum), func(name string) bool { return slices.Contains(excluded, name) })
 	added := flag(f, name, path, "name", usage+": "+strings.Join(names, ", "), func(s string) (protoreflect.EnumNumber, error) {
-		number, ok := api.ParseEnum(enum, s)
+		number, ok := jobspec.ParseEnum(enum, s)
 		if !ok || slices.Contains(excluded, s) {
 			return 0, fmt.Errorf("%q is not one of %s", s, strings.Join(names, ", "))
 		}
@@ -255,7 +255,7 @@ func parseByte(s string) (string, error) {
 // escapes such as \t.
 func parseDelimiter(s string) (string, error) {
 	if s == "whitespace" {
-		return api.WhitespaceDelimiter, nil
+		return jobspec.WhitespaceDelimiter, nil
 	}
 	return unescape(s), nil
 }
@@ -269,12 +269,12 @@ func parseList(s string) (all []any, _ error) {
 }
 
 func parseMaxBad(s string) (string, error) {
-	_, err := api.ParseMaxBad(s)
+	_, err := jobspec.ParseMaxBad(s)
 	return s, err
 }
 
 func parseDuration(s string) (protoreflect.Message, error) {
-	d, err := api.ParseDuration(s)
+	d, err := jobspec.ParseDuration(s)
 	if err != nil && bareNumber.MatchString(s) {
 		err = fmt.Errorf("%w: for seconds, write %ss", err, s)
 	}

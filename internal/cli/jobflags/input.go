@@ -5,16 +5,16 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/runner"
 )
 
 // checkQueryInputs looks for the inputs of queries that concern the client: a missing input, the
 // result of a job, and pipes. It parses the queries only if they mention one of these.
 func checkQueryInputs(ctx context.Context, spec *pb.JobSpec) error {
-	if catalog.Mentions(spec, api.IsInputName) && catalog.LacksInput(ctx, spec) {
+	if catalog.Mentions(spec, jobspec.IsInputName) && catalog.LacksInput(ctx, spec) {
 		return catalog.ErrNoInput
 	}
 	isPipe := func(path string) bool { return path == runner.StdinName || strings.HasPrefix(path, "/dev/fd/") }

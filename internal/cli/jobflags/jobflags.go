@@ -12,8 +12,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/sqlsecret"
@@ -21,7 +21,7 @@ import (
 
 // Job is the job that a command line describes.
 type Job struct {
-	// Spec is the job's specification, already validated by api.Check.
+	// Spec is the job's specification, already validated by jobspec.Check.
 	Spec *pb.JobSpec
 	// Query is the query from the command line. It is empty if the job has none, or comes from a job file.
 	Query Query
@@ -40,7 +40,7 @@ type Job struct {
 // Parse builds the job from the parsed flags and the command's arguments. Unless a flag such as --sql
 // or --command says what to do, the first argument is a query, a query file or a job file. The other
 // arguments are the input paths. Any error means that the user's command is wrong. If the job fails
-// validation, the error is an api.Faults.
+// validation, the error is an jobspec.Faults.
 func (f *Flags) Parse(args []string) (*Job, error) {
 	if f.countGiven(Processors...) > max(f.countGiven("mapper", "reducer"), 1) {
 		return nil, errors.New("use only one of --sql, --command, --python, --function and --mapper with --reducer; to chain stages, write a job file")
@@ -86,7 +86,7 @@ func (f *Flags) ParseInput(paths []string) (*Job, error) {
 func (f *Flags) finish(job *Job) (*Job, error) {
 	spec := job.Spec
 	f.apply(spec)
-	if f.anyGiven("each-line", "python", "function") && api.LacksInput(spec) && stdinHasData() {
+	if f.anyGiven("each-line", "python", "function") && jobspec.LacksInput(spec) && stdinHasData() {
 		ensureSource(spec).Stdin = true
 	}
 	job.Warning = cmp.Or(job.Warning, f.delayWarning(spec))
@@ -108,7 +108,7 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if spec.GetTimeZone() == "" {
 		spec.TimeZone = LocalTimeZone()
 	}
-	faults := slices.Concat(api.Check(spec), sqlsecret.Check(spec), checkTimeZone(spec.GetTimeZone()), checkOperators("stages", spec.GetStages()))
+	faults := slices.Concat(jobspec.Check(spec), sqlsecret.Check(spec), checkTimeZone(spec.GetTimeZone()), checkOperators("stages", spec.GetStages()))
 	if len(faults) > 0 {
 		return nil, f.translate(job.Query.placed(faults))
 	}
@@ -159,7 +159,7 @@ func (f *Flags) checkComplete(spec *pb.JobSpec) error {
 	case len(spec.GetStages()) == 0:
 		return fmt.Errorf("nothing to do: give a query, a .sql file or a job file as the first argument, "+
 			"or one of --sql, --command, --python and --function; to look at files, use millrace describe\nSee: %s --help", f.cmd.CommandPath())
-	case !api.LacksInput(spec):
+	case !jobspec.LacksInput(spec):
 		return checkQueryInputs(context.Background(), spec)
 	case spec.GetFollow() != nil && spec.GetStages()[0].GetSql() != "":
 		return errors.New("no input to follow: write FROM input, and name files, a kafka:// URL or - for standard input after the query; " +
@@ -175,14 +175,14 @@ func IsJobFile(path string) bool {
 	return slices.Contains([]string{".yaml", ".yml", ".json"}, strings.ToLower(location.Ext(path)))
 }
 
-// readJob reads and checks a job file, as api.ParseJob does. The path "-" means standard input.
-func readJob(path string, more ...func(*pb.JobSpec) api.Faults) (*pb.JobSpec, error) {
-	data, err := readFile(path, api.MaxJobFileBytes)
+// readJob reads and checks a job file, as jobspec.ParseJob does. The path "-" means standard input.
+func readJob(path string, more ...func(*pb.JobSpec) jobspec.Faults) (*pb.JobSpec, error) {
+	data, err := readFile(path, jobspec.MaxJobFileBytes)
 	if err != nil {
 		return nil, fmt.Errorf("job file: %w", err)
 	}
 	if path == "-" {
 		path = "stdin"
 	}
-	return api.ParseJob(data, path, more...)
+	return jobspec.ParseJob(data, path, more...)
 }

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // parse returns the job that a command line describes.
@@ -118,7 +118,7 @@ func TestFlagsMeanJobs(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 			continue
 		}
-		want, err := api.ParseJob([]byte(test.want), "want")
+		want, err := jobspec.ParseJob([]byte(test.want), "want")
 		if err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}

@@ -6,8 +6,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // Add defines the job flags of cmd, such as --sql and --output. After cmd has parsed its command line,
@@ -237,9 +237,9 @@ func lastUserCode(spec *pb.JobSpec) []*pb.Stage {
 }
 
 // stagesOf returns the stages that match the predicate. If none match, it returns the first stage, so
-// that api.Check can report a misplaced flag, such as --shell with --sql.
+// that jobspec.Check can report a misplaced flag, such as --shell with --sql.
 func stagesOf(spec *pb.JobSpec, is func(*pb.Stage) bool) []*pb.Stage {
-	stages := slices.DeleteFunc(api.Stages(spec), func(s *pb.Stage) bool { return !is(s) })
+	stages := slices.DeleteFunc(jobspec.Stages(spec), func(s *pb.Stage) bool { return !is(s) })
 	if len(stages) == 0 {
 		return spec.GetStages()[:min(len(spec.GetStages()), 1)]
 	}

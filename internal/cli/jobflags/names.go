@@ -8,10 +8,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// Workers and api.Check refer to job fields by path in their errors, such as source.format. This file
+// Workers and jobspec.Check refer to job fields by path in their errors, such as source.format. This file
 // translates those paths into the flags that the user typed.
 
 // Field pairs a flag with the job field that it sets.
@@ -49,8 +49,8 @@ var (
 
 // translate returns a copy of faults with flag names in place of field paths. For example, source.format
 // becomes --format. See displayName for the rules.
-func (f *Flags) translate(faults api.Faults) api.Faults {
-	translated := make(api.Faults, len(faults))
+func (f *Flags) translate(faults jobspec.Faults) jobspec.Faults {
+	translated := make(jobspec.Faults, len(faults))
 	for i, fault := range faults {
 		fault.Path = f.displayName(fault.Path)
 		fault.Problem = fieldPath.ReplaceAllStringFunc(fault.Problem, f.displayName)

@@ -8,9 +8,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 )
 
@@ -33,7 +33,7 @@ func isFileName(path string) bool {
 	if path == os.DevNull {
 		return true
 	}
-	_, uncompressed := api.CompressionOf(path)
+	_, uncompressed := jobspec.CompressionOf(path)
 	return uncompressed != path || source.FormatCalled(path) != pb.Format_FORMAT_UNSPECIFIED || source.Unwritable(path) != ""
 }
 
@@ -45,7 +45,7 @@ func (f *Flags) resolveOutput(job *Job) error {
 	switch path := to.GetFolder(); {
 	case isKafka(path):
 		return resolveTopic(spec.GetSink())
-	case api.IsPostgres(path), path == "" && spec.GetSink().GetPostgres() != nil:
+	case jobspec.IsPostgres(path), path == "" && spec.GetSink().GetPostgres() != nil:
 		return resolveTable(spec.GetSink())
 	case !f.anyGiven("output") || path != Stdout && !isFileName(path):
 	case f.anyGiven("output-name"):

@@ -3,18 +3,18 @@ package jobflags
 import (
 	"fmt"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 )
 
 // embedModules copies the source code of each Python stage into the job, because workers may not
 // have the file.
 func embedModules(spec *pb.JobSpec) error {
-	for _, stage := range api.Stages(spec) {
-		path, _, ok := api.SplitPython(stage.GetPython())
+	for _, stage := range jobspec.Stages(spec) {
+		path, _, ok := jobspec.SplitPython(stage.GetPython())
 		// Skip the stage if it names no Python file or already has the source code. If the function's name
-		// is malformed, api.Check reports that later.
+		// is malformed, jobspec.Check reports that later.
 		if !ok || stage.GetPythonOptions().GetModule() != "" {
 			continue
 		}
@@ -32,6 +32,6 @@ func embedModules(spec *pb.JobSpec) error {
 
 // readText reads a Python file or a query file.
 func readText(path string) (string, error) {
-	text, err := readFile(path, api.MaxInlineBytes)
+	text, err := readFile(path, jobspec.MaxInlineBytes)
 	return string(text), err
 }

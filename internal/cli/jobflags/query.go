@@ -7,8 +7,8 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 )
 
@@ -113,7 +113,7 @@ func (q Query) WithPlace(message string) string {
 
 // placed returns the faults of a job that has this query. If the query is from a file, its faults point
 // into that file.
-func (q Query) placed(faults api.Faults) api.Faults {
+func (q Query) placed(faults jobspec.Faults) jobspec.Faults {
 	for i := range faults {
 		if f := &faults[i]; q.Text != "" && f.Path == "stages[0].sql" {
 			if f.Path, f.File = "the query", q.File; q.File != "" {

@@ -11,7 +11,7 @@ import (
 )
 
 // readFile reads a job or its code, by its path or URL. The path "-" means standard input. It stops one
-// byte after the limit, so that api.Check can report a file that is too large.
+// byte after the limit, so that jobspec.Check can report a file that is too large.
 func readFile(path string, limit int64) ([]byte, error) {
 	file, err := openFile(context.Background(), path)
 	if err != nil {

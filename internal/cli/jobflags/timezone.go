@@ -7,8 +7,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // zoneInfoFolder precedes the time zone's name in a path such as /usr/share/zoneinfo/Europe/Vienna.
@@ -33,7 +33,7 @@ func LocalTimeZone() string {
 
 // checkTimeZone returns a fault if the named time zone is unknown to both the system and DuckDB. If the
 // binary was built without DuckDB, every name passes.
-func checkTimeZone(name string) api.Faults {
+func checkTimeZone(name string) jobspec.Faults {
 	// Try the system's time zones first, because opening DuckDB is slow.
 	if _, err := time.LoadLocation(name); err == nil {
 		return nil
@@ -45,5 +45,5 @@ func checkTimeZone(name string) api.Faults {
 	if err == nil || !duckdb.Built {
 		return nil
 	}
-	return api.Faults{{Path: "time_zone", Problem: "is " + strconv.Quote(name), Meant: "a known time zone, such as Europe/Vienna or UTC"}}
+	return jobspec.Faults{{Path: "time_zone", Problem: "is " + strconv.Quote(name), Meant: "a known time zone, such as Europe/Vienna or UTC"}}
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // MaxFileBytes is the size limit of a config file.
@@ -32,7 +32,7 @@ type File struct {
 	// fields is indexed by section, and then by key. A section is a command's name. The top level is
 	// the section "".
 	fields map[string]map[string]*field
-	faults api.Faults
+	faults jobspec.Faults
 }
 
 // field is one setting in the config file, with its position.
@@ -56,7 +56,7 @@ func Read(path string, cmds []*cobra.Command) (*File, error) {
 	if len(f.faults) == 0 {
 		return f, nil
 	}
-	slices.SortStableFunc(f.faults, func(a, b api.Fault) int {
+	slices.SortStableFunc(f.faults, func(a, b jobspec.Fault) int {
 		return cmp.Or(cmp.Compare(a.Line, b.Line), cmp.Compare(a.Column, b.Column))
 	})
 	return nil, f.faults
@@ -142,7 +142,7 @@ func (f *File) checkField(section, name string, found *field, known map[string]m
 	case flag == nil && section != "" && known[""][name] != nil:
 		f.fault(found, path, "is not a setting of "+section, "it belongs to another command; see millrace config")
 	case flag == nil:
-		f.fault(found, path, "is not a setting", api.DidYouMean(name, slices.Sorted(maps.Keys(known[section])), "millrace config lists all settings"))
+		f.fault(found, path, "is not a setting", jobspec.DidYouMean(name, slices.Sorted(maps.Keys(known[section])), "millrace config lists all settings"))
 	default:
 		if err := found.applyTo(flag); err != nil {
 			f.fault(found, path, "can't be used", err.Error())
@@ -151,7 +151,7 @@ func (f *File) checkField(section, name string, found *field, known map[string]m
 }
 
 func (f *File) fault(at *field, path, problem, meant string) {
-	f.faults = append(f.faults, api.Fault{
+	f.faults = append(f.faults, jobspec.Fault{
 		File: f.Path, Line: at.line, Column: at.column, Path: path, Problem: problem, Meant: meant,
 	})
 }

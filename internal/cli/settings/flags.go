@@ -11,7 +11,7 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // Flags adds settings to a command's flags. Each method takes a pointer to the variable that receives
@@ -94,7 +94,7 @@ func (f Flags) Duration(to *time.Duration, name, defaultText string, minimum tim
 // Deadline adds a setting for an instant: a time in RFC 3339, or a duration from now. The zero time means never.
 func (f Flags) Deadline(to *time.Time, name, usage string) {
 	add(f, to, name, "time", "never", usage, func(s string) (time.Time, error) {
-		if d, err := api.ParseDuration(s); err == nil {
+		if d, err := jobspec.ParseDuration(s); err == nil {
 			return time.Now().Add(d), nil
 		}
 		t, err := time.Parse(time.RFC3339, s)
@@ -113,9 +113,9 @@ func (f Flags) Deadline(to *time.Time, name, usage string) {
 // Time returns a function that parses a duration. The function rejects values below the minimum.
 func Time(minimum time.Duration) func(string) (time.Duration, error) {
 	return func(s string) (time.Duration, error) {
-		d, err := api.ParseDuration(s)
+		d, err := jobspec.ParseDuration(s)
 		if err == nil && d < minimum {
-			err = fmt.Errorf("%s is too short: use at least %s", s, api.FormatDuration(minimum))
+			err = fmt.Errorf("%s is too short: use at least %s", s, jobspec.FormatDuration(minimum))
 		}
 		return d, err
 	}
@@ -128,14 +128,14 @@ func showTime(defaultText string) func(time.Duration) string {
 		if d == 0 && defaultText != "" {
 			return ""
 		}
-		return api.FormatDuration(d)
+		return jobspec.FormatDuration(d)
 	}
 }
 
 // Bytes adds a size setting with a minimum.
 func (f Flags) Bytes(to *int64, name, defaultText string, minimum int64, usage string) {
 	add(f, to, name, "size", defaultText, usage, func(s string) (int64, error) {
-		n, err := api.ParseBytes(s)
+		n, err := jobspec.ParseBytes(s)
 		if err == nil && n < minimum {
 			err = fmt.Errorf("%s is too small: use at least %s", s, showBytes(minimum))
 		}

@@ -11,7 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // options has a setting of every kind.
@@ -172,7 +172,7 @@ worker:
   label: {bad: 1}
 slots: {a: {b: c}}
 `)
-	var faults api.Faults
+	var faults jobspec.Faults
 	if !errors.As(err, &faults) {
 		t.Fatal(err)
 	}

@@ -9,7 +9,7 @@ import (
 
 	bindings "github.com/duckdb/duckdb-go-bindings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Built reports whether this build has SQL.
@@ -161,11 +161,11 @@ func (d *DB) rows(ctx context.Context, query string, args []string) ([][]string,
 }
 
 // Describe returns the columns of a trusted SELECT, without running it.
-func (d *DB) Describe(ctx context.Context, query string) ([]*pb.Column, error) {
+func (d *DB) Describe(ctx context.Context, query string) ([]*workpb.Column, error) {
 	rows, err := d.Rows(ctx, "DESCRIBE "+query)
-	var columns []*pb.Column
+	var columns []*workpb.Column
 	for _, row := range rows {
-		columns = append(columns, &pb.Column{Name: row[0], Type: row[1]})
+		columns = append(columns, &workpb.Column{Name: row[0], Type: row[1]})
 	}
 	return columns, err
 }

@@ -10,7 +10,7 @@ import (
 	"fmt"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // ErrNotBuilt is the error of every function in a build without cgo.
@@ -123,18 +123,18 @@ func QuoteName(name string) string {
 }
 
 // NameList returns the names of columns for a SELECT.
-func NameList(columns []*pb.Column) string { return list(columns, "%[1]s") }
+func NameList(columns []*workpb.Column) string { return list(columns, "%[1]s") }
 
 // ColumnList returns the definitions of columns for a CREATE TABLE.
-func ColumnList(columns []*pb.Column) string { return list(columns, "%s %s") }
+func ColumnList(columns []*workpb.Column) string { return list(columns, "%s %s") }
 
 // SelectNulls returns a query for one row of NULLs with these columns.
-func SelectNulls(columns []*pb.Column) string {
+func SelectNulls(columns []*workpb.Column) string {
 	return "SELECT " + list(columns, "CAST(NULL AS %[2]s) AS %[1]s")
 }
 
 // list formats the quoted name and the type of each column.
-func list(columns []*pb.Column, layout string) string {
+func list(columns []*workpb.Column, layout string) string {
 	items := make([]string, len(columns))
 	for i, c := range columns {
 		items[i] = fmt.Sprintf(layout, QuoteName(c.GetName()), c.GetType())

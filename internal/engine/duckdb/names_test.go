@@ -7,11 +7,11 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// Hints tell users to write api.SQLName's result in queries and in --types.
+// Hints tell users to write jobspec.SQLName's result in queries and in --types.
 func TestSQLNameQuotesExactlyWhenNeeded(t *testing.T) {
 	db, err := duckdb.OpenUnlocked()
 	if err != nil {
@@ -28,7 +28,7 @@ func TestSQLNameQuotesExactlyWhenNeeded(t *testing.T) {
 		return err == nil && fmt.Sprint(rows) == "[[7]]"
 	}
 	for _, row := range append(keywords, []string{"Order"}, []string{"price"}, []string{"unit price"}, []string{`a"b`}) {
-		name, written := row[0], api.SQLName(row[0])
+		name, written := row[0], jobspec.SQLName(row[0])
 		if quoted := strings.HasPrefix(written, `"`); !works(written) || quoted && works(name) {
 			t.Errorf("%s is written as %s", name, written)
 		}

@@ -7,8 +7,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Built reports whether this build has SQL.
@@ -26,7 +26,7 @@ type instance interface {
 	EndPlanning(context.Context, Settings) error
 	Exec(context.Context, string) error
 	Rows(context.Context, string, ...string) ([][]string, error)
-	Describe(context.Context, string) ([]*pb.Column, error)
+	Describe(context.Context, string) ([]*workpb.Column, error)
 	Query(context.Context, string) (Result, error)
 	Again(context.Context, string) (Result, error)
 	Attach(*Stream) error
@@ -39,7 +39,7 @@ type instance interface {
 
 // Result is the answer to a query.
 type Result interface {
-	Mark([]*pb.Column)
+	Mark([]*workpb.Column)
 	Schema() *arrow.Schema
 	Records() processor.Records
 	Close()

@@ -11,9 +11,9 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	bindings "github.com/duckdb/duckdb-go-bindings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Result is the answer to a running query. Its instance runs nothing else until it is closed.
@@ -105,7 +105,7 @@ func (d *DB) prepare(query string, keep bool) (*statement, error) {
 func (r *Result) Schema() *arrow.Schema { return r.schema }
 
 // Mark records a column's type in its field's metadata, if Arrow has no such type.
-func (r *Result) Mark(columns []*pb.Column) { r.schema = format.Marked(r.schema, columns) }
+func (r *Result) Mark(columns []*workpb.Column) { r.schema = format.Marked(r.schema, columns) }
 
 // Records streams the answer. It can be ranged over once.
 func (r *Result) Records() processor.Records {

@@ -9,8 +9,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // lossy are the types whose values plain Arrow can't give back.
@@ -34,7 +34,7 @@ func TestTypesCrossArrow(t *testing.T) {
 }
 
 // load puts records into a temporary table with the types given.
-func load(ctx context.Context, d *DB, table string, columns []*pb.Column, records processor.Records) error {
+func load(ctx context.Context, d *DB, table string, columns []*workpb.Column, records processor.Records) error {
 	create := fmt.Sprintf("CREATE TEMP TABLE %s (%s)", QuoteName(table), ColumnList(columns))
 	if err := d.Exec(ctx, create); err != nil {
 		return err
@@ -59,7 +59,7 @@ func crossing(t *testing.T, from, to *DB, query, kind string) {
 	if err != nil {
 		t.Fatalf("%s: %v", kind, err)
 	}
-	err = load(t.Context(), to, "x", []*pb.Column{{Name: "c", Type: kind}}, result.Records())
+	err = load(t.Context(), to, "x", []*workpb.Column{{Name: "c", Type: kind}}, result.Records())
 	result.Close()
 	if err != nil {
 		t.Fatalf("%s: %v", kind, err)

@@ -19,6 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Batch holds the excerpts that one attempt reads.
@@ -37,7 +38,7 @@ type use struct {
 // Request says what is fetched of some parts.
 type Request struct {
 	// Selection is nil for all columns and rows. Requests share excerpts if they have the same pointer.
-	Selection *pb.Selection
+	Selection *workpb.Selection
 	// Again means that later batches read the same parts.
 	Again bool
 	// Divisible means that the parts are the input of a batch that may be halved.

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxUnfinished is how many unused excerpts a folder keeps because batches have read only some of their rows.
@@ -43,7 +44,7 @@ type key struct {
 	folder    *Folder
 	object    identity
 	firstRow  int64
-	selection *pb.Selection
+	selection *workpb.Selection
 }
 
 // excerpt is an excerpt's file, which batches share.

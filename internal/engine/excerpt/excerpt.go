@@ -19,10 +19,10 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The sizes are in bytes.
@@ -86,7 +86,7 @@ type layout struct {
 func (l *layout) size() int64 { return l.places[len(l.ranges)] + int64(len(l.footer)) }
 
 // layOut plans the excerpt of a block. A nil selection has all columns and rows.
-func (f *Footer) layOut(block []group, selection *pb.Selection) (*layout, error) {
+func (f *Footer) layOut(block []group, selection *workpb.Selection) (*layout, error) {
 	l, wanted := &layout{}, f.selectedLeaves(selection)
 	var kept []*decodedGroup
 	var chunks []span
@@ -125,7 +125,7 @@ func (f *Footer) layOut(block []group, selection *pb.Selection) (*layout, error)
 	return l, nil
 }
 
-func (f *Footer) selectedLeaves(selection *pb.Selection) (indexes []int) {
+func (f *Footer) selectedLeaves(selection *workpb.Selection) (indexes []int) {
 	selected := map[string]bool{"": true}
 	for _, name := range selection.GetColumns() {
 		selected[sqlname.Fold(name)] = true

@@ -28,6 +28,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/tests/corpus"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func check(t testing.TB, err error) {
@@ -222,7 +223,7 @@ func TestFooterCacheIsBounded(t *testing.T) {
 
 func FuzzFooter(f *testing.F) {
 	f.Add(numbers(f, 2, 3))
-	selection := &pb.Selection{Columns: []string{"n"}, Rows: &pb.Condition{Operator: ">", Column: &pb.Column{Name: "n", Type: "BIGINT"}, Value: "3"}}
+	selection := &workpb.Selection{Columns: []string{"n"}, Rows: &workpb.Condition{Operator: ">", Column: &workpb.Column{Name: "n", Type: "BIGINT"}, Value: "3"}}
 	f.Fuzz(func(t *testing.T, content []byte) {
 		footer, err := ReadFooter(t.Context(), serve(content).Object)
 		if err != nil {
@@ -263,7 +264,7 @@ func TestStatisticsOfOtherWriters(t *testing.T) {
 		for want, tests := range map[bool]string{true: c.kept, false: c.dropped} {
 			for test := range strings.SplitSeq(tests, ",") {
 				operator, value, ok := strings.Cut(test, " ")
-				if ok && f.mayMatch(g, &pb.Condition{Operator: operator, Column: &pb.Column{Name: "C", Type: c.typ}, Value: value}) != want {
+				if ok && f.mayMatch(g, &workpb.Condition{Operator: operator, Column: &workpb.Column{Name: "C", Type: c.typ}, Value: value}) != want {
 					t.Errorf("%s: for %s, a match is possible: %t", name, test, !want)
 				}
 			}
@@ -289,7 +290,7 @@ func TestFilesOfOtherWriters(t *testing.T) {
 		content, err := os.ReadFile(path)
 		check(t, err)
 		last := columns[len(columns)-1].GetName()
-		for list, selection := range map[string]*pb.Selection{"*": nil, duckdb.QuoteName(last): {Columns: []string{last}}} {
+		for list, selection := range map[string]*workpb.Selection{"*": nil, duckdb.QuoteName(last): {Columns: []string{last}}} {
 			read := func(path string) ([][]string, error) {
 				return db.Rows(t.Context(), fmt.Sprintf("SELECT whole::VARCHAR FROM (SELECT %s FROM %s) whole", list, duckdb.QuoteString(path)))
 			}

@@ -11,8 +11,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/parquet"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // statistics describe the values of a chunk. Each may be absent.
@@ -27,12 +27,12 @@ type statistics struct {
 type bounds struct{ min, max []byte }
 
 // mayMatch reports whether a row of a group may pass a condition. When in doubt, it may.
-func (f *Footer) mayMatch(g *decodedGroup, c *pb.Condition) bool {
+func (f *Footer) mayMatch(g *decodedGroup, c *workpb.Condition) bool {
 	switch c.GetOperator() {
 	case "AND":
-		return !slices.ContainsFunc(c.GetOperands(), func(c *pb.Condition) bool { return !f.mayMatch(g, c) })
+		return !slices.ContainsFunc(c.GetOperands(), func(c *workpb.Condition) bool { return !f.mayMatch(g, c) })
 	case "OR":
-		return slices.ContainsFunc(c.GetOperands(), func(c *pb.Condition) bool { return f.mayMatch(g, c) })
+		return slices.ContainsFunc(c.GetOperands(), func(c *workpb.Condition) bool { return f.mayMatch(g, c) })
 	}
 	at := slices.IndexFunc(f.leaves, func(l leaf) bool { return l.flat && sqlname.Equal(l.column, c.GetColumn().GetName()) })
 	if at < 0 {
@@ -60,7 +60,7 @@ func (f *Footer) mayMatch(g *decodedGroup, c *pb.Condition) bool {
 }
 
 // compare compares a chunk's least and greatest value with a condition's. It returns -1 and 1 if they are unknown.
-func (o order) compare(s statistics, c *pb.Condition) (least, most int) {
+func (o order) compare(s statistics, c *workpb.Condition) (least, most int) {
 	b := s.bounds
 	if isInteger := o.physical == parquet.Types.Int32 || o.physical == parquet.Types.Int64; b.min == nil && isInteger && !o.unsigned {
 		b = s.signed
@@ -85,7 +85,7 @@ func ascending(low, high *big.Int) bool { return low != nil && high != nil && lo
 
 // compareFloats is compare for FLOAT and DOUBLE. Bounds omit NaN, which is the greatest number in SQL. So the
 // maximum rules out only an equality.
-func compareFloats(b bounds, c *pb.Condition) (least, most int) {
+func compareFloats(b bounds, c *workpb.Condition) (least, most int) {
 	low, high := float(b.min), float(b.max)
 	value, err := strconv.ParseFloat(c.GetValue(), 64)
 	switch ordered := low <= high; {

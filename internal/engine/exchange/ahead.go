@@ -6,9 +6,9 @@ import (
 	"io"
 	"sync"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -20,12 +20,12 @@ const (
 
 // span is the bytes [from, to) of an output.
 type span struct {
-	of       *pb.Output
+	of       *workpb.Output
 	from, to int64
 }
 
 // sizeOf returns the stored size of an output's frames.
-func sizeOf(o *pb.Output) int64 {
+func sizeOf(o *workpb.Output) int64 {
 	if o.GetObject() == "" {
 		return int64(len(o.GetData()))
 	}
@@ -43,7 +43,7 @@ func (s span) load(ctx context.Context, from store.Store) ([]byte, error) {
 	}
 	defer object.Close()
 	data := make([]byte, s.to-s.from)
-	switch n, err := api.ReadChunk(object, data); {
+	switch n, err := protocol.ReadChunk(object, data); {
 	case n == len(data):
 		return data, nil
 	case err == io.EOF:

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"sort"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // Every batch of a stage computes the bounds of its share from the same indexes. All arithmetic is in integers,
@@ -110,7 +110,7 @@ func numberKey(n int64) []byte { return binary.BigEndian.AppendUint32(nil, uint3
 
 func numberOf(key []byte) int64 { return int64(binary.BigEndian.Uint32(key)) }
 
-func notNumber(key []byte) bool { return len(key) != 4 || numberOf(key) >= api.MaxPartitions }
+func notNumber(key []byte) bool { return len(key) != 4 || numberOf(key) >= jobspec.MaxPartitions }
 
 // weigh estimates a block's weight in each partition. Hashes are uniform, so the records between two of its
 // keys add the same weight to all partitions from first to last.

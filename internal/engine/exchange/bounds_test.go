@@ -10,14 +10,14 @@ import (
 
 	"google.golang.org/protobuf/encoding/protowire"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // hashedInput writes outputs whose values are a row's key and a unique number.
 func hashedInput(t *testing.T, in store.Store, name string, outputs, rows, perFrame int, partition func() int64) (input Input, values []string) {
-	input.Read = &pb.Read{Mode: byHash}
+	input.Read = &workpb.Read{Mode: byHash}
 	for i := range outputs {
 		list := make([]row, rows)
 		for j := range list {
@@ -128,7 +128,7 @@ func TestLongKeys(t *testing.T) {
 		}
 		o := writeRows(t, in, "o", byRange, rows, 25)
 		for p := range int64(4) {
-			if got, err := readShare(t.Context(), &Reader{}, in, byRange, []*pb.Output{o}, Share{p, p + 1, 4}); err != nil || len(got) < 45 || len(got) > 55 {
+			if got, err := readShare(t.Context(), &Reader{}, in, byRange, []*workpb.Output{o}, Share{p, p + 1, 4}); err != nil || len(got) < 45 || len(got) > 55 {
 				t.Errorf("%+v: share %d has %d rows: %v", c, p, len(got), err)
 			}
 		}

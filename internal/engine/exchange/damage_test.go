@@ -11,15 +11,15 @@ import (
 	"testing"
 	"testing/iotest"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/tests/storetest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // readEveryWay reads an output whole and as a table. It also reads a keyed output in three ranges.
-func readEveryWay(t *testing.T, in store.Store, o *pb.Output) (got []string, _ error) {
-	outputs := []*pb.Output{o}
-	table, _ := new(Reader).Open(t.Context(), in, Share{}, Input{&pb.Read{Table: "t"}, outputs})
+func readEveryWay(t *testing.T, in store.Store, o *workpb.Output) (got []string, _ error) {
+	outputs := []*workpb.Output{o}
+	table, _ := new(Reader).Open(t.Context(), in, Share{}, Input{&workpb.Read{Table: "t"}, outputs})
 	for _, part := range slices.Concat(table[0].Parts, Parts(in, outputs)) {
 		text, err := consume(t.Context(), part)
 		if err != nil {
@@ -38,13 +38,13 @@ func readEveryWay(t *testing.T, in store.Store, o *pb.Output) (got []string, _ e
 }
 
 // everyKind writes each kind of output as an object of one batch, and as a pack.
-func everyKind(t *testing.T, in store.Store) (outputs []*pb.Output) {
-	for name, create := range map[string]func(name string, rows int) *pb.Output{
-		"bytes": func(name string, rows int) *pb.Output { return write(t, in, name, fmt.Sprint(numbered(rows, 300))) },
-		"keyed": func(name string, rows int) *pb.Output {
+func everyKind(t *testing.T, in store.Store) (outputs []*workpb.Output) {
+	for name, create := range map[string]func(name string, rows int) *workpb.Output{
+		"bytes": func(name string, rows int) *workpb.Output { return write(t, in, name, fmt.Sprint(numbered(rows, 300))) },
+		"keyed": func(name string, rows int) *workpb.Output {
 			return writeRows(t, in, name, byRange, numbered(rows, 300), 25)
 		},
-		"records": func(name string, rows int) *pb.Output {
+		"records": func(name string, rows int) *workpb.Output {
 			w := Create(t.Context(), in, name, ofRecords)
 			if err := w.WriteRecords(keyedBatch(byRange, numbered(rows, 300)...)); err != nil {
 				t.Fatal(err)
@@ -54,13 +54,13 @@ func everyKind(t *testing.T, in store.Store) (outputs []*pb.Output) {
 	} {
 		a, b := create("", 30), create("", 40)
 		data := slices.Concat(a.GetData(), b.GetData())
-		pack := &pb.Output{Kind: a.GetKind(), Count: 2, Bytes: a.GetBytes() + b.GetBytes(), Object: name + "-pack", ObjectBytes: int64(len(data))}
+		pack := &workpb.Output{Kind: a.GetKind(), Count: 2, Bytes: a.GetBytes() + b.GetBytes(), Object: name + "-pack", ObjectBytes: int64(len(data))}
 		if err := in.Create(t.Context(), pack.GetObject(), bytes.NewReader(data)); err != nil {
 			t.Fatal(err)
 		}
 		outputs = append(outputs, create(name, 200), pack)
 	}
-	slices.SortFunc(outputs, func(a, b *pb.Output) int { return strings.Compare(a.GetObject(), b.GetObject()) })
+	slices.SortFunc(outputs, func(a, b *workpb.Output) int { return strings.Compare(a.GetObject(), b.GetObject()) })
 	return outputs
 }
 
@@ -126,7 +126,7 @@ func TestAClosedConnectionIsNotTheEndOfAnOutput(t *testing.T) {
 	in := store.NewMemory()
 	for _, o := range everyKind(t, in) {
 		var err error
-		for _, part := range Parts(hangingUp{in, o.GetObjectBytes() / 2}, []*pb.Output{o}) {
+		for _, part := range Parts(hangingUp{in, o.GetObjectBytes() / 2}, []*workpb.Output{o}) {
 			_, err = consume(t.Context(), part)
 		}
 		if err == nil || errors.Is(err, store.ErrDamaged) {

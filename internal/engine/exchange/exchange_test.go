@@ -15,19 +15,19 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
-	ofBytes   = pb.OutputKind_OUTPUT_KIND_BYTES
-	ofRecords = pb.OutputKind_OUTPUT_KIND_ARROW
+	ofBytes   = workpb.OutputKind_OUTPUT_KIND_BYTES
+	ofRecords = workpb.OutputKind_OUTPUT_KIND_ARROW
 )
 
 // write makes an output of pieces of text.
-func write(t *testing.T, in store.Store, name string, pieces ...string) *pb.Output {
+func write(t *testing.T, in store.Store, name string, pieces ...string) *workpb.Output {
 	t.Helper()
 	w := Create(t.Context(), in, name, ofBytes)
 	for _, piece := range pieces {
@@ -38,7 +38,7 @@ func write(t *testing.T, in store.Store, name string, pieces ...string) *pb.Outp
 	return finish(t, w)
 }
 
-func finish(t *testing.T, w *Writer) *pb.Output {
+func finish(t *testing.T, w *Writer) *workpb.Output {
 	t.Helper()
 	o, err := w.Finish()
 	if err != nil {
@@ -97,7 +97,7 @@ func TestBytesComeBackAsWritten(t *testing.T) {
 	} {
 		s := store.NewMemory()
 		o, all := write(t, s, "o", c.pieces...), strings.Join(c.pieces, "")
-		got, err := consume(t.Context(), Parts(s, []*pb.Output{o})[0])
+		got, err := consume(t.Context(), Parts(s, []*workpb.Output{o})[0])
 		if err != nil || got != all {
 			t.Errorf("of %d bytes come %d back: %v", len(all), len(got), err)
 		}
@@ -140,7 +140,7 @@ func TestRecordsComeBackAsWritten(t *testing.T) {
 			}
 		}
 		o := finish(t, w)
-		got, err := consume(t.Context(), Parts(s, []*pb.Output{o})[0])
+		got, err := consume(t.Context(), Parts(s, []*workpb.Output{o})[0])
 		if err != nil || c.want != "" && got != c.want || c.want == "" && (!strings.HasSuffix(got, " 99999\nn: 7\n") || o.GetObject() == "") {
 			t.Errorf("%.40q comes back, %v; want %q", got, err, c.want)
 		}
@@ -167,7 +167,7 @@ func TestDictionariesAndCompression(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		got, err := consume(t.Context(), Parts(s, []*pb.Output{finish(t, w)})[0])
+		got, err := consume(t.Context(), Parts(s, []*workpb.Output{finish(t, w)})[0])
 		if err != nil || got != "w: a b a\nw: c a\n" {
 			t.Errorf("%q comes back, %v", got, err)
 		}
@@ -183,10 +183,10 @@ func TestAPackIsManyParts(t *testing.T) {
 	if err := s.Create(t.Context(), "pack", bytes.NewReader(pack)); err != nil {
 		t.Fatal(err)
 	}
-	for _, o := range []*pb.Output{
+	for _, o := range []*workpb.Output{
 		{Kind: ofBytes, Count: 3, Data: pack}, {Kind: ofBytes, Count: 3, Object: "pack", ObjectBytes: int64(len(pack))},
 	} {
-		parts := Parts(s, []*pb.Output{o})
+		parts := Parts(s, []*workpb.Output{o})
 		for range 2 { // who meets a bad record reads again
 			var got []string
 			for _, i := range []int{2, 0, 1} {
@@ -201,7 +201,7 @@ func TestAPackIsManyParts(t *testing.T) {
 			}
 		}
 		o.Count = 4
-		if _, err := consume(t.Context(), Parts(s, []*pb.Output{o})[0]); !errors.Is(err, store.ErrDamaged) {
+		if _, err := consume(t.Context(), Parts(s, []*workpb.Output{o})[0]); !errors.Is(err, store.ErrDamaged) {
 			t.Errorf("an output is missing: %v", err)
 		}
 	}
@@ -214,7 +214,7 @@ func TestDamagedObjects(t *testing.T) {
 	if err := errors.Join(w.WriteRecords(numbers(0, 3)), w.WriteRecords(numbers(3, 5))); err != nil {
 		t.Fatal(err)
 	}
-	for kind, whole := range map[pb.OutputKind][]byte{
+	for kind, whole := range map[workpb.OutputKind][]byte{
 		ofRecords: finish(t, w).GetData(),
 		ofBytes:   write(t, s, "bytes", "some text").GetData(),
 	} {
@@ -226,14 +226,14 @@ func TestDamagedObjects(t *testing.T) {
 			if err := s.Create(t.Context(), how, bytes.NewReader(data)); err != nil {
 				t.Fatal(err)
 			}
-			o := &pb.Output{Kind: kind, Count: 1, Object: how, ObjectBytes: int64(len(whole))}
-			_, err := consume(t.Context(), Parts(s, []*pb.Output{o})[0])
+			o := &workpb.Output{Kind: kind, Count: 1, Object: how, ObjectBytes: int64(len(whole))}
+			_, err := consume(t.Context(), Parts(s, []*workpb.Output{o})[0])
 			if !errors.Is(err, store.ErrDamaged) || !strings.Contains(err.Error(), how) {
 				t.Errorf("%s, %s: %v", kind, how, err)
 			}
 			s.Delete(t.Context(), how)
 		}
-		_, err := consume(t.Context(), Parts(s, []*pb.Output{{Kind: kind, Count: 1, Object: "gone"}})[0])
+		_, err := consume(t.Context(), Parts(s, []*workpb.Output{{Kind: kind, Count: 1, Object: "gone"}})[0])
 		if !errors.Is(err, store.ErrMissing) || !strings.Contains(err.Error(), "gone") {
 			t.Errorf("%s that are gone: %v", kind, err)
 		}
@@ -297,19 +297,19 @@ func TestForgedOffsetsAreAnError(t *testing.T) {
 		t.Fatal(err)
 	}
 	o := finish(t, w)
-	if _, err := consume(t.Context(), Parts(nil, []*pb.Output{o})[0]); err != nil {
+	if _, err := consume(t.Context(), Parts(nil, []*workpb.Output{o})[0]); err != nil {
 		t.Fatalf("text that is not UTF-8: %v", err)
 	}
 	o.Data = forge(t, o, func(_ int, frame []byte) []byte {
 		return bytes.Replace(frame, []byte{3, 0, 0, 0, 7}, []byte{3, 0, 0, 64, 7}, 1)
 	})
-	if _, err := consume(t.Context(), Parts(nil, []*pb.Output{o})[0]); !errors.Is(err, store.ErrDamaged) {
+	if _, err := consume(t.Context(), Parts(nil, []*workpb.Output{o})[0]); !errors.Is(err, store.ErrDamaged) {
 		t.Errorf("the error is %v", err)
 	}
 }
 
 // forge returns an inline output's frames after a change, with fitting checksums.
-func forge(t *testing.T, o *pb.Output, change func(i int, frame []byte) []byte) (data []byte) {
+func forge(t *testing.T, o *workpb.Output, change func(i int, frame []byte) []byte) (data []byte) {
 	t.Helper()
 	from := frames(t.Context(), nil, o, o.GetData(), 0)
 	for i := 0; ; i++ {

@@ -11,10 +11,10 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // keyRange is the records from one bound to another.
@@ -78,7 +78,7 @@ type segment struct {
 
 // segments returns the segments of a range, and the spans that cover them: one for each output. If there are
 // indexes, there is at least one segment, so that the reader learns the columns.
-func (k keyRange) segments(outputs []*pb.Output, indexes [][]index) (segments []segment, spans []span) {
+func (k keyRange) segments(outputs []*workpb.Output, indexes [][]index) (segments []segment, spans []span) {
 	for i, o := range outputs {
 		covered := span{of: o}
 		for _, x := range indexes[i] {

@@ -17,23 +17,23 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
-	keyed   = pb.OutputKind_OUTPUT_KIND_KEYED
-	byHash  = pb.ReadMode_READ_MODE_HASH
-	byRange = pb.ReadMode_READ_MODE_RANGE
+	keyed   = workpb.OutputKind_OUTPUT_KIND_KEYED
+	byHash  = workpb.ReadMode_READ_MODE_HASH
+	byRange = workpb.ReadMode_READ_MODE_RANGE
 )
 
 // row is a record with its key. A partition number is a key of four bytes.
 type row struct{ value, key string }
 
 // keyedBatch has the columns value, word (a dictionary) and key.
-func keyedBatch(mode pb.ReadMode, rows ...row) arrow.RecordBatch {
+func keyedBatch(mode workpb.ReadMode, rows ...row) arrow.RecordBatch {
 	fields := []arrow.Field{
 		{Name: "value", Type: arrow.BinaryTypes.String},
 		{Name: "word", Type: &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Uint8, ValueType: arrow.BinaryTypes.String}},
@@ -56,7 +56,7 @@ func keyedBatch(mode pb.ReadMode, rows ...row) arrow.RecordBatch {
 }
 
 // writeRows makes a keyed output with frames of up to perFrame rows.
-func writeRows(t *testing.T, in store.Store, name string, mode pb.ReadMode, rows []row, perFrame int) *pb.Output {
+func writeRows(t *testing.T, in store.Store, name string, mode workpb.ReadMode, rows []row, perFrame int) *workpb.Output {
 	t.Helper()
 	w := Create(t.Context(), in, name, keyed)
 	for _, frame := range append([][]row{nil}, slices.Collect(slices.Chunk(rows, perFrame))...) {
@@ -68,8 +68,8 @@ func writeRows(t *testing.T, in store.Store, name string, mode pb.ReadMode, rows
 }
 
 // readShare returns the values of a share.
-func readShare(ctx context.Context, r *Reader, in store.Store, mode pb.ReadMode, outputs []*pb.Output, share Share) (values []string, _ error) {
-	reads, err := r.Open(ctx, in, share, Input{&pb.Read{Mode: mode}, outputs})
+func readShare(ctx context.Context, r *Reader, in store.Store, mode workpb.ReadMode, outputs []*workpb.Output, share Share) (values []string, _ error) {
+	reads, err := r.Open(ctx, in, share, Input{&workpb.Read{Mode: mode}, outputs})
 	if err != nil {
 		return nil, err
 	}
@@ -77,7 +77,7 @@ func readShare(ctx context.Context, r *Reader, in store.Store, mode pb.ReadMode,
 }
 
 // readValues returns the values of a read of some outputs.
-func readValues(ctx context.Context, read processor.Read, outputs []*pb.Output) (values []string, _ error) {
+func readValues(ctx context.Context, read processor.Read, outputs []*workpb.Output) (values []string, _ error) {
 	batches := 0
 	for _, part := range read.Parts {
 		for batch, err := range part.Records(ctx) {
@@ -99,10 +99,10 @@ func readValues(ctx context.Context, read processor.Read, outputs []*pb.Output) 
 }
 
 // packNeighbours joins neighbouring inline outputs, as the coordinator does. Some packs become objects.
-func packNeighbours(t *testing.T, in store.Store, random *rand.Rand, outputs []*pb.Output) (packed []*pb.Output) {
+func packNeighbours(t *testing.T, in store.Store, random *rand.Rand, outputs []*workpb.Output) (packed []*workpb.Output) {
 	for _, o := range outputs {
 		if n := len(packed) - 1; n >= 0 && o.GetObject() == "" && packed[n].GetObject() == "" && random.IntN(4) > 0 {
-			packed[n] = &pb.Output{Kind: o.GetKind(), Count: packed[n].GetCount() + 1, Bytes: packed[n].GetBytes() + o.GetBytes(), Data: slices.Concat(packed[n].GetData(), o.GetData())}
+			packed[n] = &workpb.Output{Kind: o.GetKind(), Count: packed[n].GetCount() + 1, Bytes: packed[n].GetBytes() + o.GetBytes(), Data: slices.Concat(packed[n].GetData(), o.GetData())}
 		} else {
 			packed = append(packed, o)
 		}
@@ -112,14 +112,14 @@ func packNeighbours(t *testing.T, in store.Store, random *rand.Rand, outputs []*
 			if err := in.Create(t.Context(), name, bytes.NewReader(o.GetData())); err != nil {
 				t.Fatal(err)
 			}
-			packed[i] = &pb.Output{Kind: o.GetKind(), Count: o.GetCount(), Bytes: o.GetBytes(), Object: name, ObjectBytes: int64(len(o.GetData()))}
+			packed[i] = &workpb.Output{Kind: o.GetKind(), Count: o.GetCount(), Bytes: o.GetBytes(), Object: name, ObjectBytes: int64(len(o.GetData()))}
 		}
 	}
 	return packed
 }
 
 // randomOutputs returns some outputs, and their rows in order.
-func randomOutputs(t *testing.T, in store.Store, random *rand.Rand, mode pb.ReadMode, partitions int64) (outputs []*pb.Output, all []row) {
+func randomOutputs(t *testing.T, in store.Store, random *rand.Rand, mode workpb.ReadMode, partitions int64) (outputs []*workpb.Output, all []row) {
 	long, sizes := 2*ownKeyBytes, []int{0, 1, 5, 60, 400}
 	if random.IntN(4) == 0 {
 		long, sizes = maxKeyBytes, sizes[:3]
@@ -142,7 +142,7 @@ func randomOutputs(t *testing.T, in store.Store, random *rand.Rand, mode pb.Read
 // The shares of an exchange have every row once, in ascending ranges of keys, and in the order of the outputs.
 func TestSharesDivideTheRows(t *testing.T) {
 	for seed := range uint64(80) {
-		random, in, mode := rand.New(rand.NewPCG(seed, 0)), store.NewMemory(), []pb.ReadMode{byHash, byRange}[seed%2]
+		random, in, mode := rand.New(rand.NewPCG(seed, 0)), store.NewMemory(), []workpb.ReadMode{byHash, byRange}[seed%2]
 		partitions := []int64{1, 2, 7, 1000}[random.IntN(4)]
 		outputs, all := randomOutputs(t, in, random, mode, partitions)
 		left := slices.Clone(all)
@@ -160,7 +160,7 @@ func TestSharesDivideTheRows(t *testing.T) {
 			}
 			left, from = slices.DeleteFunc(left, inShare), share.To
 		}
-		got, err := readShare(t.Context(), &Reader{}, in, pb.ReadMode_READ_MODE_ALL, packNeighbours(t, in, random, outputs), Share{})
+		got, err := readShare(t.Context(), &Reader{}, in, workpb.ReadMode_READ_MODE_ALL, packNeighbours(t, in, random, outputs), Share{})
 		if len(left) > 0 || err != nil || !slices.Equal(got, valuesOf(all, func(row) bool { return true })) {
 			t.Fatalf("seed %d: %d rows are in no share, and a whole read has %d of %d: %v", seed, len(left), len(got), len(all), err)
 		}
@@ -170,7 +170,7 @@ func TestSharesDivideTheRows(t *testing.T) {
 // A table of plain outputs has their rows in order, and an error if an object is incomplete.
 func TestTablesReadAhead(t *testing.T) {
 	in := store.NewMemory()
-	var outputs []*pb.Output
+	var outputs []*workpb.Output
 	var want []string
 	for i := range 4 * readsAhead {
 		w, value := Create(t.Context(), in, fmt.Sprint(i), ofRecords), fmt.Sprintf("%*d", []int{1, 1, maxInline}[i%3], i)
@@ -179,8 +179,8 @@ func TestTablesReadAhead(t *testing.T) {
 		}
 		outputs, want = append(outputs, finish(t, w)), append(want, value)
 	}
-	read := func(outputs []*pb.Output) (got []string, _ error) {
-		table, err := new(Reader).Open(t.Context(), in, Share{}, Input{&pb.Read{Table: "t"}, outputs})
+	read := func(outputs []*workpb.Output) (got []string, _ error) {
+		table, err := new(Reader).Open(t.Context(), in, Share{}, Input{&workpb.Read{Table: "t"}, outputs})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -246,7 +246,7 @@ func TestRangesAreEven(t *testing.T) {
 		o := writeRows(t, in, "o", byRange, numbered(c.rows, c.valueBytes), c.perFrame)
 		total := 0
 		for p := range int64(c.partitions) {
-			got, err := readShare(t.Context(), r, in, byRange, []*pb.Output{o}, Share{p, p + 1, int64(c.partitions)})
+			got, err := readShare(t.Context(), r, in, byRange, []*workpb.Output{o}, Share{p, p + 1, int64(c.partitions)})
 			if off := len(got) - c.rows/c.partitions; err != nil || max(off, -off) > c.slack {
 				t.Errorf("%+v: partition %d has %d rows: %v", c, p, len(got), err)
 			}
@@ -290,8 +290,8 @@ func TestKeyedOutputsRefuseOtherRecords(t *testing.T) {
 			t.Errorf("got %v, want %q", err, c.want)
 		}
 	}
-	outputs := []*pb.Output{writeRows(t, nil, "o", byHash, []row{one, {key: string(numberKey(api.MaxPartitions))}}, 1)}
-	for _, share := range []Share{{0, 1, 2}, {0, 4, 3}, {-1, 1, 3}, {0, 1, api.MaxPartitions + 1}} {
+	outputs := []*workpb.Output{writeRows(t, nil, "o", byHash, []row{one, {key: string(numberKey(jobspec.MaxPartitions))}}, 1)}
+	for _, share := range []Share{{0, 1, 2}, {0, 4, 3}, {-1, 1, 3}, {0, 1, jobspec.MaxPartitions + 1}} {
 		if _, err := readShare(t.Context(), &Reader{}, nil, byHash, outputs, share); err == nil || !strings.Contains(err.Error(), "the plan is invalid") {
 			t.Errorf("%v: %v", share, err)
 		}
@@ -302,7 +302,7 @@ func TestKeyedOutputsRefuseOtherRecords(t *testing.T) {
 func TestDamagedIndexes(t *testing.T) {
 	o := writeRows(t, nil, "o", byRange, []row{{"1", "a"}, {"2", "b"}, {"3", "c"}}, 2)
 	read := func(data []byte) error {
-		_, err := readShare(t.Context(), &Reader{}, nil, byRange, []*pb.Output{{Kind: keyed, Count: 1, Data: data}}, Share{1, 2, 2})
+		_, err := readShare(t.Context(), &Reader{}, nil, byRange, []*workpb.Output{{Kind: keyed, Count: 1, Data: data}}, Share{1, 2, 2})
 		return err
 	}
 	data := o.GetData()

@@ -10,10 +10,10 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -27,9 +27,9 @@ const (
 
 // Merge writes the records of keyed outputs into one, sorted by key. Records with equal keys keep their order.
 // It holds about a frame of each input, and calls progress for each frame that it writes.
-func Merge(ctx context.Context, in store.Store, name string, outputs []*pb.Output, progress func(records, bytes int64)) (*pb.Output, error) {
+func Merge(ctx context.Context, in store.Store, name string, outputs []*workpb.Output, progress func(records, bytes int64)) (*workpb.Output, error) {
 	size, rows := totals(outputs)
-	m := &merger{to: Create(ctx, in, name, pb.OutputKind_OUTPUT_KIND_KEYED), progress: progress}
+	m := &merger{to: Create(ctx, in, name, workpb.OutputKind_OUTPUT_KIND_KEYED), progress: progress}
 	m.to.index.blockBytes, m.to.output.Records = size/mergedBlocks, rows
 	defer m.to.Abandon()
 	outputs, err := unpack(ctx, in, outputs)
@@ -54,7 +54,7 @@ func Merge(ctx context.Context, in store.Store, name string, outputs []*pb.Outpu
 }
 
 // unpack replaces each pack by its members, as inline outputs.
-func unpack(ctx context.Context, from store.Store, outputs []*pb.Output) (single []*pb.Output, _ error) {
+func unpack(ctx context.Context, from store.Store, outputs []*workpb.Output) (single []*workpb.Output, _ error) {
 	for _, o := range outputs {
 		if o.GetCount() <= 1 {
 			single = append(single, o)
@@ -65,14 +65,14 @@ func unpack(ctx context.Context, from store.Store, outputs []*pb.Output) (single
 			return nil, err
 		}
 		for _, m := range members {
-			single = append(single, &pb.Output{Kind: o.GetKind(), Bytes: o.GetBytes(), Count: 1, Data: m.data})
+			single = append(single, &workpb.Output{Kind: o.GetKind(), Bytes: o.GetBytes(), Count: 1, Data: m.data})
 		}
 	}
 	return single, nil
 }
 
 // withKeys streams the records of one batch's output with their keys. It buffers about the given bytes.
-func withKeys(ctx context.Context, from store.Store, o *pb.Output, x index, buffer int64) iter.Seq2[arrow.RecordBatch, error] {
+func withKeys(ctx context.Context, from store.Store, o *workpb.Output, x index, buffer int64) iter.Seq2[arrow.RecordBatch, error] {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		blocks := readAhead(ctx, from, []span{{o, x.from, x.to}})
 		defer blocks.close()
@@ -87,7 +87,7 @@ func withKeys(ctx context.Context, from store.Store, o *pb.Output, x index, buff
 
 // cursor is the next row of an input of a merge.
 type cursor struct {
-	of    *pb.Output
+	of    *workpb.Output
 	order int // among the inputs
 	next  func() (arrow.RecordBatch, error, bool)
 

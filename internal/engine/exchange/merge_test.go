@@ -10,15 +10,15 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func noProgress(int64, int64) {}
 
 func TestAMergeIsAStableSort(t *testing.T) {
 	for seed := range uint64(30) {
-		random, in, mode := rand.New(rand.NewPCG(seed, 0)), store.NewMemory(), []pb.ReadMode{byHash, byRange}[seed%2]
+		random, in, mode := rand.New(rand.NewPCG(seed, 0)), store.NewMemory(), []workpb.ReadMode{byHash, byRange}[seed%2]
 		outputs, want := randomOutputs(t, in, random, mode, 7)
 		if len(outputs) == 0 {
 			continue
@@ -29,7 +29,7 @@ func TestAMergeIsAStableSort(t *testing.T) {
 		}
 		var got []string
 		for p := range int64(7) {
-			values, err := readShare(t.Context(), &Reader{}, in, mode, []*pb.Output{merged}, Share{p, p + 1, 7})
+			values, err := readShare(t.Context(), &Reader{}, in, mode, []*workpb.Output{merged}, Share{p, p + 1, 7})
 			if err != nil {
 				t.Fatal(seed, err)
 			}
@@ -68,7 +68,7 @@ func TestAMergeReportsDamage(t *testing.T) {
 	in := store.NewMemory()
 	o := writeRows(t, in, "a", byRange, []row{{"first", "a"}, {"second", "b"}}, 1)
 	o.Data[strings.Index(string(o.Data), "second")]++
-	if merged, err := Merge(t.Context(), in, "merged", []*pb.Output{o, o}, noProgress); err == nil {
+	if merged, err := Merge(t.Context(), in, "merged", []*workpb.Output{o, o}, noProgress); err == nil {
 		t.Errorf("got %v, want an error", merged)
 	}
 }
@@ -76,7 +76,7 @@ func TestAMergeReportsDamage(t *testing.T) {
 func TestWideRowsGetSmallFrames(t *testing.T) {
 	in, rows := store.NewMemory(), slices.Repeat([]row{{strings.Repeat("v", 1000), "k"}}, 2048)
 	left := len(rows)
-	for frame, err := range Parts(in, []*pb.Output{writeRows(t, in, "a", byRange, rows, len(rows))})[0].Records(t.Context()) {
+	for frame, err := range Parts(in, []*workpb.Output{writeRows(t, in, "a", byRange, rows, len(rows))})[0].Records(t.Context()) {
 		if err != nil {
 			t.Fatal(err)
 		}

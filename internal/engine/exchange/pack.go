@@ -5,10 +5,10 @@ import (
 	"io"
 	"sync"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxPackBytes limits a pack, which is read at once.
@@ -17,7 +17,7 @@ const maxPackBytes = 256 << 20
 // pack is the concatenated outputs of many small batches, a few MiB at most. It is held in memory while its
 // parts are read.
 type pack struct {
-	*pb.Output
+	*workpb.Output
 	store store.Store
 
 	mu      sync.Mutex
@@ -36,7 +36,7 @@ func (m member) open(ctx context.Context, from store.Store) *output.Reader {
 }
 
 // packed returns the parts of a pack.
-func packed(from store.Store, o *pb.Output) []processor.Part {
+func packed(from store.Store, o *workpb.Output) []processor.Part {
 	p := &pack{Output: o, store: from}
 	parts := make([]processor.Part, o.GetCount())
 	for i := range parts {
@@ -63,7 +63,7 @@ func (p *pack) open(ctx context.Context, i int) (_ *output.Reader, err error) {
 }
 
 // loadPack returns the members of a pack. It reads the pack from content, or from the store if that is nil.
-func loadPack(ctx context.Context, from store.Store, p *pb.Output, content io.Reader) (members []member, err error) {
+func loadPack(ctx context.Context, from store.Store, p *workpb.Output, content io.Reader) (members []member, err error) {
 	var data []byte
 	switch size := sizeOf(p); {
 	case size > maxPackBytes:

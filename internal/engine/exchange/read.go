@@ -8,16 +8,16 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Parts returns outputs as a step's input, with one part per batch. Neighbouring keyed outputs are one part.
 // Each part can be read repeatedly.
-func Parts(from store.Store, outputs []*pb.Output) []processor.Part {
+func Parts(from store.Store, outputs []*workpb.Output) []processor.Part {
 	var parts []processor.Part
 	for len(outputs) > 0 {
 		o, n := outputs[0], 1
@@ -41,19 +41,19 @@ func Parts(from store.Store, outputs []*pb.Output) []processor.Part {
 type opener = func(context.Context) (*output.Reader, error)
 
 // frames returns a reader of bytes that were loaded from an offset of an output.
-func frames(ctx context.Context, from store.Store, o *pb.Output, loaded []byte, offset int64) *output.Reader {
+func frames(ctx context.Context, from store.Store, o *workpb.Output, loaded []byte, offset int64) *output.Reader {
 	return output.NewReader(ctx, from, o.GetObject(), bytes.NewReader(loaded), offset)
 }
 
-func damaged(ctx context.Context, o *pb.Output, problem string) error {
+func damaged(ctx context.Context, o *workpb.Output, problem string) error {
 	return store.Damaged(ctx, o.GetObject(), problem)
 }
 
 // part returns the output of one batch.
-func part(o *pb.Output, open opener) processor.Part {
+func part(o *workpb.Output, open opener) processor.Part {
 	batches := max(o.GetCount(), 1)
 	p := processor.Part{Bytes: o.GetBytes() / batches, Rows: o.GetRecords() / batches, Whole: true}
-	if kind := o.GetKind(); kind != pb.OutputKind_OUTPUT_KIND_BYTES && kind != pb.OutputKind_OUTPUT_KIND_FILES {
+	if kind := o.GetKind(); kind != workpb.OutputKind_OUTPUT_KIND_BYTES && kind != workpb.OutputKind_OUTPUT_KIND_FILES {
 		p.Records = func(ctx context.Context) processor.Records { return records(ctx, o, open) }
 		return p
 	}
@@ -68,7 +68,7 @@ func part(o *pb.Output, open opener) processor.Part {
 }
 
 // records reads an output of records.
-func records(ctx context.Context, o *pb.Output, open opener) processor.Records {
+func records(ctx context.Context, o *workpb.Output, open opener) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		from, err := open(ctx)
 		if err != nil {

@@ -12,11 +12,11 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // tailBytes is how much of an object's end is read for its index. A longer index takes a second read.
@@ -28,13 +28,13 @@ type Share struct{ From, To, Partitions int64 }
 
 // Input is a read of a stage, with the outputs that a lease lists for it.
 type Input struct {
-	Read    *pb.Read
-	Outputs []*pb.Output
+	Read    *workpb.Read
+	Outputs []*workpb.Output
 }
 
 // byKey reports whether batches divide the input by its keys.
 func (in Input) byKey() bool {
-	return in.Read.GetMode() == pb.ReadMode_READ_MODE_HASH || in.Read.GetMode() == pb.ReadMode_READ_MODE_RANGE
+	return in.Read.GetMode() == workpb.ReadMode_READ_MODE_HASH || in.Read.GetMode() == workpb.ReadMode_READ_MODE_RANGE
 }
 
 // Reader opens the reads of one stage. It keeps the latest indexes of its keyed inputs, because every batch needs
@@ -73,21 +73,21 @@ func (in Input) whole(from store.Store) processor.Read {
 	if opened.Table = in.Read.GetTable(); opened.Table != "" && len(in.Outputs) > 0 && !slices.ContainsFunc(in.Outputs, notArrow) {
 		opened.Parts = []processor.Part{joinedPart(from, in.Outputs)}
 	}
-	if in.Read.GetMode() <= pb.ReadMode_READ_MODE_ALL {
+	if in.Read.GetMode() <= workpb.ReadMode_READ_MODE_ALL {
 		opened.Broadcast = digest(in.Outputs)
 	}
 	return opened
 }
 
 // Whole returns a read of all records of some outputs.
-func Whole(from store.Store, outputs []*pb.Output) processor.Read {
+func Whole(from store.Store, outputs []*workpb.Output) processor.Read {
 	read := processor.Read{Parts: Parts(from, outputs)}
 	read.Bytes, read.Records = totals(outputs)
 	return read
 }
 
 // Slice returns a read of the records [first, end) of some Arrow outputs, as one part.
-func Slice(from store.Store, outputs []*pb.Output, first, end int64) processor.Read {
+func Slice(from store.Store, outputs []*workpb.Output, first, end int64) processor.Read {
 	bytes, records := totals(outputs)
 	part := processor.Part{Rows: end - first, Bytes: bytes / max(records, 1) * (end - first)}
 	part.Records = func(ctx context.Context) processor.Records {
@@ -114,7 +114,7 @@ func Slice(from store.Store, outputs []*pb.Output, first, end int64) processor.R
 	return processor.Read{Bytes: part.Bytes, Records: part.Rows, Parts: []processor.Part{part}}
 }
 
-func totals(outputs []*pb.Output) (bytes, records int64) {
+func totals(outputs []*workpb.Output) (bytes, records int64) {
 	for _, o := range outputs {
 		bytes, records = bytes+o.GetBytes(), records+o.GetRecords()
 	}
@@ -122,7 +122,7 @@ func totals(outputs []*pb.Output) (bytes, records int64) {
 }
 
 // digest identifies a list of outputs. An object's name is never used again.
-func digest(outputs []*pb.Output) string {
+func digest(outputs []*workpb.Output) string {
 	h := sha256.New()
 	for _, o := range outputs {
 		fmt.Fprintf(h, "%q %d ", o.GetObject(), len(o.GetData()))
@@ -131,16 +131,16 @@ func digest(outputs []*pb.Output) string {
 	return hex.EncodeToString(h.Sum(nil))
 }
 
-func isKeyed(o *pb.Output) bool { return o.GetKind() == pb.OutputKind_OUTPUT_KIND_KEYED }
+func isKeyed(o *workpb.Output) bool { return o.GetKind() == workpb.OutputKind_OUTPUT_KIND_KEYED }
 
-func notArrow(o *pb.Output) bool { return o.GetKind() != pb.OutputKind_OUTPUT_KIND_ARROW }
+func notArrow(o *workpb.Output) bool { return o.GetKind() != workpb.OutputKind_OUTPUT_KIND_ARROW }
 
 // partition returns a share's records of each keyed input: one part, or none if the input has no outputs.
 func (r *Reader) partition(ctx context.Context, from store.Store, share Share, inputs []Input) ([][]processor.Part, error) {
 	if len(inputs) == 0 {
 		return nil, nil
 	}
-	if share.From < 0 || share.From >= share.To || share.To > share.Partitions || share.Partitions > api.MaxPartitions {
+	if share.From < 0 || share.From >= share.To || share.To > share.Partitions || share.Partitions > jobspec.MaxPartitions {
 		return nil, processor.Fatal("the plan is invalid: a batch reads the partitions %d to %d of %d", share.From, share.To, share.Partitions)
 	}
 	c := r.catalog(inputs, share.Partitions)
@@ -157,7 +157,7 @@ func (r *Reader) partition(ctx context.Context, from store.Store, share Share, i
 }
 
 // sectionsPart returns some sections of keyed outputs as one part.
-func sectionsPart(from store.Store, outputs []*pb.Output, indexes [][]index, sections []section) processor.Part {
+func sectionsPart(from store.Store, outputs []*workpb.Output, indexes [][]index, sections []section) processor.Part {
 	part := processor.Part{Whole: true}
 	size, rows := totals(outputs)
 	for _, s := range sections {
@@ -214,7 +214,7 @@ func (c *catalog) load(ctx context.Context, from store.Store, inputs []Input, po
 		switch {
 		case in.Read.GetMode() != mode:
 			return processor.Fatal("the plan is invalid: a stage reads both by hash and by range")
-		case slices.ContainsFunc(in.Outputs, func(o *pb.Output) bool { return !isKeyed(o) }):
+		case slices.ContainsFunc(in.Outputs, func(o *workpb.Output) bool { return !isKeyed(o) }):
 			return processor.Fatal("the plan is invalid: a stage reads partitions of outputs that have no keys")
 		}
 		if c.indexes[i], err = loadIndexes(ctx, from, in.Outputs); err != nil {
@@ -222,7 +222,7 @@ func (c *catalog) load(ctx context.Context, from store.Store, inputs []Input, po
 		}
 		byInput[i] = slices.Concat(c.indexes[i]...)
 	}
-	if mode == pb.ReadMode_READ_MODE_RANGE {
+	if mode == workpb.ReadMode_READ_MODE_RANGE {
 		c.divider = newQuantiles(slices.Concat(byInput...), positions)
 		return nil
 	}
@@ -234,7 +234,7 @@ func (c *catalog) load(ctx context.Context, from store.Store, inputs []Input, po
 }
 
 // loadIndexes reads the indexes of several outputs at once.
-func loadIndexes(ctx context.Context, from store.Store, outputs []*pb.Output) ([][]index, error) {
+func loadIndexes(ctx context.Context, from store.Store, outputs []*workpb.Output) ([][]index, error) {
 	indexes := make([][]index, len(outputs))
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(readsAhead)
@@ -252,7 +252,7 @@ func loadIndexes(ctx context.Context, from store.Store, outputs []*pb.Output) ([
 }
 
 // loadIndex reads the index of one batch's output.
-func loadIndex(ctx context.Context, from store.Store, o *pb.Output) ([]index, error) {
+func loadIndex(ctx context.Context, from store.Store, o *workpb.Output) ([]index, error) {
 	size := sizeOf(o)
 	tail, err := span{o, max(size-tailBytes, 0), size}.load(ctx, from)
 	if err != nil {
@@ -263,7 +263,7 @@ func loadIndex(ctx context.Context, from store.Store, o *pb.Output) ([]index, er
 }
 
 // loadPackIndexes reads the indexes of a pack's outputs.
-func loadPackIndexes(ctx context.Context, from store.Store, o *pb.Output) ([]index, error) {
+func loadPackIndexes(ctx context.Context, from store.Store, o *workpb.Output) ([]index, error) {
 	members, err := loadPack(ctx, from, o, nil)
 	if err != nil {
 		return nil, err
@@ -278,7 +278,7 @@ func loadPackIndexes(ctx context.Context, from store.Store, o *pb.Output) ([]ind
 }
 
 // keyedPart returns all records of keyed outputs as one part.
-func keyedPart(from store.Store, outputs []*pb.Output) processor.Part {
+func keyedPart(from store.Store, outputs []*workpb.Output) processor.Part {
 	part := processor.Part{Whole: true}
 	part.Bytes, part.Rows = totals(outputs)
 	part.Records = func(ctx context.Context) processor.Records {
@@ -296,7 +296,7 @@ func keyedPart(from store.Store, outputs []*pb.Output) processor.Part {
 }
 
 // joinedPart returns outputs of records as one part, which reads ahead over their objects.
-func joinedPart(from store.Store, outputs []*pb.Output) processor.Part {
+func joinedPart(from store.Store, outputs []*workpb.Output) processor.Part {
 	part := processor.Part{Whole: true}
 	part.Bytes, part.Rows = totals(outputs)
 	part.Records = func(ctx context.Context) processor.Records {
@@ -318,7 +318,7 @@ func joinedPart(from store.Store, outputs []*pb.Output) processor.Part {
 }
 
 // yieldOutput reads the records of an output or a pack from its content. It reports whether to go on.
-func yieldOutput(ctx context.Context, from store.Store, o *pb.Output, content io.Reader, yield func(arrow.RecordBatch, error) bool) bool {
+func yieldOutput(ctx context.Context, from store.Store, o *workpb.Output, content io.Reader, yield func(arrow.RecordBatch, error) bool) bool {
 	yieldAll := func(one *output.Reader) bool {
 		for batch, err := range records(ctx, o, func(context.Context) (*output.Reader, error) { return one, nil }) {
 			if !yield(batch, err) || err != nil {

@@ -5,13 +5,13 @@ import (
 	"context"
 	"fmt"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Spill moves an inline output into the object with the given name, if it is too large for an outcome.
 // The list of a batch's partition files can be. After an error, the caller drops the output.
-func Spill(ctx context.Context, to store.Store, name string, o *pb.Output) error {
+func Spill(ctx context.Context, to store.Store, name string, o *workpb.Output) error {
 	data := o.GetData()
 	if len(data) <= maxInline {
 		return nil

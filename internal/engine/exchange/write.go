@@ -15,10 +15,10 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxInline limits an inline output, in bytes before and after compression.
@@ -30,7 +30,7 @@ type Writer struct {
 	ctx    context.Context
 	store  store.Store
 	name   string
-	output *pb.Output
+	output *workpb.Output
 	frames output.Writer
 	object *object     // nil until the first bytes go to the store
 	stream *ipc.Writer // nil unless the output has records
@@ -39,8 +39,8 @@ type Writer struct {
 
 // Create starts an output. A large output becomes the object with the given name. Its frames are
 // compressed if they cross a network.
-func Create(ctx context.Context, in store.Store, name string, kind pb.OutputKind) *Writer {
-	w := &Writer{ctx: ctx, store: in, name: name, output: &pb.Output{Kind: kind, Count: 1}}
+func Create(ctx context.Context, in store.Store, name string, kind workpb.OutputKind) *Writer {
+	w := &Writer{ctx: ctx, store: in, name: name, output: &workpb.Output{Kind: kind, Count: 1}}
 	w.frames = output.Writer{To: (*objectWriter)(w), Compress: store.CrossesNetwork(in)}
 	if isKeyed(w.output) {
 		w.index = &indexer{}
@@ -115,7 +115,7 @@ func (w *objectWriter) Write(p []byte) (int, error) {
 }
 
 // Finish completes the output. It returns nil if nothing was written.
-func (w *Writer) Finish() (*pb.Output, error) {
+func (w *Writer) Finish() (*workpb.Output, error) {
 	if err := w.end(); err != nil {
 		w.Abandon()
 		return nil, err
@@ -148,7 +148,7 @@ func (w *Writer) end() error {
 	o := w.object
 	w.object = nil
 	if err := o.finish(io.EOF); err != nil {
-		Drop(w.ctx, w.store, &pb.Output{Object: w.name}) // the object may exist despite the error
+		Drop(w.ctx, w.store, &workpb.Output{Object: w.name}) // the object may exist despite the error
 		return fmt.Errorf("write an output: %w", err)
 	}
 	w.output.Object, w.output.ObjectBytes = w.name, w.frames.Size()
@@ -175,7 +175,7 @@ func (w *Writer) Abandon() {
 const dropWithin = 10 * time.Second
 
 // Drop deletes an unused output. If that fails, the output is deleted with its job.
-func Drop(ctx context.Context, from store.Store, o *pb.Output) {
+func Drop(ctx context.Context, from store.Store, o *workpb.Output) {
 	if o.GetObject() == "" {
 		return
 	}

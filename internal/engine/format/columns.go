@@ -8,13 +8,13 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // NamesOf returns the names of columns.
-func NamesOf(columns []*pb.Column) []string {
+func NamesOf(columns []*workpb.Column) []string {
 	names := make([]string, len(columns))
 	for i, c := range columns {
 		names[i] = c.GetName()
@@ -43,7 +43,7 @@ func FieldIndex(schema *arrow.Schema, name string) int {
 }
 
 // SchemaOf returns the schema in which DuckDB exports columns.
-func SchemaOf(columns []*pb.Column) *arrow.Schema {
+func SchemaOf(columns []*workpb.Column) *arrow.Schema {
 	fields := make([]arrow.Field, len(columns))
 	for i, c := range columns {
 		fields[i] = arrow.Field{Name: c.GetName(), Type: reader.TypeOf(c.GetType()), Nullable: true}

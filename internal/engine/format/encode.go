@@ -9,10 +9,11 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Encoder writes records in a format.
@@ -35,19 +36,19 @@ type EncoderOptions struct {
 	Threads int
 	// Parquet has the compression and the size of row groups; nil for the defaults.
 	Parquet *pb.ParquetOptions
-	// Note gets an api.ChangeNote for each column whose type or values change; may be nil. It may get a
+	// Note gets an protocol.ChangeNote for each column whose type or values change; may be nil. It may get a
 	// note several times.
 	Note func(note string)
 }
 
 // OptionsOf returns the options of a step. Its notes reach the client as the names of counters.
-func OptionsOf(step *pb.EncodeStep, a *processor.Attempt) EncoderOptions {
+func OptionsOf(step *workpb.EncodeStep, a *processor.Attempt) EncoderOptions {
 	return EncoderOptions{Header: step.GetHeader(), Parquet: step.GetParquet(), Note: func(note string) { a.Count(note, 1) }}
 }
 
 func (o EncoderOptions) note(column, change string) {
 	if o.Note != nil {
-		o.Note(api.ChangeNote(column, change))
+		o.Note(protocol.ChangeNote(column, change))
 	}
 }
 
@@ -60,7 +61,7 @@ func (o EncoderOptions) note(column, change string) {
 // because DuckDB reads no file without any.
 func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
 	if schema.NumFields() == 0 && (f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_ARROW) {
-		e, err := NewEncoder(f, w, SchemaOf([]*pb.Column{{Name: "json", Type: "JSON"}}), o)
+		e, err := NewEncoder(f, w, SchemaOf([]*workpb.Column{{Name: "json", Type: "JSON"}}), o)
 		return noRecords{e}, err
 	}
 	switch f {

@@ -18,6 +18,7 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // cell is a column of one value (and a null below it) and its text.
@@ -225,7 +226,7 @@ func TestParquetEncoder(t *testing.T) {
 }
 
 func TestEmptyParquetAndArrow(t *testing.T) {
-	schema := SchemaOf([]*pb.Column{{Name: "a", Type: "BIGINT"}, {Name: "b", Type: "DECIMAL(10,2)"}, {Name: "c", Type: "HUGEINT[]"}})
+	schema := SchemaOf([]*workpb.Column{{Name: "a", Type: "BIGINT"}, {Name: "b", Type: "DECIMAL(10,2)"}, {Name: "c", Type: "HUGEINT[]"}})
 	for _, f := range []pb.Format{pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_ARROW} {
 		var out bytes.Buffer
 		e, err := NewEncoder(f, &out, schema, EncoderOptions{})
@@ -245,7 +246,7 @@ func FuzzCSVEncoder(f *testing.F) {
 		if delimiter == '"' || delimiter == '\n' || delimiter == '\r' || delimiter == ' ' || delimiter == 0 || delimiter > 127 || strings.Contains(a+b, "\r\n") {
 			t.Skip()
 		}
-		rows := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf([]*pb.Column{{Name: "a", Type: "VARCHAR"}, {Name: "b", Type: "VARCHAR"}}))
+		rows := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf([]*workpb.Column{{Name: "a", Type: "VARCHAR"}, {Name: "b", Type: "VARCHAR"}}))
 		rows.Field(0).(*array.StringBuilder).Append(a)
 		rows.Field(1).(*array.StringBuilder).Append(b)
 		text := encodedAs(t, pb.Format_FORMAT_CSV, EncoderOptions{Delimiter: delimiter}, rows.NewRecordBatch())
@@ -258,7 +259,7 @@ func FuzzCSVEncoder(f *testing.F) {
 }
 
 func BenchmarkCSVEncoder(b *testing.B) {
-	rows := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf([]*pb.Column{
+	rows := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf([]*workpb.Column{
 		{Name: "i", Type: "BIGINT"}, {Name: "s", Type: "VARCHAR"}, {Name: "d", Type: "DOUBLE"}, {Name: "t", Type: "TIMESTAMP"},
 	}))
 	for i := range 4096 {

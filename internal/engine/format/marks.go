@@ -9,8 +9,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Arrow lacks some of DuckDB's types. Their values are in a field of another type, and the field's mark
@@ -44,7 +44,7 @@ func ExportedType(typ string) string {
 }
 
 // Restorable returns the columns that a query can make of another query's records.
-func Restorable(columns []*pb.Column) []*pb.Column {
+func Restorable(columns []*workpb.Column) []*workpb.Column {
 	restorable := slices.Clone(columns)
 	for i, c := range columns {
 		typ := reader.MapType(c.GetType(), func(leaf string) string {
@@ -54,14 +54,14 @@ func Restorable(columns []*pb.Column) []*pb.Column {
 			return leaf
 		})
 		if typ != c.GetType() {
-			restorable[i] = &pb.Column{Name: c.GetName(), Type: typ}
+			restorable[i] = &workpb.Column{Name: c.GetName(), Type: typ}
 		}
 	}
 	return restorable
 }
 
 // Marked returns a schema whose fields have the marks of the columns' types, at any depth.
-func Marked(schema *arrow.Schema, columns []*pb.Column) *arrow.Schema {
+func Marked(schema *arrow.Schema, columns []*workpb.Column) *arrow.Schema {
 	fields := schema.Fields()
 	for i := range min(len(fields), len(columns)) {
 		fields[i] = marked(fields[i], columns[i].GetType())

@@ -6,9 +6,9 @@ import (
 	"io"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The names of the columns that describe a Kafka message.
@@ -21,13 +21,13 @@ const (
 	KafkaHeaders   = "kafka_headers"
 )
 
-var envelopeColumns = []*pb.Column{
+var envelopeColumns = []*workpb.Column{
 	{Name: KafkaKey, Type: "VARCHAR"}, {Name: KafkaTime, Type: reader.TimestampTZ}, {Name: KafkaTopic, Type: "VARCHAR"},
 	{Name: KafkaPartition, Type: "BIGINT"}, {Name: KafkaOffset, Type: "BIGINT"}, {Name: KafkaHeaders, Type: "MAP(VARCHAR, VARCHAR)"},
 }
 
 // EnvelopeColumns returns the columns that describe a Kafka message.
-func EnvelopeColumns() []*pb.Column { return slices.Clone(envelopeColumns) }
+func EnvelopeColumns() []*workpb.Column { return slices.Clone(envelopeColumns) }
 
 func hasMessages(part processor.Part) bool { return len(part.Messages) > 0 }
 

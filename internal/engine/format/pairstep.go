@@ -8,19 +8,19 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // PairColumns returns the columns of a split line: the bytes before the first tab, and all other bytes.
-func PairColumns() []*pb.Column {
-	return []*pb.Column{{Name: "key", Type: "BLOB"}, {Name: "rest", Type: "BLOB"}}
+func PairColumns() []*workpb.Column {
+	return []*workpb.Column{{Name: "key", Type: "BLOB"}, {Name: "rest", Type: "BLOB"}}
 }
 
 // NewPairStep makes the step that splits lines into records of PairColumns, or joins them again. A line
 // keeps all its bytes, also carriage returns and invalid UTF-8.
-func NewPairStep(step *pb.PairStep) processor.StepFunc {
+func NewPairStep(step *workpb.PairStep) processor.StepFunc {
 	if step.GetJoin() {
 		return joinPairs
 	}

@@ -12,9 +12,10 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // chunkBytes is how much text a thread converts at a time. It fits a processor's cache.
@@ -69,7 +70,7 @@ func (r Request) account(ctx context.Context, in processor.Input, d decoded) err
 	}
 	for _, c := range d.batch.DroppedNanos {
 		if r.Note != nil {
-			r.Note(TypeGuessNote(c.Type, api.Clip(c.Name, notedNameBytes), "nanoseconds"), 1)
+			r.Note(TypeGuessNote(c.Type, protocol.Clip(c.Name, notedNameBytes), "nanoseconds"), 1)
 		}
 	}
 	if r.Count != nil {
@@ -83,7 +84,7 @@ const notedNameBytes = 24
 
 // TypeGuessNote says that a column has values that put its guessed type in doubt.
 func TypeGuessNote(typ, column, has string) string {
-	return fmt.Sprintf("%s%s for the column %s, which has %s", api.GuessNotePrefix, typ, api.SQLName(column), has)
+	return fmt.Sprintf("%s%s for the column %s, which has %s", protocol.GuessNotePrefix, typ, jobspec.SQLName(column), has)
 }
 
 // corruptionBytes is how much of a compressed file's text is read to find damage.

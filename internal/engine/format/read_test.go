@@ -12,12 +12,13 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Rows and bad records keep their order, whatever the sizes of the parts and the number of threads.
 func TestReadKeepsOrderWithAnyThreads(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
-	columns := []*pb.Column{{Name: "id", Type: "BIGINT"}, {Name: "t", Type: "VARCHAR"}}
+	columns := []*workpb.Column{{Name: "id", Type: "BIGINT"}, {Name: "t", Type: "VARCHAR"}}
 	in := processor.Input{Format: pb.Format_FORMAT_CSV, Columns: columns, MaxRecordBytes: 1 << 20}
 	var want, wantBad []string
 	for _, size := range []int{0, 100, 3 * chunkBytes, 1, chunkBytes / 2, chunkBytes / 2, 2 * chunkBytes} {

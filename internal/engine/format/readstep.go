@@ -10,10 +10,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // NewReadStep makes the step that converts the source's text, or a program's output, to records.
-func NewReadStep(step *pb.ReadStep) processor.Step {
+func NewReadStep(step *workpb.ReadStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		r := Request{Columns: step.GetColumns(), Members: step.GetMembers(), TimeZone: a.TimeZone, Threads: a.Threads, Skip: a.Skip, Count: a.Read, Note: a.Count}
 		if !step.GetProgram() {

@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // programOutputs are what a program wrote for several batches, a byte at a time.
@@ -38,7 +39,7 @@ func (r *rowsAsJSON) WriteRecords(batch arrow.RecordBatch) error {
 
 func TestProgramOutputHasTheDeclaredColumns(t *testing.T) {
 	const csv, both = pb.Format_FORMAT_CSV, `{"id":1,"t":"x"}{"id":2,"t":"y"}`
-	step := NewReadStep(&pb.ReadStep{Program: true, Columns: []*pb.Column{{Name: "id", Type: "INTEGER"}, {Name: "t", Type: "VARCHAR"}}})
+	step := NewReadStep(&workpb.ReadStep{Program: true, Columns: []*workpb.Column{{Name: "id", Type: "INTEGER"}, {Name: "t", Type: "VARCHAR"}}})
 	for name, c := range map[string]struct {
 		in        processor.Input
 		want, bad string
@@ -70,7 +71,7 @@ func TestProgramOutputHasTheDeclaredColumns(t *testing.T) {
 // A first line that all batches share may be a record.
 func TestUndeclaredCSVLosesNoLine(t *testing.T) {
 	var out rowsAsJSON
-	step := NewEncodeStep(&pb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true})
+	step := NewEncodeStep(&workpb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true})
 	err := step.Run(t.Context(), uncounted, programOutputs(pb.Format_FORMAT_CSV, "ok,yes\n", "", "ok,yes", "ok,yes\n1,2\n"), &out)
 	if err != nil || out.String() != "ok,yes\nok,yes\nok,yes\n1,2\n" {
 		t.Errorf("got %q, %v", &out, err)

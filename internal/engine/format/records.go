@@ -10,16 +10,18 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // LineColumns returns the columns of text lines; `*` stands for the first.
-func LineColumns() []*pb.Column { return lineColumns }
+func LineColumns() []*workpb.Column { return lineColumns }
 
-var lineColumns = []*pb.Column{{Name: "line", Type: "VARCHAR"}, {Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}
+var lineColumns = []*workpb.Column{{Name: "line", Type: "VARCHAR"}, {Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}
 
 var newline = []byte{'\n'}
 
@@ -101,7 +103,7 @@ func partRecords(ctx context.Context, in processor.Input, part processor.Part, s
 		return Read(ctx, in, Request{Columns: lineColumns, Skip: skip})
 	}
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		yield(nil, processor.Fatal("the plan gives %s text to a step that needs records", api.ShortName(in.Format)))
+		yield(nil, processor.Fatal("the plan gives %s text to a step that needs records", jobspec.ShortName(in.Format)))
 	}
 }
 
@@ -119,7 +121,7 @@ func NewBadRecord(file string, offset int64, record []byte, reason string) *proc
 
 // ReportOf converts a bad record for a message, with only the start of its text.
 func ReportOf(bad *processor.BadRecord) *pb.BadRecord {
-	return api.ClipBadRecord(&pb.BadRecord{File: bad.File, Offset: bad.Offset, Record: Excerpt(bad.Record, api.MaxBadRecordBytes), Reason: bad.Reason})
+	return protocol.ClipBadRecord(&pb.BadRecord{File: bad.File, Offset: bad.Offset, Record: Excerpt(bad.Record, protocol.MaxBadRecordBytes), Reason: bad.Reason})
 }
 
 // RowText returns a row as a JSON object.

@@ -17,6 +17,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // part is a part of text.
@@ -33,7 +34,7 @@ func input(f pb.Format, columns string, parts ...processor.Part) processor.Input
 	}
 	for c := range strings.SplitSeq(columns, ",") {
 		if name, kind, ok := strings.Cut(c, " "); ok {
-			in.Columns = append(in.Columns, &pb.Column{Name: name, Type: kind})
+			in.Columns = append(in.Columns, &workpb.Column{Name: name, Type: kind})
 		}
 	}
 	return in
@@ -173,7 +174,7 @@ func TestPartsAreJoined(t *testing.T) {
 // Values must not end up under the name of another column.
 func TestEncodeRefusesOtherColumns(t *testing.T) {
 	table := func(name, typ string) processor.Part {
-		return recordsPart(processor.None(SchemaOf([]*pb.Column{{Name: name, Type: typ}})))
+		return recordsPart(processor.None(SchemaOf([]*workpb.Column{{Name: name, Type: typ}})))
 	}
 	for _, c := range []struct {
 		second processor.Part
@@ -203,19 +204,19 @@ func TestEncodeStep(t *testing.T) {
 	bare := func(f pb.Format, text string) processor.Input { return input(f, "", part("", 0, text)) }
 	for _, c := range []struct {
 		in   processor.Input
-		step *pb.EncodeStep
+		step *workpb.EncodeStep
 		want string
 		read int64
 	}{
-		{arrows, &pb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true}, "name,n\nname 1,100\n,200\n", 2},
-		{arrows, &pb.EncodeStep{Format: pb.Format_FORMAT_LINES}, "name 1\t100\n\t200\n", 2},
-		{bare(pb.Format_FORMAT_LINES, "a\nb"), &pb.EncodeStep{Format: pb.Format_FORMAT_LINES}, "a\nb", 2},
-		{bare(pb.Format_FORMAT_CSV, "1,\"x\ny\"\n"), &pb.EncodeStep{Format: pb.Format_FORMAT_CSV}, "1,\"x\ny\"\n", 1},
-		{bare(pb.Format_FORMAT_CSV, "1,x\n"), &pb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true}, "1,x\n", 1},
-		{input(pb.Format_FORMAT_CSV, "a BIGINT,b VARCHAR", part("", 0, "1,x")), &pb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true}, "a,b\n1,x", 1},
-		{bare(pb.Format_FORMAT_JSON, "{\"a\":1}\n"), &pb.EncodeStep{Format: pb.Format_FORMAT_JSON}, "{\"a\":1}\n", 1},
-		{bare(pb.Format_FORMAT_JSON, "{\"a\":1}"), &pb.EncodeStep{Format: pb.Format_FORMAT_LINES}, "{\"a\":1}\n", 1},
-		{bare(pb.Format_FORMAT_LINES, "a\n"), &pb.EncodeStep{Format: pb.Format_FORMAT_JSON}, "{\"line\":\"a\",\"filename\":\"\",\"offset\":0}\n", 1},
+		{arrows, &workpb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true}, "name,n\nname 1,100\n,200\n", 2},
+		{arrows, &workpb.EncodeStep{Format: pb.Format_FORMAT_LINES}, "name 1\t100\n\t200\n", 2},
+		{bare(pb.Format_FORMAT_LINES, "a\nb"), &workpb.EncodeStep{Format: pb.Format_FORMAT_LINES}, "a\nb", 2},
+		{bare(pb.Format_FORMAT_CSV, "1,\"x\ny\"\n"), &workpb.EncodeStep{Format: pb.Format_FORMAT_CSV}, "1,\"x\ny\"\n", 1},
+		{bare(pb.Format_FORMAT_CSV, "1,x\n"), &workpb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true}, "1,x\n", 1},
+		{input(pb.Format_FORMAT_CSV, "a BIGINT,b VARCHAR", part("", 0, "1,x")), &workpb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true}, "a,b\n1,x", 1},
+		{bare(pb.Format_FORMAT_JSON, "{\"a\":1}\n"), &workpb.EncodeStep{Format: pb.Format_FORMAT_JSON}, "{\"a\":1}\n", 1},
+		{bare(pb.Format_FORMAT_JSON, "{\"a\":1}"), &workpb.EncodeStep{Format: pb.Format_FORMAT_LINES}, "{\"a\":1}\n", 1},
+		{bare(pb.Format_FORMAT_LINES, "a\n"), &workpb.EncodeStep{Format: pb.Format_FORMAT_JSON}, "{\"line\":\"a\",\"filename\":\"\",\"offset\":0}\n", 1},
 	} {
 		var out output
 		var read int64
@@ -233,7 +234,7 @@ func TestEncodeStep(t *testing.T) {
 func TestEncodeStepToArrow(t *testing.T) {
 	var out output
 	in := input(pb.Format_FORMAT_LINES, "", part("", 0, "1\n2\n"))
-	if err := NewEncodeStep(&pb.EncodeStep{Format: pb.Format_FORMAT_ARROW}).Run(t.Context(), uncounted, in, &out); err != nil {
+	if err := NewEncodeStep(&workpb.EncodeStep{Format: pb.Format_FORMAT_ARROW}).Run(t.Context(), uncounted, in, &out); err != nil {
 		t.Fatal(err)
 	}
 	r, err := ipc.NewReader(&out)

@@ -13,18 +13,20 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Request says which columns of a text are wanted, and how they are read.
 type Request struct {
 	// Columns are the wanted columns, in the wanted types. Beside the input's own there are
 	// filename, offset, the EnvelopeColumns, and the columns that come from folder names.
-	Columns []*pb.Column
+	Columns []*workpb.Column
 	// Members are the JSON columns that are read whole: a field that their type lacks makes a
 	// record bad. The empty name stands for the record itself.
 	Members []string
@@ -88,7 +90,7 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 }
 
 // ownColumns returns the columns that the input's text has itself.
-func ownColumns(in processor.Input) []*pb.Column {
+func ownColumns(in processor.Input) []*workpb.Column {
 	if in.Format == pb.Format_FORMAT_LINES {
 		return lineColumns[:1]
 	}
@@ -96,7 +98,7 @@ func ownColumns(in processor.Input) []*pb.Column {
 }
 
 // keyOf returns a column's name in the text.
-func keyOf(c *pb.Column) string {
+func keyOf(c *workpb.Column) string {
 	if c.Member != nil {
 		return c.GetMember()
 	}
@@ -104,7 +106,7 @@ func keyOf(c *pb.Column) string {
 }
 
 // Find returns the column of a name, in any case of ASCII's letters; nil if there is none.
-func Find(columns []*pb.Column, name string) *pb.Column {
+func Find(columns []*workpb.Column, name string) *workpb.Column {
 	for _, c := range columns {
 		if sqlname.Equal(c.GetName(), name) {
 			return c
@@ -231,9 +233,9 @@ func Reason(bad reader.Bad, f pb.Format) string {
 		hint = "if the text has another encoding, name it, as in --encoding latin-1"
 	case misfits != nil && misfits[0].Format != "":
 		hint = "the order of day and month was guessed from the first records; to change it, use " +
-			api.FormatFlag("", api.TimeFormatFlag(misfits[0].Format), misfits[0].Format)
+			protocol.FormatFlag("", protocol.TimeFormatFlag(misfits[0].Format), misfits[0].Format)
 	case misfits != nil && misfits[0].Column.Empty:
-		name := api.SQLName(misfits[0].Column.Name)
+		name := jobspec.SQLName(misfits[0].Column.Name)
 		hint = fmt.Sprintf("the column is empty in the first records; give its type, as in --types '%s %s' or '%[1]s VARCHAR'", name, misfits[0].Wider)
 	case misfits != nil && misfits[0].Column.Guessed:
 		m := misfits[0]
@@ -243,9 +245,9 @@ func Reason(bad reader.Bad, f pb.Format) string {
 		} else if _, err := strconv.ParseFloat(m.Value, 64); err == nil && m.Column.Type == "VARCHAR" {
 			wider = "DOUBLE"
 		}
-		hint = fmt.Sprintf("the type was guessed from the first records; to change it, use --types '%s %s'", api.SQLName(m.Column.Name), wider)
+		hint = fmt.Sprintf("the type was guessed from the first records; to change it, use --types '%s %s'", jobspec.SQLName(m.Column.Name), wider)
 		if _, err := strconv.ParseFloat(m.Value, 64); err == nil && m.Column.Type == "DOUBLE" {
-			hint += fmt.Sprintf(" or '%s DOUBLE'", api.SQLName(m.Column.Name))
+			hint += fmt.Sprintf(" or '%s DOUBLE'", jobspec.SQLName(m.Column.Name))
 		}
 		if flags != "" {
 			hint = "to read it, use " + flags + "; " + hint

@@ -9,12 +9,12 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // people is rows of a name and a number; name 2 is null.
 func people(from, to int) arrow.RecordBatch {
-	b := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf([]*pb.Column{{Name: "name", Type: "VARCHAR"}, {Name: "n", Type: "BIGINT"}}))
+	b := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf([]*workpb.Column{{Name: "name", Type: "VARCHAR"}, {Name: "n", Type: "BIGINT"}}))
 	for i := from; i < to; i++ {
 		if i == 2 {
 			b.Field(0).AppendNull()
@@ -90,9 +90,9 @@ func TestTableShowsBothEnds(t *testing.T) {
 }
 
 func TestTableFits(t *testing.T) {
-	var columns []*pb.Column
+	var columns []*workpb.Column
 	for i := range 9 {
-		columns = append(columns, &pb.Column{Name: fmt.Sprintf("column%d", i), Type: "VARCHAR"})
+		columns = append(columns, &workpb.Column{Name: fmt.Sprintf("column%d", i), Type: "VARCHAR"})
 	}
 	b := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf(columns))
 	for i := range columns {

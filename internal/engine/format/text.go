@@ -10,10 +10,11 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // NewEncodeStep makes the step that writes its input in a format, as Encode does.
-func NewEncodeStep(step *pb.EncodeStep) processor.Step {
+func NewEncodeStep(step *workpb.EncodeStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		if !passesAsText(in, step.GetFormat()) || in.Format == step.GetFormat() {
 			return Encode(ctx, a, in, step.GetFormat(), OptionsOf(step, a), out)

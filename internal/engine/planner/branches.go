@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A stage passes its output straight to the next one if nothing else reads it. Otherwise the output
@@ -22,7 +23,7 @@ type output struct {
 	// text is the format in which programs get the records; unspecified if they never were text.
 	text pb.Format
 	// columns are nil until the output is kept.
-	columns []*pb.Column
+	columns []*workpb.Column
 	// oneBatch means that one batch makes all records. SpreadAnswer is as in builder.
 	oneBatch, spreadAnswer bool
 }
@@ -139,7 +140,7 @@ func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error 
 			text = b.flow.format
 		}
 	default:
-		read := &pb.Read{Stages: slices.Clone(b.stored[sqlname.Fold(in.storedName())].stages), Mode: pb.ReadMode_READ_MODE_FORWARD}
+		read := &workpb.Read{Stages: slices.Clone(b.stored[sqlname.Fold(in.storedName())].stages), Mode: workpb.ReadMode_READ_MODE_FORWARD}
 		b.begin(b.partitioned(read), records(in.columns))
 		if in.oneBatch && (in.bytes < b.large() || b.deps.FleetSlots == 0 && b.large() > 0) { // no exchange would help
 			b.collect("")
@@ -161,7 +162,7 @@ func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error 
 // copyAll adds a query that passes on all records: for other queries if carry is set, and otherwise
 // for programs, functions and the sink.
 func (b *builder) copyAll(carry bool) (err error) {
-	step := &pb.SqlStep{Columns: b.flow.columns, Query: sql.Table, Result: b.flow.columns}
+	step := &workpb.SqlStep{Columns: b.flow.columns, Query: sql.Table, Result: b.flow.columns}
 	seen := step.Result
 	if carry {
 		if step.Query, seen, step.Result, err = derive.Carry(sql.Table, step.Columns); err != nil {
@@ -192,7 +193,7 @@ func (b *builder) keep(ctx context.Context, n *node) error {
 		return err
 	}
 	for _, c := range b.flow.columns {
-		n.columns = append(n.columns, &pb.Column{Name: c.GetName(), Type: c.GetType()})
+		n.columns = append(n.columns, &workpb.Column{Name: c.GetName(), Type: c.GetType()})
 	}
 	n.oneBatch, n.spreadAnswer = b.isOneBatch(), b.spreadAnswer
 	b.end()

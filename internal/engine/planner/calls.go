@@ -5,10 +5,11 @@ import (
 	"math"
 	"slices"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A function's records may be slow, so its batches must be able to begin and end at any record. That
@@ -21,7 +22,7 @@ type caller struct {
 	records uint32
 	// wholeBatch means that the step can't end a batch early.
 	wholeBatch bool
-	// shared, timed and final are as in pb.Calls. With final, calls are retried only if the job says so.
+	// shared, timed and final are as in workpb.Calls. With final, calls are retried only if the job says so.
 	shared, timed, final bool
 	// alone means that the step doesn't join the stage of an earlier function.
 	alone bool
@@ -51,7 +52,7 @@ func (b *builder) prepareCalls(how caller) error {
 	calls := stage.GetCalls()
 	if calls == nil {
 		divisible := direct && !b.isOneBatch()
-		calls = &pb.Calls{
+		calls = &workpb.Calls{
 			Step: uint32(len(stage.GetSteps())), MayStop: divisible && !how.wholeBatch, Retries: b.callRetries(how),
 			Final: how.final, Shared: how.shared, Timed: true,
 		}
@@ -63,7 +64,7 @@ func (b *builder) prepareCalls(how caller) error {
 
 func (b *builder) callRetries(how caller) uint32 {
 	if b.spec.Retries == nil && !how.final {
-		return api.DefaultRetries
+		return jobspec.DefaultRetries
 	}
 	return b.spec.GetRetries()
 }
@@ -75,7 +76,7 @@ func (b *builder) readsSourceDirectly() bool {
 		return false
 	}
 	format := b.plan.GetFormat()
-	return !slices.ContainsFunc(b.plan.GetFragments(), func(f *pb.Fragment) bool {
+	return !slices.ContainsFunc(b.plan.GetFragments(), func(f *workpb.Fragment) bool {
 		switch format {
 		case pb.Format_FORMAT_CSV: // inline records have no offsets, and a header or a comment has a position too
 			return f.GetPath() == "" && (!b.flow.source || len(b.spec.GetSource().GetLists()) == 0)
@@ -84,7 +85,7 @@ func (b *builder) readsSourceDirectly() bool {
 		case pb.Format_FORMAT_PARQUET:
 			return f.GetWhole()
 		case pb.Format_FORMAT_ARROW:
-			return f.GetUnit() != pb.Unit_UNIT_ROWS
+			return f.GetUnit() != workpb.Unit_UNIT_ROWS
 		}
 		return false
 	})
@@ -102,7 +103,7 @@ func (b *builder) joinsCalls(how caller) bool {
 // mayStoreInput reports whether a new stage may read the flow.
 func (b *builder) mayStoreInput(how caller) bool {
 	switch {
-	case b.flow.kind() != pb.OutputKind_OUTPUT_KIND_ARROW, len(b.current.GetSteps()) == 0 && !duckdb.Built:
+	case b.flow.kind() != workpb.OutputKind_OUTPUT_KIND_ARROW, len(b.current.GetSteps()) == 0 && !duckdb.Built:
 		return false
 	case b.last.stage.GetExchange() > pb.Exchange_EXCHANGE_FORWARD: // the user has chosen the batches
 		return false
@@ -126,14 +127,14 @@ func (b *builder) beginOverRecords() error {
 	if b.input.stage != nil {
 		b.current.Name = b.input.name
 	}
-	b.begin(&pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_RECORDS, Cut: b.cut(), Reads: []*pb.Read{b.forwarded()}}, b.flow)
+	b.begin(&workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_RECORDS, Cut: b.cut(), Reads: []*workpb.Read{b.forwarded()}}, b.flow)
 	b.spreadAnswer = true
 	return nil
 }
 
 // forwarded returns a read of the latest stage, in which each record goes to one batch.
-func (b *builder) forwarded() *pb.Read {
-	return &pb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: pb.ReadMode_READ_MODE_FORWARD}
+func (b *builder) forwarded() *workpb.Read {
+	return &workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_FORWARD}
 }
 
 // batchesPerThread is how many batches with a query may share a core of one machine.
@@ -141,7 +142,7 @@ const batchesPerThread = 4
 
 // isCrowded reports whether a machine may run far more batches of the current stage than it has cores.
 func (b *builder) isCrowded() bool {
-	isProgram := func(s *pb.Step) bool { return s.GetCommand() != nil }
+	isProgram := func(s *workpb.Step) bool { return s.GetCommand() != nil }
 	usersCode := b.current.GetCalls() != nil || slices.ContainsFunc(b.current.GetSteps(), isProgram)
 	slotsFollowJob := b.deps.FleetSlots == 0 || b.deps.ForHosts
 	manySlots := slotsFollowJob && int(b.spec.GetLimits().GetConcurrency()) > batchesPerThread*max(b.deps.Threads, 1)
@@ -159,8 +160,8 @@ func (b *builder) leaveCrowdedStage() {
 }
 
 // mayEndEarly reports whether a stage can end when it has enough records. A stage over partitions can't.
-func mayEndEarly(stage *pb.StagePlan) bool {
-	return stage.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE || stage.GetInput() == pb.StageInput_STAGE_INPUT_RECORDS
+func mayEndEarly(stage *workpb.StagePlan) bool {
+	return stage.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE || stage.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
 // limitCalls ends a function's calls when the query after it has enough records, although the columns of
@@ -181,11 +182,11 @@ const countedBytes, countedBytesForSize = 4 << 20, 64 << 20
 
 // measureCalls prepares the source's text for the stages that call the user's code on it.
 func (b *builder) measureCalls(ctx context.Context) error {
-	var all []*pb.Calls
+	var all []*workpb.Calls
 	exact := int64(countedBytes)
 	for _, stage := range b.stages {
 		cut, calls := stage.GetCut(), stage.GetCalls()
-		bySpeed := cut.GetRule() == pb.CutRule_CUT_RULE_LATE && !cut.GetWholeFiles()
+		bySpeed := cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && !cut.GetWholeFiles()
 		if scansInput(stage) && calls != nil && (bySpeed || b.numbered) {
 			if all = append(all, calls); calls.GetPositions() > 1 {
 				exact = countedBytesForSize
@@ -194,7 +195,7 @@ func (b *builder) measureCalls(ctx context.Context) error {
 	}
 	fragments := b.plan.GetFragments()
 	isText := flow{format: b.plan.GetFormat()}.isText() && !b.plan.GetDocuments()
-	if len(all) == 0 || b.planOnly || !isText || !slices.ContainsFunc(fragments, func(f *pb.Fragment) bool { return f.GetPath() != "" }) {
+	if len(all) == 0 || b.planOnly || !isText || !slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetPath() != "" }) {
 		return nil
 	}
 	if b.numbered {
@@ -206,8 +207,8 @@ func (b *builder) measureCalls(ctx context.Context) error {
 	for _, calls := range all {
 		calls.Positions *= perRecord
 	}
-	if b.numbered && slices.ContainsFunc(fragments, func(f *pb.Fragment) bool { return f.GetRecords() > 0 }) {
-		b.plan.Fragments = slices.DeleteFunc(fragments, func(f *pb.Fragment) bool { return f.GetRecords() == 0 }) // each would have a position
+	if b.numbered && slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetRecords() > 0 }) {
+		b.plan.Fragments = slices.DeleteFunc(fragments, func(f *workpb.Fragment) bool { return f.GetRecords() == 0 }) // each would have a position
 	}
 	return err
 }

@@ -7,14 +7,16 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // typeColumns finds the source's columns and their types, once. Text needs no DuckDB for that.
@@ -57,7 +59,7 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	var tables [][]*pb.Column
+	var tables [][]*workpb.Column
 	for _, shape := range p.sniffed.Shapes {
 		tables = append(tables, shape.Columns)
 	}
@@ -86,7 +88,7 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 }
 
 // describeParquet lets DuckDB read one file of each shape, unless its answer is known.
-func (p *planner) describeParquet(ctx context.Context) ([]*pb.Column, error) {
+func (p *planner) describeParquet(ctx context.Context) ([]*workpb.Column, error) {
 	if p.deps.Warm != nil { // the planner's instance can't read the files
 		p.deps.Warm()
 	}
@@ -101,7 +103,7 @@ func (p *planner) describeParquet(ctx context.Context) ([]*pb.Column, error) {
 }
 
 // checkUniqueNames refuses a column that DuckDB has renamed. It would be NULL if the files differ.
-func (p *planner) checkUniqueNames(columns []*pb.Column) error {
+func (p *planner) checkUniqueNames(columns []*workpb.Column) error {
 	for _, c := range columns {
 		if p.plan.GetMixed() && format.Find(p.sniffed.Columns, c.GetName()) == nil {
 			return processor.Fatal("%s: its column %q needs a unique name, because the files differ", p.sniffed.Shapes[0].Path, c.GetName())
@@ -136,12 +138,12 @@ func (b *builder) noteLosses(result pb.Format) {
 		})
 		for _, name := range kept {
 			if lost := lossOf(in.sniffed.Shapes, name, b.spec.GetTimeZone()); lost != "" {
-				in.source.Note(api.ChangeNote(name, lost))
+				in.source.Note(protocol.ChangeNote(name, lost))
 			}
 		}
 		holdsMetadata := result == pb.Format_FORMAT_PARQUET || result == pb.Format_FORMAT_ARROW
 		if keys := metadataOf(in.sniffed.Shapes, kept); holdsMetadata && len(kept) > 0 && keys != "" {
-			in.source.Note(api.MetadataNotePrefix + keys)
+			in.source.Note(protocol.MetadataNotePrefix + keys)
 		}
 	}
 }
@@ -194,7 +196,7 @@ func (p *planner) readJSON(ctx context.Context) error {
 		samples[i] = s.Text
 	}
 	columns, err := reader.DetectJSON(p.plan.GetDocuments(), samples...)
-	if err != nil && api.MaxBadOf(p.spec).None() && !p.spec.GetSource().GetIgnoreErrors() {
+	if err != nil && jobspec.MaxBadOf(p.spec).None() && !p.spec.GetSource().GetIgnoreErrors() {
 		return processor.Fatal("%s begins with no valid record: %v (--format lines reads it as text)", p.nameOf(starts[0].fragment), err)
 	}
 	p.adopt(columns)
@@ -206,17 +208,17 @@ func (p *planner) readJSON(ctx context.Context) error {
 
 // adopt makes detected columns those of the plan.
 func (p *planner) adopt(columns []reader.Column) {
-	p.plan.Columns, p.detected = guessedColumns(columns), map[*pb.Column]*reader.Column{}
+	p.plan.Columns, p.detected = guessedColumns(columns), map[*workpb.Column]*reader.Column{}
 	for i, c := range p.plan.Columns {
 		p.detected[c] = &columns[i]
 	}
 }
 
 // guessedColumns converts the columns that the reader has detected.
-func guessedColumns(columns []reader.Column) []*pb.Column {
-	list := make([]*pb.Column, len(columns))
+func guessedColumns(columns []reader.Column) []*workpb.Column {
+	list := make([]*workpb.Column, len(columns))
 	for i, c := range columns {
-		list[i] = &pb.Column{Name: c.Name, Type: c.Type, Guessed: true, Empty: c.Empty, Whole: c.Source == reader.Record, Versions: c.Versions, OrderGuessed: c.OrderGuessed}
+		list[i] = &workpb.Column{Name: c.Name, Type: c.Type, Guessed: true, Empty: c.Empty, Whole: c.Source == reader.Record, Versions: c.Versions, OrderGuessed: c.OrderGuessed}
 		if c.Source == reader.Field && c.Key != c.Name {
 			list[i].Member = &c.Key
 		}
@@ -232,7 +234,7 @@ func guessedColumns(columns []reader.Column) []*pb.Column {
 func (p *planner) retype(ctx context.Context) error {
 	if p.before.GetFormat() == p.plan.GetFormat() {
 		for _, c := range p.plan.Columns {
-			i := slices.IndexFunc(p.before.GetColumns(), func(had *pb.Column) bool { return had.GetName() == c.GetName() })
+			i := slices.IndexFunc(p.before.GetColumns(), func(had *workpb.Column) bool { return had.GetName() == c.GetName() })
 			if i >= 0 && c.GetType() != "" {
 				had := p.before.GetColumns()[i]
 				c.Type, c.TimeFormat, c.OrderGuessed = had.GetType(), had.TimeFormat, had.GetOrderGuessed()
@@ -242,13 +244,13 @@ func (p *planner) retype(ctx context.Context) error {
 	declared, err := p.declaring(ctx, "source.types", p.spec.GetSource().GetTypes())
 	isText := p.plan.GetFormat() == pb.Format_FORMAT_CSV || p.plan.GetFormat() == pb.Format_FORMAT_JSON
 	for _, c := range declared {
-		i := slices.IndexFunc(p.plan.Columns, func(known *pb.Column) bool { return sqlname.Equal(known.GetName(), c.GetName()) })
+		i := slices.IndexFunc(p.plan.Columns, func(known *workpb.Column) bool { return sqlname.Equal(known.GetName(), c.GetName()) })
 		switch {
 		case p.fromFolders(c.GetName()):
 			err = cmp.Or(err, p.declareFolder(ctx, c))
 		case !isText && (i >= 0 || p.defaults.GetTypes() != p.spec.GetSource().GetTypes()):
 			return processor.Fatal("source.types is for CSV, JSON and the columns of folders, and %s is not one of these: the input is %s",
-				c.GetName(), api.ShortName(p.plan.GetFormat()))
+				c.GetName(), jobspec.ShortName(p.plan.GetFormat()))
 		case i >= 0:
 			p.declare(p.plan.Columns[i], c.GetType())
 		case p.defaults.GetTypes() == p.spec.GetSource().GetTypes(): // the column may be another table's
@@ -267,7 +269,7 @@ func (p *planner) keepText() error {
 		return nil
 	}
 	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON {
-		return processor.Fatal("--all-text is for CSV and JSON, and the input is %s: use COLUMNS(*)::VARCHAR in the query", api.ShortName(f))
+		return processor.Fatal("--all-text is for CSV and JSON, and the input is %s: use COLUMNS(*)::VARCHAR in the query", jobspec.ShortName(f))
 	}
 	for _, c := range p.plan.GetColumns() {
 		if c.GetGuessed() {
@@ -279,7 +281,7 @@ func (p *planner) keepText() error {
 
 // declare gives a detected column the job's type. Times keep the format that the sample showed, or
 // else have the job's.
-func (p *planner) declare(c *pb.Column, typ string) {
+func (p *planner) declare(c *workpb.Column, typ string) {
 	isTime := func(typ string) bool { return typ == "DATE" || strings.HasPrefix(typ, "TIMESTAMP") }
 	switch csv := p.spec.GetSource().GetCsv(); {
 	case isTime(typ) && (isTime(c.GetType()) || c.TimeFormat != nil):

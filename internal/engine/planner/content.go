@@ -5,11 +5,13 @@ import (
 	"regexp"
 	"slices"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // In the format files, the column content leaves the plan if the source's only reader doesn't use it.
@@ -19,13 +21,13 @@ func (b *builder) mayDropContent() bool {
 	return b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_FILES && b.graph.source.readers == 1
 }
 
-func withoutContent(columns []*pb.Column) []*pb.Column {
-	return slices.DeleteFunc(slices.Clone(columns), func(c *pb.Column) bool { return c.GetName() == source.Content })
+func withoutContent(columns []*workpb.Column) []*workpb.Column {
+	return slices.DeleteFunc(slices.Clone(columns), func(c *workpb.Column) bool { return c.GetName() == source.Content })
 }
 
 // listed returns the columns path and size of the format files; nil for other formats.
 // A condition on them leaves files out.
-func (p *planner) listed() []*pb.Column {
+func (p *planner) listed() []*workpb.Column {
 	if p.plan.GetFormat() != pb.Format_FORMAT_FILES {
 		return nil
 	}
@@ -47,8 +49,8 @@ func (b *builder) dropUnusedContent(s *pb.Stage) {
 		return
 	}
 	b.plan.Columns, b.columns, b.flow.columns = withoutContent(b.plan.GetColumns()), withoutContent(b.columns), withoutContent(b.flow.columns)
-	if path, _, ok := api.SplitPython(s.GetPython()); ok {
-		b.source.Note(api.SkipNotePrefix + "the column content, because " + path + " doesn't have that word")
+	if path, _, ok := jobspec.SplitPython(s.GetPython()); ok {
+		b.source.Note(protocol.SkipNotePrefix + "the column content, because " + path + " doesn't have that word")
 	}
 }
 

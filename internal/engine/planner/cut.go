@@ -6,36 +6,37 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // cut returns the cut that the job's batching asks for.
-func (b *builder) cut() *pb.Cut {
+func (b *builder) cut() *workpb.Cut {
 	batching := b.spec.GetBatch()
-	cut := &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE, MaxFiles: batching.GetFiles()}
+	cut := &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE, MaxFiles: batching.GetFiles()}
 	switch {
 	case batching.GetBatches() > 0:
-		cut.Rule, cut.Size = pb.CutRule_CUT_RULE_BATCHES, int64(batching.GetBatches())
+		cut.Rule, cut.Size = workpb.CutRule_CUT_RULE_BATCHES, int64(batching.GetBatches())
 	case batching.GetRecords() > 0:
-		cut.Rule, cut.Size = pb.CutRule_CUT_RULE_RECORDS, int64(batching.GetRecords())
+		cut.Rule, cut.Size = workpb.CutRule_CUT_RULE_RECORDS, int64(batching.GetRecords())
 	case batching.GetBytes() > 0:
-		cut.Rule, cut.Size = pb.CutRule_CUT_RULE_BYTES, batching.GetBytes()
+		cut.Rule, cut.Size = workpb.CutRule_CUT_RULE_BYTES, batching.GetBytes()
 	}
 	return cut
 }
 
 // settleCut gives whole files to code that sees batch boundaries, unless the job sets a batch size. It
 // explains a cut that the job has not asked for.
-func (b *builder) settleCut(stage *pb.StagePlan) {
+func (b *builder) settleCut(stage *workpb.StagePlan) {
 	cut, fragments, reason := stage.GetCut(), b.plan.GetFragments(), ""
 	cut.Seen = b.bounds != boundsHidden
 	switch ofFiles := len(fragments) == 0 || fragments[0].GetPath() != ""; {
 	case b.spec.GetSink().GetFiles().GetName() != "":
 		cut.WholeFiles, cut.MaxFiles = true, 1
 		reason = "one file per batch, because outputs are named after inputs"
-	case b.bounds == boundsMatter && cut.GetRule() == pb.CutRule_CUT_RULE_LATE && ofFiles:
+	case b.bounds == boundsMatter && cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && ofFiles:
 		cut.WholeFiles, cut.MaxFiles = true, cmp.Or(cut.GetMaxFiles(), 1)
 		reason = "whole files, because the stage's result depends on batch boundaries"
-	case cut.GetSize() > 1 && !slices.ContainsFunc(fragments, func(f *pb.Fragment) bool { return !f.GetWhole() }):
+	case cut.GetSize() > 1 && !slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return !f.GetWhole() }):
 		reason = "files like these are read whole, so there may be fewer batches"
 	}
 	if calls := stage.GetCalls(); calls != nil && b.keepsBatchesWhole() {
@@ -60,7 +61,7 @@ func (b *builder) isSmall() bool {
 }
 
 // total returns the size of a source's files, in bytes.
-func total(fragments []*pb.Fragment) (bytes int64) {
+func total(fragments []*workpb.Fragment) (bytes int64) {
 	for _, f := range fragments {
 		bytes += f.GetSizeBytes()
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A stream's DISTINCT divides the steps of the first stage. The steps before it give each row its key and its
@@ -23,7 +24,7 @@ type deduplicated struct {
 }
 
 // keyColumns returns the columns of the key and of its window.
-func (d *deduplicated) keyColumns() []*pb.Column { return d.Columns[len(d.Columns)-2:] }
+func (d *deduplicated) keyColumns() []*workpb.Column { return d.Columns[len(d.Columns)-2:] }
 
 // addDistinct adds a stream's query if it is a DISTINCT over records.
 func (b *builder) addDistinct(ctx context.Context, s *pb.Stage, d *derive.Derivation) (added bool, _ error) {
@@ -37,7 +38,7 @@ func (b *builder) addDistinct(ctx context.Context, s *pb.Stage, d *derive.Deriva
 		return false, processor.Fatal("stage %s: a stream can have only one DISTINCT: move this one to a second job", b.name)
 	}
 	b.unite()
-	stage := b.addSQL(&pb.SqlStep{Query: distinct.Keyed, Columns: d.BatchColumns, Result: distinct.Columns}, records(distinct.Columns))
+	stage := b.addSQL(&workpb.SqlStep{Query: distinct.Keyed, Columns: d.BatchColumns, Result: distinct.Columns}, records(distinct.Columns))
 	b.distinct = &deduplicated{Distinct: distinct, keyed: len(stage.GetSteps())}
 	if w := distinct.Window; w != nil {
 		added := distinct.Columns[len(d.ResultColumns):]
@@ -65,7 +66,7 @@ func (b *builder) checkAfterDistinct(w *derive.Window) error {
 	case len(b.open().GetSteps()) > b.distinct.before+1:
 		return processor.Fatal("stage %s: in a stream, a query with a window must directly follow the DISTINCT: move the stages between them before it", b.name)
 	case b.distinct.Lingers > 0:
-		if own.Time != w.Time || w.Kind != pb.WindowKind_WINDOW_KIND_UNSPECIFIED {
+		if own.Time != w.Time || w.Kind != workpb.WindowKind_WINDOW_KIND_UNSPECIFIED {
 			return processor.Fatal("stage %s: after a DISTINCT with ORDER BY, group by a time_bucket of the same time, or leave out ORDER BY", b.name)
 		}
 	case own != nil && (own.Of != w.Of || own.In != w.In):
@@ -87,12 +88,12 @@ func (b *builder) addGroupTime(w *derive.Window) {
 }
 
 // divideAtDistinct gives the steps after the stream's DISTINCT to the keeper.
-func (b *builder) divideAtDistinct(stage *pb.StagePlan, step *pb.StreamStep) {
+func (b *builder) divideAtDistinct(stage *workpb.StagePlan, step *workpb.StreamStep) {
 	if b.distinct == nil {
 		return
 	}
 	steps := slices.Concat(step.GetRows(), step.GetPartial())
-	step.Rows, step.Distinct, step.Partial = steps[:b.distinct.before], &pb.Distinct{Rows: steps[b.distinct.before:]}, nil
+	step.Rows, step.Distinct, step.Partial = steps[:b.distinct.before], &workpb.Distinct{Rows: steps[b.distinct.before:]}, nil
 	if b.groups == nil {
 		step.Kept, step.Window, step.Changes = b.distinct.keyColumns(), b.window, true
 		stage.Reason = "the first row of each key is emitted as it comes"

@@ -6,10 +6,11 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // mostTypeNotes limits the notes about the types of single columns.
@@ -17,11 +18,13 @@ const mostTypeNotes = 3
 
 // noteGuess tells the user about a doubtful guess, and about the flag that settles it.
 func (p *planner) noteGuess(guess, advice string) {
-	p.source.Note(api.GuessNotePrefix + guess + " (" + advice + ")")
+	p.source.Note(protocol.GuessNotePrefix + guess + " (" + advice + ")")
 }
 
 // flag returns a format flag for the files that the planner describes.
-func (p *planner) flag(name, value string) string { return api.FormatFlag(p.flagTable(), name, value) }
+func (p *planner) flag(name, value string) string {
+	return protocol.FormatFlag(p.flagTable(), name, value)
+}
 
 // flagTable returns the table that a format flag must name; "" if a plain flag will do.
 func (p *planner) flagTable() string {
@@ -32,8 +35,8 @@ func (p *planner) flagTable() string {
 }
 
 // typeFlag returns the flag that declares a column's type.
-func (p *planner) typeFlag(c *pb.Column, typ string) string {
-	return p.flag("types", api.SQLName(c.GetName())+" "+typ)
+func (p *planner) typeFlag(c *workpb.Column, typ string) string {
+	return p.flag("types", jobspec.SQLName(c.GetName())+" "+typ)
 }
 
 // noteDialect notes a doubtful delimiter, or else a doubtful header: the header depends on the delimiter.
@@ -90,27 +93,27 @@ func (p *planner) noteColumns() {
 
 // noteOrder notes a guessed order of day and month, with a date of the column. It returns false if
 // there is no doubt. Dates with dots begin with the day wherever they are usual.
-func (p *planner) noteOrder(c *pb.Column, date string) bool {
+func (p *planner) noteOrder(c *workpb.Column, date string) bool {
 	own, other := c.GetTimeFormat(), reader.OtherOrder(c.GetTimeFormat())
 	same := p.seen && p.spec.GetFollow() == nil && reader.ISODate(date, own) == reader.ISODate(date, other)
 	if !c.GetOrderGuessed() || same || strings.HasPrefix(own, "%d.") {
 		return false
 	}
-	p.noteGuess("the order of day and month: "+readAs(c, date), p.flag(api.TimeFormatFlag(other), other)+" changes it")
+	p.noteGuess("the order of day and month: "+readAs(c, date), p.flag(protocol.TimeFormatFlag(other), other)+" changes it")
 	return true
 }
 
 // noteCentury notes that a column's years have two digits. It returns false if they have four.
-func (p *planner) noteCentury(c *pb.Column, date string) bool {
+func (p *planner) noteCentury(c *workpb.Column, date string) bool {
 	own := c.GetTimeFormat()
 	if !strings.Contains(own, "%y") {
 		return false
 	}
-	p.noteGuess("the century: "+readAs(c, date), p.typeFlag(c, "VARCHAR")+" keeps the text; "+p.flag(api.TimeFormatFlag(own), own)+" confirms it")
+	p.noteGuess("the century: "+readAs(c, date), p.typeFlag(c, "VARCHAR")+" keeps the text; "+p.flag(protocol.TimeFormatFlag(own), own)+" confirms it")
 	return true
 }
 
 // readAs says how a column reads a date.
-func readAs(c *pb.Column, date string) string {
-	return fmt.Sprintf("%.60q in the column %s is %s", date, api.SQLName(c.GetName()), reader.ISODate(date, c.GetTimeFormat()))
+func readAs(c *workpb.Column, date string) string {
+	return fmt.Sprintf("%.60q in the column %s is %s", date, jobspec.SQLName(c.GetName()), reader.ISODate(date, c.GetTimeFormat()))
 }

@@ -7,9 +7,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // guessesAt returns the notes about guesses at files, and their columns' types with time formats.
@@ -22,13 +23,13 @@ func guessesAt(t *testing.T, options string, files []string) (notes, types strin
 		}
 		writeFile(t, fmt.Sprint(i, extension), text)
 	}
-	spec, err := api.ParseJob([]byte("source: {files: ['*'], "+options+"}\nstages: [{sql: FROM input}]\n"), "job.yaml")
+	spec, err := jobspec.ParseJob([]byte("source: {files: ['*'], "+options+"}\nstages: [{sql: FROM input}]\n"), "job.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}
-	p := newPlanner(&pb.JobContext{Spec: spec}, Deps{})
+	p := newPlanner(&workpb.JobContext{Spec: spec}, Deps{})
 	defer p.close()
-	p.source = source.Options{Note: func(note string) { notes += strings.TrimPrefix(note, api.GuessNotePrefix) + "\n" }}
+	p.source = source.Options{Note: func(note string) { notes += strings.TrimPrefix(note, protocol.GuessNotePrefix) + "\n" }}
 	if err := p.readSource(t.Context()); err != nil {
 		t.Fatal(err)
 	}

@@ -10,12 +10,13 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // explainRefusal adds to the error of a query over text what detection has found: why a column is
@@ -79,14 +80,14 @@ func (p *planner) explainHeader(s fileStart) string {
 	case csv.GetSkip() > given.GetSkip():
 		return fmt.Sprintf("The header of %s was found after %s. If it is elsewhere, use --csv-skip.", name, plural(int64(csv.GetSkip()), "line"))
 	}
-	if _, bad := p.decode([]fileStart{s}, &pb.Column{Name: "filename"}); bad.reason != nil {
+	if _, bad := p.decode([]fileStart{s}, &workpb.Column{Name: "filename"}); bad.reason != nil {
 		return fmt.Sprintf("The header doesn't fit %s: %v. If the header is further down, use --csv-skip.", bad.place, bad.reason)
 	}
 	return ""
 }
 
 // explainTableText is explainText for the planner of a table, whose uploads are closed by now.
-func (p *planner) explainTableText(ctx context.Context, t *pb.Table, query string) string {
+func (p *planner) explainTableText(ctx context.Context, t *workpb.Table, query string) string {
 	p.source.Uploads = p.deps.Uploads.Table(t)
 	defer p.source.Uploads.Close()
 	return p.explainText(ctx, query)
@@ -110,8 +111,8 @@ func (p *planner) explainText(ctx context.Context, query string) string {
 }
 
 // whyNot says why a column of text doesn't have a type; "" if few of its values would fit that.
-func (p *planner) whyNot(c *pb.Column, starts []fileStart, typ, noun string) string {
-	values, bad := p.decode(starts, &pb.Column{Name: c.GetName(), Type: typ})
+func (p *planner) whyNot(c *workpb.Column, starts []fileStart, typ, noun string) string {
+	values, bad := p.decode(starts, &workpb.Column{Name: c.GetName(), Type: typ})
 	isCSV, flags, explained := p.plan.GetFormat() == pb.Format_FORMAT_CSV, "", 0
 	if isCSV {
 		flags, explained = format.CSVAdvice(p.flagTable(), bad.misfits...)
@@ -125,7 +126,7 @@ func (p *planner) whyNot(c *pb.Column, starts []fileStart, typ, noun string) str
 	case values+explained == 0 || values+explained < others:
 		return ""
 	case len(bad.misfits) > 0:
-		advice := fmt.Sprintf("TRY_CAST(%s AS %s) makes NULL of such values", api.SQLName(c.GetName()), typ)
+		advice := fmt.Sprintf("TRY_CAST(%s AS %s) makes NULL of such values", jobspec.SQLName(c.GetName()), typ)
 		switch {
 		case others == 0:
 			advice = "use " + flags
@@ -159,10 +160,10 @@ type flaws struct {
 
 // decode reads a column from the starts of files. It returns the number of its values, without
 // NULLs, and the flaws.
-func (p *planner) decode(starts []fileStart, column *pb.Column) (values int, bad flaws) {
+func (p *planner) decode(starts []fileStart, column *workpb.Column) (values int, bad flaws) {
 	in := p.reader().Input(nil)
 	dialect, err := format.DialectOf(in)
-	decoder, failed := format.Request{Columns: []*pb.Column{column}}.Decoder(in)
+	decoder, failed := format.Request{Columns: []*workpb.Column{column}}.Decoder(in)
 	if err != nil || failed != nil || in.Documents {
 		return 0, bad
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/roots"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func harmlessParquet(t *testing.T) []byte {
@@ -59,7 +60,7 @@ func TestPlanningReadsNoTableOutsideTheRoots(t *testing.T) {
 			}
 			return sql.OpenPlanner()
 		}
-		plan, err := Plan(t.Context(), &pb.JobContext{Spec: &pb.JobSpec{
+		plan, err := Plan(t.Context(), &workpb.JobContext{Spec: &pb.JobSpec{
 			Source: &pb.Source{Records: []string{"x"}}, Tables: map[string]string{"t": root + name},
 			Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "SELECT t.* FROM input, t"}}},
 		}}, Deps{Roots: r, Queries: afterTheCheck})

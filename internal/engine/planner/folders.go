@@ -7,7 +7,6 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -16,7 +15,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // hasPathColumns reports whether the files' paths may give columns, which only a query adds.
@@ -25,13 +26,13 @@ func (p *planner) hasPathColumns() bool {
 }
 
 // placeOf returns a part that has only a file's values of filename and of the folders' columns.
-func placeOf(src *pb.Source, f *pb.Fragment) processor.Part {
+func placeOf(src *pb.Source, f *workpb.Fragment) processor.Part {
 	return processor.Part{Given: f.GetName(), Folders: source.Folders(src, f)}
 }
 
 // folderKeys returns the sorted column names in paths such as country=AT/year=2026/x.csv. As in
 // DuckDB, there are none unless all files have the same.
-func folderKeys(src *pb.Source, fragments []*pb.Fragment) (common []string) {
+func folderKeys(src *pb.Source, fragments []*workpb.Fragment) (common []string) {
 	for i, f := range fragments {
 		var keys []string
 		for key := range format.FolderValues(source.Folders(src, f)) {
@@ -56,7 +57,7 @@ func (p *planner) folderType(ctx context.Context, name string) string {
 		return "VARCHAR"
 	}
 	if typ := p.recorded(func(s *source.Shape) string { return s.Folders[name] }); typ != "" && derive.IsTypeName(typ) {
-		columns, err := p.queries.Describe(ctx, duckdb.SelectNulls([]*pb.Column{{Name: name, Type: typ}}))
+		columns, err := p.queries.Describe(ctx, duckdb.SelectNulls([]*workpb.Column{{Name: name, Type: typ}}))
 		// Other programs keep the record when they write the rows into other folders.
 		if err == nil && len(columns) == 1 && p.queries.CheckTexts(ctx, columns[0], p.folderValues(name)) == nil {
 			return columns[0].GetType()
@@ -76,7 +77,7 @@ func (p *planner) folderValues(name string) (values []string) {
 }
 
 // declareFolder gives a folder's column the job's type, if all its values fit that.
-func (p *planner) declareFolder(ctx context.Context, c *pb.Column) error {
+func (p *planner) declareFolder(ctx context.Context, c *workpb.Column) error {
 	if err := p.queries.CheckTexts(ctx, c, p.folderValues(c.GetName())); err != nil {
 		return processor.Fatal("source.types: in the names of folders, %s", strings.TrimPrefix(err.Error(), "Invalid Input Error: "))
 	}
@@ -104,7 +105,7 @@ func (p *planner) addFilename() error {
 	if format.Find(p.columns, "filename") != nil {
 		return processor.Fatal("the option filename adds a column filename, but the files have one: leave the option out")
 	}
-	p.columns = append(p.columns, &pb.Column{Name: "filename", Type: "VARCHAR"})
+	p.columns = append(p.columns, &workpb.Column{Name: "filename", Type: "VARCHAR"})
 	return nil
 }
 
@@ -112,17 +113,17 @@ func (p *planner) addFilename() error {
 // takes its place.
 func (p *planner) addFolders(ctx context.Context) {
 	for _, name := range folderKeys(p.spec.GetSource(), p.allFiles()) {
-		folder := &pb.Column{Name: name, Type: p.folderType(ctx, name)}
-		switch at := slices.IndexFunc(p.columns, func(c *pb.Column) bool { return sqlname.Equal(c.GetName(), name) }); {
+		folder := &workpb.Column{Name: name, Type: p.folderType(ctx, name)}
+		switch at := slices.IndexFunc(p.columns, func(c *workpb.Column) bool { return sqlname.Equal(c.GetName(), name) }); {
 		case p.keepsOwn(name):
-			p.source.Note(fmt.Sprintf("%sthe folder names %s=…, because the files have that column (--hive-partitioning takes the folders' values)", api.SkipNotePrefix, name))
+			p.source.Note(fmt.Sprintf("%sthe folder names %s=…, because the files have that column (--hive-partitioning takes the folders' values)", protocol.SkipNotePrefix, name))
 			continue
 		case at < 0:
 			p.columns = append(p.columns, folder)
 		case at >= len(p.plan.Columns): // another folder has the name in another case
 			continue
 		default:
-			p.columns[at], p.plan.Columns[at] = folder, &pb.Column{Name: name + " (in the file)", Type: "VARCHAR"}
+			p.columns[at], p.plan.Columns[at] = folder, &workpb.Column{Name: name + " (in the file)", Type: "VARCHAR"}
 		}
 		p.folders = append(p.folders, folder)
 	}
@@ -160,7 +161,7 @@ func leftOutNote(left, all int) string {
 
 // filterFiles divides files by a condition on their names and on the columns of their folders. If the condition
 // fails on a value, all are kept.
-func (p *planner) filterFiles(ctx context.Context, fragments []*pb.Fragment, folders []*pb.Column, condition string, now int64) (kept, others []*pb.Fragment) {
+func (p *planner) filterFiles(ctx context.Context, fragments []*workpb.Fragment, folders []*workpb.Column, condition string, now int64) (kept, others []*workpb.Fragment) {
 	rows := make([]string, len(fragments))
 	const index = `"file/index"` // no folder has a slash in its name
 	columns, names := folders, []string{index}

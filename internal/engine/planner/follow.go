@@ -11,7 +11,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -22,6 +21,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // StreamNotePrefix starts a note about a query that behaves differently in a stream.
@@ -32,9 +34,9 @@ const checkpoints = 1 << 40
 
 // timeColumns returns the last two columns of a windowed query's rows: the record's time, and its window's
 // start. Their names differ from those of the other columns.
-func timeColumns(others []*pb.Column) (time, window *pb.Column) {
+func timeColumns(others []*workpb.Column) (time, window *workpb.Column) {
 	names := reader.Distinct(append(format.NamesOf(others), "__time", "__window"))[len(others):]
-	return &pb.Column{Name: names[0], Type: "BIGINT"}, &pb.Column{Name: names[1], Type: "BIGINT"}
+	return &workpb.Column{Name: names[0], Type: "BIGINT"}, &workpb.Column{Name: names[1], Type: "BIGINT"}
 }
 
 // follow plans a stream. It plans a job over the first records, and puts its steps into one StreamStep.
@@ -79,7 +81,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		return processor.Fatal("only JSON with one record per line can be followed: pipe it through jq -c")
 	}
 	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON {
-		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s", api.ShortName(f))
+		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s", jobspec.ShortName(f))
 	}
 	b, err := p.build(ctx)
 	if err != nil {
@@ -95,28 +97,28 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if !start.Since.IsZero() {
 		stage.Steps[0].GetStream().Since = new(start.Since.UnixMicro())
 	}
-	p.plan.Stages = []*pb.StagePlan{stage}
+	p.plan.Stages = []*workpb.StagePlan{stage}
 	p.plan.ResultColumns, p.plan.ResultFormat = b.flow.columns, resultFormat
-	p.plan.Fragments = []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: checkpoints, Records: -1}}
+	p.plan.Fragments = []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: checkpoints, Records: -1}}
 	return nil
 }
 
 // needsWholeFiles applies the rule of settleCut to a stream, if its source is files that end.
 func (b *builder) needsWholeFiles(of *pb.Source) bool {
 	finite := b.spec.GetFollow().GetUntil() != "" && len(of.GetFiles()) > 0 && of.GetKafka() == nil
-	return finite && b.bounds == boundsMatter && b.cut().GetRule() == pb.CutRule_CUT_RULE_LATE
+	return finite && b.bounds == boundsMatter && b.cut().GetRule() == workpb.CutRule_CUT_RULE_LATE
 }
 
 // noteUnfollowed counts the existing files that a stream skips. It skips the same files as any job, and
 // also compressed files, which only a finite input can have.
 func (p *planner) noteUnfollowed(ctx context.Context, of *pb.Source) {
 	files, _ := source.ListNames(ctx, of, p.source) // a pattern may match nothing yet
-	files = slices.DeleteFunc(files, func(f *pb.Fragment) bool {
-		compression, _ := api.CompressionOf(f.GetPath())
+	files = slices.DeleteFunc(files, func(f *workpb.Fragment) bool {
+		compression, _ := jobspec.CompressionOf(f.GetPath())
 		return compression == pb.Compression_COMPRESSION_UNSPECIFIED
 	})
 	if finite := p.spec.GetFollow().GetUntil() != "" || of.GetKafka() != nil; len(files) > 0 && !finite {
-		p.source.Note(fmt.Sprintf("%s%s, such as %s: only --until now reads them", api.SkipNotePrefix, plural(int64(len(files)), "compressed file"), files[0].GetName()))
+		p.source.Note(fmt.Sprintf("%s%s, such as %s: only --until now reads them", protocol.SkipNotePrefix, plural(int64(len(files)), "compressed file"), files[0].GetName()))
 	}
 }
 
@@ -148,13 +150,13 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 func lastOf[T any](list []T) T { return list[len(list)-1] }
 
 // streamStage returns the one stage that has the steps of all stages.
-func (b *builder) streamStage() *pb.StagePlan {
+func (b *builder) streamStage() *workpb.StagePlan {
 	first, rest := b.stages[0], b.stages[1:]
-	step := &pb.StreamStep{Rows: first.GetSteps()}
-	stage := &pb.StagePlan{
-		Name: first.GetName(), Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_BYTES,
-		Cut:    &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
-		Steps:  []*pb.Step{{Processor: &pb.Step_Stream{Stream: step}}},
+	step := &workpb.StreamStep{Rows: first.GetSteps()}
+	stage := &workpb.StagePlan{
+		Name: first.GetName(), Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
+		Cut:    &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
+		Steps:  []*workpb.Step{{Processor: &workpb.Step_Stream{Stream: step}}},
 		Reason: "records are processed as they come",
 	}
 	if len(rest) > 0 {
@@ -185,13 +187,13 @@ func (b *builder) streamStage() *pb.StagePlan {
 // followed is a builder's state for a stream's query.
 type followed struct {
 	groups *derive.Groups
-	window *pb.Window
-	timed  int          // how many steps of the first stage make rows
-	kept   []*pb.Column // the columns of the stream's state
-	beside []*pb.Column // the virtual columns that the query reads
+	window *workpb.Window
+	timed  int              // how many steps of the first stage make rows
+	kept   []*workpb.Column // the columns of the stream's state
+	beside []*workpb.Column // the virtual columns that the query reads
 
-	distinct *deduplicated // nil without a DISTINCT
-	clocked  []*pb.SqlStep // the steps that read the clock, after the last stage with state
+	distinct *deduplicated     // nil without a DISTINCT
+	clocked  []*workpb.SqlStep // the steps that read the clock, after the last stage with state
 }
 
 // stopClocks leaves the steps so far at the time of planning, because a replay must build the same state.
@@ -240,7 +242,7 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 	if w == nil {
 		return b.addState(d)
 	}
-	if w.Kind == pb.WindowKind_WINDOW_KIND_SESSION && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
+	if w.Kind == workpb.WindowKind_WINDOW_KIND_SESSION && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
 		return processor.Fatal("sessions can still merge while they are open, and a stream retracts no rows: leave out --results changes")
 	}
 	b.addGroupTime(w)
@@ -293,7 +295,7 @@ func (b *builder) addState(d *derive.Derivation) error {
 }
 
 // rows converts the source to records, with the virtual columns that a query reads.
-func (b *builder) rows(ctx context.Context, read []*pb.Column) error {
+func (b *builder) rows(ctx context.Context, read []*workpb.Column) error {
 	for _, c := range b.virtual() {
 		if format.Find(read, c.GetName()) != nil && format.Find(b.columns, c.GetName()) == nil {
 			b.beside = append(b.beside, c)
@@ -316,7 +318,7 @@ func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Der
 		query = d.Partial
 	}
 	dropped, err := derive.Droppable(ctx, b.queries, query, b.inputTable(d.BatchColumns))
-	unread := func(c *pb.Column) bool { return slices.Contains(dropped, c.GetName()) }
+	unread := func(c *workpb.Column) bool { return slices.Contains(dropped, c.GetName()) }
 	narrow := *d // d may be shared
 	narrow.BatchColumns = slices.DeleteFunc(slices.Clone(d.BatchColumns), unread)
 	b.flow.columns = slices.DeleteFunc(slices.Clone(b.flow.columns), unread)
@@ -325,7 +327,7 @@ func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Der
 
 // addTime adds the timeColumns to the rows.
 func (b *builder) addTime(w *derive.Window) {
-	b.window = &pb.Window{Start: w.Start, Of: w.Of, Kind: w.Kind}
+	b.window = &workpb.Window{Start: w.Start, Of: w.Of, Kind: w.Kind}
 	if w.ReadsClock {
 		b.window.NowUnixMicros = b.clock()
 	}
@@ -338,5 +340,5 @@ func (b *builder) addTime(w *derive.Window) {
 		b.setTraits(steps[n-1].GetSql())
 		return
 	}
-	b.addSQL(&pb.SqlStep{Query: query, Columns: b.flow.columns, Result: timed}, b.flow)
+	b.addSQL(&workpb.SqlStep{Query: query, Columns: b.flow.columns, Result: timed}, b.flow)
 }

@@ -3,9 +3,9 @@ package planner
 import (
 	"testing"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func functions(t *testing.T) *function.Registry {
@@ -36,15 +36,15 @@ func TestAKeyedFunctionExchangesALargeInputOnACluster(t *testing.T) {
 		{"source: {range: {to: 100}}", 8, false},
 		{"source: {range: {to: 100}}\nbatch: {partitions: 2}", 0, true},
 	} {
-		spec, err := api.ParseJob([]byte(c.job+"\nstages: [{function: words}]"), "job.yaml")
+		spec, err := jobspec.ParseJob([]byte(c.job+"\nstages: [{function: words}]"), "job.yaml")
 		if err != nil {
 			t.Fatal(err)
 		}
-		plan, err := Plan(t.Context(), &pb.JobContext{Spec: spec}, Deps{FleetSlots: c.slots, Functions: functions(t)})
+		plan, err := Plan(t.Context(), &workpb.JobContext{Spec: spec}, Deps{FleetSlots: c.slots, Functions: functions(t)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := lastOf(plan.GetStages()).GetInput(); (got == pb.StageInput_STAGE_INPUT_PARTITIONS) != c.exchanges {
+		if got := lastOf(plan.GetStages()).GetInput(); (got == workpb.StageInput_STAGE_INPUT_PARTITIONS) != c.exchanges {
 			t.Errorf("%+v: the last stage has the input %v", c, got)
 		}
 	}

@@ -5,18 +5,19 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // node is the source, a table or a stage in the graph of a job file.
 type node struct {
 	// name is for messages. A stage without a name has its number.
 	name  string
-	stage *pb.Stage // nil for the source and for a table
-	table *pb.Table // nil unless the node is a table of files
+	stage *pb.Stage     // nil for the source and for a table
+	table *workpb.Table // nil unless the node is a table of files
 	// inputs are the nodes that can be the stage's input. The largest one is.
 	inputs []*node
 	// byName means that the query calls its input by name, and not `input`.
@@ -47,13 +48,13 @@ type graph struct {
 	reads  func(query string) ([]string, error) // returns the names of a query's tables
 }
 
-// newGraph resolves the names that a job's stages read. The spec has passed api.Check.
-func newGraph(spec *pb.JobSpec, tables []*pb.Table, reads func(query string) ([]string, error)) (*graph, error) {
-	g := &graph{source: &node{name: api.SourceName}, known: map[string]*node{}, stream: spec.GetFollow() != nil, reads: reads}
+// newGraph resolves the names that a job's stages read. The spec has passed jobspec.Check.
+func newGraph(spec *pb.JobSpec, tables []*workpb.Table, reads func(query string) ([]string, error)) (*graph, error) {
+	g := &graph{source: &node{name: jobspec.SourceName}, known: map[string]*node{}, stream: spec.GetFollow() != nil, reads: reads}
 	for _, t := range tables {
 		g.known[sqlname.Fold(t.GetName())] = &node{name: t.GetName(), table: t}
 	}
-	for _, s := range api.Stages(spec) {
+	for _, s := range jobspec.Stages(spec) {
 		g.names = append(g.names, sqlname.Fold(s.GetName()))
 	}
 	var err error
@@ -109,7 +110,7 @@ func (g *graph) connect(n, previous *node) error {
 		return err
 	}
 	input, reads := previous, sqlname.Fold(n.stage.GetReads())
-	if reads == api.SourceName {
+	if reads == jobspec.SourceName {
 		input = g.source
 	} else if known := g.known[reads]; known != nil && !g.stream {
 		input = known
@@ -137,7 +138,7 @@ func (g *graph) namedBy(n *node) (named []*node, readsInput bool, err error) {
 	for _, table := range tables {
 		name := sqlname.Fold(table)
 		switch known := g.known[name]; {
-		case api.IsInputName(name):
+		case jobspec.IsInputName(name):
 			readsInput = true
 		case slices.Contains(named, known):
 		case known != nil:

@@ -6,10 +6,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestGraphErrors(t *testing.T) {
@@ -60,9 +60,9 @@ func TestTablesAreExchangedOnce(t *testing.T) {
 		if err != nil {
 			t.Fatal(name, err)
 		}
-		keyed := func(stages []*pb.StagePlan) (n int) {
+		keyed := func(stages []*workpb.StagePlan) (n int) {
 			for _, s := range stages {
-				if s.GetOutput() == pb.OutputKind_OUTPUT_KIND_KEYED {
+				if s.GetOutput() == workpb.OutputKind_OUTPUT_KIND_KEYED {
 					n++
 				}
 			}
@@ -79,13 +79,13 @@ func TestTablesAreExchangedOnce(t *testing.T) {
 }
 
 func TestAStageKeepsItsNameBeforeAQuery(t *testing.T) {
-	spec, err := api.ParseJob([]byte(`
+	spec, err := jobspec.ParseJob([]byte(`
 source: {records: [a]}
 stages: [{name: parse, command: cat}, {name: revenue, sql: SELECT count(*) FROM input}]`), "job.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}
-	plan, err := Plan(t.Context(), &pb.JobContext{Spec: spec}, Deps{})
+	plan, err := Plan(t.Context(), &workpb.JobContext{Spec: spec}, Deps{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -8,12 +8,13 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Increment is the part of a source that one job of an incremental run reads.
@@ -21,19 +22,19 @@ type Increment struct {
 	// Table names the table that is the source of a job without an input.
 	Table string
 	// Files replace the source's listing.
-	Files []*pb.Fragment
+	Files []*workpb.Fragment
 	// Folders count for the common folder in the names of output files, beside those of Files.
 	Folders []string
 	// Earlier has only the columns that earlier jobs have found, and their CSV options. A few new files often
 	// show less than all files would: a field may be absent, or all prices may be whole numbers.
-	Earlier *pb.Plan
+	Earlier *workpb.Plan
 	// Guessed gets the value of Earlier for the next job. It may be nil.
-	Guessed func(context.Context, *pb.Plan) error
+	Guessed func(context.Context, *workpb.Plan) error
 }
 
 // fragments returns a copy of the files, for the planner to complete.
-func (n *Increment) fragments() []*pb.Fragment {
-	return proto.CloneOf(&pb.Plan{Fragments: n.Files}).GetFragments()
+func (n *Increment) fragments() []*workpb.Fragment {
+	return proto.CloneOf(&workpb.Plan{Fragments: n.Files}).GetFragments()
 }
 
 // folders returns nil for a nil Increment.
@@ -73,7 +74,7 @@ func (p *planner) inheritColumns() {
 	if p.increment == nil {
 		return
 	}
-	var inherited []*pb.Column
+	var inherited []*workpb.Column
 	for _, earlier := range p.increment.Earlier.GetColumns() {
 		switch c := format.Find(p.plan.GetColumns(), earlier.GetName()); {
 		case !earlier.GetGuessed(): // it is a folder's, or a shape's
@@ -89,13 +90,13 @@ func (p *planner) inheritColumns() {
 	case f == pb.Format_FORMAT_CSV && len(p.detected) == 0:
 		p.plan.Columns = inherited
 	case f == pb.Format_FORMAT_JSON, p.unitesWithEarlier():
-		added := slices.DeleteFunc(p.plan.Columns, func(c *pb.Column) bool { return slices.Contains(inherited, c) })
+		added := slices.DeleteFunc(p.plan.Columns, func(c *workpb.Column) bool { return slices.Contains(inherited, c) })
 		p.plan.Columns = append(inherited, added...)
 	}
 }
 
 // inheritType gives a column a type that also holds the values of earlier jobs.
-func (p *planner) inheritType(c, earlier *pb.Column) {
+func (p *planner) inheritType(c, earlier *workpb.Column) {
 	switch detected := p.detected[c]; {
 	case earlier.GetEmpty():
 	case detected.Empty:
@@ -115,22 +116,22 @@ func (p *planner) inheritType(c, earlier *pb.Column) {
 }
 
 // earlierShape returns the columns that earlier jobs have found in Parquet or Arrow files.
-func (p *planner) earlierShape() (columns []*pb.Column) {
+func (p *planner) earlierShape() (columns []*workpb.Column) {
 	if p.increment == nil {
 		return nil
 	}
 	for _, c := range p.increment.Earlier.GetColumns() {
 		if !c.GetGuessed() && (format.Find(p.plan.GetColumns(), c.GetName()) != nil || !p.fromFolders(c.GetName())) {
-			columns = append(columns, &pb.Column{Name: c.GetName(), Type: c.GetType(), Empty: c.GetEmpty()})
+			columns = append(columns, &workpb.Column{Name: c.GetName(), Type: c.GetType(), Empty: c.GetEmpty()})
 		}
 	}
 	return columns
 }
 
 // inheritShape unites the columns of Parquet or Arrow files with those of earlier jobs, which come first.
-func (p *planner) inheritShape(ctx context.Context, earlier []*pb.Column) error {
+func (p *planner) inheritShape(ctx context.Context, earlier []*workpb.Column) error {
 	own := p.plan.GetColumns()
-	var united []*pb.Column
+	var united []*workpb.Column
 	for _, had := range earlier {
 		typ := had.GetType()
 		switch c := format.Find(own, had.GetName()); {
@@ -138,20 +139,20 @@ func (p *planner) inheritShape(ctx context.Context, earlier []*pb.Column) error 
 		case had.GetEmpty():
 			typ = c.GetType()
 		default:
-			both, err := p.queries.Unite(ctx, [][]*pb.Column{{had}, {c}})
+			both, err := p.queries.Unite(ctx, [][]*workpb.Column{{had}, {c}})
 			if err != nil {
 				return err
 			}
 			typ = both[0].GetType()
 		}
-		united = append(united, &pb.Column{Name: had.GetName(), Type: typ})
+		united = append(united, &workpb.Column{Name: had.GetName(), Type: typ})
 	}
 	for _, c := range own {
 		if format.Find(earlier, c.GetName()) == nil {
 			united = append(united, c)
 		}
 	}
-	if slices.EqualFunc(own, united, func(a, b *pb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() }) {
+	if slices.EqualFunc(own, united, func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() }) {
 		return nil
 	}
 	p.plan.Columns, p.plan.Mixed = united, true
@@ -159,7 +160,7 @@ func (p *planner) inheritShape(ctx context.Context, earlier []*pb.Column) error 
 }
 
 // isUntyped reports whether the job's Parquet or Arrow files have a column only with the type of NULL.
-func (p *planner) isUntyped(c *pb.Column) bool {
+func (p *planner) isUntyped(c *workpb.Column) bool {
 	return format.Find(p.sniffed.Columns, c.GetName()).GetType() == sql.NoType
 }
 
@@ -193,7 +194,7 @@ func (p *planner) reportColumns(ctx context.Context) error {
 	if p.increment == nil {
 		return nil
 	}
-	var guessed []*pb.Column
+	var guessed []*workpb.Column
 	for _, own := range p.columns {
 		ofShape := len(p.sniffed.Shapes) > 0 && slices.Contains(p.plan.GetColumns(), own)
 		if !own.GetGuessed() && !ofShape && !slices.Contains(p.folders, own) {
@@ -211,7 +212,7 @@ func (p *planner) reportColumns(ctx context.Context) error {
 			c.Empty, remedy = isNull && (earlier == nil || earlier.GetEmpty()), "a CAST"
 		}
 		if guessed = append(guessed, c); earlier != nil && earlier.GetType() != c.GetType() {
-			p.source.Note(api.ChangeNote(c.GetName(), fmt.Sprintf("is %.200s now, and was %.200s in earlier runs (%s fixes a type)", c.GetType(), earlier.GetType(), remedy)))
+			p.source.Note(protocol.ChangeNote(c.GetName(), fmt.Sprintf("is %.200s now, and was %.200s in earlier runs (%s fixes a type)", c.GetType(), earlier.GetType(), remedy)))
 		}
 	}
 	if p.increment.Guessed == nil {
@@ -221,5 +222,5 @@ func (p *planner) reportColumns(ctx context.Context) error {
 	if len(p.detected) == 0 { // no file has a line
 		csv = p.increment.Earlier.GetCsv()
 	}
-	return p.increment.Guessed(ctx, &pb.Plan{Columns: guessed, Csv: csv})
+	return p.increment.Guessed(ctx, &workpb.Plan{Columns: guessed, Csv: csv})
 }

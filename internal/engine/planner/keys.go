@@ -3,9 +3,9 @@ package planner
 import (
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A query that needs an earlier stage's output by a key is planned with a copy: a stage that reads the
@@ -21,7 +21,7 @@ func (b *builder) reuseKeys() {
 		b.giveKey(b.writersWith(n))
 		b.shareCopies(n)
 	}
-	var needed []*pb.StagePlan
+	var needed []*workpb.StagePlan
 	for i, stage := range b.stages {
 		if b.copies[stage] == "" || len(b.readersOf(uint32(i+1))) > 0 {
 			needed = append(needed, stage)
@@ -53,7 +53,7 @@ func (b *builder) copiesOf(from uint32) []uint32 {
 
 // replansBetween reports whether the job may be planned again after one stage, and before another ends.
 func (b *builder) replansBetween(from, to uint32) bool {
-	return slices.ContainsFunc(b.stages[from:to], func(s *pb.StagePlan) bool {
+	return slices.ContainsFunc(b.stages[from:to], func(s *workpb.StagePlan) bool {
 		return len(s.GetSteps()) > 0 && s.GetSteps()[0].GetReplan() != nil
 	})
 }
@@ -82,7 +82,7 @@ func (b *builder) giveKey(writers []uint32) {
 	for _, w := range writers {
 		query := lastQuery(b.stages[w-1])
 		query.Query, query.Result = derive.WithPartition(query.GetQuery(), query.GetResult(), key)
-		query.OnlySelects, b.stages[w-1].Output = false, pb.OutputKind_OUTPUT_KIND_KEYED
+		query.OnlySelects, b.stages[w-1].Output = false, workpb.OutputKind_OUTPUT_KIND_KEYED
 	}
 	for _, n := range byKey[key] {
 		b.redirect(n, b.producersOf(n)[0])
@@ -92,7 +92,7 @@ func (b *builder) giveKey(writers []uint32) {
 // mayTakeKey reports whether a stage can sort its outputs by a key that some other readers don't need.
 func (b *builder) mayTakeKey(n uint32, others []uint32) bool {
 	stage := b.stages[n-1]
-	plain := stage.GetOutput() == pb.OutputKind_OUTPUT_KIND_ARROW && stage.GetCombine() == nil && stage.PrefixLimit == nil
+	plain := stage.GetOutput() == workpb.OutputKind_OUTPUT_KIND_ARROW && stage.GetCombine() == nil && stage.PrefixLimit == nil
 	if !plain || stage.GetCalls() != nil || len(lastQuery(stage).GetResult()) == 0 {
 		return false
 	}
@@ -102,11 +102,11 @@ func (b *builder) mayTakeKey(n uint32, others []uint32) bool {
 // isUnordered reports whether the order of a stage's records is that of a hash exchange, which means nothing.
 func (b *builder) isUnordered(n uint32) bool {
 	stage := b.stages[n-1]
-	isOther := func(step *pb.Step) bool { return step.GetSql() == nil }
-	if stage.GetInput() != pb.StageInput_STAGE_INPUT_PARTITIONS || slices.ContainsFunc(stage.GetSteps(), isOther) {
+	isOther := func(step *workpb.Step) bool { return step.GetSql() == nil }
+	if stage.GetInput() != workpb.StageInput_STAGE_INPUT_PARTITIONS || slices.ContainsFunc(stage.GetSteps(), isOther) {
 		return false
 	}
-	return stage.GetReads()[0].GetMode() == pb.ReadMode_READ_MODE_HASH
+	return stage.GetReads()[0].GetMode() == workpb.ReadMode_READ_MODE_HASH
 }
 
 // shareCopies replaces each copy of a stage's output by an earlier one that has its key and its columns.
@@ -121,8 +121,8 @@ func (b *builder) shareCopies(from uint32) {
 }
 
 // covers reports whether one copy of a table can stand for another.
-func (b *builder) covers(one, other *pb.StagePlan) bool {
-	lacks := func(c *pb.Column) bool { return format.Find(lastQuery(one).GetResult(), c.GetName()) == nil }
+func (b *builder) covers(one, other *workpb.StagePlan) bool {
+	lacks := func(c *workpb.Column) bool { return format.Find(lastQuery(one).GetResult(), c.GetName()) == nil }
 	keepsOrder := derive.KeepsOrder(lastQuery(one).GetQuery()) || !derive.KeepsOrder(lastQuery(other).GetQuery())
 	return b.copies[one] == b.copies[other] && keepsOrder && !slices.ContainsFunc(lastQuery(other).GetResult(), lacks)
 }
@@ -140,4 +140,4 @@ func (b *builder) redirect(from, to uint32) {
 }
 
 // lastQuery returns a stage's last step if it is a query, and otherwise nil.
-func lastQuery(stage *pb.StagePlan) *pb.SqlStep { return lastOf(stage.GetSteps()).GetSql() }
+func lastQuery(stage *workpb.StagePlan) *workpb.SqlStep { return lastOf(stage.GetSteps()).GetSql() }

@@ -7,9 +7,10 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // On one machine, partials and their merge are sometimes slower than one query with all threads.
@@ -60,7 +61,7 @@ func (b *builder) whyOneQueryBySize(tables []*derive.Relation) string {
 // needs several batches.
 func (b *builder) mayBeOneBatch() bool {
 	return b.flow.source && len(b.current.GetSteps()) == 0 && b.deps.FleetSlots == 0 && !b.deps.Resumable &&
-		proto.Equal(b.cut(), &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE}) && api.MaxBadOf(b.spec).None()
+		proto.Equal(b.cut(), &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE}) && jobspec.MaxBadOf(b.spec).None()
 }
 
 // trial returns the number of rows that a partial query gives for the first records. It returns 0 if the
@@ -69,13 +70,13 @@ func (b *builder) trial(ctx context.Context, d *derive.Derivation) int64 {
 	if b.deps.Try == nil || !d.MergesRows() || b.isRemoteParquet(b.plan) { // which would be fetched whole
 		return 0
 	}
-	var splits []*pb.Split
+	var splits []*workpb.Split
 	fragments := b.plan.GetFragments()
-	for i, f := range fragments[:min(len(fragments), api.MaxInlineFiles/10)] {
-		splits = append(splits, &pb.Split{Fragment: uint32(i), To: f.GetExtent(), Source: f})
+	for i, f := range fragments[:min(len(fragments), protocol.MaxInlineFiles/10)] {
+		splits = append(splits, &workpb.Split{Fragment: uint32(i), To: f.GetExtent(), Source: f})
 	}
 	var rows rowCounter
-	step := &pb.SqlStep{Query: fmt.Sprintf("WITH batch AS (FROM batch LIMIT %d) FROM (%s)", trialRows, d.Partial), Columns: d.BatchColumns}
+	step := &workpb.SqlStep{Query: fmt.Sprintf("WITH batch AS (FROM batch LIMIT %d) FROM (%s)", trialRows, d.Partial), Columns: d.BatchColumns}
 	if b.deps.Try(ctx, step, b.reader().Input(splits), &rows) != nil {
 		return 0
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // An object that a query's condition on folders leaves out should cost no request. But only the files'
@@ -28,9 +29,9 @@ func (p *planner) holdBack(ctx context.Context) {
 	if needsAll || p.onlyQuery() == "" || !slices.ContainsFunc(fragments, source.IsObject) {
 		return
 	}
-	var folders []*pb.Column
+	var folders []*workpb.Column
 	for _, name := range folderKeys(src, fragments) {
-		folders = append(folders, &pb.Column{Name: name, Type: reader.FolderType(p.folderValues(name))})
+		folders = append(folders, &workpb.Column{Name: name, Type: reader.FolderType(p.folderValues(name))})
 	}
 	if condition := derive.LikelyFileCondition(ctx, p.queries, p.onlyQuery(), p.tableName, append(format.NamesOf(folders), "filename")); condition != "" {
 		p.plan.Fragments, p.heldBack = p.filterFiles(ctx, fragments, folders, condition, p.clock())
@@ -52,18 +53,18 @@ func (p *planner) onlyQuery() string {
 }
 
 // allFiles returns the plan's fragments, and those that are held back.
-func (p *planner) allFiles() []*pb.Fragment {
+func (p *planner) allFiles() []*workpb.Fragment {
 	return append(slices.Clip(p.plan.GetFragments()), p.heldBack...)
 }
 
 // mayHoldBack reports whether a table has objects, and only one run of one query reads them.
-func (p *planner) mayHoldBack(t *pb.Table) bool {
+func (p *planner) mayHoldBack(t *workpb.Table) bool {
 	return !p.opensTables && slices.ContainsFunc(t.GetFiles().GetFragments(), source.IsObject) && p.onlyReaderOf(t) != ""
 }
 
 // onlyReaderOf returns the query that reads a table, if it runs once and nothing else may read the table;
 // otherwise "".
-func (p *planner) onlyReaderOf(t *pb.Table) (query string) {
+func (p *planner) onlyReaderOf(t *workpb.Table) (query string) {
 	if p.spec.GetFollow() != nil || sqlname.Equal(t.GetName(), p.plan.GetTable().GetName()) { // see offerSourceAsTable
 		return ""
 	}
@@ -128,7 +129,7 @@ func (p *planner) withMoreObjects() *planner {
 
 // assumesObjects reports whether planning has left some of the source's objects unopened.
 func (p *planner) assumesObjects() bool {
-	return slices.ContainsFunc(p.plan.GetFragments(), (*pb.Fragment).GetAssumed)
+	return slices.ContainsFunc(p.plan.GetFragments(), (*workpb.Fragment).GetAssumed)
 }
 
 // leastObjectBytes is the least batch of objects. A batch waits for its first request, and the proof of its
@@ -143,8 +144,8 @@ func (b *builder) enlargeBatches() {
 		if scan := stage.GetScan(); scan != nil {
 			fragments = fragments[scan.GetFirst():][:scan.GetCount()]
 		}
-		isCheap := !slices.ContainsFunc(stage.GetSteps(), func(s *pb.Step) bool { return usersCodeOf(s) != nil })
-		if isCheap && stage.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE && slices.ContainsFunc(fragments, source.IsObject) {
+		isCheap := !slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return usersCodeOf(s) != nil })
+		if isCheap && stage.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE && slices.ContainsFunc(fragments, source.IsObject) {
 			stage.Cut.LeastBytes = max(stage.Cut.GetLeastBytes(), leastObjectBytes)
 			if stage.GetInputFormat() == pb.Format_FORMAT_PARQUET {
 				stage.Cut.LeastBytes = max(stage.Cut.GetLeastBytes(), leastParquetBytes)

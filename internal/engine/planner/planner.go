@@ -10,7 +10,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/network"
@@ -25,6 +24,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Deps is what planning needs of its worker.
@@ -42,7 +43,7 @@ type Deps struct {
 	// SlotBytes is the memory of one of this worker's slots for the job.
 	SlotBytes int64
 	// Try runs a query over some input, on one machine. It may be nil.
-	Try func(ctx context.Context, step *pb.SqlStep, in processor.Input, out processor.Output) error
+	Try func(ctx context.Context, step *workpb.SqlStep, in processor.Input, out processor.Output) error
 	// Queries opens the SQL engine; sql.OpenPlanner if nil.
 	Queries func() (*sql.Planner, error)
 	// Derived remembers queries; nil for none.
@@ -75,18 +76,18 @@ type Beginning struct {
 
 // Plan makes a job's plan, and marks its output folder. A failure is of class FATAL if a retry would
 // meet it again, and of class INPUT_GONE if a worker that sees other files may not.
-func Plan(ctx context.Context, job *pb.JobContext, deps Deps) (*pb.Plan, error) {
+func Plan(ctx context.Context, job *workpb.JobContext, deps Deps) (*workpb.Plan, error) {
 	return newPlanner(job, deps).run(ctx)
 }
 
-func newPlanner(job *pb.JobContext, deps Deps) *planner {
+func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 	if deps.Queries == nil {
 		deps.Queries = sql.OpenPlanner
 	}
 	p := &planner{
-		job: job, spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), planOnly: job.GetPlanOnly(), deps: deps, plan: &pb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
+		job: job, spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), planOnly: job.GetPlanOnly(), deps: deps, plan: &workpb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
 		source:    source.Options{Roots: deps.Roots, Uploads: deps.Uploads, Threads: deps.Threads},
-		described: map[*pb.Table]*planner{}, increment: deps.Increment,
+		described: map[*workpb.Table]*planner{}, increment: deps.Increment,
 	}
 	p.source.Note = func(sentence string) {
 		if !slices.Contains(p.plan.Notes, sentence) { // a table may be listed twice
@@ -98,7 +99,7 @@ func newPlanner(job *pb.JobContext, deps Deps) *planner {
 	return p
 }
 
-func (p *planner) run(ctx context.Context) (*pb.Plan, error) {
+func (p *planner) run(ctx context.Context) (*workpb.Plan, error) {
 	plan, err := p.runOnce(ctx)
 	if failed, _ := errors.AsType[*processor.Failure](err); p.holdsBack() && (failed == nil || failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL) {
 		return p.withMoreObjects().run(ctx) // the query may also name a column that only those objects have
@@ -106,9 +107,9 @@ func (p *planner) run(ctx context.Context) (*pb.Plan, error) {
 	return plan, err
 }
 
-func (p *planner) runOnce(ctx context.Context) (*pb.Plan, error) {
+func (p *planner) runOnce(ctx context.Context) (*workpb.Plan, error) {
 	defer p.close()
-	if err := api.UnknownPart(p.spec); err != nil {
+	if err := jobspec.UnknownPart(p.spec); err != nil {
 		return nil, processor.Unable("%v: this worker is older than its coordinator, so upgrade it", err)
 	}
 	if err := p.make(ctx); err != nil {
@@ -130,9 +131,9 @@ const (
 
 // planner holds the state of planning one job.
 type planner struct {
-	job       *pb.JobContext
+	job       *workpb.JobContext
 	spec      *pb.JobSpec
-	before    *pb.Plan       // of the job that this one replaces; nil if there is none
+	before    *workpb.Plan   // of the job that this one replaces; nil if there is none
 	widenings []*pb.Widening // of a job that has started again
 	planOnly  bool           // the job will not run
 	topics    bool           // the source is Kafka, though spec names a sample file
@@ -140,39 +141,39 @@ type planner struct {
 	now       int64          // see clock; 0 until a query reads it
 	deps      Deps
 	increment *Increment // nil if this planner describes a table
-	plan      *pb.Plan
+	plan      *workpb.Plan
 
 	source  source.Options
 	target  sink.Target     // nil if the job has no commit
 	folder  sink.FileTarget // the target, if it is a folder
 	queries *sql.Planner    // nil before the first query
-	tables  []*pb.Table     // that the job reads; openSQL finds their columns
+	tables  []*workpb.Table // that the job reads; openSQL finds their columns
 
-	described   map[*pb.Table]*planner // the planners that have found the columns of tables
-	catalog     *catalog.Catalog       // nil if this planner describes a table
-	knowsTables bool                   // queries has their columns
-	unparsed    error                  // the first error of tablesIn
+	described   map[*workpb.Table]*planner // the planners that have found the columns of tables
+	catalog     *catalog.Catalog           // nil if this planner describes a table
+	knowsTables bool                       // queries has their columns
+	unparsed    error                      // the first error of tablesIn
 
 	graph *graph // of the job's stages; nil if this planner describes a table
 
-	named     []*pb.Table // the tables that the job's spec names
-	tableName string      // of the table that this planner describes; empty for the job's source
-	defaults  *pb.Source  // the format options that several tables share; nil if there are none
+	named     []*workpb.Table // the tables that the job's spec names
+	tableName string          // of the table that this planner describes; empty for the job's source
+	defaults  *pb.Source      // the format options that several tables share; nil if there are none
 
 	sniffed   *source.Sniffed
-	detected  map[*pb.Column]*reader.Column // what detection has found for columns of CSV or JSON
-	columns   []*pb.Column                  // of the source's files and folders; nil before typeColumns
-	folders   []*pb.Column                  // that folders are named after
-	sample    int64                         // bytes; sampleBytes if 0
-	seen      bool                          // the sample is all of the source
-	textFault error                         // why only programs can read the source's CSV
+	detected  map[*workpb.Column]*reader.Column // what detection has found for columns of CSV or JSON
+	columns   []*workpb.Column                  // of the source's files and folders; nil before typeColumns
+	folders   []*workpb.Column                  // that folders are named after
+	sample    int64                             // bytes; sampleBytes if 0
+	seen      bool                              // the sample is all of the source
+	textFault error                             // why only programs can read the source's CSV
 
-	declaredFolders []*pb.Column // the folders' columns in source.types
+	declaredFolders []*workpb.Column // the folders' columns in source.types
 
-	heldBack    []*pb.Fragment // see holdBack; nil once leaveOut has agreed
-	opensAll    bool           // nothing is held back
-	opensTables bool           // nothing of the tables is held back
-	tableQuery  string         // the only reader of the table that this planner describes; empty if it needs all objects
+	heldBack    []*workpb.Fragment // see holdBack; nil once leaveOut has agreed
+	opensAll    bool               // nothing is held back
+	opensTables bool               // nothing of the tables is held back
+	tableQuery  string             // the only reader of the table that this planner describes; empty if it needs all objects
 }
 
 func (p *planner) close() {
@@ -247,9 +248,9 @@ func reword(err error, change func(message string) string) error {
 	return err
 }
 
-// make makes the plan. The cheap checks come first. The spec has passed api.Check.
+// make makes the plan. The cheap checks come first. The spec has passed jobspec.Check.
 func (p *planner) make(ctx context.Context) (err error) {
-	for _, s := range api.Stages(p.spec) {
+	for _, s := range jobspec.Stages(p.spec) {
 		if _, err := p.function(s.GetFunction()); s.GetFunction() != "" && err != nil {
 			return err
 		}
@@ -331,7 +332,7 @@ func (p *planner) sniff(ctx context.Context) (err error) {
 }
 
 // placeOutputs checks that output files can be named after the inputs, and don't overwrite them.
-func (p *planner) placeOutputs(fragments []*pb.Fragment) (err error) {
+func (p *planner) placeOutputs(fragments []*workpb.Fragment) (err error) {
 	if p.folder == nil {
 		return nil
 	}
@@ -340,7 +341,7 @@ func (p *planner) placeOutputs(fragments []*pb.Fragment) (err error) {
 			return err
 		}
 	}
-	var read []*pb.Fragment
+	var read []*workpb.Fragment
 	if len(p.source.Uploads.Inputs()) == 0 { // uploaded files come from another machine
 		read = append(read, fragments...)
 	}

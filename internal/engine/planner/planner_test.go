@@ -11,10 +11,11 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/tests/awkward"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")
@@ -93,12 +94,12 @@ func expand(body string) string {
 
 func planText(t *testing.T, job string) string {
 	t.Helper()
-	spec, err := api.ParseJob([]byte(job), "job.yaml")
+	spec, err := jobspec.ParseJob([]byte(job), "job.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}
 	folder, _ := os.Getwd()
-	plan, err := Plan(t.Context(), &pb.JobContext{Spec: spec, JobId: "job"}, Deps{Functions: functions(t), Threads: 2})
+	plan, err := Plan(t.Context(), &workpb.JobContext{Spec: spec, JobId: "job"}, Deps{Functions: functions(t), Threads: 2})
 	text := ""
 	var failed *processor.Failure
 	switch {
@@ -141,7 +142,7 @@ func TestFoldersOfAnyName(t *testing.T) {
 }
 
 // show writes a plan for people.
-func show(p *pb.Plan) string {
+func show(p *workpb.Plan) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s: %s\n", word(p.GetFormat()), columnText(p.GetColumns()))
 	if c := p.GetCsv(); c != nil {
@@ -168,7 +169,7 @@ func show(p *pb.Plan) string {
 	return b.String()
 }
 
-func showStage(b *strings.Builder, s *pb.StagePlan) {
+func showStage(b *strings.Builder, s *workpb.StagePlan) {
 	cut := s.GetCut()
 	fmt.Fprintf(b, "stage %s: %s %s, cut %s", s.GetName(), strings.ToLower(strings.TrimPrefix(s.GetInput().String(), "STAGE_INPUT_")),
 		word(s.GetInputFormat()), strings.ToLower(strings.TrimPrefix(cut.GetRule().String(), "CUT_RULE_")))
@@ -190,26 +191,26 @@ func showStage(b *strings.Builder, s *pb.StagePlan) {
 	fmt.Fprintf(b, "  output %s, requires %v\n", strings.ToLower(strings.TrimPrefix(s.GetOutput().String(), "OUTPUT_KIND_")), s.GetRequires())
 }
 
-func stepText(step *pb.Step) string {
+func stepText(step *workpb.Step) string {
 	switch p := step.GetProcessor().(type) {
-	case *pb.Step_Sql:
+	case *workpb.Step_Sql:
 		return fmt.Sprintf("sql over (%s)%s: %s\n    gives (%s)", columnText(p.Sql.GetColumns()),
 			flagText(len(p.Sql.GetMembers()) > 0, fmt.Sprintf(" and all members of %q", p.Sql.GetMembers())), p.Sql.GetQuery(), columnText(p.Sql.GetResult()))
-	case *pb.Step_Command:
+	case *workpb.Step_Command:
 		o := p.Command.GetOptions()
 		return fmt.Sprintf("command %q: %s to %s", p.Command.GetArgv(), word(o.GetInputFormat()), word(o.GetOutputFormat()))
-	case *pb.Step_Python:
+	case *workpb.Step_Python:
 		return fmt.Sprintf("python %s: batches %v%s%s", p.Python.GetFunction(), p.Python.GetOptions().GetBatches(),
 			flagText(p.Python.GetJson(), ", as JSON"), flagText(len(p.Python.GetColumns()) > 0, ", as ("+columnText(p.Python.GetColumns())+")"))
-	case *pb.Step_Unite:
+	case *workpb.Step_Unite:
 		return "unite"
-	case *pb.Step_Read:
+	case *workpb.Step_Read:
 		return fmt.Sprintf("read (%s)%s", columnText(p.Read.GetColumns()), flagText(p.Read.GetProgram(), " of a program"))
-	case *pb.Step_Function:
+	case *workpb.Step_Function:
 		return fmt.Sprintf("function %s: %s", p.Function.GetName(), strings.ToLower(strings.TrimPrefix(p.Function.GetPhase().String(), "FUNCTION_PHASE_")))
-	case *pb.Step_Commit:
+	case *workpb.Step_Commit:
 		return "commit: " + strings.ToLower(strings.TrimPrefix(p.Commit.GetPhase().String(), "COMMIT_PHASE_"))
-	case *pb.Step_Encode:
+	case *workpb.Step_Encode:
 		return fmt.Sprintf("encode %s%s", word(p.Encode.GetFormat()), flagText(p.Encode.GetHeader(), " with header"))
 	}
 	return "nothing"
@@ -224,7 +225,7 @@ func flagText(set bool, text string) string {
 	return ""
 }
 
-func columnText(columns []*pb.Column) string {
+func columnText(columns []*workpb.Column) string {
 	list := make([]string, len(columns))
 	for i, c := range columns {
 		list[i] = c.GetName() + " " + c.GetType()

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
@@ -15,13 +14,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/needs"
 	"github.com/millrace/millrace/internal/placeholder"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // addCommand adds a program to the current stage.
 func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
-	if api.RunsOf(b.spec, s) != api.RunsPerBatch {
+	if jobspec.RunsOf(b.spec, s) != jobspec.RunsPerBatch {
 		return b.addRuns(ctx, s)
 	}
 	b.gather()
@@ -58,12 +59,12 @@ func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.Comma
 	if err != nil {
 		return err
 	}
-	each := api.RunsOf(b.spec, s) != api.RunsPerBatch
+	each := jobspec.RunsOf(b.spec, s) != jobspec.RunsPerBatch
 	argv, err := argvOf(s, each)
 	if err != nil {
 		return processor.Fatal("stage %s: %v", b.name, err)
 	}
-	step := &pb.CommandStep{Argv: argv, Options: options, Each: each}
+	step := &workpb.CommandStep{Argv: argv, Options: options, Each: each}
 	if each && options.GetOutputFormat() == pb.Format_FORMAT_CSV {
 		step.Header = format.NamesOf(columns)
 	}
@@ -71,7 +72,7 @@ func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.Comma
 	if b.deps.Uploads.HasPrograms() {
 		program = command.Any // the program may be an upload, or run one
 	}
-	b.add(&pb.Step{Needs: needs.OfSpec(s), Processor: &pb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
+	b.add(&workpb.Step{Needs: needs.OfSpec(s), Processor: &workpb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
 	return nil
 }
 
@@ -82,13 +83,13 @@ func argvOf(s *pb.Stage, each bool) ([]string, error) {
 	if !each {
 		line = placeholder.Unescape(line)
 	}
-	return api.CommandArgv(line, s.GetCommandOptions())
+	return jobspec.CommandArgv(line, s.GetCommandOptions())
 }
 
 // rewriteCSV adds steps that make uniform CSV of files that differ or have a preamble. The values keep
 // their text.
 func (b *builder) rewriteCSV(ctx context.Context) error {
-	err := b.table(ctx, func(*pb.Column) string { return "VARCHAR" })
+	err := b.table(ctx, func(*workpb.Column) string { return "VARCHAR" })
 	if err == nil {
 		b.encode(flow{format: pb.Format_FORMAT_CSV}, b.plan.GetCsv().GetHeader())
 	}
@@ -112,14 +113,14 @@ func commandOptions(given *pb.CommandOptions, input pb.Format) *pb.CommandOption
 
 // addPython adds a Python function to the current stage.
 func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
-	step := &pb.PythonStep{Function: s.GetPython(), Options: s.GetPythonOptions()}
+	step := &workpb.PythonStep{Function: s.GetPython(), Options: s.GetPythonOptions()}
 	if err := python.Check(step); err != nil {
 		return processor.Fatal("stage %s: %v", b.name, err)
 	}
 	if err := b.table(ctx, nil); err != nil {
 		return err
 	}
-	how := caller{records: s.GetPythonOptions().GetSize(), shared: api.SharesProcess(s.GetPython(), s.GetPythonOptions()), timed: true}
+	how := caller{records: s.GetPythonOptions().GetSize(), shared: jobspec.SharesProcess(s.GetPython(), s.GetPythonOptions()), timed: true}
 	if err := b.prepareCalls(how); err != nil {
 		return err
 	}
@@ -129,7 +130,7 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	}
 	out := flow{format: pb.Format_FORMAT_ARROW, columns: columns, python: !s.GetPythonOptions().GetBatches()}
 	step.Columns = columns
-	getsUsersBatches := !out.python && how.records == 0 && b.cut().GetRule() != pb.CutRule_CUT_RULE_LATE
+	getsUsersBatches := !out.python && how.records == 0 && b.cut().GetRule() != workpb.CutRule_CUT_RULE_LATE
 	if getsUsersBatches && !b.isOneBatch() {
 		b.reveal(boundsSeen)
 	}
@@ -139,7 +140,7 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if steps := b.current.GetSteps(); b.flow.varies && len(steps) > 0 && lastOf(steps).GetUnite() != nil {
 		b.current.Steps = steps[:len(steps)-1] // this function takes the tables as they come, so the two overlap
 	}
-	b.add(&pb.Step{Needs: needs.OfSpec(s), Processor: &pb.Step_Python{Python: step}}, api.PythonProcessor(step.GetOptions()), out)
+	b.add(&workpb.Step{Needs: needs.OfSpec(s), Processor: &workpb.Step_Python{Python: step}}, jobspec.PythonProcessor(step.GetOptions()), out)
 	if err := b.addSideTables(ctx, true); err != nil {
 		return err
 	}
@@ -147,7 +148,7 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 		b.add(uniteStep(), "", flow{format: pb.Format_FORMAT_ARROW, varies: b.spec.GetFollow() == nil})
 	}
 	if !python.Converts(columns) {
-		b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, out)
+		b.addSQL(&workpb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, out)
 	}
 	if out.python && len(columns) > 0 && b.next != nil && b.nextReadsJSON() {
 		out.format = pb.Format_FORMAT_JSON
@@ -190,20 +191,22 @@ func (b *builder) uniteAll() {
 	b.unite()
 }
 
-func uniteStep() *pb.Step { return &pb.Step{Processor: &pb.Step_Unite{Unite: &pb.UniteStep{}}} }
+func uniteStep() *workpb.Step {
+	return &workpb.Step{Processor: &workpb.Step_Unite{Unite: &workpb.UniteStep{}}}
+}
 
 // declared returns the columns that a stage declares; nil if there are none.
-func (b *builder) declared(ctx context.Context, s *pb.Stage) ([]*pb.Column, error) {
+func (b *builder) declared(ctx context.Context, s *pb.Stage) ([]*workpb.Column, error) {
 	return b.declaring(ctx, "stage "+b.name+": its columns", s.GetColumns())
 }
 
 // declaring parses column definitions as in CREATE TABLE. What names the setting in errors.
-func (p *planner) declaring(ctx context.Context, what, text string) ([]*pb.Column, error) {
+func (p *planner) declaring(ctx context.Context, what, text string) ([]*workpb.Column, error) {
 	if text == "" {
 		return nil, nil
 	}
 	if text == "line VARCHAR" { // starting DuckDB would be much of a small job's time
-		return []*pb.Column{{Name: "line", Type: "VARCHAR"}}, nil
+		return []*workpb.Column{{Name: "line", Type: "VARCHAR"}}, nil
 	}
 	if err := p.openSQL(ctx); err != nil {
 		return nil, err
@@ -253,28 +256,28 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 	}
 	requires := "function:" + s.GetFunction()
 	if !info.Keyed {
-		b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
+		b.add(phase(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
 		if info.Batches { // only such a function can ask for a table
 			return b.addSideTables(ctx, true)
 		}
 		return nil
 	}
 	if b.exchangesValues() {
-		scatter := b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_SCATTER), requires, records(nil))
-		scatter.Output = pb.OutputKind_OUTPUT_KIND_KEYED
+		scatter := b.add(phase(s, workpb.FunctionPhase_FUNCTION_PHASE_SCATTER), requires, records(nil))
+		scatter.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 		explain(scatter, fmt.Sprintf("the values that %s emits are sorted and combined in each batch", s.GetFunction()))
-		b.begin(b.partitioned(&pb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: pb.ReadMode_READ_MODE_RANGE, Key: "key"}), b.flow)
-		explain(b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_GATHER), requires, result), "each batch combines the values of a range of keys")
+		b.begin(b.partitioned(&workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_RANGE, Key: "key"}), b.flow)
+		explain(b.add(phase(s, workpb.FunctionPhase_FUNCTION_PHASE_GATHER), requires, result), "each batch combines the values of a range of keys")
 		b.spreadAnswer = true
 		return nil
 	}
-	mapping := b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_MAP), requires, flow{format: pb.Format_FORMAT_ARROW, sorted: true})
+	mapping := b.add(phase(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, flow{format: pb.Format_FORMAT_ARROW, sorted: true})
 	if !b.isOneBatch() {
 		explain(mapping, fmt.Sprintf("the values that %s emits are sorted and combined in each batch, and merged once", s.GetFunction()))
-		mapping.Combine = phase(s, pb.FunctionPhase_FUNCTION_PHASE_COMBINE)
+		mapping.Combine = phase(s, workpb.FunctionPhase_FUNCTION_PHASE_COMBINE)
 		b.collect("one batch: the sorted outputs are merged")
 	}
-	b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_REDUCE), requires, result)
+	b.add(phase(s, workpb.FunctionPhase_FUNCTION_PHASE_REDUCE), requires, result)
 	return nil
 }
 
@@ -287,6 +290,6 @@ func (b *builder) exchangesValues() bool {
 	return b.large() == 0 || b.deps.FleetSlots > 1 && b.sizeOf(b.input) > b.large()
 }
 
-func phase(s *pb.Stage, p pb.FunctionPhase) *pb.Step {
-	return &pb.Step{Needs: needs.OfSpec(s), Processor: &pb.Step_Function{Function: &pb.FunctionStep{Name: s.GetFunction(), Phase: p}}}
+func phase(s *pb.Stage, p workpb.FunctionPhase) *workpb.Step {
+	return &workpb.Step{Needs: needs.OfSpec(s), Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: s.GetFunction(), Phase: p}}}
 }

@@ -10,13 +10,14 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // addQuery adds the stages of a query.
@@ -138,7 +139,7 @@ func (b *builder) queryable(ctx context.Context) error {
 		return processor.Fatal("in a stream, the output columns of a program or Python function can't be inferred: declare them, %s", columnsHint)
 	case b.flow.isProgramTable():
 		return processor.Fatal("a program's %s output is text until its columns are declared, and records are needed here: declare them, %s",
-			strings.ToUpper(api.ShortName(b.flow.format)), columnsHint)
+			strings.ToUpper(jobspec.ShortName(b.flow.format)), columnsHint)
 	}
 	return nil
 }
@@ -167,7 +168,7 @@ func (b *builder) findReads(ctx context.Context, query string) (err error) {
 			return err
 		}
 	}
-	if hasEmpty := slices.ContainsFunc(b.plan.GetColumns(), (*pb.Column).GetEmpty); !hasEmpty && !b.traits.Rescans {
+	if hasEmpty := slices.ContainsFunc(b.plan.GetColumns(), (*workpb.Column).GetEmpty); !hasEmpty && !b.traits.Rescans {
 		return nil
 	}
 	unread, err := derive.Unread(ctx, b.queries, query, in)
@@ -194,7 +195,7 @@ func (b *builder) isRecords() bool {
 
 // table converts the flow to records, for a step or a sink that needs them. Wanted returns the
 // type in which a column is wanted; it is nil for the column's own.
-func (b *builder) table(ctx context.Context, wanted func(*pb.Column) string) error {
+func (b *builder) table(ctx context.Context, wanted func(*workpb.Column) string) error {
 	switch {
 	case b.flow.source && b.sniffed.Packed != nil:
 		return b.sniffed.Packed
@@ -213,7 +214,7 @@ func (b *builder) table(ctx context.Context, wanted func(*pb.Column) string) err
 	if err := b.queryable(ctx); err != nil {
 		return err
 	}
-	columns := make([]*pb.Column, len(b.flow.columns))
+	columns := make([]*workpb.Column, len(b.flow.columns))
 	for i, c := range b.flow.columns {
 		columns[i] = proto.CloneOf(c)
 		if wanted != nil {
@@ -232,29 +233,29 @@ func (b *builder) table(ctx context.Context, wanted func(*pb.Column) string) err
 
 // readsExactly reports whether the text reader gives all columns their types. It leaves rare
 // types, such as UUID, as text for DuckDB to cast.
-func readsExactly(f pb.Format, columns []*pb.Column) bool {
+func readsExactly(f pb.Format, columns []*workpb.Column) bool {
 	decoder, err := format.Request{Columns: columns}.Decoder(processor.Input{Format: f, Columns: columns})
 	return err == nil && decoder.Exact()
 }
 
 // read adds the step that converts text to records without DuckDB.
-func (b *builder) read(columns []*pb.Column) {
-	step := &pb.ReadStep{Columns: columns, Program: !b.flow.source}
+func (b *builder) read(columns []*workpb.Column) {
+	step := &workpb.ReadStep{Columns: columns, Program: !b.flow.source}
 	if b.checksMembers() {
 		step.Members = append(format.NamesOf(columns), "")
 	}
-	b.add(&pb.Step{Processor: &pb.Step_Read{Read: step}}, "", records(columns))
+	b.add(&workpb.Step{Processor: &workpb.Step_Read{Read: step}}, "", records(columns))
 }
 
 // selectAll adds a query that converts the flow to records of these columns.
-func (b *builder) selectAll(ctx context.Context, columns []*pb.Column) error {
+func (b *builder) selectAll(ctx context.Context, columns []*workpb.Column) error {
 	if err := b.openSQL(ctx); err != nil {
 		return err
 	}
 	if err := b.findReads(ctx, sql.Table); err != nil {
 		return err
 	}
-	b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, records(columns))
+	b.addSQL(&workpb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, records(columns))
 	return nil
 }
 
@@ -277,7 +278,7 @@ func (b *builder) flowTable() derive.Table {
 }
 
 // inputTable describes a query's input to package derive.
-func (p *planner) inputTable(columns []*pb.Column) derive.Table {
+func (p *planner) inputTable(columns []*workpb.Column) derive.Table {
 	table := derive.Table{Columns: columns}
 	for _, t := range p.tables {
 		table.Others = append(table.Others, t.GetName())
@@ -286,7 +287,7 @@ func (p *planner) inputTable(columns []*pb.Column) derive.Table {
 }
 
 // sourceTable is inputTable for a query that reads the source's files.
-func (p *planner) sourceTable(columns []*pb.Column) derive.Table {
+func (p *planner) sourceTable(columns []*workpb.Column) derive.Table {
 	table := p.inputTable(columns)
 	table.Absent = p.readsNothing()
 	table.Virtual, table.PerFile = p.virtual(), append(format.NamesOf(slices.Concat(p.folders, p.listed())), "filename")
@@ -295,7 +296,7 @@ func (p *planner) sourceTable(columns []*pb.Column) derive.Table {
 
 // virtual returns the source's columns that a query may name, though `*` leaves them out. Only
 // text has offsets.
-func (p *planner) virtual() []*pb.Column {
+func (p *planner) virtual() []*workpb.Column {
 	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON {
 		return format.LineColumns()[1:2]
 	}
@@ -313,7 +314,7 @@ func (b *builder) queryError(s *pb.Stage, err error) error {
 		}
 		err = processor.Fatal("%s%s", refused.Message, hint)
 	}
-	if known, ok := errors.AsType[*processor.Failure](err); ok && len(api.Stages(b.spec)) > 1 {
+	if known, ok := errors.AsType[*processor.Failure](err); ok && len(jobspec.Stages(b.spec)) > 1 {
 		return processor.Fatal("stage %s: %s", b.name, known.Error())
 	}
 	return err
@@ -321,8 +322,8 @@ func (b *builder) queryError(s *pb.Stage, err error) error {
 
 // answer adds a query over a table of these columns. Its result is adapted for the next query, or for
 // other readers.
-func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivation, reason string) (err error) {
-	step := &pb.SqlStep{Columns: columns, Before: d.Before, Query: query, Result: d.ResultColumns}
+func (b *builder) answer(query string, columns []*workpb.Column, d *derive.Derivation, reason string) (err error) {
+	step := &workpb.SqlStep{Columns: columns, Before: d.Before, Query: query, Result: d.ResultColumns}
 	seen := step.Result
 	if b.nextIsQuery() && len(d.ResultColumns) > 0 {
 		if step.Query, seen, step.Result, err = derive.Carry(query, d.ResultColumns); err != nil {
@@ -336,7 +337,7 @@ func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivatio
 }
 
 // addSQL adds a query with the tables that it names.
-func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
+func (b *builder) addSQL(step *workpb.SqlStep, out flow) *workpb.StagePlan {
 	queries := []string{step.GetQuery()}
 	for _, statement := range step.GetBefore() {
 		queries = append(queries, derive.QueryIn(statement))
@@ -349,11 +350,11 @@ func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
 	}
 	step.Members, step.Unread = b.flow.members, b.flow.unread
 	b.setTraits(step)
-	return b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: step}}, "sql", out)
+	return b.add(&workpb.Step{Processor: &workpb.Step_Sql{Sql: step}}, "sql", out)
 }
 
 // setTraits tells a step about the user's query that it is a part of.
-func (b *builder) setTraits(step *pb.SqlStep) {
+func (b *builder) setTraits(step *workpb.SqlStep) {
 	step.Recursive, step.SetsSeed = b.traits.Recursive, b.traits.SetsSeed
 	if b.traits.Volatile {
 		b.volatile = append(b.volatile, step)
@@ -371,7 +372,7 @@ func (p *planner) clock() int64 {
 
 // addSplit adds a stage of partials and one that merges them.
 func (b *builder) addSplit(d *derive.Derivation) error {
-	stage := b.addSQL(&pb.SqlStep{Query: d.Partial, Columns: d.BatchColumns, Result: d.PartialColumns}, records(d.PartialColumns))
+	stage := b.addSQL(&workpb.SqlStep{Query: d.Partial, Columns: d.BatchColumns, Result: d.PartialColumns}, records(d.PartialColumns))
 	explain(stage, d.Reason)
 	b.mergeable(d.Combine, d.PrefixLimit)
 	b.end()
@@ -385,8 +386,8 @@ func (b *builder) mergeable(combine string, enough *int64) {
 		b.current.PrefixLimit = enough
 	}
 	if combine != "" {
-		step := &pb.SqlStep{Query: combine, Columns: b.flow.columns, Result: b.flow.columns}
+		step := &workpb.SqlStep{Query: combine, Columns: b.flow.columns, Result: b.flow.columns}
 		b.setTraits(step)
-		b.current.Combine = &pb.Step{Processor: &pb.Step_Sql{Sql: step}}
+		b.current.Combine = &workpb.Step{Processor: &workpb.Step_Sql{Sql: step}}
 	}
 }

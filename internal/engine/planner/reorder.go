@@ -3,16 +3,16 @@ package planner
 import (
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // readsOf returns the reads of a stage, numbered from 1. A stage that names no input reads all outputs of the
 // previous stage.
-func (b *builder) readsOf(n uint32) []*pb.Read {
-	if stage := b.stages[n-1]; len(stage.GetReads()) > 0 || stage.GetInput() != pb.StageInput_STAGE_INPUT_COLLECT {
+func (b *builder) readsOf(n uint32) []*workpb.Read {
+	if stage := b.stages[n-1]; len(stage.GetReads()) > 0 || stage.GetInput() != workpb.StageInput_STAGE_INPUT_COLLECT {
 		return stage.GetReads()
 	}
-	return []*pb.Read{{Stages: []uint32{n - 1}, Mode: pb.ReadMode_READ_MODE_ALL}}
+	return []*workpb.Read{{Stages: []uint32{n - 1}, Mode: workpb.ReadMode_READ_MODE_ALL}}
 }
 
 // producersOf returns the stages that a stage reads.
@@ -35,7 +35,7 @@ func (b *builder) readersOf(from uint32) (readers []uint32) {
 
 // reorder gives the stages a new order, which may lack stages without readers. It updates the numbers in the
 // stages, except RepeatStep.first, which hoist sets. No stored table can be read afterwards.
-func (b *builder) reorder(stages []*pb.StagePlan) {
+func (b *builder) reorder(stages []*workpb.StagePlan) {
 	moved := func(n uint32) uint32 { return uint32(slices.Index(stages, b.stages[n-1]) + 1) }
 	for i, stage := range b.stages {
 		n := uint32(i + 1)

@@ -6,10 +6,11 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // addRepeat keeps the flow as the first state, and adds the stages of a round. The coordinator
@@ -31,7 +32,7 @@ func (b *builder) addRepeat(ctx context.Context, n *node) error {
 		return processor.Fatal("stage %s: the state begins as (%s), but a round returns (%s): give both the same columns in the same order, "+
 			"and CAST them to the same types", n.name, first, next)
 	}
-	step := &pb.RepeatStep{
+	step := &workpb.RepeatStep{
 		First: before + 1, Before: before, After: uint32(len(b.stages)),
 		MaxRounds: n.stage.GetRepeat().GetMaxRounds(), Until: n.until != nil,
 	}
@@ -39,8 +40,8 @@ func (b *builder) addRepeat(ctx context.Context, n *node) error {
 		return err
 	}
 	b.name = n.name
-	stage := b.add(&pb.Step{Processor: &pb.Step_Repeat{Repeat: step}}, "", flow{})
-	stage.Replans, stage.Output, step.Last = true, pb.OutputKind_OUTPUT_KIND_UNSPECIFIED, uint32(len(b.stages))
+	stage := b.add(&workpb.Step{Processor: &workpb.Step_Repeat{Repeat: step}}, "", flow{})
+	stage.Replans, stage.Output, step.Last = true, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED, uint32(len(b.stages))
 	explain(stage, "the round ends here, and up to "+plural(int64(step.GetMaxRounds()), "round")+" run")
 	b.end()
 	b.last, n.output = n, result.output
@@ -51,9 +52,9 @@ func (b *builder) addRepeat(ctx context.Context, n *node) error {
 // addUntil opens the stage of one batch that decides whether the rounds go on.
 func (b *builder) addUntil(ctx context.Context, n *node, after uint32) error {
 	if n.until == nil {
-		b.begin(&pb.StagePlan{
-			Input: pb.StageInput_STAGE_INPUT_COLLECT, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE},
-			Reads: []*pb.Read{{Stages: []uint32{after}, Mode: pb.ReadMode_READ_MODE_ALL}},
+		b.begin(&workpb.StagePlan{
+			Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE},
+			Reads: []*workpb.Read{{Stages: []uint32{after}, Mode: workpb.ReadMode_READ_MODE_ALL}},
 		}, records(n.columns))
 		return nil
 	}
@@ -63,7 +64,7 @@ func (b *builder) addUntil(ctx context.Context, n *node, after uint32) error {
 	if columns := b.flow.columns; len(columns) != 1 || columns[0].GetType() != "BOOLEAN" {
 		return processor.Fatal("stage %s: `until` must return one BOOLEAN, as in SELECT max(change) < 0.001 FROM input, but it returns (%s)", n.name, declaration(columns))
 	}
-	if b.current.GetInput() != pb.StageInput_STAGE_INPUT_COLLECT {
+	if b.current.GetInput() != workpb.StageInput_STAGE_INPUT_COLLECT {
 		b.end()
 	}
 	return nil
@@ -75,7 +76,7 @@ func (b *builder) keepState(ctx context.Context, n *node) error {
 	if err := b.keep(ctx, n); err != nil {
 		return err
 	}
-	if in := lastOf(b.stages).GetInput(); in == pb.StageInput_STAGE_INPUT_COLLECT || in == pb.StageInput_STAGE_INPUT_PARTITIONS {
+	if in := lastOf(b.stages).GetInput(); in == workpb.StageInput_STAGE_INPUT_COLLECT || in == workpb.StageInput_STAGE_INPUT_PARTITIONS {
 		return nil
 	}
 	if err := cmp.Or(b.branch(ctx, n, asTable), b.copyAll(true)); err != nil {
@@ -88,7 +89,7 @@ func (b *builder) keepState(ctx context.Context, n *node) error {
 }
 
 // repeats returns the steps that end the plan's iterations.
-func (b *builder) repeats() (steps []*pb.RepeatStep) {
+func (b *builder) repeats() (steps []*workpb.RepeatStep) {
 	for _, stage := range b.stages {
 		for _, step := range stage.GetSteps() {
 			if step.GetRepeat() != nil {
@@ -101,9 +102,9 @@ func (b *builder) repeats() (steps []*pb.RepeatStep) {
 
 // hoist moves the stages that would give the same records in every round before the first round. Unchanged
 // tables are then exchanged once.
-func (b *builder) hoist(step *pb.RepeatStep) {
+func (b *builder) hoist(step *workpb.RepeatStep) {
 	changes := map[uint32]bool{step.GetBefore(): true}
-	var once, round []*pb.StagePlan
+	var once, round []*workpb.StagePlan
 	for n := step.GetBefore() + 1; n <= step.GetLast(); n++ {
 		stage := b.stages[n-1]
 		readsChanges := slices.ContainsFunc(b.producersOf(n), func(from uint32) bool { return changes[from] })
@@ -119,21 +120,21 @@ func (b *builder) hoist(step *pb.RepeatStep) {
 }
 
 // mayVary reports whether a step may make other records of the same input, or have side effects.
-func (b *builder) mayVary(step *pb.Step) bool {
+func (b *builder) mayVary(step *workpb.Step) bool {
 	return step.GetRead() == nil && (step.GetSql() == nil || slices.Contains(b.volatile, step.GetSql()))
 }
 
 // declaration returns columns as a user would declare them.
-func declaration(columns []*pb.Column) string {
+func declaration(columns []*workpb.Column) string {
 	list := make([]string, len(columns))
 	for i, c := range columns {
-		list[i] = api.SQLName(c.GetName()) + " " + c.GetType()
+		list[i] = jobspec.SQLName(c.GetName()) + " " + c.GetType()
 	}
 	return strings.Join(list, ", ")
 }
 
 // verifyRepeat checks that the job has an iteration like a step's. The coordinator checks its stage numbers.
-func verifyRepeat(step *pb.RepeatStep, spec *pb.JobSpec) error {
+func verifyRepeat(step *workpb.RepeatStep, spec *pb.JobSpec) error {
 	for _, s := range spec.GetStages() {
 		r := s.GetRepeat()
 		if r != nil && r.GetMaxRounds() == step.GetMaxRounds() && (r.GetUntil() != "") == step.GetUntil() {

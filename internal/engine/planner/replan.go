@@ -9,9 +9,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The size of a subquery's result is unknown until it has run. A plan assumes that it is small, and
@@ -19,15 +19,15 @@ import (
 // the measured size. Planning is deterministic, so the stages that have run stay the same.
 
 // addReplan adds the stage that measures the outputs of a read.
-func (b *builder) addReplan(read *pb.Read) {
+func (b *builder) addReplan(read *workpb.Read) {
 	measured := make([]int64, b.measures())
 	copy(measured, b.measured)
-	b.begin(&pb.StagePlan{
-		Input: pb.StageInput_STAGE_INPUT_COLLECT, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}, Reads: []*pb.Read{read}, Replans: true,
+	b.begin(&workpb.StagePlan{
+		Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}, Reads: []*workpb.Read{read}, Replans: true,
 		Reason: "one batch: if this result is large, the later stages are planned again",
 	}, b.flow)
-	step := &pb.ReplanStep{Stage: uint32(len(b.stages)), Measured: measured, FleetSlots: uint32(b.deps.FleetSlots), SlotBytes: b.deps.SlotBytes}
-	b.add(&pb.Step{Processor: &pb.Step_Replan{Replan: step}}, "sql", b.flow).Output = pb.OutputKind_OUTPUT_KIND_UNSPECIFIED
+	step := &workpb.ReplanStep{Stage: uint32(len(b.stages)), Measured: measured, FleetSlots: uint32(b.deps.FleetSlots), SlotBytes: b.deps.SlotBytes}
+	b.add(&workpb.Step{Processor: &workpb.Step_Replan{Replan: step}}, "sql", b.flow).Output = workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED
 }
 
 // measures counts the stages that measure a result.
@@ -61,9 +61,9 @@ func (p *planner) markReplans() {
 
 // Replan is the processor of a ReplanStep.
 type Replan struct {
-	Step *pb.ReplanStep
+	Step *workpb.ReplanStep
 	// Job has the plan with all of its stages.
-	Job *pb.JobContext
+	Job *workpb.JobContext
 	// Deps returns what planning needs. Run closes its uploads.
 	Deps func(context.Context) Deps
 }
@@ -88,12 +88,12 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 		return context.Cause(ctx)
 	}
 	for _, stage := range plan.GetStages() {
-		stage.Requires = append(stage.Requires, api.PlanVersion)
+		stage.Requires = append(stage.Requires, protocol.PlanVersion)
 	}
-	if slices.EqualFunc(plan.Stages[:done], old.Stages[:done], func(a, b *pb.StagePlan) bool { return proto.Equal(a, b) }) {
+	if slices.EqualFunc(plan.Stages[:done], old.Stages[:done], func(a, b *workpb.StagePlan) bool { return proto.Equal(a, b) }) {
 		a.Replan(plan.Stages[done:])
 		for _, note := range plan.GetNotes() {
-			if strings.HasPrefix(note, api.BroadcastNotePrefix) && !slices.Contains(old.GetNotes(), note) {
+			if strings.HasPrefix(note, protocol.BroadcastNotePrefix) && !slices.Contains(old.GetNotes(), note) {
 				a.Count(note, 1)
 			}
 		}
@@ -104,6 +104,6 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 // Close does nothing.
 func (Replan) Close() error { return nil }
 
-func sameColumns(a, b []*pb.Column) bool {
-	return slices.EqualFunc(a, b, func(a, b *pb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() })
+func sameColumns(a, b []*workpb.Column) bool {
+	return slices.EqualFunc(a, b, func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() })
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // What one worker does not see another may; what is wrong for all is final.
@@ -35,7 +36,7 @@ func TestFailuresOfFiles(t *testing.T) {
 		{"root/[", "", fatal}, {"root/a.txt", "fixed", gone}, {"root/a.txt", "fixed/out", gone},
 		{"root/a.txt", "root/full", fatal}, {"root/a.txt", "out", gone}, {"root/a.txt", "root/etc/out", gone}, {"root/b.txt", "root/out2", gone},
 	} {
-		job := &pb.JobContext{JobId: "job", Spec: &pb.JobSpec{
+		job := &workpb.JobContext{JobId: "job", Spec: &pb.JobSpec{
 			Source: &pb.Source{Files: []string{filepath.Join(base, c.file)}},
 			Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
 		}}

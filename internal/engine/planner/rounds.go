@@ -5,14 +5,14 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow/array"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // RoundEnd is the processor of a RepeatStep. It decides whether another round runs.
 type RoundEnd struct {
 	// Step describes the round that ends.
-	Step *pb.RepeatStep
+	Step *workpb.RepeatStep
 }
 
 // Run reports the round as the last if the iteration is done. Otherwise the coordinator repeats it.

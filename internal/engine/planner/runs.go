@@ -9,12 +9,14 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/placeholder"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // addRuns adds a program that runs once for each record or file.
@@ -23,7 +25,7 @@ func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 	b.noteUnknownNames(s)
-	how := caller{timed: true, alone: true, final: api.RunsOf(b.spec, s) == api.RunsPerRecord}
+	how := caller{timed: true, alone: true, final: jobspec.RunsOf(b.spec, s) == jobspec.RunsPerRecord}
 	how.numbered = slices.Contains(placeholder.In(s.GetCommand()), "{#}")
 	if err := b.prepareCalls(how); err != nil {
 		return err
@@ -51,7 +53,7 @@ func (b *builder) findValues(ctx context.Context) error {
 		}
 		return nil
 	case b.flow.source && b.plan.GetDocuments(): // they get positions only as stored records
-		return b.table(ctx, func(*pb.Column) string { return "VARCHAR" })
+		return b.table(ctx, func(*workpb.Column) string { return "VARCHAR" })
 	case b.flow.source && b.flow.isText():
 		return b.queryable(ctx)
 	}
@@ -65,23 +67,23 @@ func (b *builder) noteUnknownNames(s *pb.Stage) {
 		names = format.NamesOf(b.plan.GetColumns())
 	}
 	unknown := slices.DeleteFunc(placeholder.Named(s.GetCommand()), names.Has)
-	if len(unknown) > 0 && len(names) > 0 && api.RunsOf(b.spec, s) == api.RunsPerRecord {
-		b.source.Note(fmt.Sprintf("%s%.100s when replacing placeholders, because the input has only {%.300s}", api.SkipNotePrefix, unknown[0], strings.Join(names, "}, {")))
+	if len(unknown) > 0 && len(names) > 0 && jobspec.RunsOf(b.spec, s) == jobspec.RunsPerRecord {
+		b.source.Note(fmt.Sprintf("%s%.100s when replacing placeholders, because the input has only {%.300s}", protocol.SkipNotePrefix, unknown[0], strings.Join(names, "}, {")))
 	}
 }
 
 // sourceToSniff returns the job's source, with the format files if a program gets paths.
 func (p *planner) sourceToSniff() *pb.Source {
-	if api.HasRuns(p.spec, api.RunsPerFile) {
+	if jobspec.HasRuns(p.spec, jobspec.RunsPerFile) {
 		return &pb.Source{Format: pb.Format_FORMAT_FILES}
 	}
 	return p.spec.GetSource()
 }
 
 // readLists describes a source of lists: CSV without a header, with one numbered column for each list.
-func (p *planner) readLists(fragments []*pb.Fragment) {
+func (p *planner) readLists(fragments []*workpb.Fragment) {
 	for i := range p.spec.GetSource().GetLists() {
-		p.columns = append(p.columns, &pb.Column{Name: strconv.Itoa(i + 1), Type: "VARCHAR"})
+		p.columns = append(p.columns, &workpb.Column{Name: strconv.Itoa(i + 1), Type: "VARCHAR"})
 	}
 	p.sniffed = &source.Sniffed{Format: pb.Format_FORMAT_CSV}
 	p.plan.Fragments, p.plan.Format, p.plan.Columns = fragments, pb.Format_FORMAT_CSV, p.columns

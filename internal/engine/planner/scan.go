@@ -9,11 +9,12 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // scanTable begins a stage that splits a table of files into batches.
-func (b *builder) scanTable(t *pb.Table) *pb.StagePlan {
-	stage := &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut(), Scan: &pb.Scan{Table: withoutFragments(t)}}
+func (b *builder) scanTable(t *workpb.Table) *workpb.StagePlan {
+	stage := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut(), Scan: &workpb.Scan{Table: withoutFragments(t)}}
 	b.begin(stage, flow{format: source.StepFormat(t.GetFiles().GetFormat()), columns: t.GetColumns(), table: true})
 	if b.flow.format == pb.Format_FORMAT_JSON { // as in a table that is read whole
 		b.flow.members = append(format.NamesOf(t.GetColumns()), "")
@@ -22,8 +23,8 @@ func (b *builder) scanTable(t *pb.Table) *pb.StagePlan {
 }
 
 // scanInput begins a stage that splits the job's source into batches.
-func (b *builder) scanInput() *pb.StagePlan {
-	stage := &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut()}
+func (b *builder) scanInput() *workpb.StagePlan {
+	stage := &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut()}
 	in := flow{format: source.StepFormat(b.plan.GetFormat()), columns: b.plan.GetColumns(), source: true}
 	if b.columns != nil {
 		in.columns = b.columns
@@ -32,15 +33,15 @@ func (b *builder) scanInput() *pb.StagePlan {
 	return stage
 }
 
-func withoutFragments(t *pb.Table) *pb.Table {
+func withoutFragments(t *workpb.Table) *workpb.Table {
 	bare := proto.CloneOf(t)
 	bare.Files.Fragments = nil
 	return bare
 }
 
 // scansInput reports whether a stage splits the job's source.
-func scansInput(stage *pb.StagePlan) bool {
-	return stage.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE && stage.GetScan().GetTable() == nil
+func scansInput(stage *workpb.StagePlan) bool {
+	return stage.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE && stage.GetScan().GetTable() == nil
 }
 
 // placeScans appends the fragments of the scanned tables to the plan's, and tells each scanning stage
@@ -55,11 +56,11 @@ func (b *builder) placeScans(ctx context.Context) error {
 		}
 	}
 	b.addSelections(ctx)
-	replans := slices.ContainsFunc(b.stages, (*pb.StagePlan).GetReplans)
-	scans := []*pb.Scan{{Count: uint32(len(b.plan.GetFragments()))}}
+	replans := slices.ContainsFunc(b.stages, (*workpb.StagePlan).GetReplans)
+	scans := []*workpb.Scan{{Count: uint32(len(b.plan.GetFragments()))}}
 	for _, t := range b.tables {
 		fragments := t.GetFiles().GetFragments()
-		scanned := func(s *pb.StagePlan) bool { return s.GetScan().GetTable().GetName() == t.GetName() }
+		scanned := func(s *workpb.StagePlan) bool { return s.GetScan().GetTable().GetName() == t.GetName() }
 		if !slices.ContainsFunc(b.stages, scanned) && (!replans || t.GetOfStages()) {
 			continue
 		}
@@ -68,7 +69,7 @@ func (b *builder) placeScans(ctx context.Context) error {
 		if err := b.index(ctx, source.NewReader(t.GetSource(), t.GetFiles(), options), t.GetFiles(), b.cut()); err != nil {
 			return ofTable(t, err)
 		}
-		scans = append(scans, &pb.Scan{First: uint32(len(b.plan.GetFragments())), Count: uint32(len(fragments)), Table: withoutFragments(t)})
+		scans = append(scans, &workpb.Scan{First: uint32(len(b.plan.GetFragments())), Count: uint32(len(fragments)), Table: withoutFragments(t)})
 		b.plan.Fragments = slices.Concat(b.plan.GetFragments(), proto.CloneOf(t.GetFiles()).GetFragments())
 	}
 	for _, t := range b.tables { // steps have copies of the tables, and read them whole
@@ -83,10 +84,10 @@ func (b *builder) placeScans(ctx context.Context) error {
 }
 
 // pointAtScans gives scanning stages the place of their fragments in a plan.
-func pointAtScans(stages []*pb.StagePlan, plan *pb.Plan) {
+func pointAtScans(stages []*workpb.StagePlan, plan *workpb.Plan) {
 	for _, stage := range stages {
 		for _, scan := range plan.GetScans() {
-			if stage.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE && stage.GetScan().GetTable().GetName() == scan.GetTable().GetName() {
+			if stage.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE && stage.GetScan().GetTable().GetName() == scan.GetTable().GetName() {
 				stage.Scan = scan
 			}
 		}
@@ -94,18 +95,18 @@ func pointAtScans(stages []*pb.StagePlan, plan *pb.Plan) {
 }
 
 // index finds where the fragments of a table's files may be cut, if the job sets the size of batches.
-func (p *planner) index(ctx context.Context, r *source.Reader, files *pb.Plan, cut *pb.Cut) error {
+func (p *planner) index(ctx context.Context, r *source.Reader, files *workpb.Plan, cut *workpb.Cut) error {
 	fragments := files.GetFragments()
-	if files.GetFormat() == pb.Format_FORMAT_PARQUET && cut.GetRule() != pb.CutRule_CUT_RULE_LATE {
+	if files.GetFormat() == pb.Format_FORMAT_PARQUET && cut.GetRule() != workpb.CutRule_CUT_RULE_LATE {
 		dropCuts(fragments) // the job's size counts, and not the row groups
 	}
-	if p.planOnly || cut.GetRule() != pb.CutRule_CUT_RULE_RECORDS || cut.GetWholeFiles() {
+	if p.planOnly || cut.GetRule() != workpb.CutRule_CUT_RULE_RECORDS || cut.GetWholeFiles() {
 		return nil
 	}
 	return r.Index(ctx, fragments, cut.GetSize())
 }
 
-func dropCuts(fragments []*pb.Fragment) {
+func dropCuts(fragments []*workpb.Fragment) {
 	for _, f := range fragments {
 		f.Cuts = nil
 	}

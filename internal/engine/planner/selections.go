@@ -9,12 +9,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // leastParquetBytes replaces leastObjectBytes for Parquet, of which a query often fetches only a tenth.
 const leastParquetBytes = 128 << 20
 
-func (b *builder) isRemoteParquet(files *pb.Plan) bool {
+func (b *builder) isRemoteParquet(files *workpb.Plan) bool {
 	return files.GetFormat() == pb.Format_FORMAT_PARQUET && (b.deps.ForHosts || slices.ContainsFunc(files.GetFragments(), source.IsObject))
 }
 
@@ -24,9 +25,9 @@ func (b *builder) addSelections(ctx context.Context) {
 		for i, step := range stage.GetSteps() {
 			tables := slices.Clone(step.GetSql().GetTables())
 			if i == 0 && step.GetSql() != nil {
-				tables = append(tables, &pb.Table{Name: "batch", Columns: step.GetSql().GetColumns(), Files: b.scannedBy(stage)})
+				tables = append(tables, &workpb.Table{Name: "batch", Columns: step.GetSql().GetColumns(), Files: b.scannedBy(stage)})
 			}
-			if tables = slices.DeleteFunc(tables, func(t *pb.Table) bool { return !b.isRemoteParquet(t.GetFiles()) }); len(tables) > 0 {
+			if tables = slices.DeleteFunc(tables, func(t *workpb.Table) bool { return !b.isRemoteParquet(t.GetFiles()) }); len(tables) > 0 {
 				step.GetSql().Selections = b.selections(ctx, step.GetSql(), tables)
 			}
 		}
@@ -34,7 +35,7 @@ func (b *builder) addSelections(ctx context.Context) {
 }
 
 // scannedBy returns the files that a stage splits into batches; nil if there are none.
-func (b *builder) scannedBy(stage *pb.StagePlan) *pb.Plan {
+func (b *builder) scannedBy(stage *workpb.StagePlan) *workpb.Plan {
 	if scansInput(stage) {
 		return b.plan
 	}
@@ -47,7 +48,7 @@ func (b *builder) scannedBy(stage *pb.StagePlan) *pb.Plan {
 }
 
 // selections returns what a query needs of some tables; none if that is uncertain.
-func (p *planner) selections(ctx context.Context, step *pb.SqlStep, tables []*pb.Table) (list []*pb.Selection) {
+func (p *planner) selections(ctx context.Context, step *workpb.SqlStep, tables []*workpb.Table) (list []*workpb.Selection) {
 	if len(step.GetBefore()) > 0 || step.GetQuery() == sql.Table {
 		return nil
 	}
@@ -58,7 +59,7 @@ func (p *planner) selections(ctx context.Context, step *pb.SqlStep, tables []*pb
 		return nil
 	}
 	for _, t := range tables {
-		inFiles := func(c *pb.Column) bool { return format.Find(t.GetFiles().GetColumns(), c.GetName()) != nil }
+		inFiles := func(c *workpb.Column) bool { return format.Find(t.GetFiles().GetColumns(), c.GetName()) != nil }
 		list = append(list, scans.Selection(t.GetName(), t.GetColumns(), inFiles))
 	}
 	return list

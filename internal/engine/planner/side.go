@@ -4,10 +4,10 @@ import (
 	"context"
 	"slices"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The limits of the tables beside the input of a program or a function, in bytes of files.
@@ -27,13 +27,13 @@ func (b *builder) addSideTables(ctx context.Context, records bool) error {
 	step := lastOf(b.current.GetSteps())
 	for _, t := range b.named {
 		fragments := t.GetFiles().GetFragments()
-		size, many := total(fragments), len(fragments) > api.MaxInlineFiles
+		size, many := total(fragments), len(fragments) > protocol.MaxInlineFiles
 		if queried := slices.Contains(b.tables, t) || t.GetName() == b.plan.GetTable().GetName(); queried && (size > maxSharedBytes || many) {
 			continue
 		}
 		if size > maxSideBytes || many {
 			return processor.Fatal("the table %s has %d bytes in %s, but programs and functions get at most 1 GiB in %d files: join it in a query",
-				t.GetName(), size, plural(int64(len(fragments)), "file"), api.MaxInlineFiles)
+				t.GetName(), size, plural(int64(len(fragments)), "file"), protocol.MaxInlineFiles)
 		}
 		if err := b.prepareSideTable(ctx, t, records); err != nil {
 			return err
@@ -43,7 +43,7 @@ func (b *builder) addSideTables(ctx context.Context, records bool) error {
 	return nil
 }
 
-func (b *builder) prepareSideTable(ctx context.Context, t *pb.Table, records bool) error {
+func (b *builder) prepareSideTable(ctx context.Context, t *workpb.Table, records bool) error {
 	if b.folder != nil && b.spec.GetFollow() == nil && b.deps.Uploads.Table(t) == nil {
 		if err := b.folder.CheckInputs(t.GetFiles().GetFragments()); err != nil {
 			return err

@@ -3,11 +3,12 @@ package planner
 import (
 	"context"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // sink adds the steps that convert and commit the results, and settles the source's cut.
@@ -32,7 +33,7 @@ func (b *builder) sink(ctx context.Context) error {
 		return processor.Fatal("stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON", b.name)
 	}
 	if files != nil && b.spec.GetSink().GetParquet() != nil && want != pb.Format_FORMAT_PARQUET {
-		return processor.Fatal("%s", api.NotParquet)
+		return processor.Fatal("%s", jobspec.NotParquet)
 	}
 	if ext := source.Unwritable(files.GetName()); ext != "" && b.flow.format == pb.Format_FORMAT_ARROW { // a program may write any format
 		return processor.Fatal("sink.files.name: records can't be written as %s: use .parquet, .csv, .json or .arrow", ext)
@@ -74,7 +75,7 @@ func (b *builder) sink(ctx context.Context) error {
 	if last := lastOf(b.stages); files != nil {
 		b.addCommit()
 	} else if want == pb.Format_FORMAT_ARROW {
-		last.Output, last.Exports = pb.OutputKind_OUTPUT_KIND_ARROW, true
+		last.Output, last.Exports = workpb.OutputKind_OUTPUT_KIND_ARROW, true
 	}
 	b.settleStages()
 	return nil
@@ -102,10 +103,10 @@ func (b *builder) tableSink(ctx context.Context) error {
 
 // addCommit makes the last stage write to the job's target, and adds the stages that commit its output.
 func (b *builder) addCommit() {
-	lastOf(b.stages).Output = pb.OutputKind_OUTPUT_KIND_FILES
+	lastOf(b.stages).Output = workpb.OutputKind_OUTPUT_KIND_FILES
 	b.stages = append(b.stages,
-		commit(pb.CommitPhase_COMMIT_PHASE_LIST, pb.OutputKind_OUTPUT_KIND_BYTES, "one batch: the output files are checked and listed"),
-		commit(pb.CommitPhase_COMMIT_PHASE_PLACE, pb.OutputKind_OUTPUT_KIND_UNSPECIFIED, "one batch: the output files are put in place as listed"))
+		commit(workpb.CommitPhase_COMMIT_PHASE_LIST, workpb.OutputKind_OUTPUT_KIND_BYTES, "one batch: the output files are checked and listed"),
+		commit(workpb.CommitPhase_COMMIT_PHASE_PLACE, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED, "one batch: the output files are put in place as listed"))
 }
 
 // settleStages settles the cuts of the source, and puts the stages into the plan.
@@ -119,18 +120,18 @@ func (b *builder) settleStages() {
 }
 
 // commit returns a stage for one phase of the commit of files.
-func commit(phase pb.CommitPhase, output pb.OutputKind, reason string) *pb.StagePlan {
-	return &pb.StagePlan{
-		Name: "commit", Input: pb.StageInput_STAGE_INPUT_COLLECT, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE},
-		Steps:  []*pb.Step{{Processor: &pb.Step_Commit{Commit: &pb.CommitStep{Phase: phase}}}},
+func commit(phase workpb.CommitPhase, output workpb.OutputKind, reason string) *workpb.StagePlan {
+	return &workpb.StagePlan{
+		Name: "commit", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE},
+		Steps:  []*workpb.Step{{Processor: &workpb.Step_Commit{Commit: &workpb.CommitStep{Phase: phase}}}},
 		Output: output, Reason: reason, Commits: true,
 	}
 }
 
 // encode adds the step that writes records in a format.
 func (b *builder) encode(out flow, header bool) {
-	step := &pb.EncodeStep{Format: out.format, Header: header && out.format == pb.Format_FORMAT_CSV}
-	b.add(&pb.Step{Processor: &pb.Step_Encode{Encode: step}}, "", out)
+	step := &workpb.EncodeStep{Format: out.format, Header: header && out.format == pb.Format_FORMAT_CSV}
+	b.add(&workpb.Step{Processor: &workpb.Step_Encode{Encode: step}}, "", out)
 }
 
 // resultFormat returns the format that the job asks for, or else the last stage's. Records that become

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/sink"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // sortBy sorts the flow's records by SQL expressions, with a range exchange unless the current stage is one
@@ -29,22 +30,22 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 		if err != nil {
 			return processor.Fatal("stage %s: its records can't be sorted by %s: %v", b.name, label, err)
 		}
-		b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: keyed}}, "sql", records(columns)).Output = pb.OutputKind_OUTPUT_KIND_KEYED
-		b.begin(b.partitioned(&pb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: pb.ReadMode_READ_MODE_RANGE, Key: label}), b.flow)
+		b.add(&workpb.Step{Processor: &workpb.Step_Sql{Sql: keyed}}, "sql", records(columns)).Output = workpb.OutputKind_OUTPUT_KIND_KEYED
+		b.begin(b.partitioned(&workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_RANGE, Key: label}), b.flow)
 	}
-	sorted := &pb.SqlStep{Columns: columns, Query: query, Result: columns}
-	b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: sorted}}, "sql", records(sorted.GetResult()))
+	sorted := &workpb.SqlStep{Columns: columns, Query: query, Result: columns}
+	b.add(&workpb.Step{Processor: &workpb.Step_Sql{Sql: sorted}}, "sql", records(sorted.GetResult()))
 	return nil
 }
 
 // withKey appends the exchange's key to the records of a query that sorts them. The sort then doesn't hold
 // it in memory. Columns is nil if they are unknown.
-func withKey(query string, keys []string, columns []*pb.Column) (step *pb.SqlStep, err error) {
+func withKey(query string, keys []string, columns []*workpb.Column) (step *workpb.SqlStep, err error) {
 	const direction = ", 'ASC NULLS LAST'"
 	key := derive.SortKey(strings.Join(keys, direction+", ") + direction)
-	step = &pb.SqlStep{Query: "SELECT *, " + key + " AS __sort_key FROM (" + query + ")", Columns: columns}
+	step = &workpb.SqlStep{Query: "SELECT *, " + key + " AS __sort_key FROM (" + query + ")", Columns: columns}
 	if len(columns) > 0 {
-		step.Query, _, step.Result, err = derive.Carry(step.GetQuery(), append(slices.Clone(columns), &pb.Column{Name: "__sort_key", Type: "BLOB"}))
+		step.Query, _, step.Result, err = derive.Carry(step.GetQuery(), append(slices.Clone(columns), &workpb.Column{Name: "__sort_key", Type: "BLOB"}))
 	}
 	return step, err
 }
@@ -71,11 +72,11 @@ func (b *builder) sortLines(ctx context.Context) error {
 		}
 		b.encode(lines, false)
 	}
-	b.add(&pb.Step{Processor: &pb.Step_Pair{Pair: &pb.PairStep{}}}, "", records(format.PairColumns()))
+	b.add(&workpb.Step{Processor: &workpb.Step_Pair{Pair: &workpb.PairStep{}}}, "", records(format.PairColumns()))
 	if err := b.sortBy(ctx, []string{`"key"`}, "the text before the first tab"); err != nil {
 		return err
 	}
-	explain(b.add(&pb.Step{Processor: &pb.Step_Pair{Pair: &pb.PairStep{Join: true}}}, "", lines), "lines are sorted by key, and equal keys are in one batch")
+	explain(b.add(&workpb.Step{Processor: &workpb.Step_Pair{Pair: &workpb.PairStep{Join: true}}}, "", lines), "lines are sorted by key, and equal keys are in one batch")
 	return nil
 }
 

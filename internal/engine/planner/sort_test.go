@@ -6,10 +6,10 @@ import (
 	"os"
 	"testing"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/tests/awkward"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Workers with TLS verify each stage, so they must accept the queries that the planner adds.
@@ -18,7 +18,7 @@ func TestWorkersAcceptTheStagesOfSorts(t *testing.T) {
 	if err := os.WriteFile("a.txt", []byte("a\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	spec, err := api.ParseJob([]byte(`
+	spec, err := jobspec.ParseJob([]byte(`
 source: {files: [a.txt]}
 stages:
   - command: cat
@@ -29,11 +29,11 @@ sink: {files: {folder: out, partition_by: [line]}}`), "job.yaml")
 		t.Fatal(err)
 	}
 	deps := Deps{Queries: sql.OpenPlanner}
-	plan, err := Plan(t.Context(), &pb.JobContext{Spec: spec, JobId: "job"}, deps)
+	plan, err := Plan(t.Context(), &workpb.JobContext{Spec: spec, JobId: "job"}, deps)
 	if err != nil || len(plan.GetStages()) != 5 {
 		t.Fatalf("want two exchanges and a commit: %v, %v", plan, err)
 	}
-	if err := Verify(t.Context(), &pb.JobContext{Spec: spec, Plan: plan}, deps); err != nil {
+	if err := Verify(t.Context(), &workpb.JobContext{Spec: spec, Plan: plan}, deps); err != nil {
 		t.Error(err)
 	}
 }

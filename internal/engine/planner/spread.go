@@ -8,11 +8,13 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -28,12 +30,12 @@ const (
 )
 
 // estimate returns the size of the values in fragments.
-func estimate(fragments []*pb.Fragment) (bytes int64) {
+func estimate(fragments []*workpb.Fragment) (bytes int64) {
 	for _, f := range fragments {
 		switch {
 		case f.GetPath() == "":
 			bytes += 8 * min(f.GetExtent(), 1<<40)
-		case f.GetUnit() == pb.Unit_UNIT_ROWS || f.GetCompression() > pb.Compression_COMPRESSION_NONE:
+		case f.GetUnit() == workpb.Unit_UNIT_ROWS || f.GetCompression() > pb.Compression_COMPRESSION_NONE:
 			bytes += sql.Expansion * f.GetSizeBytes()
 		default:
 			bytes += f.GetSizeBytes()
@@ -52,7 +54,7 @@ func (b *builder) relations(d *derive.Derivation) []*derive.Relation {
 		fragments := t.GetFiles().GetFragments()
 		list = append(list, &derive.Relation{
 			Name: t.GetName(), Columns: t.GetColumns(), Bytes: estimate(fragments) + b.stored[sqlname.Fold(t.GetName())].bytes,
-			Columnar: t.GetFiles().GetFormat() == pb.Format_FORMAT_PARQUET, Whole: len(fragments) <= api.MaxInlineFiles, Earlier: t.GetOfStages(),
+			Columnar: t.GetFiles().GetFormat() == pb.Format_FORMAT_PARQUET, Whole: len(fragments) <= protocol.MaxInlineFiles, Earlier: t.GetOfStages(),
 		})
 	}
 	return list
@@ -85,7 +87,7 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 	if !needed && !wanted || d.PerMicroBatch || b.spec.GetFollow() != nil {
 		return nil, "", nil
 	}
-	lenient := !api.MaxBadOf(b.spec).None()
+	lenient := !jobspec.MaxBadOf(b.spec).None()
 	if !lenient {
 		b.offerSourceAsTable(tables[0])
 	}
@@ -120,13 +122,13 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 // skips what a batch doesn't need, which often beats an exchange.
 func (b *builder) offerSourceAsTable(input *derive.Relation) {
 	t, fragments := b.plan.GetTable(), b.plan.GetFragments()
-	if t == nil || !b.flow.source || !input.Columnar || len(fragments) > api.MaxInlineFiles || len(input.Columns) != len(b.columns) {
+	if t == nil || !b.flow.source || !input.Columnar || len(fragments) > protocol.MaxInlineFiles || len(input.Columns) != len(b.columns) {
 		return
 	}
 	input.Name, input.Whole = t.GetName(), true
-	if !slices.ContainsFunc(b.tables, func(known *pb.Table) bool { return known.GetName() == t.GetName() }) {
-		files := &pb.Plan{Fragments: fragments, Format: b.plan.GetFormat(), Columns: b.plan.GetColumns(), Mixed: b.plan.GetMixed()}
-		b.tables = append(b.tables, &pb.Table{Name: t.GetName(), Source: t.GetSource(), Columns: b.columns, Files: proto.CloneOf(files)})
+	if !slices.ContainsFunc(b.tables, func(known *workpb.Table) bool { return known.GetName() == t.GetName() }) {
+		files := &workpb.Plan{Fragments: fragments, Format: b.plan.GetFormat(), Columns: b.plan.GetColumns(), Mixed: b.plan.GetMixed()}
+		b.tables = append(b.tables, &workpb.Table{Name: t.GetName(), Source: t.GetSource(), Columns: b.columns, Files: proto.CloneOf(files)})
 	}
 }
 
@@ -137,7 +139,7 @@ type spreading struct {
 	// input is the query's input. Reader is the stage, without steps, from which each scan of it is
 	// copied; nil for the job's source.
 	input  flow
-	reader *pb.StagePlan
+	reader *workpb.StagePlan
 }
 
 // addSpread adds the stages of a spread query. Input is its table `batch`.
@@ -151,7 +153,7 @@ func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []
 	case b.current != nil && len(b.current.GetSteps()) == 0:
 		s.reader, b.stages = b.current, b.stages[:len(b.stages)-1]
 	default:
-		s.reader = b.partitioned(&pb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: pb.ReadMode_READ_MODE_FORWARD})
+		s.reader = b.partitioned(&workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_FORWARD})
 	}
 	for i, stage := range stages {
 		if stage.Oversized != nil {
@@ -175,11 +177,11 @@ func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []
 // noteBroadcast warns of a broadcast that is larger than a slot's memory. The note fits in the name of a counter.
 func (b *builder) noteBroadcast(table *derive.Relation) {
 	const longest = 20
-	name := api.Clip(cmp.Or(table.Name, b.plan.GetTable().GetName(), "input"), longest)
+	name := protocol.Clip(cmp.Or(table.Name, b.plan.GetTable().GetName(), "input"), longest)
 	if len(table.Stages) > 0 {
 		name = "a subquery or join"
 	}
-	note := api.BroadcastNotePrefix + name + ", which may not fit in memory; a join by = divides it"
+	note := protocol.BroadcastNotePrefix + name + ", which may not fit in memory; a join by = divides it"
 	if !slices.Contains(b.plan.Notes, note) {
 		b.plan.Notes = append(b.plan.Notes, note)
 	}
@@ -204,7 +206,7 @@ func (s *spreading) begin(stage *derive.Stage, ofInput bool) {
 	case len(in.Stages) > 0 || in.Earlier:
 		b.begin(b.partitioned(s.read(in)), records(in.Columns))
 	default:
-		b.scanTable(b.tables[slices.IndexFunc(b.tables, func(t *pb.Table) bool { return t.GetName() == in.Name })])
+		b.scanTable(b.tables[slices.IndexFunc(b.tables, func(t *workpb.Table) bool { return t.GetName() == in.Name })])
 	}
 	if stage.One {
 		s.collectInput()
@@ -221,8 +223,8 @@ func (s *spreading) collectInput() {
 }
 
 // read returns the Read of a table that stages have made.
-func (s *spreading) read(r derive.Read) *pb.Read {
-	read := &pb.Read{Stages: slices.Clone(s.stored[sqlname.Fold(r.Name)].stages), Mode: r.Mode, Key: r.Key, MaySplit: r.MaySplit}
+func (s *spreading) read(r derive.Read) *workpb.Read {
+	read := &workpb.Read{Stages: slices.Clone(s.stored[sqlname.Fold(r.Name)].stages), Mode: r.Mode, Key: r.Key, MaySplit: r.MaySplit}
 	if len(r.Stages) > 0 {
 		read.Stages = nil
 	}
@@ -242,7 +244,7 @@ func (s *spreading) readTables(ctx context.Context, stage *derive.Stage) error {
 				return err
 			}
 		}
-		if read.Table = r.Name; r.Mode != pb.ReadMode_READ_MODE_ALL {
+		if read.Table = r.Name; r.Mode != workpb.ReadMode_READ_MODE_ALL {
 			s.current.Reads = append(s.current.Reads, read)
 		}
 	}
@@ -261,16 +263,16 @@ func (b *builder) repeat(bytes int64) {
 
 // addPart adds the query of a stage other than the last, and ends the stage.
 func (s *spreading) addPart(part *derive.Stage) {
-	stage := s.addSQL(&pb.SqlStep{Query: part.Query, Columns: part.Input.Columns, Result: part.Result}, records(part.Result))
+	stage := s.addSQL(&workpb.SqlStep{Query: part.Query, Columns: part.Input.Columns, Result: part.Result}, records(part.Result))
 	if explain(stage, part.Reason); part.Keyed {
-		stage.Output = pb.OutputKind_OUTPUT_KIND_KEYED
+		stage.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 	}
 	if part.Copies {
 		s.copies[stage] = part.Key
 	}
 	s.mergeable(part.Combine, part.PrefixLimit)
 	if part.Measure != nil {
-		s.addReplan(s.read(derive.Read{Relation: part.Measure, Mode: pb.ReadMode_READ_MODE_ALL}))
+		s.addReplan(s.read(derive.Read{Relation: part.Measure, Mode: workpb.ReadMode_READ_MODE_ALL}))
 	}
 	s.end()
 }

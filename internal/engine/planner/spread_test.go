@@ -9,28 +9,29 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // graphOf describes stages by their inputs and the modes of their reads.
-func graphOf(stages []*pb.StagePlan) string {
+func graphOf(stages []*workpb.StagePlan) string {
 	var list []string
 	for _, s := range stages {
-		text := api.ShortName(s.GetInput())
-		if s.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE && s.GetCut().GetRule() == pb.CutRule_CUT_RULE_ONE {
+		text := jobspec.ShortName(s.GetInput())
+		if s.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE && s.GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE {
 			text = "one"
 		}
 		if s.GetReplans() {
 			text = "replan"
 		}
 		for _, r := range s.GetReads() {
-			text += fmt.Sprint(" ", api.ShortName(r.GetMode()), r.GetStages())
+			text += fmt.Sprint(" ", jobspec.ShortName(r.GetMode()), r.GetStages())
 		}
 		list = append(list, text)
 	}
@@ -45,12 +46,12 @@ func largeCSV(t *testing.T, name string, bytes int64) {
 	}
 }
 
-func jobOf(t *testing.T, text string) *pb.JobContext {
-	spec, err := api.ParseJob([]byte("source: {files: [a.csv]}\ntables: {b: b.csv}\n"+text), "job.yaml")
+func jobOf(t *testing.T, text string) *workpb.JobContext {
+	spec, err := jobspec.ParseJob([]byte("source: {files: [a.csv]}\ntables: {b: b.csv}\n"+text), "job.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}
-	return &pb.JobContext{Spec: spec}
+	return &workpb.JobContext{Spec: spec}
 }
 
 func TestLargeQueries(t *testing.T) {
@@ -59,7 +60,7 @@ func TestLargeQueries(t *testing.T) {
 	largeCSV(t, "b.csv", 2<<30)
 	engine := sql.NewEngine(sql.Options{})
 	defer engine.Close()
-	try := func(ctx context.Context, query *pb.SqlStep, in processor.Input, out processor.Output) error {
+	try := func(ctx context.Context, query *workpb.SqlStep, in processor.Input, out processor.Output) error {
 		step := engine.Step(query, nil)
 		defer step.Close()
 		skip := func(*processor.BadRecord) error { return nil }
@@ -101,7 +102,7 @@ func TestLargeTablesAreBroadcastOnlyWithANote(t *testing.T) {
 		plan, err := Plan(t.Context(), job, Deps{FleetSlots: 1000, SlotBytes: 2 << 30})
 		got := graphOf(plan.GetStages())
 		for _, note := range plan.GetNotes() {
-			if strings.HasPrefix(note, api.BroadcastNotePrefix) {
+			if strings.HasPrefix(note, protocol.BroadcastNotePrefix) {
 				got += "; " + note
 			}
 		}
@@ -133,12 +134,12 @@ func TestPlanningAgain(t *testing.T) {
 		t.Fatalf("got %s (%v), want %s", got, err, want)
 	}
 	for _, stage := range plan.GetStages() {
-		stage.Requires = append(stage.Requires, api.PlanVersion)
+		stage.Requires = append(stage.Requires, protocol.PlanVersion)
 	}
 	job.Plan = plan
 	again := func(bytes int64) (tail string) {
 		step := Replan{Step: plan.GetStages()[2].GetSteps()[0].GetReplan(), Job: job, Deps: func(context.Context) Deps { return Deps{} }}
-		a := &processor.Attempt{Reads: []processor.Read{{Bytes: bytes}}, Replan: func(stages []*pb.StagePlan) { tail = graphOf(stages) }}
+		a := &processor.Attempt{Reads: []processor.Read{{Bytes: bytes}}, Replan: func(stages []*workpb.StagePlan) { tail = graphOf(stages) }}
 		if err := step.Run(t.Context(), a, processor.Input{}, nil); err != nil {
 			t.Fatal(err)
 		}
@@ -168,11 +169,11 @@ func TestCutsAtRowGroups(t *testing.T) {
 		t.Fatal(err)
 	}
 	for batch, want := range map[string]string{"{}": "[2048 4096] []", "{batches: 2}": "[] []"} {
-		spec, err := api.ParseJob([]byte("source: {files: [a.parquet]}\ntables: {b: a.parquet}\nstages: [{sql: FROM input JOIN b USING (id)}]\nbatch: "+batch), "job.yaml")
+		spec, err := jobspec.ParseJob([]byte("source: {files: [a.parquet]}\ntables: {b: a.parquet}\nstages: [{sql: FROM input JOIN b USING (id)}]\nbatch: "+batch), "job.yaml")
 		if err != nil {
 			t.Fatal(err)
 		}
-		plan, err := Plan(t.Context(), &pb.JobContext{Spec: spec}, Deps{})
+		plan, err := Plan(t.Context(), &workpb.JobContext{Spec: spec}, Deps{})
 		if err != nil {
 			t.Fatal(err)
 		}

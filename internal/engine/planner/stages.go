@@ -10,13 +10,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // flow describes the output of the steps so far.
 type flow struct {
 	format pb.Format
 	// columns of the records; nil if they are unknown.
-	columns []*pb.Column
+	columns []*workpb.Column
 	// source means that no step has read the source yet.
 	source bool
 	// sorted means that the records are a function's keyed values.
@@ -35,7 +36,7 @@ type flow struct {
 }
 
 // records returns the flow of Arrow records.
-func records(columns []*pb.Column) flow {
+func records(columns []*workpb.Column) flow {
 	return flow{format: pb.Format_FORMAT_ARROW, columns: format.Restorable(columns)}
 }
 
@@ -55,9 +56,9 @@ type builder struct {
 	adding
 	followed
 
-	stages []*pb.StagePlan
+	stages []*workpb.StagePlan
 	// current is the stage that takes the next step; nil after one ended.
-	current *pb.StagePlan
+	current *workpb.StagePlan
 	flow    flow
 	// spreadAnswer means that the current stage has a query's answer in several batches, whose bounds must
 	// stay hidden from the user's code.
@@ -69,9 +70,9 @@ type builder struct {
 	// stored has the tables that are outputs of stages, by lower-case name.
 	stored map[string]stored
 	// copies has the stages that only give a table a key, each with the key's SQL.
-	copies map[*pb.StagePlan]string
+	copies map[*workpb.StagePlan]string
 	// volatile are the queries that may give other rows each time.
-	volatile []*pb.SqlStep
+	volatile []*workpb.SqlStep
 	// inRound means that the stages of an iteration are being added.
 	inRound bool
 }
@@ -102,13 +103,13 @@ func (b *builder) reveal(how bounds) { b.bounds = max(b.bounds, how) }
 
 // isOneBatch reports whether the latest stage is one batch. It then takes all further steps.
 func (b *builder) isOneBatch() bool {
-	return len(b.stages) > 0 && lastOf(b.stages).GetCut().GetRule() == pb.CutRule_CUT_RULE_ONE
+	return len(b.stages) > 0 && lastOf(b.stages).GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE
 }
 
 // build adds the steps of all the user's stages.
 func (p *planner) build(ctx context.Context) (b *builder, err error) {
 	b = &builder{planner: p, flow: flow{format: source.StepFormat(p.plan.GetFormat()), columns: p.plan.GetColumns(), source: true}}
-	b.stored, b.copies = map[string]stored{}, map[*pb.StagePlan]string{}
+	b.stored, b.copies = map[string]stored{}, map[*workpb.StagePlan]string{}
 	b.last = p.graph.source
 	if err := b.addNodes(ctx, p.graph.stages, nil); err != nil {
 		return nil, err
@@ -125,14 +126,14 @@ func (p *planner) build(ctx context.Context) (b *builder, err error) {
 }
 
 // open returns the stage that takes the next step.
-func (b *builder) open() *pb.StagePlan {
+func (b *builder) open() *workpb.StagePlan {
 	if b.current == nil {
-		b.current = &pb.StagePlan{
-			Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut(), InputFormat: b.flow.format,
+		b.current = &workpb.StagePlan{
+			Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut(), InputFormat: b.flow.format,
 		}
 		if len(b.stages) > 0 {
-			b.current.Input = pb.StageInput_STAGE_INPUT_COLLECT
-			b.current.Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}
+			b.current.Input = workpb.StageInput_STAGE_INPUT_COLLECT
+			b.current.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}
 		}
 		b.stages = append(b.stages, b.current)
 	}
@@ -146,12 +147,12 @@ func (b *builder) open() *pb.StagePlan {
 func (b *builder) keepsName() bool {
 	name := b.current.GetName()
 	given := strings.Trim(name, "0123456789.") != "" && len(b.current.GetSteps()) > 0
-	elsewhere := slices.ContainsFunc(b.stages, func(s *pb.StagePlan) bool { return s != b.current && s.GetName() == name })
+	elsewhere := slices.ContainsFunc(b.stages, func(s *workpb.StagePlan) bool { return s != b.current && s.GetName() == name })
 	return given && !elsewhere && b.last.stage.GetSql() != ""
 }
 
 // begin appends a stage that names its own inputs. It takes the next step, and in is that step's input.
-func (b *builder) begin(stage *pb.StagePlan, in flow) {
+func (b *builder) begin(stage *workpb.StagePlan, in flow) {
 	stage.Name, stage.InputFormat = b.name, in.format
 	b.stages, b.current, b.flow = append(b.stages, stage), stage, in
 	b.spreadAnswer = false
@@ -168,16 +169,16 @@ func (b *builder) partitions() uint32 {
 
 // partitioned returns a stage without steps that reads partitions. If the job sets their number, each
 // is one batch.
-func (b *builder) partitioned(reads ...*pb.Read) *pb.StagePlan {
-	cut := &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE}
+func (b *builder) partitioned(reads ...*workpb.Read) *workpb.StagePlan {
+	cut := &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE}
 	if n := b.spec.GetBatch().GetPartitions(); n > 0 {
-		cut.Rule, cut.Size = pb.CutRule_CUT_RULE_BATCHES, int64(n)
+		cut.Rule, cut.Size = workpb.CutRule_CUT_RULE_BATCHES, int64(n)
 	}
-	return &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: b.partitions(), Cut: cut, Reads: reads}
+	return &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: b.partitions(), Cut: cut, Reads: reads}
 }
 
 // add appends a step to the current stage. Out describes the step's output.
-func (b *builder) add(step *pb.Step, requires string, out flow) *pb.StagePlan {
+func (b *builder) add(step *workpb.Step, requires string, out flow) *workpb.StagePlan {
 	stage := b.open()
 	stage.Steps = append(stage.Steps, step)
 	b.flow, stage.Output = out, out.kind()
@@ -186,7 +187,7 @@ func (b *builder) add(step *pb.Step, requires string, out flow) *pb.StagePlan {
 }
 
 // require adds a processor to a stage's requirements.
-func require(stage *pb.StagePlan, name string) {
+func require(stage *workpb.StagePlan, name string) {
 	if name != "" && !slices.Contains(stage.GetRequires(), name) {
 		stage.Requires = append(stage.Requires, name)
 	}
@@ -201,7 +202,7 @@ func (b *builder) collect(reason string) {
 	switch {
 	case b.isOneBatch():
 	case b.current == nil:
-		b.open().Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}
+		b.open().Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}
 		b.current.Reason = reason
 	case len(b.current.GetSteps()) == 0:
 		b.makeOneBatch()
@@ -215,26 +216,26 @@ func (b *builder) collect(reason string) {
 // makeOneBatch makes the current stage, which has no steps yet, one batch.
 func (b *builder) makeOneBatch() {
 	stage := b.current
-	stage.Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}
-	if stage.GetInput() == pb.StageInput_STAGE_INPUT_PARTITIONS {
-		stage.Input, stage.Partitions, stage.Reads[0].Mode = pb.StageInput_STAGE_INPUT_COLLECT, 0, pb.ReadMode_READ_MODE_ALL
+	stage.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}
+	if stage.GetInput() == workpb.StageInput_STAGE_INPUT_PARTITIONS {
+		stage.Input, stage.Partitions, stage.Reads[0].Mode = workpb.StageInput_STAGE_INPUT_COLLECT, 0, workpb.ReadMode_READ_MODE_ALL
 	}
 }
 
 // kind returns how the flow is stored between stages.
-func (f flow) kind() pb.OutputKind {
+func (f flow) kind() workpb.OutputKind {
 	switch {
 	case f.sorted:
-		return pb.OutputKind_OUTPUT_KIND_SORTED
+		return workpb.OutputKind_OUTPUT_KIND_SORTED
 	case f.format == pb.Format_FORMAT_ARROW && !f.ununited():
-		return pb.OutputKind_OUTPUT_KIND_ARROW
+		return workpb.OutputKind_OUTPUT_KIND_ARROW
 	default:
-		return pb.OutputKind_OUTPUT_KIND_BYTES
+		return workpb.OutputKind_OUTPUT_KIND_BYTES
 	}
 }
 
 // explain adds a sentence to a stage's reason.
-func explain(stage *pb.StagePlan, reason string) { stage.Reason = join(stage.GetReason(), reason) }
+func explain(stage *workpb.StagePlan, reason string) { stage.Reason = join(stage.GetReason(), reason) }
 
 func join(a, b string) string {
 	if a == "" || b == "" {

@@ -4,8 +4,8 @@ import (
 	"context"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // stored is a table whose records are the outputs of earlier stages.
@@ -18,11 +18,11 @@ type stored struct {
 
 // store makes the outputs of stages a table that later queries can name. The name must be new. The
 // columns have their true types, and the outputs have the types of derive.Carry.
-func (b *builder) store(ctx context.Context, name string, columns []*pb.Column, s stored) error {
+func (b *builder) store(ctx context.Context, name string, columns []*workpb.Column, s stored) error {
 	if err := b.openSQL(ctx); err != nil {
 		return err
 	}
-	t := &pb.Table{Name: name, Columns: columns, OfStages: true}
+	t := &workpb.Table{Name: name, Columns: columns, OfStages: true}
 	b.tables = append(b.tables, t)
 	b.stored[sqlname.Fold(name)] = s
 	return b.queries.Know(ctx, t)
@@ -32,11 +32,11 @@ func (b *builder) store(ctx context.Context, name string, columns []*pb.Column, 
 // its own Read of that name.
 func (b *builder) broadcast(name string) {
 	stage, s := b.open(), b.stored[sqlname.Fold(name)]
-	if slices.ContainsFunc(stage.GetReads(), func(r *pb.Read) bool { return sqlname.Equal(r.GetTable(), name) }) {
+	if slices.ContainsFunc(stage.GetReads(), func(r *workpb.Read) bool { return sqlname.Equal(r.GetTable(), name) }) {
 		return
 	}
-	if len(stage.GetReads()) == 0 && stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT { // the first Read is the input
-		stage.Reads = []*pb.Read{{Stages: []uint32{uint32(len(b.stages) - 1)}, Mode: pb.ReadMode_READ_MODE_ALL}}
+	if len(stage.GetReads()) == 0 && stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT { // the first Read is the input
+		stage.Reads = []*workpb.Read{{Stages: []uint32{uint32(len(b.stages) - 1)}, Mode: workpb.ReadMode_READ_MODE_ALL}}
 	}
-	stage.Reads = append(stage.Reads, &pb.Read{Stages: slices.Clone(s.stages), Mode: pb.ReadMode_READ_MODE_ALL, Table: name})
+	stage.Reads = append(stage.Reads, &workpb.Read{Stages: slices.Clone(s.stages), Mode: workpb.ReadMode_READ_MODE_ALL, Table: name})
 }

@@ -9,11 +9,13 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // tableSampleBytes is the size of a table's sample. It covers most tables, because a table that is
@@ -23,7 +25,7 @@ const tableSampleBytes = 16 << 20
 // findTables lists the files of the tables that the job reads. It replaces p.spec with one whose queries read
 // tables by name. A job without an input gets a table as its source.
 func (p *planner) findTables(ctx context.Context) (err error) {
-	if len(api.Queries(p.spec)) > 0 {
+	if len(jobspec.Queries(p.spec)) > 0 {
 		if err := p.startSQL(ctx); err != nil {
 			return err
 		}
@@ -34,12 +36,12 @@ func (p *planner) findTables(ctx context.Context) (err error) {
 	p.spec = p.catalog.Spec
 	all := p.catalog.Tables
 	for _, t := range all {
-		if api.IsInputName(t.GetName()) {
+		if jobspec.IsInputName(t.GetName()) {
 			return processor.Fatal("a table can't be called %s, which is the job's input: give it another name", t.GetName())
 		}
 	}
 	p.named = all[:len(p.spec.GetTables())]
-	if !api.HasInput(p.spec) {
+	if !jobspec.HasInput(p.spec) {
 		if len(all) > 1 {
 			p.defaults = p.spec.GetSource()
 		}
@@ -48,14 +50,14 @@ func (p *planner) findTables(ctx context.Context) (err error) {
 		}
 	}
 	var names []string
-	for _, query := range api.Queries(p.spec) {
+	for _, query := range jobspec.Queries(p.spec) {
 		read, err := p.catalog.Reads(ctx, *query)
 		if err != nil {
 			return err
 		}
 		names = append(names, read...)
 	}
-	for _, s := range api.Stages(p.spec) {
+	for _, s := range jobspec.Stages(p.spec) {
 		names = append(names, s.GetReads())
 	}
 	p.tables = catalog.Named(all, names...)
@@ -63,8 +65,8 @@ func (p *planner) findTables(ctx context.Context) (err error) {
 }
 
 // tablesIn returns the job's tables that some queries read.
-func (p *planner) tablesIn(queries ...string) []*pb.Table {
-	if len(p.tables) == 0 || len(api.Queries(p.spec)) == 0 {
+func (p *planner) tablesIn(queries ...string) []*workpb.Table {
+	if len(p.tables) == 0 || len(jobspec.Queries(p.spec)) == 0 {
 		return nil
 	}
 	var names []string
@@ -77,7 +79,7 @@ func (p *planner) tablesIn(queries ...string) []*pb.Table {
 }
 
 // listTables gives tables their fragments, unless they have them.
-func (p *planner) listTables(ctx context.Context, tables []*pb.Table) error {
+func (p *planner) listTables(ctx context.Context, tables []*workpb.Table) error {
 	for _, t := range tables {
 		if t.GetFiles() != nil {
 			continue
@@ -88,14 +90,14 @@ func (p *planner) listTables(ctx context.Context, tables []*pb.Table) error {
 		if err != nil {
 			return ofTable(t, err)
 		}
-		t.Files = &pb.Plan{Fragments: fragments, Encoding: t.GetSource().GetEncoding()}
+		t.Files = &workpb.Plan{Fragments: fragments, Encoding: t.GetSource().GetEncoding()}
 		t.Reloads = p.spec.GetFollow() != nil
 	}
 	return nil
 }
 
 // noTable returns the source of a job whose first query reads nothing. It has no records.
-func noTable() *pb.Table { return &pb.Table{Source: &pb.Source{Range: &pb.IntegerRange{}}} }
+func noTable() *workpb.Table { return &workpb.Table{Source: &pb.Source{Range: &pb.IntegerRange{}}} }
 
 // readsNothing reports whether the job's source is noTable.
 func (p *planner) readsNothing() bool { return p.plan.GetTable().GetSource().GetRange() != nil }
@@ -112,12 +114,12 @@ func (p *planner) chooseSource(ctx context.Context) error {
 	}
 	if p.increment != nil {
 		read = catalog.Named(read, p.increment.Table)
-		read[0].Files = &pb.Plan{Fragments: p.increment.fragments()}
+		read[0].Files = &workpb.Plan{Fragments: p.increment.fragments()}
 	}
 	if err := p.listTables(ctx, read); err != nil {
 		return err
 	}
-	t := slices.MaxFunc(read, func(a, b *pb.Table) int {
+	t := slices.MaxFunc(read, func(a, b *workpb.Table) int {
 		return cmp.Compare(total(a.GetFiles().GetFragments()), total(b.GetFiles().GetFragments()))
 	})
 	first := p.spec.GetStages()[0]
@@ -129,7 +131,7 @@ func (p *planner) chooseSource(ctx context.Context) error {
 		first.Processor = &pb.Stage_Sql{Sql: query}
 	}
 	p.source.Uploads = p.deps.Uploads.Table(t)
-	p.plan.Table = &pb.Table{Name: t.GetName(), Source: t.GetSource()}
+	p.plan.Table = &workpb.Table{Name: t.GetName(), Source: t.GetSource()}
 	p.plan.Fragments, p.plan.Encoding = t.GetFiles().GetFragments(), t.GetSource().GetEncoding()
 	t.Files = nil // a later query that reads the table gets fragments of its own
 	return ofTable(t, p.useOptions(ctx, t, p.spec.GetTableOptions()[t.GetName()]))
@@ -139,10 +141,10 @@ func (p *planner) chooseSource(ctx context.Context) error {
 var formatFlag = regexp.MustCompile(`--(csv-|format|types|all-text|encoding|input-compression|union-by-name|max-record)`)
 
 // ofTable makes an error name its table.
-func ofTable(t *pb.Table, err error) error {
+func ofTable(t *workpb.Table, err error) error {
 	return reword(failure(err), func(message string) string {
 		if formatFlag.MatchString(message) {
-			message += "\nFor a table, write such a flag as " + api.TableOption(t.GetName(), "FLAG=VALUE")
+			message += "\nFor a table, write such a flag as " + jobspec.TableOption(t.GetName(), "FLAG=VALUE")
 		}
 		if strings.HasPrefix(message, t.GetName()+": ") || strings.HasPrefix(message, t.GetName()+"/: ") {
 			return message
@@ -152,7 +154,7 @@ func ofTable(t *pb.Table, err error) error {
 }
 
 // describeTable detects the format and the columns of a table as for a source, once.
-func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
+func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 	if t.GetColumns() != nil {
 		return nil
 	}
@@ -160,7 +162,7 @@ func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
 		spec: &pb.JobSpec{TimeZone: p.spec.GetTimeZone()}, plan: t.GetFiles(), deps: p.deps, queries: p.queries,
 		widenings: p.widenings, tableName: t.GetName(), defaults: p.defaults, sample: tableSampleBytes,
 		source: source.Options{Roots: p.deps.Roots, Uploads: p.deps.Uploads.Table(t), Threads: p.deps.Threads, Note: func(note string) {
-			if !strings.HasPrefix(note, api.GuessNotePrefix) { // its flag names the table
+			if !strings.HasPrefix(note, protocol.GuessNotePrefix) { // its flag names the table
 				note, _, _ = strings.Cut(note, " (--") // that flag is the input's
 				note += " (the table " + t.GetName() + ")"
 			}
@@ -189,9 +191,9 @@ func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
 
 // useOptions sets the spec's source to a table's, whose fragments are in the plan. It leaves out the
 // job's defaults that can only be meant for other tables. Own are the table's own options.
-func (p *planner) useOptions(ctx context.Context, t *pb.Table, own *pb.Source) (err error) {
+func (p *planner) useOptions(ctx context.Context, t *workpb.Table, own *pb.Source) (err error) {
 	src, fragments := proto.CloneOf(t.GetSource()), p.plan.GetFragments()
-	first := fragments[max(slices.IndexFunc(fragments, func(f *pb.Fragment) bool { return f.GetSizeBytes() > 0 }), 0)]
+	first := fragments[max(slices.IndexFunc(fragments, func(f *workpb.Fragment) bool { return f.GetSizeBytes() > 0 }), 0)]
 	shown := source.FormatCalled(first.GetPath())
 	if shown > pb.Format_FORMAT_LINES && src.GetFormat() == p.defaults.GetFormat() {
 		src.Format = own.GetFormat()
@@ -211,11 +213,11 @@ func (p *planner) useOptions(ctx context.Context, t *pb.Table, own *pb.Source) (
 }
 
 // formatOfContent returns the format of a table's file whose name shows none, such as a pipe.
-func (p *planner) formatOfContent(ctx context.Context, src *pb.Source, f *pb.Fragment) (pb.Format, error) {
+func (p *planner) formatOfContent(ctx context.Context, src *pb.Source, f *workpb.Fragment) (pb.Format, error) {
 	plain := &pb.Source{Files: src.GetFiles(), Compression: src.GetCompression(), Encoding: src.GetEncoding(), MaxRecordBytes: src.MaxRecordBytes}
 	quiet := p.source
 	quiet.Note = nil
-	sniffed, err := source.Sniff(ctx, plain, []*pb.Fragment{f}, quiet)
+	sniffed, err := source.Sniff(ctx, plain, []*workpb.Fragment{f}, quiet)
 	if err != nil {
 		return 0, err
 	}

@@ -11,12 +11,13 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -47,7 +48,7 @@ func (p *planner) starts(ctx context.Context) ([]fileStart, error) {
 	if p.plan.GetDocuments() {
 		read = source.ReadDocuments
 	}
-	starts, sampled := make([]fileStart, len(picked)), make([]*pb.Fragment, len(picked))
+	starts, sampled := make([]fileStart, len(picked)), make([]*workpb.Fragment, len(picked))
 	for k, i := range picked {
 		starts[k].fragment, sampled[k] = i, fragments[i]
 	}
@@ -99,7 +100,7 @@ func (p *planner) readCSV(ctx context.Context) error {
 }
 
 func (p *planner) emptyTable() {
-	p.plan.Columns = []*pb.Column{{Name: "column0", Type: "VARCHAR"}}
+	p.plan.Columns = []*workpb.Column{{Name: "column0", Type: "VARCHAR"}}
 	p.source.Note("no file has a line: the input is an empty table with the column column0")
 }
 
@@ -201,7 +202,7 @@ func (f *csvFiles) checkNoHeader() error {
 // unite adds the sampled files to the table, and the first file with each other header. It numbers
 // the headers in the plan if there are several.
 func (f *csvFiles) unite(ctx context.Context) error {
-	var headers []*pb.Header
+	var headers []*workpb.Header
 	numbers := map[string]uint32{} // of the headers, by their names
 	byLine := map[string]uint32{}  // of the headers, by their files' first lines
 	first, sampled := -1, f.starts
@@ -229,7 +230,7 @@ func (f *csvFiles) unite(ctx context.Context) error {
 			} else if err := f.checkUnion(first, headers[0].GetNames(), s, names); err != nil {
 				return err
 			}
-			headers = append(headers, &pb.Header{Names: names})
+			headers = append(headers, &workpb.Header{Names: names})
 			numbers[key] = uint32(len(headers))
 		}
 		if isNew || inSample {
@@ -328,11 +329,11 @@ func (f *csvFiles) noteSkipped() {
 	t, leader := f.table, f.starts[f.table.Leader]
 	if t.Skip > f.given.Skip {
 		first, _, _ := bytes.Cut(bytes.TrimSpace(leader.Text), []byte{t.Newline()})
-		f.source.Note(api.SkipNotePrefix + fmt.Sprintf("a preamble of %s in each file, from %q in %s (--csv-skip 0 reads it)",
+		f.source.Note(protocol.SkipNotePrefix + fmt.Sprintf("a preamble of %s in each file, from %q in %s (--csv-skip 0 reads it)",
 			plural(int64(t.Skip), "line"), format.Excerpt(reader.TrimLineEnd(first), shownBytes), f.nameOf(leader.fragment)))
 	}
 	if t.Comment != f.given.Comment {
-		f.source.Note(api.SkipNotePrefix + fmt.Sprintf("lines that begin with %c as comments (--csv-comment '' reads them)", t.Comment))
+		f.source.Note(protocol.SkipNotePrefix + fmt.Sprintf("lines that begin with %c as comments (--csv-comment '' reads them)", t.Comment))
 	}
 }
 

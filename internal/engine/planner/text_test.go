@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/tests/awkward"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func writeFile(t *testing.T, name, text string) {
@@ -95,9 +96,9 @@ func TestTextInJSONIsExplained(t *testing.T) {
 	}
 }
 
-func planOf(t *testing.T, src *pb.Source) *pb.Plan {
+func planOf(t *testing.T, src *pb.Source) *workpb.Plan {
 	t.Helper()
-	plan, err := Plan(t.Context(), &pb.JobContext{Spec: &pb.JobSpec{Source: src, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}}}, Deps{})
+	plan, err := Plan(t.Context(), &workpb.JobContext{Spec: &pb.JobSpec{Source: src, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}}}, Deps{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -156,11 +157,11 @@ func TestFolderTypes(t *testing.T) {
 		"z=1 z=1/k=1":                      "",
 		"a=b=c/=1":                         "",
 	} {
-		var fragments []*pb.Fragment
+		var fragments []*workpb.Fragment
 		for path := range strings.FieldsSeq(paths) {
-			fragments = append(fragments, &pb.Fragment{Name: path + "/x=1.csv"})
+			fragments = append(fragments, &workpb.Fragment{Name: path + "/x=1.csv"})
 		}
-		p := &planner{plan: &pb.Plan{Fragments: fragments}, sniffed: &source.Sniffed{}}
+		p := &planner{plan: &workpb.Plan{Fragments: fragments}, sniffed: &source.Sniffed{}}
 		if p.addFolders(t.Context()); len(p.folders) == 0 && want == "" {
 			continue
 		}
@@ -202,7 +203,7 @@ func TestDetectsCSVAsDuckDB(t *testing.T) {
 		kind := csvKinds[round%len(csvKinds)]
 		text := randomFile(random, strings.Split(kind.values, "|"))
 		writeFile(t, "x.csv", text)
-		p := &planner{spec: &pb.JobSpec{Source: &pb.Source{Files: []string{"x.csv"}}}, plan: &pb.Plan{}}
+		p := &planner{spec: &pb.JobSpec{Source: &pb.Source{Files: []string{"x.csv"}}}, plan: &workpb.Plan{}}
 		p.source.Note = func(string) {}
 		if err := p.readSource(t.Context()); err != nil {
 			t.Fatal(err)
@@ -239,7 +240,7 @@ func randomFile(random *rand.Rand, values []string) string {
 }
 
 // microseconds returns the times of the third column as DuckDB prints a list of numbers.
-func microseconds(t *testing.T, plan *pb.Plan, text string) string {
+func microseconds(t *testing.T, plan *workpb.Plan, text string) string {
 	in := processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv(), Columns: plan.GetColumns(), MaxRecordBytes: 1 << 20}
 	dialect, _ := format.DialectOf(in)
 	decoder, err := format.Request{Columns: plan.GetColumns()[2:]}.Decoder(in)

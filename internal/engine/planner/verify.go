@@ -10,33 +10,34 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/needs"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Verify checks a stage that another worker has planned against the job's spec, which
 // comes from the client. A plan that passes can still compute a wrong result, but it runs
 // only the spec's programs and functions, and only queries that a client could submit.
 // Verify uses the Roots, Queries and Uploads of deps.
-func Verify(ctx context.Context, job *pb.JobContext, deps Deps) error {
-	planned := &pb.JobContext{Plan: job.GetPlan(), Stage: job.GetStage()}
+func Verify(ctx context.Context, job *workpb.JobContext, deps Deps) error {
+	planned := &workpb.JobContext{Plan: job.GetPlan(), Stage: job.GetStage()}
 	if len(job.GetPlan().GetStages()) > 0 { // a stage that replans sees the others, and each is verified when it runs
 		planned.Plan = proto.CloneOf(job.GetPlan())
 		planned.Plan.Stages = nil
 	}
-	tables := sync.OnceValues(func() ([]*pb.Table, error) { return tablesOf(ctx, job.GetSpec(), deps) })
-	return api.Walk(planned.ProtoReflect(), func(_ protoreflect.FieldDescriptor, value any) error {
+	tables := sync.OnceValues(func() ([]*workpb.Table, error) { return tablesOf(ctx, job.GetSpec(), deps) })
+	return jobspec.Walk(planned.ProtoReflect(), func(_ protoreflect.FieldDescriptor, value any) error {
 		m, ok := value.(protoreflect.Message)
 		if !ok {
 			return nil
 		}
-		if t, ok := m.Interface().(*pb.Table); ok {
+		if t, ok := m.Interface().(*workpb.Table); ok {
 			return verifyTable(t, job.GetSpec(), tables, deps)
 		}
 		return verifyPart(ctx, m.Interface(), job.GetSpec(), deps)
@@ -44,8 +45,8 @@ func Verify(ctx context.Context, job *pb.JobContext, deps Deps) error {
 }
 
 // tablesOf returns the tables of a job's spec. A worker without SQL knows only the named ones.
-func tablesOf(ctx context.Context, spec *pb.JobSpec, deps Deps) ([]*pb.Table, error) {
-	if !duckdb.Built || len(api.Queries(spec)) == 0 {
+func tablesOf(ctx context.Context, spec *pb.JobSpec, deps Deps) ([]*workpb.Table, error) {
+	if !duckdb.Built || len(jobspec.Queries(spec)) == 0 {
 		return catalog.Tables(ctx, spec), nil
 	}
 	engine, err := deps.Queries()
@@ -63,31 +64,31 @@ func tablesOf(ctx context.Context, spec *pb.JobSpec, deps Deps) ([]*pb.Table, er
 // verifyPart checks one message of a plan, without the messages in it.
 func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps Deps) error {
 	switch p := part.(type) {
-	case *pb.StagePlan:
+	case *workpb.StagePlan:
 		return verifyStage(p, spec)
-	case *pb.Window:
+	case *workpb.Window:
 		return verifyWindow(ctx, p, deps)
-	case *pb.CommandStep, *pb.PythonStep, *pb.FunctionStep:
-		if !slices.ContainsFunc(api.Stages(spec), func(s *pb.Stage) bool { return asksFor(spec, s, p) }) {
+	case *workpb.CommandStep, *workpb.PythonStep, *workpb.FunctionStep:
+		if !slices.ContainsFunc(jobspec.Stages(spec), func(s *pb.Stage) bool { return asksFor(spec, s, p) }) {
 			return Forged("it runs a program or function that the job does not have")
 		}
-	case *pb.Step:
+	case *workpb.Step:
 		return verifyNeeds(p, spec)
-	case *pb.RepeatStep:
+	case *workpb.RepeatStep:
 		return verifyRepeat(p, spec)
-	case *pb.CommitStep:
+	case *workpb.CommitStep:
 		if !commits(spec) {
 			return Forged("it commits files")
 		}
-	case *pb.StreamStep:
+	case *workpb.StreamStep:
 		if spec.GetFollow() == nil {
 			return Forged("it follows the input")
 		}
-	case *pb.Column:
+	case *workpb.Column:
 		if !derive.IsTypeName(p.GetType()) {
 			return Forged("%.200q is not a column type", p.GetType())
 		}
-	case *pb.SqlStep:
+	case *workpb.SqlStep:
 		return verifyQuery(ctx, p, deps)
 	}
 	return nil
@@ -99,7 +100,7 @@ func commits(spec *pb.JobSpec) bool {
 }
 
 // verifyStage checks the flags that exempt a stage from cancellation and from time limits.
-func verifyStage(stage *pb.StagePlan, spec *pb.JobSpec) error {
+func verifyStage(stage *workpb.StagePlan, spec *pb.JobSpec) error {
 	switch steps := stage.GetSteps(); {
 	case len(steps) == 0:
 		return Forged("a stage has no steps")
@@ -114,9 +115,9 @@ func verifyStage(stage *pb.StagePlan, spec *pb.JobSpec) error {
 }
 
 // verifyNeeds checks that a step has the cores, GPUs and labels of its stage of the job.
-func verifyNeeds(step *pb.Step, spec *pb.JobSpec) error {
+func verifyNeeds(step *workpb.Step, spec *pb.JobSpec) error {
 	code := usersCodeOf(step)
-	stages := slices.DeleteFunc(api.Stages(spec), func(s *pb.Stage) bool { return !asksFor(spec, s, code) })
+	stages := slices.DeleteFunc(jobspec.Stages(spec), func(s *pb.Stage) bool { return !asksFor(spec, s, code) })
 	same := func(s *pb.Stage) bool { return proto.Equal(needs.OfSpec(s), step.GetNeeds()) }
 	if len(stages) == 0 && step.GetNeeds() == nil || slices.ContainsFunc(stages, same) {
 		return nil
@@ -125,13 +126,13 @@ func verifyNeeds(step *pb.Step, spec *pb.JobSpec) error {
 }
 
 // usersCodeOf returns the program or function of a step, or nil.
-func usersCodeOf(step *pb.Step) proto.Message {
+func usersCodeOf(step *workpb.Step) proto.Message {
 	switch p := step.GetProcessor().(type) {
-	case *pb.Step_Command:
+	case *workpb.Step_Command:
 		return p.Command
-	case *pb.Step_Python:
+	case *workpb.Step_Python:
 		return p.Python
-	case *pb.Step_Function:
+	case *workpb.Step_Function:
 		return p.Function
 	}
 	return nil
@@ -139,10 +140,10 @@ func usersCodeOf(step *pb.Step) proto.Message {
 
 // verifyWindow checks a window's SQL. Its start is pasted into other statements. Text that
 // parses in both kinds of brackets can't close either, or end in a comment.
-func verifyWindow(ctx context.Context, w *pb.Window, deps Deps) error {
+func verifyWindow(ctx context.Context, w *workpb.Window, deps Deps) error {
 	of := strings.ReplaceAll(w.GetOf(), "(? AS ", "(0 AS ") // other queries have no parameter
 	for _, query := range []string{of, "SELECT (" + w.GetStart() + ")", "SELECT [" + w.GetStart() + "]"} {
-		if err := verifyQuery(ctx, &pb.SqlStep{Query: query}, deps); err != nil {
+		if err := verifyQuery(ctx, &workpb.SqlStep{Query: query}, deps); err != nil {
 			return err
 		}
 	}
@@ -158,23 +159,23 @@ func Forged(format string, args ...any) error {
 // the same options.
 func asksFor(spec *pb.JobSpec, s *pb.Stage, step proto.Message) bool {
 	switch p := step.(type) {
-	case *pb.CommandStep:
-		if each := api.RunsOf(spec, s) != api.RunsPerBatch; each != p.GetEach() {
+	case *workpb.CommandStep:
+		if each := jobspec.RunsOf(spec, s) != jobspec.RunsPerBatch; each != p.GetEach() {
 			return false
 		}
 		argv, err := argvOf(s, p.GetEach())
 		options := commandOptions(s.GetCommandOptions(), p.GetOptions().GetInputFormat())
 		return s.GetCommand() != "" && err == nil && slices.Equal(argv, p.GetArgv()) && proto.Equal(options, p.GetOptions())
-	case *pb.PythonStep:
+	case *workpb.PythonStep:
 		return s.GetPython() != "" && s.GetPython() == p.GetFunction() && proto.Equal(s.GetPythonOptions(), p.GetOptions())
-	case *pb.FunctionStep:
+	case *workpb.FunctionStep:
 		return s.GetFunction() != "" && s.GetFunction() == p.GetName()
 	}
 	return false
 }
 
 // verifyTable checks that a table is one of the job's, and has only its own files.
-func verifyTable(t *pb.Table, spec *pb.JobSpec, tables func() ([]*pb.Table, error), deps Deps) error {
+func verifyTable(t *workpb.Table, spec *pb.JobSpec, tables func() ([]*workpb.Table, error), deps Deps) error {
 	onlyOutputs := t.GetSource() == nil && t.GetFiles() == nil && t.GetOfStages()
 	if onlyOutputs || proto.Equal(t, noTable()) {
 		return nil
@@ -183,8 +184,10 @@ func verifyTable(t *pb.Table, spec *pb.JobSpec, tables func() ([]*pb.Table, erro
 	switch {
 	case err != nil:
 		return err
-	case !slices.ContainsFunc(given, func(g *pb.Table) bool { return g.GetName() == t.GetName() && proto.Equal(g.GetSource(), t.GetSource()) }):
-		if !duckdb.Built && len(api.Queries(spec)) > 0 {
+	case !slices.ContainsFunc(given, func(g *workpb.Table) bool {
+		return g.GetName() == t.GetName() && proto.Equal(g.GetSource(), t.GetSource())
+	}):
+		if !duckdb.Built && len(jobspec.Queries(spec)) > 0 {
 			return processor.Unable("the job needs SQL to find the table %q, but %v", t.GetName(), duckdb.ErrNotBuilt)
 		}
 		return Forged("it reads a table %q", t.GetName())
@@ -202,7 +205,7 @@ func verifyTable(t *pb.Table, spec *pb.JobSpec, tables func() ([]*pb.Table, erro
 	return err
 }
 
-func verifyQuery(ctx context.Context, step *pb.SqlStep, deps Deps) error {
+func verifyQuery(ctx context.Context, step *workpb.SqlStep, deps Deps) error {
 	if !duckdb.Built {
 		return nil // the step can't run
 	}

@@ -7,6 +7,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestVerifyKnowsTheFilesThatAQueryNames(t *testing.T) {
@@ -15,16 +16,16 @@ func TestVerifyKnowsTheFilesThatAQueryNames(t *testing.T) {
 	}
 	const query = "CREATE VIEW v AS FROM read_csv('/data/a.csv'); SELECT '/data/b.csv' FROM v"
 	spec := &pb.JobSpec{Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: query}}}}
-	csv := func(name, path string) *pb.Table {
-		return &pb.Table{Name: name, Source: &pb.Source{Files: []string{path}, Format: pb.Format_FORMAT_CSV}}
+	csv := func(name, path string) *workpb.Table {
+		return &workpb.Table{Name: name, Source: &pb.Source{Files: []string{path}, Format: pb.Format_FORMAT_CSV}}
 	}
-	for table, honest := range map[*pb.Table]bool{
+	for table, honest := range map[*workpb.Table]bool{
 		csv("read_csv(/data/a.csv)", "/data/a.csv"): true,
 		csv("read_csv(/data/a.csv)", "/data/b.csv"): false,
 		csv("/data/b.csv", "/data/b.csv"):           false,
 		csv("", "/data/b.csv"):                      false,
 	} {
-		err := Verify(t.Context(), &pb.JobContext{Spec: spec, Plan: &pb.Plan{Table: table}}, Deps{Queries: sql.OpenPlanner})
+		err := Verify(t.Context(), &workpb.JobContext{Spec: spec, Plan: &workpb.Plan{Table: table}}, Deps{Queries: sql.OpenPlanner})
 		if honest && err != nil || !honest && (err == nil || !strings.Contains(err.Error(), "does not match the job")) {
 			t.Errorf("%v: %v", table, err)
 		}
@@ -36,7 +37,7 @@ func TestOnlyTheJobDecidesWhetherAProgramGetsArguments(t *testing.T) {
 	for _, asked := range []bool{false, true} {
 		s := &pb.Stage{Processor: &pb.Stage_Command{Command: "sort"}, CommandOptions: &pb.CommandOptions{EachLine: asked}}
 		for _, planned := range []bool{false, true} {
-			step := &pb.CommandStep{Argv: []string{"sort"}, Options: commandOptions(s.CommandOptions, pb.Format_FORMAT_LINES), Each: planned}
+			step := &workpb.CommandStep{Argv: []string{"sort"}, Options: commandOptions(s.CommandOptions, pb.Format_FORMAT_LINES), Each: planned}
 			err := verifyPart(t.Context(), step, &pb.JobSpec{Stages: []*pb.Stage{s}}, Deps{})
 			if (err == nil) != (asked == planned) {
 				t.Errorf("asked %v, planned %v: %v", asked, planned, err)

@@ -6,10 +6,11 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestAJobOfALaterVersionIsLeftToOtherWorkers(t *testing.T) {
-	_, err := Plan(t.Context(), &pb.JobContext{Spec: &pb.JobSpec{Stages: []*pb.Stage{{Exchange: 99}}}}, Deps{})
+	_, err := Plan(t.Context(), &workpb.JobContext{Spec: &pb.JobSpec{Stages: []*pb.Stage{{Exchange: 99}}}}, Deps{})
 	if f, ok := errors.AsType[*processor.Failure](err); !ok || f.Class != pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
 		t.Errorf("got %v", err)
 	}

@@ -5,13 +5,14 @@ import (
 	"context"
 	"slices"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // rescanBytes is how much of the input the planning of a restart reads. One worker does that
@@ -21,7 +22,7 @@ const rescanBytes = 1 << 30
 // refineGuesses prepares the guessed columns for values that don't fit: it finds the columns that
 // a restart may read as text, and gives a job that has started again its wider types.
 func (p *planner) refineGuesses(ctx context.Context) (err error) {
-	guessed := slices.DeleteFunc(slices.Clone(p.plan.GetColumns()), func(c *pb.Column) bool { return !c.GetGuessed() })
+	guessed := slices.DeleteFunc(slices.Clone(p.plan.GetColumns()), func(c *workpb.Column) bool { return !c.GetGuessed() })
 	var queries []string // of the leading SQL stages
 	for _, s := range p.spec.GetStages() {
 		if s.GetSql() == "" {
@@ -30,7 +31,7 @@ func (p *planner) refineGuesses(ctx context.Context) (err error) {
 		queries = append(queries, s.GetSql())
 	}
 	later := (len(queries) > 0 || p.graph != nil && p.graph.branches) && len(guessed) > 0 && (!p.seen || p.spec.GetFollow() != nil) // queries get values beyond the sample
-	if later && !p.graph.branches && (api.Restartable(p.spec) || slices.ContainsFunc(guessed, (*pb.Column).GetEmpty)) {
+	if later && !p.graph.branches && (protocol.Restartable(p.spec) || slices.ContainsFunc(guessed, (*workpb.Column).GetEmpty)) {
 		if p.plan.PassedOn, err = derive.PassedOn(ctx, p.queries, queries, p.sourceTable(p.columns)); err != nil {
 			return err
 		}
@@ -55,7 +56,7 @@ func (p *planner) refineGuesses(ctx context.Context) (err error) {
 // widen applies wider types, and returns the columns that have changed. A hostile worker may have
 // chosen the types, so they apply only to guessed columns, and only as far as they are wider. The
 // columns stay guessed: a value that would lose information in the new type is a bad record.
-func (p *planner) widen(list []*pb.Widening) (changed []*pb.Column) {
+func (p *planner) widen(list []*pb.Widening) (changed []*workpb.Column) {
 	for _, w := range list {
 		if w.GetTable() != p.tableName {
 			continue
@@ -77,7 +78,7 @@ func (p *planner) widen(list []*pb.Widening) (changed []*pb.Column) {
 }
 
 // reorder exchanges day and month in all columns whose order was guessed, and returns them.
-func (p *planner) reorder() (changed []*pb.Column) {
+func (p *planner) reorder() (changed []*workpb.Column) {
 	for _, c := range p.plan.GetColumns() {
 		if c.GetOrderGuessed() {
 			c.TimeFormat, c.OrderGuessed, changed = new(reader.OtherOrder(c.GetTimeFormat())), false, append(changed, c)
@@ -89,10 +90,10 @@ func (p *planner) reorder() (changed []*pb.Column) {
 // rescan widens columns until they hold the values in the first rescanBytes of the input. The
 // restart came from one batch, and others may need more. A changed column is read again, because
 // a DOUBLE doesn't hold every BIGINT.
-func (p *planner) rescan(ctx context.Context, columns []*pb.Column) {
-	var splits []*pb.Split
+func (p *planner) rescan(ctx context.Context, columns []*workpb.Column) {
+	var splits []*workpb.Split
 	for _, f := range p.plan.GetFragments() {
-		splits = append(splits, &pb.Split{To: f.GetExtent(), Source: f})
+		splits = append(splits, &workpb.Split{To: f.GetExtent(), Source: f})
 	}
 	for len(columns) > 0 {
 		found, read := &source.Widenings{Plan: p.plan, Table: p.tableName, Splits: splits}, int64(0)
@@ -111,7 +112,7 @@ func (p *planner) rescan(ctx context.Context, columns []*pb.Column) {
 		}
 		stop()
 		if columns = p.widen(found.List); len(columns) > 0 {
-			p.source.Note(api.RestartNote(found.List))
+			p.source.Note(protocol.RestartNote(found.List))
 		}
 	}
 }

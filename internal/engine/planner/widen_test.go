@@ -6,9 +6,10 @@ import (
 	"os"
 	"testing"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/tests/awkward"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The widenings come from a worker that may be hostile.
@@ -17,11 +18,11 @@ func TestOnlyWiderTypesApplyToGuessedColumns(t *testing.T) {
 	if err := os.WriteFile("a.csv", []byte("a,b,c,d\n1,1.5,1,1\n"), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	spec, err := api.ParseJob([]byte("source: {files: [a.csv], types: d BIGINT}\nstages: [{sql: FROM input}]\n"), "job.yaml")
+	spec, err := jobspec.ParseJob([]byte("source: {files: [a.csv], types: d BIGINT}\nstages: [{sql: FROM input}]\n"), "job.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}
-	plan, err := Plan(t.Context(), &pb.JobContext{Spec: spec, Widenings: []*pb.Widening{
+	plan, err := Plan(t.Context(), &workpb.JobContext{Spec: spec, Widenings: []*pb.Widening{
 		{Column: "a", Wider: "DOUBLE"}, {Column: "b", Wider: "BIGINT"}, {Column: "c", Wider: "DOUBLE) FROM secret --"},
 		{Column: "d", Wider: "DOUBLE"}, {Column: "unknown", Wider: "DOUBLE"},
 	}}, Deps{})

@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/needs"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Step is one processor, prepared for one stage. Run is called once per attempt. Attempts may run
@@ -58,7 +59,7 @@ type Input struct {
 	// Csv is the complete CSV dialect; nil for a program's output. For JSON it has the date formats.
 	Csv *pb.Csv
 	// Columns of the records, if known, with DuckDB's type names.
-	Columns []*pb.Column
+	Columns []*workpb.Column
 	// Files means that each part is one file, and has one record that describes the file.
 	Files bool
 	// Documents means that each part is a whole JSON file in any layout that DuckDB reads.
@@ -262,7 +263,7 @@ type Attempt struct {
 	// OnlyBatch means that the stage has no other batch, so that nothing is worth keeping for one.
 	OnlyBatch bool
 	// Replan replaces the stages after this one. Only a stage that replans may call it.
-	Replan func(stages []*pb.StagePlan)
+	Replan func(stages []*workpb.StagePlan)
 	// Divisible means that the stage treats records independently, so the batch can be split.
 	Divisible bool
 	// MaySkip means that the job may skip bad records.

@@ -13,11 +13,11 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -97,7 +97,7 @@ func (f *bucketFolder) entryOf(key string) string {
 }
 
 // CheckInputs implements FileTarget.
-func (f *bucketFolder) CheckInputs(inputs []*pb.Fragment) error {
+func (f *bucketFolder) CheckInputs(inputs []*workpb.Fragment) error {
 	for _, input := range inputs {
 		if f.mode.removes() && within(input.GetPath(), f.path) {
 			return f.holdsInput(input.GetPath())
@@ -159,7 +159,7 @@ func (f *bucketFolder) checkMarker(ctx context.Context) error {
 }
 
 // Begin implements Target.
-func (f *bucketFolder) Begin(ctx context.Context, worker, attempt string, splits []*pb.Split) (Writer, error) {
+func (f *bucketFolder) Begin(ctx context.Context, worker, attempt string, splits []*workpb.Split) (Writer, error) {
 	if err := f.checkMarker(ctx); err != nil {
 		return nil, err
 	}
@@ -168,7 +168,7 @@ func (f *bucketFolder) Begin(ctx context.Context, worker, attempt string, splits
 }
 
 // List implements Target.
-func (f *bucketFolder) List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitList, error) {
+func (f *bucketFolder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
 	if err := f.checkMarker(ctx); err != nil {
 		return nil, err
 	}
@@ -182,7 +182,7 @@ func (f *bucketFolder) List(ctx context.Context, files []*pb.OutputFile) (*pb.Co
 	if err := f.checkFiles(ctx, files); err != nil {
 		return nil, err
 	}
-	list := &pb.CommitList{Files: files}
+	list := &workpb.CommitList{Files: files}
 	switch {
 	case f.mode.removes():
 		list.Remove, err = f.others(ctx, f.cleared(files), names)
@@ -195,7 +195,7 @@ func (f *bucketFolder) List(ctx context.Context, files []*pb.OutputFile) (*pb.Co
 }
 
 // checkFiles checks that every file is staged, has its size, and can have its name.
-func (f *bucketFolder) checkFiles(ctx context.Context, files []*pb.OutputFile) error {
+func (f *bucketFolder) checkFiles(ctx context.Context, files []*workpb.OutputFile) error {
 	sizes := make(map[string]int64, len(files))
 	for o, err := range f.bucket.List(ctx, f.staged(""), "", false) {
 		if err != nil {
@@ -249,12 +249,12 @@ func hasDots(name string) bool { return location.Location{Key: name}.HasDots() }
 
 // replaced returns, for each file, the object that has its name, or an empty one. It fails if the job may not
 // replace such an object.
-func (f *bucketFolder) replaced(ctx context.Context, files []*pb.OutputFile) ([]bucket.Object, error) {
+func (f *bucketFolder) replaced(ctx context.Context, files []*workpb.OutputFile) ([]bucket.Object, error) {
 	old := make([]bucket.Object, len(files))
 	if f.mode != appends && f.pattern == "" {
 		return old, nil
 	}
-	return old, atOnce(ctx, files, func(i int, file *pb.OutputFile) error {
+	return old, atOnce(ctx, files, func(i int, file *workpb.OutputFile) error {
 		o, err := f.bucket.Stat(ctx, f.prefix+file.GetName())
 		if err != nil {
 			return missingIsNil(err)

@@ -10,16 +10,16 @@ import (
 	"slices"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // deletesPerRound is how many objects are deleted after one check of the marker.
 const deletesPerRound = 1000
 
 // Place implements Target.
-func (f *bucketFolder) Place(ctx context.Context, list *pb.CommitList) error {
+func (f *bucketFolder) Place(ctx context.Context, list *workpb.CommitList) error {
 	if err := cmp.Or(f.refused, f.verify(list)); err != nil {
 		return err
 	}
@@ -42,7 +42,7 @@ func (f *bucketFolder) Place(ctx context.Context, list *pb.CommitList) error {
 }
 
 // verify is verifyList, and also refuses to leave the folder, and to remove new or staged files.
-func (f *bucketFolder) verify(list *pb.CommitList) error {
+func (f *bucketFolder) verify(list *workpb.CommitList) error {
 	isNew := make(map[string]bool, len(list.GetFiles()))
 	for _, file := range list.GetFiles() {
 		if isNew[file.GetName()] = true; hasDots(file.GetName()) || hasDots(file.GetAside()) {
@@ -61,7 +61,7 @@ func (f *bucketFolder) verify(list *pb.CommitList) error {
 // bucketCommit is one try to carry out a commit list.
 type bucketCommit struct {
 	*bucketFolder
-	list        *pb.CommitList
+	list        *workpb.CommitList
 	deletedMark bool // this try has deleted a success mark
 }
 
@@ -113,15 +113,15 @@ func (c *bucketCommit) copyFiles(ctx context.Context) error {
 		}
 		c.deletedMark = true
 	}
-	return atOnce(ctx, c.list.GetFiles(), func(_ int, file *pb.OutputFile) error { return c.copyOut(ctx, file) })
+	return atOnce(ctx, c.list.GetFiles(), func(_ int, file *workpb.OutputFile) error { return c.copyOut(ctx, file) })
 }
 
-func removesMark(list *pb.CommitList) bool {
+func removesMark(list *workpb.CommitList) bool {
 	return slices.ContainsFunc(list.GetRemove(), func(name []byte) bool { return string(name) == SuccessMark })
 }
 
 // copyOut copies a staged file to its name.
-func (f *bucketFolder) copyOut(ctx context.Context, file *pb.OutputFile) error {
+func (f *bucketFolder) copyOut(ctx context.Context, file *workpb.OutputFile) error {
 	return f.bucket.Copy(ctx, bucket.Object{Key: f.staged(file.GetAside()), Size: file.GetBytes()}, f.prefix+file.GetName())
 }
 
@@ -147,7 +147,7 @@ func (c *bucketCommit) complete(ctx context.Context) error {
 func (c *bucketCommit) markSuccess(ctx context.Context) (err error) {
 	for _, name := range []string{c.receipt(c.list), SuccessMark} {
 		if err == nil && name != "" {
-			err = c.copyOut(ctx, &pb.OutputFile{Aside: emptyName, Name: name})
+			err = c.copyOut(ctx, &workpb.OutputFile{Aside: emptyName, Name: name})
 		}
 	}
 	return err
@@ -174,7 +174,7 @@ func (c *bucketCommit) confirm(ctx context.Context) error {
 			return err
 		}
 	}
-	err := atOnce(ctx, c.proof(c.list), func(_ int, file *pb.OutputFile) error {
+	err := atOnce(ctx, c.proof(c.list), func(_ int, file *workpb.OutputFile) error {
 		o, err := c.bucket.Stat(ctx, c.prefix+file.GetName())
 		if err == nil && o.Size != file.GetBytes() {
 			return fs.ErrNotExist

@@ -15,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/tests/storetest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // commitCase is a commit of two files to the folder out.
@@ -51,7 +52,7 @@ type site struct {
 	objects func() map[string]string
 	before  string // the contents before the job
 	f       *bucketFolder
-	list    *pb.CommitList
+	list    *workpb.CommitList
 }
 
 func siteInMemory(t *testing.T, c commitCase) *site {
@@ -74,7 +75,7 @@ func newSite(t *testing.T, c commitCase, b bucket.Bucket, objects func() map[str
 }
 
 // stage runs a job, one of whose attempts loses, up to its commit list.
-func (s *site) stage(job string, to *pb.FileSink) (_ *bucketFolder, list *pb.CommitList) {
+func (s *site) stage(job string, to *pb.FileSink) (_ *bucketFolder, list *workpb.CommitList) {
 	f := &bucketFolder{layout: in(job, "", to).layout, bucket: s.bucket, prefix: "out/"}
 	marker, err := f.Mark(s.Context())
 	must(s.T, err)
@@ -244,12 +245,12 @@ func TestBucketRefusesForgedLists(t *testing.T) {
 	} {
 		s := siteInMemory(t, commitCases[name])
 		before, file := s.contents(), s.list.Files[0]
-		lists := []*pb.CommitList{
-			{Files: []*pb.OutputFile{{Aside: file.Aside, Name: "x"}}},
-			{Files: []*pb.OutputFile{{Aside: "../../out2/x", Name: file.Name}}},
+		lists := []*workpb.CommitList{
+			{Files: []*workpb.OutputFile{{Aside: file.Aside, Name: "x"}}},
+			{Files: []*workpb.OutputFile{{Aside: "../../out2/x", Name: file.Name}}},
 		}
 		for _, removed := range removals {
-			lists = append(lists, &pb.CommitList{Files: s.list.Files, Remove: [][]byte{[]byte(removed)}})
+			lists = append(lists, &workpb.CommitList{Files: s.list.Files, Remove: [][]byte{[]byte(removed)}})
 		}
 		for _, list := range lists {
 			if err := s.f.Place(t.Context(), list); !isOf(err, fatal) || s.contents() != before {

@@ -11,8 +11,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Place and Discard each propose a verdict on a commit's copies, and the first one holds. So the previous files and
@@ -31,7 +31,7 @@ func (f *bucketFolder) undoListName() string { return undoName + "-" + f.marker 
 
 // prepareUndo stages the commit list that reverses the copies of another. It removes the added files, and brings
 // back the replaced ones from staged backups. Only the first list counts, because no copy can precede it.
-func (f *bucketFolder) prepareUndo(ctx context.Context, list *pb.CommitList) error {
+func (f *bucketFolder) prepareUndo(ctx context.Context, list *workpb.CommitList) error {
 	key := f.staged(f.undoListName())
 	if _, err := f.bucket.Stat(ctx, key); !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -51,12 +51,12 @@ func (f *bucketFolder) prepareUndo(ctx context.Context, list *pb.CommitList) err
 }
 
 // backUp stages the objects that a commit replaces, and returns its undo list.
-func (f *bucketFolder) backUp(ctx context.Context, list *pb.CommitList) (*pb.CommitList, error) {
+func (f *bucketFolder) backUp(ctx context.Context, list *workpb.CommitList) (*workpb.CommitList, error) {
 	old, err := f.replaced(ctx, list.GetFiles())
 	if err != nil {
 		return nil, err
 	}
-	undo := &pb.CommitList{}
+	undo := &workpb.CommitList{}
 	for _, name := range []string{SuccessMark, f.receipt(list)} {
 		if f.mode == needsEmpty && name != "" { // the mark of a shared folder may be another job's
 			undo.Remove = append(undo.Remove, []byte(name))
@@ -66,17 +66,17 @@ func (f *bucketFolder) backUp(ctx context.Context, list *pb.CommitList) (*pb.Com
 		if old[i].Key == "" {
 			undo.Remove = append(undo.Remove, []byte(file.GetName()))
 		} else {
-			undo.Files = append(undo.Files, &pb.OutputFile{Aside: "before-" + rand.Text(), Name: file.GetName(), Bytes: old[i].Size})
+			undo.Files = append(undo.Files, &workpb.OutputFile{Aside: "before-" + rand.Text(), Name: file.GetName(), Bytes: old[i].Size})
 		}
 	}
-	err = atOnce(ctx, undo.Files, func(_ int, file *pb.OutputFile) error {
+	err = atOnce(ctx, undo.Files, func(_ int, file *workpb.OutputFile) error {
 		return f.bucket.Copy(ctx, bucket.Object{Key: f.prefix + file.GetName(), Size: file.GetBytes()}, f.staged(file.GetAside()))
 	})
 	if err != nil || !removesMark(list) {
 		return undo, err
 	}
 	if _, err = f.bucket.Stat(ctx, f.prefix+SuccessMark); err == nil {
-		undo.Files = append(undo.Files, &pb.OutputFile{Aside: emptyName, Name: SuccessMark})
+		undo.Files = append(undo.Files, &workpb.OutputFile{Aside: emptyName, Name: SuccessMark})
 	}
 	return undo, missingIsNil(err)
 }
@@ -108,7 +108,7 @@ func (f *bucketFolder) undo(ctx context.Context) error {
 	if verdict, err := f.propose(ctx, f.verdictName(), undoVerdict); err != nil || verdict != undoVerdict {
 		return err
 	}
-	undo := &pb.CommitList{}
+	undo := &workpb.CommitList{}
 	if err := proto.Unmarshal([]byte(text), undo); err != nil {
 		return f.forged(f.undoListName())
 	}
@@ -138,12 +138,12 @@ func (f *bucketFolder) undo(ctx context.Context) error {
 }
 
 // restore copies backups to their names. The last one may be the success mark, so it waits for the others.
-func (f *bucketFolder) restore(ctx context.Context, backups []*pb.OutputFile) error {
+func (f *bucketFolder) restore(ctx context.Context, backups []*workpb.OutputFile) error {
 	if err := f.checkMarker(ctx); err != nil || len(backups) == 0 {
 		return err
 	}
 	last := len(backups) - 1
-	if err := atOnce(ctx, backups[:last], func(_ int, file *pb.OutputFile) error { return f.copyOut(ctx, file) }); err != nil {
+	if err := atOnce(ctx, backups[:last], func(_ int, file *workpb.OutputFile) error { return f.copyOut(ctx, file) }); err != nil {
 		return err
 	}
 	return f.copyOut(ctx, backups[last])

@@ -10,13 +10,13 @@ import (
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // NewCommit makes the step for one phase of a commit.
-func NewCommit(to Target, step *pb.CommitStep) processor.StepFunc {
-	if step.GetPhase() == pb.CommitPhase_COMMIT_PHASE_PLACE {
+func NewCommit(to Target, step *workpb.CommitStep) processor.StepFunc {
+	if step.GetPhase() == workpb.CommitPhase_COMMIT_PHASE_PLACE {
 		return NewPlaceStep(to.Place)
 	}
 	return func(ctx context.Context, _ *processor.Attempt, in processor.Input, out processor.Output) error {
@@ -25,9 +25,9 @@ func NewCommit(to Target, step *pb.CommitStep) processor.StepFunc {
 }
 
 // NewPlaceStep makes a step that calls place with the commit list that is its input.
-func NewPlaceStep(place func(context.Context, *pb.CommitList) error) processor.StepFunc {
+func NewPlaceStep(place func(context.Context, *workpb.CommitList) error) processor.StepFunc {
 	return func(ctx context.Context, _ *processor.Attempt, in processor.Input, _ processor.Output) error {
-		list := &pb.CommitList{}
+		list := &workpb.CommitList{}
 		err := each(ctx, in.Parts, func(from io.Reader) error {
 			text, err := io.ReadAll(from)
 			return errors.Join(err, proto.Unmarshal(text, list))
@@ -41,7 +41,7 @@ func NewPlaceStep(place func(context.Context, *pb.CommitList) error) processor.S
 
 // listStep turns the winners' outputs into a commit list.
 func listStep(ctx context.Context, to Target, in processor.Input, out processor.Output) error {
-	var files []*pb.OutputFile
+	var files []*workpb.OutputFile
 	err := each(ctx, in.Parts, func(from io.Reader) (err error) {
 		files, err = decode(from, files)
 		return err
@@ -75,9 +75,9 @@ func each(ctx context.Context, parts []processor.Part, read func(io.Reader) erro
 }
 
 // decode appends the files that a batch's output describes.
-func decode(from io.Reader, files []*pb.OutputFile) ([]*pb.OutputFile, error) {
+func decode(from io.Reader, files []*workpb.OutputFile) ([]*workpb.OutputFile, error) {
 	for all := bufio.NewReaderSize(from, 256); ; { // most lists have one file
-		file := &pb.OutputFile{}
+		file := &workpb.OutputFile{}
 		if err := protodelim.UnmarshalFrom(all, file); err == io.EOF {
 			return files, nil
 		} else if err != nil {

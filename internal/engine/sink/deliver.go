@@ -6,9 +6,9 @@ import (
 	"errors"
 	"io/fs"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // An incremental run may repeat a commit hours later, when readers have moved the finished files away. The
@@ -17,13 +17,13 @@ import (
 
 // deliverer is a Target whose Place takes the output files as proof of an earlier success.
 type deliverer interface {
-	deliver(ctx context.Context, list *pb.CommitList) error
+	deliver(ctx context.Context, list *workpb.CommitList) error
 	release(ctx context.Context) error
 }
 
 // Deliver is the first half of Place, and can be repeated until Release. A file counts as placed once it has
 // left the staging area. A file that is named after its input replaces any earlier one.
-func Deliver(ctx context.Context, to Target, list *pb.CommitList) error {
+func Deliver(ctx context.Context, to Target, list *workpb.CommitList) error {
 	if d, ok := to.(deliverer); ok {
 		return d.deliver(ctx, list)
 	}
@@ -40,7 +40,7 @@ func Release(ctx context.Context, to Target) error {
 
 func anyName(string) bool { return true }
 
-func (f *Folder) deliver(ctx context.Context, list *pb.CommitList) error {
+func (f *Folder) deliver(ctx context.Context, list *workpb.CommitList) error {
 	f.replaceable, f.delivers = anyName, true
 	staging, err := f.find()
 	if err != nil {
@@ -58,7 +58,7 @@ func (f *Folder) release(ctx context.Context) error {
 
 // deliver needs no undo list, because a committed run is never taken back. It deletes each staged object
 // right after its copy, so that a repetition doesn't bring back a file that a reader has taken.
-func (f *bucketFolder) deliver(ctx context.Context, list *pb.CommitList) error {
+func (f *bucketFolder) deliver(ctx context.Context, list *workpb.CommitList) error {
 	if err := f.checkMarker(ctx); err != nil {
 		return err
 	}
@@ -67,7 +67,7 @@ func (f *bucketFolder) deliver(ctx context.Context, list *pb.CommitList) error {
 			return err
 		}
 	}
-	err := atOnce(ctx, list.GetFiles(), func(_ int, file *pb.OutputFile) error {
+	err := atOnce(ctx, list.GetFiles(), func(_ int, file *workpb.OutputFile) error {
 		if err := f.copyOut(ctx, file); err != nil {
 			return missingIsNil(err)
 		}

@@ -10,10 +10,10 @@ import (
 	"strings"
 	"syscall"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // files is the part of [roots.Roots] that a Folder uses. Tests wrap it to stop at any change.
@@ -88,7 +88,7 @@ func (f *Folder) unusable(what string, err error) error {
 }
 
 // CheckInputs fails if overwriting the folder would remove an input file.
-func (f *Folder) CheckInputs(fragments []*pb.Fragment) error {
+func (f *Folder) CheckInputs(fragments []*workpb.Fragment) error {
 	if !f.mode.removes() {
 		return nil
 	}

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -64,7 +65,7 @@ type layout struct {
 	replaceable func(name string) bool // may be nil
 }
 
-func layoutOf(job *pb.JobContext) layout {
+func layoutOf(job *workpb.JobContext) layout {
 	files, name := job.GetSpec().GetSink().GetFiles(), job.GetJobId()
 	if n := job.GetRetry(); n > 0 { // a retry's cleanup must not touch the next retry's files
 		name += fmt.Sprint(retryInfix, n)
@@ -97,7 +98,7 @@ func (f *layout) hidden() string { return stagingPrefix + f.job }
 
 // receipt returns the name of an empty file that tells this job's success mark from another job's. It is ""
 // if the output files do that: their names have the job's ID, or are new to a shared folder.
-func (f *layout) receipt(list *pb.CommitList) string {
+func (f *layout) receipt(list *workpb.CommitList) string {
 	if f.mode.shares() || len(list.GetFiles()) > 0 && f.pattern == "" {
 		return ""
 	}
@@ -105,9 +106,9 @@ func (f *layout) receipt(list *pb.CommitList) string {
 }
 
 // proof returns the files that show that this job's commit is complete, if a success mark is found after them.
-func (f *layout) proof(list *pb.CommitList) []*pb.OutputFile {
+func (f *layout) proof(list *workpb.CommitList) []*workpb.OutputFile {
 	if receipt := f.receipt(list); receipt != "" {
-		return []*pb.OutputFile{{Name: receipt}}
+		return []*workpb.OutputFile{{Name: receipt}}
 	}
 	return list.GetFiles()
 }
@@ -134,7 +135,7 @@ var extensions = map[pb.Format]string{
 
 // names numbers the files, unless they are named after their inputs. It returns a map with true for each
 // file, and false for each parent folder.
-func (f *layout) names(files []*pb.OutputFile) (map[string]bool, error) {
+func (f *layout) names(files []*workpb.OutputFile) (map[string]bool, error) {
 	names := make(map[string]bool, len(files))
 	for i, file := range files {
 		if f.pattern == "" {
@@ -157,7 +158,7 @@ func (f *layout) partName(i, n int) string {
 }
 
 // cleared returns the subfolders whose previous files the commit removes, in order. "" is the whole folder.
-func (f *layout) cleared(files []*pb.OutputFile) (folders []string) {
+func (f *layout) cleared(files []*workpb.OutputFile) (folders []string) {
 	if !f.mode.shares() {
 		return []string{""}
 	}

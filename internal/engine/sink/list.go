@@ -6,13 +6,13 @@ import (
 	"io/fs"
 	"path/filepath"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // List plans the commit of the winners' files, which are in source order. This worker must see each file
 // as it was written.
-func (f *Folder) List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitList, error) {
+func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
 	staging, err := f.find()
 	if err != nil {
 		return nil, err
@@ -27,7 +27,7 @@ func (f *Folder) List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitLi
 	if err != nil {
 		return nil, err
 	}
-	list := &pb.CommitList{Files: files}
+	list := &workpb.CommitList{Files: files}
 	if f.appears(staging) {
 		return list, f.checkAbsent()
 	}
@@ -53,7 +53,7 @@ func (f *Folder) List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitLi
 }
 
 // checkFree fails if an entry of a shared folder is in the way of a file that is still staged.
-func (f *Folder) checkFree(staging string, files []*pb.OutputFile) error {
+func (f *Folder) checkFree(staging string, files []*workpb.OutputFile) error {
 	if !f.mode.shares() {
 		return nil
 	}
@@ -76,7 +76,7 @@ func (f *Folder) checkFree(staging string, files []*pb.OutputFile) error {
 }
 
 // checkFiles checks that every file is staged and has its size.
-func (f *Folder) checkFiles(ctx context.Context, staging string, files []*pb.OutputFile) error {
+func (f *Folder) checkFiles(ctx context.Context, staging string, files []*workpb.OutputFile) error {
 	entries, err := f.roots.ReadDir(staging)
 	if err != nil {
 		return fmt.Errorf("list the output folder: %w", err)

@@ -7,17 +7,17 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxNameBytes is the longest file name that common file systems accept.
 const maxNameBytes = 255
 
 // NameAfter implements FileTarget.
-func (f *layout) NameAfter(inputs []*pb.Fragment, folders ...string) (string, error) {
+func (f *layout) NameAfter(inputs []*workpb.Fragment, folders ...string) (string, error) {
 	for _, input := range inputs {
 		folders = append(folders, location.Dir(input.GetPath()))
 	}
@@ -64,7 +64,7 @@ func within(path, folder string) bool {
 	return ok
 }
 
-func (f *layout) nameOf(input *pb.Fragment) string {
+func (f *layout) nameOf(input *workpb.Fragment) string {
 	return NameOf(f.pattern, f.inputs, input.GetPath())
 }
 
@@ -73,7 +73,7 @@ func (f *layout) nameOf(input *pb.Fragment) string {
 func NameOf(pattern, commonFolder, input string) string {
 	folder, file := filepath.Split(location.WithoutQuery(input))
 	below := location.Of(strings.TrimPrefix(folder, strings.TrimSuffix(commonFolder, "/")))
-	return api.OutputName(pattern, strings.Trim(below.Bucket+"/"+below.Key, "/"), file)
+	return jobspec.OutputName(pattern, strings.Trim(below.Bucket+"/"+below.Key, "/"), file)
 }
 
 // checkName refuses names that leave the folder, are reserved, or are too long.

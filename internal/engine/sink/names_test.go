@@ -9,12 +9,13 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-func inputs(paths ...string) []*pb.Fragment {
-	list := make([]*pb.Fragment, len(paths))
+func inputs(paths ...string) []*workpb.Fragment {
+	list := make([]*workpb.Fragment, len(paths))
 	for i, path := range paths {
-		list[i] = &pb.Fragment{Path: path}
+		list[i] = &workpb.Fragment{Path: path}
 	}
 	return list
 }
@@ -52,7 +53,7 @@ func TestNamesThatCantBe(t *testing.T) {
 // An input without a result has its file, too.
 func TestEachInputHasItsFile(t *testing.T) {
 	f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{stem}.txt"})
-	w, err := f.Begin(t.Context(), "w", "1", []*pb.Split{{Source: &pb.Fragment{Path: "/in/a.html"}}})
+	w, err := f.Begin(t.Context(), "w", "1", []*workpb.Split{{Source: &workpb.Fragment{Path: "/in/a.html"}}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -76,7 +77,7 @@ func TestNamesOfCompressedFiles(t *testing.T) {
 	}
 	for _, written := range []string{"text", packed.String(), ""} {
 		f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{name}"})
-		w, err := f.Begin(t.Context(), "w", "1", []*pb.Split{{Source: &pb.Fragment{Path: "/in/a.gz"}}})
+		w, err := f.Begin(t.Context(), "w", "1", []*workpb.Split{{Source: &workpb.Fragment{Path: "/in/a.gz"}}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -102,7 +103,7 @@ func TestNamesOfCompressedFiles(t *testing.T) {
 			t.Errorf("%q became %q, %v", written, text, err)
 		}
 	}
-	w, err := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{name}"}).Begin(t.Context(), "w", "1", []*pb.Split{{Source: &pb.Fragment{Path: "/in/a.bz2"}}})
+	w, err := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Name: "{name}"}).Begin(t.Context(), "w", "1", []*workpb.Split{{Source: &workpb.Fragment{Path: "/in/a.bz2"}}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -114,7 +115,7 @@ func TestNamesOfCompressedFiles(t *testing.T) {
 
 func TestNamesAfterURLs(t *testing.T) {
 	for other, want := range map[string]string{"s3://b/x/z": "y/a.csv", "s3://b/z": "x/y/a.csv", "s3://b2/z": "b/x/y/a.csv", "/z": "b/x/y/a.csv"} {
-		f, both := in("j", "", &pb.FileSink{Name: "{dir}/{name}"}), []*pb.Fragment{{Path: "s3://b/x/y/a.csv"}, {Path: other}}
+		f, both := in("j", "", &pb.FileSink{Name: "{dir}/{name}"}), []*workpb.Fragment{{Path: "s3://b/x/y/a.csv"}, {Path: other}}
 		if _, err := f.NameAfter(both); err != nil || f.nameOf(both[0]) != want {
 			t.Errorf("with %s: %s, %v", other, f.nameOf(both[0]), err)
 		}

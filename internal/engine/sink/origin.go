@@ -6,10 +6,10 @@ import (
 	"io"
 	"regexp"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // originStager is the stager of a Folder on a host of `run --ssh`. The origin calls Stage for each file.
@@ -40,7 +40,7 @@ func (o *originStager) end() (int64, error) {
 func (o *originStager) wait() error { return nil }
 
 // abandon has nothing to do, because the attempt's end cancels an open file.
-func (o *originStager) abandon([]*pb.OutputFile) {}
+func (o *originStager) abandon([]*workpb.OutputFile) {}
 
 // attemptFile matches the names of attempts' files, and none of the staging folder's own entries.
 var attemptFile = regexp.MustCompile(`^[0-9a-f]+-[0-9]+-[0-9]+(\.[0-9]+)?$`)
@@ -63,7 +63,7 @@ func Stage(file roots.Staged, content io.Reader) error {
 	_, err = io.Copy(disk.file, content)
 	_, unsynced := disk.end()
 	if err = cmp.Or(err, unsynced); err != nil {
-		disk.abandon([]*pb.OutputFile{{Aside: file.Name}})
+		disk.abandon([]*workpb.OutputFile{{Aside: file.Name}})
 	}
 	return err
 }

@@ -13,10 +13,10 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxPartitions is the most files that partitioned output may have.
@@ -39,7 +39,7 @@ func PartitionColumns(columns, partitionBy []string) (indexes []int, err error) 
 }
 
 // NewPartitionStep makes the step that writes one file for each value of the partition columns.
-func NewPartitionStep(step *pb.EncodeStep) processor.Step {
+func NewPartitionStep(step *workpb.EncodeStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		p := &partitioner{step: step, options: format.OptionsOf(step, a), out: out}
 		for batch, err := range format.InputRecords(ctx, a, in) {
@@ -56,7 +56,7 @@ func NewPartitionStep(step *pb.EncodeStep) processor.Step {
 
 // partitioner is the state of one attempt of a partition step.
 type partitioner struct {
-	step    *pb.EncodeStep
+	step    *workpb.EncodeStep
 	options format.EncoderOptions
 	out     processor.Output
 	folder  []byte         // of the current file
@@ -200,7 +200,7 @@ func (f *layout) isPartition(folder string) bool {
 }
 
 // checkFolders checks that each numbered file is in a valid folder, and that the partitions are not too many.
-func (f *layout) checkFolders(files []*pb.OutputFile) error {
+func (f *layout) checkFolders(files []*workpb.OutputFile) error {
 	for _, file := range files {
 		if f.pattern == "" && !f.isPartition(filepath.Clean(file.GetName())) {
 			return f.forged(file.GetName())
@@ -213,7 +213,7 @@ func (f *layout) checkFolders(files []*pb.OutputFile) error {
 }
 
 // checkPartitions is checkFolders, and also checks that each partition has a folder of its own on this file system.
-func (f *Folder) checkPartitions(staging string, files []*pb.OutputFile) error {
+func (f *Folder) checkPartitions(staging string, files []*workpb.OutputFile) error {
 	if err := f.checkFolders(files); err != nil || len(f.partitionBy) == 0 {
 		return err
 	}

@@ -9,10 +9,11 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // partitionFiles stages one file for each folder, in one attempt.
-func partitionFiles(t *testing.T, f Target, attempt string, folders ...string) []*pb.OutputFile {
+func partitionFiles(t *testing.T, f Target, attempt string, folders ...string) []*workpb.OutputFile {
 	t.Helper()
 	w, err := f.Begin(t.Context(), "w1", attempt, nil)
 	if err != nil {
@@ -97,7 +98,7 @@ func TestPartitionsThatAFileSystemWouldMixAreRefused(t *testing.T) {
 
 func TestTheNumberOfPartitionsIsLimited(t *testing.T) {
 	f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", PartitionBy: []string{"k"}})
-	files := slices.Repeat([]*pb.OutputFile{{Name: "k=1"}}, maxPartitions+1)
+	files := slices.Repeat([]*workpb.OutputFile{{Name: "k=1"}}, maxPartitions+1)
 	for n, refused := range map[int]bool{maxPartitions: false, maxPartitions + 1: true} {
 		if err := f.checkPartitions(f.path, files[:n]); isOf(err, fatal) != refused {
 			t.Errorf("a commit of %d files: %v", n, err)

@@ -12,13 +12,13 @@ import (
 	"strconv"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Place carries out a commit list: it moves the files into place, marks success, and removes the staging
 // folder. It may be repeated after a stop at any point, and may run on several workers at once.
-func (f *Folder) Place(ctx context.Context, list *pb.CommitList) error {
+func (f *Folder) Place(ctx context.Context, list *workpb.CommitList) error {
 	if err := f.verify(list); err != nil {
 		return err
 	}
@@ -39,7 +39,7 @@ func (f *Folder) Place(ctx context.Context, list *pb.CommitList) error {
 }
 
 // apply does everything but the cleanup. A missing file counts as moved by an earlier or concurrent try.
-func (f *Folder) apply(ctx context.Context, staging string, list *pb.CommitList) error {
+func (f *Folder) apply(ctx context.Context, staging string, list *workpb.CommitList) error {
 	if err := f.checkFree(staging, list.GetFiles()); err != nil {
 		return err
 	}
@@ -78,7 +78,7 @@ func (f *Folder) close() error {
 
 // clear moves the previous output away. Then it renames the destination, so that a late worker can't move
 // new files there.
-func (f *Folder) clear(ctx context.Context, staging string, list *pb.CommitList) error {
+func (f *Folder) clear(ctx context.Context, staging string, list *workpb.CommitList) error {
 	removed := filepath.Join(staging, removedName)
 	for i, name := range list.GetRemove() {
 		err := f.roots.Rename(filepath.Join(f.path, string(name)), filepath.Join(removed, removedAs(i, string(name))))
@@ -104,7 +104,7 @@ func missingIsNil(err error) error {
 }
 
 // arrange moves the files into place.
-func (f *Folder) arrange(ctx context.Context, staging, to string, list *pb.CommitList) error {
+func (f *Folder) arrange(ctx context.Context, staging, to string, list *workpb.CommitList) error {
 	made := map[string]bool{".": true}
 	for _, file := range list.GetFiles() {
 		if !made[filepath.Dir(file.GetName())] && f.crossesLink(file.GetName()) { // an honest list has removed the link
@@ -144,7 +144,7 @@ func (f *Folder) makeParents(name, staging, to string, made map[string]bool) err
 }
 
 // mark writes the success mark, once every file is in place.
-func (f *Folder) mark(ctx context.Context, staging, to string, list *pb.CommitList) error {
+func (f *Folder) mark(ctx context.Context, staging, to string, list *workpb.CommitList) error {
 	if !f.mode.shares() && f.succeeded(to, list) {
 		return nil
 	}
@@ -178,7 +178,7 @@ func (f *Folder) placeEmpty(staging, to, name string) error {
 }
 
 // checkPlaced checks that every file is in place, and syncs its folder.
-func (f *Folder) checkPlaced(ctx context.Context, staging, to string, list *pb.CommitList) error {
+func (f *Folder) checkPlaced(ctx context.Context, staging, to string, list *workpb.CommitList) error {
 	folders := map[string]bool{}
 	for _, file := range list.GetFiles() {
 		path := filepath.Join(to, file.GetName())
@@ -213,8 +213,8 @@ func (f *Folder) sync(folder string) error {
 // succeeded reports whether a folder has this job's success mark. A commit removes the old mark before it
 // places any file, so the mark is looked for last. One output file proves nothing: another job may have
 // overwritten the folder in the middle of this commit.
-func (f *Folder) succeeded(folder string, list *pb.CommitList) bool {
-	lacks := func(file *pb.OutputFile) bool {
+func (f *Folder) succeeded(folder string, list *workpb.CommitList) bool {
+	lacks := func(file *workpb.OutputFile) bool {
 		info, err := f.roots.Lstat(filepath.Join(folder, file.GetName()))
 		return err != nil || info.Size() != file.GetBytes()
 	}
@@ -223,7 +223,7 @@ func (f *Folder) succeeded(folder string, list *pb.CommitList) bool {
 
 // finishedElsewhere reports whether another try has finished the commit. The success mark of a shared folder may
 // be another job's, so the staging folder must be gone too.
-func (f *Folder) finishedElsewhere(list *pb.CommitList) bool {
+func (f *Folder) finishedElsewhere(list *workpb.CommitList) bool {
 	inside, _ := f.stagingPaths()
 	return !(f.mode.shares() && f.exists(inside)) && f.succeeded(f.path, list)
 }

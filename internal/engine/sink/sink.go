@@ -6,10 +6,10 @@ package sink
 import (
 	"context"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Target is the destination of one job's result. It keeps no state in memory, so each method may run in another
@@ -21,12 +21,12 @@ type Target interface {
 	// destination as the planner. If a job is planned several times, all get the first marker.
 	Mark(ctx context.Context) (marker string, err error)
 	// Begin starts an attempt's output. The attempt's name must be unique. The Writer uses ctx.
-	Begin(ctx context.Context, worker, attempt string, splits []*pb.Split) (Writer, error)
+	Begin(ctx context.Context, worker, attempt string, splits []*workpb.Split) (Writer, error)
 	// List plans the commit of the winners' files, which are in source order. It changes nothing.
-	List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitList, error)
+	List(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error)
 	// Place verifies a list, carries it out, and removes the staging area. It may be repeated after a stop at
 	// any point or after its success, and may run on several workers at once.
-	Place(ctx context.Context, list *pb.CommitList) error
+	Place(ctx context.Context, list *workpb.CommitList) error
 	// Discard removes an ended job's staging area, and takes back the files of a commit that stopped halfway.
 	Discard(ctx context.Context) error
 }
@@ -35,7 +35,7 @@ type Target interface {
 type Writer interface {
 	processor.Output
 	// Finish completes the staged files, and returns their OutputOf. It is nil if there are none.
-	Finish() (*pb.Output, error)
+	Finish() (*workpb.Output, error)
 	// Abandon gives the staged files up.
 	Abandon()
 }
@@ -45,9 +45,9 @@ type FileTarget interface {
 	Target
 	// NameAfter checks that the job's pattern gives each input a valid name of its own. It returns the inputs'
 	// common folder, which attempts need to derive the names. It also holds any given folders.
-	NameAfter(inputs []*pb.Fragment, folders ...string) (string, error)
+	NameAfter(inputs []*workpb.Fragment, folders ...string) (string, error)
 	// CheckInputs fails if the commit could remove an input file.
-	CheckInputs(inputs []*pb.Fragment) error
+	CheckInputs(inputs []*workpb.Fragment) error
 	// AllowReplacing lets a job that appends replace some existing files, in List and in Place. The names are
 	// relative to the folder.
 	AllowReplacing(allowed func(name string) bool)
@@ -55,7 +55,7 @@ type FileTarget interface {
 
 // In returns a job's output folder, below a worker's roots. It touches no file. It uses the job's ID, retry
 // number and sink, and the plan's result format, marker and input folder.
-func In(r *roots.Roots, job *pb.JobContext) FileTarget {
+func In(r *roots.Roots, job *workpb.JobContext) FileTarget {
 	if location.IsURL(job.GetSpec().GetSink().GetFiles().GetFolder()) {
 		return inBucket(r, layoutOf(job))
 	}

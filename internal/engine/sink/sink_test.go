@@ -14,13 +14,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/tests/otheruser"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // in is the sink of a job, as a worker sees it that knows what the marker says.
 func in(job, marker string, files *pb.FileSink) *Folder {
-	return In(nil, &pb.JobContext{
+	return In(nil, &workpb.JobContext{
 		JobId: job, Spec: &pb.JobSpec{Sink: &pb.Sink{Files: files}},
-		Plan: &pb.Plan{ResultFormat: pb.Format_FORMAT_CSV, SinkMarker: marker},
+		Plan: &workpb.Plan{ResultFormat: pb.Format_FORMAT_CSV, SinkMarker: marker},
 	}).(*Folder)
 }
 
@@ -36,9 +37,9 @@ func planned(t *testing.T, job string, files *pb.FileSink) *Folder {
 
 // written is a file of an attempt: at the input of that name, where files are named
 // after them.
-func written(t *testing.T, f Target, attempt, text string) *pb.OutputFile {
+func written(t *testing.T, f Target, attempt, text string) *workpb.OutputFile {
 	t.Helper()
-	w, err := f.Begin(t.Context(), "w1", filepath.Base(attempt), []*pb.Split{{Source: &pb.Fragment{Path: "/in/" + attempt}}})
+	w, err := f.Begin(t.Context(), "w1", filepath.Base(attempt), []*workpb.Split{{Source: &workpb.Fragment{Path: "/in/" + attempt}}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -57,7 +58,7 @@ func written(t *testing.T, f Target, attempt, text string) *pb.OutputFile {
 }
 
 // listed is what a commit of files is to do.
-func listed(t *testing.T, f Target, files ...*pb.OutputFile) *pb.CommitList {
+func listed(t *testing.T, f Target, files ...*workpb.OutputFile) *workpb.CommitList {
 	t.Helper()
 	list, err := f.List(t.Context(), files)
 	if err != nil {
@@ -164,9 +165,9 @@ func TestAnEmptyResult(t *testing.T) {
 func TestNamesSortInOrder(t *testing.T) {
 	f := in("j", "", &pb.FileSink{})
 	for all, want := range map[int]string{1: "part-j-00000.csv", 100_000: "part-j-00000.csv", 100_001: "part-j-000000.csv"} {
-		files := make([]*pb.OutputFile, all)
+		files := make([]*workpb.OutputFile, all)
 		for i := range files {
-			files[i] = &pb.OutputFile{}
+			files[i] = &workpb.OutputFile{}
 		}
 		if _, err := f.names(files); err != nil || files[0].GetName() != want || files[all-1].GetName() < files[all/2].GetName() {
 			t.Errorf("of %d files: %s to %s, %v", all, files[0].GetName(), files[all-1].GetName(), err)
@@ -187,7 +188,7 @@ func TestWhatIsGoneIsTold(t *testing.T) {
 		if err := spoil(path); err != nil {
 			t.Fatal(err)
 		}
-		_, err := f.List(t.Context(), []*pb.OutputFile{file, other})
+		_, err := f.List(t.Context(), []*workpb.OutputFile{file, other})
 		if !isOf(err, gone) || !strings.Contains(err.Error(), how) || !strings.Contains(err.Error(), f.path) || !strings.Contains(err.Error(), "worker w1") {
 			t.Errorf("listed: %v", err)
 		}
@@ -251,7 +252,7 @@ func TestInputsAreNotOverwritten(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, file := range []string{"in/a.csv", "last/a.csv"} {
-		input := []*pb.Fragment{{Path: filepath.Join(dir, file)}}
+		input := []*workpb.Fragment{{Path: filepath.Join(dir, file)}}
 		for folder, fine := range map[string]bool{"in": false, "link": false, ".": false, "i": true, "in/b": true} {
 			err := in("j", "", &pb.FileSink{Folder: filepath.Join(dir, folder), Overwrite: true}).CheckInputs(input)
 			if (err == nil) != fine {
@@ -267,7 +268,7 @@ func TestTheFolderIsMadeMeanwhile(t *testing.T) {
 	file := written(t, f, "1", "a\n")
 	list := listed(t, f, file)
 	fill(t, f.path, "x")
-	if _, err := f.List(t.Context(), []*pb.OutputFile{file}); !isOf(err, fatal) {
+	if _, err := f.List(t.Context(), []*workpb.OutputFile{file}); !isOf(err, fatal) {
 		t.Errorf("listed: %v", err)
 	}
 	if err := f.Place(t.Context(), list); !isOf(err, fatal) {
@@ -292,7 +293,7 @@ func TestTheMarkerIsNotSeen(t *testing.T) {
 		f := in("j", "what-was-planned", &pb.FileSink{Folder: around + "/out", Overwrite: true})
 		_, began := f.Begin(t.Context(), "w", "1", nil)
 		_, listed := f.List(t.Context(), nil)
-		for what, err := range map[string]error{"begun": began, "listed": listed, "placed": f.Place(t.Context(), &pb.CommitList{})} {
+		for what, err := range map[string]error{"begun": began, "listed": listed, "placed": f.Place(t.Context(), &workpb.CommitList{})} {
 			if !isOf(err, unable) || !strings.Contains(err.Error(), f.path) || !strings.Contains(err.Error(), "share") {
 				t.Errorf("%s, %s: %v", name, what, err)
 			}
@@ -334,7 +335,7 @@ func TestFoldersOutsideOfTheRoots(t *testing.T) {
 	}
 	defer r.Close()
 	at := func(folder, marker string) *Folder {
-		return In(r, &pb.JobContext{JobId: "j", Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}, Plan: &pb.Plan{SinkMarker: marker}}).(*Folder)
+		return In(r, &workpb.JobContext{JobId: "j", Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}, Plan: &workpb.Plan{SinkMarker: marker}}).(*Folder)
 	}
 	for folder, class := range map[string]pb.OutcomeClass{
 		base + "/far/out": gone, base + "/root/link/out": gone, base + "/root/../far/out": gone, "out": fatal,
@@ -374,11 +375,11 @@ func TestFoldersOutsideOfTheRoots(t *testing.T) {
 func TestNamesOfWinnersAreChecked(t *testing.T) {
 	f := in("j", "", &pb.FileSink{Folder: "out", Name: "{name}"})
 	for _, name := range []string{"../x", "/x", "a/../../x", ""} {
-		if _, err := f.names([]*pb.OutputFile{{Name: name}}); !isOf(err, fatal) {
+		if _, err := f.names([]*workpb.OutputFile{{Name: name}}); !isOf(err, fatal) {
 			t.Errorf("%q: %v", name, err)
 		}
 	}
-	if _, err := f.names([]*pb.OutputFile{{Name: "a"}, {Name: "a"}}); !isOf(err, fatal) {
+	if _, err := f.names([]*workpb.OutputFile{{Name: "a"}, {Name: "a"}}); !isOf(err, fatal) {
 		t.Errorf("two files of one name: %v", err)
 	}
 	if _, err := decode(strings.NewReader("?"), nil); err == nil {
@@ -387,7 +388,7 @@ func TestNamesOfWinnersAreChecked(t *testing.T) {
 }
 
 // filesOf returns the files that an inline output lists.
-func filesOf(t *testing.T, o *pb.Output) ([]*pb.OutputFile, error) {
+func filesOf(t *testing.T, o *workpb.Output) ([]*workpb.OutputFile, error) {
 	frames, err := output.Open(t.Context(), nil, o)
 	if err != nil {
 		return nil, err

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // stopping calls a function before a change, counted from 0.
@@ -59,7 +60,7 @@ type world struct {
 	around string
 	sink   *pb.FileSink
 	f      *Folder
-	list   *pb.CommitList
+	list   *workpb.CommitList
 	want   string // what is there afterwards
 }
 
@@ -99,7 +100,7 @@ func inMemory(t *testing.T) string {
 }
 
 // job brings a job to where its files are to be placed.
-func (w *world) job(id string) (*Folder, *pb.CommitList) {
+func (w *world) job(id string) (*Folder, *workpb.CommitList) {
 	w.Helper()
 	f := planned(w.T, id, w.sink)
 	f.inputs = "/in"
@@ -242,7 +243,7 @@ func TestAnInterruptedCommitDoesNotTakeAnotherJobsMark(t *testing.T) {
 	for at, reached := 0, true; reached; at++ {
 		w := begin(t, "overwritten")
 		var other *Folder
-		var list *pb.CommitList
+		var list *workpb.CommitList
 		reached = false
 		plans := &stopping{w.f.roots, 0, at, func() { other, list = w.job("k") }}
 		err := w.place(&stopping{plans, 0, at + 1, func() { reached = other.Place(t.Context(), list) == nil }})

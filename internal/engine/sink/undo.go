@@ -10,7 +10,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // undoName is the entry of a staging folder that lists the files to take back if the commit is given up.
@@ -21,9 +21,9 @@ const undoName = "undo"
 const undoneSuffix = ".undone"
 
 // prepareUndo records the files that the commit adds to an existing folder.
-func (f *Folder) prepareUndo(staging string, list *pb.CommitList) error {
-	added := slices.DeleteFunc(slices.Clone(list.GetFiles()), func(file *pb.OutputFile) bool { return f.mayReplace(file.GetName()) })
-	text, err := proto.Marshal(&pb.CommitList{Files: added})
+func (f *Folder) prepareUndo(staging string, list *workpb.CommitList) error {
+	added := slices.DeleteFunc(slices.Clone(list.GetFiles()), func(file *workpb.OutputFile) bool { return f.mayReplace(file.GetName()) })
+	text, err := proto.Marshal(&workpb.CommitList{Files: added})
 	if err != nil || len(added) < 2 { // one rename can't stop halfway
 		return err
 	}
@@ -46,12 +46,12 @@ func (f *Folder) undo(staging string) error {
 	if err != nil {
 		return missingIsNil(err)
 	}
-	added := &pb.CommitList{}
+	added := &workpb.CommitList{}
 	text, err := io.ReadAll(from)
 	if err = cmp.Or(err, from.Close(), proto.Unmarshal(text, added)); err != nil {
 		return err
 	}
-	placed := slices.DeleteFunc(slices.Clone(added.GetFiles()), func(file *pb.OutputFile) bool { return f.isStaged(staging, file) })
+	placed := slices.DeleteFunc(slices.Clone(added.GetFiles()), func(file *workpb.OutputFile) bool { return f.isStaged(staging, file) })
 	// Without the record, another worker is deleting the staged files, and a missing one proves nothing.
 	if len(placed) == len(added.GetFiles()) || !f.exists(record) {
 		placed = nil
@@ -67,7 +67,7 @@ func (f *Folder) undo(staging string) error {
 	return missingIsNil(f.roots.RemoveAll(record))
 }
 
-func (f *Folder) isStaged(staging string, file *pb.OutputFile) bool {
+func (f *Folder) isStaged(staging string, file *workpb.OutputFile) bool {
 	return f.exists(filepath.Join(staging, file.GetAside()))
 }
 

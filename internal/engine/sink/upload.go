@@ -8,9 +8,9 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -132,7 +132,7 @@ func (u *uploader) wait() error {
 	return context.Cause(u.ctx)
 }
 
-func (u *uploader) abandon([]*pb.OutputFile) {
+func (u *uploader) abandon([]*workpb.OutputFile) {
 	u.stop(nil)
 	if u.stream != nil {
 		u.stream.Abort()

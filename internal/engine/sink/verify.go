@@ -6,13 +6,13 @@ import (
 	"slices"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // verifyList checks a commit list, which another worker may have made. The list may add only files with this
 // job's names, and may remove only what the job overwrites.
-func (f *layout) verifyList(list *pb.CommitList) error {
+func (f *layout) verifyList(list *workpb.CommitList) error {
 	for i, file := range list.GetFiles() {
 		if staged := file.GetAside(); !isPlainName(staged) {
 			return f.forged(staged)
@@ -44,7 +44,7 @@ func (f *layout) mayRemove(name string, cleared []string) bool {
 }
 
 // verify is verifyList, and also refuses to remove a path that leaves the folder.
-func (f *Folder) verify(list *pb.CommitList) error {
+func (f *Folder) verify(list *workpb.CommitList) error {
 	for _, raw := range list.GetRemove() {
 		if name := string(raw); !isBelow(name) || f.crossesLink(name) {
 			return f.forged(name)

@@ -5,16 +5,17 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestForgedCommitListsTouchNothing(t *testing.T) {
-	remove := func(name string) func(*pb.CommitList) {
-		return func(l *pb.CommitList) { l.Remove = [][]byte{[]byte(name)} }
+	remove := func(name string) func(*workpb.CommitList) {
+		return func(l *workpb.CommitList) { l.Remove = [][]byte{[]byte(name)} }
 	}
-	for name, forge := range map[string]func(*pb.CommitList){
-		"write outside":            func(l *pb.CommitList) { l.Files[0].Name = "../theirs/f" },
-		"choose a name":            func(l *pb.CommitList) { l.Files[0].Name = "old" },
-		"take from outside":        func(l *pb.CommitList) { l.Files[0].Aside = "../../theirs/f" },
+	for name, forge := range map[string]func(*workpb.CommitList){
+		"write outside":            func(l *workpb.CommitList) { l.Files[0].Name = "../theirs/f" },
+		"choose a name":            func(l *workpb.CommitList) { l.Files[0].Name = "old" },
+		"take from outside":        func(l *workpb.CommitList) { l.Files[0].Aside = "../../theirs/f" },
 		"remove outside":           remove("../theirs"),
 		"remove through a link":    remove("link/f"),
 		"remove without overwrite": remove("old"),

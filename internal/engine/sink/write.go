@@ -16,10 +16,11 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const writeBuffer = 1 << 20
@@ -33,7 +34,7 @@ type stager interface {
 	// wait returns once all ended files are durable.
 	wait() error
 	// abandon stops writing. Files that it leaves go with the staging folder.
-	abandon(files []*pb.OutputFile)
+	abandon(files []*workpb.OutputFile)
 }
 
 // fileWriter is the Writer of a FileTarget. It creates a file at the first byte, and has at most one open.
@@ -41,15 +42,15 @@ type fileWriter struct {
 	folder  *layout
 	staging stager
 	attempt string
-	info    *pb.OutputFile   // of the current file
-	to      io.WriteCloser   // the stager, or a compressor in front of it; nil unless the current file is open
-	files   []*pb.OutputFile // all that were created
+	info    *workpb.OutputFile   // of the current file
+	to      io.WriteCloser       // the stager, or a compressor in front of it; nil unless the current file is open
+	files   []*workpb.OutputFile // all that were created
 }
 
 // newWriter starts an attempt's output. Staged files have no extension, so that a pattern such as
 // out/**/*.parquet doesn't find them.
-func (f *layout) newWriter(staging stager, worker, attempt string, splits []*pb.Split) (Writer, error) {
-	info := &pb.OutputFile{Aside: attempt, Worker: worker}
+func (f *layout) newWriter(staging stager, worker, attempt string, splits []*workpb.Split) (Writer, error) {
+	info := &workpb.OutputFile{Aside: attempt, Worker: worker}
 	if f.pattern != "" {
 		if len(splits) != 1 {
 			return nil, processor.Fatal("a batch of %d inputs can't have a file that is named after one", len(splits))
@@ -65,7 +66,7 @@ func (w *fileWriter) beginPartition(folder string) error {
 		return w.folder.tooManyPartitions()
 	}
 	err := w.close()
-	w.info = &pb.OutputFile{Aside: fmt.Sprintf("%s.%d", w.attempt, len(w.files)), Name: folder, Worker: w.info.GetWorker()}
+	w.info = &workpb.OutputFile{Aside: fmt.Sprintf("%s.%d", w.attempt, len(w.files)), Name: folder, Worker: w.info.GetWorker()}
 	return err
 }
 
@@ -116,7 +117,7 @@ func (w *fileWriter) close() error {
 // Compressed returns a writer that compresses as the extension of path says. If start, the first
 // bytes, shows that a program has already compressed the data, it is written unchanged.
 func Compressed(to io.Writer, path string, start []byte) (io.WriteCloser, error) {
-	switch kind, _ := api.CompressionOf(path); {
+	switch kind, _ := jobspec.CompressionOf(path); {
 	case kind == pb.Compression_COMPRESSION_GZIP && !bytes.HasPrefix(start, []byte("\x1f\x8b")):
 		return gzip.NewWriter(to), nil
 	case kind == pb.Compression_COMPRESSION_ZSTD && !bytes.HasPrefix(start, []byte("\x28\xb5\x2f\xfd")):
@@ -134,7 +135,7 @@ type plain struct{ io.Writer }
 func (plain) Close() error { return nil }
 
 // Finish implements Writer. If each input gets a file, an empty output gets one too.
-func (w *fileWriter) Finish() (*pb.Output, error) {
+func (w *fileWriter) Finish() (*workpb.Output, error) {
 	if w.folder.pattern != "" {
 		if err := w.open(nil); err != nil {
 			return nil, err
@@ -152,8 +153,8 @@ func (w *fileWriter) Finish() (*pb.Output, error) {
 }
 
 // OutputOf returns the inline output that tells the commit about an attempt's files: each after its length.
-func OutputOf(files ...*pb.OutputFile) (*pb.Output, error) {
-	out := &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_FILES, Count: 1}
+func OutputOf(files ...*workpb.OutputFile) (*workpb.Output, error) {
+	out := &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_FILES, Count: 1}
 	for _, file := range files {
 		encoded, err := proto.Marshal(file)
 		if err != nil {
@@ -175,7 +176,7 @@ func (w *fileWriter) Abandon() {
 }
 
 // Begin implements Target.
-func (f *Folder) Begin(ctx context.Context, worker, attempt string, splits []*pb.Split) (Writer, error) {
+func (f *Folder) Begin(ctx context.Context, worker, attempt string, splits []*workpb.Split) (Writer, error) {
 	if f.origin != nil {
 		return f.newWriter(&originStager{ctx: ctx, origin: f.origin, folder: &f.layout}, worker, attempt, splits)
 	}
@@ -216,7 +217,7 @@ func (d *diskStager) end() (int64, error) {
 
 func (d *diskStager) wait() error { return nil }
 
-func (d *diskStager) abandon(files []*pb.OutputFile) {
+func (d *diskStager) abandon(files []*workpb.OutputFile) {
 	d.file.Close() // it may be nil, or closed
 	for _, file := range files {
 		d.roots.RemoveAll(filepath.Join(d.folder, file.GetAside()))

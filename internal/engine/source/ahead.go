@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // aheadFiles is how many objects are fetched before their turn. It exceeds the requests that run at once,
@@ -16,7 +17,7 @@ const aheadFiles = 2 * bucket.Requests
 // fetchAhead requests the first blocks of a batch's next objects while one is read.
 type fetchAhead struct {
 	options Options
-	places  map[*pb.Fragment]int // in objects
+	places  map[*workpb.Fragment]int // in objects
 
 	lock    sync.Mutex
 	objects []upcoming
@@ -24,19 +25,19 @@ type fetchAhead struct {
 
 // upcoming is an object of a batch.
 type upcoming struct {
-	fragment *pb.Fragment
+	fragment *workpb.Fragment
 	expected byteRange
 	first    *block // nil before its request, and after its turn
 	release  func() // see countHeld; nil before the request
 }
 
 // over returns a reader that expects the splits to be read in order.
-func (r *Reader) over(splits []*pb.Split) *Reader {
-	inObject := func(s *pb.Split) bool { return r.options.isRemote(s.GetSource()) }
+func (r *Reader) over(splits []*workpb.Split) *Reader {
+	inObject := func(s *workpb.Split) bool { return r.options.isRemote(s.GetSource()) }
 	if r.options.ahead != nil || r.input.Format == pb.Format_FORMAT_PARQUET || !slices.ContainsFunc(splits, inObject) {
 		return r
 	}
-	a := &fetchAhead{options: r.options, places: map[*pb.Fragment]int{}}
+	a := &fetchAhead{options: r.options, places: map[*workpb.Fragment]int{}}
 	for _, s := range splits {
 		if expected := r.expectedBytes(s); inObject(s) && expected.size() > 0 {
 			a.places[s.GetSource()] = len(a.objects)
@@ -49,11 +50,11 @@ func (r *Reader) over(splits []*pb.Split) *Reader {
 }
 
 // expectedBytes returns the bytes that a split reads in order; none if they are unknown.
-func (r *Reader) expectedBytes(s *pb.Split) byteRange {
+func (r *Reader) expectedBytes(s *workpb.Split) byteRange {
 	f := s.GetSource()
 	switch size := f.GetSizeBytes(); {
-	case r.input.Format == pb.Format_FORMAT_ARROW && f.GetUnit() == pb.Unit_UNIT_ROWS && size > mostBlock:
-	case f.GetUnit() <= pb.Unit_UNIT_BYTES && !r.numbered(f): // the margins hold the records at both cuts
+	case r.input.Format == pb.Format_FORMAT_ARROW && f.GetUnit() == workpb.Unit_UNIT_ROWS && size > mostBlock:
+	case f.GetUnit() <= workpb.Unit_UNIT_BYTES && !r.numbered(f): // the margins hold the records at both cuts
 		return byteRange{max(s.GetFrom()-leastBlock, 0), min(s.GetTo()+leastBlock, size)}
 	case f.GetNumbered() && size > mostBlock: // a batch may stop early, and all must ask the Spool for the same blocks
 	case f.GetNumbered(), s.GetTo() >= f.GetExtent():
@@ -64,7 +65,7 @@ func (r *Reader) expectedBytes(s *pb.Split) byteRange {
 
 // reach returns the expected bytes of an object that is being opened, and their first block, which may be
 // nil. It starts the requests for the next objects. A nil fetchAhead expects nothing.
-func (a *fetchAhead) reach(ctx context.Context, f *pb.Fragment) (byteRange, *block) {
+func (a *fetchAhead) reach(ctx context.Context, f *workpb.Fragment) (byteRange, *block) {
 	if a == nil {
 		return byteRange{}, nil
 	}

@@ -9,11 +9,12 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A look at an object costs a request. So planning opens a sample of the text objects, and assumes that the
@@ -28,8 +29,8 @@ type nameKind struct {
 	compression pb.Compression
 }
 
-func (s *sniffer) kindOf(f *pb.Fragment) nameKind {
-	compression, _ := api.CompressionOf(location.WithoutQuery(f.GetPath()))
+func (s *sniffer) kindOf(f *workpb.Fragment) nameKind {
+	compression, _ := jobspec.CompressionOf(location.WithoutQuery(f.GetPath()))
 	return nameKind{cmp.Or(s.Format, FormatCalled(f.GetPath())), compression}
 }
 
@@ -85,12 +86,12 @@ type borrowed struct{ File }
 func (borrowed) Close() error { return nil }
 
 // confirmFormat looks at the start of an assumed object as planning would have.
-func (r *Reader) confirmFormat(ctx context.Context, f *pb.Fragment, file File) error {
+func (r *Reader) confirmFormat(ctx context.Context, f *workpb.Fragment, file File) error {
 	if !f.GetAssumed() {
 		return nil
 	}
 	own := proto.CloneOf(f)
-	s := &sniffer{ctx: ctx, source: r.source, fragments: []*pb.Fragment{own}, traits: make([]traits, 1), options: Options{opened: borrowed{file}}}
+	s := &sniffer{ctx: ctx, source: r.source, fragments: []*workpb.Fragment{own}, traits: make([]traits, 1), options: Options{opened: borrowed{file}}}
 	s.Format = r.input.Format
 	s.anyDocument.Store(r.input.Documents)
 	const advice = "read it in a separate job, or add --union-by-name, with which planning opens every object"
@@ -99,7 +100,7 @@ func (r *Reader) confirmFormat(ctx context.Context, f *pb.Fragment, file File) e
 		return err
 	case own.GetCompression() != f.GetCompression():
 		return processor.Fatal("%s: its compression is %s, but that of the sampled objects is %s: %s",
-			f.GetName(), api.ShortName(own.GetCompression()), api.ShortName(f.GetCompression()), advice)
+			f.GetName(), jobspec.ShortName(own.GetCompression()), jobspec.ShortName(f.GetCompression()), advice)
 	case s.traits[0].packed != nil:
 		return processor.Fatal("%v", s.traits[0].packed)
 	case s.traits[0].document && !r.input.Documents:
@@ -109,7 +110,7 @@ func (r *Reader) confirmFormat(ctx context.Context, f *pb.Fragment, file File) e
 }
 
 // confirmHeader compares the header in an assumed CSV object's head with that of the sampled objects.
-func (r *Reader) confirmHeader(f *pb.Fragment, head []byte) error {
+func (r *Reader) confirmHeader(f *workpb.Fragment, head []byte) error {
 	names, _ := (&reader.Table{Dialect: *r.dialect}).Names(reader.Sample{Text: head, Whole: true})
 	if names = Renamed(names, r.source); names == nil || slices.EqualFunc(names, r.assumedHeader, sameName) {
 		return nil

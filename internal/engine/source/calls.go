@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -24,7 +25,7 @@ const (
 // Number prepares text files for batches of a few records, and returns the mean positions of a record.
 // If the files have at most exactBytes, their positions become the numbers of their records. Otherwise
 // plain files keep their bytes, and compressed files get an estimated number.
-func (r *Reader) Number(ctx context.Context, fragments []*pb.Fragment, exactBytes int64) (perRecord int64, err error) {
+func (r *Reader) Number(ctx context.Context, fragments []*workpb.Fragment, exactBytes int64) (perRecord int64, err error) {
 	var total int64
 	for _, f := range fragments {
 		total += f.GetSizeBytes()
@@ -61,12 +62,12 @@ func (r *Reader) Number(ctx context.Context, fragments []*pb.Fragment, exactByte
 	return max(plain.bytes/max(plain.records, 1), 1), nil
 }
 
-func setRecords(f *pb.Fragment, records int64) {
+func setRecords(f *workpb.Fragment, records int64) {
 	f.Numbered, f.Whole, f.Records, f.Extent = true, false, records, max(records, 1)
 }
 
 // CheckCount fails if an edited file has more or fewer records than Number has counted.
-func (r *Reader) CheckCount(ctx context.Context, f *pb.Fragment) error {
+func (r *Reader) CheckCount(ctx context.Context, f *workpb.Fragment) error {
 	records, _, err := r.count(ctx, f, math.MaxInt64)
 	if err == nil && records != f.GetRecords() {
 		return processor.Fatal("the number of records in %s has changed from %d to %d, so some could be skipped or repeated: "+
@@ -76,8 +77,8 @@ func (r *Reader) CheckCount(ctx context.Context, f *pb.Fragment) error {
 }
 
 // count counts the records in about the first most bytes of a file, and returns the bytes that it took.
-func (r *Reader) count(ctx context.Context, f *pb.Fragment, most int64) (records, bytes int64, err error) {
-	in, err := r.openNumbered(ctx, &pb.Split{To: f.GetExtent(), Source: f})
+func (r *Reader) count(ctx context.Context, f *workpb.Fragment, most int64) (records, bytes int64, err error) {
+	in, err := r.openNumbered(ctx, &workpb.Split{To: f.GetExtent(), Source: f})
 	if err != nil {
 		return 0, 0, err
 	}
@@ -105,12 +106,12 @@ type Located struct {
 
 // MayLocate reports whether Locate can tell the records of a batch apart. It can't if the batch has a text
 // file twice, or begins at the position that stands for all further records of a compressed file.
-func (r *Reader) MayLocate(splits []*pb.Split) bool {
+func (r *Reader) MayLocate(splits []*workpb.Split) bool {
 	seen := make(map[string]bool, len(splits))
 	for _, s := range splits {
 		f := s.GetSource()
 		onlyRest := r.numbered(f) && f.GetWhole() && s.GetFrom() > 0 && s.GetFrom() == f.GetExtent()-1
-		if onlyRest || seen[f.GetPath()] && f.GetUnit() <= pb.Unit_UNIT_BYTES {
+		if onlyRest || seen[f.GetPath()] && f.GetUnit() <= workpb.Unit_UNIT_BYTES {
 			return false
 		}
 		seen[f.GetPath()] = true
@@ -119,11 +120,11 @@ func (r *Reader) MayLocate(splits []*pb.Split) bool {
 }
 
 // Locate finds a record of a batch: by its offset in a text file, and otherwise by its index.
-func (r *Reader) Locate(ctx context.Context, splits []*pb.Split, mark processor.Mark) (Located, error) {
+func (r *Reader) Locate(ctx context.Context, splits []*workpb.Split, mark processor.Mark) (Located, error) {
 	var before Located
 	for i, s := range splits {
 		f, from, to := s.GetSource(), int64(0), int64(0)
-		if f.GetUnit() > pb.Unit_UNIT_BYTES {
+		if f.GetUnit() > workpb.Unit_UNIT_BYTES {
 			records := min(s.GetTo(), f.GetRecords()) - s.GetFrom()
 			if mark.Index < records {
 				from, to = s.GetFrom()+mark.Index, s.GetFrom()+mark.Index+1
@@ -136,7 +137,7 @@ func (r *Reader) Locate(ctx context.Context, splits []*pb.Split, mark processor.
 			}
 		}
 		if start := before.From - s.GetFrom(); to > 0 {
-			return Located{start + from, start + to, i, before.BytesBefore + splitBytes(&pb.Split{From: s.GetFrom(), To: from, Source: f})}, nil
+			return Located{start + from, start + to, i, before.BytesBefore + splitBytes(&workpb.Split{From: s.GetFrom(), To: from, Source: f})}, nil
 		}
 		before.From, before.BytesBefore = before.From+s.GetTo()-s.GetFrom(), before.BytesBefore+splitBytes(s)
 	}
@@ -148,7 +149,7 @@ func (r *Reader) Locate(ctx context.Context, splits []*pb.Split, mark processor.
 var ErrNoPosition = errors.New("the batch can't end at this record")
 
 // locateText returns the positions of the record at an offset of a split's file.
-func (r *Reader) locateText(ctx context.Context, s *pb.Split, offset int64) (from, to int64, err error) {
+func (r *Reader) locateText(ctx context.Context, s *workpb.Split, offset int64) (from, to int64, err error) {
 	errFound := errors.New("found")
 	numbered, index := r.numbered(s.GetSource()), s.GetFrom()
 	from, to = -1, s.GetTo()

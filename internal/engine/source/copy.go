@@ -9,15 +9,15 @@ import (
 	"path/filepath"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // CopyTable copies a table's files, as they are, into a new folder of the worker's own. They keep
 // their paths below the deepest folder that has them all. It returns the copy if the table names one
 // file, and otherwise the folder.
-func CopyTable(ctx context.Context, t *pb.Table, o Options, folder string) (path string, err error) {
+func CopyTable(ctx context.Context, t *workpb.Table, o Options, folder string) (path string, err error) {
 	fragments, err := tableFragments(ctx, t, o)
 	if err != nil || len(fragments) == 0 {
 		return folder, err
@@ -45,7 +45,7 @@ func CopyTable(ctx context.Context, t *pb.Table, o Options, folder string) (path
 }
 
 // checkRoom refuses files that together exceed MaxCopyBytes. Another worker may have a higher limit.
-func (o Options) checkRoom(files ...*pb.Fragment) error {
+func (o Options) checkRoom(files ...*workpb.Fragment) error {
 	var size int64
 	for _, f := range files {
 		size += f.GetSizeBytes()
@@ -56,7 +56,7 @@ func (o Options) checkRoom(files ...*pb.Fragment) error {
 	return nil
 }
 
-func copyFile(ctx context.Context, f *pb.Fragment, o Options, path string, mode os.FileMode) error {
+func copyFile(ctx context.Context, f *workpb.Fragment, o Options, path string, mode os.FileMode) error {
 	if err := o.checkRoom(f); err != nil {
 		return err
 	}

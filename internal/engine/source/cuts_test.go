@@ -12,12 +12,13 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // sample is a random text file, and the records that were written into it.
 type sample struct {
 	source  *pb.Source
-	plan    *pb.Plan
+	plan    *workpb.Plan
 	head    string
 	records []string
 }
@@ -27,7 +28,7 @@ func (s sample) text() string { return s.head + strings.Join(s.records, "") }
 func pick[T any](r *rand.Rand, of ...T) T { return of[r.IntN(len(of))] }
 
 func randomSample(r *rand.Rand) sample {
-	s := sample{source: &pb.Source{}, plan: &pb.Plan{Format: pb.Format_FORMAT_LINES}, head: pick(r, "", "", "\ufeff")}
+	s := sample{source: &pb.Source{}, plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES}, head: pick(r, "", "", "\ufeff")}
 	n := pick(r, 0, 3, 100, 3000)
 	switch r.IntN(8) {
 	case 0:
@@ -51,7 +52,7 @@ func (s *sample) addCSV(r *rand.Rand, n int) {
 		Delimiter: new(pick(r, ",", ",", ";", "||")), Quote: new(pick(r, `"`, `"`, "'")), Escape: new(pick(r, "", "", `\`)),
 		Comment: new(pick(r, "", "#")), NewLine: new(pick(r, "\n", "\n", "\r\n", "\r")), Header: new(r.IntN(2) == 0), Strict: new(r.IntN(4) > 0),
 	}
-	s.plan = &pb.Plan{Format: pb.Format_FORMAT_CSV, Csv: c}
+	s.plan = &workpb.Plan{Format: pb.Format_FORMAT_CSV, Csv: c}
 	quote, end, share := c.GetQuote(), c.GetNewLine(), pick(r, 0, 0.002, 0.3, 1)
 	escaped := c.GetEscape() + quote
 	if c.GetEscape() == "" {
@@ -92,7 +93,7 @@ func (s sample) readCut(t *testing.T, r *rand.Rand, path, text string) ([]string
 		t.Fatal(err)
 	}
 	f := fragments[0]
-	f.Unit, f.Extent = pb.Unit_UNIT_BYTES, max(f.GetSizeBytes(), 1)
+	f.Unit, f.Extent = workpb.Unit_UNIT_BYTES, max(f.GetSizeBytes(), 1)
 	cuts := []int{r.IntN(len(s.head) + 1), len(s.head)}
 	for range r.IntN(12) {
 		cuts = append(cuts, r.IntN(len(text)+1))
@@ -207,7 +208,7 @@ func TestNeighbouringSplitsReadLittle(t *testing.T) {
 	src := files(write(t, filepath.Join(t.TempDir(), "x.csv"), strings.Repeat("123,456\n", size/8)))
 	src.MaxRecordBytes = new(int64(1 << 20))
 	fragments, s := planned(t, src)
-	r, read := NewReader(src, &pb.Plan{Format: s.Format}, Options{Starts: &Starts{}}), 0
+	r, read := NewReader(src, &workpb.Plan{Format: s.Format}, Options{Starts: &Starts{}}), 0
 	for from := int64(size/2 + 3); from < size; from += step {
 		file, err := openChecked(t.Context(), fragments[0], r.options)
 		if err != nil {

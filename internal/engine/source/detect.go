@@ -7,14 +7,14 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 )
 
 // FormatCalled returns the format that a file's extension names; unspecified if there is none.
 func FormatCalled(path string) pb.Format {
-	_, name := api.CompressionOf(strings.ToLower(location.Base(path)))
+	_, name := jobspec.CompressionOf(strings.ToLower(location.Base(path)))
 	switch filepath.Ext(name) {
 	case ".csv", ".tsv", ".tab", ".psv":
 		return pb.Format_FORMAT_CSV

@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Record is a record of a source, as its file has it. A row of Parquet or Arrow is JSON.
@@ -23,7 +24,7 @@ type Record struct {
 }
 
 // Each calls f for each record of the splits, until f fails. Most limits Record.Start, in bytes.
-func (r *Reader) Each(ctx context.Context, splits []*pb.Split, most int, f func(Record) error) error {
+func (r *Reader) Each(ctx context.Context, splits []*workpb.Split, most int, f func(Record) error) error {
 	r = r.over(splits)
 	for i, part := range r.Parts(splits) {
 		undivided, err := r.undivided(ctx, splits[i])
@@ -65,7 +66,7 @@ func EachRow(ctx context.Context, part processor.Part, most int, f func(Record) 
 }
 
 // eachText is Each for text.
-func (r *Reader) eachText(ctx context.Context, s *pb.Split, most int, f func(Record) error) error {
+func (r *Reader) eachText(ctx context.Context, s *workpb.Split, most int, f func(Record) error) error {
 	in, start, err := format.Open(ctx, r.part(s))
 	if err != nil {
 		return err
@@ -118,11 +119,11 @@ func (r *Reader) OfFiles() *Reader {
 
 // undivided reports whether a file counts as one record. That holds after OfFiles, for JSON
 // documents, and for binary files that are read as lines.
-func (r *Reader) undivided(ctx context.Context, s *pb.Split) (bool, error) {
+func (r *Reader) undivided(ctx context.Context, s *workpb.Split) (bool, error) {
 	if r.files || r.input.Documents {
 		return true, nil
 	}
-	if r.input.Format != pb.Format_FORMAT_LINES || s.GetSource().GetUnit() > pb.Unit_UNIT_BYTES {
+	if r.input.Format != pb.Format_FORMAT_LINES || s.GetSource().GetUnit() > workpb.Unit_UNIT_BYTES {
 		return false, nil
 	}
 	in, err := r.withHead(s)(ctx)
@@ -138,7 +139,7 @@ func (r *Reader) undivided(ctx context.Context, s *pb.Split) (bool, error) {
 const binaryStart = 8000
 
 // eachFile is Each for a file that is one record.
-func (r *Reader) eachFile(ctx context.Context, s *pb.Split, most int, f func(Record) error) error {
+func (r *Reader) eachFile(ctx context.Context, s *workpb.Split, most int, f func(Record) error) error {
 	var in io.ReadCloser
 	var err error
 	if isText(r.input.Format) {

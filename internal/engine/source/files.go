@@ -12,6 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // In the format files, each file is a fragment with one position. Steps get it as a part with one
@@ -20,17 +21,17 @@ import (
 // Content is the column with a file's bytes. Files are opened only if the plan has this column.
 const Content = "content"
 
-func fileColumns() []*pb.Column {
-	return []*pb.Column{{Name: "path", Type: "VARCHAR"}, {Name: "size", Type: "BIGINT"}, {Name: Content, Type: "BLOB"}}
+func fileColumns() []*workpb.Column {
+	return []*workpb.Column{{Name: "path", Type: "VARCHAR"}, {Name: "size", Type: "BIGINT"}, {Name: Content, Type: "BLOB"}}
 }
 
 var withContent, withoutContent = format.SchemaOf(fileColumns()), format.SchemaOf(fileColumns()[:2])
 
 // sniffFiles is Sniff for the format files. It opens no file.
-func sniffFiles(ctx context.Context, fragments []*pb.Fragment, o Options) (*Sniffed, error) {
+func sniffFiles(ctx context.Context, fragments []*workpb.Fragment, o Options) (*Sniffed, error) {
 	err := o.measureAll(ctx, fragments)
 	for _, f := range fragments {
-		f.Unit, f.Extent, f.Records, f.Compression = pb.Unit_UNIT_ROWS, 1, 1, pb.Compression_COMPRESSION_NONE
+		f.Unit, f.Extent, f.Records, f.Compression = workpb.Unit_UNIT_ROWS, 1, 1, pb.Compression_COMPRESSION_NONE
 	}
 	return &Sniffed{Format: pb.Format_FORMAT_FILES, Columns: fileColumns()}, err
 }
@@ -44,7 +45,7 @@ func StepFormat(f pb.Format) pb.Format {
 }
 
 // fileRecords yields the one record of a file.
-func (r *Reader) fileRecords(ctx context.Context, f *pb.Fragment) processor.Records {
+func (r *Reader) fileRecords(ctx context.Context, f *workpb.Fragment) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		if err := ctx.Err(); err != nil {
 			yield(nil, err)
@@ -57,13 +58,13 @@ func (r *Reader) fileRecords(ctx context.Context, f *pb.Fragment) processor.Reco
 }
 
 // pathAndSize returns a file's record without its content.
-func pathAndSize(f *pb.Fragment) arrow.RecordBatch {
+func pathAndSize(f *workpb.Fragment) arrow.RecordBatch {
 	size := oneValue(arrow.PrimitiveTypes.Int64, arrow.GetBytes([]int64{f.GetSizeBytes()}))
 	return array.NewRecordBatch(withoutContent, []arrow.Array{oneValue(arrow.BinaryTypes.String, []byte(f.GetName())), size}, 1)
 }
 
 // readFile returns a file's record with its content.
-func (r *Reader) readFile(ctx context.Context, f *pb.Fragment) (arrow.RecordBatch, error) {
+func (r *Reader) readFile(ctx context.Context, f *workpb.Fragment) (arrow.RecordBatch, error) {
 	if size, most := f.GetSizeBytes(), r.input.MaxRecordBytes; size > most {
 		return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA,
 			"%s has %d bytes, and a record may have %d: raise --max-record, or use the column path instead of content", f.GetPath(), size, most)

@@ -7,8 +7,9 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // foreignFormat is a well-known format that Millrace neither reads nor writes.
@@ -97,12 +98,12 @@ func foreignOf(start []byte) *foreignFormat {
 
 // foreignProblem says why a file has no records, given the start of its decompressed content. It
 // returns nil if the start shows no such reason.
-func foreignProblem(file *pb.Fragment, start []byte) error {
+func foreignProblem(file *workpb.Fragment, start []byte) error {
 	if f := foreignOf(start); f != nil {
 		return Problemf("%s: is %s: %s", file.GetPath(), f.name, strings.ReplaceAll(f.advice, "FILE", file.GetName()))
 	}
 	if c := compressionOf(start); c != pb.Compression_COMPRESSION_NONE {
-		return Problemf("%s: its content is compressed by %s: %s", file.GetPath(), api.ShortName(c), unpackAdvice)
+		return Problemf("%s: its content is compressed by %s: %s", file.GetPath(), jobspec.ShortName(c), unpackAdvice)
 	}
 	return nil
 }
@@ -116,7 +117,7 @@ func isBinary(start []byte) bool {
 // Unwritable returns the extension of a path if it names a well-known format or compression that
 // Millrace can't write; otherwise "".
 func Unwritable(path string) string {
-	compression, name := api.CompressionOf(strings.ToLower(path))
+	compression, name := jobspec.CompressionOf(strings.ToLower(path))
 	if compression == pb.Compression_COMPRESSION_BZIP2 {
 		return ".bz2"
 	}

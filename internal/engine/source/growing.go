@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // unlessAwaited drops the error of an entry without files, if they may still come.
@@ -19,7 +20,7 @@ func (o Options) unlessAwaited(err error) error {
 
 // VersionOf returns a text that changes with a listed file's content. An object's time is no part of it,
 // because servers spell one time in several ways.
-func VersionOf(f *pb.Fragment) string {
+func VersionOf(f *workpb.Fragment) string {
 	if f.GetVersion() != "" {
 		return f.GetVersion()
 	}
@@ -29,7 +30,7 @@ func VersionOf(f *pb.Fragment) string {
 // Bases returns, for each entry of a source, the deepest folder that holds all files that the entry can ever
 // name, and whether any entry is a folder or a pattern. The source's folder must be absolute. Files is its
 // listing, which tells files from folders, and odd names from patterns.
-func Bases(src *pb.Source, files []*pb.Fragment) (bases []string, grows bool) {
+func Bases(src *pb.Source, files []*workpb.Fragment) (bases []string, grows bool) {
 	isFile := make(map[string]bool, len(files)) // false for a folder
 	for _, f := range files {
 		for path := f.GetPath(); ; path = location.Dir(path) {

@@ -4,10 +4,11 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestBases(t *testing.T) {
-	files := []*pb.Fragment{{Path: "/w[1]/in/x/a.csv"}, {Path: "/w[1]/odd[2]/b.csv"}, {Path: "s3://b/logs/x/a.csv"}}
+	files := []*workpb.Fragment{{Path: "/w[1]/in/x/a.csv"}, {Path: "/w[1]/odd[2]/b.csv"}, {Path: "s3://b/logs/x/a.csv"}}
 	for entry, want := range map[string]string{
 		"in/": "/w[1]/in", "in/x/a.csv": "/w[1]/in/x", "in/x*/*.csv": "/w[1]/in", "*.csv": "/w[1]", "odd[2]": "/w[1]/odd[2]",
 		"../later": "/later", "s3://b/logs/**/*.csv": "s3://b/logs", "s3://b/*": "s3://b", "s3://b/logs/": "s3://b/logs",

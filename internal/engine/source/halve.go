@@ -10,12 +10,13 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Halve returns where a failed batch is cut to find the record that breaks it: around bad, if the
 // batch has that record, and otherwise in the middle of its records. Cuts are positions from the
 // batch's start. There are none if the records can't be separated.
-func (r *Reader) Halve(ctx context.Context, splits []*pb.Split, bad *pb.BadRecord) (cuts []int64, err error) {
+func (r *Reader) Halve(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error) {
 	var n, first int64               // the number of records, and the position of the first
 	var firsts []place               // the first record of each later split
 	from, to := int64(-1), int64(-1) // the positions of bad and of the next record
@@ -68,7 +69,7 @@ type place struct {
 }
 
 // places calls f for each record of a batch, until f fails.
-func (r *Reader) places(ctx context.Context, splits []*pb.Split, f func(place) error) error {
+func (r *Reader) places(ctx context.Context, splits []*workpb.Split, f func(place) error) error {
 	var index, start int64
 	r = r.over(splits)
 	for i, part := range r.Parts(splits) {
@@ -90,14 +91,14 @@ func (r *Reader) places(ctx context.Context, splits []*pb.Split, f func(place) e
 }
 
 // spans calls f with the offset and size of each record of a split. Rows have the size 0.
-func (r *Reader) spans(ctx context.Context, s *pb.Split, part processor.Part, f func(offset, size int64) error) error {
+func (r *Reader) spans(ctx context.Context, s *workpb.Split, part processor.Part, f func(offset, size int64) error) error {
 	end := min(s.GetTo(), s.GetSource().GetRecords()) // of the rows or inline records
 	switch undivided, err := r.undivided(ctx, s); {
 	case err != nil:
 		return err
 	case undivided:
 		return f(0, math.MaxInt64)
-	case s.GetSource().GetUnit() > pb.Unit_UNIT_BYTES:
+	case s.GetSource().GetUnit() > workpb.Unit_UNIT_BYTES:
 	case part.Open != nil:
 		return r.eachText(ctx, s, 0, func(record Record) error { return f(record.Offset, record.Size) })
 	default: // an Arrow stream

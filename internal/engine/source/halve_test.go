@@ -20,17 +20,18 @@ import (
 	"pgregory.net/rapid"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // cutSplits cuts the splits of a batch at a place, as the ledger does.
-func cutSplits(splits []*pb.Split, at int64) (before, behind []*pb.Split) {
+func cutSplits(splits []*workpb.Split, at int64) (before, behind []*workpb.Split) {
 	for _, s := range splits {
 		size := s.To - s.From
 		if at > 0 {
-			before = append(before, &pb.Split{From: s.From, To: min(s.To, s.From+at), Source: s.Source})
+			before = append(before, &workpb.Split{From: s.From, To: min(s.To, s.From+at), Source: s.Source})
 		}
 		if at < size {
-			behind = append(behind, &pb.Split{From: max(s.From, s.From+at), To: s.To, Source: s.Source})
+			behind = append(behind, &workpb.Split{From: max(s.From, s.From+at), To: s.To, Source: s.Source})
 		}
 		at -= size
 	}
@@ -38,7 +39,7 @@ func cutSplits(splits []*pb.Split, at int64) (before, behind []*pb.Split) {
 }
 
 // recordsOf are the records of a batch, each with its place.
-func recordsOf(t fataler, r *Reader, splits []*pb.Split) (list []string) {
+func recordsOf(t fataler, r *Reader, splits []*workpb.Split) (list []string) {
 	err := r.Each(context.Background(), splits, 1<<20, func(record Record) error {
 		list = append(list, fmt.Sprintf("%s@%d %q", filepath.Base(record.File), record.Offset, record.Start))
 		return nil
@@ -78,7 +79,7 @@ func TestHalvesHaveEachRecordOnce(t *testing.T) {
 
 // recordsOfParts cuts a batch until nothing is left to cut, and returns the records of all
 // parts.
-func recordsOfParts(r *rapid.T, reader *Reader, splits []*pb.Split) []string {
+func recordsOfParts(r *rapid.T, reader *Reader, splits []*workpb.Split) []string {
 	records := recordsOf(r, reader, splits)
 	var bad *pb.BadRecord
 	if len(records) > 0 && rapid.Bool().Draw(r, "named") {
@@ -110,7 +111,7 @@ func recordsOfParts(r *rapid.T, reader *Reader, splits []*pb.Split) []string {
 }
 
 // restOnly says that a batch is one position, which stands for all records behind it.
-func restOnly(splits []*pb.Split) bool {
+func restOnly(splits []*workpb.Split) bool {
 	n := int64(0)
 	for _, s := range splits {
 		n += s.To - s.From
@@ -118,7 +119,7 @@ func restOnly(splits []*pb.Split) bool {
 	return n == 1
 }
 
-func placeOf(splits []*pb.Split, record string) *pb.BadRecord {
+func placeOf(splits []*workpb.Split, record string) *pb.BadRecord {
 	name, rest, _ := strings.Cut(record, "@")
 	bad := &pb.BadRecord{}
 	fmt.Sscan(rest, &bad.Offset)
@@ -155,7 +156,7 @@ func TestOneOfManyIsFound(t *testing.T) {
 }
 
 // checkFound halves a batch as long as the part that has the record can be cut.
-func checkFound(t *testing.T, name string, r *Reader, splits []*pb.Split, n, bad int) {
+func checkFound(t *testing.T, name string, r *Reader, splits []*workpb.Split, n, bad int) {
 	t.Helper()
 	want := recordsOf(t, r, splits)
 	if len(want) != n {
@@ -214,8 +215,8 @@ func TestFilesAreOneRecord(t *testing.T) {
 	a, b := write(t, filepath.Join(dir, "a.json"), "[{\"a\":1},\n{\"a\":2}]"), write(t, filepath.Join(dir, "b.json"), "[]")
 	fragments, _ := planned(t, files(a, b))
 	for name, r := range map[string]*Reader{
-		"documents": NewReader(files(a, b), &pb.Plan{Format: pb.Format_FORMAT_JSON, Documents: true}, Options{}),
-		"by file":   NewReader(files(a, b), &pb.Plan{Format: pb.Format_FORMAT_LINES}, Options{}).OfFiles(),
+		"documents": NewReader(files(a, b), &workpb.Plan{Format: pb.Format_FORMAT_JSON, Documents: true}, Options{}),
+		"by file":   NewReader(files(a, b), &workpb.Plan{Format: pb.Format_FORMAT_LINES}, Options{}).OfFiles(),
 	} {
 		cuts, err := r.Halve(t.Context(), wholes(fragments), nil)
 		if err != nil || !slices.Equal(cuts, []int64{18}) {

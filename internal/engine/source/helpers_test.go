@@ -9,6 +9,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // write makes a file below a test's folder.
@@ -24,7 +25,7 @@ func write(t testing.TB, path, text string) string {
 }
 
 // planned lists and sniffs a source as a planner does.
-func planned(t testing.TB, src *pb.Source) ([]*pb.Fragment, *Sniffed) {
+func planned(t testing.TB, src *pb.Source) ([]*workpb.Fragment, *Sniffed) {
 	t.Helper()
 	fragments, s, err := plan(t, src)
 	if err != nil {
@@ -33,7 +34,7 @@ func planned(t testing.TB, src *pb.Source) ([]*pb.Fragment, *Sniffed) {
 	return fragments, s
 }
 
-func plan(t testing.TB, src *pb.Source) ([]*pb.Fragment, *Sniffed, error) {
+func plan(t testing.TB, src *pb.Source) ([]*workpb.Fragment, *Sniffed, error) {
 	t.Helper()
 	fragments, err := ListNames(t.Context(), src, Options{})
 	if err != nil {
@@ -47,7 +48,7 @@ func files(paths ...string) *pb.Source { return &pb.Source{Files: paths} }
 
 // readerOf reads a source whose CSV is written as the source says.
 func readerOf(src *pb.Source, s *Sniffed) *Reader {
-	return NewReader(src, &pb.Plan{Format: s.Format, Csv: src.GetCsv(), Columns: s.Columns}, Options{})
+	return NewReader(src, &workpb.Plan{Format: s.Format, Csv: src.GetCsv(), Columns: s.Columns}, Options{})
 }
 
 // headed is a source of CSV files with header lines.
@@ -56,10 +57,10 @@ func headed(paths ...string) *pb.Source {
 }
 
 // wholes are splits of whole fragments.
-func wholes(fragments []*pb.Fragment) []*pb.Split {
-	var splits []*pb.Split
+func wholes(fragments []*workpb.Fragment) []*workpb.Split {
+	var splits []*workpb.Split
 	for i, f := range fragments {
-		splits = append(splits, &pb.Split{Fragment: uint32(i), To: f.Extent, Source: f})
+		splits = append(splits, &workpb.Split{Fragment: uint32(i), To: f.Extent, Source: f})
 	}
 	return splits
 }

@@ -6,15 +6,16 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Index sets the Cuts of fragments at every n records. An empty line counts as a record; a
 // header doesn't. A whole fragment stays whole, and one without a cut becomes whole.
-func (r *Reader) Index(ctx context.Context, fragments []*pb.Fragment, n int64) error {
+func (r *Reader) Index(ctx context.Context, fragments []*workpb.Fragment, n int64) error {
 	return r.options.ForEach(ctx, fragments, func(i int) error {
 		switch f := fragments[i]; {
 		case f.GetWhole():
-		case f.GetUnit() != pb.Unit_UNIT_BYTES || f.GetNumbered():
+		case f.GetUnit() != workpb.Unit_UNIT_BYTES || f.GetNumbered():
 			every(f, n)
 		case isText(r.input.Format):
 			return r.indexText(ctx, f, n)
@@ -23,8 +24,8 @@ func (r *Reader) Index(ctx context.Context, fragments []*pb.Fragment, n int64) e
 	})
 }
 
-func (r *Reader) indexText(ctx context.Context, f *pb.Fragment, n int64) error {
-	in, at, err := format.Open(ctx, r.part(&pb.Split{To: f.GetExtent(), Source: f}))
+func (r *Reader) indexText(ctx context.Context, f *workpb.Fragment, n int64) error {
+	in, at, err := format.Open(ctx, r.part(&workpb.Split{To: f.GetExtent(), Source: f}))
 	if err != nil {
 		return err
 	}
@@ -46,7 +47,7 @@ func (r *Reader) indexText(ctx context.Context, f *pb.Fragment, n int64) error {
 
 // every cuts rows or inline records at every n, without reading. An Arrow file is cut at the next end
 // of a record batch.
-func every(f *pb.Fragment, n int64) {
+func every(f *workpb.Fragment, n int64) {
 	var cuts []int64
 	if len(f.Cuts) > 0 {
 		wanted := n

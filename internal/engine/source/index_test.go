@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // naive walks CSV text byte by byte, with no automaton: where records start,
@@ -99,9 +100,9 @@ func TestIndexLeavesWholeFilesWhole(t *testing.T) {
 }
 
 func TestIndexOfRows(t *testing.T) {
-	f := &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: 10}
-	arrow := &pb.Fragment{Unit: pb.Unit_UNIT_ROWS, Extent: 20, Cuts: []int64{2, 4, 9, 11, 18}}
-	if err := NewReader(nil, nil, Options{}).Index(t.Context(), []*pb.Fragment{f, arrow}, 4); err != nil {
+	f := &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: 10}
+	arrow := &workpb.Fragment{Unit: workpb.Unit_UNIT_ROWS, Extent: 20, Cuts: []int64{2, 4, 9, 11, 18}}
+	if err := NewReader(nil, nil, Options{}).Index(t.Context(), []*workpb.Fragment{f, arrow}, 4); err != nil {
 		t.Fatal(err)
 	}
 	if !slices.Equal(f.Cuts, []int64{4, 8}) || !slices.Equal(arrow.Cuts, []int64{4, 9, 18}) {

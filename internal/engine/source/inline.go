@@ -5,14 +5,15 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // openInline opens a split of a job's own records, of its range, or of the combinations of its lists.
-func (r *Reader) openInline(s *pb.Split) io.ReadCloser {
+func (r *Reader) openInline(s *workpb.Split) io.ReadCloser {
 	records := r.source.GetRecords()
 	at, to := int64(0), min(s.GetTo(), int64(len(records)))
 	line := func(b []byte, i int64) []byte { return append(b, records[i]...) }
@@ -21,7 +22,7 @@ func (r *Reader) openInline(s *pb.Split) io.ReadCloser {
 		line = func(b []byte, i int64) []byte { return strconv.AppendInt(b, g.GetFrom()+i, 10) }
 	}
 	if lists := r.source.GetLists(); len(lists) > 0 {
-		to = min(s.GetTo(), api.Combinations(r.source))
+		to = min(s.GetTo(), jobspec.Combinations(r.source))
 		line = func(b []byte, i int64) []byte { return appendCombination(b, lists, i) }
 	}
 	var text []byte

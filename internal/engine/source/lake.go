@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // lakeFormat is a table format whose log says which Parquet files, and which of their rows, belong to
@@ -47,7 +48,7 @@ func (l lakeFormat) isIn(folder string, in *roots.Roots) bool {
 
 // LakeProblem returns a problem if one of a source's local Parquet files lies in a Delta, Hudi or Iceberg
 // table. A source that is one file by its own name may be read, and so may a table's hidden folders.
-func LakeProblem(src *pb.Source, parquet []*pb.Fragment, in *roots.Roots) error {
+func LakeProblem(src *pb.Source, parquet []*workpb.Fragment, in *roots.Roots) error {
 	seen := map[string]bool{}
 	for _, f := range parquet {
 		if entries := src.GetFiles(); IsObject(f) || len(entries) == 1 && filepath.Clean(entries[0]) == f.GetName() {
@@ -67,7 +68,7 @@ func (l lakeFormat) problem(folder string) error {
 }
 
 // foldersAbove returns the folders that may be a file's table, unless they were seen before.
-func foldersAbove(f *pb.Fragment, seen map[string]bool) (folders []string) {
+func foldersAbove(f *workpb.Fragment, seen map[string]bool) (folders []string) {
 	for folder := location.Dir(f.GetPath()); !seen[folder]; folder = location.Dir(folder) {
 		seen[folder], folders = true, append(folders, folder)
 		if name := location.Base(folder); hidden(name) && !strings.Contains(name, "=") {

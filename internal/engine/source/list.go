@@ -14,11 +14,13 @@ import (
 	"syscall"
 	"unicode/utf8"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // List returns the fragments of a source, in the order of its entries. The files of a folder,
@@ -29,7 +31,7 @@ import (
 // the data roots.
 //
 // The fragments of files have a path, a size and a time, and objects a version; Sniff completes them.
-func List(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error) {
+func List(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
 	list, err := ListNames(ctx, src, o)
 	if err != nil {
 		return nil, err
@@ -38,7 +40,7 @@ func List(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error
 }
 
 // measureAll gives sizes and times to the fragments that lack them.
-func (o Options) measureAll(ctx context.Context, list []*pb.Fragment) error {
+func (o Options) measureAll(ctx context.Context, list []*workpb.Fragment) error {
 	return o.each(ctx, len(list), func(i int) error {
 		if list[i].GetExtent() > 0 {
 			return nil
@@ -53,14 +55,14 @@ func (o Options) measureAll(ctx context.Context, list []*pb.Fragment) error {
 }
 
 // ListNames is List, but leaves the sizes and times of files to Sniff, which opens them anyway.
-func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error) {
+func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
 	switch r, records := src.GetRange(), src.GetRecords(); {
 	case r.GetTo()-r.GetFrom() < 0:
 		return nil, Problemf("range: it ends at %d, before its start %d", r.GetTo(), r.GetFrom())
 	case r != nil:
 		return inlineFragment(r.GetTo() - r.GetFrom()), nil
 	case len(src.GetLists()) > 0:
-		return inlineFragment(api.Combinations(src)), nil
+		return inlineFragment(jobspec.Combinations(src)), nil
 	case len(records) > 0:
 		if i := slices.IndexFunc(records, func(r string) bool { return strings.Contains(r, "\n") }); i >= 0 {
 			return nil, Problemf("records: record %d holds a newline: each is one line", i+1)
@@ -76,17 +78,17 @@ func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 	return listFiles(ctx, src, o)
 }
 
-func inlineFragment(records int64) []*pb.Fragment {
-	return []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: max(records, 1), Records: records, Compression: pb.Compression_COMPRESSION_NONE}}
+func inlineFragment(records int64) []*workpb.Fragment {
+	return []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: max(records, 1), Records: records, Compression: pb.Compression_COMPRESSION_NONE}}
 }
 
 // measure gives the fragment of a file its size and time. Before that, its extent is 0.
-func measure(f *pb.Fragment, info os.FileInfo) {
+func measure(f *workpb.Fragment, info os.FileInfo) {
 	f.SizeBytes, f.ModifiedUnixNanos = info.Size(), info.ModTime().UnixNano()
-	f.Unit, f.Extent, f.Records = pb.Unit_UNIT_BYTES, max(info.Size(), 1), -1
+	f.Unit, f.Extent, f.Records = workpb.Unit_UNIT_BYTES, max(info.Size(), 1), -1
 }
 
-func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error) {
+func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
 	folder, err := filepath.Abs(Below(src, "."))
 	if err != nil {
 		return nil, err
@@ -95,9 +97,9 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 	if err != nil {
 		return nil, err
 	}
-	var list []*pb.Fragment
+	var list []*workpb.Fragment
 	w, named := &walker{ctx: ctx, roots: o.Roots, withHidden: src.GetHidden(), brokenLink: o.BrokenLink, skipped: map[string]bool{}}, map[string]bool{} // of each file so far: an entry is its path
-	add := func(path string, isFile bool, f *pb.Fragment) {
+	add := func(path string, isFile bool, f *workpb.Fragment) {
 		again, known := named[path]
 		if len(src.GetFiles()) > 1 { // one entry names no file twice
 			named[path] = again || isFile
@@ -123,7 +125,7 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 				return nil, err
 			}
 			for _, path := range paths {
-				add(path, isFile, &pb.Fragment{Path: resolveCopy(path), Name: givenName(path, entry, folder)})
+				add(path, isFile, &workpb.Fragment{Path: resolveCopy(path), Name: givenName(path, entry, folder)})
 			}
 		}
 	}
@@ -131,25 +133,25 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 	if o.Note != nil {
 		w.noteSkipped(list, func(path string) string { return givenName(path, src.GetFiles()[0], folder) }, o.Note)
 	}
-	if len(list) > api.MaxFragments && !o.Growing {
-		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), api.MaxFragments)
+	if len(list) > jobspec.MaxFragments && !o.Growing {
+		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), jobspec.MaxFragments)
 	}
-	if i := slices.IndexFunc(list, func(f *pb.Fragment) bool { return !utf8.ValidString(f.GetPath()) }); i >= 0 && !o.Growing {
+	if i := slices.IndexFunc(list, func(f *workpb.Fragment) bool { return !utf8.ValidString(f.GetPath()) }); i >= 0 && !o.Growing {
 		return nil, Problemf("%q: the name is not UTF-8 text: rename the file, or leave it out", list[i].GetPath())
 	}
 	return list, nil
 }
 
-func uploadedFragments(files *uploads.Files) (list []*pb.Fragment) {
+func uploadedFragments(files *uploads.Files) (list []*workpb.Fragment) {
 	for _, file := range files.Inputs() {
-		list = append(list, &pb.Fragment{Path: file.GetPath(), Name: file.GetName()})
+		list = append(list, &workpb.Fragment{Path: file.GetPath(), Name: file.GetName()})
 		measure(list[len(list)-1], uploads.Info(file))
 	}
 	return list
 }
 
 // leadingIn counts the first fragments that a source names.
-func leadingIn(src *pb.Source, fragments []*pb.Fragment) (n int) {
+func leadingIn(src *pb.Source, fragments []*workpb.Fragment) (n int) {
 	scope, err := ScopeOf(src)
 	for err == nil && n < len(fragments) && scope.Contains(fragments[n].GetPath()) {
 		n++
@@ -158,9 +160,9 @@ func leadingIn(src *pb.Source, fragments []*pb.Fragment) (n int) {
 }
 
 // noteSkipped counts what the entries match but the list lacks. Another entry may have named it.
-func (w *walker) noteSkipped(list []*pb.Fragment, nameOf func(path string) string, note func(string)) {
+func (w *walker) noteSkipped(list []*workpb.Fragment, nameOf func(path string) string, note func(string)) {
 	if len(w.links) > 0 {
-		note(fmt.Sprintf("%s%s, the first because %v", api.SkipNotePrefix, counted(len(w.links), "link", "links"), w.links[0]))
+		note(fmt.Sprintf("%s%s, the first because %v", protocol.SkipNotePrefix, counted(len(w.links), "link", "links"), w.links[0]))
 	}
 	for i := 0; i < len(list) && len(w.skipped) > 0; i++ {
 		for path := list[i].GetPath(); len(path) > 1; path = path[:max(strings.LastIndexByte(path, '/'), 0)] {
@@ -173,10 +175,10 @@ func (w *walker) noteSkipped(list []*pb.Fragment, nameOf func(path string) strin
 	}
 	if some := paths[true]; len(some) > 0 {
 		note(fmt.Sprintf("%s%s %s: names that begin with _ or . are read only if the path or pattern has that character",
-			api.SkipNotePrefix, counted(len(some), "hidden file or folder,", "hidden files or folders, such as"), nameOf(slices.Min(some))))
+			protocol.SkipNotePrefix, counted(len(some), "hidden file or folder,", "hidden files or folders, such as"), nameOf(slices.Min(some))))
 	}
 	if some := paths[false]; len(some) > 0 {
-		note(fmt.Sprintf("%s%s %s", api.SkipNotePrefix, counted(len(some), "pipe, device or link in a loop,", "pipes, devices or links in a loop, such as"), nameOf(slices.Min(some))))
+		note(fmt.Sprintf("%s%s %s", protocol.SkipNotePrefix, counted(len(some), "pipe, device or link in a loop,", "pipes, devices or links in a loop, such as"), nameOf(slices.Min(some))))
 	}
 }
 
@@ -208,7 +210,7 @@ func givenName(path, entry, folder string) string {
 
 // Folders returns the folders whose names may give a file columns: those that the source's entry
 // names or matches. The working directory and the folders above it never count.
-func Folders(src *pb.Source, f *pb.Fragment) string {
+func Folders(src *pb.Source, f *workpb.Fragment) string {
 	if src != nil && src.HivePartitioning != nil && !src.GetHivePartitioning() {
 		return ""
 	}

@@ -14,11 +14,12 @@ import (
 
 	"github.com/bmatcuk/doublestar/v4"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -40,7 +41,7 @@ type listing struct {
 	growing    bool // as in Options
 
 	lock    sync.Mutex
-	files   []*pb.Fragment
+	files   []*workpb.Fragment
 	keys    map[string]bool // of files
 	skipped map[string]bool // as in walker
 	logs    map[string]bool // the URLs of folders that may be the log of a lakeFormat
@@ -101,7 +102,7 @@ func (l *listing) find(ctx context.Context) error {
 	if len(l.files) == 0 && !failsAllKeys(err) {
 		return cmp.Or[error](denied, err, &Problem{fmt.Errorf("%s: %s", l.entry, none), NoMatch})
 	}
-	slices.SortFunc(l.files, func(a, b *pb.Fragment) int { return byFolder(a.Path, b.Path) })
+	slices.SortFunc(l.files, func(a, b *workpb.Fragment) int { return byFolder(a.Path, b.Path) })
 	return err
 }
 
@@ -192,11 +193,11 @@ func (l *listing) matches(p keyPattern, key string) bool {
 	ok, skipped := p.match(key)
 	l.lock.Lock()
 	defer l.lock.Unlock()
-	if skipped != "" && len(l.skipped) < api.MaxFragments {
+	if skipped != "" && len(l.skipped) < jobspec.MaxFragments {
 		l.skipped[l.entry.WithKey(skipped)] = true
 	}
 	for _, lake := range lakeFormats {
-		if at := strings.LastIndex(key, lake.log+"/"); at >= 0 && len(l.logs) < api.MaxFragments {
+		if at := strings.LastIndex(key, lake.log+"/"); at >= 0 && len(l.logs) < jobspec.MaxFragments {
 			l.logs[l.entry.WithKey(key[:at]+lake.log)] = true
 		}
 	}
@@ -211,11 +212,11 @@ func (l *listing) add(o bucket.Object) error {
 		return nil
 	}
 	l.keys[o.Key] = true
-	if l.count.Add(1) > api.MaxFragments && !l.growing {
-		return Problemf("%s: the source holds more than %d files: give them in several jobs", l.entry, api.MaxFragments)
+	if l.count.Add(1) > jobspec.MaxFragments && !l.growing {
+		return Problemf("%s: the source holds more than %d files: give them in several jobs", l.entry, jobspec.MaxFragments)
 	}
 	path := l.entry.WithKey(o.Key)
-	f := &pb.Fragment{Path: path, Name: location.WithoutQuery(path), Version: o.Version}
+	f := &workpb.Fragment{Path: path, Name: location.WithoutQuery(path), Version: o.Version}
 	modified := time.Unix(max(o.Modified.Unix(), 0), 0) // only listings have fractions, and a web server may give no time
 	measure(f, &roots.Info{Bytes: o.Size, Modified: modified})
 	l.files = append(l.files, f)

@@ -9,19 +9,20 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // numbered reports whether a file's positions are record numbers. That holds for files that can only
 // be read from their start: compressed files, other encodings than UTF-8, and Arrow streams. Such a
 // file has as many positions as bytes unless Number has counted them, and the last one stands for all
 // further records.
-func (r *Reader) numbered(f *pb.Fragment) bool {
-	return f.GetNumbered() || f.GetUnit() <= pb.Unit_UNIT_BYTES &&
+func (r *Reader) numbered(f *workpb.Fragment) bool {
+	return f.GetNumbered() || f.GetUnit() <= workpb.Unit_UNIT_BYTES &&
 		(f.GetCompression() > pb.Compression_COMPRESSION_NONE || r.input.Format == pb.Format_FORMAT_ARROW || encoded(r.source))
 }
 
 // span returns the record numbers of a split of a numbered file.
-func span(s *pb.Split) (from, to int64) {
+func span(s *workpb.Split) (from, to int64) {
 	if s.GetTo() >= s.GetSource().GetExtent() {
 		return s.GetFrom(), math.MaxInt64
 	}
@@ -29,7 +30,7 @@ func span(s *pb.Split) (from, to int64) {
 }
 
 // openNumbered opens the text of a split of a numbered file.
-func (r *Reader) openNumbered(ctx context.Context, s *pb.Split) (_ io.ReadCloser, err error) {
+func (r *Reader) openNumbered(ctx context.Context, s *workpb.Split) (_ io.ReadCloser, err error) {
 	f := s.GetSource()
 	content, err := openCompressed(ctx, f, r.options)
 	if err != nil {

@@ -11,10 +11,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -59,7 +59,7 @@ func countHeld(ctx context.Context, b *block) (release func()) {
 }
 
 // IsObject reports whether a fragment is in a bucket or on a web server.
-func IsObject(f *pb.Fragment) bool { return location.IsURL(f.GetPath()) }
+func IsObject(f *workpb.Fragment) bool { return location.IsURL(f.GetPath()) }
 
 // byteRange is the bytes [from, to) of an object.
 type byteRange struct{ from, to int64 }
@@ -97,7 +97,7 @@ type remote struct {
 	name   spooled // without a range
 }
 
-func remoteOf(f *pb.Fragment, o Options) (r remote, err error) {
+func remoteOf(f *workpb.Fragment, o Options) (r remote, err error) {
 	if atOrigin(f, o.Roots) {
 		r.bucket, r.object = o.Roots.Origin(), originFile(f)
 	} else {
@@ -143,7 +143,7 @@ func (r remote) read(ctx context.Context, wanted byteRange) ([]byte, error) {
 // objectFile is an opened object. It keeps the blocks around its latest read.
 type objectFile struct {
 	remote
-	fragment *pb.Fragment
+	fragment *workpb.Fragment
 	ctx      context.Context
 	cancel   context.CancelFunc
 	// expected is the range that the reader will read in order. Elsewhere, blocks grow while reads follow
@@ -156,7 +156,7 @@ type objectFile struct {
 }
 
 // openObject opens an object without a request. The context must last until the file is closed.
-func openObject(ctx context.Context, f *pb.Fragment, o Options) (File, error) {
+func openObject(ctx context.Context, f *workpb.Fragment, o Options) (File, error) {
 	r, err := remoteOf(f, o)
 	if err != nil {
 		return nil, err

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // oneObject is a bucket whose requests fail if they include a certain byte.
@@ -33,7 +34,7 @@ func (b oneObject) Read(_ context.Context, _ bucket.Object, offset, length int64
 
 func (b oneObject) open(ctx context.Context) *objectFile {
 	size := int64(len(b.content))
-	file := &objectFile{remote: remote{bucket: b, object: bucket.Object{Size: size}}, fragment: &pb.Fragment{Path: "s3://b/x", SizeBytes: size, Extent: size}}
+	file := &objectFile{remote: remote{bucket: b, object: bucket.Object{Size: size}}, fragment: &workpb.Fragment{Path: "s3://b/x", SizeBytes: size, Extent: size}}
 	file.ctx, file.cancel = context.WithCancel(ctx)
 	return file
 }
@@ -77,21 +78,21 @@ func TestOutageIsNoBadRecord(t *testing.T) {
 	z, _ := gzip.NewWriterLevel(&packed, gzip.NoCompression)
 	_, _ = z.Write(lines)
 	z.Close()
-	columns := []*pb.Column{{Name: "n", Type: "BIGINT"}}
+	columns := []*workpb.Column{{Name: "n", Type: "BIGINT"}}
 	for name, c := range map[string]struct {
 		content []byte
-		plan    *pb.Plan
+		plan    *workpb.Plan
 	}{
-		"CSV":       {bytes.Repeat([]byte("\"12345678\"\n"), 10_000), &pb.Plan{Format: pb.Format_FORMAT_CSV, Columns: columns}},
-		"JSON":      {lines, &pb.Plan{Format: pb.Format_FORMAT_JSON}},
-		"gzip":      {packed.Bytes(), &pb.Plan{Format: pb.Format_FORMAT_JSON}},
-		"documents": {fmt.Appendf(nil, "[%s{}]", bytes.ReplaceAll(lines, []byte("\n"), []byte(","))), &pb.Plan{Format: pb.Format_FORMAT_JSON, Documents: true}},
+		"CSV":       {bytes.Repeat([]byte("\"12345678\"\n"), 10_000), &workpb.Plan{Format: pb.Format_FORMAT_CSV, Columns: columns}},
+		"JSON":      {lines, &workpb.Plan{Format: pb.Format_FORMAT_JSON}},
+		"gzip":      {packed.Bytes(), &workpb.Plan{Format: pb.Format_FORMAT_JSON}},
+		"documents": {fmt.Appendf(nil, "[%s{}]", bytes.ReplaceAll(lines, []byte("\n"), []byte(","))), &workpb.Plan{Format: pb.Format_FORMAT_JSON, Documents: true}},
 	} {
 		for _, at := range []int64{0, leastBlock + 1} {
 			var watched atomic.Pointer[processor.Failure]
 			file := oneObject{content: c.content, failsAt: at}.open(WatchReads(t.Context(), &watched))
 			file.fragment.Compression = compressionOf(c.content)
-			in := NewReader(nil, c.plan, Options{opened: file, ahead: &fetchAhead{}}).Input([]*pb.Split{{To: file.object.Size, Source: file.fragment}})
+			in := NewReader(nil, c.plan, Options{opened: file, ahead: &fetchAhead{}}).Input([]*workpb.Split{{To: file.object.Size, Source: file.fragment}})
 			var last error
 			for _, last = range format.Read(t.Context(), in, format.Request{Columns: columns}) {
 			}

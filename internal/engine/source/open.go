@@ -14,14 +14,15 @@ import (
 	"github.com/klauspost/compress/zstd"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // openChecked opens a fragment's file, if it is unchanged since planning.
-func openChecked(ctx context.Context, f *pb.Fragment, o Options) (File, error) {
+func openChecked(ctx context.Context, f *workpb.Fragment, o Options) (File, error) {
 	file, err := o.open(ctx, f)
 	if err != nil {
 		return nil, openError(f, err)
@@ -33,7 +34,7 @@ func openChecked(ctx context.Context, f *pb.Fragment, o Options) (File, error) {
 	return file, nil
 }
 
-func openError(f *pb.Fragment, err error) error {
+func openError(f *workpb.Fragment, err error) error {
 	switch {
 	case isOutside(err):
 		return processor.InputGone("%v", err)
@@ -46,7 +47,7 @@ func openError(f *pb.Fragment, err error) error {
 }
 
 // verify fails if the size or the time of a file has changed since it was listed.
-func verify(file File, f *pb.Fragment) error {
+func verify(file File, f *workpb.Fragment) error {
 	info, err := file.Stat()
 	if err != nil {
 		return openError(f, err)
@@ -58,7 +59,7 @@ func verify(file File, f *pb.Fragment) error {
 }
 
 // Current returns a copy of a fragment with the size, time and version that its file has now.
-func Current(ctx context.Context, f *pb.Fragment, in *roots.Roots) (*pb.Fragment, error) {
+func Current(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
 	now := proto.CloneOf(f)
 	if atOrigin(f, in) {
 		o, err := in.Origin().Stat(ctx, f.GetPath())
@@ -84,13 +85,13 @@ func Current(ctx context.Context, f *pb.Fragment, in *roots.Roots) (*pb.Fragment
 // GoneAdvice ends the message about a file that has changed or is gone.
 const GoneAdvice = "run the job again to read it as it is now"
 
-func gone(f *pb.Fragment, text string) error {
+func gone(f *workpb.Fragment, text string) error {
 	return processor.InputGone("%s %s: %s", f.GetPath(), text, GoneAdvice)
 }
 
 // decompressor reads the content of a file, and turns decompression errors into failures.
 type decompressor struct {
-	fragment *pb.Fragment
+	fragment *workpb.Fragment
 	file     File
 	raw      *io.SectionReader // the file's own bytes
 	in       io.Reader
@@ -99,7 +100,7 @@ type decompressor struct {
 }
 
 // openCompressed opens the content of a file. A plain file is read as it is.
-func openCompressed(ctx context.Context, f *pb.Fragment, o Options) (*decompressor, error) {
+func openCompressed(ctx context.Context, f *workpb.Fragment, o Options) (*decompressor, error) {
 	file, err := openChecked(ctx, f, o)
 	if err != nil {
 		return nil, err
@@ -123,7 +124,7 @@ func openCompressed(ctx context.Context, f *pb.Fragment, o Options) (*decompress
 }
 
 // Unpack opens the content of a local file if its first bytes show a compression. Otherwise it returns nil.
-func Unpack(f *pb.Fragment, start []byte, o Options) (io.ReadCloser, error) {
+func Unpack(f *workpb.Fragment, start []byte, o Options) (io.ReadCloser, error) {
 	c := compressionOf(start)
 	if c == pb.Compression_COMPRESSION_NONE {
 		return nil, nil
@@ -237,7 +238,7 @@ func (d *decompressor) failed(err error) error {
 	}
 	kind := "plain"
 	if c := d.fragment.GetCompression(); c > pb.Compression_COMPRESSION_NONE {
-		kind = api.ShortName(c)
+		kind = jobspec.ShortName(c)
 	}
 	return processor.Fatal("%s: its %s data %s after %d bytes of content: %v%s", d.fragment.GetPath(), kind, what, d.offset, err, hint)
 }

@@ -8,10 +8,11 @@ import (
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // object returns a fragment's object for package excerpt, if the roots allow it.
-func (o Options) object(f *pb.Fragment) (processor.Object, error) {
+func (o Options) object(f *workpb.Fragment) (processor.Object, error) {
 	r, err := remoteOf(f, o)
 	if err != nil {
 		return processor.Object{}, openError(f, err)
@@ -39,7 +40,7 @@ func (r remote) copy(ctx context.Context, offset, length int64, to io.Writer) er
 
 // isParquetObject reports whether an object's name or the job says that it is Parquet. Its footer will prove
 // that, so its start needs no request.
-func (s *sniffer) isParquetObject(f *pb.Fragment) bool {
+func (s *sniffer) isParquetObject(f *workpb.Fragment) bool {
 	if !s.options.isRemote(f) || f.GetExtent() == 0 {
 		return false
 	}
@@ -48,7 +49,7 @@ func (s *sniffer) isParquetObject(f *pb.Fragment) bool {
 }
 
 // footerOf returns the footer of a remote Parquet file; nil for any other file.
-func (s *sniffer) footerOf(f *pb.Fragment) (*excerpt.Footer, error) {
+func (s *sniffer) footerOf(f *workpb.Fragment) (*excerpt.Footer, error) {
 	if s.Format != pb.Format_FORMAT_PARQUET || !s.options.isRemote(f) {
 		return nil, nil
 	}

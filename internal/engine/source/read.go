@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Reader reads the splits of one job's source.
@@ -19,7 +20,7 @@ type Reader struct {
 	input   processor.Input // without its parts
 	dialect *reader.Dialect
 	invalid error // why there is no dialect
-	headers []*pb.Header
+	headers []*workpb.Header
 	files   bool // see OfFiles
 	raw     bool // opened text includes the byte order mark, the preamble and the header
 	source  *pb.Source
@@ -29,7 +30,7 @@ type Reader struct {
 }
 
 // NewReader returns a reader for a source. It ignores the plan's fragments and stages.
-func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
+func NewReader(src *pb.Source, plan *workpb.Plan, o Options) *Reader {
 	r := &Reader{headers: plan.GetHeaders(), source: src, options: o, input: processor.Input{
 		Format: cmp.Or(plan.GetFormat(), pb.Format_FORMAT_LINES), Csv: plan.GetCsv(), Columns: plan.GetColumns(),
 		Documents: plan.GetDocuments(), Mixed: plan.GetMixed(), RecordStart: src.GetRecordStart(), MaxRecordBytes: MaxRecordBytes(src),
@@ -43,7 +44,7 @@ func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
 }
 
 // Input returns the input of a step that reads the splits.
-func (r *Reader) Input(splits []*pb.Split) processor.Input {
+func (r *Reader) Input(splits []*workpb.Split) processor.Input {
 	in := r.input
 	in.Format, in.Files = StepFormat(in.Format), in.Format == pb.Format_FORMAT_FILES
 	in.Parts, in.Folder = r.Parts(splits), r.options.Uploads.Folder()
@@ -53,7 +54,7 @@ func (r *Reader) Input(splits []*pb.Split) processor.Input {
 // Parts returns one part for each split, without opening any. A file that has changed since planning
 // gives a failure of class INPUT_GONE, when it is opened or at its end. Broken content gives one of
 // class FATAL.
-func (r *Reader) Parts(splits []*pb.Split) []processor.Part {
+func (r *Reader) Parts(splits []*workpb.Split) []processor.Part {
 	r = r.over(splits)
 	parts := make([]processor.Part, len(splits))
 	same := &commonSchema{columns: r.input.Columns, several: len(splits) > 1}
@@ -66,13 +67,13 @@ func (r *Reader) Parts(splits []*pb.Split) []processor.Part {
 	return parts
 }
 
-func (r *Reader) part(s *pb.Split) processor.Part {
+func (r *Reader) part(s *workpb.Split) processor.Part {
 	f := s.GetSource()
 	p := processor.Part{
 		Name: f.GetPath(), Given: f.GetName(), Folders: Folders(r.source, f), Offset: s.GetFrom(), Bytes: splitBytes(s),
 		Whole: s.GetFrom() == 0 && s.GetTo() >= f.GetExtent(), ToRow: -1,
 	}
-	if f.GetUnit() != pb.Unit_UNIT_RECORDS {
+	if f.GetUnit() != workpb.Unit_UNIT_RECORDS {
 		p.Check = func() error { return check(f, r.options) }
 		p.Path = func() (string, error) { return r.options.Path(f.GetPath()) }
 		if atOrigin(f, r.options.Roots) {
@@ -89,7 +90,9 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 	switch {
 	case r.input.Format == pb.Format_FORMAT_PARQUET:
 		p.FromRow, p.ToRow = s.GetFrom(), min(s.GetTo(), f.GetRecords())
-		p.Slice = func(from, to int64) processor.Part { return r.Parts([]*pb.Split{{Source: f, From: from, To: to}})[0] }
+		p.Slice = func(from, to int64) processor.Part {
+			return r.Parts([]*workpb.Split{{Source: f, From: from, To: to}})[0]
+		}
 		if r.options.isRemote(f) {
 			p.Object = func() (processor.Object, error) { return r.options.object(f) }
 		} else {
@@ -113,7 +116,7 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 }
 
 // fromFooter returns a function that reads a list from a Parquet file; an empty one if it can't be opened.
-func fromFooter[T any](r *Reader, f *pb.Fragment, read func(parquet.ReaderAtSeeker) []T) func() []T {
+func fromFooter[T any](r *Reader, f *workpb.Fragment, read func(parquet.ReaderAtSeeker) []T) func() []T {
 	return func() []T {
 		file, err := r.options.open(context.Background(), f)
 		if err != nil {
@@ -125,13 +128,13 @@ func fromFooter[T any](r *Reader, f *pb.Fragment, read func(parquet.ReaderAtSeek
 }
 
 // splitBytes estimates how many bytes a split reads.
-func splitBytes(s *pb.Split) int64 {
+func splitBytes(s *workpb.Split) int64 {
 	f := s.GetSource()
 	n := s.GetTo() - s.GetFrom()
 	switch {
-	case f.GetUnit() == pb.Unit_UNIT_RECORDS:
+	case f.GetUnit() == workpb.Unit_UNIT_RECORDS:
 		return 8 * n
-	case (f.GetNumbered() || f.GetUnit() == pb.Unit_UNIT_ROWS) && f.GetExtent() > 0: // the splits of a file add up to its size
+	case (f.GetNumbered() || f.GetUnit() == workpb.Unit_UNIT_ROWS) && f.GetExtent() > 0: // the splits of a file add up to its size
 		before := func(at int64) int64 { return int64(float64(f.GetSizeBytes()) * (float64(at) / float64(f.GetExtent()))) }
 		return before(s.GetTo()) - before(s.GetFrom())
 	}
@@ -140,7 +143,7 @@ func splitBytes(s *pb.Split) int64 {
 
 // check returns a failure of class INPUT_GONE if a file has changed since planning. An object needs no
 // check, because each read demands its version.
-func check(f *pb.Fragment, o Options) error {
+func check(f *workpb.Fragment, o Options) error {
 	if IsObject(f) || atOrigin(f, o.Roots) {
 		return nil
 	}
@@ -152,7 +155,7 @@ func check(f *pb.Fragment, o Options) error {
 }
 
 // withHead opens a split's text with all that precedes the first record.
-func (r *Reader) withHead(s *pb.Split) func(context.Context) (io.ReadCloser, error) {
+func (r *Reader) withHead(s *workpb.Split) func(context.Context) (io.ReadCloser, error) {
 	return func(ctx context.Context) (io.ReadCloser, error) {
 		plain := *r
 		plain.raw = true
@@ -160,11 +163,11 @@ func (r *Reader) withHead(s *pb.Split) func(context.Context) (io.ReadCloser, err
 	}
 }
 
-func (r *Reader) open(ctx context.Context, s *pb.Split) (io.ReadCloser, error) {
+func (r *Reader) open(ctx context.Context, s *workpb.Split) (io.ReadCloser, error) {
 	switch {
 	case r.invalid != nil:
 		return nil, r.invalid
-	case s.GetSource().GetUnit() == pb.Unit_UNIT_RECORDS:
+	case s.GetSource().GetUnit() == workpb.Unit_UNIT_RECORDS:
 		return r.openInline(s), nil
 	case r.numbered(s.GetSource()):
 		return r.openNumbered(ctx, s)

@@ -18,6 +18,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // TestSplitsOwnEachRecordOnce cuts texts anywhere: the parts' texts, one after
@@ -71,7 +72,7 @@ func body(text string, header bool) string {
 }
 
 // cutAt makes splits of a fragment at some of its positions.
-func cutAt(f *pb.Fragment, cuts []int) []*pb.Split {
+func cutAt(f *workpb.Fragment, cuts []int) []*workpb.Split {
 	at := []int64{0, f.Extent}
 	for _, c := range cuts {
 		if c > 0 && int64(c) < f.Extent {
@@ -80,9 +81,9 @@ func cutAt(f *pb.Fragment, cuts []int) []*pb.Split {
 	}
 	slices.Sort(at)
 	at = slices.Compact(at)
-	var splits []*pb.Split
+	var splits []*workpb.Split
 	for i := range len(at) - 1 {
-		splits = append(splits, &pb.Split{From: at[i], To: at[i+1], Source: f})
+		splits = append(splits, &workpb.Split{From: at[i], To: at[i+1], Source: f})
 	}
 	return splits
 }
@@ -377,11 +378,11 @@ func TestHeadsOfFiles(t *testing.T) {
 // A file with a header of its own keeps its names. As in DuckDB, é and É are different columns.
 func TestFieldsOfFiles(t *testing.T) {
 	names := []string{"é", "ID", "É"}
-	plan := &pb.Plan{
-		Format: pb.Format_FORMAT_CSV, Columns: []*pb.Column{{Name: "id"}, {Name: "É"}, {Name: "é"}},
-		Headers: []*pb.Header{{Names: names}},
+	plan := &workpb.Plan{
+		Format: pb.Format_FORMAT_CSV, Columns: []*workpb.Column{{Name: "id"}, {Name: "É"}, {Name: "é"}},
+		Headers: []*workpb.Header{{Names: names}},
 	}
-	parts := NewReader(&pb.Source{}, plan, Options{}).Parts(wholes([]*pb.Fragment{{Extent: 1}, {Extent: 1, Header: 1}}))
+	parts := NewReader(&pb.Source{}, plan, Options{}).Parts(wholes([]*workpb.Fragment{{Extent: 1}, {Extent: 1, Header: 1}}))
 	if parts[0].Fields != nil || !slices.Equal(parts[1].Fields, names) {
 		t.Errorf("got %q and %q", parts[0].Fields, parts[1].Fields)
 	}

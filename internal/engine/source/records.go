@@ -20,6 +20,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // rowsPerBatch is the size of a record batch that is read from Parquet.
@@ -27,7 +28,7 @@ const rowsPerBatch = 8 << 10
 
 // records reads the rows of a split in a common schema. It checks before and after that the file is
 // unchanged.
-func (r *Reader) records(ctx context.Context, s *pb.Split, same *commonSchema) processor.Records {
+func (r *Reader) records(ctx context.Context, s *workpb.Split, same *commonSchema) processor.Records {
 	if r.input.Format == pb.Format_FORMAT_FILES {
 		return r.fileRecords(ctx, s.GetSource())
 	}
@@ -76,11 +77,11 @@ func (r *Reader) records(ctx context.Context, s *pb.Split, same *commonSchema) p
 }
 
 // rows yields the record batches that may overlap a split, each with the number of its first row.
-func (r *Reader) rows(ctx context.Context, in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {
+func (r *Reader) rows(ctx context.Context, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
 	switch {
 	case r.input.Format == pb.Format_FORMAT_PARQUET:
 		return parquetRows(ctx, in, s, yield)
-	case s.GetSource().GetUnit() == pb.Unit_UNIT_ROWS:
+	case s.GetSource().GetUnit() == workpb.Unit_UNIT_ROWS:
 		return arrowRows(in, s, yield)
 	}
 	rows, stream, err := openArrow(ctx, s.GetSource(), r.options)
@@ -123,7 +124,7 @@ func openParquet(in *io.SectionReader) (*file.Reader, metadata.KeyValueMetadata,
 	return pf, recorded, nil
 }
 
-func parquetRows(ctx context.Context, in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {
+func parquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
 	pf, _, err := openParquet(section(in, s.GetSource().GetSizeBytes()))
 	if err != nil {
 		return err
@@ -187,7 +188,7 @@ func groupBytes(g *metadata.RowGroupMetaData, size int64) byteRange {
 	return all
 }
 
-func arrowRows(in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {
+func arrowRows(in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
 	fr, counts, err := format.ReadArrowFile(section(in, s.GetSource().GetSizeBytes()))
 	if err != nil {
 		return err
@@ -231,7 +232,7 @@ func withoutGaps(d arrow.ArrayData) arrow.ArrayData {
 
 // openArrow opens a whole file as an Arrow stream. The file format is a stream, too, between its magic
 // bytes and its footer.
-func openArrow(ctx context.Context, f *pb.Fragment, o Options) (*ipc.Reader, io.Closer, error) {
+func openArrow(ctx context.Context, f *workpb.Fragment, o Options) (*ipc.Reader, io.Closer, error) {
 	in, err := openCompressed(ctx, f, o)
 	if err != nil {
 		return nil, nil, err

@@ -9,6 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // RequestFailure returns the failure of an attempt whose request to a bucket or web server has failed; nil
@@ -35,7 +36,7 @@ func WatchReads(ctx context.Context, first *atomic.Pointer[processor.Failure]) c
 
 // readFailed returns the failure for a failed read of a fragment's object, and reports it to WatchReads.
 // It returns other errors unchanged.
-func readFailed(ctx context.Context, f *pb.Fragment, err error) error {
+func readFailed(ctx context.Context, f *workpb.Fragment, err error) error {
 	failure := RequestFailure(err)
 	switch {
 	case failure == nil:

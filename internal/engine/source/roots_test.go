@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // hostile is a folder with a root, whose links lead everywhere, and secrets.
@@ -118,11 +119,11 @@ func TestReadOutsideOfRoots(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		f := &pb.Fragment{Path: path}
+		f := &workpb.Fragment{Path: path}
 		measure(f, info)
-		splits := wholes([]*pb.Fragment{f})
+		splits := wholes([]*workpb.Fragment{f})
 		for _, format := range []pb.Format{pb.Format_FORMAT_LINES, pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_ARROW} {
-			part := NewReader(&pb.Source{}, &pb.Plan{Format: format}, o).Parts(splits)[0]
+			part := NewReader(&pb.Source{}, &workpb.Plan{Format: format}, o).Parts(splits)[0]
 			check := map[string]error{"check": part.Check()}
 			file, err := part.File()
 			check["file"] = err

@@ -10,16 +10,16 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/extensions"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // commonSchema converts the records of all files of a batch to one schema: the plan's columns, in
 // its order and its types. A column that a file lacks is NULL.
 type commonSchema struct {
-	columns []*pb.Column // the plan's; the first file's if the plan has none
-	several bool         // the batch has more than one part
+	columns []*workpb.Column // the plan's; the first file's if the plan has none
+	several bool             // the batch has more than one part
 
 	lock   sync.Mutex
 	schema *arrow.Schema // nil before the first records

@@ -13,11 +13,12 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 	"github.com/apache/arrow-go/v18/parquet/schema"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Shape is the columns that some Parquet or Arrow files have in common.
@@ -27,7 +28,7 @@ type Shape struct {
 	// Empty is a Parquet file of this shape without rows. It is nil for Arrow.
 	Empty []byte
 	// Columns have DuckDB's types.
-	Columns []*pb.Column
+	Columns []*workpb.Column
 	// Plain means that DuckDB is known to give the Parquet columns the same names and types.
 	Plain bool
 	// Marked has the types of the columns that have marks, by name.
@@ -94,19 +95,19 @@ func (s *sniffer) unite() {
 			case at < 0 || k == 0:
 				s.Columns = append(s.Columns, c)
 			case s.Columns[at].GetType() == nullType:
-				s.Columns[at] = &pb.Column{Name: s.Columns[at].GetName(), Type: c.GetType()}
+				s.Columns[at] = &workpb.Column{Name: s.Columns[at].GetName(), Type: c.GetType()}
 			}
 		}
 		note = cmp.Or(note, difference(s.Shapes[0], shape), difference(shape, s.Shapes[0]))
 	}
 	for _, shape := range s.Shapes {
-		s.Mixed = s.Mixed || slices.ContainsFunc(s.Columns, func(c *pb.Column) bool {
+		s.Mixed = s.Mixed || slices.ContainsFunc(s.Columns, func(c *workpb.Column) bool {
 			at := columnAt(shape.Columns, c.GetName())
 			return at < 0 || shape.Columns[at].GetType() != c.GetType()
 		})
 	}
 	if note != "" && !s.source.GetUnionByName() && s.options.Note != nil {
-		s.options.Note(api.UniteNotePrefix + note)
+		s.options.Note(protocol.UniteNotePrefix + note)
 	}
 }
 
@@ -125,8 +126,8 @@ func difference(a, b *Shape) string {
 }
 
 // columnAt returns the index of a column's name, in any case; -1 if there is none.
-func columnAt(columns []*pb.Column, name string) int {
-	return slices.IndexFunc(columns, func(c *pb.Column) bool { return sqlname.Equal(c.GetName(), name) })
+func columnAt(columns []*workpb.Column, name string) int {
+	return slices.IndexFunc(columns, func(c *workpb.Column) bool { return sqlname.Equal(c.GetName(), name) })
 }
 
 // shapeOf describes a file with a schema. Recorded is the Arrow schema that its writer has recorded, and keys are
@@ -183,7 +184,7 @@ func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 }
 
 // remoteShape is parquetShape for an object.
-func (s *sniffer) remoteShape(f *pb.Fragment, footer *excerpt.Footer) (*Shape, error) {
+func (s *sniffer) remoteShape(f *workpb.Fragment, footer *excerpt.Footer) (*Shape, error) {
 	empty := footer.Empty()
 	pf, metadata, err := openParquet(section(bytes.NewReader(empty), int64(len(empty))))
 	if err != nil {
@@ -195,7 +196,7 @@ func (s *sniffer) remoteShape(f *pb.Fragment, footer *excerpt.Footer) (*Shape, e
 }
 
 // shapeOfParquet returns the shape of a file. It calls empty for the Empty of a new shape.
-func (s *sniffer) shapeOfParquet(f *pb.Fragment, schema *schema.Schema, metadata metadata.KeyValueMetadata, empty func() ([]byte, error)) (_ *Shape, err error) {
+func (s *sniffer) shapeOfParquet(f *workpb.Fragment, schema *schema.Schema, metadata metadata.KeyValueMetadata, empty func() ([]byte, error)) (_ *Shape, err error) {
 	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0 // it hides the row numbers that DuckDB cuts by
 	stored, encoded := schema.String(), *cmp.Or(metadata.FindValue("ARROW:schema"), new(""))
 	footer := sha256.Sum256(fmt.Append(nil, stored, metadata.Keys(), encoded)) // pandas records another schema in each file
@@ -263,7 +264,7 @@ const maxRowGroupCuts = 8192
 
 // setRowGroups gives a file its rows, and cuts at its later row groups: at all, or at most of them at even
 // distances. A cut inside a row group makes two batches decompress it. Groups has the rows of each.
-func (s *sniffer) setRowGroups(f *pb.Fragment, rows int64, groups []int64) {
+func (s *sniffer) setRowGroups(f *workpb.Fragment, rows int64, groups []int64) {
 	setRows(f, rows)
 	f.Cuts = nil
 	step, at, last := len(groups)/(maxRowGroupCuts/len(s.fragments)+1)+1, int64(0), int64(0)
@@ -275,7 +276,9 @@ func (s *sniffer) setRowGroups(f *pb.Fragment, rows int64, groups []int64) {
 	}
 }
 
-func setRows(f *pb.Fragment, n int64) { f.Unit, f.Extent, f.Records = pb.Unit_UNIT_ROWS, max(n, 1), n }
+func setRows(f *workpb.Fragment, n int64) {
+	f.Unit, f.Extent, f.Records = workpb.Unit_UNIT_ROWS, max(n, 1), n
+}
 
 // arrowShape also lets a file be cut between its record batches. A stream stays whole.
 func (s *sniffer) arrowShape(in File, i int) (*Shape, error) {
@@ -309,10 +312,10 @@ func (s *sniffer) shapeOfArrow(schema *arrow.Schema) *Shape {
 }
 
 // columnsOf returns the columns of a schema, with the names and types that DuckDB gives them.
-func columnsOf(schema *arrow.Schema) []*pb.Column {
-	columns := make([]*pb.Column, schema.NumFields())
+func columnsOf(schema *arrow.Schema) []*workpb.Column {
+	columns := make([]*workpb.Column, schema.NumFields())
 	for i, name := range format.Distinct(schema) {
-		columns[i] = &pb.Column{Name: name, Type: format.FieldType(schema.Field(i))}
+		columns[i] = &workpb.Column{Name: name, Type: format.FieldType(schema.Field(i))}
 	}
 	return columns
 }

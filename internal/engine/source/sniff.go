@@ -11,11 +11,13 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Sniffed describes the files of a source.
@@ -23,7 +25,7 @@ type Sniffed struct {
 	// Format of all files; never unspecified.
 	Format pb.Format
 	// Columns of Parquet, Arrow and lines; nil for CSV and JSON.
-	Columns []*pb.Column
+	Columns []*workpb.Column
 	// Documents means that JSON records are not one on each line, so that files can't be cut.
 	Documents bool
 	// FirstLines of CSV files; empty for long ones, and for files without a line.
@@ -47,7 +49,7 @@ const longPeekSize = 256 << 10
 //
 // The first bytes show Parquet and Arrow. For text, the extension gives the format, or else
 // FormatOfText does.
-func Sniff(ctx context.Context, src *pb.Source, fragments []*pb.Fragment, o Options) (*Sniffed, error) {
+func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o Options) (*Sniffed, error) {
 	if src.GetFormat() == pb.Format_FORMAT_FILES {
 		return sniffFiles(ctx, fragments, o)
 	}
@@ -87,7 +89,7 @@ type sniffer struct {
 	Sniffed
 	ctx       context.Context
 	source    *pb.Source
-	fragments []*pb.Fragment
+	fragments []*workpb.Fragment
 	options   Options
 	traits    []traits // one for each fragment
 	shapes    sync.Map // of *Shape, by their description, and by the hash of a Parquet footer
@@ -110,7 +112,7 @@ type traits struct {
 func (s *sniffer) peek(i int) error {
 	f, t := s.fragments[i], &s.traits[i]
 	f.Assumed = false
-	if f.GetUnit() == pb.Unit_UNIT_RECORDS {
+	if f.GetUnit() == workpb.Unit_UNIT_RECORDS {
 		t.format = cmp.Or(s.Format, pb.Format_FORMAT_LINES)
 		t.look([]byte(strings.Join(s.source.GetRecords(), "\n")))
 		return nil
@@ -156,7 +158,7 @@ func (s *sniffer) peek(i int) error {
 }
 
 // guess finds the format of a file whose name shows none.
-func (s *sniffer) guess(f *pb.Fragment, t *traits, head []byte) (err error) {
+func (s *sniffer) guess(f *workpb.Fragment, t *traits, head []byte) (err error) {
 	asLines := s.options.AsLines
 	if t.packed == nil && isBinary(head) {
 		t.packed = Problemf("%s: is binary data of an unknown format: %s; if it is text, set --format", f.GetPath(), convertAdvice)
@@ -204,19 +206,19 @@ func (s *sniffer) settleGuesses() {
 			s.traits[i].format = format
 		}
 	}
-	asCSV, asLines := api.FormatFlag(s.options.FlagTable, "format", "csv"), api.FormatFlag(s.options.FlagTable, "format", "lines")
+	asCSV, asLines := protocol.FormatFlag(s.options.FlagTable, "format", "csv"), protocol.FormatFlag(s.options.FlagTable, "format", "lines")
 	switch name, fields := s.fragments[first].GetName(), s.traits[first].fields; {
 	case s.options.Note == nil:
 	case format == pb.Format_FORMAT_CSV && hasContent(s.fragments[first]):
-		s.options.Note(fmt.Sprintf("%sthat %s is CSV (%s, or %s)", api.GuessNotePrefix, name, asCSV, asLines))
+		s.options.Note(fmt.Sprintf("%sthat %s is CSV (%s, or %s)", protocol.GuessNotePrefix, name, asCSV, asLines))
 	case fields > 0:
-		s.options.Note(fmt.Sprintf("%sthat %s is lines: they have %d fields each, but no header (%s, or %s)", api.GuessNotePrefix, name, fields, asLines, asCSV))
+		s.options.Note(fmt.Sprintf("%sthat %s is lines: they have %d fields each, but no header (%s, or %s)", protocol.GuessNotePrefix, name, fields, asLines, asCSV))
 	}
 }
 
 // lakeProblem is LakeProblem for the Parquet files. The client has checked those that it uploaded.
 func (s *sniffer) lakeProblem() error {
-	var parquet []*pb.Fragment
+	var parquet []*workpb.Fragment
 	for i, t := range s.traits {
 		if t.format == pb.Format_FORMAT_PARQUET && !s.options.uploaded() {
 			parquet = append(parquet, s.fragments[i])
@@ -226,7 +228,7 @@ func (s *sniffer) lakeProblem() error {
 }
 
 // longJSONStart extends the start of a JSON file whose first line is long.
-func (s *sniffer) longJSONStart(f *pb.Fragment, head []byte) (_ []byte, err error) {
+func (s *sniffer) longJSONStart(f *workpb.Fragment, head []byte) (_ []byte, err error) {
 	text := func() []byte { return bytes.TrimSpace(bytes.TrimPrefix(head, bom)) }
 	most := int64(peekSize)
 	switch {
@@ -254,7 +256,7 @@ func (t *traits) look(head []byte) {
 }
 
 // open opens a fragment's file. It measures a file from ListNames, and checks any other.
-func (s *sniffer) open(f *pb.Fragment) (File, error) {
+func (s *sniffer) open(f *workpb.Fragment) (File, error) {
 	if f.GetExtent() > 0 {
 		return openChecked(s.ctx, f, s.options)
 	}
@@ -273,7 +275,7 @@ func (s *sniffer) open(f *pb.Fragment) (File, error) {
 
 // start sets a file's compression, and returns size bytes of its content, decompressed. Unless raw is
 // set, they are in UTF-8. They may be in the buffer.
-func (s *sniffer) start(f *pb.Fragment, buffer []byte, size int64, raw bool) ([]byte, error) {
+func (s *sniffer) start(f *workpb.Fragment, buffer []byte, size int64, raw bool) ([]byte, error) {
 	file, err := s.open(f)
 	if err != nil {
 		return nil, err
@@ -285,7 +287,7 @@ func (s *sniffer) start(f *pb.Fragment, buffer []byte, size int64, raw bool) ([]
 		return nil, cmp.Or(verify(file, f), unreadable(f.GetPath(), err))
 	}
 	found := compressionOf(head)
-	if named, _ := api.CompressionOf(location.WithoutQuery(f.GetPath())); found == pb.Compression_COMPRESSION_NONE && len(head) > 0 {
+	if named, _ := jobspec.CompressionOf(location.WithoutQuery(f.GetPath())); found == pb.Compression_COMPRESSION_NONE && len(head) > 0 {
 		found = cmp.Or(named, found) // reading will say what is wrong with the file
 	}
 	if f.Compression = cmp.Or(s.source.GetCompression(), found); f.Compression == pb.Compression_COMPRESSION_NONE && (raw || !encoded(s.source)) {
@@ -324,7 +326,7 @@ func (s *sniffer) agree() error {
 	leader := max(slices.IndexFunc(s.fragments, hasContent), 0)
 	s.Format = s.traits[leader].format
 	for i, f := range s.fragments {
-		switch inline := f.GetUnit() == pb.Unit_UNIT_RECORDS; {
+		switch inline := f.GetUnit() == workpb.Unit_UNIT_RECORDS; {
 		case s.traits[i].format != s.Format && hasContent(f) && s.Packed != nil && !s.options.AsLines:
 			return s.Packed
 		case s.traits[i].format != s.Format && hasContent(f):
@@ -343,8 +345,8 @@ func (s *sniffer) agree() error {
 }
 
 // hasContent reports whether a fragment is anything but an empty file.
-func hasContent(f *pb.Fragment) bool {
-	return f.GetUnit() != pb.Unit_UNIT_BYTES || f.GetSizeBytes() > 0
+func hasContent(f *workpb.Fragment) bool {
+	return f.GetUnit() != workpb.Unit_UNIT_BYTES || f.GetSizeBytes() > 0
 }
 
 // formatName returns a format's name for messages.

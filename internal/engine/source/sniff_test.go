@@ -19,6 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/tests/corpus"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // sniffed writes files and sniffs them; it returns the format and the columns.
@@ -316,7 +317,7 @@ func TestArrow(t *testing.T) {
 		write(t, filepath.Join(dir, "c.arrows.gz"), string(compressions[".gz"](numbers(t, true, 5)))),
 	)
 	fragments, s := planned(t, src)
-	if f := fragments[0]; f.Extent != 9 || len(f.Cuts) != 2 || f.Cuts[0] != 3 || f.Cuts[1] != 7 || f.Unit != pb.Unit_UNIT_ROWS {
+	if f := fragments[0]; f.Extent != 9 || len(f.Cuts) != 2 || f.Cuts[0] != 3 || f.Cuts[1] != 7 || f.Unit != workpb.Unit_UNIT_ROWS {
 		t.Errorf("got %v", f)
 	}
 	if !fragments[1].Whole || !fragments[2].Whole || s.Columns[0].Type != "BIGINT" {
@@ -341,7 +342,7 @@ func TestTruncatedArrow(t *testing.T) {
 	}
 }
 
-func checkNumbers(t *testing.T, r *Reader, splits []*pb.Split, want []int64) {
+func checkNumbers(t *testing.T, r *Reader, splits []*workpb.Split, want []int64) {
 	t.Helper()
 	var got []int64
 	for _, p := range r.Parts(splits) {

@@ -15,13 +15,14 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A File is an opened input.
@@ -112,22 +113,22 @@ func (o Options) Path(path string) (string, error) {
 }
 
 // isRemote reports whether requests read a fragment. Replay uploads a record under its object's URL.
-func (o Options) isRemote(f *pb.Fragment) bool {
+func (o Options) isRemote(f *workpb.Fragment) bool {
 	return IsObject(f) && !o.Uploads.Has(f.GetPath()) || atOrigin(f, o.Roots)
 }
 
 // atOrigin reports whether a fragment is a file on the user's machine, and this process a host of `run --ssh`.
-func atOrigin(f *pb.Fragment, in *roots.Roots) bool {
+func atOrigin(f *workpb.Fragment, in *roots.Roots) bool {
 	return in.Origin() != nil && f.GetPath() != "" && !IsObject(f)
 }
 
 // originFile returns the planned version of such a file.
-func originFile(f *pb.Fragment) bucket.Object {
+func originFile(f *workpb.Fragment) bucket.Object {
 	return bucket.Object{Key: f.GetPath(), Size: f.GetSizeBytes(), Version: VersionOf(f), Modified: time.Unix(0, f.GetModifiedUnixNanos())}
 }
 
 // open opens a fragment's file. The context must last until the file is closed.
-func (o Options) open(ctx context.Context, f *pb.Fragment) (File, error) {
+func (o Options) open(ctx context.Context, f *workpb.Fragment) (File, error) {
 	switch {
 	case o.opened != nil:
 		return o.opened, nil
@@ -175,14 +176,14 @@ func MaxRecordBytes(src *pb.Source) int64 {
 		return src.GetMaxRecordBytes()
 	}
 	if src.GetFormat() == pb.Format_FORMAT_FILES {
-		return api.DefaultFileBytes
+		return jobspec.DefaultFileBytes
 	}
-	return api.DefaultRecordBytes
+	return jobspec.DefaultRecordBytes
 }
 
 // ForEach calls f with the index of each fragment, as each does. Objects get many threads, whatever the
 // number of cores.
-func (o Options) ForEach(ctx context.Context, fragments []*pb.Fragment, f func(i int) error) error {
+func (o Options) ForEach(ctx context.Context, fragments []*workpb.Fragment, f func(i int) error) error {
 	if slices.ContainsFunc(fragments, o.isRemote) {
 		o.Threads = bucket.Requests
 	}

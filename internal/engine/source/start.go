@@ -7,16 +7,17 @@ import (
 	"io"
 	"slices"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // ReadStart reads about the first n bytes of a fragment's text, up to a line end: decompressed, in
 // UTF-8, and without a byte order mark. It reads more if that is one line, because a header says
 // little about the records. The dialect is not yet known, so the text may end inside a quoted value.
-func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o Options) (reader.Sample, error) {
+func ReadStart(ctx context.Context, src *pb.Source, f *workpb.Fragment, n int64, o Options) (reader.Sample, error) {
 	in, err := openLines(ctx, src, f, o)
 	if err != nil {
 		return reader.Sample{}, err
@@ -24,7 +25,7 @@ func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o O
 	defer in.Close()
 	buf := make([]byte, 0, max(n, 1<<10)+1)
 	for {
-		m, err := api.ReadChunk(in, buf[len(buf):cap(buf)])
+		m, err := protocol.ReadChunk(in, buf[len(buf):cap(buf)])
 		buf = buf[:len(buf)+m]
 		switch {
 		case err == io.EOF:
@@ -45,7 +46,7 @@ func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o O
 
 // ReadDocuments is ReadStart for JSON documents. The text has at least one whole record, if the
 // file has one, and may end inside the next.
-func ReadDocuments(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o Options) (reader.Sample, error) {
+func ReadDocuments(ctx context.Context, src *pb.Source, f *workpb.Fragment, n int64, o Options) (reader.Sample, error) {
 	in, err := openLines(ctx, src, f, o)
 	if err != nil {
 		return reader.Sample{}, err
@@ -64,8 +65,8 @@ func ReadDocuments(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64,
 }
 
 // openLines opens a whole file as text of an unknown dialect.
-func openLines(ctx context.Context, src *pb.Source, f *pb.Fragment, o Options) (io.ReadCloser, error) {
-	return NewReader(src, &pb.Plan{Format: pb.Format_FORMAT_LINES}, o).open(ctx, &pb.Split{To: f.GetExtent(), Source: f})
+func openLines(ctx context.Context, src *pb.Source, f *workpb.Fragment, o Options) (io.ReadCloser, error) {
+	return NewReader(src, &workpb.Plan{Format: pb.Format_FORMAT_LINES}, o).open(ctx, &workpb.Split{To: f.GetExtent(), Source: f})
 }
 
 // WholeLines returns a text of unknown dialect up to its last \n. Without one, it returns the text
@@ -80,7 +81,7 @@ func WholeLines(text []byte) []byte {
 
 // Spread picks about n fragments for a sample: the first, the last, the largest, and some between. It
 // omits empty files.
-func Spread(fragments []*pb.Fragment, n int) []int {
+func Spread(fragments []*workpb.Fragment, n int) []int {
 	var full []int
 	largest := -1
 	for i, f := range fragments {

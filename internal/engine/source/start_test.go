@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestReadStart(t *testing.T) {
@@ -57,9 +58,9 @@ func TestUnknownEncoding(t *testing.T) {
 }
 
 func TestSpread(t *testing.T) {
-	var fragments []*pb.Fragment
+	var fragments []*workpb.Fragment
 	for i := range 100 {
-		fragments = append(fragments, &pb.Fragment{Unit: pb.Unit_UNIT_BYTES, SizeBytes: int64(i % 2)}) // every other is empty
+		fragments = append(fragments, &workpb.Fragment{Unit: workpb.Unit_UNIT_BYTES, SizeBytes: int64(i % 2)}) // every other is empty
 	}
 	fragments[51].SizeBytes = 7
 	picked := Spread(fragments, 4)

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"sync"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxStarts is how many record starts a worker remembers. Beyond that it forgets them all.
@@ -31,7 +31,7 @@ type provenStart struct{ cut, start int64 }
 func byCut(p provenStart, cut int64) int { return cmp.Compare(p.cut, cut) }
 
 // before returns the start for the nearest cut at or before this one; -1 if there is none.
-func (s *Starts) before(job uint64, f *pb.Fragment, cut int64) int64 {
+func (s *Starts) before(job uint64, f *workpb.Fragment, cut int64) int64 {
 	if s == nil {
 		return -1
 	}
@@ -44,7 +44,7 @@ func (s *Starts) before(job uint64, f *pb.Fragment, cut int64) int64 {
 	return -1
 }
 
-func (s *Starts) add(job uint64, f *pb.Fragment, cut, start int64) {
+func (s *Starts) add(job uint64, f *workpb.Fragment, cut, start int64) {
 	if s == nil {
 		return
 	}

@@ -7,32 +7,34 @@ import (
 	"fmt"
 	"hash/fnv"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // OpenTable returns an input with one part for each file of a table, and a version that identifies
 // their content. A stream's table has the files that exist now. Reading any other table fails if a
 // file has changed since planning.
-func OpenTable(ctx context.Context, t *pb.Table, o Options) (in processor.Input, version string, err error) {
+func OpenTable(ctx context.Context, t *workpb.Table, o Options) (in processor.Input, version string, err error) {
 	fragments, err := tableFragments(ctx, t, o)
 	if err != nil {
 		return in, "", err
 	}
-	splits, hash := make([]*pb.Split, len(fragments)), fnv.New64a()
+	splits, hash := make([]*workpb.Split, len(fragments)), fnv.New64a()
 	for i, f := range fragments {
-		splits[i] = &pb.Split{Source: f, To: f.GetExtent()}
+		splits[i] = &workpb.Split{Source: f, To: f.GetExtent()}
 		fmt.Fprintln(hash, f.GetPath()+f.GetVersion(), f.GetSizeBytes(), f.GetModifiedUnixNanos())
 	}
 	return NewReader(t.GetSource(), t.GetFiles(), o).Input(splits), fmt.Sprint(hash.Sum64()), nil
 }
 
-func tableFragments(ctx context.Context, t *pb.Table, o Options) ([]*pb.Fragment, error) {
+func tableFragments(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment, error) {
 	if !t.GetReloads() {
 		return t.GetFiles().GetFragments(), nil
 	}
@@ -47,7 +49,7 @@ func tableFragments(ctx context.Context, t *pb.Table, o Options) ([]*pb.Fragment
 
 // relist returns the files that a table has now. A stream calls it for each batch, so it opens no
 // text or Parquet file.
-func relist(ctx context.Context, t *pb.Table, o Options) ([]*pb.Fragment, error) {
+func relist(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment, error) {
 	fragments, err := List(ctx, t.GetSource(), o)
 	if err != nil {
 		return nil, err
@@ -61,7 +63,7 @@ func relist(ctx context.Context, t *pb.Table, o Options) ([]*pb.Fragment, error)
 		planned[f.GetPath()] = f.GetCompression()
 	}
 	for _, f := range fragments {
-		named, _ := api.CompressionOf(location.WithoutQuery(f.GetPath()))
+		named, _ := jobspec.CompressionOf(location.WithoutQuery(f.GetPath()))
 		f.Compression = cmp.Or(t.GetSource().GetCompression(), planned[f.GetPath()], named, pb.Compression_COMPRESSION_NONE)
 		f.Whole = true
 	}
@@ -70,12 +72,12 @@ func relist(ctx context.Context, t *pb.Table, o Options) ([]*pb.Fragment, error)
 
 // BadInTable returns the handler for the bad records of a table that is read whole. The first one
 // fails the batch, and restarts the job if wider types make it good.
-func BadInTable(t *pb.Table) func(*processor.BadRecord) error {
+func BadInTable(t *workpb.Table) func(*processor.BadRecord) error {
 	return func(bad *processor.BadRecord) error {
 		wider := Widenings{Plan: t.GetFiles(), Table: t.GetName()}
-		advice := "a table that is read whole can't skip it: correct the file or the table's options, as in " + api.TableOption(t.GetName(), "types=NAME VARCHAR")
+		advice := "a table that is read whole can't skip it: correct the file or the table's options, as in " + jobspec.TableOption(t.GetName(), "types=NAME VARCHAR")
 		if wider.Add(bad) {
-			advice = "add " + api.TypesFlag(wider.List)
+			advice = "add " + protocol.TypesFlag(wider.List)
 		} else if misfits, ok := errors.AsType[reader.Misfits](bad.Cause); ok && t.GetFiles().GetFormat() == pb.Format_FORMAT_CSV {
 			if flags, _ := format.CSVAdvice(t.GetName(), misfits[0].Value); flags != "" {
 				advice = "to read it, use " + flags
@@ -88,7 +90,7 @@ func BadInTable(t *pb.Table) func(*processor.BadRecord) error {
 }
 
 // TableFailure names the table in a failure. Other errors stay as they are, since a retry may help.
-func TableFailure(t *pb.Table, err error) error {
+func TableFailure(t *workpb.Table, err error) error {
 	known, ok := errors.AsType[*processor.Failure](err)
 	if !ok || known.InTable {
 		return err

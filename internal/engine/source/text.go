@@ -8,11 +8,11 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // headSize is how much of a file's start is read at once. It holds most small files.
@@ -47,16 +47,16 @@ func utf16Error(path string) error {
 	return processor.Fatal("%s: is UTF-16 text: set the job's source.encoding to utf-16, or convert it to UTF-8 (iconv -f UTF-16 -t UTF-8)", path)
 }
 
-func tooLong(f *pb.Fragment, at, limit int64) error {
+func tooLong(f *workpb.Fragment, at, limit int64) error {
 	return format.ScanFailure(&reader.TooLong{Offset: at, Limit: limit}, f.GetPath())
 }
 
 // readHead reads a file's text from its start until the first record begins. It returns all
 // that it has read, in the buffer if that is large enough, and the length of the head in it.
-func (r *Reader) readHead(f *pb.Fragment, in io.Reader, buffer []byte) (text []byte, head int, err error) {
+func (r *Reader) readHead(f *workpb.Fragment, in io.Reader, buffer []byte) (text []byte, head int, err error) {
 	confirms := f.GetAssumed() && r.assumedHeader != nil
 	for text = buffer[:0]; ; text = slices.Grow(text, len(text)) {
-		n, err := api.ReadChunk(in, text[len(text):cap(text)])
+		n, err := protocol.ReadChunk(in, text[len(text):cap(text)])
 		text = text[:len(text)+n]
 		last := err == io.EOF
 		if err != nil && !last {
@@ -86,7 +86,7 @@ func (r *Reader) readHead(f *pb.Fragment, in io.Reader, buffer []byte) (text []b
 type textReader struct {
 	ctx      context.Context
 	reader   *Reader
-	fragment *pb.Fragment
+	fragment *workpb.Fragment
 	file     File
 
 	at     int64 // the next byte to return
@@ -99,7 +99,7 @@ type textReader struct {
 	head   []byte          // the file's first bytes, if they were read
 }
 
-func (r *Reader) openText(ctx context.Context, s *pb.Split) (io.ReadCloser, error) {
+func (r *Reader) openText(ctx context.Context, s *workpb.Split) (io.ReadCloser, error) {
 	f := s.GetSource()
 	file, err := r.options.open(ctx, f)
 	if err != nil {

@@ -10,15 +10,16 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Widenings collects the wider column types that bad records need.
 type Widenings struct {
-	Plan *pb.Plan
+	Plan *workpb.Plan
 	// Table is the name of the plan's table; empty for the job's source.
 	Table string
 	// Splits are the input that is being read. They give the files their names.
-	Splits []*pb.Split
+	Splits []*workpb.Split
 	// List has one entry for each column that needs a wider type.
 	List []*pb.Widening
 }

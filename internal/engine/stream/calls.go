@@ -8,10 +8,11 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -23,14 +24,14 @@ const (
 
 // lanes returns how many slices one slot may run at once. That is 1, unless the calls of each of the stream's
 // functions share a process. Then all slots divide that number among them.
-func lanes(plan *pb.StreamStep, job *pb.JobContext) int {
+func lanes(plan *workpb.StreamStep, job *workpb.JobContext) int {
 	if !spreads(plan) {
 		return 1
 	}
 	n := 1
 	for _, step := range plan.GetRows() {
-		if p := step.GetPython(); api.SharesProcess(p.GetFunction(), p.GetOptions()) {
-			n = min(cmp.Or(int(job.GetSpec().GetLimits().GetConcurrency()), api.DefaultSharedCalls), maxLanes)
+		if p := step.GetPython(); jobspec.SharesProcess(p.GetFunction(), p.GetOptions()) {
+			n = min(cmp.Or(int(job.GetSpec().GetLimits().GetConcurrency()), jobspec.DefaultSharedCalls), maxLanes)
 		} else if callsUsersCode(step) {
 			return 1
 		}
@@ -48,13 +49,13 @@ func (k *keeper) takeCalls(most int64, before time.Time) []sources.Piece {
 	return k.buffer.Fill(k.buffer.Take(most, before, nil), size, before)
 }
 
-func callsUsersCode(step *pb.Step) bool {
+func callsUsersCode(step *workpb.Step) bool {
 	return step.GetCommand() != nil || step.GetPython() != nil || step.GetFunction() != nil
 }
 
 // withCallRules returns a Deps.Make whose programs and functions follow the job's retries and timeout.
-func withCallRules(makeStep func(*pb.Step) (processor.Step, error), spec *pb.JobSpec) func(*pb.Step) (processor.Step, error) {
-	return func(planned *pb.Step) (processor.Step, error) {
+func withCallRules(makeStep func(*workpb.Step) (processor.Step, error), spec *pb.JobSpec) func(*workpb.Step) (processor.Step, error) {
+	return func(planned *workpb.Step) (processor.Step, error) {
 		made, err := makeStep(planned)
 		if err != nil || !callsUsersCode(planned) {
 			return made, err
@@ -63,7 +64,7 @@ func withCallRules(makeStep func(*pb.Step) (processor.Step, error), spec *pb.Job
 		c := &callingStep{Step: made, rules: processor.CallRules{Retries: int(spec.GetRetries()), Futile: new(atomic.Int64), Endless: true}}
 		c.proven.Store(each || spec.GetLimits().GetMaxBad() != "") // see allMayFail
 		if spec.Retries == nil && !each {
-			c.rules.Retries = api.DefaultRetries
+			c.rules.Retries = jobspec.DefaultRetries
 		}
 		if timeout := spec.GetLimits().GetBatchTimeout().AsDuration(); each || planned.GetPython() != nil {
 			c.rules.Timeout = timeout
@@ -139,7 +140,7 @@ func (k *keeper) checkFirstRecords(got *answer) error {
 
 // allMayFail reports whether checkFirstRecords doesn't apply. All runs of a program for each record may fail.
 func (k *keeper) allMayFail() bool {
-	each := slices.ContainsFunc(k.plan.GetRows(), func(s *pb.Step) bool { return s.GetCommand().GetEach() })
+	each := slices.ContainsFunc(k.plan.GetRows(), func(s *workpb.Step) bool { return s.GetCommand().GetEach() })
 	return each || !spreads(k.plan) || k.job.GetSpec().GetLimits().GetMaxBad() != ""
 }
 

@@ -5,10 +5,10 @@ import (
 	"fmt"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/stream/keyed"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // In a stream of changes, a group is pending from its change until its result is made. That happens after each
@@ -47,7 +47,7 @@ func (l *lease) commitPending() error {
 }
 
 // keys returns the columns that identify a group. If the state holds whole records, only their window is known.
-func (k *kept) keys() []*pb.Column {
+func (k *kept) keys() []*workpb.Column {
 	columns := k.plan.GetKept()
 	if k.plan.GetCombine() == nil {
 		return columns[len(columns)-1:]

@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // With follow.until, each run writes each changed group once, whatever the epochs and the faults.
@@ -35,7 +36,7 @@ func TestOneRowPerGroupAndRun(t *testing.T) {
 			if run == 1 {
 				from.fragments["z"] = []record{{1_600_000_000, "a"}}
 			}
-			p := newPlayer(t, &pb.JobContext{JobId: fmt.Sprint(run), Writer: writer}, queries[kind], follow, from, from.log, to)
+			p := newPlayer(t, &workpb.JobContext{JobId: fmt.Sprint(run), Writer: writer}, queries[kind], follow, from, from.log, to)
 			for p.checkpoint, to.rows = checkpoint, nil; !p.ended; {
 				p.lease()
 			}

@@ -6,8 +6,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Fate says how long an executor holds a slice back, and whether it is then lost.
@@ -18,9 +18,9 @@ type Fate func() (delay time.Duration, lost bool)
 func WithCrew(of processor.Step, last processor.Step, fates ...Fate) processor.Step {
 	s, _ := of.(*step)
 	s.plan = proto.CloneOf(s.plan)
-	s.plan.Rows = append(s.plan.Rows, &pb.Step{})
+	s.plan.Rows = append(s.plan.Rows, &workpb.Step{})
 	others := s.deps.Make
-	s.deps.Make = func(planned *pb.Step) (processor.Step, error) {
+	s.deps.Make = func(planned *workpb.Step) (processor.Step, error) {
 		if planned.GetProcessor() == nil {
 			return last, nil
 		}

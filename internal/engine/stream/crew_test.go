@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The tests of this file run in virtual time.
@@ -68,7 +69,7 @@ type crewedRun struct {
 func (c *crewedRun) player(t *testing.T) *player {
 	c.to.random = rand.New(rand.NewPCG(c.from.seed, 2))
 	follow := &pb.Follow{Late: durationpb.New(c.late), Idle: durationpb.New(time.Millisecond), KeepLate: true}
-	plain := following(t, &pb.JobContext{JobId: "job"}, c.query, follow, c.from, stream.Deps{
+	plain := following(t, &workpb.JobContext{JobId: "job"}, c.query, follow, c.from, stream.Deps{
 		Every:  c.every,
 		Source: func() (sources.Source, error) { return c.from, nil },
 		Sink:   func() (streaming.Sink, error) { return &writer{table: &c.to}, nil },

@@ -5,22 +5,22 @@ import (
 	"slices"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // spreads reports whether a stream is cut into small slices for many executors. Plain SQL is cheaper in
 // large epochs on the keeper's slot, and whole files can't be sent.
-func spreads(plan *pb.StreamStep) bool {
-	return !plan.GetWholeFiles() && slices.ContainsFunc(plan.GetRows(), func(s *pb.Step) bool {
+func spreads(plan *workpb.StreamStep) bool {
+	return !plan.GetWholeFiles() && slices.ContainsFunc(plan.GetRows(), func(s *workpb.Step) bool {
 		return s.GetSql() == nil && s.GetRead() == nil && s.GetEncode() == nil
 	})
 }
 
 // firstSliceBytes returns the size of the first slice. It is one record, because a call may be slow. But a
 // program such as sort sees where its input ends, and should get a few lines together.
-func firstSliceBytes(plan *pb.StreamStep) int64 {
-	readsBatches := func(s *pb.Step) bool { return s.GetCommand() != nil && !s.GetCommand().GetEach() }
+func firstSliceBytes(plan *workpb.StreamStep) int64 {
+	readsBatches := func(s *workpb.Step) bool { return s.GetCommand() != nil && !s.GetCommand().GetEach() }
 	if slices.ContainsFunc(plan.GetRows(), readsBatches) {
 		return 1 << 10
 	}

@@ -14,6 +14,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Whatever the cut and the faults, each key passes once, also on its way into groups.
@@ -100,12 +101,12 @@ func TestTotalsAfterDistinctSurviveAnUpdate(t *testing.T) {
 	for i := range 120 {
 		from.fragments["f"] = append(from.fragments["f"], record{someStart + i/2, "a"})
 	}
-	p := newPlayer(t, &pb.JobContext{JobId: "old"}, fmt.Sprintf(query, "*"), lateBy(time.Second), from, from.log, to)
+	p := newPlayer(t, &workpb.JobContext{JobId: "old"}, fmt.Sprintf(query, "*"), lateBy(time.Second), from, from.log, to)
 	for len(to.rows) == 0 || to.rows[len(to.rows)-1].N < 40 {
 		p.untilWritten(to)
 	}
 	from.before = 0
-	for p = newPlayer(t, &pb.JobContext{JobId: "next", Writer: "old"}, fmt.Sprintf(query, "ts"), lateBy(time.Second), from, from.log, to); !p.ended; {
+	for p = newPlayer(t, &workpb.JobContext{JobId: "next", Writer: "old"}, fmt.Sprintf(query, "ts"), lateBy(time.Second), from, from.log, to); !p.ended; {
 		p.lease()
 	}
 	if last := to.rows[len(to.rows)-1]; last.N != 60 {

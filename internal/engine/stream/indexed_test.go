@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // AlwaysLarge treats states of any size as large, for a test that doesn't run in parallel.
@@ -33,10 +34,10 @@ type sums struct {
 }
 
 func newSums(t testing.TB, keyType string, indexed bool) sums {
-	combine := &pb.Step{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{Query: "SELECT w, k, sum(n)::BIGINT AS n FROM batch GROUP BY 1, 2"}}}
-	k, err := newKept(t.Context(), &pb.StreamStep{
-		Kept: []*pb.Column{{Name: "w", Type: "BIGINT"}, {Name: "k", Type: keyType}, {Name: "n", Type: "BIGINT"}},
-		Keys: 2, Combine: combine, Changes: true, Window: &pb.Window{Start: "w"},
+	combine := &workpb.Step{Processor: &workpb.Step_Sql{Sql: &workpb.SqlStep{Query: "SELECT w, k, sum(n)::BIGINT AS n FROM batch GROUP BY 1, 2"}}}
+	k, err := newKept(t.Context(), &workpb.StreamStep{
+		Kept: []*workpb.Column{{Name: "w", Type: "BIGINT"}, {Name: "k", Type: keyType}, {Name: "n", Type: "BIGINT"}},
+		Keys: 2, Combine: combine, Changes: true, Window: &workpb.Window{Start: "w"},
 	}, duckdb.Options{})
 	s := sums{k, t}
 	s.must(err)

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/pace"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // keeper holds a stream's input, state and sink, from one lease to the next.
@@ -76,11 +77,11 @@ type keeper struct {
 // delayedBytes is the size of the buffer for a job with a delay.
 const delayedBytes = 64 << 20
 
-func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
+func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
 	follow := job.GetSpec().GetFollow()
 	k := &keeper{
 		progress: progress{
-			Job: job.GetJobId(), Plan: stateDigest(plan), Window: digest(&pb.Window{Of: plan.GetWindow().GetOf(), NowUnixMicros: plan.GetWindow().GetNowUnixMicros()}),
+			Job: job.GetJobId(), Plan: stateDigest(plan), Window: digest(&workpb.Window{Of: plan.GetWindow().GetOf(), NowUnixMicros: plan.GetWindow().GetNowUnixMicros()}),
 			Positions: sources.Positions{}, Ended: clock.Never, Since: clock.Never,
 		},
 		stateless: &stateless{plan: plan, job: job},

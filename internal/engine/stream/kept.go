@@ -11,17 +11,17 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/stream/keyed"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // kept is a stream's state: a table with the partials or rows of the groups that are not final. The
 // table is only appended to or replaced, since DuckDB's memory grows with updated and deleted rows.
 type kept struct {
 	db      *duckdb.DB
-	plan    *pb.StreamStep
+	plan    *workpb.StreamStep
 	rows    int64 // in the table or in groups
 	settled int64 // rows when the table was last replaced
 	// pending means that a stream of changes has groups whose last change is not written yet. The table
@@ -37,7 +37,7 @@ type kept struct {
 }
 
 // newKept opens a DuckDB instance for the table.
-func newKept(ctx context.Context, plan *pb.StreamStep, o duckdb.Options) (*kept, error) {
+func newKept(ctx context.Context, plan *workpb.StreamStep, o duckdb.Options) (*kept, error) {
 	if o.TempDir != "" { // SQL may use every file in the spill folder, which DuckDB creates and removes
 		o.TempDir = filepath.Join(o.TempDir, "stream-"+rand.Text())
 	}
@@ -95,7 +95,7 @@ func (k *kept) addRows(ctx context.Context, batches []arrow.RecordBatch, pending
 }
 
 // insert appends some columns of rows to a table, and casts them.
-func (k *kept) insert(ctx context.Context, table string, columns []*pb.Column, rows processor.Records) error {
+func (k *kept) insert(ctx context.Context, table string, columns []*workpb.Column, rows processor.Records) error {
 	return k.attached(ctx, rows, func() error {
 		return k.db.Exec(ctx, fmt.Sprintf("INSERT INTO %s SELECT %s FROM %s()", table, duckdb.NameList(columns), duckdb.StreamFunction))
 	})

@@ -12,12 +12,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The table's last row fails. Rows are in the checkpoint only if they were written before
 // the whole table was in memory.
 func TestCheckpointsAreWrittenWhileReading(t *testing.T) {
-	table, err := newKept(t.Context(), &pb.StreamStep{Kept: []*pb.Column{{Name: "n", Type: "BIGINT"}}}, duckdb.Options{Settings: duckdb.Settings{Threads: 1, MemoryBytes: 64 << 20}})
+	table, err := newKept(t.Context(), &workpb.StreamStep{Kept: []*workpb.Column{{Name: "n", Type: "BIGINT"}}}, duckdb.Options{Settings: duckdb.Settings{Threads: 1, MemoryBytes: 64 << 20}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -36,7 +37,7 @@ func TestCheckpointsAreWrittenWhileReading(t *testing.T) {
 
 func keptText(t *testing.T, tempDir string) *kept {
 	t.Helper()
-	table, err := newKept(t.Context(), &pb.StreamStep{Kept: []*pb.Column{{Name: "s", Type: "VARCHAR"}}}, duckdb.Options{TempDir: tempDir})
+	table, err := newKept(t.Context(), &workpb.StreamStep{Kept: []*workpb.Column{{Name: "s", Type: "VARCHAR"}}}, duckdb.Options{TempDir: tempDir})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -17,10 +17,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func bareKeeper() *keeper {
-	return newKeeper(&pb.StreamStep{}, &pb.JobContext{Spec: &pb.JobSpec{Follow: &pb.Follow{}}, Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES}})
+	return newKeeper(&workpb.StreamStep{}, &workpb.JobContext{Spec: &pb.JobSpec{Follow: &pb.Follow{}}, Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES}})
 }
 
 func TestMarksDoNotGrowWithIdleFiles(t *testing.T) {

@@ -11,10 +11,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // envelopeColumns returns the names of the columns of format.EnvelopeColumns that the first step reads.
-func envelopeColumns(plan *pb.StreamStep) (names []string) {
+func envelopeColumns(plan *workpb.StreamStep) (names []string) {
 	steps := slices.Concat(plan.GetRows(), plan.GetPartial())
 	for _, c := range format.EnvelopeColumns() {
 		if len(steps) > 0 && format.Find(steps[0].GetSql().GetColumns(), c.GetName()) != nil {

@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func mustPass(t *testing.T, err error) {
@@ -49,7 +50,7 @@ func withTopic(t *testing.T, test func(*testing.T, *pb.Kafka, *kgo.Client)) {
 
 // followLines plans a query over a topic of text.
 func followLines(t *testing.T, query string, from *sources.Kafka, to streaming.Sink) func() processor.Step {
-	job := &pb.JobContext{JobId: "job", Spec: &pb.JobSpec{Source: &pb.Source{Kafka: from.Of, Format: pb.Format_FORMAT_LINES}}}
+	job := &workpb.JobContext{JobId: "job", Spec: &pb.JobSpec{Source: &pb.Source{Kafka: from.Of, Format: pb.Format_FORMAT_LINES}}}
 	return following(t, job, query, &pb.Follow{}, from, stream.Deps{
 		Source: func() (sources.Source, error) { return from, nil },
 		Sink:   func() (streaming.Sink, error) { return to, nil },

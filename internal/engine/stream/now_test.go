@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A record comes each second. The clock runs, except where it can change the state.
@@ -28,7 +29,7 @@ func TestProcessingTime(t *testing.T) {
 			line := record{1_500_000_000, "a"}.line()
 			from := &script{log{sample: []byte(line)}, slices.Repeat([]map[string]string{{"f": line}}, 3)}
 			to := &table{random: rand.New(rand.NewPCG(1, 1))}
-			step := following(t, &pb.JobContext{JobId: "job"}, query, &pb.Follow{}, from, stream.Deps{
+			step := following(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{}, from, stream.Deps{
 				Source: func() (sources.Source, error) { return from, nil },
 				Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },
 			})()

@@ -10,18 +10,18 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/stream/peer"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // An executor begins a connection with a hello. The keeper sends requests, and each gets a reply. The first
 // request has no records, and makes the executor start its programs. At the end of its lease, the executor
 // says that it leaves, and the keeper closes the connection when it has all replies.
 //
-// A change of these messages needs a new api.PlanVersion, which all workers of a job share.
+// A change of these messages needs a new protocol.PlanVersion, which all workers of a job share.
 
 // message is a hello, a request or a reply.
 type message interface{ fields(*peer.Codec) }
@@ -94,14 +94,14 @@ func pieceFields(c *peer.Codec, p *sources.Piece) {
 // identity returns a digest of the content. Version is no substitute: it also moves when a read fails.
 func (s *snapshot) identity() string {
 	s.hashing.Do(func() {
-		s.hash = fmt.Sprintf("%x/%s/%t", sha256.Sum256(s.content), digest(&pb.Table{Columns: s.Columns}), s.TooLarge)
+		s.hash = fmt.Sprintf("%x/%s/%t", sha256.Sum256(s.content), digest(&workpb.Table{Columns: s.Columns}), s.TooLarge)
 	})
 	return s.hash
 }
 
 func snapshotFields(c *peer.Codec, p **snapshot) {
 	s := peer.Made(p)
-	peer.List(c, &s.Columns, func(c *peer.Codec, column **pb.Column) { protoField(c, peer.Made(column)) })
+	peer.List(c, &s.Columns, func(c *peer.Codec, column **workpb.Column) { protoField(c, peer.Made(column)) })
 	peer.Int(c, &s.Rows)
 	peer.Bool(c, &s.TooLarge)
 	peer.Bytes(c, &s.content)

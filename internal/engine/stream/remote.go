@@ -8,8 +8,8 @@ import (
 	"maps"
 	"sync"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/stream/peer"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // admit accepts executors until the keeper ends.
@@ -64,7 +64,7 @@ type remoteExecutor struct {
 }
 
 // greet reads an executor's hello.
-func greet(conn *peer.Conn, plan *pb.StreamStep) (*remoteExecutor, error) {
+func greet(conn *peer.Conn, plan *workpb.StreamStep) (*remoteExecutor, error) {
 	var h hello
 	if err := receive(conn, &h); err != nil {
 		return nil, err

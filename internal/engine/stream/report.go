@@ -8,9 +8,9 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // The limits of a StreamStatus.
@@ -91,7 +91,7 @@ func (k *keeper) partitions() (list []*pb.StreamPartition) {
 }
 
 func (k *keeper) nameOf(fragment string) string {
-	return api.Clip(k.buffer.Name(fragment), api.MaxProgressBytes)
+	return protocol.Clip(k.buffer.Name(fragment), protocol.MaxProgressBytes)
 }
 
 // timestampOf returns nil for clock.Never.

@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -44,7 +45,7 @@ type runs struct {
 // next runs one job and returns its results, sorted, as in "a=1 b=2".
 func (r *runs) next(query string, from sources.Source) string {
 	// The delay puts pieces that arrive at the same virtual time into one epoch.
-	job := &pb.JobContext{JobId: fmt.Sprint("job", r.jobs), Spec: &pb.JobSpec{Delay: durationpb.New(time.Millisecond)}}
+	job := &workpb.JobContext{JobId: fmt.Sprint("job", r.jobs), Spec: &pb.JobSpec{Delay: durationpb.New(time.Millisecond)}}
 	if r.jobs++; r.jobs > 1 {
 		job.Writer = "job0"
 	}

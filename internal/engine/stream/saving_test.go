@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // slowStore stalls for 2 s after a checkpoint's head.
@@ -39,7 +40,7 @@ func TestResultsGoOnDuringACheckpoint(t *testing.T) {
 			line := record{1_500_000_000, "a"}.line()
 			from := &script{log{sample: []byte(line)}, slices.Repeat([]map[string]string{{"f": line}}, 7)}
 			to := &table{random: rand.New(rand.NewPCG(1, 1))}
-			step := following(t, &pb.JobContext{JobId: "job"}, "SELECT key, count(*) AS n FROM input GROUP BY key", &pb.Follow{}, from, stream.Deps{
+			step := following(t, &workpb.JobContext{JobId: "job"}, "SELECT key, count(*) AS n FROM input GROUP BY key", &pb.Follow{}, from, stream.Deps{
 				Every:  2500 * time.Millisecond,
 				Source: func() (sources.Source, error) { return from, nil },
 				Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },

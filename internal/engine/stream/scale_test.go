@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // stamps is a source whose records are their own times.
@@ -105,10 +106,10 @@ func (x otherSlot) execute(ctx context.Context, s *slice) (*answer, error) {
 // successive numbers of slots wanted, and the last limit.
 func scaled(t *testing.T, from *stamps, through *service, to *ageSink) (wanted []uint32, limit pb.StreamLimit) {
 	s := &step{
-		plan: &pb.StreamStep{Rows: []*pb.Step{{}}},
-		job:  &pb.JobContext{Spec: &pb.JobSpec{Source: &pb.Source{Format: pb.Format_FORMAT_LINES}}, Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES}},
+		plan: &workpb.StreamStep{Rows: []*workpb.Step{{}}},
+		job:  &workpb.JobContext{Spec: &pb.JobSpec{Source: &pb.Source{Format: pb.Format_FORMAT_LINES}}, Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES}},
 		deps: Deps{
-			Make:   func(*pb.Step) (processor.Step, error) { return through, nil },
+			Make:   func(*workpb.Step) (processor.Step, error) { return through, nil },
 			Source: func() (sources.Source, error) { return from, nil },
 			Sink:   func() (streaming.Sink, error) { return to, nil },
 		},

@@ -11,12 +11,12 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/stream/peer"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 const (
@@ -152,7 +152,7 @@ func (v *server) answer(ctx context.Context, a *processor.Attempt, s *slice) (*r
 	got, err := v.runSlice(ctx, a, s)
 	r.answer = *got
 	if f, is := errors.AsType[*processor.Failure](err); is && failsAnywhere(f) {
-		r.failure, err = &processor.Failure{Class: f.Class, Detail: api.ClipFailure(f.Detail), InTable: f.InTable}, nil
+		r.failure, err = &processor.Failure{Class: f.Class, Detail: protocol.ClipFailure(f.Detail), InTable: f.InTable}, nil
 	}
 	return r, err
 }

@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream/peer"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // rig runs a stream of the numbers below rigRecords in virtual time. Its function copies one in a second.
@@ -31,7 +32,7 @@ type rig struct {
 	sources.Source
 	streaming.Sink
 
-	planned   *pb.Step
+	planned   *workpb.Step
 	spec      *pb.JobSpec
 	executors int
 	fails     func(record, call int) bool // may be nil
@@ -74,7 +75,7 @@ func (r *rig) Commit(_ context.Context, results *streaming.Results, _ []byte) er
 }
 
 // makeStep makes a Go function, whatever is planned.
-func (r *rig) makeStep(*pb.Step) (processor.Step, error) {
+func (r *rig) makeStep(*workpb.Step) (processor.Step, error) {
 	r.made.Add(1)
 	functions, err := function.NewRegistry(function.Map("f", func(line string, emit func(string)) error {
 		n, _ := strconv.Atoi(line)
@@ -85,7 +86,7 @@ func (r *rig) makeStep(*pb.Step) (processor.Step, error) {
 		emit(line)
 		return nil
 	}))
-	f := function.New(&pb.FunctionStep{Name: "f", Phase: pb.FunctionPhase_FUNCTION_PHASE_MAP}, functions)
+	f := function.New(&workpb.FunctionStep{Name: "f", Phase: workpb.FunctionPhase_FUNCTION_PHASE_MAP}, functions)
 	started := false
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		if a.StartOnly {
@@ -138,20 +139,20 @@ func (r *rig) deps() Deps {
 	}
 }
 
-func pythonStep(threads bool) *pb.Step {
-	return &pb.Step{Processor: &pb.Step_Python{Python: &pb.PythonStep{Function: "f.py:f", Options: &pb.PythonOptions{Threads: threads}}}}
+func pythonStep(threads bool) *workpb.Step {
+	return &workpb.Step{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{Function: "f.py:f", Options: &pb.PythonOptions{Threads: threads}}}}
 }
 
-func linesJob(spec *pb.JobSpec) *pb.JobContext {
+func linesJob(spec *pb.JobSpec) *workpb.JobContext {
 	spec = cmp.Or(spec, &pb.JobSpec{})
 	spec.Source, spec.Follow = &pb.Source{}, &pb.Follow{}
-	return &pb.JobContext{JobId: "job", Spec: spec, Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES}}
+	return &workpb.JobContext{JobId: "job", Spec: spec, Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES}}
 }
 
 // follow runs the stream to its end, and renews the executors' leases.
 func (r *rig) follow(t *testing.T) (err error) {
 	synctest.Test(t, func(t *testing.T) {
-		s := New(&pb.StreamStep{Rows: []*pb.Step{r.planned}}, linesJob(r.spec), r.deps())
+		s := New(&workpb.StreamStep{Rows: []*workpb.Step{r.planned}}, linesJob(r.spec), r.deps())
 		defer s.Close()
 		var executors sync.WaitGroup
 		defer executors.Wait()
@@ -228,7 +229,7 @@ func TestSlicesOfLostExecutorsRunAgain(t *testing.T) {
 func TestADrainEndsAnExecutorsLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, began := &rig{draining: make(chan struct{})}, time.Now()
-		s := New(&pb.StreamStep{}, linesJob(nil), r.deps())
+		s := New(&workpb.StreamStep{}, linesJob(nil), r.deps())
 		defer s.Close()
 		time.AfterFunc(time.Second, func() { close(r.draining) })
 		if err := s.Run(t.Context(), r.attempt(true), processor.Input{}, nil); err != nil || time.Since(began) != time.Second {
@@ -278,7 +279,7 @@ func TestSlotsDivideSharedCalls(t *testing.T) {
 func TestSlicesHoldWholeCalls(t *testing.T) {
 	planned := pythonStep(false)
 	planned.GetPython().Options.Size = 32
-	k := newKeeper(&pb.StreamStep{Rows: []*pb.Step{planned}}, linesJob(nil))
+	k := newKeeper(&workpb.StreamStep{Rows: []*workpb.Step{planned}}, linesJob(nil))
 	r := &rig{}
 	if err := k.open(r.makeStep); err != nil {
 		t.Fatal(err)
@@ -294,14 +295,14 @@ func TestSlicesHoldWholeCalls(t *testing.T) {
 }
 
 func TestTheTimeoutLimitsAProgramsSlice(t *testing.T) {
-	hangs := func(*pb.Step) (processor.Step, error) {
+	hangs := func(*workpb.Step) (processor.Step, error) {
 		return processor.StepFunc(func(ctx context.Context, _ *processor.Attempt, _ processor.Input, _ processor.Output) error {
 			<-ctx.Done()
 			return ctx.Err()
 		}), nil
 	}
 	spec := &pb.JobSpec{Limits: &pb.Limits{BatchTimeout: durationpb.New(time.Millisecond)}}
-	s, _ := withCallRules(hangs, spec)(&pb.Step{Processor: &pb.Step_Command{Command: &pb.CommandStep{}}})
+	s, _ := withCallRules(hangs, spec)(&workpb.Step{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{}}})
 	err := s.Run(t.Context(), &processor.Attempt{}, processor.Input{}, nil)
 	if _, bisects := breaks(err, true); !bisects || !strings.Contains(err.Error(), "--timeout") {
 		t.Error(err)
@@ -311,9 +312,9 @@ func TestTheTimeoutLimitsAProgramsSlice(t *testing.T) {
 func TestExecutorsReadTheSlicesSnapshots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		planned, made := pythonStep(false), 0
-		planned.Tables = []*pb.Table{{Name: "teams"}}
-		s := &step{plan: &pb.StreamStep{Rows: []*pb.Step{planned}, Kept: []*pb.Column{{}}}, job: linesJob(nil)}
-		s.deps.Make = func(*pb.Step) (processor.Step, error) {
+		planned.Tables = []*workpb.Table{{Name: "teams"}}
+		s := &step{plan: &workpb.StreamStep{Rows: []*workpb.Step{planned}, Kept: []*workpb.Column{{}}}, job: linesJob(nil)}
+		s.deps.Make = func(*workpb.Step) (processor.Step, error) {
 			made++
 			return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, _ processor.Input, out processor.Output) error {
 				table, _ := a.Reads[0].Parts[0].Open(ctx)

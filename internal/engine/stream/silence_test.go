@@ -26,6 +26,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // frozen is a connection on which nothing arrives between two times.
@@ -112,7 +113,7 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 
 	from, to := &sources.Kafka{Of: &pb.Kafka{Brokers: cluster.ListenAddrs(), Topics: []string{"t"}}, JSON: true}, &table{random: rand.New(rand.NewPCG(1, 1))}
 	follow := &pb.Follow{Latency: durationpb.New(2 * time.Second)} // few epochs
-	step := following(t, &pb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input GROUP BY t", follow, from, stream.Deps{
+	step := following(t, &workpb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input GROUP BY t", follow, from, stream.Deps{
 		Every:  40 * time.Second,
 		Source: func() (sources.Source, error) { return from, nil },
 		Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },
@@ -182,7 +183,7 @@ func TestAReplayThatStallsDropsNothing(t *testing.T) {
 			from := &stalling{log{fragments: map[string][]record{"a": records, "b": records}}, stalls, came}
 			to := &table{random: rand.New(rand.NewPCG(1, 1))}
 			query := "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
-			step := following(t, &pb.JobContext{JobId: "job"}, query, &pb.Follow{Latency: durationpb.New(2 * time.Second)}, from, stream.Deps{
+			step := following(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{Latency: durationpb.New(2 * time.Second)}, from, stream.Deps{
 				Every:  time.Hour,
 				Source: func() (sources.Source, error) { return from, nil },
 				Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },

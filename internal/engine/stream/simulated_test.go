@@ -29,6 +29,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 var simulated = flag.Uint64("simulated", 6, "how many streams from Kafka to Kafka are simulated")
@@ -85,7 +86,7 @@ func (s *simulation) run() {
 	}
 	follow := &pb.Follow{Latency: durationpb.New(100 * time.Millisecond), Late: durationpb.New(30 * time.Second)}
 	from := &sources.Kafka{Of: at("numbers"), JSON: true}
-	again := following(s, &pb.JobContext{JobId: "job"}, s.query, follow, from, stream.Deps{
+	again := following(s, &workpb.JobContext{JobId: "job"}, s.query, follow, from, stream.Deps{
 		Every:  2 * time.Second,
 		Source: func() (sources.Source, error) { return from, nil },
 		Sink:   func() (streaming.Sink, error) { return &streaming.Kafka{To: at("copy"), Job: "job"}, nil },

@@ -8,7 +8,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
@@ -18,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // slice is the records that an executor processes together. It never changes once it is cut.
@@ -58,8 +58,8 @@ var errLost = errors.New("the executor is gone")
 
 // stateless holds the steps that run over slices, on one slot.
 type stateless struct {
-	plan    *pb.StreamStep
-	job     *pb.JobContext
+	plan    *workpb.StreamStep
+	job     *workpb.JobContext
 	text    processor.Input // describes the input to the steps, without parts
 	dialect *reader.Dialect
 
@@ -69,7 +69,7 @@ type stateless struct {
 }
 
 // open makes the steps. After an error, the caller closes them.
-func (st *stateless) open(makeStep func(*pb.Step) (processor.Step, error)) (err error) {
+func (st *stateless) open(makeStep func(*workpb.Step) (processor.Step, error)) (err error) {
 	st.text = source.NewReader(st.job.GetSpec().GetSource(), st.job.GetPlan(), source.Options{}).Input(nil)
 	if st.dialect, err = format.DialectOf(st.text); err != nil {
 		return err

@@ -6,10 +6,11 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestStatusNamesTheFileThatWindowsWaitFor(t *testing.T) {
-	k := newKeeper(&pb.StreamStep{Window: &pb.Window{}}, &pb.JobContext{})
+	k := newKeeper(&workpb.StreamStep{Window: &workpb.Window{}}, &workpb.JobContext{})
 	k.age, k.kept = time.Second, &kept{rows: 1}
 	k.buffer.SetName("1-2", "logs/app.log")
 	k.buffer.Expect("1-2")
@@ -20,7 +21,7 @@ func TestStatusNamesTheFileThatWindowsWaitFor(t *testing.T) {
 }
 
 func TestStatusOfAResumedStream(t *testing.T) {
-	k := newKeeper(&pb.StreamStep{}, &pb.JobContext{Spec: &pb.JobSpec{Source: &pb.Source{}}})
+	k := newKeeper(&workpb.StreamStep{}, &workpb.JobContext{Spec: &pb.JobSpec{Source: &pb.Source{}}})
 	if got, want := k.status(0, time.Time{}, time.Now()), "no record has come yet"; got != want {
 		t.Errorf("at the start: got %q, want %q", got, want)
 	}

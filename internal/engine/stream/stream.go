@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Defaults for a job's `follow` settings.
@@ -48,10 +49,10 @@ const (
 // Deps are what a stream needs from its worker.
 type Deps struct {
 	// Make makes a step that runs in each epoch.
-	Make func(*pb.Step) (processor.Step, error)
+	Make func(*workpb.Step) (processor.Step, error)
 	// PackTable writes a table of a program or a function. A step gets these bytes back as a Read, in place
 	// of a table that has OfStages set.
-	PackTable func(ctx context.Context, a *processor.Attempt, step *pb.Step, t *pb.Table, to processor.Output) error
+	PackTable func(ctx context.Context, a *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error
 	// Roots hold the files of the tables; nil allows all.
 	Roots *roots.Roots
 	// Source opens the input.
@@ -80,8 +81,8 @@ type Deps struct {
 
 // step runs a stream's leases, and holds the keeper between them.
 type step struct {
-	plan *pb.StreamStep
-	job  *pb.JobContext
+	plan *workpb.StreamStep
+	job  *workpb.JobContext
 	deps Deps
 
 	servers idleServers
@@ -92,7 +93,7 @@ type step struct {
 }
 
 // New makes the step that follows the input of a job.
-func New(plan *pb.StreamStep, job *pb.JobContext, deps Deps) processor.Step {
+func New(plan *workpb.StreamStep, job *workpb.JobContext, deps Deps) processor.Step {
 	return &step{plan: plan, job: job, deps: deps}
 }
 
@@ -194,7 +195,7 @@ func (s *step) closeKeeper() error {
 }
 
 // stepMaker returns the function that makes the steps of one slot.
-func (s *step) stepMaker(ts *tables) func(*pb.Step) (processor.Step, error) {
+func (s *step) stepMaker(ts *tables) func(*workpb.Step) (processor.Step, error) {
 	makeStep := s.deps.Make
 	if len(s.plan.GetKept()) > 0 {
 		makeStep = ts.makeStep

@@ -31,6 +31,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // record is one of a fragment: when it was, and to whom it belongs.
@@ -181,14 +182,14 @@ type player struct {
 
 // play runs a query over a log until it ends, and returns how many records were late.
 func play(t testing.TB, query string, follow *pb.Follow, input sources.Source, from *log, to *table) (late int64) {
-	p := newPlayer(t, &pb.JobContext{JobId: "job"}, query, follow, input, from, to)
+	p := newPlayer(t, &workpb.JobContext{JobId: "job"}, query, follow, input, from, to)
 	for !p.ended {
 		p.lease()
 	}
 	return p.late
 }
 
-func newPlayer(t testing.TB, job *pb.JobContext, query string, follow *pb.Follow, input sources.Source, from *log, to *table) *player {
+func newPlayer(t testing.TB, job *workpb.JobContext, query string, follow *pb.Follow, input sources.Source, from *log, to *table) *player {
 	p := &player{t: t, random: to.random, fails: to.fails, again: following(t, job, query, follow, from, stream.Deps{
 		Every:  time.Duration(to.random.IntN(30)) * time.Millisecond,
 		Source: func() (sources.Source, error) { return input, nil },
@@ -199,7 +200,7 @@ func newPlayer(t testing.TB, job *pb.JobContext, query string, follow *pb.Follow
 }
 
 // following plans a query over JSON that never ends, and returns what makes its step.
-func following(t testing.TB, job *pb.JobContext, query string, follow *pb.Follow, from sources.Source, deps stream.Deps) func() processor.Step {
+func following(t testing.TB, job *workpb.JobContext, query string, follow *pb.Follow, from sources.Source, deps stream.Deps) func() processor.Step {
 	engine := sql.NewEngine(sql.Options{Idle: stream.Instances})
 	t.Cleanup(func() { engine.Close() })
 	source := job.GetSpec().GetSource()
@@ -222,7 +223,7 @@ func following(t testing.TB, job *pb.JobContext, query string, follow *pb.Follow
 		t.Fatal(err)
 	}
 	job.Plan = plan
-	deps.Make = func(s *pb.Step) (processor.Step, error) {
+	deps.Make = func(s *workpb.Step) (processor.Step, error) {
 		if s.GetSql() == nil {
 			return nil, fmt.Errorf("no step %v", s)
 		}
@@ -387,7 +388,7 @@ func TestNobodyIsIdleBehindAPause(t *testing.T) {
 	}
 	from, to := &turns{log: before}, &table{random: r}
 	follow := &pb.Follow{Latency: durationpb.New(time.Millisecond), Late: durationpb.New(0), Idle: durationpb.New(10 * time.Millisecond)}
-	p := newPlayer(t, &pb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key", follow, from, before, to)
+	p := newPlayer(t, &workpb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key", follow, from, before, to)
 	for len(to.rows) < len(before.counts()) {
 		p.lease()
 	}
@@ -421,11 +422,11 @@ func TestReplaced(t *testing.T) {
 				"SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key",
 				"SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, len(list(key)) AS n FROM input GROUP BY t, key",
 			}
-			old := newPlayer(t, &pb.JobContext{JobId: "old"}, queries[r.IntN(2)], follow, from, from, to)
+			old := newPlayer(t, &workpb.JobContext{JobId: "old"}, queries[r.IntN(2)], follow, from, from, to)
 			for range r.IntN(8) {
 				old.lease()
 			}
-			next := newPlayer(t, &pb.JobContext{JobId: "next", Writer: "old"}, queries[r.IntN(2)], follow, from, from, to)
+			next := newPlayer(t, &workpb.JobContext{JobId: "next", Writer: "old"}, queries[r.IntN(2)], follow, from, from, to)
 			if r.IntN(2) == 0 { // that of the old one is kept
 				next.checkpoint = old.checkpoint
 			}
@@ -516,7 +517,7 @@ func TestAlertsOfWindows(t *testing.T) {
 	}
 	for _, of := range []string{"WHERE key = 'bad' GROUP BY t", "GROUP BY t HAVING bool_or(key = 'bad')"} {
 		var told bytes.Buffer
-		p := &player{t: t, random: rand.New(rand.NewPCG(1, 1)), again: following(t, &pb.JobContext{JobId: "job"},
+		p := &player{t: t, random: rand.New(rand.NewPCG(1, 1)), again: following(t, &workpb.JobContext{JobId: "job"},
 			"SELECT time_bucket(INTERVAL '1 minute', ts) AS t, count(*) AS n FROM input "+of, &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, stream.Deps{
 				Every:  time.Minute,
 				Source: func() (sources.Source, error) { return from, nil },

@@ -9,6 +9,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A job that replaces another only prepares in its first lease: it loads the old job's checkpoint,
@@ -19,8 +20,8 @@ import (
 func (k *keeper) prepares() bool { return k.first && k.job.GetWriter() != "" }
 
 // stateDigest is equal for plans that build the same state, which they can therefore share.
-func stateDigest(plan *pb.StreamStep) string {
-	return digest(&pb.StreamStep{
+func stateDigest(plan *workpb.StreamStep) string {
+	return digest(&workpb.StreamStep{
 		Rows: plan.GetRows(), Partial: plan.GetPartial(), Combine: plan.GetCombine(), Kept: plan.GetKept(), Keys: plan.GetKeys(), Window: plan.GetWindow(),
 		Distinct: plan.GetDistinct(),
 	})
@@ -29,7 +30,7 @@ func stateDigest(plan *pb.StreamStep) string {
 // specDigest is equal for two runs of one job, even if their samples of the input differ.
 func (k *keeper) specDigest() string {
 	s := k.job.GetSpec()
-	state := &pb.StreamStep{Kept: k.plan.GetKept(), Combine: k.plan.GetCombine(), Changes: k.plan.GetChanges()}
+	state := &workpb.StreamStep{Kept: k.plan.GetKept(), Combine: k.plan.GetCombine(), Changes: k.plan.GetChanges()}
 	source := proto.CloneOf(s.GetSource())
 	source.Files = nil // a shell may expand a pattern differently for each run
 	return digest(state) + digest(&pb.JobSpec{Source: source, Stages: s.GetStages(), Tables: s.GetTables(), TableOptions: s.GetTableOptions(), TimeZone: s.GetTimeZone(), Sink: s.GetSink()})

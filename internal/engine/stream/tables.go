@@ -15,12 +15,12 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A replay must put each record into the group that it was in before, or the sink counts it twice. So
@@ -41,7 +41,7 @@ type snapshot struct {
 	// Version identifies the files that were read last, with or without success.
 	Version string
 	// Columns and Rows describe the content.
-	Columns []*pb.Column
+	Columns []*workpb.Column
 	Rows    int64
 	// Bytes is the length of the content.
 	Bytes int64
@@ -68,12 +68,12 @@ type tables struct {
 
 // tableReader is a table, and one of the steps that read it.
 type tableReader struct {
-	step  *pb.Step
-	table *pb.Table
+	step  *workpb.Step
+	table *workpb.Table
 }
 
 // tableKey names a snapshot. Queries, programs and functions each get a table in their own form.
-func tableKey(step *pb.Step, t *pb.Table) string {
+func tableKey(step *workpb.Step, t *workpb.Table) string {
 	switch {
 	case step.GetSql() != nil:
 		return "query/" + t.GetName()
@@ -83,12 +83,12 @@ func tableKey(step *pb.Step, t *pb.Table) string {
 	return "function/" + t.GetName()
 }
 
-func tablesOf(step *pb.Step) []*pb.Table {
+func tablesOf(step *workpb.Step) []*workpb.Table {
 	return slices.Concat(step.GetSql().GetTables(), step.GetTables())
 }
 
 // makeStep makes a step that reads snapshots in place of its tables' files.
-func (ts *tables) makeStep(planned *pb.Step) (processor.Step, error) {
+func (ts *tables) makeStep(planned *workpb.Step) (processor.Step, error) {
 	made, err := ts.deps.Make(planned) // which fails if this worker can't run the step
 	if err != nil || len(tablesOf(planned)) == 0 {
 		return made, err
@@ -142,12 +142,12 @@ func (ts *tables) newVersion(ctx context.Context, key string) string {
 }
 
 // version identifies a table's files and columns. It is empty if the files can't be listed.
-func (ts *tables) version(ctx context.Context, t *pb.Table) string {
+func (ts *tables) version(ctx context.Context, t *workpb.Table) string {
 	_, files, err := source.OpenTable(ctx, t, source.Options{Roots: ts.deps.Roots})
 	if err != nil {
 		return ""
 	}
-	return files + "/" + digest(&pb.Table{Source: t.GetSource(), Columns: t.GetColumns()})
+	return files + "/" + digest(&workpb.Table{Source: t.GetSource(), Columns: t.GetColumns()})
 }
 
 // read replaces a snapshot.
@@ -175,9 +175,9 @@ func (ts *tables) read(ctx context.Context, a *processor.Attempt, key, version s
 }
 
 // query writes a table's records as a query sees them.
-func (ts *tables) query(ctx context.Context, a *processor.Attempt, t *pb.Table, to processor.Output) error {
-	all := &pb.SqlStep{Query: "FROM " + duckdb.QuoteName(t.GetName()), Columns: format.LineColumns()[:1], Result: t.GetColumns(), Tables: []*pb.Table{t}}
-	step, err := ts.deps.Make(&pb.Step{Processor: &pb.Step_Sql{Sql: all}})
+func (ts *tables) query(ctx context.Context, a *processor.Attempt, t *workpb.Table, to processor.Output) error {
+	all := &workpb.SqlStep{Query: "FROM " + duckdb.QuoteName(t.GetName()), Columns: format.LineColumns()[:1], Result: t.GetColumns(), Tables: []*workpb.Table{t}}
+	step, err := ts.deps.Make(&workpb.Step{Processor: &workpb.Step_Sql{Sql: all}})
 	if err != nil {
 		return err
 	}
@@ -270,7 +270,7 @@ func (l *lease) tablesReady(now time.Time) bool {
 // snapshotStep runs a step with the current snapshots of its tables.
 type snapshotStep struct {
 	processor.Step
-	planned *pb.Step
+	planned *workpb.Step
 	tables  *tables
 
 	lock  sync.Mutex  // slices may run at once, but not while snapshots change

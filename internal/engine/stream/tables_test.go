@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // feed is a source to which a test adds equal records.
@@ -62,7 +63,7 @@ func (s *teams) write(text string) {
 
 // plan begins a job, which replaces the previous one.
 func (s *teams) plan() {
-	job := &pb.JobContext{JobId: fmt.Sprint("job", s.jobs), Spec: &pb.JobSpec{Tables: map[string]string{"teams": s.path}}}
+	job := &workpb.JobContext{JobId: fmt.Sprint("job", s.jobs), Spec: &pb.JobSpec{Tables: map[string]string{"teams": s.path}}}
 	if s.jobs++; s.jobs > 1 {
 		job.Writer = "job0"
 	}

@@ -6,19 +6,19 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // hops reports whether a stream has hopping windows. A record is then late if its oldest window is closed, and
 // still counts in the open ones.
-func hops(plan *pb.StreamStep) bool {
-	return plan.GetWindow().GetKind() == pb.WindowKind_WINDOW_KIND_HOPPING
+func hops(plan *workpb.StreamStep) bool {
+	return plan.GetWindow().GetKind() == workpb.WindowKind_WINDOW_KIND_HOPPING
 }
 
 // hasSessions reports whether a stream has session windows.
-func hasSessions(plan *pb.StreamStep) bool {
-	return plan.GetWindow().GetKind() == pb.WindowKind_WINDOW_KIND_SESSION
+func hasSessions(plan *workpb.StreamStep) bool {
+	return plan.GetWindow().GetKind() == workpb.WindowKind_WINDOW_KIND_SESSION
 }
 
 // openHops takes over partials, and returns them without those of the hopping windows that start before a time.

@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -155,13 +156,13 @@ func TestKindsOfWindows(t *testing.T) {
 					from.fragments[name] = append(from.fragments[name], record{at - r.IntN(7), fmt.Sprint("k", r.IntN(3))})
 				}
 				queries := []string{test.query, strings.Replace(test.query, "count(*)", "len(list(key))", 1)} // partials, and records
-				p := newPlayer(t, &pb.JobContext{JobId: "old"}, queries[seed%2], lateBy(6*time.Second), from, from.log, to)
+				p := newPlayer(t, &workpb.JobContext{JobId: "old"}, queries[seed%2], lateBy(6*time.Second), from, from.log, to)
 				for i := range 3 {
 					from.before = someStart + 100*(i+1)
 					p.untilWritten(to)
 				}
 				if from.before = 0; seed/2%2 == 1 {
-					p = newPlayer(t, &pb.JobContext{JobId: "next", Writer: "old"}, queries[1-seed%2], lateBy(6*time.Second), from, from.log, to)
+					p = newPlayer(t, &workpb.JobContext{JobId: "next", Writer: "old"}, queries[1-seed%2], lateBy(6*time.Second), from, from.log, to)
 				}
 				for !p.ended {
 					p.lease()
@@ -186,7 +187,7 @@ func TestClosingAndLateRecords(t *testing.T) {
 		for _, second := range test.seconds {
 			from.fragments["f"] = append(from.fragments["f"], record{someStart + second, "k"})
 		}
-		p := newPlayer(t, &pb.JobContext{JobId: "job"}, query, lateBy(time.Second), from, from.log, to)
+		p := newPlayer(t, &workpb.JobContext{JobId: "job"}, query, lateBy(time.Second), from, from.log, to)
 		p.untilWritten(to)
 		for from.before = 0; !p.ended; {
 			p.lease()
@@ -206,7 +207,7 @@ func TestAlertsOfHoppingWindows(t *testing.T) {
 	longtest.Skip(t)
 	from := &log{fragments: map[string][]record{"f": {{someStart, "k"}, {someStart + 40, "k"}}}}
 	var alerts bytes.Buffer
-	p := &player{t: t, random: rand.New(rand.NewPCG(1, 1)), again: following(t, &pb.JobContext{JobId: "job"}, hoppingCounts, lateBy(0), from, stream.Deps{
+	p := &player{t: t, random: rand.New(rand.NewPCG(1, 1)), again: following(t, &workpb.JobContext{JobId: "job"}, hoppingCounts, lateBy(0), from, stream.Deps{
 		Source: func() (sources.Source, error) { return from, nil },
 		Sink:   func() (streaming.Sink, error) { return &streaming.Webhook{To: &pb.Webhook{}, Print: &alerts}, nil },
 	})}

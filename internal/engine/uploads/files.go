@@ -14,6 +14,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Files is one attempt's handle on a job's uploads. It is safe for concurrent use. A nil Files has
@@ -38,7 +39,7 @@ func (f *Files) Inputs() []*pb.Upload {
 }
 
 // Table returns Files whose inputs are the files of a table; nil if the table is not uploaded.
-func (f *Files) Table(t *pb.Table) *Files {
+func (f *Files) Table(t *workpb.Table) *Files {
 	if f == nil || f.tables[t.GetName()] == nil {
 		return nil
 	}

@@ -12,10 +12,11 @@ import (
 	"strconv"
 	"sync"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Uploads is a worker's cache of uploaded files. It is safe for concurrent use.
@@ -54,7 +55,7 @@ func New(from store.Store, folder string, most int64) *Uploads {
 
 // Of returns a job's uploads for one attempt, or nil if the job has none. Reads stop when ctx ends.
 // The caller must close the result.
-func (u *Uploads) Of(ctx context.Context, of *pb.JobContext) *Files {
+func (u *Uploads) Of(ctx context.Context, of *workpb.JobContext) *Files {
 	if u == nil || len(of.GetUploads()) == 0 {
 		return nil
 	}
@@ -66,13 +67,13 @@ func (u *Uploads) Of(ctx context.Context, of *pb.JobContext) *Files {
 		u.jobs[j.number] = j
 	}
 	files := &Files{job: j, source: j.inputs, uploads: u, ctx: ctx}
-	if t := api.ScannedTable(of); t != nil {
+	if t := protocol.ScannedTable(of); t != nil {
 		files.source = j.tables[t.GetName()]
 	}
 	return files
 }
 
-func newJob(of *pb.JobContext, folder string) *job {
+func newJob(of *workpb.JobContext, folder string) *job {
 	j := &job{
 		number: of.GetJob(), folder: filepath.Join(folder, "uploads-"+strconv.FormatUint(of.GetJob(), 10)),
 		files: of.GetUploads(), at: map[string]int{}, tables: map[string][]*pb.Upload{},

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/tests/storetest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // counting counts how a store is read.
@@ -38,9 +39,9 @@ type written struct{ n *int64 }
 func (w written) Write(p []byte) (int, error) { *w.n += int64(len(p)); return len(p), nil }
 
 // uploaded is the job 7 with files, by their paths; those for programs begin with a dot.
-func uploaded(t *testing.T, in store.Store, files ...string) *pb.JobContext {
+func uploaded(t *testing.T, in store.Store, files ...string) *workpb.JobContext {
 	t.Helper()
-	job := &pb.JobContext{Job: 7}
+	job := &workpb.JobContext{Job: 7}
 	for i := 0; i < len(files); i += 2 {
 		path, text := files[i], files[i+1]
 		name, program := strings.CutPrefix(path, "./")
@@ -179,7 +180,7 @@ func TestProgramsStayInTheirFolder(t *testing.T) {
 }
 
 func TestAJobWithoutFiles(t *testing.T) {
-	files := New(store.NewMemory(), t.TempDir(), 0).Of(t.Context(), &pb.JobContext{Job: 7})
+	files := New(store.NewMemory(), t.TempDir(), 0).Of(t.Context(), &workpb.JobContext{Job: 7})
 	if at, err := files.Programs(); at != "" || err != nil || files.Inputs() != nil || files.Folder() != "" {
 		t.Errorf("%q, %v", at, err)
 	}

@@ -11,7 +11,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // file is a single output file that the client writes, as in `-o out.parquet`.
@@ -41,11 +43,11 @@ const tempPrefix = ".millrace-"
 func Create(ctx context.Context, path string, overwrite bool) (_ *Writer, err error) {
 	f := &file{path: path}
 	if ext := source.Unwritable(path); ext != "" {
-		return nil, api.Errorf(api.Invalid, "can't write %s files: use .parquet, .arrow, .csv, .json or .txt, and .gz or .zst to compress text. "+
+		return nil, rpc.Errorf(api.Invalid, "can't write %s files: use .parquet, .arrow, .csv, .json or .txt, and .gz or .zst to compress text. "+
 			"For a folder, write %s/; for a program's own output, redirect standard output", ext, path)
 	}
 	if ext := strings.ToLower(filepath.Ext(path)); ext != f.extension() && source.FormatCalled(path) > pb.Format_FORMAT_JSON {
-		return nil, api.Errorf(api.Invalid, "can't write %s: only text, CSV and JSON can be compressed this way; remove %s", path, ext)
+		return nil, rpc.Errorf(api.Invalid, "can't write %s: only text, CSV and JSON can be compressed this way; remove %s", path, ext)
 	}
 	if location.IsURL(path) {
 		f.draft, err = createObject(ctx, path, overwrite)
@@ -96,7 +98,7 @@ func (w *Writer) Close() {
 }
 
 func errExists(path string) error {
-	return api.Errorf(api.Conflict, "%s already exists: add --overwrite to replace it", path)
+	return rpc.Errorf(api.Conflict, "%s already exists: add --overwrite to replace it", path)
 }
 
 // extension returns the file's extension, ignoring a compression suffix: ".csv" for out.csv.gz. It
@@ -105,7 +107,7 @@ func (f *file) extension() string {
 	if f == nil {
 		return ""
 	}
-	_, name := api.CompressionOf(strings.ToLower(f.path))
+	_, name := jobspec.CompressionOf(strings.ToLower(f.path))
 	return filepath.Ext(name)
 }
 
@@ -125,7 +127,7 @@ func (f *file) formatFor(produced pb.Format) string {
 	if linesToText || textToLines {
 		return ""
 	}
-	return api.ShortName(named)
+	return jobspec.ShortName(named)
 }
 
 // Write appends to the draft, with the compression that the file's name implies.

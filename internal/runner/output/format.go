@@ -9,6 +9,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // Values of Writer.Format.
@@ -25,13 +27,13 @@ const (
 func Formats() []string { return append(jobFormats(), Table) }
 
 func jobFormats() []string {
-	return slices.DeleteFunc(api.ShortNames(pb.Format(0).Descriptor()), func(name string) bool { return parseFormat(name) == pb.Format_FORMAT_FILES })
+	return slices.DeleteFunc(jobspec.ShortNames(pb.Format(0).Descriptor()), func(name string) bool { return parseFormat(name) == pb.Format_FORMAT_FILES })
 }
 
 // parseFormat converts a name such as "csv" to a pb.Format. It returns FORMAT_UNSPECIFIED for an unknown
 // name.
 func parseFormat(name string) pb.Format {
-	number, _ := api.ParseEnum(pb.Format(0).Descriptor(), name)
+	number, _ := jobspec.ParseEnum(pb.Format(0).Descriptor(), name)
 	return pb.Format(number)
 }
 
@@ -44,11 +46,11 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 	}
 	if spec.GetSink().GetPostgres() != nil && spec.GetFollow() == nil {
 		if w.Format != "" {
-			return api.Errorf(api.Invalid, "a table in PostgreSQL has no file format: leave out --output-format")
+			return rpc.Errorf(api.Invalid, "a table in PostgreSQL has no file format: leave out --output-format")
 		}
 		return nil
 	}
-	stages := api.Stages(spec)
+	stages := jobspec.Stages(spec)
 	last := stages[len(stages)-1]
 	records := makesRecords(last, functions)
 	if w.file != nil && records {
@@ -56,9 +58,9 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 	} else if w.file != nil {
 		w.Format = cmp.Or(w.Format, w.file.formatFor(last.GetCommandOptions().GetOutputFormat()))
 	}
-	w.Format = cmp.Or(w.Format, api.ShortName(spec.GetSink().GetFormat()))
+	w.Format = cmp.Or(w.Format, jobspec.ShortName(spec.GetSink().GetFormat()))
 	if w.parquet = spec.GetSink().GetParquet(); w.parquet != nil && w.Format != Parquet {
-		return api.Errorf(api.Invalid, "%s", api.NotParquet)
+		return rpc.Errorf(api.Invalid, "%s", jobspec.NotParquet)
 	}
 	if spec.GetFollow() != nil {
 		return w.prepareStream(spec, last, records)
@@ -81,7 +83,7 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 // spec.
 func (w *Writer) prepareFolder(spec *pb.JobSpec) error {
 	if w.Format == Table {
-		return api.Errorf(api.Invalid, "--output-format table is for terminals; for a folder, use one of %s", strings.Join(jobFormats(), ", "))
+		return rpc.Errorf(api.Invalid, "--output-format table is for terminals; for a folder, use one of %s", strings.Join(jobFormats(), ", "))
 	}
 	if w.Format != "" {
 		SetJobFormat(spec, parseFormat(w.Format))
@@ -102,7 +104,7 @@ func (w *Writer) prepareStream(spec *pb.JobSpec, last *pb.Stage, records bool) e
 		w.Format = JSON
 	}
 	if w.Format == Table || parseFormat(w.Format) > pb.Format_FORMAT_JSON {
-		return api.Errorf(api.Invalid, "--output-format %s needs a complete result, but a stream never ends: use lines, csv or json", w.Format)
+		return rpc.Errorf(api.Invalid, "--output-format %s needs a complete result, but a stream never ends: use lines, csv or json", w.Format)
 	}
 	SetJobFormat(spec, parseFormat(w.Format))
 	return nil
@@ -146,9 +148,9 @@ func (w *Writer) formatOfResult(produced pb.Format) (string, error) {
 	// A table needs Arrow records, so a CSV result stays CSV.
 	case isCSV && (format == "" || format == Table):
 		return CSV, nil
-	case format != "" && format != api.ShortName(produced):
+	case format != "" && format != jobspec.ShortName(produced):
 		return "", fmt.Errorf("the job's result is %s and can't be written as %s: use the job's format, or submit it again with another --output-format",
-			cmp.Or(api.ShortName(produced), "bytes"), format)
+			cmp.Or(jobspec.ShortName(produced), "bytes"), format)
 	}
 	return format, nil
 }

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // localFile is a draft on this machine: a temporary file, which is renamed when the result is complete.
@@ -33,7 +34,7 @@ func createLocal(path string, overwrite bool) (*localFile, error) {
 	case err != nil:
 		return nil, err
 	case !old.Mode().IsRegular():
-		return nil, api.Errorf(api.Invalid, "%s is not a regular file: give --output a file name, or redirect standard output", path)
+		return nil, rpc.Errorf(api.Invalid, "%s is not a regular file: give --output a file name, or redirect standard output", path)
 	case !overwrite:
 		return nil, errExists(f.path)
 	}

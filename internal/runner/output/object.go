@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 // cleanupTime limits the wait for the removal of a temporary object.
@@ -31,12 +32,12 @@ type object struct {
 
 func createObject(ctx context.Context, url string, overwrite bool) (*object, error) {
 	if location.Of(url).IsWeb() {
-		return nil, api.Errorf(api.Invalid, "%s is on a web server, which can only be read: write to a path, s3://, gs:// or az://", location.Redacted(url))
+		return nil, rpc.Errorf(api.Invalid, "%s is on a web server, which can only be read: write to a path, s3://, gs:// or az://", location.Redacted(url))
 	}
 	var anywhere *roots.Roots
 	b, key, err := anywhere.WritableBucket(url)
 	if err != nil {
-		return nil, api.Errorf(api.Invalid, "%v", err)
+		return nil, rpc.Errorf(api.Invalid, "%v", err)
 	}
 	if _, err := b.Stat(ctx, key); err == nil && !overwrite {
 		return nil, errExists(url)

@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // The limits of a Preview.
@@ -111,7 +112,7 @@ func (p *Preview) addRecords(batch arrow.RecordBatch) {
 			values := make([]string, batch.NumCols())
 			for column := range values {
 				text, _ := textOf(nil, row, column)
-				values[column] = strings.Clone(api.Clip(string(text), previewValueBytes))
+				values[column] = strings.Clone(protocol.Clip(string(text), previewValueBytes))
 				p.size += len(values[column]) + 1
 			}
 			p.records.Values = append(p.records.Values, values)

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // terminalRows is the maximum number of table rows on a terminal. A longer table shows only its first and
@@ -51,7 +52,7 @@ func (w *Writer) writeArrow(result *api.Result, as string) error {
 		}
 	}
 	if records.encoder == nil { // the result has no records, but its column names are still written
-		if err := records.start(format.SchemaOf(result.Header().GetColumns())); err != nil {
+		if err := records.start(format.SchemaOf(protocol.ColumnsOf(result.Header()))); err != nil {
 			return err
 		}
 	}

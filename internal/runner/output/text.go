@@ -7,12 +7,13 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // writeCSV writes a CSV header and then the job's CSV result, which has no header of its own. If the job
 // fails before its first record, nothing is written.
 func (w *Writer) writeCSV(result *api.Result) error {
-	h := &headerWriter{w, format.NamesOf(result.Header().GetColumns())}
+	h := &headerWriter{w, format.NamesOf(protocol.ColumnsOf(result.Header()))}
 	if err := concatenate(result.Outputs(), h); err != nil {
 		return err
 	}

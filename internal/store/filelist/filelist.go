@@ -18,8 +18,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -33,8 +33,8 @@ func indexBytes(files int64) int64 { return (files + blockFiles - 1) / blockFile
 
 // Write stores fragments as an object. It moves their cuts into the layout of the returned list.
 // Equal fragments give the same hash.
-func Write(ctx context.Context, to store.Store, object string, fragments []*pb.Fragment) (*pb.FileList, error) {
-	list := &pb.FileList{Object: object, Files: int64(len(fragments)), ObjectBytes: indexBytes(int64(len(fragments)))}
+func Write(ctx context.Context, to store.Store, object string, fragments []*workpb.Fragment) (*workpb.FileList, error) {
+	list := &workpb.FileList{Object: object, Files: int64(len(fragments)), ObjectBytes: indexBytes(int64(len(fragments)))}
 	var index, encoded, buffer []byte
 	var blocks []io.Reader
 	for group := range slices.Chunk(fragments, blockFiles) {
@@ -63,7 +63,7 @@ func Write(ctx context.Context, to store.Store, object string, fragments []*pb.F
 }
 
 // appendLayout appends a fragment's entry of FileList.layout.
-func appendLayout(b []byte, f *pb.Fragment) []byte {
+func appendLayout(b []byte, f *workpb.Fragment) []byte {
 	flags := uint64(len(f.GetCuts())) << 1
 	if f.GetWhole() {
 		flags |= 1

@@ -10,9 +10,9 @@ import (
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/tests/storetest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // countingStore is a store that counts the bytes requested from it, and can fail.
@@ -30,10 +30,10 @@ func (w *countingStore) Read(ctx context.Context, name string, offset, length in
 }
 
 // writeList stores a list of files of 10 bytes, whose paths are a prefix and their index.
-func writeList(t *testing.T, files int, prefix string) (*countingStore, *pb.FileList) {
-	fragments := make([]*pb.Fragment, files)
+func writeList(t *testing.T, files int, prefix string) (*countingStore, *workpb.FileList) {
+	fragments := make([]*workpb.Fragment, files)
 	for i := range fragments {
-		fragments[i] = &pb.Fragment{Path: fmt.Sprint(prefix, i), Extent: 10}
+		fragments[i] = &workpb.Fragment{Path: fmt.Sprint(prefix, i), Extent: 10}
 	}
 	s := &countingStore{Store: store.NewMemory()}
 	list, err := Write(t.Context(), s, "list", fragments)
@@ -43,7 +43,7 @@ func writeList(t *testing.T, files int, prefix string) (*countingStore, *pb.File
 	return s, list
 }
 
-func splitsOf(t *testing.T, r *Reader, list *pb.FileList, ends ...*pb.Split) (string, error) {
+func splitsOf(t *testing.T, r *Reader, list *workpb.FileList, ends ...*workpb.Split) (string, error) {
 	var all []string
 	for s, err := range r.Splits(t.Context(), list, ends) {
 		if err != nil {
@@ -54,22 +54,22 @@ func splitsOf(t *testing.T, r *Reader, list *pb.FileList, ends ...*pb.Split) (st
 	return strings.Join(all, " "), nil
 }
 
-func split(fragment uint32, from, to int64) *pb.Split {
-	return &pb.Split{Fragment: fragment, From: from, To: to}
+func split(fragment uint32, from, to int64) *workpb.Split {
+	return &workpb.Split{Fragment: fragment, From: from, To: to}
 }
 
 func TestSplits(t *testing.T) {
 	s, list := writeList(t, 2*blockFiles+1, "/")
 	for _, test := range []struct {
-		ends []*pb.Split
+		ends []*workpb.Split
 		want string // empty if the list lacks the splits
 	}{
-		{[]*pb.Split{split(0, 2, 5)}, "0=/0:2-5"},
-		{[]*pb.Split{split(510, 3, 10), split(513, 0, 4)}, "510=/510:3-10 511=/511:0-10 512=/512:0-10 513=/513:0-4"},
-		{[]*pb.Split{split(1023, 0, 10), split(1024, 0, 10)}, "1023=/1023:0-10 1024=/1024:0-10"},
-		{[]*pb.Split{split(1024, 0, 10), split(1025, 0, 10)}, ""},
-		{[]*pb.Split{split(9000, 0, 10)}, ""},
-		{[]*pb.Split{split(7, 0, 11)}, ""},
+		{[]*workpb.Split{split(0, 2, 5)}, "0=/0:2-5"},
+		{[]*workpb.Split{split(510, 3, 10), split(513, 0, 4)}, "510=/510:3-10 511=/511:0-10 512=/512:0-10 513=/513:0-4"},
+		{[]*workpb.Split{split(1023, 0, 10), split(1024, 0, 10)}, "1023=/1023:0-10 1024=/1024:0-10"},
+		{[]*workpb.Split{split(1024, 0, 10), split(1025, 0, 10)}, ""},
+		{[]*workpb.Split{split(9000, 0, 10)}, ""},
+		{[]*workpb.Split{split(7, 0, 11)}, ""},
 	} {
 		if got, err := splitsOf(t, NewReader(s), list, test.ends...); got != test.want || errors.Is(err, store.ErrDamaged) != (got == "") {
 			t.Errorf("%v: got %q, %v; want %q", test.ends, got, err, test.want)

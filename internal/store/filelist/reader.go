@@ -11,8 +11,8 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // cacheBytes limits a Reader's cache.
@@ -38,8 +38,8 @@ type part struct {
 func NewReader(s store.Store) *Reader { return &Reader{store: s, cache: map[part][]byte{}} }
 
 // From yields a list's fragments, starting at an index. An error ends the sequence.
-func (r *Reader) From(ctx context.Context, list *pb.FileList, first int64) iter.Seq2[*pb.Fragment, error] {
-	return func(yield func(*pb.Fragment, error) bool) {
+func (r *Reader) From(ctx context.Context, list *workpb.FileList, first int64) iter.Seq2[*workpb.Fragment, error] {
+	return func(yield func(*workpb.Fragment, error) bool) {
 		var block []byte
 		for i := first - first%blockFiles; i < list.GetFiles(); i++ {
 			if i%blockFiles == 0 {
@@ -54,7 +54,7 @@ func (r *Reader) From(ctx context.Context, list *pb.FileList, first int64) iter.
 				block = block[n:]
 				continue
 			}
-			f := &pb.Fragment{}
+			f := &workpb.Fragment{}
 			if n < 0 || proto.Unmarshal(encoded, f) != nil {
 				yield(nil, store.Damaged(ctx, list.GetObject(), "it has an invalid entry"))
 				return
@@ -68,8 +68,8 @@ func (r *Reader) From(ctx context.Context, list *pb.FileList, first int64) iter.
 
 // Splits yields all splits of a batch, with their fragments. Ends has the batch's first and last
 // split, or its only one. An error ends the sequence.
-func (r *Reader) Splits(ctx context.Context, list *pb.FileList, ends []*pb.Split) iter.Seq2[*pb.Split, error] {
-	return func(yield func(*pb.Split, error) bool) {
+func (r *Reader) Splits(ctx context.Context, list *workpb.FileList, ends []*workpb.Split) iter.Seq2[*workpb.Split, error] {
+	return func(yield func(*workpb.Split, error) bool) {
 		first, last := ends[0], ends[len(ends)-1]
 		i, from := first.GetFragment(), first.GetFrom()
 		for f, err := range r.From(ctx, list, int64(i)) {
@@ -77,7 +77,7 @@ func (r *Reader) Splits(ctx context.Context, list *pb.FileList, ends []*pb.Split
 				yield(nil, err)
 				return
 			}
-			split := &pb.Split{Fragment: i, From: from, To: f.GetExtent(), Source: f}
+			split := &workpb.Split{Fragment: i, From: from, To: f.GetExtent(), Source: f}
 			if i == last.GetFragment() {
 				split.To = last.GetTo()
 			}
@@ -107,7 +107,7 @@ func Verify(ctx context.Context, s store.Store, object store.Object) error {
 		return false
 	})
 	blocks, sum := int64(len(index)/entryBytes), sha256.Sum256(index)
-	r, list := NewReader(s), &pb.FileList{Object: object.Name, Files: blocks * blockFiles, Sha256: sum[:]}
+	r, list := NewReader(s), &workpb.FileList{Object: object.Name, Files: blocks * blockFiles, Sha256: sum[:]}
 	for n := int64(0); n < blocks && err == nil; n++ {
 		_, err = r.block(ctx, list, n)
 	}
@@ -115,7 +115,7 @@ func Verify(ctx context.Context, s store.Store, object store.Object) error {
 }
 
 // block returns a list's nth block.
-func (r *Reader) block(ctx context.Context, list *pb.FileList, n int64) ([]byte, error) {
+func (r *Reader) block(ctx context.Context, list *workpb.FileList, n int64) ([]byte, error) {
 	index, err := r.read(ctx, part{list.GetObject(), 0, indexBytes(list.GetFiles()), string(list.GetSha256())})
 	if err != nil {
 		return nil, err

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Root is the prefix of all objects of jobs.
@@ -64,7 +65,7 @@ func LogName(job uint64, at time.Time, unique string) string {
 }
 
 // Name returns the name of an attempt's output. The fence makes it unique.
-func Name(r *pb.Range, f *pb.Fence) string {
+func Name(r *pb.Range, f *workpb.Fence) string {
 	name := append(make([]byte, 0, 128), Root...) // built in place, because every attempt needs a name
 	name = append(strconv.AppendUint(name, r.GetJob(), 10), "/stage-"...)
 	name = append(strconv.AppendInt(name, int64(r.GetStage()), 10), '/')
@@ -77,7 +78,7 @@ func Name(r *pb.Range, f *pb.Fence) string {
 func FileListPrefix(job uint64) string { return JobPrefix(job) + "files/" }
 
 // FileListName returns the name of the file list that a planning lease may write.
-func FileListName(r *pb.Range, f *pb.Fence) string {
+func FileListName(r *pb.Range, f *workpb.Fence) string {
 	return FileListPrefix(r.GetJob()) + path.Base(Name(r, f))
 }
 

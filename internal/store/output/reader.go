@@ -10,9 +10,9 @@ import (
 
 	"github.com/klauspost/compress/s2"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -45,7 +45,7 @@ type Reader struct {
 }
 
 // Open returns a Reader of an output, inline or in the store. The caller closes it.
-func Open(ctx context.Context, s store.Store, o *pb.Output) (*Reader, error) {
+func Open(ctx context.Context, s store.Store, o *workpb.Output) (*Reader, error) {
 	if o.GetObject() == "" {
 		return NewReader(ctx, s, "", bytes.NewReader(o.GetData()), 0), nil
 	}
@@ -189,7 +189,7 @@ func (r *Reader) load(p []byte) error {
 // fill reads a header or a body into p. If it isn't intact, fill reads it once more from the store.
 func (r *Reader) fill(p []byte, intact func([]byte) bool) error {
 	at := r.offset
-	n, err := api.ReadChunk(r.from, p)
+	n, err := protocol.ReadChunk(r.from, p)
 	r.offset += int64(n)
 	switch {
 	case err != nil && err != io.EOF:

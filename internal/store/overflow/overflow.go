@@ -14,18 +14,18 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // InlineBytes is the largest context, lease or list of fragments that a message carries.
 const InlineBytes = 512 << 10
 
 // Write stores an encoded message under a prefix. Equal messages share one object.
-func Write(ctx context.Context, to store.Store, prefix string, encoded []byte) (*pb.Overflow, error) {
+func Write(ctx context.Context, to store.Store, prefix string, encoded []byte) (*workpb.Overflow, error) {
 	sum := sha256.Sum256(encoded)
-	o := &pb.Overflow{Object: output.OverflowName(prefix, sum[:]), ObjectBytes: int64(len(encoded)), Sha256: sum[:]}
+	o := &workpb.Overflow{Object: output.OverflowName(prefix, sum[:]), ObjectBytes: int64(len(encoded)), Sha256: sum[:]}
 	if err := to.Create(ctx, o.GetObject(), bytes.NewReader(encoded)); err != nil && !errors.Is(err, store.ErrExists) {
 		return nil, err
 	}
@@ -55,9 +55,9 @@ type entry struct {
 func NewReader(s store.Store) *Reader { return &Reader{store: s, cache: map[string]*entry{}} }
 
 // Context returns a context with all its fields. After an error it returns the incomplete context.
-func (r *Reader) Context(ctx context.Context, c *pb.JobContext) (*pb.JobContext, error) {
+func (r *Reader) Context(ctx context.Context, c *workpb.JobContext) (*workpb.JobContext, error) {
 	for c.GetOverflow() != nil { // a stored context may name a stored spec
-		stored, err := read(ctx, r, c.GetOverflow(), &pb.JobContext{})
+		stored, err := read(ctx, r, c.GetOverflow(), &workpb.JobContext{})
 		if err != nil {
 			return c, err
 		}
@@ -69,11 +69,11 @@ func (r *Reader) Context(ctx context.Context, c *pb.JobContext) (*pb.JobContext,
 }
 
 // Lease returns a lease with all its fields. After an error it returns the incomplete lease.
-func (r *Reader) Lease(ctx context.Context, lease *pb.Lease) (*pb.Lease, error) {
+func (r *Reader) Lease(ctx context.Context, lease *workpb.Lease) (*workpb.Lease, error) {
 	if lease.GetOverflow() == nil {
 		return lease, nil
 	}
-	stored, err := read(ctx, r, lease.GetOverflow(), &pb.Lease{})
+	stored, err := read(ctx, r, lease.GetOverflow(), &workpb.Lease{})
 	if err != nil {
 		return lease, err
 	}
@@ -106,7 +106,7 @@ func overlay[M proto.Message](base, top M) M {
 }
 
 // read returns an object's message from the cache, or decodes it into empty.
-func read[M proto.Message](ctx context.Context, r *Reader, o *pb.Overflow, empty M) (M, error) {
+func read[M proto.Message](ctx context.Context, r *Reader, o *workpb.Overflow, empty M) (M, error) {
 	e := r.entry(o)
 	select {
 	case e.lock <- struct{}{}:
@@ -129,7 +129,7 @@ func read[M proto.Message](ctx context.Context, r *Reader, o *pb.Overflow, empty
 }
 
 // load returns an object's verified content.
-func load(ctx context.Context, from store.Store, o *pb.Overflow) ([]byte, error) {
+func load(ctx context.Context, from store.Store, o *workpb.Overflow) ([]byte, error) {
 	return store.ReadIntact(ctx, from, o.GetObject(), 0, o.GetObjectBytes(), func(data []byte) bool {
 		sum := sha256.Sum256(data)
 		return bytes.Equal(sum[:], o.GetSha256())
@@ -138,12 +138,12 @@ func load(ctx context.Context, from store.Store, o *pb.Overflow) ([]byte, error)
 
 // Verify checks an object against the hash in its name.
 func Verify(ctx context.Context, from store.Store, object store.Object) error {
-	_, err := load(ctx, from, &pb.Overflow{Object: object.Name, ObjectBytes: object.Size, Sha256: output.OverflowSum(object.Name)})
+	_, err := load(ctx, from, &workpb.Overflow{Object: object.Name, ObjectBytes: object.Size, Sha256: output.OverflowSum(object.Name)})
 	return err
 }
 
 // entry returns an object's place in the cache. Random other objects make room for a new one.
-func (r *Reader) entry(o *pb.Overflow) *entry {
+func (r *Reader) entry(o *workpb.Overflow) *entry {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.cache[o.GetObject()] == nil {

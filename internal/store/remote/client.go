@@ -15,8 +15,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // retryDelay is the wait before a retry.
@@ -30,7 +32,7 @@ type Client struct {
 	stub atomic.Pointer[stub]
 }
 
-type stub struct{ pb.StoreServiceClient }
+type stub struct{ workpb.StoreServiceClient }
 
 var _ store.Store = (*Client)(nil)
 
@@ -40,13 +42,13 @@ func New(temp string) *Client { return &Client{temp: temp} }
 
 // Use sets the connection for new calls and for retries.
 func (c *Client) Use(conn grpc.ClientConnInterface) {
-	c.stub.Store(&stub{pb.NewStoreServiceClient(conn)})
+	c.stub.Store(&stub{workpb.NewStoreServiceClient(conn)})
 }
 
 // retry repeats a call until it succeeds or fails permanently, or ctx ends.
-func (c *Client) retry(ctx context.Context, call func(pb.StoreServiceClient) error) error {
+func (c *Client) retry(ctx context.Context, call func(workpb.StoreServiceClient) error) error {
 	for {
-		err := error(api.Errorf(api.Unavailable, "no coordinator is known yet"))
+		err := error(rpc.Errorf(api.Unavailable, "no coordinator is known yet"))
 		if stub := c.stub.Load(); stub != nil {
 			err = call(stub)
 		}
@@ -77,7 +79,7 @@ func (c *Client) Create(ctx context.Context, name string, content io.Reader) err
 	spooled := newSpool(c.temp, content)
 	defer spooled.close()
 	tries := 0
-	err := c.retry(ctx, func(client pb.StoreServiceClient) error {
+	err := c.retry(ctx, func(client workpb.StoreServiceClient) error {
 		data, err := spooled.open()
 		if err != nil {
 			return err
@@ -98,16 +100,16 @@ func (c *Client) Create(ctx context.Context, name string, content io.Reader) err
 }
 
 // send makes one attempt to send an object.
-func send(ctx context.Context, client pb.StoreServiceClient, name string, content io.Reader) error {
+func send(ctx context.Context, client workpb.StoreServiceClient, name string, content io.Reader) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // abort the stream on errors, so that the server doesn't see a clean end
 	stream, err := client.CreateObject(ctx, grpc.WaitForReady(true))
 	if err != nil {
 		return err
 	}
-	message, chunk := &pb.CreateObjectRequest{Name: name, Lease: LeaseOf(ctx)}, make([]byte, chunkBytes)
+	message, chunk := &workpb.CreateObjectRequest{Name: name, Lease: LeaseOf(ctx)}, make([]byte, chunkBytes)
 	for {
-		n, err := api.ReadChunk(content, chunk)
+		n, err := protocol.ReadChunk(content, chunk)
 		last := err == io.EOF
 		if err != nil && !last {
 			return err
@@ -139,7 +141,7 @@ type reader struct {
 	cancel       context.CancelFunc
 	name         string
 	offset, left int64 // the next byte to request, and the bytes still wanted (negative: all)
-	stream       grpc.ServerStreamingClient[pb.ReadObjectResponse]
+	stream       grpc.ServerStreamingClient[workpb.ReadObjectResponse]
 	rest         []byte
 }
 
@@ -166,7 +168,7 @@ func (r *reader) fill() error {
 	if r.left == 0 {
 		return io.EOF
 	}
-	err := r.client.retry(r.ctx, func(client pb.StoreServiceClient) error {
+	err := r.client.retry(r.ctx, func(client workpb.StoreServiceClient) error {
 		err := r.receive(client)
 		if err != nil {
 			r.stream = nil
@@ -180,9 +182,9 @@ func (r *reader) fill() error {
 	return storeError("read", r.name, err)
 }
 
-func (r *reader) receive(client pb.StoreServiceClient) (err error) {
+func (r *reader) receive(client workpb.StoreServiceClient) (err error) {
 	if r.stream == nil {
-		request := &pb.ReadObjectRequest{Name: r.name, Offset: r.offset, Lease: LeaseOf(r.ctx)}
+		request := &workpb.ReadObjectRequest{Name: r.name, Offset: r.offset, Lease: LeaseOf(r.ctx)}
 		if r.left > 0 {
 			request.Length = proto.Int64(r.left)
 		}
@@ -211,8 +213,8 @@ func (c *Client) List(context.Context, string, string) iter.Seq2[store.Object, e
 
 // Delete implements Store.
 func (c *Client) Delete(ctx context.Context, name string) error {
-	return storeError("delete", name, c.retry(ctx, func(client pb.StoreServiceClient) error {
-		_, err := client.DeleteObject(ctx, &pb.DeleteObjectRequest{Name: name, Lease: LeaseOf(ctx)}, grpc.WaitForReady(true))
+	return storeError("delete", name, c.retry(ctx, func(client workpb.StoreServiceClient) error {
+		_, err := client.DeleteObject(ctx, &workpb.DeleteObjectRequest{Name: name, Lease: LeaseOf(ctx)}, grpc.WaitForReady(true))
 		return err
 	}))
 }

@@ -3,19 +3,19 @@ package remote
 import (
 	"context"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 type leaseKey struct{}
 
 // WithLease returns a context whose store calls carry a lease as their authorization.
 // Stores other than Client ignore it.
-func WithLease(ctx context.Context, lease *pb.LeaseProof) context.Context {
+func WithLease(ctx context.Context, lease *workpb.LeaseProof) context.Context {
 	return context.WithValue(ctx, leaseKey{}, lease)
 }
 
 // LeaseOf returns the lease that WithLease has put into a context, or nil.
-func LeaseOf(ctx context.Context) *pb.LeaseProof {
-	lease, _ := ctx.Value(leaseKey{}).(*pb.LeaseProof)
+func LeaseOf(ctx context.Context) *workpb.LeaseProof {
+	lease, _ := ctx.Value(leaseKey{}).(*workpb.LeaseProof)
 	return lease
 }

@@ -15,9 +15,9 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/remote"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // coordinator serves a store, and can be stopped.
@@ -30,7 +30,7 @@ func start(t *testing.T, s store.Store) coordinator {
 	t.Helper()
 	listener := bufconn.Listen(1 << 20)
 	server := grpc.NewServer()
-	remote.Register(server, s, func(context.Context, remote.Op, string, *pb.LeaseProof) error { return nil })
+	remote.Register(server, s, func(context.Context, remote.Op, string, *workpb.LeaseProof) error { return nil })
 	go server.Serve(listener)
 	t.Cleanup(server.Stop)
 	conn, err := grpc.NewClient("passthrough:///store", grpc.WithTransportCredentials(insecure.NewCredentials()),

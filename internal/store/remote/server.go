@@ -15,9 +15,11 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -38,21 +40,21 @@ const (
 
 // Permit returns an error if the caller may not do an operation on an object. The lease
 // is nil if the caller sent none.
-type Permit func(ctx context.Context, op Op, name string, lease *pb.LeaseProof) error
+type Permit func(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error
 
 // Register serves the objects of jobs on a gRPC server.
 func Register(server grpc.ServiceRegistrar, objects store.Store, permit Permit) {
-	pb.RegisterStoreServiceServer(server, &service{store: objects, permit: permit})
+	workpb.RegisterStoreServiceServer(server, &service{store: objects, permit: permit})
 }
 
 type service struct {
-	pb.UnimplementedStoreServiceServer
+	workpb.UnimplementedStoreServiceServer
 	store  store.Store
 	permit Permit
 }
 
 // CreateObject creates an object from the stream's data.
-func (s *service) CreateObject(stream grpc.ClientStreamingServer[pb.CreateObjectRequest, pb.CreateObjectResponse]) error {
+func (s *service) CreateObject(stream grpc.ClientStreamingServer[workpb.CreateObjectRequest, workpb.CreateObjectResponse]) error {
 	first, err := stream.Recv()
 	if err != nil {
 		return err
@@ -63,13 +65,13 @@ func (s *service) CreateObject(stream grpc.ClientStreamingServer[pb.CreateObject
 	if err := s.store.Create(stream.Context(), first.GetName(), &incoming{stream, first.GetData()}); err != nil {
 		return rpcError(err)
 	}
-	return stream.SendAndClose(&pb.CreateObjectResponse{})
+	return stream.SendAndClose(&workpb.CreateObjectResponse{})
 }
 
 // incoming reads an object's content from a stream. It returns io.EOF only if the sender
 // closed the stream cleanly.
 type incoming struct {
-	stream grpc.ClientStreamingServer[pb.CreateObjectRequest, pb.CreateObjectResponse]
+	stream grpc.ClientStreamingServer[workpb.CreateObjectRequest, workpb.CreateObjectResponse]
 	rest   []byte
 }
 
@@ -88,7 +90,7 @@ func (c *incoming) Read(into []byte) (int, error) {
 }
 
 // ReadObject streams a range of an object.
-func (s *service) ReadObject(r *pb.ReadObjectRequest, stream grpc.ServerStreamingServer[pb.ReadObjectResponse]) error {
+func (s *service) ReadObject(r *workpb.ReadObjectRequest, stream grpc.ServerStreamingServer[workpb.ReadObjectResponse]) error {
 	if err := s.check(stream.Context(), Read, r.GetName(), r.GetLease()); err != nil {
 		return err
 	}
@@ -97,7 +99,7 @@ func (s *service) ReadObject(r *pb.ReadObjectRequest, stream grpc.ServerStreamin
 		length = r.GetLength()
 	}
 	if r.GetOffset() < 0 || r.Length != nil && length < 0 {
-		return api.Errorf(api.Invalid, "read %d bytes of %s from %d: neither can be negative", length, r.GetName(), r.GetOffset())
+		return rpc.Errorf(api.Invalid, "read %d bytes of %s from %d: neither can be negative", length, r.GetName(), r.GetOffset())
 	}
 	object, err := s.store.Read(stream.Context(), r.GetName(), r.GetOffset(), length)
 	if err != nil {
@@ -106,9 +108,9 @@ func (s *service) ReadObject(r *pb.ReadObjectRequest, stream grpc.ServerStreamin
 	defer object.Close()
 	chunk := make([]byte, chunkBytes)
 	for {
-		n, err := api.ReadChunk(object, chunk)
+		n, err := protocol.ReadChunk(object, chunk)
 		if n > 0 {
-			if err := stream.Send(&pb.ReadObjectResponse{Data: chunk[:n]}); err != nil {
+			if err := stream.Send(&workpb.ReadObjectResponse{Data: chunk[:n]}); err != nil {
 				return err
 			}
 		}
@@ -122,20 +124,20 @@ func (s *service) ReadObject(r *pb.ReadObjectRequest, stream grpc.ServerStreamin
 }
 
 // DeleteObject deletes an object.
-func (s *service) DeleteObject(ctx context.Context, r *pb.DeleteObjectRequest) (*pb.DeleteObjectResponse, error) {
+func (s *service) DeleteObject(ctx context.Context, r *workpb.DeleteObjectRequest) (*workpb.DeleteObjectResponse, error) {
 	if err := s.check(ctx, Delete, r.GetName(), r.GetLease()); err != nil {
 		return nil, err
 	}
-	return &pb.DeleteObjectResponse{}, rpcError(s.store.Delete(ctx, r.GetName()))
+	return &workpb.DeleteObjectResponse{}, rpcError(s.store.Delete(ctx, r.GetName()))
 }
 
 // check authorizes a call. It rejects all access to the log, and changes to uploads.
-func (s *service) check(ctx context.Context, op Op, name string, lease *pb.LeaseProof) error {
+func (s *service) check(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error {
 	if len(name) > maxNameBytes || !strings.HasPrefix(name, output.Root) || !fs.ValidPath(name) {
-		return api.Errorf(api.Forbidden, "%s is not the name of an output: workers can access only the objects of jobs", api.Clip(name, maxNameBytes))
+		return rpc.Errorf(api.Forbidden, "%s is not the name of an output: workers can access only the objects of jobs", protocol.Clip(name, maxNameBytes))
 	}
 	if op != Read && strings.HasPrefix(strings.ToLower(name)+"/", output.UploadPrefix(output.JobOf(name))) {
-		return api.Errorf(api.Forbidden, "workers may not %s %s: uploads are read-only", op, name)
+		return rpc.Errorf(api.Forbidden, "workers may not %s %s: uploads are read-only", op, name)
 	}
 	return s.permit(ctx, op, name, lease)
 }

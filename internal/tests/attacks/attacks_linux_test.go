@@ -25,6 +25,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -178,7 +179,7 @@ func (a *target) search(count int) *pb.JobSpec {
 
 // waits reports whether a job would wait for another worker, with labels or programs.
 func waits(spec *pb.JobSpec) bool {
-	return len(spec.GetLabels()) > 0 || slices.ContainsFunc(api.Stages(spec), func(s *pb.Stage) bool {
+	return len(spec.GetLabels()) > 0 || slices.ContainsFunc(jobspec.Stages(spec), func(s *pb.Stage) bool {
 		return len(s.GetLabels()) > 0 || s.GetSql() == "" && s.GetRepeat() == nil
 	})
 }

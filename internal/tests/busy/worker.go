@@ -9,10 +9,11 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -24,20 +25,20 @@ const (
 type worker struct {
 	grpc.ServerStream
 	ctx      context.Context
-	requests chan *pb.SessionRequest // has room for one outcome of each slot
+	requests chan *workpb.SessionRequest // has room for one outcome of each slot
 }
 
 func newWorker(ctx context.Context, n int) *worker {
-	w := &worker{ctx: ctx, requests: make(chan *pb.SessionRequest, slots)}
+	w := &worker{ctx: ctx, requests: make(chan *workpb.SessionRequest, slots)}
 	labels := map[string]string{}
 	for i := range 16 {
 		labels[fmt.Sprint("label", i)] = fmt.Sprintf("%060d", i)
 	}
-	w.requests <- &pb.SessionRequest{Attach: &pb.Attach{
-		Protocol: api.Protocol, Worker: fmt.Sprintf("w%062d", n), Session: 1, Slots: slots, MemoryBytes: 1 << 30,
+	w.requests <- &workpb.SessionRequest{Attach: &workpb.Attach{
+		Protocol: protocol.Version, Worker: fmt.Sprintf("w%062d", n), Session: 1, Slots: slots, MemoryBytes: 1 << 30,
 		Processors: []string{"command:*"}, Labels: labels, Version: text(200),
 	}}
-	w.requests <- &pb.SessionRequest{Credit: &pb.Credit{Leases: slots}}
+	w.requests <- &workpb.SessionRequest{Credit: &workpb.Credit{Leases: slots}}
 	return w
 }
 
@@ -45,7 +46,7 @@ func newWorker(ctx context.Context, n int) *worker {
 func (w *worker) Context() context.Context { return w.ctx }
 
 // Recv returns the worker's next message.
-func (w *worker) Recv() (*pb.SessionRequest, error) {
+func (w *worker) Recv() (*workpb.SessionRequest, error) {
 	select {
 	case r := <-w.requests:
 		return r, nil
@@ -55,7 +56,7 @@ func (w *worker) Recv() (*pb.SessionRequest, error) {
 }
 
 // Send starts the leases in a message of the coordinator.
-func (w *worker) Send(m *pb.SessionResponse) error {
+func (w *worker) Send(m *workpb.SessionResponse) error {
 	for _, ack := range m.Acks {
 		if ack.Refused != "" {
 			return fmt.Errorf("the coordinator refused an outcome: %s", ack.Refused)
@@ -63,7 +64,7 @@ func (w *worker) Send(m *pb.SessionResponse) error {
 	}
 	for _, l := range m.Grants {
 		if l.Range.From < finishedBatches {
-			r := &pb.SessionRequest{Credit: &pb.Credit{Leases: 1}, Outcomes: []*pb.Outcome{outcome(l)}}
+			r := &workpb.SessionRequest{Credit: &workpb.Credit{Leases: 1}, Outcomes: []*workpb.Outcome{outcome(l)}}
 			time.AfterFunc(batchTime, func() { w.requests <- r })
 		}
 	}
@@ -72,8 +73,8 @@ func (w *worker) Send(m *pb.SessionResponse) error {
 
 // outcome reports a lease. The last job is the large one. The wordy jobs before it fail and have
 // bad records in turn.
-func outcome(l *pb.Lease) *pb.Outcome {
-	o := &pb.Outcome{
+func outcome(l *workpb.Lease) *workpb.Outcome {
+	o := &workpb.Outcome{
 		Fence: l.Fence, Kind: l.Kind, Range: l.Range, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
 		Elapsed: durationpb.New(batchTime), Counters: &pb.Counters{RecordsIn: 1},
 	}
@@ -84,7 +85,7 @@ func outcome(l *pb.Lease) *pb.Outcome {
 		o.Plan = planOf(1)
 	case job == Jobs || job <= Jobs-wordyJobs:
 	case job%2 == 1:
-		o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_FATAL, &pb.Failure{Message: text(api.MaxFailureBytes), Detail: text(api.MaxDetailBytes)}
+		o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_FATAL, &pb.Failure{Message: text(protocol.MaxFailureBytes), Detail: text(protocol.MaxDetailBytes)}
 	default:
 		setAside(o)
 	}
@@ -92,26 +93,26 @@ func outcome(l *pb.Lease) *pb.Outcome {
 }
 
 // setAside adds bad records and their dead letters to an outcome.
-func setAside(o *pb.Outcome) {
-	const n = api.MaxBadRecords
-	bad := &pb.BadRecord{File: text(500), Record: text(api.MaxBadRecordBytes), Reason: text(api.MaxReasonBytes)}
+func setAside(o *workpb.Outcome) {
+	const n = protocol.MaxBadRecords
+	bad := &pb.BadRecord{File: text(500), Record: text(protocol.MaxBadRecordBytes), Reason: text(protocol.MaxReasonBytes)}
 	letter := plan.Marshal(&pb.DeadLetter{File: bad.File, Content: &pb.DeadLetter_Record{Record: text(1_000)}, Failure: &pb.Failure{Message: bad.Reason}})
 	o.Class, o.Counters.RecordsSkipped = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS, n
 	o.Failure = &pb.Failure{BadRecords: slices.Repeat([]*pb.BadRecord{bad}, n)}
-	o.Letters = &pb.Output{
-		Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Records: n, Count: 1, Bytes: int64(n * len(letter)),
+	o.Letters = &workpb.Output{
+		Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: n, Count: 1, Bytes: int64(n * len(letter)),
 		Data: output.Append(slices.Repeat(output.Append(nil, letter), n)),
 	}
 }
 
-func planOf(batches int64) *pb.Plan {
-	return &pb.Plan{
-		Fragments: []*pb.Fragment{{Name: text(200), Unit: pb.Unit_UNIT_RECORDS, Extent: batches, Records: batches}},
-		Stages: []*pb.StagePlan{{
-			Name: "cat", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_BYTES,
-			Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: batches},
+func planOf(batches int64) *workpb.Plan {
+	return &workpb.Plan{
+		Fragments: []*workpb.Fragment{{Name: text(200), Unit: workpb.Unit_UNIT_RECORDS, Extent: batches, Records: batches}},
+		Stages: []*workpb.StagePlan{{
+			Name: "cat", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
+			Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: batches},
 		}},
 		ResultFormat:  pb.Format_FORMAT_LINES,
-		ResultColumns: []*pb.Column{{Name: "line", Type: "VARCHAR"}},
+		ResultColumns: []*workpb.Column{{Name: "line", Type: "VARCHAR"}},
 	}
 }

@@ -16,8 +16,10 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/tests/combos/procs"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // fleet runs jobs on processes.
@@ -41,12 +43,12 @@ func newFleet(t *testing.T, workers int, flags ...string) *fleet {
 // returns early if the job has no exchange left. Such batches are too short for Watch to show them.
 func (f *fleet) strikeReader(ctx context.Context, id string) bool {
 	for poll := time.Tick(2 * time.Millisecond); ; <-poll {
-		explained, err := f.Client.Explain(ctx, id)
+		explained, err := rpc.Explain(ctx, f.Client, id)
 		stages := explained.GetPlan().GetStages()
-		if err != nil || !slices.ContainsFunc(stages, func(s *pb.StagePlan) bool { return readsExchange(s) || s.GetReplans() }) {
+		if err != nil || !slices.ContainsFunc(stages, func(s *workpb.StagePlan) bool { return readsExchange(s) || s.GetReplans() }) {
 			return false
 		}
-		running, err := f.Client.Running(ctx, id)
+		running, err := rpc.Running(ctx, f.Client, id)
 		for _, batch := range running {
 			var number int
 			if fmt.Sscan(batch.GetStage(), &number); number == 0 || number > len(stages) || !readsExchange(stages[number-1]) || batch.GetWaiting() {
@@ -64,8 +66,8 @@ func (f *fleet) strikeReader(ctx context.Context, id string) bool {
 	}
 }
 
-func readsExchange(stage *pb.StagePlan) bool {
-	return stage.GetInput() == pb.StageInput_STAGE_INPUT_PARTITIONS
+func readsExchange(stage *workpb.StagePlan) bool {
+	return stage.GetInput() == workpb.StageInput_STAGE_INPUT_PARTITIONS
 }
 
 // run runs a job. If it has an exchange, a worker that reads it dies. Otherwise a random worker dies

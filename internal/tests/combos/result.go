@@ -16,8 +16,8 @@ import (
 	"github.com/apache/arrow-go/v18/parquet"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // parts are the files of a result, all of one format.
@@ -32,7 +32,7 @@ type parts struct {
 
 // save puts what came to the client into files.
 func (o *output) save(dir string) (parts, error) {
-	p := parts{format: api.ShortName(o.format)}
+	p := parts{format: jobspec.ShortName(o.format)}
 	for _, c := range o.columns {
 		p.names = append(p.names, c.GetName())
 	}

@@ -15,6 +15,9 @@ import (
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	queries "github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -70,7 +73,7 @@ func (m *mill) Close() error {
 // output is what a job gave to its client: for Arrow, each part is a stream.
 type output struct {
 	format  pb.Format
-	columns []*pb.Column
+	columns []*workpb.Column
 	parts   [][]byte
 }
 
@@ -82,7 +85,7 @@ var errFailed = errors.New("the job failed")
 func run(ctx context.Context, client *api.Client, file []byte, tell func(*pb.Job)) (*output, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, jobPatience, errors.New("the job hangs"))
 	defer cancel()
-	spec, err := api.ParseJob(file, "job.json")
+	spec, err := jobspec.ParseJob(file, "job.json")
 	if err != nil {
 		return nil, err
 	}
@@ -120,7 +123,7 @@ func (o *output) read(ctx context.Context, client *api.Client, id string) error 
 		return err
 	}
 	defer result.Close()
-	o.format, o.columns = result.Header().GetFormat(), result.Header().GetColumns()
+	o.format, o.columns = result.Header().GetFormat(), protocol.ColumnsOf(result.Header())
 	for part, err := range result.Outputs() {
 		if err != nil {
 			return err

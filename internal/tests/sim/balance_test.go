@@ -9,6 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // scenario is a job of calls with default settings, on two workers with four slots each.
@@ -38,15 +39,15 @@ func (s scenario) run(t *testing.T) (took time.Duration, batches, calls int) {
 	for _, k := range w.workers {
 		k.slots, k.speed = 4, 1
 	}
-	stage := &pb.StagePlan{
-		Output: pb.OutputKind_OUTPUT_KIND_BYTES, Requires: []string{function}, PrefixLimit: s.limit,
-		Calls: &pb.Calls{MayStop: true, Positions: 1, Shared: s.shared > 0},
+	stage := &workpb.StagePlan{
+		Output: workpb.OutputKind_OUTPUT_KIND_BYTES, Requires: []string{function}, PrefixLimit: s.limit,
+		Calls: &workpb.Calls{MayStop: true, Positions: 1, Shared: s.shared > 0},
 	}
 	d := &jobDef{
 		key: "one", settings: &facts.Settings{Limits: &pb.Limits{Concurrency: s.shared}}, submitAt: 3 * time.Second,
 		records: s.records, passing: 100, perRecord: s.each,
 		calls: callsDef{slow: s.slow, bad: s.bad, perBatch: s.perBatch, failed: map[int]bool{}},
-		plan:  &pb.Plan{Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_BYTES, Extent: int64(s.records)}}, Stages: []*pb.StagePlan{stage}},
+		plan:  &workpb.Plan{Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_BYTES, Extent: int64(s.records)}}, Stages: []*workpb.StagePlan{stage}},
 	}
 	d.count()
 	w.clients = []*client{{w: w, def: d}}

@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // This file draws and runs stages of calls. A job has at most one: its scan, or a stage over the
@@ -35,11 +36,11 @@ func (w *world) addCalls(d *jobDef) {
 		s, width, records = w.addOverRecords(d), 1, max(records*d.passing/100, 1)
 	}
 	if w.chance(0.8) {
-		s.Cut = &pb.Cut{}
+		s.Cut = &workpb.Cut{}
 	}
 	s.Requires = append(s.Requires, function)
-	s.Calls = &pb.Calls{
-		MayStop: w.chance(0.85) && s.Cut.Rule != pb.CutRule_CUT_RULE_ONE, Positions: width * one(w, []int64{1, 1, 3}),
+	s.Calls = &workpb.Calls{
+		MayStop: w.chance(0.85) && s.Cut.Rule != workpb.CutRule_CUT_RULE_ONE, Positions: width * one(w, []int64{1, 1, 3}),
 		Retries: cmp.Or(d.settings.MaxAttempts, 4) - 1, Final: w.chance(0.3), Shared: w.chance(0.4), Timed: !d.hangs(),
 	}
 	if s.Calls.Shared {
@@ -56,31 +57,31 @@ func (w *world) addCalls(d *jobDef) {
 }
 
 // addOverRecords inserts a stage over the records of the scan, and returns it.
-func (w *world) addOverRecords(d *jobDef) *pb.StagePlan {
+func (w *world) addOverRecords(d *jobDef) *workpb.StagePlan {
 	scan := d.plan.Stages[0]
-	s := &pb.StagePlan{
-		Name: "calls", Input: pb.StageInput_STAGE_INPUT_RECORDS, Output: scan.Output, Combine: combiner(w.chance(0.3)),
-		Cut:   &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: int64(w.pick(1, 30))},
-		Reads: []*pb.Read{{Stages: []uint32{1}, Mode: pb.ReadMode_READ_MODE_FORWARD}},
+	s := &workpb.StagePlan{
+		Name: "calls", Input: workpb.StageInput_STAGE_INPUT_RECORDS, Output: scan.Output, Combine: combiner(w.chance(0.3)),
+		Cut:   &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: int64(w.pick(1, 30))},
+		Reads: []*workpb.Read{{Stages: []uint32{1}, Mode: workpb.ReadMode_READ_MODE_FORWARD}},
 	}
 	if w.chance(0.3) {
 		limit := int64(w.pick(0, d.records/2))
 		s.PrefixLimit = &limit
 	}
-	scan.Output, d.plan.Stages = pb.OutputKind_OUTPUT_KIND_ARROW, slices.Insert(d.plan.Stages, 1, s)
+	scan.Output, d.plan.Stages = workpb.OutputKind_OUTPUT_KIND_ARROW, slices.Insert(d.plan.Stages, 1, s)
 	return s
 }
 
 // overRecords reports whether a stage's positions are the records of the scan. Stage 0 is planning.
-func overRecords(p *pb.Plan, stage int) bool {
-	return stage > 0 && stage <= len(p.Stages) && p.Stages[stage-1].Input == pb.StageInput_STAGE_INPUT_RECORDS
+func overRecords(p *workpb.Plan, stage int) bool {
+	return stage > 0 && stage <= len(p.Stages) && p.Stages[stage-1].Input == workpb.StageInput_STAGE_INPUT_RECORDS
 }
 
 // hasRecords reports whether a stage's positions locate records.
-func hasRecords(p *pb.Plan, stage int) bool { return scans(p, stage) || overRecords(p, stage) }
+func hasRecords(p *workpb.Plan, stage int) bool { return scans(p, stage) || overRecords(p, stage) }
 
 // calls describes an attempt's calls; nil if it makes none.
-func (a *attempt) calls() *pb.Calls {
+func (a *attempt) calls() *workpb.Calls {
 	if a.Kind != plan.KindProcess {
 		return nil
 	}
@@ -102,7 +103,7 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 	for r := from; r < to && a.stop == nil; r++ {
 		if a.CallFor != nil && took > a.CallFor.AsDuration() {
 			k.w.note("hand back")
-			a.stop = &pb.Stop{At: a.positionOf(k.w, r)}
+			a.stop = &workpb.Stop{At: a.positionOf(k.w, r)}
 			break
 		}
 		took += time.Duration(float64(cmp.Or(d.calls.slow[r], d.perRecord)) / k.speed)
@@ -110,21 +111,21 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 		if mayStop && (bad || outage) {
 			k.w.note("failed call")
 			d.calls.failed[r] = true
-			a.stop = &pb.Stop{At: a.positionOf(k.w, r), FailedTo: min(a.positionOf(k.w, r+1), int64(a.Range.To)), Failure: &pb.Failure{Message: "the call fails"}}
+			a.stop = &workpb.Stop{At: a.positionOf(k.w, r), FailedTo: min(a.positionOf(k.w, r+1), int64(a.Range.To)), Failure: &pb.Failure{Message: "the call fails"}}
 		}
 	}
 	return took + d.calls.perBatch
 }
 
 // callOnRecords runs a batch of a stage over records.
-func (k *worker) callOnRecords(a *attempt) *pb.Outcome {
+func (k *worker) callOnRecords(a *attempt) *workpb.Outcome {
 	list, exists := k.read(a, a.Inputs)
 	if !exists {
 		return failure(plan.ClassFatal, "gone")
 	}
 	from, to := a.records(k.w)
 	own := a.def.resultsIn(list)[from-int(a.InputsFrom) : to-int(a.InputsFrom)]
-	o := &pb.Outcome{Class: plan.ClassDone, Counters: &pb.Counters{RecordsIn: int64(to - from), RecordsOut: int64(a.def.passed[to] - a.def.passed[from])}}
+	o := &workpb.Outcome{Class: plan.ClassDone, Counters: &pb.Counters{RecordsIn: int64(to - from), RecordsOut: int64(a.def.passed[to] - a.def.passed[from])}}
 	k.output(a, o, []piece{{Read: dice(own...), From: uint32(from), To: uint32(to), Attempt: a.attemptID()}})
 	return o
 }

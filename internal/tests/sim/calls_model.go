@@ -4,11 +4,11 @@ import (
 	"math"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // This file has the checker's rules for stages of calls.
@@ -95,7 +95,7 @@ func (h hosts) note(e ledger.Event) {
 }
 
 // checkGuest checks that a guest is granted only beside a host of its stage.
-func (b *checker) checkGuest(h hosts, g ledger.Grant, calls *pb.Calls) {
+func (b *checker) checkGuest(h hosts, g ledger.Grant, calls *workpb.Calls) {
 	at := place{g.Worker, g.Lease.Range.Job, g.Lease.Range.Stage}
 	if !g.Lease.Guest {
 		h[plan.FenceOf(g.Lease.Fence)] = at

@@ -9,12 +9,12 @@ import (
 	"slices"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -37,22 +37,22 @@ type checker struct {
 	ran       map[plan.Fence]bool
 	grants    map[plan.Fence]grant
 	gpus      map[plan.Fence]uint64
-	preempted map[plan.Fence]bool           // leases that were revoked when they could be preempted
-	reports   map[session.Fence]*pb.Outcome // outcomes that are not acknowledged yet
-	inputs    map[uint64][][]piece          // of each attempt, by read
+	preempted map[plan.Fence]bool               // leases that were revoked when they could be preempted
+	reports   map[session.Fence]*workpb.Outcome // outcomes that are not acknowledged yet
+	inputs    map[uint64][][]piece              // of each attempt, by read
 }
 
 // jobModel is the checker's model of a job.
 type jobModel struct {
 	def        *jobDef
-	plan       *pb.Plan
+	plan       *workpb.Plan
 	stages     []stageModel           // one for each stage of the plan
 	halves     map[plan.Position]bool // the positions among all files where failed batches were split
 	over       bool
 	done       bool // it succeeded
 	took       time.Duration
 	before     []stageModel // the stages before a retry of dead letters
-	planBefore *pb.Plan
+	planBefore *workpb.Plan
 	results    []uint64 // of the finished scan, if a stage is over its records
 	restarted  bool
 	crashes    int       // that have counted against it
@@ -100,7 +100,7 @@ type doneRange struct {
 func newChecker(w *world) *checker {
 	return &checker{
 		w: w, durable: state.New(), snapshots: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*jobModel{}, runs: map[plan.JobID][]*run{},
-		ran: map[plan.Fence]bool{}, reports: map[session.Fence]*pb.Outcome{}, inputs: map[uint64][][]piece{},
+		ran: map[plan.Fence]bool{}, reports: map[session.Fence]*workpb.Outcome{}, inputs: map[uint64][][]piece{},
 		grants: map[plan.Fence]grant{}, gpus: map[plan.Fence]uint64{}, preempted: map[plan.Fence]bool{}, workers: map[plan.WorkerID]bool{},
 	}
 }
@@ -247,7 +247,7 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	}
 	if f.Kind == plan.KindSetAside {
 		b.checkSetAside(j, r, pieces)
-	} else if j.plan.Stages[r.Stage-1].Output != pb.OutputKind_OUTPUT_KIND_UNSPECIFIED && (len(pieces) != 1 || !b.hasRightInput(j, r, pieces[0])) {
+	} else if j.plan.Stages[r.Stage-1].Output != workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED && (len(pieces) != 1 || !b.hasRightInput(j, r, pieces[0])) {
 		b.fail("%v was not computed from the winning inputs: %+v", r, pieces)
 	}
 	i, _ := slices.BinarySearchFunc(t.done, r.From, func(x doneRange, at plan.Position) int { return int(x.to - at - 1) })
@@ -334,7 +334,7 @@ func (b *checker) attempts(job plan.JobID) int {
 }
 
 // fileAt returns the file and the offset of a source position. The file is nil at the end.
-func (j *jobModel) fileAt(at plan.Position) (*pb.Fragment, int64) {
+func (j *jobModel) fileAt(at plan.Position) (*workpb.Fragment, int64) {
 	for i := range j.plan.Fragments {
 		if f := j.plan.Fragments[i]; int64(at) < f.Extent {
 			return f, int64(at)
@@ -354,7 +354,7 @@ func (j *jobModel) mayCut(stage int, at plan.Position) bool {
 		return true
 	}
 	cut := j.plan.Stages[stage-1].Cut
-	anywhere := len(f.Cuts) == 0 || f.Unit == pb.Unit_UNIT_ROWS && cut.GetRule() <= pb.CutRule_CUT_RULE_LATE
+	anywhere := len(f.Cuts) == 0 || f.Unit == workpb.Unit_UNIT_ROWS && cut.GetRule() <= workpb.CutRule_CUT_RULE_LATE
 	return !f.Whole && !cut.GetWholeFiles() && (anywhere || slices.Contains(f.Cuts, offset))
 }
 
@@ -409,7 +409,7 @@ func (t *stageModel) cutOff(limit int64) {
 	}
 }
 
-func (b *checker) piecesOf(o *pb.Output) []piece {
+func (b *checker) piecesOf(o *workpb.Output) []piece {
 	list, exists := b.w.store.read(o)
 	if !exists {
 		b.fail("%s is not in the store", o.Object)
@@ -462,14 +462,14 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	}
 	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
 	stage, records, badHere := int(job.Fault.Range.GetStage()), d.records, bad
-	var c *pb.Cut
+	var c *workpb.Cut
 	if scans(job.Plan, stage) {
 		start, end := boundsOf(j.plan, stage)
 		from, to := b.w.recordsOf(start, end)
 		elsewhere := slices.DeleteFunc(slices.Clone(d.flaws), func(f flaw) bool { return from <= f.record && f.record < to })
 		c, records, badHere = job.Plan.Stages[stage-1].Cut, to-from, d.skipped[to]-d.skipped[from]+len(d.flaws)-len(elsewhere)
 	}
-	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == pb.CutRule_CUT_RULE_ONE || c.GetSeen() && job.MaxBad().None()) {
+	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == workpb.CutRule_CUT_RULE_ONE || c.GetSeen() && job.MaxBad().None()) {
 		return true // its batches can't be split
 	}
 	switch {
@@ -501,7 +501,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 
 // streamed reports whether the client gets rows while a stage runs.
 func (j *jobModel) streamed(stage int) bool {
-	return j.def.settings.Once && stage == len(j.plan.Stages) && j.plan.Stages[stage-1].Cut.GetRule() != pb.CutRule_CUT_RULE_ONE
+	return j.def.settings.Once && stage == len(j.plan.Stages) && j.plan.Stages[stage-1].Cut.GetRule() != workpb.CutRule_CUT_RULE_ONE
 }
 
 // validRuns returns a job's attempts, without those whose facts were lost in a failover.

@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // start returns the position among all files at which an attempt's first split begins. A serial
@@ -76,7 +77,7 @@ func (k *worker) dies(a *attempt) bool {
 }
 
 // compute returns the outcome of an attempt.
-func (k *worker) compute(a *attempt) *pb.Outcome {
+func (k *worker) compute(a *attempt) *workpb.Outcome {
 	d := a.def
 	if d.needs != "" && !slices.Contains(k.processors, d.needs) {
 		return failure(plan.ClassUnable, "there is no "+d.needs)
@@ -101,7 +102,7 @@ func (k *worker) compute(a *attempt) *pb.Outcome {
 		if d.listed {
 			k.w.storeList(a, p)
 		}
-		return &pb.Outcome{Class: plan.ClassDone, Plan: p}
+		return &workpb.Outcome{Class: plan.ClassDone, Plan: p}
 	case a.Kind == plan.KindMerge:
 		return k.merge(a)
 	case overRecords(a.plan, a.Range.Stage):
@@ -113,17 +114,17 @@ func (k *worker) compute(a *attempt) *pb.Outcome {
 }
 
 // failure returns a failed outcome with a message.
-func failure(class plan.Class, message string) *pb.Outcome {
-	return &pb.Outcome{Class: class, Failure: &pb.Failure{Message: message}}
+func failure(class plan.Class, message string) *workpb.Outcome {
+	return &workpb.Outcome{Class: class, Failure: &pb.Failure{Message: message}}
 }
 
 // halve finds where to split a batch: around the flawed record if it is known, or in the middle.
-func (k *worker) halve(a *attempt) *pb.Outcome {
+func (k *worker) halve(a *attempt) *workpb.Outcome {
 	if k.lacksInput(a) {
 		return failure(plan.ClassInputGone, "there is no such file")
 	}
 	from, to := a.records(k.w)
-	o, cuts := &pb.Outcome{Class: plan.ClassDone}, []int{(from + to + 1) / 2}
+	o, cuts := &workpb.Outcome{Class: plan.ClassDone}, []int{(from + to + 1) / 2}
 	if f := a.def.flawIn(from, to); f != nil && f.kind <= badData && a.def.number%2 == 0 {
 		cuts = []int{f.record, f.record + 1}
 	}
@@ -136,7 +137,7 @@ func (k *worker) halve(a *attempt) *pb.Outcome {
 }
 
 // setAside turns all records of a batch into dead letters.
-func (k *worker) setAside(a *attempt) *pb.Outcome {
+func (k *worker) setAside(a *attempt) *workpb.Outcome {
 	if k.lacksInput(a) {
 		return failure(plan.ClassInputGone, "there is no such file")
 	}
@@ -145,22 +146,22 @@ func (k *worker) setAside(a *attempt) *pb.Outcome {
 		return failure(plan.ClassFatal, "no record is to blame")
 	}
 	n := int64(to - from)
-	o := &pb.Outcome{Class: plan.ClassDoneWithSkips, Failure: a.Failure, Counters: &pb.Counters{RecordsIn: n, RecordsSkipped: n}}
+	o := &workpb.Outcome{Class: plan.ClassDoneWithSkips, Failure: a.Failure, Counters: &pb.Counters{RecordsIn: n, RecordsSkipped: n}}
 	k.addDeadLetters(a, o, from, to)
 	return o
 }
 
 // addDeadLetters adds dead letters to an outcome.
-func (k *worker) addDeadLetters(a *attempt, o *pb.Outcome, from, to int) {
+func (k *worker) addDeadLetters(a *attempt, o *workpb.Outcome, from, to int) {
 	p := piece{From: uint32(from), To: uint32(to), Attempt: a.attemptID()}
-	o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Records: o.Counters.GetRecordsSkipped(), Data: p.encode()}
+	o.Letters = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Records: o.Counters.GetRecordsSkipped(), Data: p.encode()}
 }
 
 // attemptID encodes the lease's term and number.
 func (a *attempt) attemptID() uint64 { return uint64(a.Fence.Term)<<32 | a.Fence.Lease }
 
 // scan processes a range of the source.
-func (k *worker) scan(a *attempt) *pb.Outcome {
+func (k *worker) scan(a *attempt) *workpb.Outcome {
 	d := a.def
 	from, to := a.records(k.w)
 	bad := d.skipped[to] - d.skipped[from]
@@ -184,7 +185,7 @@ func (k *worker) scan(a *attempt) *pb.Outcome {
 		class := [flawKinds]plan.Class{fails: plan.ClassRetryable, badData: plan.ClassBadData, needsMemory: plan.ClassKilledMemory}
 		return failure(class[f.kind], fmt.Sprint("it breaks by harm", f.kind))
 	}
-	o := &pb.Outcome{Class: plan.ClassDone, Counters: &pb.Counters{
+	o := &workpb.Outcome{Class: plan.ClassDone, Counters: &pb.Counters{
 		RecordsIn: int64(to - from), RecordsOut: int64(d.passed[to] - d.passed[from]), RecordsSkipped: int64(bad),
 		Custom: map[string]int64{fmt.Sprint("batch-", a.Range.From%3): 1, "records": int64(to - from)},
 	}}
@@ -213,7 +214,7 @@ func (k *worker) scan(a *attempt) *pb.Outcome {
 }
 
 // read returns the pieces of some outputs, and whether all of them exist.
-func (k *worker) read(a *attempt, outputs []*pb.Output) (all []piece, _ bool) {
+func (k *worker) read(a *attempt, outputs []*workpb.Output) (all []piece, _ bool) {
 	for i := range outputs {
 		list, exists := k.w.store.read(outputs[i])
 		if !exists {
@@ -242,7 +243,7 @@ func (k *worker) readInputs(a *attempt) (uint64, bool) {
 		if !exists {
 			return 0, false
 		}
-		if inputs = append(inputs, list); r.Mode != pb.ReadMode_READ_MODE_FORWARD {
+		if inputs = append(inputs, list); r.Mode != workpb.ReadMode_READ_MODE_FORWARD {
 			h = dice(h, sumOf(list))
 		}
 	}
@@ -251,19 +252,19 @@ func (k *worker) readInputs(a *attempt) (uint64, bool) {
 }
 
 // merge concatenates neighbouring outputs.
-func (k *worker) merge(a *attempt) *pb.Outcome {
+func (k *worker) merge(a *attempt) *workpb.Outcome {
 	list, exists := k.read(a, a.Inputs)
 	if !exists {
 		return failure(plan.ClassFatal, "gone")
 	}
-	o := &pb.Outcome{Class: plan.ClassDone}
+	o := &workpb.Outcome{Class: plan.ClassDone}
 	k.output(a, o, list)
 	return o
 }
 
 // collect runs a batch of a stage that reads only outputs. A partition takes the memory of a
 // record.
-func (k *worker) collect(a *attempt) *pb.Outcome {
+func (k *worker) collect(a *attempt) *workpb.Outcome {
 	if most := a.def.memory; most > 0 && int(a.Range.To-a.Range.From) > most {
 		return failure(plan.ClassKilledMemory, "it is too large")
 	}
@@ -271,7 +272,7 @@ func (k *worker) collect(a *attempt) *pb.Outcome {
 	if !exists {
 		return failure(plan.ClassFatal, "gone")
 	}
-	o := &pb.Outcome{Class: plan.ClassDone}
+	o := &workpb.Outcome{Class: plan.ClassDone}
 	if s := a.plan.Stages[a.Range.Stage-1]; plan.RepeatOf(s) != nil {
 		o.Last = k.w.chance(0.2)
 	} else if s.Replans {
@@ -285,16 +286,16 @@ func (k *worker) collect(a *attempt) *pb.Outcome {
 const maxInline = 64 << 10
 
 // output stores an attempt's output, inline or as an object.
-func (k *worker) output(a *attempt, o *pb.Outcome, list []piece) {
+func (k *worker) output(a *attempt, o *workpb.Outcome, list []piece) {
 	stage := a.plan.Stages[a.Range.Stage-1]
-	if stage.Output == pb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
+	if stage.Output == workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
 		return
 	}
 	var data []byte
 	for _, p := range list {
 		data = append(data, p.encode()...)
 	}
-	out := &pb.Output{Kind: stage.Output, Bytes: int64(len(data)), Records: o.Counters.GetRecordsOut()}
+	out := &workpb.Output{Kind: stage.Output, Bytes: int64(len(data)), Records: o.Counters.GetRecordsOut()}
 	if a.Kind == plan.KindMerge {
 		out.Records = 0
 		for _, in := range a.Inputs {

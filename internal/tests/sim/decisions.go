@@ -4,13 +4,14 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -192,7 +193,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	calls, limit := j.StagePlan(r.Stage).GetCalls(), int64(j.Settings.Limits.GetConcurrency())
 	b.checkGuest(l.hosts, g, calls)
 	if calls.GetShared() && limit == 0 && g.Lease.Kind != plan.KindMerge {
-		limit = api.DefaultSharedCalls
+		limit = jobspec.DefaultSharedCalls
 	}
 	switch {
 	case r.Stage > 0 && g.Lease.Timeout != nil && j.Settings.Limits.GetBatchTimeout() == nil:
@@ -289,7 +290,7 @@ func (d *jobDef) steady() bool {
 func (d *jobDef) runsOnce() bool { return d.settings.MaxAttempts == 1 && d.runsUsersCode() }
 
 func (d *jobDef) runsUsersCode() bool {
-	return slices.ContainsFunc(d.plan.Stages, func(s *pb.StagePlan) bool { return len(s.Requires) > 0 })
+	return slices.ContainsFunc(d.plan.Stages, func(s *workpb.StagePlan) bool { return len(s.Requires) > 0 })
 }
 
 // checkMissingInput reports a fault if a valid attempt finds its input deleted.

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The jobs with the highest priority get slot time by weight, and the others get none. The first
@@ -76,7 +76,7 @@ func saturatedWorld(seed uint64) *world {
 		*d = jobDef{
 			number: n, key: d.key, records: plenty, perRecord: w.between(10*time.Millisecond, 40*time.Millisecond),
 			passed: none, skipped: none,
-			plan: &pb.Plan{Fragments: []*pb.Fragment{{Extent: plenty}}, Stages: []*pb.StagePlan{{Output: pb.OutputKind_OUTPUT_KIND_BYTES}}},
+			plan: &workpb.Plan{Fragments: []*workpb.Fragment{{Extent: plenty}}, Stages: []*workpb.StagePlan{{Output: workpb.OutputKind_OUTPUT_KIND_BYTES}}},
 		}
 		d.settings = &facts.Settings{Weight: float64(w.pick(1, 4))}
 		if n == 0 {

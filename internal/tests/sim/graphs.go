@@ -6,8 +6,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // This file draws plans that are graphs. Their scans divide the job's files, so each record is
@@ -20,8 +20,8 @@ const maxStages = 16
 func (w *world) makeGraph(d *jobDef) {
 	chain, files := d.plan.Stages, uint32(len(d.plan.Fragments))
 	list, readable := chain[:1:1], []uint32{1}
-	list[0].Scan, list[0].Output = &pb.Scan{Count: uint32(w.pick(1, int(files)))}, pb.OutputKind_OUTPUT_KIND_KEYED
-	add := func(s *pb.StagePlan) {
+	list[0].Scan, list[0].Output = &workpb.Scan{Count: uint32(w.pick(1, int(files)))}, workpb.OutputKind_OUTPUT_KIND_KEYED
+	add := func(s *workpb.StagePlan) {
 		list = append(list, s)
 		readable = append(readable, uint32(len(list)))
 	}
@@ -29,9 +29,9 @@ func (w *world) makeGraph(d *jobDef) {
 		switch {
 		case next < files && w.chance(0.5):
 			s := w.drawScan(d)
-			s.Scan = &pb.Scan{First: next, Count: min(uint32(w.pick(0, int(files))), files-next)}
+			s.Scan = &workpb.Scan{First: next, Count: min(uint32(w.pick(0, int(files))), files-next)}
 			if w.chance(0.4) {
-				s.Reads = []*pb.Read{{Stages: []uint32{one(w, readable)}, Table: "table"}}
+				s.Reads = []*workpb.Read{{Stages: []uint32{one(w, readable)}, Table: "table"}}
 			}
 			next += s.Scan.Count
 			add(s)
@@ -43,29 +43,29 @@ func (w *world) makeGraph(d *jobDef) {
 			add(w.drawRoundEnd(before, length))
 			add(w.drawReader(readable))
 		case w.chance(0.3):
-			add(&pb.StagePlan{Name: "replan", Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true})
+			add(&workpb.StagePlan{Name: "replan", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Replans: true})
 			add(w.drawReader(readable))
 		default:
 			add(w.drawReader(readable))
 		}
 	}
 	if n := len(chain); chain[n-1].Commits {
-		list[len(list)-1].Output = pb.OutputKind_OUTPUT_KIND_FILES
+		list[len(list)-1].Output = workpb.OutputKind_OUTPUT_KIND_FILES
 		list = append(list, chain[n-2:]...)
 	}
 	d.plan.Stages = list
 }
 
 // drawReader draws a collecting or partitioned stage that reads some of the readable stages.
-func (w *world) drawReader(readable []uint32) *pb.StagePlan {
-	s := &pb.StagePlan{Name: "reader", Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_KEYED, Combine: combiner(w.chance(0.3))}
+func (w *world) drawReader(readable []uint32) *workpb.StagePlan {
+	s := &workpb.StagePlan{Name: "reader", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_KEYED, Combine: combiner(w.chance(0.3))}
 	if w.chance(0.7) {
-		s.Input, s.Partitions = pb.StageInput_STAGE_INPUT_PARTITIONS, one(w, []uint32{1, 3, 16, 64})
-		rule := one(w, []pb.CutRule{pb.CutRule_CUT_RULE_LATE, pb.CutRule_CUT_RULE_LATE, pb.CutRule_CUT_RULE_BATCHES})
-		s.Cut = &pb.Cut{Rule: rule, Size: int64(w.pick(1, 8)), LeastBytes: int64(w.maybeNumber(0.3, 1, 200))}
+		s.Input, s.Partitions = workpb.StageInput_STAGE_INPUT_PARTITIONS, one(w, []uint32{1, 3, 16, 64})
+		rule := one(w, []workpb.CutRule{workpb.CutRule_CUT_RULE_LATE, workpb.CutRule_CUT_RULE_LATE, workpb.CutRule_CUT_RULE_BATCHES})
+		s.Cut = &workpb.Cut{Rule: rule, Size: int64(w.pick(1, 8)), LeastBytes: int64(w.maybeNumber(0.3, 1, 200))}
 	}
 	for i := range w.pick(0, 3) {
-		r := &pb.Read{Mode: pb.ReadMode(w.pick(0, 4))}
+		r := &workpb.Read{Mode: workpb.ReadMode(w.pick(0, 4))}
 		if i > 0 || w.chance(0.2) {
 			r.Table = fmt.Sprint("table-", i)
 		}
@@ -79,7 +79,7 @@ func (w *world) drawReader(readable []uint32) *pb.StagePlan {
 
 // drawTail draws the outcome of a stage that replans: nil, or new stages followed by the old tail.
 // Each attempt makes other stages, and names them in their reasons.
-func (w *world) drawTail(a *attempt) *pb.Plan {
+func (w *world) drawTail(a *attempt) *workpb.Plan {
 	n := uint32(a.Range.Stage)
 	if len(a.plan.Stages) >= maxStages || w.chance(0.2) {
 		return nil
@@ -90,9 +90,9 @@ func (w *world) drawTail(a *attempt) *pb.Plan {
 			readable = append(readable, slices.DeleteFunc(slices.Clone(r.Stages), func(from uint32) bool { return from > n })...)
 		}
 	}
-	tail := []*pb.StagePlan{w.drawReader(readable)}
+	tail := []*workpb.StagePlan{w.drawReader(readable)}
 	if w.chance(0.5) {
-		tail = append(tail, &pb.StagePlan{Name: "replan", Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true})
+		tail = append(tail, &workpb.StagePlan{Name: "replan", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Replans: true})
 	}
 	added := uint32(len(tail))
 	for _, s := range a.plan.Stages[n:] {
@@ -112,24 +112,24 @@ func (w *world) drawTail(a *attempt) *pb.Plan {
 	for i := range tail {
 		tail[i].Reason = fmt.Sprint(a.attemptID())
 	}
-	return &pb.Plan{Stages: tail}
+	return &workpb.Plan{Stages: tail}
 }
 
 // scans reports whether a stage of a plan reads files. Stage 0 is planning.
-func scans(p *pb.Plan, stage int) bool {
-	return stage > 0 && p.Stages[stage-1].Input <= pb.StageInput_STAGE_INPUT_SOURCE
+func scans(p *workpb.Plan, stage int) bool {
+	return stage > 0 && p.Stages[stage-1].Input <= workpb.StageInput_STAGE_INPUT_SOURCE
 }
 
 // readsOf returns a stage's reads, or the default one.
-func readsOf(p *pb.Plan, stage int) []*pb.Read {
+func readsOf(p *workpb.Plan, stage int) []*workpb.Read {
 	if reads := p.Stages[stage-1].Reads; len(reads) > 0 || scans(p, stage) {
 		return reads
 	}
-	return []*pb.Read{{Stages: []uint32{uint32(stage - 1)}}}
+	return []*workpb.Read{{Stages: []uint32{uint32(stage - 1)}}}
 }
 
 // startOf returns the position of a file among all files of a plan.
-func startOf(p *pb.Plan, file uint32) (at plan.Position) {
+func startOf(p *workpb.Plan, file uint32) (at plan.Position) {
 	for _, f := range p.Fragments[:file] {
 		at += plan.Position(f.Extent)
 	}
@@ -137,7 +137,7 @@ func startOf(p *pb.Plan, file uint32) (at plan.Position) {
 }
 
 // boundsOf returns the start and the end of a scan among all files of a plan.
-func boundsOf(p *pb.Plan, stage int) (from, to plan.Position) {
+func boundsOf(p *workpb.Plan, stage int) (from, to plan.Position) {
 	if scan := p.Stages[stage-1].Scan; scan != nil {
 		return startOf(p, scan.First), startOf(p, scan.First+scan.Count)
 	}
@@ -145,6 +145,6 @@ func boundsOf(p *pb.Plan, stage int) (from, to plan.Position) {
 }
 
 // stageHash hashes the names of a plan and of the attempt that made one of its stages.
-func stageHash(p *pb.Plan, stage int) uint64 {
+func stageHash(p *workpb.Plan, stage int) uint64 {
 	return dice(planName(p), number(p.Stages[stage-1].Reason))
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // jobDef defines a job and its data. Records have numbers, and the job alone determines what
@@ -22,7 +23,7 @@ type jobDef struct {
 	key      string
 	settings *facts.Settings
 	planOnly bool
-	plan     *pb.Plan // without its name
+	plan     *workpb.Plan // without its name
 
 	calls callsDef
 
@@ -116,7 +117,7 @@ func (w *world) drawJob(n int) *jobDef {
 		d.needs = tool
 	}
 	d.settings = w.drawSettings()
-	d.plan = &pb.Plan{Fragments: w.drawFragments(d.records), Stages: w.drawStages(d)}
+	d.plan = &workpb.Plan{Fragments: w.drawFragments(d.records), Stages: w.drawStages(d)}
 	if w.chance(0.35) {
 		w.addCalls(d)
 	} else if w.chance(0.5) {
@@ -172,10 +173,10 @@ func (w *world) makeSerial(d *jobDef) {
 	if w.chance(0.7) { // long enough to get executors
 		d.perRecord = w.between(100*time.Millisecond, time.Second)
 	}
-	d.plan = &pb.Plan{
-		Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: int64(d.records)}},
-		Stages: []*pb.StagePlan{{
-			Name: "serial", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
+	d.plan = &workpb.Plan{
+		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: int64(d.records)}},
+		Stages: []*workpb.StagePlan{{
+			Name: "serial", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
 		}},
 	}
 }
@@ -218,9 +219,9 @@ func (w *world) drawAllowance() *facts.Allowance {
 }
 
 // combiner returns a stage's combine step, or nil if it has none.
-func combiner(has bool) *pb.Step {
+func combiner(has bool) *workpb.Step {
 	if has {
-		return &pb.Step{}
+		return &workpb.Step{}
 	}
 	return nil
 }
@@ -245,13 +246,13 @@ func (w *world) drawSettings() *facts.Settings {
 }
 
 // drawFragments draws files with a given total of records.
-func (w *world) drawFragments(records int) (list []*pb.Fragment) {
-	unit := one(w, []pb.Unit{pb.Unit_UNIT_BYTES, pb.Unit_UNIT_ROWS, pb.Unit_UNIT_RECORDS})
+func (w *world) drawFragments(records int) (list []*workpb.Fragment) {
+	unit := one(w, []workpb.Unit{workpb.Unit_UNIT_BYTES, workpb.Unit_UNIT_ROWS, workpb.Unit_UNIT_RECORDS})
 	files := w.pick(1, min(records, one(w, []int{1, 1, 5, 5, 60, 60, records})))
 	for i := range files {
 		n := records*(i+1)/files - records*i/files
-		f := &pb.Fragment{Unit: unit, Extent: int64(n) * w.params.recordWidth, Whole: w.chance(0.1)}
-		if unit != pb.Unit_UNIT_RECORDS {
+		f := &workpb.Fragment{Unit: unit, Extent: int64(n) * w.params.recordWidth, Whole: w.chance(0.1)}
+		if unit != workpb.Unit_UNIT_RECORDS {
 			f.SizeBytes = f.Extent
 		}
 		if w.chance(0.1) {
@@ -265,11 +266,11 @@ func (w *world) drawFragments(records int) (list []*pb.Fragment) {
 }
 
 // drawScan draws a stage that reads files.
-func (w *world) drawScan(d *jobDef) *pb.StagePlan {
-	s := &pb.StagePlan{Name: "scan", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Combine: combiner(w.chance(0.5))}
-	s.Cut = &pb.Cut{Rule: pb.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
+func (w *world) drawScan(d *jobDef) *workpb.StagePlan {
+	s := &workpb.StagePlan{Name: "scan", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW, Combine: combiner(w.chance(0.5))}
+	s.Cut = &workpb.Cut{Rule: workpb.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
 	s.Cut.LeastBytes = int64(w.maybeNumber(0.1, 1, 50)) * w.params.recordWidth
-	if s.Cut.GetRule() >= pb.CutRule_CUT_RULE_RECORDS {
+	if s.Cut.GetRule() >= workpb.CutRule_CUT_RULE_RECORDS {
 		s.Cut.Size *= w.params.recordWidth
 	}
 	if w.chance(0.2) {
@@ -280,7 +281,7 @@ func (w *world) drawScan(d *jobDef) *pb.StagePlan {
 }
 
 // drawStages draws a source stage, up to three collect stages, and sometimes a commit.
-func (w *world) drawStages(d *jobDef) []*pb.StagePlan {
+func (w *world) drawStages(d *jobDef) []*workpb.StagePlan {
 	first := w.drawScan(d)
 	if d.needs != "" && w.chance(0.5) {
 		first.Requires = []string{d.needs} // otherwise an attempt finds out
@@ -288,22 +289,22 @@ func (w *world) drawStages(d *jobDef) []*pb.StagePlan {
 			d.settings.MaxAttempts = 1
 		}
 	}
-	list := []*pb.StagePlan{first}
+	list := []*workpb.StagePlan{first}
 	for i := range w.pick(0, 3) {
-		list = append(list, &pb.StagePlan{Name: fmt.Sprint("then-", i), Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Combine: combiner(w.chance(0.3))})
+		list = append(list, &workpb.StagePlan{Name: fmt.Sprint("then-", i), Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_ARROW, Combine: combiner(w.chance(0.3))})
 	}
 	if w.chance(0.2) {
-		list[len(list)-1].Output = pb.OutputKind_OUTPUT_KIND_UNSPECIFIED
+		list[len(list)-1].Output = workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED
 		list = append(list,
-			&pb.StagePlan{Name: "list", Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_BYTES, Commits: true},
-			&pb.StagePlan{Name: "place", Input: pb.StageInput_STAGE_INPUT_COLLECT, Commits: true})
+			&workpb.StagePlan{Name: "list", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_BYTES, Commits: true},
+			&workpb.StagePlan{Name: "place", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Commits: true})
 	}
 	return list
 }
 
 // planned returns the plan that one attempt makes. It has a unique name, and records whether it was
 // made with wider types.
-func (d *jobDef) planned(w *world, attempt uint64, widened bool) *pb.Plan {
+func (d *jobDef) planned(w *world, attempt uint64, widened bool) *workpb.Plan {
 	p := plan.Copy(d.plan)
 	if n := len(p.Fragments) - 1; d.grows && len(p.Fragments[n].Cuts) == 0 {
 		last := plan.Copy(p.Fragments[n])
@@ -315,10 +316,10 @@ func (d *jobDef) planned(w *world, attempt uint64, widened bool) *pb.Plan {
 }
 
 // isWidened reports whether a plan was made with wider types.
-func isWidened(p *pb.Plan) bool { return p.Mixed }
+func isWidened(p *workpb.Plan) bool { return p.Mixed }
 
 // planName returns the unique name of a plan.
-func planName(p *pb.Plan) uint64 { return number(p.SinkMarker) }
+func planName(p *workpb.Plan) uint64 { return number(p.SinkMarker) }
 
 // number parses a decimal number. It returns 0 for "".
 func number(text string) uint64 {

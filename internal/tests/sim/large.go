@@ -5,11 +5,11 @@ import (
 	"encoding/binary"
 	"math"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // This file has the parts of large jobs: stored specs, file lists, and numbers at their limits.
@@ -29,8 +29,8 @@ func (w *world) makeLarge(d *jobDef) {
 		return
 	}
 	one(w, []func(){
-		func() { s.Priority = one(w, []int32{api.MinPriority, api.MaxPriority}) },
-		func() { s.Weight = one(w, []float64{api.MinWeight, api.MaxWeight}) },
+		func() { s.Priority = one(w, []int32{jobspec.MinPriority, jobspec.MaxPriority}) },
+		func() { s.Weight = one(w, []float64{jobspec.MinWeight, jobspec.MaxWeight}) },
 		func() { s.Limits.Deadline, s.KeepFor = plan.Limit(math.MaxInt64), plan.Limit(math.MaxInt64) },
 		func() { s.Limits.RetryBudget, s.Limits.Concurrency = math.MaxInt64, math.MaxUint32 },
 		func() { s.MaxBad = &facts.Allowance{Records: math.MaxUint64} },
@@ -43,7 +43,7 @@ func specName(id plan.JobID, d *jobDef) string {
 }
 
 // storeList moves a plan's fragments into a file list, as a planning worker does.
-func (w *world) storeList(a *attempt, p *pb.Plan) {
+func (w *world) storeList(a *attempt, p *workpb.Plan) {
 	var layout []byte
 	for _, f := range p.Fragments {
 		numbers, last := []int64{f.Extent, f.SizeBytes, int64(len(f.Cuts)) << 1}, int64(0)
@@ -59,12 +59,12 @@ func (w *world) storeList(a *attempt, p *pb.Plan) {
 	}
 	name, sum := output.FileListName(a.Lease.Range, a.Lease.Fence), sha256.Sum256(layout)
 	w.store.outputs[name], w.lists[name] = layout, p.Fragments
-	p.FileList = &pb.FileList{Object: name, ObjectBytes: int64(len(layout)), Sha256: sum[:], Files: int64(len(p.Fragments)), Unit: p.Fragments[0].Unit, Layout: layout}
+	p.FileList = &workpb.FileList{Object: name, ObjectBytes: int64(len(layout)), Sha256: sum[:], Files: int64(len(p.Fragments)), Unit: p.Fragments[0].Unit, Layout: layout}
 	p.Fragments = nil
 }
 
 // unlisted returns a plan with its fragments inline. It doesn't use the ledger's decoder.
-func (w *world) unlisted(p *pb.Plan) *pb.Plan {
+func (w *world) unlisted(p *workpb.Plan) *workpb.Plan {
 	if p == nil || p.FileList == nil {
 		return p
 	}

@@ -7,11 +7,11 @@ import (
 	"slices"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -179,11 +179,11 @@ func stageName(r plan.Range) string { return output.StagePrefix(uint64(r.Job), r
 
 // work is a lease with its job's context. Its fence and range are values here, to compare them.
 type work struct {
-	*pb.Lease
+	*workpb.Lease
 	Fence   plan.Fence
 	Range   plan.Range
 	def     *jobDef
-	plan    *pb.Plan
+	plan    *workpb.Plan
 	widened bool
 }
 

@@ -1,13 +1,13 @@
 package sim
 
 import (
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // noteBounds hashes the sizes of the outputs that an attempt reads by key. A real worker computes the
 // bounds of its batch from their indexes.
-func (b *checker) noteBounds(a *attempt, outputs []*pb.Output) {
+func (b *checker) noteBounds(a *attempt, outputs []*workpb.Output) {
 	if b.bounds == nil {
 		b.bounds = map[uint64]uint64{}
 	}

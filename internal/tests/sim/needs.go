@@ -4,9 +4,9 @@ import (
 	"math/bits"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // This file gives jobs rates, cores and GPUs, and checks that the leader keeps within them.
@@ -24,9 +24,9 @@ func (w *world) addNeeds(d *jobDef) {
 		return
 	}
 	d.milliGPUs = one(w, []uint32{0, 300, 500, 1000, 1000 * mostGPUs})
-	d.plan.Stages[0].Steps = append(d.plan.Stages[0].Steps, &pb.Step{
-		Processor: &pb.Step_Python{Python: &pb.PythonStep{}},
-		Needs:     &pb.Needs{Cpus: uint32(w.maybeNumber(0.3, 2, 3)), MilliGpus: d.milliGPUs},
+	d.plan.Stages[0].Steps = append(d.plan.Stages[0].Steps, &workpb.Step{
+		Processor: &workpb.Step_Python{Python: &workpb.PythonStep{}},
+		Needs:     &workpb.Needs{Cpus: uint32(w.maybeNumber(0.3, 2, 3)), MilliGpus: d.milliGPUs},
 	})
 }
 

@@ -4,10 +4,10 @@ import (
 	"math"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // This file checks which stages of a job run at the same time.
@@ -31,12 +31,12 @@ func (j *jobModel) awaited(stage int) int {
 }
 
 // mustFollow reports whether a stage of a plan may run only after an earlier one.
-func mustFollow(p *pb.Plan, stage, earlier int) bool {
-	ordered := func(s *pb.StagePlan) bool { return s.Replans || s.Commits || len(s.Requires) > 0 }
+func mustFollow(p *workpb.Plan, stage, earlier int) bool {
+	ordered := func(s *workpb.StagePlan) bool { return s.Replans || s.Commits || len(s.Requires) > 0 }
 	if stage == len(p.Stages) || ordered(p.Stages[stage-1]) || ordered(p.Stages[earlier-1]) {
 		return true
 	}
-	return slices.ContainsFunc(readsOf(p, stage), func(r *pb.Read) bool { return slices.Contains(r.Stages, uint32(earlier)) })
+	return slices.ContainsFunc(readsOf(p, stage), func(r *workpb.Read) bool { return slices.Contains(r.Stages, uint32(earlier)) })
 }
 
 // checkOrder checks that a range is done only after the stages that it must follow.

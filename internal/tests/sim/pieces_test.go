@@ -8,7 +8,6 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -16,6 +15,7 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // exchangeCost counts the leases of one exchange.
@@ -40,7 +40,7 @@ func exchange(t *testing.T, bytes int64, slots int) (cost exchangeCost) {
 		g := c.granted[0]
 		c.granted[0], c.granted = ledger.Grant{}, c.granted[1:]
 		x, size := g.Lease, int64(0)
-		o := &pb.Outcome{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: plan.ClassDone}
+		o := &workpb.Outcome{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: plan.ClassDone}
 		switch cost.pieces += len(x.Inputs); {
 		case x.Kind == plan.KindPlan:
 			o.Plan = exchangePlan(bytes)
@@ -54,9 +54,9 @@ func exchange(t *testing.T, bytes int64, slots int) (cost exchangeCost) {
 		default:
 			cost.consumers++
 		}
-		o.Output = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_KEYED, Bytes: size, Count: 1, Object: output.Name(x.Range, x.Fence)}
+		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_KEYED, Bytes: size, Count: 1, Object: output.Name(x.Range, x.Fence)}
 		o.Elapsed = durationpb.New(time.Duration(float64(size) / bytesPerSecond * float64(time.Second)))
-		c.step(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*pb.Outcome{o}})
+		c.step(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*workpb.Outcome{o}})
 		c.step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1})
 		if n%2000 == 0 {
 			var m runtime.MemStats
@@ -69,18 +69,18 @@ func exchange(t *testing.T, bytes int64, slots int) (cost exchangeCost) {
 	return cost
 }
 
-func exchangePlan(bytes int64) *pb.Plan {
-	read := &pb.Read{Stages: []uint32{1}, Mode: pb.ReadMode_READ_MODE_HASH}
-	return &pb.Plan{
-		Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_BYTES, Extent: bytes, SizeBytes: bytes}},
-		Stages: []*pb.StagePlan{
-			{Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_KEYED},
-			{Input: pb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 1 << 14, Reads: []*pb.Read{read}},
+func exchangePlan(bytes int64) *workpb.Plan {
+	read := &workpb.Read{Stages: []uint32{1}, Mode: workpb.ReadMode_READ_MODE_HASH}
+	return &workpb.Plan{
+		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_BYTES, Extent: bytes, SizeBytes: bytes}},
+		Stages: []*workpb.StagePlan{
+			{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_KEYED},
+			{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 1 << 14, Reads: []*workpb.Read{read}},
 		},
 	}
 }
 
-func bytesOf(outputs []*pb.Output) (sum int64) {
+func bytesOf(outputs []*workpb.Output) (sum int64) {
 	for _, o := range outputs {
 		sum += o.Bytes
 	}

@@ -3,19 +3,19 @@ package sim
 import (
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // drawRoundEnd draws the stage that repeats some stages after the first state.
-func (w *world) drawRoundEnd(before uint32, length int) *pb.StagePlan {
-	step := &pb.RepeatStep{
+func (w *world) drawRoundEnd(before uint32, length int) *workpb.StagePlan {
+	step := &workpb.RepeatStep{
 		Before: before, First: before + 1, After: before + uint32(w.pick(1, length)), Last: before + uint32(length) + 1,
 		MaxRounds: uint32(w.pick(1, 3)),
 	}
-	steps := []*pb.Step{{Processor: &pb.Step_Repeat{Repeat: step}}}
-	return &pb.StagePlan{Name: "repeat", Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true, Steps: steps}
+	steps := []*workpb.Step{{Processor: &workpb.Step_Repeat{Repeat: step}}}
+	return &workpb.StagePlan{Name: "repeat", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Replans: true, Steps: steps}
 }
 
 // nextRound follows the end of a round, and reports whether another one begins. The round's work is
@@ -35,7 +35,7 @@ func (b *checker) nextRound(j *jobModel, f *facts.RangeDone) bool {
 // nextRoundReads reports whether another round of an iteration would need a stage's outputs.
 func (j *jobModel) nextRoundReads(stage int) bool {
 	from := uint32(stage)
-	reads := func(r *pb.Read) bool { return slices.Contains(r.Stages, from) }
+	reads := func(r *workpb.Read) bool { return slices.Contains(r.Stages, from) }
 	for i, s := range j.plan.Stages {
 		step := plan.RepeatOf(s)
 		if step == nil || j.stages[i].complete() {

@@ -9,13 +9,13 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 var batchCount = flag.Int("batches", 0, "batches in the job of TestScale; 40,000 when 0, or 100,000 in make long")
@@ -61,19 +61,19 @@ func (c *largeFleet) step(e ledger.Event) {
 }
 
 // report finishes a random lease.
-func (c *largeFleet) report(p *pb.Plan) {
+func (c *largeFleet) report(p *workpb.Plan) {
 	i := int(c.dice % uint64(len(c.granted)))
 	g := c.granted[i]
 	last := len(c.granted) - 1
 	c.granted[i], c.granted = c.granted[last], c.granted[:last]
-	o := &pb.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: plan.ClassDone, Elapsed: durationpb.New(time.Second)}
+	o := &workpb.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: plan.ClassDone, Elapsed: durationpb.New(time.Second)}
 	if g.Lease.Kind == plan.KindPlan {
 		o.Plan = p
 	} else {
-		o.Output = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 10, Records: 1, Count: 1, Data: make([]byte, 20)}
+		o.Output = &workpb.Output{Kind: workpb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 10, Records: 1, Count: 1, Data: make([]byte, 20)}
 		c.done++
 	}
-	c.step(ledger.OutcomesReported{Worker: g.Worker, Session: g.Session, Outcomes: []*pb.Outcome{o}})
+	c.step(ledger.OutcomesReported{Worker: g.Worker, Session: g.Session, Outcomes: []*workpb.Outcome{o}})
 	c.step(ledger.CreditGranted{Worker: g.Worker, Session: g.Session, Leases: 1})
 }
 
@@ -99,9 +99,9 @@ func TestScale(t *testing.T) {
 	}
 	batches := cmp.Or(*batchCount, longtest.Size(40_000, 100_000))
 	each := int64(batches / fragments)
-	p := &pb.Plan{Stages: []*pb.StagePlan{{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}, Output: pb.OutputKind_OUTPUT_KIND_BYTES}}}
+	p := &workpb.Plan{Stages: []*workpb.StagePlan{{Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES}}}
 	for range fragments {
-		p.Fragments = append(p.Fragments, &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: each})
+		p.Fragments = append(p.Fragments, &workpb.Fragment{Unit: workpb.Unit_UNIT_RECORDS, Extent: each})
 	}
 	c.step(ledger.JobSubmitted{Settings: &facts.Settings{}})
 	most := 0

@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // settleTime is how long a world may take to finish after its faults end, apart from hangTime.
@@ -48,7 +48,7 @@ func Run(seed uint64, tracer func(string)) (o Outcome) {
 }
 
 func emptyWorld(seed uint64) *world {
-	w := &world{seen: map[string]int{}, lists: map[string][]*pb.Fragment{}, Rand: rand.New(rand.NewPCG(seed, 0x6d696c6c72616365))}
+	w := &world{seen: map[string]int{}, lists: map[string][]*workpb.Fragment{}, Rand: rand.New(rand.NewPCG(seed, 0x6d696c6c72616365))}
 	w.store = &store{w: w, log: map[string][]byte{}, outputs: map[string][]byte{}}
 	w.checker = newChecker(w)
 	return w

@@ -4,11 +4,11 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A fourth worker that is ten times slower must not delay a job, or cause much repeated work.
@@ -47,13 +47,13 @@ func runWithSlowWorker(seed uint64, workers int) (took time.Duration, repeated f
 	none := make([]int, records+1)
 	d := &jobDef{
 		key: "one", settings: &facts.Settings{}, submitAt: 3 * time.Second, records: records, passed: none, skipped: none, perRecord: w.between(time.Millisecond, 10*time.Millisecond),
-		plan: &pb.Plan{Fragments: []*pb.Fragment{{Extent: int64(records), SizeBytes: int64(records)}}, Stages: []*pb.StagePlan{{Output: pb.OutputKind_OUTPUT_KIND_BYTES}}},
+		plan: &workpb.Plan{Fragments: []*workpb.Fragment{{Extent: int64(records), SizeBytes: int64(records)}}, Stages: []*workpb.StagePlan{{Output: workpb.OutputKind_OUTPUT_KIND_BYTES}}},
 	}
 	if w.chance(0.3) {
-		d.plan.Stages[0].Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: int64(w.pick(8*slots, 200))}
+		d.plan.Stages[0].Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_BATCHES, Size: int64(w.pick(8*slots, 200))}
 	}
 	if w.chance(0.5) {
-		d.plan.Stages = append(d.plan.Stages, &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_BYTES})
+		d.plan.Stages = append(d.plan.Stages, &workpb.StagePlan{Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_BYTES})
 	}
 	w.clients = []*client{{w: w, def: d}}
 	w.begin()

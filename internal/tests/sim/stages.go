@@ -3,10 +3,10 @@ package sim
 import (
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // This file is the checker's model of a plan's stages, and of their inputs.
@@ -27,7 +27,7 @@ func (b *checker) planned(j *jobModel, f *facts.RangeDone) {
 }
 
 // setTail replaces the stages after the first n by new ones.
-func (j *jobModel) setTail(n int, tail []*pb.StagePlan) {
+func (j *jobModel) setTail(n int, tail []*workpb.StagePlan) {
 	p := plan.Copy(j.plan)
 	p.Stages = slices.Concat(p.Stages[:n], tail)
 	j.plan, j.stages = p, slices.Clone(j.stages[:n])
@@ -97,7 +97,7 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 		}
 		t := stageModel{width: old[i].width, done: slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.aside })}
 		for n := range t.done {
-			if committed && (beforeCommit == 1 || s.Output == pb.OutputKind_OUTPUT_KIND_FILES) {
+			if committed && (beforeCommit == 1 || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES) {
 				t.done[n].pieces = nil
 			}
 		}
@@ -106,7 +106,7 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 }
 
 // outputsOf returns the winning outputs of the stages of a read.
-func (j *jobModel) outputsOf(r *pb.Read) (list []piece) {
+func (j *jobModel) outputsOf(r *workpb.Read) (list []piece) {
 	for _, n := range r.Stages {
 		list = append(list, j.stages[n-1].between(0, j.stages[n-1].width)...)
 	}
@@ -133,7 +133,7 @@ func (j *jobModel) inputCount() (most int) {
 func (j *jobModel) inputHash(stage int) uint64 {
 	h := stageHash(j.plan, stage)
 	for _, r := range readsOf(j.plan, stage) {
-		if r.Mode != pb.ReadMode_READ_MODE_FORWARD {
+		if r.Mode != workpb.ReadMode_READ_MODE_FORWARD {
 			h = dice(h, sumOf(j.outputsOf(r)))
 		}
 	}
@@ -147,8 +147,8 @@ func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 	t := &j.stages[r.Stage-1]
 	b.checkBounds(t, r)
 	for i, read := range readsOf(j.plan, r.Stage) {
-		whole := read.Mode == pb.ReadMode_READ_MODE_FORWARD && !overRecords(j.plan, r.Stage)
-		if !whole || j.plan.Stages[r.Stage-1].Output == pb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
+		whole := read.Mode == workpb.ReadMode_READ_MODE_FORWARD && !overRecords(j.plan, r.Stage)
+		if !whole || j.plan.Stages[r.Stage-1].Output == workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
 			continue
 		}
 		var got []piece

@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/log/consensus"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // store is the simulated store. During faults it is sometimes slow, fails, reports an error after
@@ -122,7 +122,7 @@ func (s *store) drop(prefix string) {
 }
 
 // read returns the pieces of an output, and whether it exists.
-func (s *store) read(o *pb.Output) ([]piece, bool) {
+func (s *store) read(o *workpb.Output) ([]piece, bool) {
 	if o.GetObject() == "" {
 		return decodePieces(o.GetData()), true
 	}

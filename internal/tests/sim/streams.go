@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -216,9 +217,9 @@ func (p *keeper) receive(from queue.ExecutorID, got *answer) {
 }
 
 // execute returns the outcome of an executor lease.
-func (k *worker) execute() *pb.Outcome {
+func (k *worker) execute() *workpb.Outcome {
 	if k.broken || k.w.chance(0.1) {
 		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassFatal, plan.ClassUnable, plan.ClassKilledMemory}), "the executor broke")
 	}
-	return &pb.Outcome{Class: plan.ClassDone}
+	return &workpb.Outcome{Class: plan.ClassDone}
 }

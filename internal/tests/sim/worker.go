@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/coordinator/wire"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -46,8 +47,8 @@ type worker struct {
 type attempt struct {
 	work
 	killed  bool
-	revoked bool     // it is about to be killed
-	stop    *pb.Stop // set if its calls end early
+	revoked bool         // it is about to be killed
+	stop    *workpb.Stop // set if its calls end early
 	run     *run
 	keeper  *keeper // set in a batch of a serial stage
 	began   moment
@@ -148,7 +149,7 @@ func (k *worker) do(e session.Effect) {
 	case session.Kill:
 		k.kill(e)
 	case session.Discard:
-		if o, is := e.Outcome.Result.(*pb.Outcome); is {
+		if o, is := e.Outcome.Result.(*workpb.Outcome); is {
 			delete(k.w.store.outputs, o.Output.GetObject())
 		}
 	case session.Leave:
@@ -170,7 +171,7 @@ func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 	b := ledger.Heartbeat{Worker: k.id, Session: plan.SessionID(e.Session), Sequence: e.Sequence}
 	for _, a := range k.attempts {
 		if e.Progress {
-			b.Progress = append(b.Progress, &pb.Progress{Fence: a.Lease.Fence, Bytes: a.read(k.w.now), Stream: a.keeper.status()})
+			b.Progress = append(b.Progress, &workpb.Progress{Fence: a.Lease.Fence, Bytes: a.read(k.w.now), Stream: a.keeper.status()})
 		}
 	}
 	l := k.link
@@ -191,16 +192,16 @@ func (l *link) receive(m session.Message) {
 		}}
 		for _, h := range m.Attach.Leases {
 			x := h.Lease.Work.(work)
-			hello.Leases = append(hello.Leases, &pb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus, Guest: x.Guest, Started: h.Started})
+			hello.Leases = append(hello.Leases, &workpb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus, Guest: x.Guest, Started: h.Started})
 		}
 		c.step(hello)
 	}
 	if l.leader.links[k.id] != l {
 		return
 	}
-	request := &pb.SessionRequest{Drain: m.Drain}
+	request := &workpb.SessionRequest{Drain: m.Drain}
 	if m.Credit > 0 {
-		request.Credit = &pb.Credit{Leases: uint32(m.Credit), Ahead: durationpb.New(m.Ahead)}
+		request.Credit = &workpb.Credit{Leases: uint32(m.Credit), Ahead: durationpb.New(m.Ahead)}
 	}
 	for _, o := range m.Outcomes {
 		request.Outcomes = append(request.Outcomes, outcomeOf(o))
@@ -210,12 +211,12 @@ func (l *link) receive(m session.Message) {
 	}
 }
 
-func outcomeOf(o session.Outcome) *pb.Outcome {
+func outcomeOf(o session.Outcome) *workpb.Outcome {
 	x := o.Lease.Work.(work)
-	if r, is := o.Result.(*pb.Outcome); is {
+	if r, is := o.Result.(*workpb.Outcome); is {
 		return proto.CloneOf(r)
 	}
-	return &pb.Outcome{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Class: plan.ClassReturned}
+	return &workpb.Outcome{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Class: plan.ClassReturned}
 }
 
 func (k *worker) launch(a *attempt) {
@@ -260,14 +261,14 @@ func (k *worker) kill(e session.Kill) {
 			k.later(k.w.between(0, 300*time.Millisecond), func() {
 				if slices.Contains(k.attempts, a) {
 					a.killed = true
-					k.finish(a, &pb.Outcome{Class: class, Elapsed: durationpb.New(max(k.w.now-a.began, 1))})
+					k.finish(a, &workpb.Outcome{Class: class, Elapsed: durationpb.New(max(k.w.now-a.began, 1))})
 				}
 			})
 		}
 	}
 }
 
-func (k *worker) finish(a *attempt, o *pb.Outcome) {
+func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	k.attempts = slices.DeleteFunc(k.attempts, func(x *attempt) bool { return x == a })
 	o.Fence, o.Kind, o.Range = a.Lease.Fence, a.Kind, a.Lease.Range
 	k.w.checker.reports[fence(a.Fence)], a.run.read, a.run.ended = o, a.read(k.w.now), k.w.now

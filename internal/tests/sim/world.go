@@ -5,7 +5,7 @@ import (
 	"math/rand/v2"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // moment is the true time since the world began.
@@ -29,7 +29,7 @@ type world struct {
 	workers      []*worker
 	clients      []*client
 	checker      *checker
-	lists        map[string][]*pb.Fragment // the content of file lists, by object
+	lists        map[string][]*workpb.Fragment // the content of file lists, by object
 }
 
 // scheduled is a scheduled function.

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // cellWidth is the width of a strip's cell and of a timeline's column, in SVG units.
@@ -125,7 +125,7 @@ func stageName(s *pb.StageStats) string {
 
 func spanClass(s *pb.Span) string {
 	if s.GetOutcome() > pb.SpanOutcome_SPAN_OUTCOME_DONE {
-		return api.ShortName(s.GetOutcome())
+		return jobspec.ShortName(s.GetOutcome())
 	}
 	return stageClass(s.GetStage())
 }

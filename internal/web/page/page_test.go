@@ -11,8 +11,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -208,13 +208,13 @@ func TestInputsOfAJoinStandSideBySide(t *testing.T) {
 }
 
 func TestJobFileDescribesTheSameJob(t *testing.T) {
-	want, err := api.ParseJob([]byte(`{"name": "yes", "retries": 0, "delay": "1m30s", "weight": 0.5, "labels": {"a": "1", "b": "x"},
+	want, err := jobspec.ParseJob([]byte(`{"name": "yes", "retries": 0, "delay": "1m30s", "weight": 0.5, "labels": {"a": "1", "b": "x"},
 		"source": {"files": ["*.csv", "é: #"], "format": "csv", "csv": {"header": false, "delimiter": "\t"}}, "batch": {"bytes": 5000000},
 		"stages": [{"name": "one", "sql": "SELECT \"a\\b\"\nFROM input"}, {"command": "cat", "command_options": {"ok_exit": [0, 1]}}]}`), "job.json")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, err := api.ParseJob([]byte(jobFile(want)), "job.yaml"); err != nil || !proto.Equal(got, want) {
+	if got, err := jobspec.ParseJob([]byte(jobFile(want)), "job.yaml"); err != nil || !proto.Equal(got, want) {
 		t.Errorf("got %v, %v from\n%s", got, err, jobFile(want))
 	}
 }

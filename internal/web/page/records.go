@@ -5,8 +5,8 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -93,7 +93,7 @@ func (r room) output(entries []*pb.LogEntry) string {
 
 // badRecords formats the number of bad records with an error. A batch reports only its first errors.
 func badRecords(job *pb.Job, e *pb.ErrorCount) string {
-	if e.GetBadRecords() > 0 && job.GetStats().GetCounters().GetRecordsSkipped() > api.MaxBadRecords {
+	if e.GetBadRecords() > 0 && job.GetStats().GetCounters().GetRecordsSkipped() > protocol.MaxBadRecords {
 		return "about " + number(e.GetBadRecords())
 	}
 	return number(e.GetBadRecords())
@@ -104,7 +104,7 @@ func examples(j Job) (records []*pb.BadRecord) {
 	const most = 20
 	for _, l := range first(most, j.Letters) {
 		records = append(records, &pb.BadRecord{
-			File: l.GetFile(), Offset: l.GetOffset(), Record: string(api.LetterRecord(l)), Reason: l.GetFailure().GetMessage(),
+			File: l.GetFile(), Offset: l.GetOffset(), Record: string(protocol.LetterRecord(l)), Reason: l.GetFailure().GetMessage(),
 		})
 	}
 	if job := j.Detail.GetJob(); records == nil {

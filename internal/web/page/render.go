@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -86,7 +87,7 @@ func (r room) functions() template.FuncMap {
 		"savedPolicy": savedPolicy,
 
 		"clip": r.clip, "tail": r.tail, "number": number, "count": count, "duration": duration, "size": view.Size,
-		"capital": capital, "word": api.ShortName, "labels": view.Labels, "place": view.RecordPlace,
+		"capital": capital, "word": jobspec.ShortName, "labels": view.Labels, "place": view.RecordPlace,
 		"fields": strings.Fields, "segment": url.PathEscape,
 
 		"title": title, "state": view.JobState, "percent": percent, "sentence": sentence, "pace": pace, "figures": figures,

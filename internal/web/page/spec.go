@@ -11,8 +11,8 @@ import (
 	"google.golang.org/protobuf/types/dynamicpb"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // listing is a part of the job as the user wrote it.
@@ -38,7 +38,7 @@ func (r room) listings(spec *pb.JobSpec) (all []listing) {
 	}
 	add("Input", "", spec.GetSource().GetFiles()...)
 	add("Kafka topics", "", spec.GetSource().GetKafka().GetTopics()...)
-	stages := first(20, api.Stages(spec))
+	stages := first(20, jobspec.Stages(spec))
 	for _, s := range stages {
 		add("Program", s.GetName(), s.GetCommand())
 		add("Python", s.GetName(), s.GetPython())
@@ -115,7 +115,7 @@ func yamlValue(field protoreflect.FieldDescriptor, value protoreflect.Value, new
 		}
 		return yamlMessage(v, newline)
 	case protoreflect.EnumNumber:
-		return " " + api.ShortName(dynamicpb.NewEnumType(field.Enum()).New(v))
+		return " " + jobspec.ShortName(dynamicpb.NewEnumType(field.Enum()).New(v))
 	case string:
 		return " " + strconv.Quote(v)
 	default:

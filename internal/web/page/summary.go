@@ -8,6 +8,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -68,7 +69,7 @@ func timeLeft(stats *pb.JobStats) string { return roughly(stats.GetRemaining().G
 
 // items returns a job's progress in the user's units.
 func items(stats *pb.JobStats) *pb.Items {
-	return cmp.Or(stats.GetItems(), &pb.Items{Unit: api.UnitRecord, Done: stats.GetCounters().GetRecordsIn()})
+	return cmp.Or(stats.GetItems(), &pb.Items{Unit: protocol.UnitRecord, Done: stats.GetCounters().GetRecordsIn()})
 }
 
 // speed returns a job's mean speed, such as "2.3M records/s", or "" if it is unknown.
@@ -107,7 +108,7 @@ func figures(job *pb.Job) []figure {
 	input := figure{Label: capital(done.GetUnit()) + "s", Value: number(done.GetDone())}
 	if done.GetTotal() > done.GetDone() {
 		input.Note = "of " + number(done.GetTotal())
-	} else if counters.GetBytesIn() > 0 && done.GetUnit() != api.UnitRun {
+	} else if counters.GetBytesIn() > 0 && done.GetUnit() != protocol.UnitRun {
 		input.Note = "(" + view.Size(counters.GetBytesIn()) + ")"
 	}
 	rate, unit, _ := strings.Cut(speed(stats), " ")

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // stream imitates a worker on a plain gRPC stream: it immediately reports each batch that it receives as
@@ -18,7 +19,7 @@ func stream(address string) error {
 		return err
 	}
 	defer conn.Close()
-	session, err := pb.NewWorkerServiceClient(conn).Session(context.Background())
+	session, err := workpb.NewWorkerServiceClient(conn).Session(context.Background())
 	if err != nil {
 		return err
 	}
@@ -28,9 +29,9 @@ func stream(address string) error {
 			return err
 		}
 		leases := response.GetGrants()
-		request := &pb.SessionRequest{Credit: &pb.Credit{Leases: uint32(len(leases)), Ahead: durationpb.New(1e6)}}
+		request := &workpb.SessionRequest{Credit: &workpb.Credit{Leases: uint32(len(leases)), Ahead: durationpb.New(1e6)}}
 		for _, l := range leases {
-			request.Outcomes = append(request.Outcomes, &pb.Outcome{
+			request.Outcomes = append(request.Outcomes, &workpb.Outcome{
 				Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
 				Counters: &pb.Counters{RecordsIn: 1, BytesIn: 8}, Elapsed: durationpb.New(1e3),
 			})

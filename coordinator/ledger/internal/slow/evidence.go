@@ -7,17 +7,18 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // evidence is the input of the signs: a copy of a stage whose longest batch may be a running one.
 type evidence struct {
 	Stage
 	Moment
-	stage  *pb.StagePlan // nil unless the stage processes records
-	others total         // the finished batches, without the longest
+	stage  *workpb.StagePlan // nil unless the stage processes records
+	others total             // the finished batches, without the longest
 }
 
 func newEvidence(s Stage, m Moment) *evidence {
@@ -58,17 +59,17 @@ func (e *evidence) readsFiles() bool {
 }
 
 // fixedSize reports whether the user has set the size of the stage's batches.
-func (e *evidence) fixedSize() bool { return e.stage.Cut.GetRule() > pb.CutRule_CUT_RULE_ONE }
+func (e *evidence) fixedSize() bool { return e.stage.Cut.GetRule() > workpb.CutRule_CUT_RULE_ONE }
 
 // file returns a split's file, or nil if the plan keeps its files in the store.
-func (e *evidence) file(s *pb.Split) *pb.Fragment {
+func (e *evidence) file(s *workpb.Split) *workpb.Fragment {
 	if int(s.Fragment) >= len(e.Plan.Fragments) {
 		return nil
 	}
 	return e.Plan.Fragments[s.Fragment]
 }
 
-func (e *evidence) fileName(s *pb.Split) string {
+func (e *evidence) fileName(s *workpb.Split) string {
 	f := e.file(s)
 	if f == nil {
 		return fmt.Sprintf("number %d", s.Fragment+1)
@@ -82,7 +83,7 @@ func (e *evidence) label() string { return quote(plan.Label(e.Plan, e.Number)) }
 // quote makes outside text a part of a sentence. Errors and records stay whole, because they are
 // masked later, and a piece of a secret would not be recognized.
 func quote(text string) string {
-	return api.Clip(strings.TrimRight(text, ".\n"), api.MaxProgressBytes)
+	return protocol.Clip(strings.TrimRight(text, ".\n"), protocol.MaxProgressBytes)
 }
 
 func percent(share float64) string { return fmt.Sprintf("%.0f%%", 100*share) }

@@ -10,12 +10,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // signs lists all reasons, causes before their symptoms. docs/reference/speed.md has the same table.
 var signs = []struct {
 	kind      string
-	appliesTo func(*pb.StagePlan) bool
+	appliesTo func(*workpb.StagePlan) bool
 	find      func(*evidence) finding
 	unless    []string // earlier kinds that explain this one
 }{
@@ -36,10 +37,10 @@ var signs = []struct {
 	{"watermark", stream, heldWatermark, nil},
 }
 
-func anyStage(*pb.StagePlan) bool  { return true }
-func stream(s *pb.StagePlan) bool  { return s.GetCut().GetSerial() }
-func finite(s *pb.StagePlan) bool  { return !stream(s) }
-func batched(s *pb.StagePlan) bool { return s != nil && finite(s) }
+func anyStage(*workpb.StagePlan) bool  { return true }
+func stream(s *workpb.StagePlan) bool  { return s.GetCut().GetSerial() }
+func finite(s *workpb.StagePlan) bool  { return !stream(s) }
+func batched(s *workpb.StagePlan) bool { return s != nil && finite(s) }
 
 // The thresholds of the signs.
 const (
@@ -109,7 +110,7 @@ func concurrencyLimit(e *evidence) finding {
 
 func skew(e *evidence) finding {
 	b := e.longest
-	keyed := slices.IndexFunc(e.stage.Reads, func(r *pb.Read) bool { return r.Mode >= pb.ReadMode_READ_MODE_HASH })
+	keyed := slices.IndexFunc(e.stage.Reads, func(r *workpb.Read) bool { return r.Mode >= workpb.ReadMode_READ_MODE_HASH })
 	if keyed < 0 || e.others.batches == 0 || b.Records < manyRecords {
 		return finding{}
 	}
@@ -128,7 +129,7 @@ func skew(e *evidence) finding {
 
 func oneBatch(e *evidence) finding {
 	b := e.longest
-	single := plan.Whole(e.stage) || e.stage.Input == pb.StageInput_STAGE_INPUT_COLLECT
+	single := plan.Whole(e.stage) || e.stage.Input == workpb.StageInput_STAGE_INPUT_COLLECT
 	unused := 1 - float64(b.Slots)/float64(max(e.Slots, 1))
 	if !single || b.Took < longBatch || unused <= idleShare {
 		return finding{}

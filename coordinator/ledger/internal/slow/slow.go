@@ -7,9 +7,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 const (
@@ -86,7 +86,7 @@ func (all Findings) Reasons(elapsed time.Duration) (reasons []*pb.SlowReason) {
 	slices.SortStableFunc(all, func(a, b summary) int { return cmp.Compare(b.cost, a.cost) })
 	for _, s := range all[:min(len(all), maxReasons)] {
 		if s.cost >= max(leastCost, scale(elapsed, leastShare)) {
-			reasons = append(reasons, &pb.SlowReason{Kind: s.kind, Finding: api.Clip(s.worst.text, maxFindingBytes), Advice: s.worst.advice})
+			reasons = append(reasons, &pb.SlowReason{Kind: s.kind, Finding: protocol.Clip(s.worst.text, maxFindingBytes), Advice: s.worst.advice})
 		}
 	}
 	return reasons

@@ -13,6 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The ledger's script reasons.txt has the signs that depend on scheduling.
@@ -28,21 +29,21 @@ func kindsOf(reasons []*pb.SlowReason) string {
 func TestSignsOfManyBatches(t *testing.T) {
 	const files, ms = 1000, time.Millisecond
 	for name, c := range map[string]struct {
-		cut            *pb.Cut
+		cut            *workpb.Cut
 		bytes          int64
 		onA, onB, last time.Duration // the last batch runs on b
 		want           string
 	}{
 		"quick batches of our choice": {nil, 1e6, 40 * ms, 40 * ms, 40 * ms, ""},
-		"a quick batch for each file": {&pb.Cut{MaxFiles: 1}, 1e3, 10 * ms, 10 * ms, 10 * ms, "small_batches"},
+		"a quick batch for each file": {&workpb.Cut{MaxFiles: 1}, 1e3, 10 * ms, 10 * ms, 10 * ms, "small_batches"},
 		"small files":                 {nil, 1e3, 10 * ms, 10 * ms, 10 * ms, "small_files"},
 		"much work on small files":    {nil, 1e3, 100 * ms, 100 * ms, 100 * ms, ""},
 		"an older machine":            {nil, 1e6, 100 * ms, 190 * ms, 190 * ms, ""},
 		"a slow machine":              {nil, 1e6, 100 * ms, 210 * ms, 210 * ms, "slow_worker"},
 		"one slow record":             {nil, 1e6, 100 * ms, 100 * ms, time.Hour, "straggler"},
 	} {
-		file := &pb.Fragment{Path: "f", Extent: c.bytes, SizeBytes: c.bytes}
-		p := &pb.Plan{Fragments: slices.Repeat([]*pb.Fragment{file}, files), Stages: []*pb.StagePlan{{Cut: c.cut}}}
+		file := &workpb.Fragment{Path: "f", Extent: c.bytes, SizeBytes: c.bytes}
+		p := &workpb.Plan{Fragments: slices.Repeat([]*workpb.Fragment{file}, files), Stages: []*workpb.StagePlan{{Cut: c.cut}}}
 		s := Stage{Plan: p, Number: 1, Layout: cut.New(p, p.Stages[0]), Slots: 2}
 		s.Enter(0, Nothing, 2)
 		for i := range int64(files) {
@@ -52,7 +53,7 @@ func TestSignsOfManyBatches(t *testing.T) {
 			} else if i%2 == 1 {
 				b.Worker, b.Took = "b", c.onB
 			}
-			s.Reported(&pb.Outcome{Elapsed: durationpb.New(b.Took)})
+			s.Reported(&workpb.Outcome{Elapsed: durationpb.New(b.Took)})
 			s.Done(b)
 		}
 		if got := (Findings{}).With(s, Moment{Now: plan.Time(s.busy / 2)}).Reasons(s.busy / 2); kindsOf(got) != c.want {
@@ -62,8 +63,8 @@ func TestSignsOfManyBatches(t *testing.T) {
 }
 
 func TestSkewShowsAmongFewBatches(t *testing.T) {
-	read := &pb.Read{Mode: pb.ReadMode_READ_MODE_HASH, Key: "user"}
-	p := &pb.Plan{Stages: []*pb.StagePlan{{Input: pb.StageInput_STAGE_INPUT_PARTITIONS, Reads: []*pb.Read{read}}}}
+	read := &workpb.Read{Mode: workpb.ReadMode_READ_MODE_HASH, Key: "user"}
+	p := &workpb.Plan{Stages: []*workpb.StagePlan{{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Reads: []*workpb.Read{read}}}}
 	for want, records := range map[string][]int64{"skew": {5000, 0, 2500, 2500}, "": {3100, 2300, 2300, 2300}} {
 		s := Stage{Plan: p, Number: 1, Slots: len(records)}
 		s.lost[Tail] = 3 * time.Second
@@ -77,7 +78,7 @@ func TestSkewShowsAmongFewBatches(t *testing.T) {
 }
 
 func TestSignsOfStreams(t *testing.T) {
-	s := Stage{Plan: &pb.Plan{Stages: []*pb.StagePlan{{Cut: &pb.Cut{Serial: true}}}}, Number: 1}
+	s := Stage{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{Cut: &workpb.Cut{Serial: true}}}}, Number: 1}
 	for want, c := range map[string]struct{ lag, gap int64 }{"": {2, 59}, "stream_lag": {9, 0}, "watermark stream_lag": {9, 60}} {
 		status := &pb.StreamStatus{
 			Lag: &durationpb.Duration{Seconds: c.lag}, Target: durationpb.New(time.Second), HeldBackBy: "a",

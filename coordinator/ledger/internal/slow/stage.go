@@ -6,6 +6,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Wait is the thing that keeps a stage from running more batches.
@@ -24,7 +25,7 @@ const (
 
 // Stage measures one stage of a job. Each measurement takes constant time.
 type Stage struct {
-	Plan   *pb.Plan
+	Plan   *workpb.Plan
 	Number int         // in Plan, from 1; 0 unless the stage processes records
 	Layout *cut.Layout // nil unless the stage reads the source or a table
 	Limits *pb.Limits
@@ -94,7 +95,7 @@ func (s *Stage) Enter(now plan.Time, wait Wait, running int) {
 }
 
 // Reported adds an attempt that did not fail as a whole. Some of its calls may have failed.
-func (s *Stage) Reported(o *pb.Outcome) {
+func (s *Stage) Reported(o *workpb.Outcome) {
 	s.busy += o.Elapsed.AsDuration()
 	s.rateWait += o.RateWait.AsDuration()
 	s.retrying += o.RetryTime.AsDuration()

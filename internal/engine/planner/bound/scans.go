@@ -8,8 +8,8 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Scans are the scans of tables in an optimized plan. They have the columns and the conditions that DuckDB has
@@ -36,8 +36,8 @@ func scansBelow(n object) (found Scans) {
 const maxTests = 1000
 
 // Selection returns what all scans of a table read of the columns for which stored is true.
-func (s Scans) Selection(table string, columns []*pb.Column, stored func(*pb.Column) bool) *pb.Selection {
-	selection, tests := &pb.Selection{Table: table, Rows: &pb.Condition{Operator: "OR"}}, 0
+func (s Scans) Selection(table string, columns []*workpb.Column, stored func(*workpb.Column) bool) *workpb.Selection {
+	selection, tests := &workpb.Selection{Table: table, Rows: &workpb.Condition{Operator: "OR"}}, 0
 	use := func(index any) bool {
 		i := number(index)
 		if i >= len(columns) || !stored(columns[i]) {
@@ -53,7 +53,7 @@ func (s Scans) Selection(table string, columns []*pb.Column, stored func(*pb.Col
 		for _, c := range objects(scan, "column_indexes") {
 			use(c["index"])
 		}
-		all := &pb.Condition{Operator: "AND"}
+		all := &workpb.Condition{Operator: "AND"}
 		for _, filter := range objects(field(scan, "table_filters"), "filters") {
 			if i := number(filter["key"]); use(filter["key"]) {
 				c := &filtered{column: columns[i], typ: objects(scan, "returned_types")[i]}
@@ -74,7 +74,7 @@ func (s Scans) Selection(table string, columns []*pb.Column, stored func(*pb.Col
 
 // filtered is a column with a filter.
 type filtered struct {
-	column *pb.Column
+	column *workpb.Column
 	typ    object
 	tests  int // that were made of the filter
 }
@@ -87,8 +87,8 @@ var operators = map[string]string{
 }
 
 // condition converts a filter. A part that is not understood has no operator, so that all rows pass it.
-func (c *filtered) condition(filter object) *pb.Condition {
-	combined := &pb.Condition{}
+func (c *filtered) condition(filter object) *workpb.Condition {
+	combined := &workpb.Condition{}
 	switch kind := text(filter, "filter_type"); kind {
 	case "OPTIONAL_FILTER": // another operator applies it again
 		return c.condition(field(filter, "child_filter"))
@@ -113,18 +113,18 @@ func (c *filtered) condition(filter object) *pb.Condition {
 	return combined
 }
 
-func (c *filtered) comparison(operator string, constant object) *pb.Condition {
+func (c *filtered) comparison(operator string, constant object) *workpb.Condition {
 	if value, ok := storedValue(constant["value"]); ok && sameType(field(constant, "type"), c.typ) {
 		return c.test(operator, value)
 	}
 	return c.test("", "")
 }
 
-func (c *filtered) test(operator, value string) *pb.Condition {
+func (c *filtered) test(operator, value string) *workpb.Condition {
 	if c.tests++; operator == "" {
-		return &pb.Condition{}
+		return &workpb.Condition{}
 	}
-	return &pb.Condition{Operator: operator, Column: &pb.Column{Name: c.column.GetName(), Type: c.column.GetType()}, Value: value}
+	return &workpb.Condition{Operator: operator, Column: &workpb.Column{Name: c.column.GetName(), Type: c.column.GetType()}, Value: value}
 }
 
 // storedValue returns a constant as in Condition.value.

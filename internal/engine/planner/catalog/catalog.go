@@ -16,12 +16,13 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // ErrNoInput is the error for a job without an input whose first stage reads the input.
@@ -35,7 +36,7 @@ type Catalog struct {
 	Spec *pb.JobSpec
 	// Tables are the named tables, and then the files that the queries name. Each has only its name
 	// and its source.
-	Tables []*pb.Table
+	Tables []*workpb.Table
 
 	db     derive.Querier
 	files  []namedFiles
@@ -49,13 +50,13 @@ type namedFiles struct {
 	source *pb.Source
 }
 
-// Read finds the tables of a job that has passed api.Check. DB may be nil if the job has no query.
+// Read finds the tables of a job that has passed jobspec.Check. DB may be nil if the job has no query.
 // A query that is wrong gives a *derive.Refusal.
 func Read(ctx context.Context, db derive.Querier, spec *pb.JobSpec) (*Catalog, error) {
 	c := newCatalog(db, spec)
 	for _, q := range queriesOf(c.Spec.GetStages(), "stages", "") {
 		err := c.resolve(ctx, q.sql)
-		if refused, ok := errors.AsType[*derive.Refusal](err); ok && len(api.Stages(spec)) > 1 {
+		if refused, ok := errors.AsType[*derive.Refusal](err); ok && len(jobspec.Stages(spec)) > 1 {
 			return nil, refuse("stage %s: %s", q.stage, refused.Message)
 		} else if err != nil {
 			return nil, err
@@ -126,8 +127,8 @@ func (c *Catalog) resolve(ctx context.Context, sql *string) error {
 			return err
 		}
 		name := c.nameFiles(read)
-		if len(c.Tables) > api.MaxTables {
-			return refuse("the job reads more than %d tables and files: name many files with one pattern, such as 'logs/*.csv', or with one list", api.MaxTables)
+		if len(c.Tables) > jobspec.MaxTables {
+			return refuse("the job reads more than %d tables and files: name many files with one pattern, such as 'logs/*.csv', or with one list", jobspec.MaxTables)
 		}
 		tables[r] = read.selectFrom(duckdb.QuoteName(name))
 	}
@@ -137,8 +138,8 @@ func (c *Catalog) resolve(ctx context.Context, sql *string) error {
 
 // knows reports whether a name means the input, a named table or a stage.
 func (c *Catalog) knows(name string) bool {
-	return api.IsInputName(name) || api.HasTable(c.Spec, name) ||
-		slices.ContainsFunc(api.Stages(c.Spec), func(s *pb.Stage) bool { return s.GetName() != "" && sqlname.Equal(s.GetName(), name) })
+	return jobspec.IsInputName(name) || jobspec.HasTable(c.Spec, name) ||
+		slices.ContainsFunc(jobspec.Stages(c.Spec), func(s *pb.Stage) bool { return s.GetName() != "" && sqlname.Equal(s.GetName(), name) })
 }
 
 // nameFiles returns the name of the table that a reader reads, and adds the table if it is new.
@@ -172,25 +173,25 @@ func (c *Catalog) add(name string, given *pb.Source) {
 	}
 	c.Spec.TableOptions[name] = own
 	src := &pb.Source{}
-	if !api.HasInput(c.Spec) {
+	if !jobspec.HasInput(c.Spec) {
 		proto.Merge(src, c.Spec.GetSource())
 	}
 	proto.Merge(src, own)
 	src.Files, src.Folder = given.GetFiles(), c.Spec.GetSource().GetFolder()
-	c.Tables = append(c.Tables, &pb.Table{Name: name, Source: src})
+	c.Tables = append(c.Tables, &workpb.Table{Name: name, Source: src})
 }
 
 // unknownOptions returns a fault for each of the table_options that names no table.
-func (c *Catalog) unknownOptions() (faults api.Faults) {
+func (c *Catalog) unknownOptions() (faults jobspec.Faults) {
 	var names []string
 	for _, t := range c.Tables {
 		names = append(names, t.GetName())
 	}
 	for _, name := range slices.Sorted(maps.Keys(c.Spec.GetTableOptions())) {
 		if !slices.Contains(names, name) {
-			faults = append(faults, api.Fault{
+			faults = append(faults, jobspec.Fault{
 				Path: "table_options." + name, Problem: "names no table",
-				Meant: api.DidYouMean(name, names, "use a table's name, or a file's path as the query has it"),
+				Meant: jobspec.DidYouMean(name, names, "use a table's name, or a file's path as the query has it"),
 			})
 		}
 	}
@@ -198,8 +199,8 @@ func (c *Catalog) unknownOptions() (faults api.Faults) {
 }
 
 // Named returns the tables that have one of some names, in the order of the tables.
-func Named(tables []*pb.Table, names ...string) []*pb.Table {
-	return slices.DeleteFunc(slices.Clone(tables), func(t *pb.Table) bool {
+func Named(tables []*workpb.Table, names ...string) []*workpb.Table {
+	return slices.DeleteFunc(slices.Clone(tables), func(t *workpb.Table) bool {
 		return !slices.ContainsFunc(names, func(name string) bool { return sqlname.Equal(name, t.GetName()) })
 	})
 }
@@ -228,7 +229,7 @@ func (c *Catalog) AsInput(ctx context.Context, sql, table string) (string, error
 	}
 	return q.Rewrite(ctx, c.db, func(r *script.Ref) string {
 		if sqlname.Equal(r.Name, table) {
-			return api.SourceName
+			return jobspec.SourceName
 		}
 		return ""
 	})
@@ -236,15 +237,15 @@ func (c *Catalog) AsInput(ctx context.Context, sql, table string) (string, error
 
 // FirstTables returns the tables that can be the source of a job without an input. There are none if its
 // first query reads nothing, as SELECT 42 does.
-func (c *Catalog) FirstTables(ctx context.Context) ([]*pb.Table, error) {
+func (c *Catalog) FirstTables(ctx context.Context) ([]*workpb.Table, error) {
 	first := c.Spec.GetStages()[0]
 	names, err := c.Reads(ctx, first.GetSql())
 	if first.GetReads() != "" {
 		names = []string{first.GetReads()}
 	}
-	readsSource := func(s *pb.Stage) bool { return api.IsInputName(s.GetReads()) }
+	readsSource := func(s *pb.Stage) bool { return jobspec.IsInputName(s.GetReads()) }
 	tables := Named(c.Tables, names...)
-	if slices.ContainsFunc(names, api.IsInputName) || len(tables) == 0 && slices.ContainsFunc(api.Stages(c.Spec), readsSource) {
+	if slices.ContainsFunc(names, jobspec.IsInputName) || len(tables) == 0 && slices.ContainsFunc(jobspec.Stages(c.Spec), readsSource) {
 		return nil, ErrNoInput
 	}
 	return tables, err

@@ -5,19 +5,20 @@ import (
 	"errors"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Tables returns the tables of a job, for a client. It returns only the named ones if this build has no SQL, or
 // if a query is wrong, which the planner will report.
-func Tables(ctx context.Context, spec *pb.JobSpec) []*pb.Table {
+func Tables(ctx context.Context, spec *pb.JobSpec) []*workpb.Table {
 	tables := newCatalog(nil, spec).Tables
-	if len(api.Queries(spec)) > 0 {
+	if len(jobspec.Queries(spec)) > 0 {
 		_ = duckdb.Borrow(func(db *duckdb.DB) error {
 			c, err := Read(ctx, db, spec)
 			if err == nil {
@@ -32,7 +33,7 @@ func Tables(ctx context.Context, spec *pb.JobSpec) []*pb.Table {
 // LacksInput reports whether a job's first query reads an input that the job doesn't have. It returns false if
 // it can't tell.
 func LacksInput(ctx context.Context, spec *pb.JobSpec) bool {
-	if api.HasInput(spec) {
+	if jobspec.HasInput(spec) {
 		return false
 	}
 	_, err := FirstTables(ctx, spec)
@@ -41,26 +42,26 @@ func LacksInput(ctx context.Context, spec *pb.JobSpec) bool {
 
 // Check returns the faults of a job's queries that show without its data: syntax errors, unknown tables and options,
 // and what a query may not do. It binds the queries that read no table. A build without SQL finds no faults.
-func Check(ctx context.Context, spec *pb.JobSpec) (faults api.Faults) {
-	if len(api.Queries(spec)) == 0 {
+func Check(ctx context.Context, spec *pb.JobSpec) (faults jobspec.Faults) {
+	if len(jobspec.Queries(spec)) == 0 {
 		return newCatalog(nil, spec).unknownOptions()
 	}
 	_ = duckdb.Borrow(func(db *duckdb.DB) error {
 		c := newCatalog(db, spec)
 		for _, q := range queriesOf(c.Spec.GetStages(), "stages", "") {
 			if err := c.check(ctx, q.sql); err != nil {
-				faults = append(faults, api.Fault{Path: q.path, Problem: "is wrong", Meant: err.Error()})
+				faults = append(faults, jobspec.Fault{Path: q.path, Problem: "is wrong", Meant: err.Error()})
 			}
 		}
 		if len(faults) > 0 { // some tables are unknown
 			return nil
 		}
 		faults = c.unknownOptions()
-		if api.LacksInput(spec) || api.HasInput(spec) { // api.Check reports the first
+		if jobspec.LacksInput(spec) || jobspec.HasInput(spec) { // jobspec.Check reports the first
 			return nil
 		}
 		if _, err := c.FirstTables(ctx); err != nil {
-			faults = append(faults, api.Fault{Path: "source", Problem: "is missing", Meant: "the first query reads input: name the input with files, stdin, records or range"})
+			faults = append(faults, jobspec.Fault{Path: "source", Problem: "is missing", Meant: "the first query reads input: name the input with files, stdin, records or range"})
 		}
 		return nil
 	})
@@ -69,7 +70,7 @@ func Check(ctx context.Context, spec *pb.JobSpec) (faults api.Faults) {
 
 // check returns the first fault of a query.
 func (c *Catalog) check(ctx context.Context, sql *string) error {
-	if strings.TrimSpace(*sql) == "" { // api.Check reports it
+	if strings.TrimSpace(*sql) == "" { // jobspec.Check reports it
 		return nil
 	}
 	if err := c.resolve(ctx, sql); err != nil {
@@ -85,7 +86,7 @@ func (c *Catalog) check(ctx context.Context, sql *string) error {
 // Mentions reports whether a word or a string in a job's queries satisfies is. It needs no DuckDB, so a client
 // calls it to avoid the other functions here, which wait for DuckDB to start.
 func Mentions(spec *pb.JobSpec, is func(text string) bool) bool {
-	for _, sql := range api.Queries(spec) {
+	for _, sql := range jobspec.Queries(spec) {
 		if script.Mentions(*sql, is) {
 			return true
 		}
@@ -94,8 +95,8 @@ func Mentions(spec *pb.JobSpec, is func(text string) bool) bool {
 }
 
 // FirstTables is Catalog.FirstTables, for a client.
-func FirstTables(ctx context.Context, spec *pb.JobSpec) (tables []*pb.Table, err error) {
-	if len(api.Queries(spec)) == 0 {
+func FirstTables(ctx context.Context, spec *pb.JobSpec) (tables []*workpb.Table, err error) {
+	if len(jobspec.Queries(spec)) == 0 {
 		return newCatalog(nil, spec).FirstTables(ctx)
 	}
 	err = duckdb.Borrow(func(db *duckdb.DB) error {

@@ -9,12 +9,13 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
@@ -60,7 +61,7 @@ func readerOf(q *script.Query, ref *script.Ref) (r *reader, err error) {
 		return nil, q.Refuse(ref, "%v", derive.NoTable(ref.Name))
 	}
 	job := &pb.JobSpec{Source: r.source, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}}
-	if faults := api.Check(job); len(faults) > 0 {
+	if faults := jobspec.Check(job); len(faults) > 0 {
 		f := faults[0]
 		if f.Path = fieldPrefix.Replace(f.Path); strings.HasPrefix(f.Path, "files[") {
 			f.Path = "the path"
@@ -68,7 +69,7 @@ func readerOf(q *script.Query, ref *script.Ref) (r *reader, err error) {
 		if ref.Path && location.Check(ref.Name) != nil { // the fault names the URL, without its secrets
 			return nil, q.Refuse(ref, "%s", f.String())
 		}
-		return nil, q.Refuse(ref, "%s: %s", api.Clip(ref.Name, maxNameBytes), fieldPrefix.Replace(f.String()))
+		return nil, q.Refuse(ref, "%s: %s", protocol.Clip(ref.Name, maxNameBytes), fieldPrefix.Replace(f.String()))
 	}
 	return r, nil
 }
@@ -90,7 +91,7 @@ func newReader(function string, arguments []script.Value) (*reader, error) {
 			return nil, errors.New("only the first argument can lack a name: write several paths as a list, as in ['a', 'b']")
 		case set == nil:
 			names := slices.Sorted(maps.Keys(known))
-			return nil, fmt.Errorf("the option %s is not supported: %s", v.Name, api.DidYouMean(v.Name, names, "the options are "+strings.Join(names, ", ")))
+			return nil, fmt.Errorf("the option %s is not supported: %s", v.Name, jobspec.DidYouMean(v.Name, names, "the options are "+strings.Join(names, ", ")))
 		default:
 			if err := set(r, v); err != nil {
 				return nil, fmt.Errorf("the option %s %w", v.Name, err)
@@ -100,7 +101,7 @@ func newReader(function string, arguments []script.Value) (*reader, error) {
 	if len(r.source.GetFiles()) == 0 {
 		return nil, errors.New("the first argument must be a path, or a list of paths")
 	}
-	path := api.Clip(r.source.GetFiles()[0], maxNameBytes)
+	path := protocol.Clip(r.source.GetFiles()[0], maxNameBytes)
 	if len(r.source.GetFiles()) > 1 {
 		path += ", …"
 	}
@@ -288,9 +289,9 @@ func setFilename(r *reader, v script.Value) error {
 
 func setCompression(r *reader, v script.Value) error {
 	name := sqlname.Fold(v.Text)
-	n, known := api.ParseEnum(r.source.GetCompression().Descriptor(), strings.Replace(name, "uncompressed", "none", 1))
+	n, known := jobspec.ParseEnum(r.source.GetCompression().Descriptor(), strings.Replace(name, "uncompressed", "none", 1))
 	if r.source.Compression = pb.Compression(n); !known && !slices.Contains([]string{"auto", "auto_detect", "infer"}, name) {
-		return fmt.Errorf("is %q: write auto, %s", v.Text, strings.Join(api.ShortNames(r.source.GetCompression().Descriptor()), ", "))
+		return fmt.Errorf("is %q: write auto, %s", v.Text, strings.Join(jobspec.ShortNames(r.source.GetCompression().Descriptor()), ", "))
 	}
 	return nil
 }

@@ -12,6 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // kept is an output of a step, as the next step reads it.
@@ -70,8 +71,8 @@ func (w *world) viaArrow(ctx context.Context, d *Derivation) (*answer, error) {
 	return w.mergeStep(ctx, d, partials)
 }
 
-func (w *world) step(ctx context.Context, query string, columns []*pb.Column, parts []*kept) (*kept, error) {
-	step := sql.NewEngine(sql.Options{TempDir: w.t.TempDir()}).Step(&pb.SqlStep{Query: query, Columns: columns}, nil)
+func (w *world) step(ctx context.Context, query string, columns []*workpb.Column, parts []*kept) (*kept, error) {
+	step := sql.NewEngine(sql.Options{TempDir: w.t.TempDir()}).Step(&workpb.SqlStep{Query: query, Columns: columns}, nil)
 	defer step.Close()
 	in := processor.Input{Format: pb.Format_FORMAT_ARROW, Columns: columns, MaxRecordBytes: 1 << 20}
 	for _, k := range parts {

@@ -6,12 +6,12 @@ import (
 	"errors"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // split derives a query over input. It returns an unsplittable if the query must run as one batch.
-func (d *deriver) split(ctx context.Context, root node, inputs int, result []*pb.Column) (*Derivation, error) {
+func (d *deriver) split(ctx context.Context, root node, inputs int, result []*workpb.Column) (*Derivation, error) {
 	if inputs > 1 {
 		return nil, unsplittable("the query reads input more than once")
 	}
@@ -95,7 +95,7 @@ func (d *deriver) parseMerge(ctx context.Context, merge string) (node, error) {
 }
 
 // verify checks that a derived query has the wanted types.
-func (d *deriver) verify(ctx context.Context, query string, over, want []*pb.Column) error {
+func (d *deriver) verify(ctx context.Context, query string, over, want []*workpb.Column) error {
 	got, err := d.describeText(ctx, query, over)
 	if err != nil {
 		return unsplittable("its parts do not bind: " + err.Error())
@@ -107,7 +107,7 @@ func (d *deriver) verify(ctx context.Context, query string, over, want []*pb.Col
 }
 
 // mergeQuery prints the merge, with casts to the result's names and types where they differ.
-func (d *deriver) mergeQuery(ctx context.Context, root node, over, result []*pb.Column) (string, error) {
+func (d *deriver) mergeQuery(ctx context.Context, root node, over, result []*workpb.Column) (string, error) {
 	query, err := printOne(ctx, d.q, root)
 	if err != nil {
 		return "", err
@@ -125,6 +125,6 @@ func (d *deriver) mergeQuery(ctx context.Context, root node, over, result []*pb.
 	return query, d.verify(ctx, query, over, result)
 }
 
-func sameNames(a, b []*pb.Column) bool {
-	return slices.EqualFunc(a, b, func(a, b *pb.Column) bool { return a.GetName() == b.GetName() })
+func sameNames(a, b []*workpb.Column) bool {
+	return slices.EqualFunc(a, b, func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() })
 }

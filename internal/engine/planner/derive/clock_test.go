@@ -8,8 +8,8 @@ import (
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Each way to read the time is split, and sees the frozen clock. A name of the user's stays the user's.
@@ -45,7 +45,7 @@ func TestClocks(t *testing.T) {
 }
 
 func TestAConditionWithAClockSkipsFiles(t *testing.T) {
-	in := Table{Columns: []*pb.Column{{Name: "day", Type: "DATE"}}, PerFile: []string{"day"}}
+	in := Table{Columns: []*workpb.Column{{Name: "day", Type: "DATE"}}, PerFile: []string{"day"}}
 	for query, skips := range map[string]bool{
 		"FROM input WHERE day = current_date":                                       true,
 		"FROM input, (SELECT today() - 1 AS current_date) WHERE day = current_date": false,

@@ -21,15 +21,15 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Querier runs queries in DuckDB. Its methods are those of duckdb.DB.
 type Querier interface {
 	Rows(ctx context.Context, query string, args ...string) ([][]string, error)
-	Describe(ctx context.Context, query string) ([]*pb.Column, error)
+	Describe(ctx context.Context, query string) ([]*workpb.Column, error)
 }
 
 // Kind is how a query is answered.
@@ -50,10 +50,10 @@ const (
 // Table is what a query reads as input or batch.
 type Table struct {
 	// Columns are those that `*` stands for.
-	Columns []*pb.Column
+	Columns []*workpb.Column
 	// Virtual columns, such as filename, can be named, but `*` leaves them out. A column of the
 	// same name hides one.
-	Virtual []*pb.Column
+	Virtual []*workpb.Column
 	// PerFile names the columns that have one value in all records of a file.
 	PerFile []string
 	// Others are the names of the job's other tables. The Querier has their columns.
@@ -74,18 +74,18 @@ type Derivation struct {
 	Reason string
 	// BatchColumns are the columns of `batch` for Whole and Partial: the input's, and then the
 	// virtual ones that the query names.
-	BatchColumns []*pb.Column
+	BatchColumns []*workpb.Column
 	// Whole is the user's query over one batch: all of the input, or each micro-batch for Direct.
 	Whole string
 	// Before are statements that run before Whole, over the same `batch`.
 	Before []string
 	// ResultColumns are the columns of the answer; nil if they depend on the data.
-	ResultColumns []*pb.Column
+	ResultColumns []*workpb.Column
 
 	// Partial runs over each batch of a PartialMerge.
 	Partial string
 	// PartialColumns are the columns of Partial and Combine. Arrow carries their values unchanged.
-	PartialColumns []*pb.Column
+	PartialColumns []*workpb.Column
 	// Combine makes one partial of several neighbouring ones, any number of times. It is empty if
 	// concatenation does the same.
 	Combine string
@@ -122,7 +122,7 @@ type Derivation struct {
 // merging is what Spread needs to know about the merge of a PartialMerge.
 type merging struct {
 	// restored are the PartialColumns in their own types.
-	restored []*pb.Column
+	restored []*workpb.Column
 	// byKeys means that the merge unites rows with equal keys.
 	byKeys bool
 	// nested means that the merge aggregates the groups of a subquery.
@@ -186,8 +186,8 @@ func (r *Refusal) show(query string) {
 type deriver struct {
 	q       Querier
 	in      Table
-	virtual []*pb.Column // that the query names
-	columns []*pb.Column // the input's, and then the virtual ones
+	virtual []*workpb.Column // that the query names
+	columns []*workpb.Column // the input's, and then the virtual ones
 	// windowed means that the merge of a stream gets whole windows.
 	windowed bool
 	// relations are the tables of a query that is being spread, by the lower-case names that it has for them.
@@ -359,7 +359,7 @@ func (d *deriver) stages(ctx context.Context, query string, root node, inputs in
 const eachBatch = "the query reads batch: each micro-batch is processed independently"
 
 // asWritten derives a query that runs unchanged, as one batch.
-func asWritten(query string, result []*pb.Column, reason string) *Derivation {
+func asWritten(query string, result []*workpb.Column, reason string) *Derivation {
 	return &Derivation{Kind: One, Whole: query, ResultColumns: result, Before: []string{inputView}, Reason: "one batch: " + reason}
 }
 

@@ -9,8 +9,8 @@ import (
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // TestKinds says of what kind queries are, and why those of one batch are.
@@ -367,7 +367,7 @@ func TestWireTypes(t *testing.T) {
 		"ENUM('a')[]":                                 "",
 		`"NULL"`:                                      "",
 	} {
-		wire, err := wired([]*pb.Column{{Type: kind}})
+		wire, err := wired([]*workpb.Column{{Type: kind}})
 		got, ok := wire[0].GetType(), err == nil
 		if ok != (want != "") || ok && got != want {
 			t.Errorf("%s crosses as %q, %v; want %q", kind, got, ok, want)

@@ -9,12 +9,12 @@ import (
 	"strconv"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // describe returns the columns of a query's answer, if input and batch have the columns over.
-func (d *deriver) describe(ctx context.Context, root node, over []*pb.Column) ([]*pb.Column, error) {
+func (d *deriver) describe(ctx context.Context, root node, over []*workpb.Column) ([]*workpb.Column, error) {
 	query, err := d.overNoRows(ctx, root, over)
 	if err != nil {
 		return nil, err
@@ -28,8 +28,8 @@ func (d *deriver) describe(ctx context.Context, root node, over []*pb.Column) ([
 
 // checkTyped returns an unsplittable if a subquery has a column of bare NULLs. The outer query may give it
 // any type, but DuckDB would store it as an INTEGER.
-func (d *deriver) checkTyped(ctx context.Context, subquery node, columns []*pb.Column) error {
-	if !slices.ContainsFunc(columns, func(c *pb.Column) bool { return strings.Contains(c.GetType(), "INTEGER") }) {
+func (d *deriver) checkTyped(ctx context.Context, subquery node, columns []*workpb.Column) error {
+	if !slices.ContainsFunc(columns, func(c *workpb.Column) bool { return strings.Contains(c.GetType(), "INTEGER") }) {
 		return nil
 	}
 	query, err := d.overNoRows(ctx, subquery, d.columns)
@@ -44,7 +44,7 @@ func (d *deriver) checkTyped(ctx context.Context, subquery node, columns []*pb.C
 }
 
 // overNoRows returns a query's text with empty tables in place of its data.
-func (d *deriver) overNoRows(ctx context.Context, root node, over []*pb.Column) (string, error) {
+func (d *deriver) overNoRows(ctx context.Context, root node, over []*workpb.Column) (string, error) {
 	return printOver(ctx, d.q, root, func(_ int, table node) string {
 		if r := d.relations[tableName(table)]; r != nil {
 			return "(" + emptyTable(r.Columns) + ")"
@@ -73,7 +73,7 @@ func printOver(ctx context.Context, q Querier, root node, standIn func(i int, ta
 }
 
 // describeText is describe for a query's text.
-func (d *deriver) describeText(ctx context.Context, query string, over []*pb.Column) ([]*pb.Column, error) {
+func (d *deriver) describeText(ctx context.Context, query string, over []*workpb.Column) ([]*workpb.Column, error) {
 	root, err := parseOne(ctx, d.q, query)
 	if err != nil {
 		return nil, err
@@ -81,7 +81,7 @@ func (d *deriver) describeText(ctx context.Context, query string, over []*pb.Col
 	return d.describe(ctx, root, over)
 }
 
-func emptyTable(columns []*pb.Column) string { return duckdb.SelectNulls(columns) + " WHERE false" }
+func emptyTable(columns []*workpb.Column) string { return duckdb.SelectNulls(columns) + " WHERE false" }
 
 // isData reports whether n is the table input or batch.
 func isData(n node) bool {
@@ -112,7 +112,7 @@ func refusal(err error) error {
 
 // bind returns the columns of a query as it is written, or DuckDB's own error. Here `*` wrongly
 // includes the virtual columns.
-func (d *deriver) bind(ctx context.Context, query string) ([]*pb.Column, error) {
+func (d *deriver) bind(ctx context.Context, query string) ([]*workpb.Column, error) {
 	columns, err := d.q.Describe(ctx, d.overEmptyInput(query))
 	if err != nil && ctx.Err() == nil {
 		return nil, refuse("%s", moved(err.Error(), 1+2*strings.Count(emptyTable(d.columns), "\n")))
@@ -140,7 +140,7 @@ func moved(message string, lines int) string {
 
 // nameAsWritten gives columns the names that the query's text gives them. The tree prints lambdas and
 // subqueries differently. It reports whether a name has changed.
-func (d *deriver) nameAsWritten(columns, written []*pb.Column) (renamed bool) {
+func (d *deriver) nameAsWritten(columns, written []*workpb.Column) (renamed bool) {
 	written = d.unstarred(columns, written)
 	if len(columns) != len(written) {
 		return false // the tree's names will do
@@ -160,8 +160,8 @@ func (d *deriver) nameAsWritten(columns, written []*pb.Column) (renamed bool) {
 }
 
 // unstarred removes the virtual columns that `*` has added to written.
-func (d *deriver) unstarred(columns, written []*pb.Column) []*pb.Column {
-	var out []*pb.Column
+func (d *deriver) unstarred(columns, written []*workpb.Column) []*workpb.Column {
+	var out []*workpb.Column
 	for _, c := range written {
 		next := len(out)
 		added := next == len(columns) || !d.isVirtual(columns[next].GetName())

@@ -7,10 +7,10 @@ import (
 	"strings"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Distinct is a SELECT DISTINCT, with or without ON, as a stream runs it: the first row of each key passes.
@@ -19,7 +19,7 @@ type Distinct struct {
 	// and the start of the key's window plus Lingers. Both times are NULL without a window.
 	Keyed string
 	// Columns are those of Keyed, with distinct names. Arrow carries their values unchanged.
-	Columns []*pb.Column
+	Columns []*workpb.Column
 	// Restore makes the query's answer from the rows of Keyed.
 	Restore string
 	// Window is the first key that is a time bucket, or else a bucket of the time in ORDER BY; nil without both.
@@ -174,7 +174,7 @@ type distinctKeys struct {
 }
 
 // findDistinctKeys reads the terms of ON like those of ORDER BY: a number or a name may mean a column of the answer.
-func findDistinctKeys(s *scope, terms []node, result []*pb.Column) (keys distinctKeys) {
+func findDistinctKeys(s *scope, terms []node, result []*workpb.Column) (keys distinctKeys) {
 	for _, term := range terms {
 		at := -1
 		if class(term) == "CONSTANT" {
@@ -186,7 +186,7 @@ func findDistinctKeys(s *scope, terms []node, result []*pb.Column) (keys distinc
 		} else if named {
 			term = s.item(item)
 		} else {
-			at = slices.IndexFunc(result, func(c *pb.Column) bool { return fold(c.GetName()) == plainName(term) })
+			at = slices.IndexFunc(result, func(c *workpb.Column) bool { return fold(c.GetName()) == plainName(term) })
 		}
 		if at < 0 || at >= len(result) {
 			at = len(result) + len(keys.added)
@@ -204,7 +204,7 @@ func findDistinctKeys(s *scope, terms []node, result []*pb.Column) (keys distinc
 }
 
 // write sets the queries. Rows selects the answer's columns and the added items, of which the last two are times.
-func (out *Distinct) write(rows string, result []*pb.Column, added int, key string) (err error) {
+func (out *Distinct) write(rows string, result []*workpb.Column, added int, key string) (err error) {
 	n := len(result)
 	names := make([]string, n+added)
 	for i := range names {
@@ -213,7 +213,7 @@ func (out *Distinct) write(rows string, result []*pb.Column, added int, key stri
 	keyed := fmt.Sprintf("SELECT %s, %s, %s, %s FROM (%s) AS made(%s)",
 		strings.Join(names[:n], ", "), names[len(names)-2], key, names[len(names)-1], rows, strings.Join(names, ", "))
 	columns := distinctNames(append(slices.Clone(result),
-		&pb.Column{Name: "__key_time", Type: "BIGINT"}, &pb.Column{Name: "__key", Type: "BLOB"}, &pb.Column{Name: "__key_window", Type: "BIGINT"}))
+		&workpb.Column{Name: "__key_time", Type: "BIGINT"}, &workpb.Column{Name: "__key", Type: "BLOB"}, &workpb.Column{Name: "__key_window", Type: "BIGINT"}))
 	if out.Columns, err = wired(columns); err != nil {
 		return refuse("DISTINCT in a stream: %v", err)
 	}

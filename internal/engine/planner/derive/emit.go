@@ -5,15 +5,15 @@ import (
 	"slices"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // division is the part of a table that each batch reads.
 type division struct {
 	Read
 	// key has the columns of a hash key, each in the type in which it is hashed.
-	key []*pb.Column
+	key []*workpb.Column
 	// needed means that the answer has only key values that this table has.
 	needed bool
 	// alone means that the choice divides no other table.
@@ -43,7 +43,7 @@ func (s *spreader) mark(query node, w way) {
 		d.MaySplit = slices.Contains(w.splits, i)
 		for k, index := range key {
 			typ := relations[c.Types[k].Table].Columns[c.Types[k].Index].GetType()
-			d.Mode, d.key = hashed, append(d.key, &pb.Column{Name: d.Columns[index].GetName(), Type: typ})
+			d.Mode, d.key = hashed, append(d.key, &workpb.Column{Name: d.Columns[index].GetName(), Type: typ})
 		}
 		if d.Key = computedKeys.ReplaceAllString(strings.Join(format.NamesOf(d.key), ", "), "an expression"); d.partial {
 			d.Key = "the group key"

@@ -7,8 +7,8 @@ import (
 	"slices"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // extract is the rows and columns that a query needs of one table.
@@ -140,12 +140,12 @@ func (s *spreader) readCopy(ctx context.Context, ref node, table *Relation, name
 
 // hash returns an expression for the hash of a key, which is never NULL. A value that can't be cast
 // matches no other, so any hash will do.
-func (r *Relation) hash(key []*pb.Column) string {
+func (r *Relation) hash(key []*workpb.Column) string {
 	return "hash(" + strings.Join(r.keyValues(key), ", ") + ")"
 }
 
 // keyValues returns expressions for the columns of a key, in the types in which they are hashed.
-func (r *Relation) keyValues(key []*pb.Column) []string {
+func (r *Relation) keyValues(key []*workpb.Column) []string {
 	values := make([]string, len(key))
 	for i, c := range key {
 		values[i] = fmt.Sprintf("TRY_CAST(%s AS %s)", r.restored(c.GetName()), c.GetType())
@@ -156,7 +156,7 @@ func (r *Relation) keyValues(key []*pb.Column) []string {
 // hashBy makes a table's stage write the number of each row's partition. The key is hashed twice,
 // because DuckDB's hash tables use the low bits of the first hash. A stable sort keeps the source order,
 // which functions such as list and first see. Partition 0 has only the NULL key.
-func (s *spreader) hashBy(r *Relation, key []*pb.Column, stable bool) {
+func (s *spreader) hashBy(r *Relation, key []*workpb.Column, stable bool) {
 	isNull := strings.Join(r.keyValues(key), " IS NULL AND ") + " IS NULL"
 	r.keyBy(fmt.Sprintf("CAST(CASE WHEN %s THEN 0 ELSE hash(%s) %% %d + 1 END AS UINTEGER)", isNull, r.hash(key), s.fleet.Partitions), "UINTEGER")
 	if stable {
@@ -177,9 +177,9 @@ func (r *Relation) keyBy(key, typ string) {
 	stage.Keyed, stage.Key = true, key
 }
 
-func withKey(query string, columns []*pb.Column, key, typ string) (string, []*pb.Column) {
+func withKey(query string, columns []*workpb.Column, key, typ string) (string, []*workpb.Column) {
 	const name = "__key"
-	columns = append(slices.Clip(columns), &pb.Column{Name: name, Type: typ})
+	columns = append(slices.Clip(columns), &workpb.Column{Name: name, Type: typ})
 	return fmt.Sprintf("SELECT *, %s AS %s FROM (%s) ORDER BY %d", key, name, query, len(columns)), columns
 }
 
@@ -187,7 +187,7 @@ func withKey(query string, columns []*pb.Column, key, typ string) (string, []*pb
 const inSourceOrder = ", row_number() OVER ()"
 
 // WithPartition gives a query's rows the Key of a stage that copies them. Rows with equal keys keep their order.
-func WithPartition(query string, columns []*pb.Column, key string) (string, []*pb.Column) {
+func WithPartition(query string, columns []*workpb.Column, key string) (string, []*workpb.Column) {
 	query, columns = withKey(query, columns, key, "UINTEGER")
 	return query + inSourceOrder, columns
 }

@@ -5,15 +5,15 @@ package derive
 import (
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // TestFileCondition says what a query asks of files.
 func TestFileCondition(t *testing.T) {
 	w := openWorld(t)
 	in := Table{
-		Columns: []*pb.Column{{Name: "n", Type: "BIGINT"}, {Name: "country", Type: "VARCHAR"}, {Name: "year", Type: "BIGINT"}},
-		Virtual: []*pb.Column{{Name: "filename", Type: "VARCHAR"}},
+		Columns: []*workpb.Column{{Name: "n", Type: "BIGINT"}, {Name: "country", Type: "VARCHAR"}, {Name: "year", Type: "BIGINT"}},
+		Virtual: []*workpb.Column{{Name: "filename", Type: "VARCHAR"}},
 		PerFile: []string{"filename", "country", "year"},
 	}
 	const z = "(SELECT 'AT' AS c, 1 AS n) z"

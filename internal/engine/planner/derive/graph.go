@@ -1,14 +1,12 @@
 package derive
 
-import (
-	pb "github.com/millrace/millrace/api/millracev1"
-)
+import workpb "github.com/millrace/millrace/internal/workv1"
 
 // Relation is a table that the stages of a spread query read.
 type Relation struct {
 	// Name is its name in queries. The query's input needs one only if it is Whole.
 	Name    string
-	Columns []*pb.Column
+	Columns []*workpb.Column
 	// Bytes estimates the size of its values, without compression.
 	Bytes int64
 	// Columnar means that a query reads only the columns that it needs.
@@ -71,7 +69,7 @@ type Stage struct {
 	// Reason explains in one sentence how the stage is divided.
 	Reason string
 	// Result are the columns of Query. Unless the stage is the last, Arrow carries their values unchanged.
-	Result []*pb.Column
+	Result []*workpb.Column
 	// Keyed means that the last column is the key of an exchange, and that the rows ascend by it.
 	Keyed bool
 	// Key is the SQL of that column.
@@ -93,17 +91,17 @@ type Stage struct {
 // Read is the part of a table that each batch of a stage gets. FORWARD splits a table of the job.
 type Read struct {
 	*Relation
-	Mode pb.ReadMode
+	Mode workpb.ReadMode
 	// Key lists the key columns of an exchange, for display.
 	Key string
-	// MaySplit means that several batches may divide the rows of a frequent key, as in pb.Read.
+	// MaySplit means that several batches may divide the rows of a frequent key, as in workpb.Read.
 	MaySplit bool
 }
 
 // Short names for the modes of a Read.
 const (
-	all     = pb.ReadMode_READ_MODE_ALL
-	forward = pb.ReadMode_READ_MODE_FORWARD
-	hashed  = pb.ReadMode_READ_MODE_HASH
-	ranged  = pb.ReadMode_READ_MODE_RANGE
+	all     = workpb.ReadMode_READ_MODE_ALL
+	forward = workpb.ReadMode_READ_MODE_FORWARD
+	hashed  = workpb.ReadMode_READ_MODE_HASH
+	ranged  = workpb.ReadMode_READ_MODE_RANGE
 )

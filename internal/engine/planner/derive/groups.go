@@ -7,8 +7,8 @@ import (
 	"slices"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A SELECT that aggregates is split in three steps:
@@ -57,7 +57,7 @@ func (d *deriver) newGrouping(ctx context.Context, s *spot) (*grouping, error) {
 }
 
 // splitGroups splits a SELECT that aggregates.
-func (d *deriver) splitGroups(ctx context.Context, s *spot, results []*pb.Column) (*Derivation, error) {
+func (d *deriver) splitGroups(ctx context.Context, s *spot, results []*workpb.Column) (*Derivation, error) {
 	g, top, err := d.separateGroups(ctx, s, results)
 	if err != nil {
 		return nil, err
@@ -69,7 +69,7 @@ func (d *deriver) splitGroups(ctx context.Context, s *spot, results []*pb.Column
 }
 
 // separateGroups does steps 1 and 2. It returns the SELECT over the keys and aggregates, without a FROM.
-func (d *deriver) separateGroups(ctx context.Context, s *spot, results []*pb.Column) (*grouping, node, error) {
+func (d *deriver) separateGroups(ctx context.Context, s *spot, results []*workpb.Column) (*grouping, node, error) {
 	m, err := s.bound.Modifiers()
 	if err := cmp.Or(because(err), d.checkGroups(s, len(results))); err != nil {
 		return nil, nil, err
@@ -96,7 +96,7 @@ func (d *deriver) checkGroups(s *spot, columns int) error {
 }
 
 // rewriteSelect collects the aggregates, and returns the SELECT over them and the keys, without a FROM.
-func (g *grouping) rewriteSelect(results []*pb.Column, orders []bound.SortKey) node {
+func (g *grouping) rewriteSelect(results []*workpb.Column, orders []bound.SortKey) node {
 	items := make([]any, len(g.items))
 	for i := range items {
 		items[i] = aliased(g.overGroups(g.item(i)), results[i].GetName())

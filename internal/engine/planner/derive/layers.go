@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A SELECT whose groups and window functions have no key in common is computed in layers: first the groups, and
@@ -65,7 +65,7 @@ func (s *spreader) overLayer(ctx context.Context, query node) (node, error) {
 }
 
 // overAggregates moves the groups of a SELECT into its FROM, if one batch would merge too many of them.
-func (s *spreader) overAggregates(ctx context.Context, query node, plan *bound.Plan, results []*pb.Column) (node, error) {
+func (s *spreader) overAggregates(ctx context.Context, query node, plan *bound.Plan, results []*workpb.Column) (node, error) {
 	at := rootSpot(query, plan)
 	oneKey := len(cmp.Or(at.bound.Rows, plan).Choices(make([]int64, len(tablesBelow(query))))) > 0
 	if oneKey || !s.exceedsSlot("windows over groups", s.bytesOf(query)) {
@@ -102,7 +102,7 @@ type layer struct {
 }
 
 // overWindows moves the windows with the most frequent key into a SELECT's FROM.
-func (s *spreader) overWindows(ctx context.Context, query node, _ *bound.Plan, results []*pb.Column) (node, error) {
+func (s *spreader) overWindows(ctx context.Context, query node, _ *bound.Plan, results []*workpb.Column) (node, error) {
 	from := child(query, "from_table")
 	base, err := s.describe(ctx, selectNode([]any{star()}, from), nil)
 	if err != nil {
@@ -171,7 +171,7 @@ func partitionKeys(call node) (keys []string) {
 }
 
 // overClause rewrites the expressions of a clause. A term that names one of some results stays.
-func (l *layer) overClause(clause any, results []*pb.Column) any {
+func (l *layer) overClause(clause any, results []*workpb.Column) any {
 	return rewrite(clause, func(n node) (node, bool) {
 		if class(n) == "" || hasColumn(results, plainName(n)) {
 			return n, false
@@ -218,7 +218,7 @@ func (l *layer) pass(e node) node {
 
 // passStar adds a star to the layer, and returns its columns as expressions over the layer's. Its REPLACE stays
 // above the layer, since it may have windows, or fail on the rows that QUALIFY drops.
-func (l *layer) passStar(item node, columns []*pb.Column) (refs []node) {
+func (l *layer) passStar(item node, columns []*workpb.Column) (refs []node) {
 	replaced := nodes(item, "replace_list")
 	item["replace_list"] = []any{}
 	l.inner = append(l.inner, item)
@@ -229,7 +229,7 @@ func (l *layer) passStar(item node, columns []*pb.Column) (refs []node) {
 		}
 	}
 	for _, e := range replaced {
-		if i := slices.IndexFunc(columns, func(c *pb.Column) bool { return sameName(c.GetName(), text(e, "key")) }); i >= 0 {
+		if i := slices.IndexFunc(columns, func(c *workpb.Column) bool { return sameName(c.GetName(), text(e, "key")) }); i >= 0 {
 			refs[i] = l.over(l.resolve(child(e, "value")))
 		}
 	}

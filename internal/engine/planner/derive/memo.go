@@ -7,7 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxRemembered is how many bytes a Memo holds. Beyond that it forgets everything.
@@ -33,8 +33,8 @@ func (m *Memo) Derive(ctx context.Context, q Querier, query string, table Table)
 	if d != nil || err != nil {
 		return d, err
 	}
-	table.Columns = proto.CloneOf(&pb.Plan{Columns: table.Columns}).GetColumns() // the caller may change its own
-	if d, err = Derive(ctx, q, query, table); err != nil || ctx.Err() != nil {   // a cancelled derivation may be incomplete
+	table.Columns = proto.CloneOf(&workpb.Plan{Columns: table.Columns}).GetColumns() // the caller may change its own
+	if d, err = Derive(ctx, q, query, table); err != nil || ctx.Err() != nil {       // a cancelled derivation may be incomplete
 		return d, err
 	}
 	size := 2*len(key) + len(d.Partial) + len(d.Combine) + len(d.Merge) + len(d.Whole)

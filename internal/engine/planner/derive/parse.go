@@ -5,7 +5,7 @@ import (
 	"errors"
 	"fmt"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Parse returns the parse tree of one SELECT, as json_serialize_sql writes it. For another statement,
@@ -22,7 +22,7 @@ func ColumnNames(ctx context.Context, q Querier, expressions []map[string]any) (
 
 // ParseColumns returns the columns of a list such as "id BIGINT, seen TIMESTAMP", with their types as DuckDB
 // spells them. It returns a *Refusal for any other text, without binding it.
-func ParseColumns(ctx context.Context, q Querier, definitions string) ([]*pb.Column, error) {
+func ParseColumns(ctx context.Context, q Querier, definitions string) ([]*workpb.Column, error) {
 	const layout = "SELECT unnest(CAST(NULL AS STRUCT(%s\n)))"
 	query := fmt.Sprintf(layout, definitions)
 	parsed, err := parse(ctx, q, fmt.Sprintf(layout, "a INT")+";"+query)

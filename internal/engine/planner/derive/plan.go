@@ -5,8 +5,8 @@ import (
 	"context"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // unsplittable is the reason why a query runs as one batch.
@@ -46,7 +46,7 @@ func (d *deriver) boundPlan(ctx context.Context, query node) (*bound.Plan, error
 }
 
 // standIn returns the SQL that stands for a table in a bound plan, and gives the table its columns' names.
-func standIn(number int, table node, columns []*pb.Column) string {
+func standIn(number int, table node, columns []*workpb.Column) string {
 	values, names := make([]string, len(columns)), make([]any, len(columns))
 	for i, c := range columns {
 		values[i], names[i] = "CAST(NULL AS "+c.GetType()+")", c.GetName()

@@ -6,9 +6,9 @@ import (
 	"slices"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The functions in this file say what a query over input or batch reads of the input's columns. Where DuckDB's plan
@@ -66,11 +66,11 @@ func Members(ctx context.Context, q Querier, query string, in Table) (names []st
 	columns, wholes := in.Columns, make([][][]string, len(in.Columns))
 	in.Columns = nil
 	for i, c := range columns {
-		probed := &pb.Column{Name: c.GetName()}
+		probed := &workpb.Column{Name: c.GetName()}
 		probed.Type, wholes[i] = withAnother(c.GetType())
 		in.Columns = append(in.Columns, probed)
 	}
-	in.Columns = append(in.Columns, &pb.Column{Name: another, Type: "INTEGER"})
+	in.Columns = append(in.Columns, &workpb.Column{Name: another, Type: "INTEGER"})
 	use := (&deriver{q: q, in: in}).uses(ctx, query)
 	if use(len(columns)) != bound.Unread {
 		names = []string{""}

@@ -6,14 +6,14 @@ import (
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A | separates the queries of a chain.
 func TestPassedOn(t *testing.T) {
 	w := openWorld(t)
 	w.exec("CREATE TABLE t AS SELECT 1 AS a, 2 AS x")
-	in := Table{Columns: []*pb.Column{{Name: "a", Type: "BIGINT"}, {Name: "b", Type: "BIGINT"}, {Name: "c", Type: "BIGINT"}}, Others: []string{"t"}}
+	in := Table{Columns: []*workpb.Column{{Name: "a", Type: "BIGINT"}, {Name: "b", Type: "BIGINT"}, {Name: "c", Type: "BIGINT"}}, Others: []string{"t"}}
 	for queries, want := range map[string]string{
 		"FROM input": "a b c",
 		"SELECT i.a, b AS x FROM input i LIMIT 3":                       "a b c",
@@ -64,7 +64,7 @@ func TestPassedOn(t *testing.T) {
 // An unread column may become NULL. It may be dropped only if no other column then takes its place.
 func TestUnread(t *testing.T) {
 	w := openWorld(t)
-	in := Table{Columns: []*pb.Column{{Name: "a", Type: "BIGINT"}, {Name: "b", Type: "BIGINT"}, {Name: "l", Type: "BIGINT[]"}}}
+	in := Table{Columns: []*workpb.Column{{Name: "a", Type: "BIGINT"}, {Name: "b", Type: "BIGINT"}, {Name: "l", Type: "BIGINT[]"}}}
 	for query, want := range map[string]struct{ unread, droppable string }{
 		"SELECT sum(b) FROM input GROUP BY l":                      {"a", "a"},
 		"SELECT max(e) FROM (FROM batch), unnest(l) t(e)":          {"a b", "a b"},
@@ -87,8 +87,8 @@ func TestUnread(t *testing.T) {
 func TestMembers(t *testing.T) {
 	w := openWorld(t)
 	in := Table{
-		Columns: []*pb.Column{{Name: "id", Type: "BIGINT"}, {Name: "s", Type: `STRUCT(x BIGINT, "in" STRUCT(y BIGINT), l STRUCT(z BIGINT)[])`}},
-		Virtual: []*pb.Column{{Name: "filename", Type: "VARCHAR"}},
+		Columns: []*workpb.Column{{Name: "id", Type: "BIGINT"}, {Name: "s", Type: `STRUCT(x BIGINT, "in" STRUCT(y BIGINT), l STRUCT(z BIGINT)[])`}},
+		Virtual: []*workpb.Column{{Name: "filename", Type: "VARCHAR"}},
 	}
 	for query, want := range map[string]string{
 		"SELECT * FROM input":                                           " id s",

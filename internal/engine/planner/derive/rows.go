@@ -9,13 +9,13 @@ import (
 	"strconv"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // splitRows splits a SELECT whose rows the batches make. The merge may remove duplicates, sort or limit. It
 // replaces the target by the merge.
-func (d *deriver) splitRows(ctx context.Context, s *spot, columns []*pb.Column) (*Derivation, error) {
+func (d *deriver) splitRows(ctx context.Context, s *spot, columns []*workpb.Column) (*Derivation, error) {
 	m, err := s.bound.Modifiers()
 	if err := because(cmp.Or(err, s.plan.CheckAnswer())); err != nil {
 		return nil, err
@@ -162,7 +162,7 @@ func rowName(i, n int) string {
 	return fmt.Sprintf("__o%d", i-n)
 }
 
-func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, columns []*pb.Column, m bound.Modifiers, orders []sortTerm) (*Derivation, error) {
+func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, columns []*workpb.Column, m bound.Modifiers, orders []sortTerm) (*Derivation, error) {
 	wire, err := wired(inner)
 	if err != nil {
 		return nil, unsplittable(err.Error())
@@ -205,7 +205,7 @@ func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, 
 }
 
 // shownOrder returns the terms of a merge's ORDER BY with the names of the answer's columns.
-func shownOrder(orders []sortTerm, columns []*pb.Column) string {
+func shownOrder(orders []sortTerm, columns []*workpb.Column) string {
 	var names []string
 	for i, c := range columns {
 		names = append(names, quote(rowName(i, len(columns))), c.GetName())

@@ -4,7 +4,7 @@ import (
 	"maps"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // scope writes the expressions of a SELECT over its FROM alone, and equal ones alike. It decides nothing: what it
@@ -21,7 +21,7 @@ type scope struct {
 	aliases map[string]int
 }
 
-func newScope(n node, base []*pb.Column) *scope {
+func newScope(n node, base []*workpb.Column) *scope {
 	s := &scope{base: map[string]bool{}, tables: map[string]bool{}, shared: map[string]bool{}, aliases: map[string]int{}, items: nodes(n, "select_list")}
 	for _, c := range base {
 		name := fold(c.GetName())

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The grouping sets of ROLLUP and CUBE have no key in common. So a large merge copies each partial row for each set,
@@ -15,13 +15,13 @@ import (
 const setName = "__set"
 
 // hasArray reports whether a column has a fixed-size array, which DuckDB's CASE can't return.
-func hasArray(c *pb.Column) bool { return arraySize.MatchString(c.GetType()) }
+func hasArray(c *workpb.Column) bool { return arraySize.MatchString(c.GetType()) }
 
 // copiesSets reports whether the merge copies rows in place of GROUPING SETS.
 func (g *grouping) copiesSets() bool { return g.sets != nil && g.spot.largeGroups }
 
 // mergeSets returns a query for the keys, the combined parts and the values of GROUPING in all sets.
-func (g *grouping) mergeSets(partials string, keys []*pb.Column) string {
+func (g *grouping) mergeSets(partials string, keys []*workpb.Column) string {
 	var keyed [][]int
 	var queries []string
 	for _, set := range g.sets {
@@ -48,7 +48,7 @@ func (g *grouping) mergeCopies(partials string, sets [][]int) string {
 }
 
 // mergeTotal merges the set without keys, which has a row even if there are no records.
-func (g *grouping) mergeTotal(partials string, keys []*pb.Column) string {
+func (g *grouping) mergeTotal(partials string, keys []*workpb.Column) string {
 	var nulls []string
 	for i, c := range keys {
 		nulls = append(nulls, fmt.Sprintf("CAST(NULL AS %s) AS %s", c.GetType(), keyName(i)))

@@ -7,10 +7,10 @@ import (
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-var oneColumn = Table{Columns: []*pb.Column{{Name: "a", Type: "BIGINT"}}}
+var oneColumn = Table{Columns: []*workpb.Column{{Name: "a", Type: "BIGINT"}}}
 
 func TestMacrosThatCallTheirOwnName(t *testing.T) {
 	if _, err := Derive(t.Context(), openWorld(t).db, "SELECT current_database(), current_schema() FROM input", oneColumn); err != nil {

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A query is spread from the inside out:
@@ -286,7 +286,7 @@ func (s *spreader) merge(ctx context.Context, query node, parts *Derivation, par
 }
 
 // give renames and casts a stage's columns.
-func (stage *Stage) give(columns []*pb.Column) {
+func (stage *Stage) give(columns []*workpb.Column) {
 	if !sameTypes(stage.Result, columns) || !sameNames(stage.Result, columns) {
 		stage.Query = cast(stage.Query, stage.Result, columns)
 	}
@@ -295,7 +295,7 @@ func (stage *Stage) give(columns []*pb.Column) {
 
 // add appends stages to the plan, and returns the table of their outputs. The stages' columns must
 // be ready for Arrow.
-func (s *spreader) add(columns []*pb.Column, stages ...*Stage) (*Relation, error) {
+func (s *spreader) add(columns []*workpb.Column, stages ...*Stage) (*Relation, error) {
 	if s.stages = append(s.stages, stages...); len(s.stages) >= maxStages {
 		return nil, unsplittable(fmt.Sprintf("it would need more than %d stages", maxStages))
 	}
@@ -305,7 +305,7 @@ func (s *spreader) add(columns []*pb.Column, stages ...*Stage) (*Relation, error
 }
 
 // carry is add for stages whose columns still have their own types.
-func (s *spreader) carry(columns []*pb.Column, stages ...*Stage) (*Relation, error) {
+func (s *spreader) carry(columns []*workpb.Column, stages ...*Stage) (*Relation, error) {
 	columns = distinctNames(columns)
 	wire, err := wired(columns)
 	if err != nil {

@@ -11,9 +11,9 @@ import (
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 var spreadSeeds = flag.Int("spread-seeds", 8, "how many random joins TestSpreadRandomJoins tries")
@@ -114,7 +114,7 @@ func (f *fleet) run(stages []*Stage, n int) *answer {
 	f.t.Helper()
 	output := func(s *Stage) string { return fmt.Sprint("output", slices.Index(stages, s)) }
 	for _, s := range stages {
-		step := &pb.SqlStep{Query: s.Query}
+		step := &workpb.SqlStep{Query: s.Query}
 		for p := range n {
 			if s.One && p > 0 {
 				break
@@ -122,7 +122,7 @@ func (f *fleet) run(stages []*Stage, n int) *answer {
 			with := "batch AS (" + f.part(s, s.Input, p, n, output) + ")"
 			for _, r := range s.Tables {
 				with += ", " + quote(r.Name) + " AS (" + f.part(s, r, p, n, output) + ")"
-				step.Tables = append(step.Tables, &pb.Table{Name: r.Name})
+				step.Tables = append(step.Tables, &workpb.Table{Name: r.Name})
 			}
 			statement := "INSERT INTO " + output(s)
 			if p == 0 {
@@ -165,7 +165,7 @@ func (f *fleet) part(stage *Stage, r Read, p, n int, output func(*Stage) string)
 		from = "united" + r.Name
 		f.exec("CREATE OR REPLACE TABLE " + from + " AS " + strings.Join(outputs, " UNION ALL "))
 	}
-	number := map[pb.ReadMode]string{
+	number := map[workpb.ReadMode]string{
 		all:     fmt.Sprint(p),
 		forward: fmt.Sprintf("(row_number() OVER () - 1) * %d // (SELECT count(*) FROM %s)", n, from),
 		hashed:  hashedBatch(stage, r, p, n),
@@ -194,7 +194,7 @@ func shape(stages []*Stage) string {
 			if r.isStored() {
 				name = "_"
 			}
-			reads = append(reads, fmt.Sprintf(map[pb.ReadMode]string{all: "%s%s", forward: "split %s%s", hashed: "%.0shash(%s)", ranged: "%.0srange(%s)"}[r.Mode], name, r.Key))
+			reads = append(reads, fmt.Sprintf(map[workpb.ReadMode]string{all: "%s%s", forward: "split %s%s", hashed: "%.0shash(%s)", ranged: "%.0srange(%s)"}[r.Mode], name, r.Key))
 		}
 		list = append(list, strings.Join(reads, " + "))
 	}
@@ -354,7 +354,7 @@ func randomJoin(r *rand.Rand) string {
 }
 
 // During an upgrade, workers of two versions write the same exchange. If a new DuckDB changes these
-// values, api.PlanVersion must change.
+// values, protocol.PlanVersion must change.
 func TestKeysKeepTheirValues(t *testing.T) {
 	const key = "hash(hash(1::BIGINT, 'a', 1.5::DOUBLE, DATE '2026-01-01', NULL::INTEGER))"
 	rows, err := openWorld(t).db.Rows(t.Context(), "SELECT concat("+key+", ' ', hex("+SortKey("1", "'DESC NULLS LAST'")+"))")

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // takeAllApart finds the SQL, the types and the partial columns of each aggregate.
@@ -69,7 +69,7 @@ func (g *grouping) takeParts() error {
 }
 
 // typesOf describes expressions over the FROM.
-func (g *grouping) typesOf(ctx context.Context, items []node) ([]*pb.Column, error) {
+func (g *grouping) typesOf(ctx context.Context, items []node) ([]*workpb.Column, error) {
 	if len(items) == 0 {
 		return nil, nil
 	}

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func isQuery(n node) bool { return kind(n) == "SELECT_NODE" || kind(n) == "SET_OPERATION_NODE" }
@@ -243,7 +243,7 @@ func (s *spreader) measure(r *Relation) int64 {
 
 // branches plans a query as one last stage, or as one for each side of a UNION ALL. They give the
 // columns. It also returns a bound on the size of their outputs, which is 0 for a few rows.
-func (s *spreader) branches(ctx context.Context, query node, columns []*pb.Column) (stages []*Stage, bytes int64, err error) {
+func (s *spreader) branches(ctx context.Context, query node, columns []*workpb.Column) (stages []*Stage, bytes int64, err error) {
 	if !isUnion(query) || query["setop_all"] != true || hasModifiers(query) || !hasTables(query) || !s.readsLarge(query) {
 		if !s.givesFewRows(ctx, query) {
 			bytes = s.bytesOf(query)
@@ -276,7 +276,7 @@ func (s *spreader) branches(ctx context.Context, query node, columns []*pb.Colum
 }
 
 // giveByName gives a stage some columns by their names. The columns that it lacks are NULL.
-func (stage *Stage) giveByName(columns []*pb.Column) {
+func (stage *Stage) giveByName(columns []*workpb.Column) {
 	items := make([]string, len(columns))
 	for i, c := range columns {
 		value := "NULL"

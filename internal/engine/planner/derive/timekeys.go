@@ -7,7 +7,7 @@ import (
 	"strconv"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The time keys time_buckets and session_start are keys of GROUP BY that no function could compute: a record
@@ -200,7 +200,7 @@ func (d *deriver) micros(ctx context.Context, interval string) int64 {
 }
 
 // regroup makes the target group all of input by some terms.
-func (g *grouping) regroup(terms []any, results []*pb.Column) {
+func (g *grouping) regroup(terms []any, results []*workpb.Column) {
 	var items, set []any
 	for i := range g.items {
 		item := g.item(i)

@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // closingName is the partials' last column, which decides when they close: the start of a hopping window, or the
@@ -21,7 +21,7 @@ func secondOf(micros string) string {
 }
 
 // splitTimeKey derives a stream's query that has a time key.
-func (d *deriver) splitTimeKey(ctx context.Context, root node, result []*pb.Column) (*Derivation, error) {
+func (d *deriver) splitTimeKey(ctx context.Context, root node, result []*workpb.Column) (*Derivation, error) {
 	s, err := d.findSpot(ctx, root, nil)
 	if err != nil || !anywhere(s.target, isTimeKey) {
 		return nil, refuse("in a stream, only the first GROUP BY can have %s or %s: before it, only filter, project and join with tables", hopKey, sessionKey)
@@ -76,9 +76,9 @@ func (d *deriver) timeWindow(ctx context.Context, t *timeGroups) (*Window, error
 		if err != nil {
 			return nil, err
 		}
-		w, of := &Window{Time: ifFinite(texts[0], "epoch_us("+texts[0]+")"), Start: closingName, Kind: pb.WindowKind_WINDOW_KIND_SESSION}, secondOf
+		w, of := &Window{Time: ifFinite(texts[0], "epoch_us("+texts[0]+")"), Start: closingName, Kind: workpb.WindowKind_WINDOW_KIND_SESSION}, secondOf
 		if t.name == hopKey {
-			w.Kind, of = pb.WindowKind_WINDOW_KIND_HOPPING, func(micros string) string {
+			w.Kind, of = workpb.WindowKind_WINDOW_KIND_HOPPING, func(micros string) string {
 				return fmt.Sprintf("epoch_us(%s) - %d", t.newestStart("make_timestamp("+micros+")"), t.size-t.hop)
 			}
 		}
@@ -90,7 +90,7 @@ func (d *deriver) timeWindow(ctx context.Context, t *timeGroups) (*Window, error
 
 // splitOrKeep splits a query that groups by the first columns of input. If its aggregates can't be split, the
 // partials are the records. It also returns the names of the keys in the partials.
-func (d *deriver) splitOrKeep(ctx context.Context, root node, result []*pb.Column, keys []string) (*Derivation, []string, error) {
+func (d *deriver) splitOrKeep(ctx context.Context, root node, result []*workpb.Column, keys []string) (*Derivation, []string, error) {
 	out, err := d.split(ctx, copyOf(root), 1, result)
 	why, keeps := errors.AsType[unsplittable](err)
 	if !keeps {
@@ -132,7 +132,7 @@ func (d *deriver) assignPartials(ctx context.Context, t *timeGroups, out *Deriva
 	if out.Combine != "" {
 		out.Combine = withWindow(out.Combine)
 	}
-	out.PartialColumns = append(slices.Clone(out.PartialColumns), &pb.Column{Name: name, Type: "BIGINT"})
+	out.PartialColumns = append(slices.Clone(out.PartialColumns), &workpb.Column{Name: name, Type: "BIGINT"})
 	out.Partial, err = d.nest(ctx, withWindow(out.Partial), records)
 	return err
 }

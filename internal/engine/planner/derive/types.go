@@ -5,9 +5,9 @@ import (
 	"slices"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // plainTypes are the types that Arrow carries unchanged.
@@ -26,9 +26,9 @@ var textTypes = map[string]bool{
 }
 
 // wired returns columns in types that Arrow carries unchanged from one query to another.
-func wired(columns []*pb.Column) (out []*pb.Column, err error) {
+func wired(columns []*workpb.Column) (out []*workpb.Column, err error) {
 	for _, c := range columns {
-		out = append(out, &pb.Column{Name: c.GetName(), Type: reader.MapType(c.GetType(), func(t string) string {
+		out = append(out, &workpb.Column{Name: c.GetName(), Type: reader.MapType(c.GetType(), func(t string) string {
 			if textTypes[t] || strings.HasPrefix(t, "ENUM(") && t == c.GetType() { // DuckDB can't print a cast to a nested ENUM
 				return "VARCHAR"
 			}
@@ -43,7 +43,7 @@ func wired(columns []*pb.Column) (out []*pb.Column, err error) {
 
 // Carry adapts a query whose answer another query reads. It returns the columns as the next query
 // declares them, with distinct names, and as Arrow carries them.
-func Carry(query string, columns []*pb.Column) (carrying string, seen, wire []*pb.Column, err error) {
+func Carry(query string, columns []*workpb.Column) (carrying string, seen, wire []*workpb.Column, err error) {
 	seen = distinctNames(columns)
 	if wire, err = wired(seen); !sameTypes(columns, wire) || !sameNames(columns, wire) {
 		query = cast(query, columns, wire)
@@ -53,9 +53,9 @@ func Carry(query string, columns []*pb.Column) (carrying string, seen, wire []*p
 
 // ForText adapts a query whose answer is written as text. DuckDB spells its intervals, because Arrow can't
 // hold the longest.
-func ForText(query string, columns []*pb.Column) (showing string, shown []*pb.Column) {
+func ForText(query string, columns []*workpb.Column) (showing string, shown []*workpb.Column) {
 	for _, c := range columns {
-		shown = append(shown, &pb.Column{Name: c.GetName(), Type: reader.MapType(c.GetType(), func(t string) string {
+		shown = append(shown, &workpb.Column{Name: c.GetName(), Type: reader.MapType(c.GetType(), func(t string) string {
 			if t == "INTERVAL" {
 				return "VARCHAR"
 			}
@@ -69,15 +69,15 @@ func ForText(query string, columns []*pb.Column) (showing string, shown []*pb.Co
 }
 
 // distinctNames numbers repeated column names, as DuckDB does.
-func distinctNames(columns []*pb.Column) (distinct []*pb.Column) {
+func distinctNames(columns []*workpb.Column) (distinct []*workpb.Column) {
 	for i, name := range reader.Distinct(format.NamesOf(columns)) {
-		distinct = append(distinct, &pb.Column{Name: name, Type: columns[i].GetType()})
+		distinct = append(distinct, &workpb.Column{Name: name, Type: columns[i].GetType()})
 	}
 	return distinct
 }
 
 // cast gives a query's answer the names and types that are wanted.
-func cast(query string, got, want []*pb.Column) string {
+func cast(query string, got, want []*workpb.Column) string {
 	inner, items := make([]string, len(got)), make([]string, len(got))
 	for i, c := range want {
 		inner[i] = quote(rowName(i, len(got)))
@@ -90,7 +90,7 @@ func cast(query string, got, want []*pb.Column) string {
 }
 
 // castList returns a select list that casts columns to other types.
-func castList(from, to []*pb.Column) string {
+func castList(from, to []*workpb.Column) string {
 	items := make([]string, len(from))
 	for i, c := range from {
 		name := quote(c.GetName())
@@ -102,6 +102,6 @@ func castList(from, to []*pb.Column) string {
 	return strings.Join(items, ", ")
 }
 
-func sameTypes(a, b []*pb.Column) bool {
-	return slices.EqualFunc(a, b, func(a, b *pb.Column) bool { return a.GetType() == b.GetType() })
+func sameTypes(a, b []*workpb.Column) bool {
+	return slices.EqualFunc(a, b, func(a, b *workpb.Column) bool { return a.GetType() == b.GetType() })
 }

@@ -4,8 +4,8 @@ import (
 	"context"
 	"regexp"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // enumStatement matches the statements that run before a PIVOT. The group is the query inside.
@@ -13,7 +13,7 @@ var enumStatement = regexp.MustCompile(`(?s)^CREATE OR REPLACE TEMP TYPE \w+ AS 
 
 // Verify applies the rules for a user's query to a step that another worker has derived.
 // It returns a *Refusal if the step does more than select from its batch and its tables.
-func Verify(ctx context.Context, q Querier, step *pb.SqlStep) error {
+func Verify(ctx context.Context, q Querier, step *workpb.SqlStep) error {
 	var tables []string
 	for _, t := range step.GetTables() {
 		tables = append(tables, t.GetName())

@@ -9,8 +9,8 @@ import (
 	"slices"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // reach appends the virtual columns that a query needs to its tables. A query needs one if DuckDB can't bind
@@ -30,23 +30,23 @@ func (d *deriver) reach(ctx context.Context, queries []any) error {
 }
 
 // mentionedVirtual returns the virtual columns that a tree may name.
-func (d *deriver) mentionedVirtual(v any) []*pb.Column {
-	return slices.DeleteFunc(slices.Clone(d.in.Virtual), func(c *pb.Column) bool {
+func (d *deriver) mentionedVirtual(v any) []*workpb.Column {
+	return slices.DeleteFunc(slices.Clone(d.in.Virtual), func(c *workpb.Column) bool {
 		return hasColumn(d.in.Columns, c.GetName()) || !mentions(v, c.GetName())
 	})
 }
 
-func (d *deriver) setVirtual(virtual []*pb.Column) {
+func (d *deriver) setVirtual(virtual []*workpb.Column) {
 	d.virtual, d.columns = virtual, slices.Concat(d.in.Columns, virtual)
 }
 
-func without(columns []*pb.Column, c *pb.Column) []*pb.Column {
-	return slices.DeleteFunc(slices.Clone(columns), func(other *pb.Column) bool { return other == c })
+func without(columns []*workpb.Column, c *workpb.Column) []*workpb.Column {
+	return slices.DeleteFunc(slices.Clone(columns), func(other *workpb.Column) bool { return other == c })
 }
 
 // keepAliases takes a virtual column from each SELECT that has an alias of its name, if only other parts of
 // the query need the column.
-func (d *deriver) keepAliases(ctx context.Context, queries []any, c *pb.Column) {
+func (d *deriver) keepAliases(ctx context.Context, queries []any, c *workpb.Column) {
 	isAlias := func(item node) bool { return sameName(text(item, "alias"), c.GetName()) }
 	for _, at := range find(queries, func(n node) bool { return slices.ContainsFunc(nodes(n, "select_list"), isAlias) }) {
 		for _, table := range tablesOf(at.node) {
@@ -77,8 +77,8 @@ func (d *deriver) hideAll(ctx context.Context, t any) error {
 	return nil
 }
 
-func hasColumn(columns []*pb.Column, name string) bool {
-	return slices.ContainsFunc(columns, func(c *pb.Column) bool { return sameName(c.GetName(), name) })
+func hasColumn(columns []*workpb.Column, name string) bool {
+	return slices.ContainsFunc(columns, func(c *workpb.Column) bool { return sameName(c.GetName(), name) })
 }
 
 func (d *deriver) isVirtual(name string) bool { return hasColumn(d.virtual, name) }
@@ -128,7 +128,7 @@ func (d *deriver) hide(ctx context.Context, t any, n node) error {
 		// It groups by all columns that it doesn't name.
 		parts := maps.Clone(n)
 		delete(parts, "source")
-		enclose(child(n, "source"), slices.DeleteFunc(slices.Clone(d.virtual), func(c *pb.Column) bool { return !mentions(parts, c.GetName()) }))
+		enclose(child(n, "source"), slices.DeleteFunc(slices.Clone(d.virtual), func(c *workpb.Column) bool { return !mentions(parts, c.GetName()) }))
 	case kind(n) == "JOIN" && isNatural(n):
 		return d.joinUsing(ctx, t, n)
 	case kind(n) == "SELECT_NODE":
@@ -144,7 +144,7 @@ func (d *deriver) hide(ctx context.Context, t any, n node) error {
 }
 
 // enclose replaces a FROM by a SELECT of `*` and of some virtual columns.
-func enclose(from node, virtual []*pb.Column) {
+func enclose(from node, virtual []*workpb.Column) {
 	inner := maps.Clone(from)
 	items := []any{star()}
 	for _, c := range virtual {
@@ -249,7 +249,7 @@ func (d *deriver) likelyRowUses(ctx context.Context, t any, n, table node, uses 
 }
 
 // rowOf returns a struct of a table's first columns.
-func (d *deriver) rowOf(ctx context.Context, table node, columns []*pb.Column) (node, error) {
+func (d *deriver) rowOf(ctx context.Context, table node, columns []*workpb.Column) (node, error) {
 	fields := format.NamesOf(columns)
 	copy(fields, elements[string](table, "column_name_alias"))
 	for i, name := range fields {
@@ -268,7 +268,7 @@ func isOrderByAll(n node) bool {
 func (d *deriver) exclude(ctx context.Context, star node, table string) error {
 	pattern, isPattern := child(child(star, "expr"), "value")["value"].(string)
 	if isPattern {
-		if !slices.ContainsFunc(d.virtual, func(c *pb.Column) bool { return matches(pattern, c.GetName()) }) {
+		if !slices.ContainsFunc(d.virtual, func(c *workpb.Column) bool { return matches(pattern, c.GetName()) }) {
 			return nil
 		}
 		// A lambda matches the pattern against the names that an inner star leaves.
@@ -325,7 +325,7 @@ func (d *deriver) joinUsing(ctx context.Context, t any, join node) error {
 }
 
 // columnsOf returns the columns of `*` over a FROM.
-func (d *deriver) columnsOf(ctx context.Context, t any, from node) ([]*pb.Column, error) {
+func (d *deriver) columnsOf(ctx context.Context, t any, from node) ([]*workpb.Column, error) {
 	var with []node
 	for n := range objects(t) {
 		with = append(with, withQueries(n)...)

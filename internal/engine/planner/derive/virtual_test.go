@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // TestVirtual answers queries over files as DuckDB does, whose readers have the
@@ -26,7 +26,7 @@ func TestVirtual(t *testing.T) {
 	}
 	files := "read_csv('" + dir + "/*.csv')"
 	w.exec("CREATE TABLE input AS FROM " + files)
-	in := Table{Columns: w.types("input"), Virtual: []*pb.Column{{Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}}
+	in := Table{Columns: w.types("input"), Virtual: []*workpb.Column{{Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}}
 	w.exec("CREATE TABLE z AS SELECT '" + dir + "/1.csv' AS filename, 1 AS one")
 	z := "(SELECT '" + dir + "/1.csv' AS filename, 1 AS one) z"
 	for _, query := range []string{
@@ -118,7 +118,7 @@ func TestVirtual(t *testing.T) {
 }
 
 func TestVirtualColumnsTakeNoPosition(t *testing.T) {
-	in := Table{Columns: []*pb.Column{{Name: "a", Type: "BIGINT"}}, Virtual: []*pb.Column{{Name: "filename", Type: "VARCHAR"}}}
+	in := Table{Columns: []*workpb.Column{{Name: "a", Type: "BIGINT"}}, Virtual: []*workpb.Column{{Name: "filename", Type: "VARCHAR"}}}
 	_, err := Derive(t.Context(), openWorld(t).db, "SELECT #2, filename FROM input, range(1)", in)
 	if err == nil || !strings.Contains(err.Error(), "write its name") {
 		t.Error(err)
@@ -129,7 +129,7 @@ func TestVirtualColumnsTakeNoPosition(t *testing.T) {
 func TestVirtualColumnsHideNoName(t *testing.T) {
 	w := openWorld(t)
 	w.exec(`CREATE TABLE input AS FROM (VALUES (1, 'x'), (2, 'y')) t(a, k); CREATE TABLE u AS SELECT 1 AS a, 'x' AS filename`)
-	virtual := []*pb.Column{{Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}
+	virtual := []*workpb.Column{{Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}
 	in := Table{Columns: w.types("input"), Virtual: virtual, PerFile: []string{"filename"}, Others: []string{"u"}}
 	for query, same := range map[string]string{ // the same query without virtual columns, if it needs one
 		`SELECT a * 100 AS "offset" FROM input WHERE "offset" > 150`:                                          "",

@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Groups describes a query that a stream can answer group by group, or window by window.
@@ -23,7 +23,7 @@ type Groups struct {
 // 1970.
 type Window struct {
 	// Kind says how records fall into windows. If they hop, In and Of give a time's oldest window.
-	Kind pb.WindowKind
+	Kind workpb.WindowKind
 	// Time is the time of a record, and In the start of its window: expressions over `batch`.
 	Time, In string
 	// Start is the start of a partial's window: an expression over the partial's columns. It is empty

@@ -6,14 +6,14 @@ import (
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // TestWindow says of which time a record is: that of a column of its own, whatever the query
 // calls it.
 func TestWindow(t *testing.T) {
 	w := openWorld(t)
-	in := Table{Columns: []*pb.Column{{Name: "ts", Type: "TIMESTAMP"}, {Name: "key", Type: "VARCHAR"}}, Endless: true}
+	in := Table{Columns: []*workpb.Column{{Name: "ts", Type: "TIMESTAMP"}, {Name: "key", Type: "VARCHAR"}}, Endless: true}
 	const key = "SELECT time_bucket(INTERVAL '1 hour', %s) AS t, count(*) AS n FROM "
 	const names = "(SELECT 'a' AS key, TIMESTAMP '2026-01-01' AS since) u"
 	for query, of := range map[string]string{

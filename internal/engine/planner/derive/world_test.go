@@ -9,8 +9,8 @@ import (
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A world is a DuckDB with a table `input` of awkward data, in which a query is
@@ -19,7 +19,7 @@ type world struct {
 	t       testing.TB
 	db      *duckdb.DB
 	r       *rand.Rand
-	columns []*pb.Column
+	columns []*workpb.Column
 	// star is what a batch holds: the columns, and maybe the virtual one.
 	star  string
 	rows  int
@@ -62,7 +62,7 @@ var worldColumns = []struct{ name, kind, values string }{
 // table is the input of a world, with the virtual column that DuckDB's tables
 // have.
 func (w *world) table() Table {
-	return Table{Columns: w.columns, Virtual: []*pb.Column{{Name: "rowid", Type: "BIGINT"}}}
+	return Table{Columns: w.columns, Virtual: []*workpb.Column{{Name: "rowid", Type: "BIGINT"}}}
 }
 
 func openWorld(t testing.TB) *world {
@@ -74,9 +74,9 @@ func openWorld(t testing.TB) *world {
 	t.Cleanup(func() { _ = db.Close() })
 	w := &world{t: t, db: db}
 	w.exec("SET TimeZone = 'UTC'") // the zone of a job that names none
-	w.columns = append(w.columns, &pb.Column{Name: "id", Type: "INTEGER"})
+	w.columns = append(w.columns, &workpb.Column{Name: "id", Type: "INTEGER"})
 	for _, c := range worldColumns {
-		w.columns = append(w.columns, &pb.Column{Name: c.name, Type: c.kind})
+		w.columns = append(w.columns, &workpb.Column{Name: c.name, Type: c.kind})
 	}
 	return w
 }
@@ -141,7 +141,7 @@ func (w *world) batch(query string) error {
 }
 
 // keep stores a query's answer in a table of its own, and gives a query for it.
-func (w *world) keep(query string, columns []*pb.Column) (string, error) {
+func (w *world) keep(query string, columns []*workpb.Column) (string, error) {
 	w.views++
 	name := fmt.Sprintf("kept%d", w.views)
 	if err := w.db.Exec(w.t.Context(), fmt.Sprintf("CREATE TABLE %s AS %s", name, query)); err != nil {
@@ -153,14 +153,14 @@ func (w *world) keep(query string, columns []*pb.Column) (string, error) {
 	return "SELECT * FROM " + name, nil
 }
 
-func (w *world) types(name string) []*pb.Column {
+func (w *world) types(name string) []*workpb.Column {
 	rows, err := w.db.Rows(w.t.Context(), "SELECT column_name, column_type FROM (DESCRIBE "+name+")")
 	if err != nil {
 		w.t.Fatal(err)
 	}
-	var columns []*pb.Column
+	var columns []*workpb.Column
 	for _, r := range rows {
-		columns = append(columns, &pb.Column{Name: r[0], Type: r[1]})
+		columns = append(columns, &workpb.Column{Name: r[0], Type: r[1]})
 	}
 	return columns
 }
@@ -266,7 +266,7 @@ func (w *world) verify(d *Derivation) {
 		if query == "" {
 			continue
 		}
-		if err := Verify(w.t.Context(), w.db, &pb.SqlStep{Query: query, Before: d.Before}); err != nil {
+		if err := Verify(w.t.Context(), w.db, &workpb.SqlStep{Query: query, Before: d.Before}); err != nil {
 			w.t.Errorf("%s after %q: %v", query, d.Before, err)
 		}
 	}

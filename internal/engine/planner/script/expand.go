@@ -7,9 +7,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
@@ -58,7 +58,7 @@ func (d *definitions) expandOnce(t *tree) (edits []edit, items []node, err error
 		} else if e.isEmpty() {
 			continue
 		}
-		if size += len(e.text); size > api.MaxQueryBytes {
+		if size += len(e.text); size > jobspec.MaxQueryBytes {
 			return nil, nil, errTooLarge
 		}
 		edits, items, last = append(edits, e), append(items, p.item), e.span
@@ -278,7 +278,7 @@ func (d *definitions) substitute(m *macro, arguments []argument) (string, error)
 			continue
 		}
 		changed[at] = "(" + arguments[i].sql + ")"
-		if size += len(changed[at]); size > api.MaxQueryBytes {
+		if size += len(changed[at]); size > jobspec.MaxQueryBytes {
 			return "", errTooLarge
 		}
 		// A table function takes a name as text, as in query_table(t).

@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Link is one step of a chain, ready to run.
@@ -33,7 +34,7 @@ type Link struct {
 
 // New makes the links of a plan's steps. After an error, the caller closes the links that
 // were made.
-func New(steps []*pb.Step, make func(*pb.Step) (processor.Step, error)) (links []Link, err error) {
+func New(steps []*workpb.Step, make func(*workpb.Step) (processor.Step, error)) (links []Link, err error) {
 	stops := false
 	for _, step := range steps {
 		made, err := make(step)
@@ -239,13 +240,13 @@ func (p *pipe) Read(into []byte) (int, error) {
 }
 
 // headed reports whether a step writes the undeclared results of a Python function, after a line with their types.
-func headed(step *pb.Step) bool {
+func headed(step *workpb.Step) bool {
 	p := step.GetPython()
 	return p != nil && len(p.GetColumns()) == 0 && !p.GetJson() && !p.GetOptions().GetBatches()
 }
 
 // written returns the format of a step's output, if that is bytes.
-func written(step *pb.Step) pb.Format {
+func written(step *workpb.Step) pb.Format {
 	switch {
 	case step.GetPython() != nil:
 		return pb.Format_FORMAT_JSON

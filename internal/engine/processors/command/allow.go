@@ -7,9 +7,9 @@ import (
 	"slices"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Any is the name that allows every program.
@@ -22,7 +22,7 @@ const Any = "*"
 type Allowed []string
 
 // Program returns the program of a step, as its job spells it: the first argument, or the shell.
-func Program(step *pb.CommandStep) string {
+func Program(step *workpb.CommandStep) string {
 	if argv := argvOf(step); len(argv) > 0 {
 		return argv[0]
 	}
@@ -44,7 +44,7 @@ func (a Allowed) Processors() []string {
 
 // Check refuses a step whose program isn't allowed. It also refuses uploaded programs, and variables that
 // aren't allowed, because many variables make a program run another one.
-func (a Allowed) Check(step *pb.CommandStep, uploaded bool, in *box.Box) error {
+func (a Allowed) Check(step *workpb.CommandStep, uploaded bool, in *box.Box) error {
 	if slices.Contains(a, Any) {
 		return nil
 	}

@@ -9,6 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestAllowed(t *testing.T) {
@@ -40,7 +41,7 @@ func TestAllowed(t *testing.T) {
 		{nil, "true", false, "", "allows none"},
 		{Allowed{Any}, "anything", true, "LD_PRELOAD", ""},
 	} {
-		step := &pb.CommandStep{Argv: strings.Fields(c.argv), Options: &pb.CommandOptions{}}
+		step := &workpb.CommandStep{Argv: strings.Fields(c.argv), Options: &pb.CommandOptions{}}
 		if c.shell {
 			step.Options.Shell = pb.Shell_SHELL_SH
 		}
@@ -59,7 +60,7 @@ func TestAllowed(t *testing.T) {
 }
 
 func TestAJobThatBringsProgramsNeedsAWorkerThatAllowsAll(t *testing.T) {
-	step := &pb.CommandStep{Argv: []string{"./clean.sh"}}
+	step := &workpb.CommandStep{Argv: []string{"./clean.sh"}}
 	err := Allowed{"./clean.sh"}.Check(step, true, &box.Box{}) // the worker's own has that name
 	var failure *processor.Failure
 	if !errors.As(err, &failure) || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_UNABLE {

@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // fort is a worker with secrets, whose programs are in a sandbox.
@@ -56,7 +57,7 @@ func newFort(t *testing.T) fort {
 // run runs a script as a job would.
 func (f fort) run(t *testing.T, script string) (string, error) {
 	t.Helper()
-	s := New(&pb.CommandStep{Argv: []string{strings.ReplaceAll(script, "@", f.dir)}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, f.Box)
+	s := New(&workpb.CommandStep{Argv: []string{strings.ReplaceAll(script, "@", f.dir)}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, f.Box)
 	defer s.Close()
 	return run(t, s, texts("a\n"))
 }
@@ -94,7 +95,7 @@ func TestVariablesInTheSandbox(t *testing.T) {
 		"LD_TRACE_LOADED_OBJECTS": {"1", func(out string) bool { return strings.Contains(out, "libc.so") && !strings.Contains(out, "libcap") }}, // with which bwrap is linked
 		"OWN":                     {"a=b\n'c' " + strings.Repeat("long ", 20_000), func(out string) bool { return strings.HasPrefix(out, "a=b\n'c' long") && len(out) > 100_000 }},
 	} {
-		s := New(&pb.CommandStep{Argv: []string{`echo "$OWN"`}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH, Env: map[string]string{name: test.value}}}, f.Box)
+		s := New(&workpb.CommandStep{Argv: []string{`echo "$OWN"`}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH, Env: map[string]string{name: test.value}}}, f.Box)
 		if out, err := run(t, s, texts("")); err != nil || !test.right(out) {
 			t.Errorf("%s: got %.200q, %v", name, out, err)
 		}
@@ -143,7 +144,7 @@ func TestWhatProgramsCanDo(t *testing.T) {
 // Its own files, on standard input, are read by their descriptor, too.
 func TestAFileOfItsOwn(t *testing.T) {
 	f := newFort(t)
-	s := New(&pb.CommandStep{Argv: []string{"sh", "-c", "read -r first; echo $first; cat /proc/self/fd/0"}}, f.Box)
+	s := New(&workpb.CommandStep{Argv: []string{"sh", "-c", "read -r first; echo $first; cat /proc/self/fd/0"}}, f.Box)
 	defer s.Close()
 	out, err := run(t, s, inFile(t, "x.txt", "one\ntwo\n", pb.Format_FORMAT_LINES, nil))
 	if err != nil || out != "one\none\ntwo\n" && out != "one\ntwo\n" {
@@ -157,7 +158,7 @@ func TestNothingIsLeftInASandbox(t *testing.T) {
 	mark := filepath.Join(f.dir, "data", "held")
 	for what, end := range map[string]string{"a program that ends": "exit 0", "one that is stopped": "echo ready; sleep 1000"} {
 		ctx, cancel := context.WithCancel(t.Context())
-		s := New(&pb.CommandStep{Argv: []string{`
+		s := New(&workpb.CommandStep{Argv: []string{`
 			mkfifo ` + mark + `
 			(exec 3<>` + mark + `; env -i setsid sh -c 'trap "" TERM HUP; sleep 1000 >/dev/null 2>&1' >/dev/null 2>&1) &
 			` + end}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, f.Box)
@@ -204,7 +205,7 @@ func TestAProgramThatTakesTooMuch(t *testing.T) {
 	} {
 		a := newAttempt(t)
 		a.MemoryBytes = c.memory
-		s := New(&pb.CommandStep{Argv: []string{c.script}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, b)
+		s := New(&workpb.CommandStep{Argv: []string{c.script}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, b)
 		f := failure(t, s.Run(t.Context(), &a.Attempt, texts("a\n"), &sink{}), c.class)
 		if !strings.Contains(f.GetMessage(), c.said) {
 			t.Errorf("%s: %s", c.script, f.GetMessage())
@@ -216,7 +217,7 @@ func TestAProgramThatTakesTooMuch(t *testing.T) {
 func TestANULByteIsRefused(t *testing.T) {
 	f := newFort(t)
 	env := map[string]string{"LANG": "a\x00--bind\x00/\x00/host"}
-	s := New(&pb.CommandStep{Argv: []string{"cat", "/host" + f.dir + "/keys/worker.key"}, Options: &pb.CommandOptions{Env: env}}, f.Box)
+	s := New(&workpb.CommandStep{Argv: []string{"cat", "/host" + f.dir + "/keys/worker.key"}, Options: &pb.CommandOptions{Env: env}}, f.Box)
 	defer s.Close()
 	if out, err := run(t, s, texts("")); err == nil || !strings.Contains(err.Error(), "NUL byte") {
 		t.Errorf("got %q, %v", out, err)

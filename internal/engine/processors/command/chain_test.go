@@ -7,15 +7,16 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestAProgramStopsWhenTheNextStepHasEnough(t *testing.T) {
 	for first, succeeds := range map[string]bool{"yes": true, "trap '' PIPE; yes": true, "echo y; exit 1": false} {
-		var steps []*pb.Step
+		var steps []*workpb.Step
 		for _, script := range []string{first, "cat", "head -3"} {
-			steps = append(steps, &pb.Step{Processor: &pb.Step_Command{Command: &pb.CommandStep{Argv: []string{"sh", "-c", script}}}})
+			steps = append(steps, &workpb.Step{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{Argv: []string{"sh", "-c", script}}}})
 		}
-		links, _ := chain.New(steps, func(s *pb.Step) (processor.Step, error) { return step(t, nil, s.GetCommand().GetArgv()...), nil })
+		links, _ := chain.New(steps, func(s *workpb.Step) (processor.Step, error) { return step(t, nil, s.GetCommand().GetArgv()...), nil })
 		var out sink
 		err := chain.Run(t.Context(), &newAttempt(t).Attempt, links, texts(""), &out)
 		if (err == nil) != succeeds || succeeds && out.String() != "y\ny\ny\n" {

@@ -18,6 +18,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // patience is how long a process may take to go: far longer than it ever does.
@@ -68,7 +69,7 @@ var members = []string{"the child", "the grandchild", "the child in a session of
 func TestChildrenLeftBehindAreKilled(t *testing.T) {
 	var left []watched
 	dir := t.TempDir()
-	s := New(&pb.CommandStep{Argv: []string{family + `until [ -e "$DIR/go" ]; do sleep 0.01; done`},
+	s := New(&workpb.CommandStep{Argv: []string{family + `until [ -e "$DIR/go" ]; do sleep 0.01; done`},
 		Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH, Env: map[string]string{"DIR": dir}}}, nil)
 	defer s.Close()
 	out := &lineSink{line: func(line string) {

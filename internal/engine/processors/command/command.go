@@ -9,14 +9,14 @@ package command
 import (
 	"sync/atomic"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // New makes the step that runs a program: one process for each batch or record, or a pool of warm
 // ones. The box confines them.
-func New(step *pb.CommandStep, in *box.Box) processor.Step {
+func New(step *workpb.CommandStep, in *box.Box) processor.Step {
 	p := newProgram(step, in)
 	if step.GetEach() {
 		return each{p, new(atomic.Bool)}

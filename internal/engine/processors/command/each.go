@@ -11,10 +11,10 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/placeholder"
 )
 
@@ -73,7 +73,7 @@ func (r *runs) setNames(names placeholder.Names) (err error) {
 		return nil
 	}
 	r.names = names
-	if r.command, err = placeholder.New(r.argv, api.HasShell(r.step.GetOptions()), names); err != nil {
+	if r.command, err = placeholder.New(r.argv, jobspec.HasShell(r.step.GetOptions()), names); err != nil {
 		return processor.Fatal("%s %v", r.name, err)
 	}
 	return nil

@@ -8,12 +8,13 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // runEach runs a script for each line of a text, as one batch.
 func runEach(t *testing.T, a *attempt, rules processor.CallRules, script, lines string) (string, processor.CallReport) {
 	t.Helper()
-	s := New(&pb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}, Each: true}, nil)
+	s := New(&workpb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}, Each: true}, nil)
 	defer s.Close()
 	rules.MayStop = true
 	a.Calls = processor.NewCalls(rules)

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const orders = "id,text\n1,\"two\nlines\"\n2,b\n"
@@ -29,7 +30,7 @@ func TestCSVHasItsHeaderInEveryBatch(t *testing.T) {
 	// A part of a file, as a pipe brings it.
 	part := inFile(t, "a.csv", orders, pb.Format_FORMAT_CSV, rfc4180(true))
 	part.Parts[0].All = nil
-	part.Columns = []*pb.Column{{Name: "id"}, {Name: "text"}}
+	part.Columns = []*workpb.Column{{Name: "id"}, {Name: "text"}}
 	a, out = newAttempt(t), sink{}
 	if err := step(t, nil, "cat").Run(t.Context(), &a.Attempt, part, &out); err != nil || out.String() != orders {
 		t.Errorf("a part of a file: %q, %v", out.String(), err)

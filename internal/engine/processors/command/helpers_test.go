@@ -18,6 +18,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // sink is an output that keeps what it is given.
@@ -115,16 +116,16 @@ func inFile(t *testing.T, name, content string, format pb.Format, csv *pb.Csv) p
 	if err != nil {
 		t.Fatal(err)
 	}
-	plan := &pb.Plan{Format: format, Csv: csv, Columns: sniffed.Columns}
+	plan := &workpb.Plan{Format: format, Csv: csv, Columns: sniffed.Columns}
 	f := fragments[0]
 	reader := source.NewReader(src, plan, source.Options{})
-	return reader.Input([]*pb.Split{{To: f.GetExtent(), Source: f}})
+	return reader.Input([]*workpb.Split{{To: f.GetExtent(), Source: f}})
 }
 
 // step is a program and its options.
 func step(t *testing.T, options *pb.CommandOptions, argv ...string) processor.Step {
 	t.Helper()
-	s := New(&pb.CommandStep{Argv: argv, Options: options}, nil)
+	s := New(&workpb.CommandStep{Argv: argv, Options: options}, nil)
 	t.Cleanup(func() {
 		if err := s.Close(); err != nil {
 			t.Error(err)

@@ -9,6 +9,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestMain(m *testing.M) {
@@ -26,7 +27,7 @@ func TestMain(m *testing.M) {
 const workerTest = "COMMAND_TEST_WORKER"
 
 func beWorker() {
-	s := New(&pb.CommandStep{Argv: []string{family + "echo $$; wait"}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, nil)
+	s := New(&workpb.CommandStep{Argv: []string{family + "echo $$; wait"}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, nil)
 	a := processor.Attempt{Threads: 1, Read: func(int64, int64) {}}
 	out := &lineSink{line: func(line string) { fmt.Println(line) }}
 	if err := s.Run(context.Background(), &a, texts(""), out); err != nil {

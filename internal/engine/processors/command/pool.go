@@ -11,13 +11,14 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/mask"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Pool lends warm processes to a step that has its own protocol.
 type Pool struct{ *warm }
 
 // NewPool makes a pool whose processes run in the box. name is the program's name in messages.
-func NewPool(step *pb.CommandStep, name string, in *box.Box) Pool {
+func NewPool(step *workpb.CommandStep, name string, in *box.Box) Pool {
 	p := newProgram(step, in)
 	p.name, p.hasCursor = name, true
 	return Pool{&warm{program: p}}

@@ -14,17 +14,18 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/mask"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // program runs one process for each batch.
 type program struct {
-	step    *pb.CommandStep
+	step    *workpb.CommandStep
 	box     *box.Box
 	secrets mask.Secrets // the keys that the program inherits; only this worker knows them
 	name    string       // for messages: the command "wc -w"
@@ -37,10 +38,10 @@ type program struct {
 	hasCursor bool // each process gets a cursor
 }
 
-func newProgram(step *pb.CommandStep, in *box.Box) *program {
+func newProgram(step *workpb.CommandStep, in *box.Box) *program {
 	p := &program{step: step, box: in, argv: argvOf(step), secrets: mask.Inherited(in.Environ())}
 	line := strings.Join(p.argv, " ")
-	if api.HasShell(step.GetOptions()) && len(p.argv) > 0 {
+	if jobspec.HasShell(step.GetOptions()) && len(p.argv) > 0 {
 		line = p.argv[len(p.argv)-1]
 	}
 	p.name = fmt.Sprintf("the command %q", shorten(line))
@@ -50,10 +51,10 @@ func newProgram(step *pb.CommandStep, in *box.Box) *program {
 }
 
 // argvOf returns a step's program and arguments. With a shell, the step's last argument is the script.
-func argvOf(step *pb.CommandStep) []string {
+func argvOf(step *workpb.CommandStep) []string {
 	argv := step.GetArgv()
-	if api.HasShell(step.GetOptions()) && len(argv) > 0 {
-		argv, _ = api.CommandArgv(argv[len(argv)-1], step.GetOptions())
+	if jobspec.HasShell(step.GetOptions()) && len(argv) > 0 {
+		argv, _ = jobspec.CommandArgv(argv[len(argv)-1], step.GetOptions())
 	}
 	return argv
 }
@@ -160,7 +161,7 @@ func (p *program) exitFailure(proc *process) error {
 		return processor.Unable("%s can't be run: %s", p.name, carriageReturn)
 	}
 	class, hint := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, ""
-	if problem, known := shellStatuses[code]; known && api.HasShell(p.step.GetOptions()) {
+	if problem, known := shellStatuses[code]; known && jobspec.HasShell(p.step.GetOptions()) {
 		class, hint = pb.OutcomeClass_OUTCOME_CLASS_UNABLE, problem
 	}
 	if proc.lacksProcesses {

@@ -13,9 +13,9 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/mask"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
@@ -230,7 +230,7 @@ func TestEnvironment(t *testing.T) {
 }
 
 func TestWithoutShellNothingIsExpanded(t *testing.T) {
-	argv, err := api.SplitCommand(`echo $HOME '*' a|b`)
+	argv, err := jobspec.SplitCommand(`echo $HOME '*' a|b`)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -8,12 +8,13 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // cancelWhenReady runs a script, and cancels it when it writes to standard error.
 func cancelWhenReady(t *testing.T, in *box.Box, each bool, script string) {
 	t.Helper()
-	s := New(&pb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}, Each: each}, in)
+	s := New(&workpb.CommandStep{Argv: []string{script}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}, Each: each}, in)
 	defer s.Close()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()

@@ -8,9 +8,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // carefulCalls is how many calls after each pulse are watched, and can always be undone. That costs up to
@@ -137,7 +137,7 @@ func (c *caller[R]) showSlow() {
 	defer c.mu.Unlock()
 	if c.watching {
 		bad := c.bad("")
-		c.Calls.Slow(format.Excerpt(bad.Record, api.MaxBadRecordBytes) + format.Where(bad.File, bad.Offset))
+		c.Calls.Slow(format.Excerpt(bad.Record, protocol.MaxBadRecordBytes) + format.Where(bad.File, bad.Offset))
 	}
 }
 

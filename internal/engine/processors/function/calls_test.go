@@ -10,13 +10,14 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // runCalls runs a function over some lines under rules.
 func runCalls(t *testing.T, f Function, calls *processor.Calls, lines string) (*sink, error) {
 	a, out := newAttempt(t), &sink{}
 	a.Calls = calls
-	return out, stepOf(t, f, pb.FunctionPhase_FUNCTION_PHASE_MAP).Run(t.Context(), &a.Attempt, texts(lines), out)
+	return out, stepOf(t, f, workpb.FunctionPhase_FUNCTION_PHASE_MAP).Run(t.Context(), &a.Attempt, texts(lines), out)
 }
 
 func TestFailedCallLeavesNoValues(t *testing.T) {

@@ -10,15 +10,15 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // values says how the values of a keyed function become columns: in sorted streams by codec, and
 // in the result by the other fields.
 type values[V any] struct {
 	codec   sorted.Codec[V]
-	columns []*pb.Column
+	columns []*workpb.Column
 	fields  []arrow.Field
 	result  func(values []V) ([]arrow.Array, error)
 }

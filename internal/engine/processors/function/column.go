@@ -8,9 +8,9 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // column is a field of a struct, or a plain value, as a column of records.
@@ -29,10 +29,10 @@ func fieldsOf(columns []column) []arrow.Field {
 	return fields
 }
 
-func describe(columns []column) []*pb.Column {
-	described := make([]*pb.Column, len(columns))
+func describe(columns []column) []*workpb.Column {
+	described := make([]*workpb.Column, len(columns))
 	for i, c := range columns {
-		described[i] = &pb.Column{Name: c.name, Type: format.TypeName(c.arrow)}
+		described[i] = &workpb.Column{Name: c.name, Type: format.TypeName(c.arrow)}
 	}
 	return described
 }

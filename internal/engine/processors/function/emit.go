@@ -12,7 +12,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -52,7 +52,7 @@ func (e *env) room() int {
 const sent = -1
 
 // emitterOf finds how values of type O are written; columns is nil for lines.
-func emitterOf[O any]() (emitter[O], []*pb.Column, error) {
+func emitterOf[O any]() (emitter[O], []*workpb.Column, error) {
 	t := reflect.TypeFor[O]()
 	switch {
 	case t.Kind() == reflect.String:

@@ -10,16 +10,17 @@ import (
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // exchanged runs a keyed function through a real exchange, and returns the rows of each of three ranges.
 func exchanged(t testing.TB, f Function, batches ...processor.Input) (ranges [][]string) {
 	t.Helper()
 	objects := store.NewMemory()
-	var outputs []*pb.Output
+	var outputs []*workpb.Output
 	for i, in := range batches {
-		w := exchange.Create(t.Context(), objects, fmt.Sprint("output-", i), pb.OutputKind_OUTPUT_KIND_KEYED)
-		if err := stepOf(t, f, pb.FunctionPhase_FUNCTION_PHASE_SCATTER).Run(t.Context(), &newAttempt(t).Attempt, in, w); err != nil {
+		w := exchange.Create(t.Context(), objects, fmt.Sprint("output-", i), workpb.OutputKind_OUTPUT_KIND_KEYED)
+		if err := stepOf(t, f, workpb.FunctionPhase_FUNCTION_PHASE_SCATTER).Run(t.Context(), &newAttempt(t).Attempt, in, w); err != nil {
 			t.Fatal(err)
 		}
 		if o, err := w.Finish(); err != nil {
@@ -30,11 +31,11 @@ func exchanged(t testing.TB, f Function, batches ...processor.Input) (ranges [][
 	}
 	for p := range int64(3) {
 		share := exchange.Share{From: p, To: p + 1, Partitions: 3}
-		reads, err := new(exchange.Reader).Open(t.Context(), objects, share, exchange.Input{Read: &pb.Read{Mode: pb.ReadMode_READ_MODE_RANGE}, Outputs: outputs})
+		reads, err := new(exchange.Reader).Open(t.Context(), objects, share, exchange.Input{Read: &workpb.Read{Mode: workpb.ReadMode_READ_MODE_RANGE}, Outputs: outputs})
 		if err != nil {
 			t.Fatal(err)
 		}
-		out, _, err := run(t, f, pb.FunctionPhase_FUNCTION_PHASE_GATHER, processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: reads[0].Parts})
+		out, _, err := run(t, f, workpb.FunctionPhase_FUNCTION_PHASE_GATHER, processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: reads[0].Parts})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestErrorsSayWhere(t *testing.T) {
@@ -121,7 +122,7 @@ func TestUnknownFunction(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	err = New(&pb.FunctionStep{Name: "none", Phase: mapPhase}, r).Run(t.Context(), &newAttempt(t).Attempt, texts(""), &sink{})
+	err = New(&workpb.FunctionStep{Name: "none", Phase: mapPhase}, r).Run(t.Context(), &newAttempt(t).Attempt, texts(""), &sink{})
 	failure(t, err, fatal)
 }
 

@@ -9,9 +9,9 @@ import (
 	"context"
 	"errors"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Key is what values can be emitted under.
@@ -25,15 +25,15 @@ type Info struct {
 	Batches bool
 	// Columns of the result (of REDUCE, where there is one): the output is
 	// ARROW. Nil when the output is lines of text: the output is BYTES.
-	Columns []*pb.Column
+	Columns []*workpb.Column
 	// Record is the fields of the struct that a record is, as columns; nil where a
 	// record is text.
-	Record []*pb.Column
+	Record []*workpb.Column
 }
 
 // Wants is the type in which the function wants a column of text: its own, but for
 // fields that take text as it is written, such as codes with zeros in front.
-func (i Info) Wants(c *pb.Column) string {
+func (i Info) Wants(c *workpb.Column) string {
 	for _, field := range i.Record {
 		if sqlname.Equal(field.GetName(), c.GetName()) && field.GetType() == "VARCHAR" {
 			return "VARCHAR"
@@ -47,7 +47,7 @@ type Function struct {
 	name   string
 	info   Info
 	fault  error // what is wrong with its types
-	phases map[pb.FunctionPhase]phase
+	phases map[workpb.FunctionPhase]phase
 }
 
 // phase runs one phase of a function for one attempt.
@@ -62,8 +62,8 @@ func Map[R, O any](name string, f func(record R, emit func(O)) error) Function {
 	emitter, columns, faultOut := emitterOf[O]()
 	return Function{
 		name: name, info: Info{Columns: columns, Record: record}, fault: errors.Join(faultIn, faultOut),
-		phases: map[pb.FunctionPhase]phase{
-			pb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, e *env) error {
+		phases: map[workpb.FunctionPhase]phase{
+			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, e *env) error {
 				emit, results := emitter(ctx, e)
 				if err := callEach(ctx, e, read, results, func(record R) error { return f(record, emit) }); err != nil {
 					return err
@@ -80,8 +80,8 @@ func Batch[R, O any](name string, f func(ctx context.Context, batch *Input[R], e
 	emitter, columns, faultOut := emitterOf[O]()
 	return Function{
 		name: name, info: Info{Batches: true, Columns: columns, Record: record}, fault: errors.Join(faultIn, faultOut),
-		phases: map[pb.FunctionPhase]phase{
-			pb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, e *env) error {
+		phases: map[workpb.FunctionPhase]phase{
+			workpb.FunctionPhase_FUNCTION_PHASE_MAP: func(ctx context.Context, e *env) error {
 				emit, results := emitter(ctx, e)
 				if err := e.permit(ctx); err != nil {
 					return err
@@ -103,12 +103,12 @@ func Keyed[R any, K Key, V any](name string, f func(record R, emit func(K, V)) e
 	columns, faultOut := k.prepare()
 	return Function{
 		name: name, info: Info{Keyed: true, Columns: columns, Record: record}, fault: errors.Join(faultIn, faultOut),
-		phases: map[pb.FunctionPhase]phase{
-			pb.FunctionPhase_FUNCTION_PHASE_MAP:     k.run,
-			pb.FunctionPhase_FUNCTION_PHASE_COMBINE: k.merge(false),
-			pb.FunctionPhase_FUNCTION_PHASE_REDUCE:  k.merge(true),
-			pb.FunctionPhase_FUNCTION_PHASE_SCATTER: k.scatter,
-			pb.FunctionPhase_FUNCTION_PHASE_GATHER:  k.gatherRange,
+		phases: map[workpb.FunctionPhase]phase{
+			workpb.FunctionPhase_FUNCTION_PHASE_MAP:     k.run,
+			workpb.FunctionPhase_FUNCTION_PHASE_COMBINE: k.merge(false),
+			workpb.FunctionPhase_FUNCTION_PHASE_REDUCE:  k.merge(true),
+			workpb.FunctionPhase_FUNCTION_PHASE_SCATTER: k.scatter,
+			workpb.FunctionPhase_FUNCTION_PHASE_GATHER:  k.gatherRange,
 		},
 	}
 }

@@ -17,12 +17,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
-	mapPhase     = pb.FunctionPhase_FUNCTION_PHASE_MAP
-	combinePhase = pb.FunctionPhase_FUNCTION_PHASE_COMBINE
-	reducePhase  = pb.FunctionPhase_FUNCTION_PHASE_REDUCE
+	mapPhase     = workpb.FunctionPhase_FUNCTION_PHASE_MAP
+	combinePhase = workpb.FunctionPhase_FUNCTION_PHASE_COMBINE
+	reducePhase  = workpb.FunctionPhase_FUNCTION_PHASE_REDUCE
 
 	retryable = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	fatal     = pb.OutcomeClass_OUTCOME_CLASS_FATAL
@@ -145,26 +146,26 @@ func inFile(t *testing.T, name, content string) processor.Input {
 	if err != nil {
 		t.Fatal(err)
 	}
-	plan := &pb.Plan{Format: sniffed.Format, Csv: &pb.Csv{Header: new(true)}, Columns: sniffed.Columns}
+	plan := &workpb.Plan{Format: sniffed.Format, Csv: &pb.Csv{Header: new(true)}, Columns: sniffed.Columns}
 	for _, line := range sniffed.FirstLines {
 		for _, name := range strings.Split(line, ",") {
-			plan.Columns = append(plan.Columns, &pb.Column{Name: name, Type: "VARCHAR"})
+			plan.Columns = append(plan.Columns, &workpb.Column{Name: name, Type: "VARCHAR"})
 		}
 	}
-	return source.NewReader(src, plan, source.Options{}).Input([]*pb.Split{{To: fragments[0].GetExtent(), Source: fragments[0]}})
+	return source.NewReader(src, plan, source.Options{}).Input([]*workpb.Split{{To: fragments[0].GetExtent(), Source: fragments[0]}})
 }
 
-func stepOf(t testing.TB, f Function, p pb.FunctionPhase) processor.Step {
+func stepOf(t testing.TB, f Function, p workpb.FunctionPhase) processor.Step {
 	t.Helper()
 	r, err := NewRegistry(f)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return New(&pb.FunctionStep{Name: f.Name(), Phase: p}, r)
+	return New(&workpb.FunctionStep{Name: f.Name(), Phase: p}, r)
 }
 
 // run runs a phase of a function.
-func run(t testing.TB, f Function, p pb.FunctionPhase, in processor.Input) (*sink, *attempt, error) {
+func run(t testing.TB, f Function, p workpb.FunctionPhase, in processor.Input) (*sink, *attempt, error) {
 	t.Helper()
 	out, a := &sink{}, newAttempt(t)
 	err := stepOf(t, f, p).Run(t.Context(), &a.Attempt, in, out)

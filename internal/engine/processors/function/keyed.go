@@ -10,10 +10,10 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // keyed is a function that emits values under keys.
@@ -29,7 +29,7 @@ type keyed[R any, K Key, V any] struct {
 
 // prepare finds how keys and values become columns, and returns the result's
 // columns.
-func (k *keyed[R, K, V]) prepare() ([]*pb.Column, error) {
+func (k *keyed[R, K, V]) prepare() ([]*workpb.Column, error) {
 	v, err := valuesOf[V]()
 	if err != nil {
 		return nil, err
@@ -37,7 +37,7 @@ func (k *keyed[R, K, V]) prepare() ([]*pb.Column, error) {
 	keyType, keys := keyColumn[K]()
 	k.codec = v.codec
 	k.form = &sorted.Form[V]{Key: arrow.Field{Name: "key", Type: keyType}, Keys: keys, Fields: v.fields, Columns: v.result}
-	columns := []*pb.Column{{Name: "key", Type: format.TypeName(keyType)}}
+	columns := []*workpb.Column{{Name: "key", Type: format.TypeName(keyType)}}
 	for _, c := range v.columns {
 		if c.GetName() == "key" {
 			return nil, fmt.Errorf("a field of the value has the column key, which is the key's: give it another name in a tag")

@@ -13,10 +13,10 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	text "github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -43,7 +43,7 @@ type BadRecord struct {
 func (b *BadRecord) Error() string { return b.Reason }
 
 // recordsOf returns the reader for records of type R, and their columns: nil for text.
-func recordsOf[R any]() (reader[R], []*pb.Column, error) {
+func recordsOf[R any]() (reader[R], []*workpb.Column, error) {
 	switch t := reflect.TypeFor[R](); {
 	case t.Kind() == reflect.String, t == reflect.TypeFor[[]byte]():
 		return func(ctx context.Context, e *env, each func(R) error) error {

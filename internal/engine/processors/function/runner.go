@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
 	"github.com/millrace/millrace/internal/mask"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // grace is how long a function may run on after its context has ended.
@@ -20,7 +21,7 @@ const grace = 5 * time.Second
 
 // New makes the step that runs one phase of a function. A function that doesn't return within the grace
 // period after its context has ended is abandoned, because a goroutine can't be killed.
-func New(step *pb.FunctionStep, functions *Registry) processor.Step {
+func New(step *workpb.FunctionStep, functions *Registry) processor.Step {
 	var logged atomic.Bool
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		run := functions.functions[step.GetName()].phases[step.GetPhase()]

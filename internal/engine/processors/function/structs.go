@@ -14,10 +14,11 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // structReader reads records into structs, by the names of their columns.
-func structReader[R any](t reflect.Type) (reader[R], []*pb.Column, error) {
+func structReader[R any](t reflect.Type) (reader[R], []*workpb.Column, error) {
 	columns, err := columnsOf(t)
 	return func(ctx context.Context, e *env, each func(R) error) error {
 		if e.in.Format == pb.Format_FORMAT_JSON {

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // needs skips a test where Python lacks a module.
@@ -82,8 +83,8 @@ func TestNumpyValues(t *testing.T) {
 
 func TestDeclaredColumnsOfBatchesAreChecked(t *testing.T) {
 	needs(t, "pyarrow")
-	f := moduleStep(t, "import pyarrow as pa\ndef parse(t): return pa.table(eval(t['line'][0].as_py()))", &pb.PythonStep{
-		Options: &pb.PythonOptions{Batches: true}, Columns: []*pb.Column{{Name: "n", Type: "INTEGER"}, {Name: "s", Type: "VARCHAR"}},
+	f := moduleStep(t, "import pyarrow as pa\ndef parse(t): return pa.table(eval(t['line'][0].as_py()))", &workpb.PythonStep{
+		Options: &pb.PythonOptions{Batches: true}, Columns: []*workpb.Column{{Name: "n", Type: "INTEGER"}, {Name: "s", Type: "VARCHAR"}},
 	})
 	f.gives(lines(`{"other": [1, 2], "S": pa.array(["a", None], pa.large_string()), "n": [2.0, None]}`), `{"n":2,"s":"a"}`+"\n"+`{"n":null,"s":null}`+"\n")
 	f.gives(lines(`{"s": [5], "n": pa.array([7], pa.int32())}`), `{"n":7,"s":"5"}`+"\n")
@@ -94,8 +95,8 @@ func TestDeclaredColumnsOfBatchesAreChecked(t *testing.T) {
 func TestDeclaredColumnsOfBatchesKeepValues(t *testing.T) {
 	needs(t, "pyarrow")
 	declared := func(typ string) *call {
-		return moduleStep(t, "import pyarrow as pa\ndef parse(t): return eval(t['line'][0].as_py())", &pb.PythonStep{
-			Options: &pb.PythonOptions{Batches: true}, Columns: []*pb.Column{{Name: "v", Type: typ}},
+		return moduleStep(t, "import pyarrow as pa\ndef parse(t): return eval(t['line'][0].as_py())", &workpb.PythonStep{
+			Options: &pb.PythonOptions{Batches: true}, Columns: []*workpb.Column{{Name: "v", Type: typ}},
 		})
 	}
 	declared("INTERVAL").gives(lines(`pa.table({"v": pa.array([90_000, None], pa.duration("s"))})`), `{"v":"1 day 01:00:00"}`+"\n"+`{"v":null}`+"\n")

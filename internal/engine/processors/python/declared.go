@@ -17,17 +17,18 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // readAs says how results that are JSON lines become records with the given columns.
-func readAs(columns []*pb.Column, zone string) (format.Request, processor.Input) {
+func readAs(columns []*workpb.Column, zone string) (format.Request, processor.Input) {
 	return format.Request{Columns: columns, TimeZone: zone, Fallback: fallback},
 		processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: math.MaxInt32}
 }
 
 // Converts reports whether a function's results get all these declared types. Values of rare
 // types, such as UUID and ENUM, are left as text for DuckDB to cast.
-func Converts(columns []*pb.Column) bool {
+func Converts(columns []*workpb.Column) bool {
 	request, in := readAs(columns, "")
 	decoder, err := request.Decoder(in)
 	return err == nil && decoder.Exact()
@@ -143,7 +144,7 @@ func infinities(values arrow.ArrayData) (n int) {
 
 // column converts values to a declared type. Values of another type take the way of a record's
 // results, through JSON, so the same values fit.
-func (d declaredTables) column(values arrow.Array, from arrow.Field, column *pb.Column, to arrow.Field) (arrow.Array, error) {
+func (d declaredTables) column(values arrow.Array, from arrow.Field, column *workpb.Column, to arrow.Field) (arrow.Array, error) {
 	if family(from.Type) == family(to.Type) && !to.Metadata.Equal(reader.JSONText) {
 		if same, err := format.Cast(d.ctx, values, to.Type); err == nil && infinities(same.Data()) <= infinities(values.Data()) {
 			return same, nil
@@ -152,7 +153,7 @@ func (d declaredTables) column(values arrow.Array, from arrow.Field, column *pb.
 	from.Name = to.Name
 	schema := arrow.NewSchema([]arrow.Field{from}, nil)
 	rest := reader.Block{Text: format.JSONLines(array.NewRecordBatch(schema, []arrow.Array{values}, int64(values.Len())))}
-	request, in := readAs([]*pb.Column{column}, d.attempt.TimeZone)
+	request, in := readAs([]*workpb.Column{column}, d.attempt.TimeZone)
 	decoder, err := request.Decoder(in)
 	pieces := []arrow.Array{decoder.Take().Column(0)}
 	for len(rest.Text) > 0 && err == nil {

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestExceptionNamesTheRecord(t *testing.T) {
@@ -206,7 +207,7 @@ func TestCheckFindsFunctionsByTheirText(t *testing.T) {
 		"": true, "def parse(r): pass": true, "def größe(r): pass": false, "from x import größe": false,
 		"from x import *": false, "größe2 = 1": true, "größe = print": false,
 	} {
-		err := Check(&pb.PythonStep{Function: "a.py:größe", Options: &pb.PythonOptions{Module: text}})
+		err := Check(&workpb.PythonStep{Function: "a.py:größe", Options: &pb.PythonOptions{Module: text}})
 		if (err != nil) != fails {
 			t.Errorf("%q: %v", text, err)
 		}

@@ -6,6 +6,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestPlantedModulesDoNotRun(t *testing.T) {
@@ -18,7 +19,7 @@ func TestPlantedModulesDoNotRun(t *testing.T) {
 	}
 	options := &pb.PythonOptions{Module: "import json, importlib.util\ndef parse(_): return {'found': bool(importlib.util.find_spec('beside'))}"}
 	for path, found := range map[string]string{"job.py": "false", dir + "/job.py": "true"} {
-		c := &call{t: t, Step: New(&pb.PythonStep{Function: path + ":parse", Options: options, Json: true}, &box.Box{})}
+		c := &call{t: t, Step: New(&workpb.PythonStep{Function: path + ":parse", Options: options, Json: true}, &box.Box{})}
 		c.gives(lines("a\n"), `{"found":`+found+"}\n")
 		c.Close()
 	}

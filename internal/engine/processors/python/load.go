@@ -6,7 +6,7 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // acquire gives the batch a process that has loaded the function, unless it has one.
@@ -146,10 +146,10 @@ func (t *talk) sendTables(to io.Writer) error {
 
 // settings returns the content of the frame M.
 func (t *talk) settings(p *process) pickle {
-	root, name := api.PythonPackage(t.path, t.options.GetModule())
+	root, name := jobspec.PythonPackage(t.path, t.options.GetModule())
 	s := append(newPickle(), '}', '(').text("path").text(t.path).text("function").text(t.name).text("text").text(t.options.GetModule())
 	s = s.text("search").text(t.search()).text("root").text(root).text("package").text(name)
-	s = s.text("batches").boolean(t.options.GetBatches()).text("format").text(api.ShortName(t.options.GetFormat()))
+	s = s.text("batches").boolean(t.options.GetBatches()).text("format").text(jobspec.ShortName(t.options.GetFormat()))
 	s = s.text("timeout").float(t.attempt.Calls.Rules().Timeout.Seconds()).text("window").float(window.Seconds())
 	s = append(s.text("cursor").integer(int64(p.CursorFD())).text("args"), '}')
 	for name, value := range t.options.GetArgs() {

@@ -20,11 +20,12 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The parts of the program that calls a function.
@@ -40,26 +41,26 @@ var (
 )
 
 // runner returns the program for a step. Each process compiles it, so it has only the needed parts.
-func runner(step *pb.PythonStep) string {
+func runner(step *workpb.PythonStep) string {
 	code := valuesCode + callsCode
 	if step.GetOptions().GetBatches() {
 		code += batchesCode
 	}
-	if api.SharesProcess(step.GetFunction(), step.GetOptions()) {
+	if jobspec.SharesProcess(step.GetFunction(), step.GetOptions()) {
 		return code + sharedCode + "main(Shared)"
 	}
 	return code + "main(Serial)"
 }
 
 // Command returns the program that a step runs, for the check of --allow-command.
-func Command(step *pb.PythonStep) *pb.CommandStep {
-	interpreter := api.PythonInterpreter(step.GetOptions())
-	return &pb.CommandStep{Argv: []string{interpreter, "-c", runner(step)}, Options: &pb.CommandOptions{Warm: true, Env: step.GetOptions().GetEnv()}}
+func Command(step *workpb.PythonStep) *workpb.CommandStep {
+	interpreter := jobspec.PythonInterpreter(step.GetOptions())
+	return &workpb.CommandStep{Argv: []string{interpreter, "-c", runner(step)}, Options: &pb.CommandOptions{Warm: true, Env: step.GetOptions().GetEnv()}}
 }
 
 // Check refuses a module whose text is missing, or doesn't mention the function.
-func Check(step *pb.PythonStep) error {
-	path, name, _ := api.SplitPython(step.GetFunction())
+func Check(step *workpb.PythonStep) error {
+	path, name, _ := jobspec.SplitPython(step.GetFunction())
 	text := step.GetOptions().GetModule()
 	if text == "" {
 		return fmt.Errorf("the text of %s is missing or empty: the job's client puts it into python_options.module", path)
@@ -80,7 +81,7 @@ func Check(step *pb.PythonStep) error {
 var functions = regexp.MustCompile(`(?m)^(?:async def|def|class) (\w+)`)
 
 // New makes the step that calls a function, in processes that the box confines.
-func New(step *pb.PythonStep, in *box.Box) processor.Step {
+func New(step *workpb.PythonStep, in *box.Box) processor.Step {
 	program := Command(step)
 	// Newer versions of Python import modules before the runner can clean the path.
 	program.Options.Env = map[string]string{"PYTHONSAFEPATH": "1"}
@@ -88,12 +89,12 @@ func New(step *pb.PythonStep, in *box.Box) processor.Step {
 	if step.GetOptions().GetInterpreter() == "" {
 		program.Argv[0] = activated(program.Argv[0])
 	}
-	path, name, _ := api.SplitPython(step.GetFunction())
+	path, name, _ := jobspec.SplitPython(step.GetFunction())
 	f := &function{path: path, name: name, options: step.GetOptions(), columns: step.GetColumns(), asJSON: step.GetJson(), shared: in != nil}
 	f.called = "the Python function " + name + " of " + filepath.Base(path)
 	f.pool, f.grace, f.blockBytes = command.NewPool(program, f.called, in), timeoutGrace, blockBytes
 	f.pace.Store(1)
-	if f.sharesProcess = api.SharesProcess(step.GetFunction(), f.options); f.sharesProcess {
+	if f.sharesProcess = jobspec.SharesProcess(step.GetFunction(), f.options); f.sharesProcess {
 		f.blockBytes, f.joining, f.aloneSlots = sharedBlockBytes, make(chan struct{}, 1), make(chan struct{}, mostAlone)
 	}
 	return f
@@ -119,8 +120,8 @@ type function struct {
 	called     string // in messages
 	shared     bool   // the worker runs other people's jobs
 	options    *pb.PythonOptions
-	columns    []*pb.Column // of the results, if the stage declares them
-	asJSON     bool         // undeclared results are written as JSON lines
+	columns    []*workpb.Column // of the results, if the stage declares them
+	asJSON     bool             // undeclared results are written as JSON lines
 
 	pool       command.Pool
 	grace      time.Duration // timeoutGrace, except in tests

@@ -19,6 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestMain(m *testing.M) {
@@ -49,10 +50,10 @@ type call struct {
 // module makes a step of a module's text; parse is called, and its results are JSON lines.
 func module(t *testing.T, text string, options *pb.PythonOptions) *call {
 	t.Helper()
-	return moduleStep(t, text, &pb.PythonStep{Options: cmp.Or(options, &pb.PythonOptions{}), Json: true})
+	return moduleStep(t, text, &workpb.PythonStep{Options: cmp.Or(options, &pb.PythonOptions{}), Json: true})
 }
 
-func moduleStep(t *testing.T, text string, step *pb.PythonStep) *call {
+func moduleStep(t *testing.T, text string, step *workpb.PythonStep) *call {
 	t.Helper()
 	step.Options.Module = text
 	c := &call{t: t, path: filepath.Join(t.TempDir(), "clean.py")}

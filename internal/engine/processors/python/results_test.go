@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // evaluator returns each line, a Python expression, in the column v.
@@ -74,7 +75,7 @@ func (c *call) united(batches ...[]string) *collected {
 	c.t.Helper()
 	var parts []processor.Part
 	for _, batch := range batches {
-		w := exchange.Create(c.t.Context(), nil, "", pb.OutputKind_OUTPUT_KIND_BYTES)
+		w := exchange.Create(c.t.Context(), nil, "", workpb.OutputKind_OUTPUT_KIND_BYTES)
 		if err := c.Run(c.t.Context(), c.attempt(), lines(strings.Join(batch, "\n")), w); err != nil {
 			c.t.Fatal(err, detail(err))
 		}
@@ -83,7 +84,7 @@ func (c *call) united(batches ...[]string) *collected {
 			c.t.Fatal(err)
 		}
 		if o != nil {
-			parts = append(parts, exchange.Parts(nil, []*pb.Output{o})...)
+			parts = append(parts, exchange.Parts(nil, []*workpb.Output{o})...)
 		}
 	}
 	out := &collected{}
@@ -94,7 +95,7 @@ func (c *call) united(batches ...[]string) *collected {
 }
 
 func undeclaredEvaluator(t *testing.T) *call {
-	return moduleStep(t, evaluator, &pb.PythonStep{Options: &pb.PythonOptions{}})
+	return moduleStep(t, evaluator, &workpb.PythonStep{Options: &pb.PythonOptions{}})
 }
 
 // The type and the values are the same wherever batches end.
@@ -213,11 +214,11 @@ func TestDeclaredColumnsAreChecked(t *testing.T) {
 		{`STRUCT("a,(" BIGINT, b DATE)`, `{"A,(": 1, "c": 2}; None`, `{"a,(":1,"b":null}; null`, `{"a,(": 1, "b": 2}; [1]`},
 		{"MAP(INTEGER, DECIMAL(4,1)[])", `{1: [1.5]}`, `{"1":[1.5]}`, `{1: [1.55]}; {"x": []}`},
 	}
-	var columns []*pb.Column
+	var columns []*workpb.Column
 	for i, c := range cases {
-		columns = append(columns, &pb.Column{Name: fmt.Sprint("c", i), Type: c.typ})
+		columns = append(columns, &workpb.Column{Name: fmt.Sprint("c", i), Type: c.typ})
 	}
-	f := moduleStep(t, evaluator, &pb.PythonStep{Options: &pb.PythonOptions{}, Columns: columns})
+	f := moduleStep(t, evaluator, &workpb.PythonStep{Options: &pb.PythonOptions{}, Columns: columns})
 	for i, c := range cases {
 		misfits := slices.DeleteFunc(strings.Split(c.misfits, "; "), func(s string) bool { return s == "" })
 		var text strings.Builder
@@ -239,7 +240,7 @@ func TestDeclaredColumnsAreChecked(t *testing.T) {
 	}
 	f.bad, f.most = nil, 0
 	f.fails(lines(`row {"c0": 9.99}`), fatal, "parse of clean.py: the column \"c0\" has \"9.99\", which doesn't fit the type INTEGER")
-	if !Converts(slices.Delete(columns, 15, 16)) || Converts([]*pb.Column{{Type: "UUID[2]"}}) || Converts([]*pb.Column{{Type: "STRUCT(a UUID)[]"}}) {
+	if !Converts(slices.Delete(columns, 15, 16)) || Converts([]*workpb.Column{{Type: "UUID[2]"}}) || Converts([]*workpb.Column{{Type: "STRUCT(a UUID)[]"}}) {
 		t.Error("only rare types are left to DuckDB")
 	}
 }

@@ -9,9 +9,9 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Unite is the step that converts the undeclared results of all batches to records of one
@@ -69,17 +69,17 @@ func openRows(ctx context.Context, part processor.Part, all *shape) (io.ReadClos
 }
 
 // columns returns the columns for rows of this shape.
-func (s *shape) columns() []*pb.Column {
+func (s *shape) columns() []*workpb.Column {
 	if len(s.Fields) == 0 { // all results are empty dicts, and a table needs a column
-		return []*pb.Column{{Name: "json", Type: "VARCHAR"}}
+		return []*workpb.Column{{Name: "json", Type: "VARCHAR"}}
 	}
 	keys := make([]arrow.Field, len(s.Fields))
 	for i, f := range s.Fields {
 		keys[i] = arrow.Field{Name: f.Name, Type: arrow.Null}
 	}
-	var columns []*pb.Column
+	var columns []*workpb.Column
 	for i, name := range format.Distinct(arrow.NewSchema(keys, nil)) {
-		columns = append(columns, &pb.Column{Name: name, Member: &s.Fields[i].Name, Type: s.Fields[i].typeName()})
+		columns = append(columns, &workpb.Column{Name: name, Member: &s.Fields[i].Name, Type: s.Fields[i].typeName()})
 	}
 	return columns
 }

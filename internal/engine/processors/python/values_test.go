@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const withNumpy = "import numpy as np\nfrom numpy import array as A, inf, nan\n"
@@ -42,7 +43,7 @@ func (c *typed) result(err error) string {
 
 func TestArraysAndFloatsOfRecords(t *testing.T) {
 	needs(t, "numpy")
-	f := moduleStep(t, withNumpy+evaluator, &pb.PythonStep{Options: &pb.PythonOptions{}})
+	f := moduleStep(t, withNumpy+evaluator, &workpb.PythonStep{Options: &pb.PythonOptions{}})
 	for python, want := range map[string]string{
 		`A([.1, nan], "f4"); None; A([1, -inf], ">f2")`: "FLOAT[2]: [0.1, nan]; ; [1.0, -inf]",
 		`A([[1, 2, -3]], "i1").T; None`:                 "TINYINT[1][3]: [[1], [2], [-3]]; ",
@@ -126,8 +127,8 @@ func TestTablesAreUnited(t *testing.T) {
 
 func TestDeclaredArraysOfBatches(t *testing.T) {
 	needs(t, "pyarrow")
-	f := moduleStep(t, "def parse(t): return {'v': eval(t['line'][0].as_py())}", &pb.PythonStep{
-		Options: &pb.PythonOptions{Batches: true}, Columns: []*pb.Column{{Name: "v", Type: "FLOAT[2]"}},
+	f := moduleStep(t, "def parse(t): return {'v': eval(t['line'][0].as_py())}", &workpb.PythonStep{
+		Options: &pb.PythonOptions{Batches: true}, Columns: []*workpb.Column{{Name: "v", Type: "FLOAT[2]"}},
 	})
 	for python, want := range map[string]string{
 		`[[.1, float("nan")], None]`: "FLOAT[2]: [0.1, nan]; ", `[None, [1, 2]]`: "FLOAT[2]: ; [1.0, 2.0]",

@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // badCase is text with bad records, told by what follows `<<` in their lines.
@@ -110,7 +111,7 @@ func TestBadWhereItIsRead(t *testing.T) {
 		wantRows(t, rows, err, "2", "6")
 		checkBad(t, a.bad, []int64{int64(strings.Index(text, "\n") + 1)}, []string{`"y"`})
 		a.bad = nil
-		rows, err = runSQL(t, a, &pb.SqlStep{Query: "SELECT x.a + y.c FROM batch x JOIN batch y USING (a) ORDER BY 1", Unread: []string{"b"}}, in)
+		rows, err = runSQL(t, a, &workpb.SqlStep{Query: "SELECT x.a + y.c FROM batch x JOIN batch y USING (a) ORDER BY 1", Unread: []string{"b"}}, in)
 		wantRows(t, rows, err, "2", "6")
 		checkBad(t, a.bad, []int64{int64(strings.Index(text, "\n") + 1)}, []string{`"y"`})
 	}

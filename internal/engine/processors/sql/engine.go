@@ -11,11 +11,11 @@ import (
 	"sync"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Engine holds the DuckDB instances of a worker. They pass from stage to stage and from job to
@@ -68,7 +68,7 @@ func (e *Engine) Planner() (*Planner, error) {
 
 // Step returns the step for a query over the table `batch`. Its Run may be called from several
 // goroutines. Uploaded returns the job's uploads, and may be nil.
-func (e *Engine) Step(step *pb.SqlStep, uploaded func(context.Context) *uploads.Files) processor.Step {
+func (e *Engine) Step(step *workpb.SqlStep, uploaded func(context.Context) *uploads.Files) processor.Step {
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	e.steps++

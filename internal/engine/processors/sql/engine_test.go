@@ -5,8 +5,8 @@ package sql
 import (
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func newEngine(t *testing.T) *Engine {
@@ -46,7 +46,7 @@ func TestPlannerLeavesItsInstance(t *testing.T) {
 			t.Fatalf("the planner's instance is gone: %v", err)
 		}
 	}
-	step := e.Step(&pb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"}, nil)
+	step := e.Step(&workpb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"}, nil)
 	runStep(t, step, "a", csvInput(columns("n BIGINT"), textPart("a", 0, "1\n2\n")), "3")
 	if len(e.planners) != 0 || len(e.idle) != 1 {
 		t.Errorf("%d instances are idle", len(e.idle))
@@ -62,10 +62,10 @@ func TestPlannerLeavesItsInstance(t *testing.T) {
 // A job whose own statements have run leaves its instance to nobody.
 func TestTracesOfJobs(t *testing.T) {
 	e := newEngine(t)
-	marks := e.Step(&pb.SqlStep{Before: []string{"CREATE OR REPLACE TEMP MACRO secret() AS 42"}, Query: "SELECT secret() FROM batch"}, nil)
+	marks := e.Step(&workpb.SqlStep{Before: []string{"CREATE OR REPLACE TEMP MACRO secret() AS 42"}, Query: "SELECT secret() FROM batch"}, nil)
 	defer marks.Close()
 	runStep(t, marks, "a", csvInput(columns("n BIGINT"), textPart("a", 0, "1\n")), "42")
-	reads := e.Step(&pb.SqlStep{Query: "SELECT count(*) FROM duckdb_functions() WHERE function_name = 'secret'"}, nil)
+	reads := e.Step(&workpb.SqlStep{Query: "SELECT count(*) FROM duckdb_functions() WHERE function_name = 'secret'"}, nil)
 	defer reads.Close()
 	runStep(t, reads, "b", csvInput(columns("n BIGINT"), textPart("a", 0, "1\n")), "0")
 }
@@ -73,9 +73,9 @@ func TestTracesOfJobs(t *testing.T) {
 // Instances go from stage to stage, from one sort of input to another, and from job to job.
 func TestInstancesAreOfOneJob(t *testing.T) {
 	e := newEngine(t)
-	text := e.Step(&pb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"}, nil)
+	text := e.Step(&workpb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"}, nil)
 	defer text.Close()
-	empty := e.Step(&pb.SqlStep{Query: "SELECT count(*) FROM batch", Columns: columns("n BIGINT")}, nil)
+	empty := e.Step(&workpb.SqlStep{Query: "SELECT count(*) FROM batch", Columns: columns("n BIGINT")}, nil)
 	defer empty.Close()
 	for _, job := range []string{"a", "b"} {
 		for range 2 {

@@ -6,6 +6,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Typical sizes, for estimates.
@@ -54,7 +55,7 @@ func (r *run) batchRows() int64 {
 	switch rows := estimatedRows(r.in); {
 	case len(tables) == 0:
 		return 0
-	case r.a.OnlyBatch || slices.ContainsFunc(tables, (*pb.Table).GetOfStages):
+	case r.a.OnlyBatch || slices.ContainsFunc(tables, (*workpb.Table).GetOfStages):
 		return rows
 	default:
 		return max(rows, duckdb.GuessedRows)

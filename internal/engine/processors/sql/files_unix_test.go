@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestAPipeInPlaceOfAFile(t *testing.T) {
@@ -17,14 +18,14 @@ func TestAPipeInPlaceOfAFile(t *testing.T) {
 	if err := syscall.Mkfifo(path, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	split := &pb.Split{To: 1 << 20, Source: &pb.Fragment{Path: path, SizeBytes: 1 << 20, Extent: 1 << 20}}
+	split := &workpb.Split{To: 1 << 20, Source: &workpb.Fragment{Path: path, SizeBytes: 1 << 20, Extent: 1 << 20}}
 	for _, as := range []pb.Format{pb.Format_FORMAT_CSV, pb.Format_FORMAT_JSON, pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_LINES} {
-		reader := source.NewReader(&pb.Source{}, &pb.Plan{Format: as, Csv: plainCSV(), Columns: columns("a BIGINT")}, source.Options{})
-		if _, err := runQuery(t, newAttempt(t), "FROM batch", reader.Input([]*pb.Split{split})); err == nil {
+		reader := source.NewReader(&pb.Source{}, &workpb.Plan{Format: as, Csv: plainCSV(), Columns: columns("a BIGINT")}, source.Options{})
+		if _, err := runQuery(t, newAttempt(t), "FROM batch", reader.Input([]*workpb.Split{split})); err == nil {
 			t.Errorf("a pipe was read as %v", as)
 		}
 	}
-	if _, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{streamTable(path, &pb.Plan{})}}, linesInput()); err == nil {
+	if _, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: "FROM t", Tables: []*workpb.Table{streamTable(path, &workpb.Plan{})}}, linesInput()); err == nil {
 		t.Error("a pipe was read as a table")
 	}
 }
@@ -36,12 +37,12 @@ func TestATablesPathIsNoPattern(t *testing.T) {
 	}
 	writeParquet(t, dir+"/to[k].parquet", "SELECT 1 AS a")
 	writeParquet(t, dir+"/tok.parquet", "SELECT 2 AS a")
-	table := streamTable(dir+"/to[k].parquet", &pb.Plan{Format: pb.Format_FORMAT_PARQUET, Columns: columns("a INTEGER")})
-	rows, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{table}}, linesInput())
+	table := streamTable(dir+"/to[k].parquet", &workpb.Plan{Format: pb.Format_FORMAT_PARQUET, Columns: columns("a INTEGER")})
+	rows, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: "FROM t", Tables: []*workpb.Table{table}}, linesInput())
 	wantRows(t, rows, err, "1")
 	writeParquet(t, dir+`/d[\..\tok.parquet`, "SELECT 3 AS a")
 	table = streamTable(dir+`/d[\..\tok.parquet`, table.GetFiles())
-	if rows, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{table}}, linesInput()); !strings.Contains(fatal(err), "backslash") {
+	if rows, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: "FROM t", Tables: []*workpb.Table{table}}, linesInput()); !strings.Contains(fatal(err), "backslash") {
 		t.Errorf("a path with a backslash gives %v, %v", rows, err)
 	}
 }

@@ -15,14 +15,15 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // columns reads "name TYPE" pairs.
-func columns(pairs ...string) []*pb.Column {
-	list := make([]*pb.Column, len(pairs))
+func columns(pairs ...string) []*workpb.Column {
+	list := make([]*workpb.Column, len(pairs))
 	for i, pair := range pairs {
 		name, kind, _ := strings.Cut(pair, " ")
-		list[i] = &pb.Column{Name: name, Type: kind}
+		list[i] = &workpb.Column{Name: name, Type: kind}
 	}
 	return list
 }
@@ -86,16 +87,18 @@ func newAttempt(t *testing.T) *attempt {
 }
 
 // newStep makes a step of a query with instances of its own.
-func newStep(s *pb.SqlStep, o Options) (processor.Step, error) { return NewEngine(o).Step(s, nil), nil }
+func newStep(s *workpb.SqlStep, o Options) (processor.Step, error) {
+	return NewEngine(o).Step(s, nil), nil
+}
 
 // runQuery runs a query over one batch by a step of its own.
 func runQuery(t *testing.T, a *attempt, query string, in processor.Input) ([]string, error) {
 	t.Helper()
-	return runSQL(t, a, &pb.SqlStep{Query: query, Recursive: strings.HasPrefix(query, "WITH RECURSIVE")}, in)
+	return runSQL(t, a, &workpb.SqlStep{Query: query, Recursive: strings.HasPrefix(query, "WITH RECURSIVE")}, in)
 }
 
 // runSQL is runQuery for a step that reads files anywhere.
-func runSQL(t *testing.T, a *attempt, s *pb.SqlStep, in processor.Input) ([]string, error) {
+func runSQL(t *testing.T, a *attempt, s *workpb.SqlStep, in processor.Input) ([]string, error) {
 	t.Helper()
 	step, err := newStep(s, Options{TempDir: t.TempDir()})
 	if err != nil {
@@ -109,12 +112,12 @@ func runSQL(t *testing.T, a *attempt, s *pb.SqlStep, in processor.Input) ([]stri
 }
 
 // csvInput is CSV of parts.
-func csvInput(cols []*pb.Column, parts ...processor.Part) processor.Input {
+func csvInput(cols []*workpb.Column, parts ...processor.Part) processor.Input {
 	return processor.Input{Format: pb.Format_FORMAT_CSV, Csv: plainCSV(), Columns: cols, MaxRecordBytes: 1 << 20, Parts: parts}
 }
 
 // jsonInput is JSON lines of parts.
-func jsonInput(cols []*pb.Column, parts ...processor.Part) processor.Input {
+func jsonInput(cols []*workpb.Column, parts ...processor.Part) processor.Input {
 	return processor.Input{Format: pb.Format_FORMAT_JSON, Columns: cols, MaxRecordBytes: 1 << 20, Parts: parts}
 }
 

@@ -6,12 +6,12 @@ import (
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestStrangeMembers(t *testing.T) {
 	in := jsonInput(columns("id BIGINT"), textPart("a", 0, "{\"id\":1}\n{\"id\":2}\n"), textPart("b", 5, "{\"id\":3}\n{\"id\":4,\"err\":{\"x\":1}}\n{\"id\":5}\n"))
-	step := &pb.SqlStep{Query: "SELECT * FROM batch", Members: []string{"", "id"}}
+	step := &workpb.SqlStep{Query: "SELECT * FROM batch", Members: []string{"", "id"}}
 	at := newAttempt(t)
 	_, err := runSQL(t, at, step, in)
 	if !strings.Contains(fatal(err), `b at 14: its field "err"`) {

@@ -10,13 +10,13 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // parquet runs the query over rows of Parquet files, which DuckDB reads by their paths. It checks
@@ -84,7 +84,7 @@ func (r *run) needsOwnReader() bool {
 // findShaped sets r.shaped if all Parquet files of the batch record the same shapes. It doesn't ask the
 // excerpts, because a batch without matching rows has none.
 func (r *run) findShaped(ctx context.Context) error {
-	isList := func(c *pb.Column) bool { return reader.ParseNested(c.GetType()).Kind == "LIST" }
+	isList := func(c *workpb.Column) bool { return reader.ParseNested(c.GetType()).Kind == "LIST" }
 	if !slices.ContainsFunc(r.columns, isList) {
 		return nil
 	}
@@ -102,8 +102,8 @@ func (r *run) findShaped(ctx context.Context) error {
 }
 
 // hasWideDecimals reports whether DuckDB would misread one of the wanted columns of Parquet files.
-func hasWideDecimals(in processor.Input, wanted []*pb.Column) bool {
-	return slices.ContainsFunc(in.Columns, func(c *pb.Column) bool { return c.GetWideDecimals() && format.Find(wanted, c.GetName()) != nil })
+func hasWideDecimals(in processor.Input, wanted []*workpb.Column) bool {
+	return slices.ContainsFunc(in.Columns, func(c *workpb.Column) bool { return c.GetWideDecimals() && format.Find(wanted, c.GetName()) != nil })
 }
 
 // rowNumber is DuckDB's name for the number of a row in its file.
@@ -111,7 +111,7 @@ const rowNumber = "file_row_number"
 
 // parquetQuery returns a query for the rows of all parts, in source order. Neighbouring whole files
 // are read as one list. Rows is 0 unless the input is joined. DuckDB expects that many of an input whose files are split.
-func parquetQuery(in processor.Input, columns []*pb.Column, rows int64) (string, error) {
+func parquetQuery(in processor.Input, columns []*workpb.Column, rows int64) (string, error) {
 	var selects, paths []string
 	for i, part := range in.Parts {
 		path, err := realPath(part)
@@ -145,7 +145,7 @@ const maxSurveyed = 64
 
 // selectFiles returns a query for whole files, or for one part of a file. Most writers leave NaN out of their
 // statistics, and DuckDB would skip such rows without can_have_nan.
-func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Part, paths []string, rows int64) string {
+func selectFiles(in processor.Input, columns []*workpb.Column, parts []processor.Part, paths []string, rows int64) string {
 	var list, schema []string
 	options, where, file := "hive_partitioning = false, can_have_nan = true", "", "CAST(file_index AS BIGINT) + 1" // the number of a row's file
 	if format.Find(in.Columns, "file_index") != nil {                                                              // the files' column hides DuckDB's
@@ -205,7 +205,7 @@ func unrounded(name string, floats [][]string, file string) string {
 }
 
 // fromPath reports whether a column is filename or a folder's column, which the files don't hold.
-func fromPath(in processor.Input, c *pb.Column) bool {
+func fromPath(in processor.Input, c *workpb.Column) bool {
 	return len(in.Columns) > 0 && format.Find(in.Columns, c.GetName()) == nil
 }
 

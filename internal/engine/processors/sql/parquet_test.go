@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // writeParquet writes the answer to a query, in row groups of 2048.
@@ -52,7 +53,7 @@ func rowsOf(part processor.Part, from, to int64) processor.Part {
 	return part
 }
 
-func parquetInput(cols []*pb.Column, parts ...processor.Part) processor.Input {
+func parquetInput(cols []*workpb.Column, parts ...processor.Part) processor.Input {
 	return processor.Input{Format: pb.Format_FORMAT_PARQUET, Columns: cols, Parts: parts}
 }
 
@@ -102,7 +103,7 @@ func TestMixedParquet(t *testing.T) {
 		part("day=NULL/c.parquet", "SELECT {'a': 1} AS v, 7 AS more"),
 	)
 	in.Mixed = true
-	step := &pb.SqlStep{Query: "SELECT n, v::VARCHAR AS v, l::VARCHAR AS l, day FROM batch", Columns: all}
+	step := &workpb.SqlStep{Query: "SELECT n, v::VARCHAR AS v, l::VARCHAR AS l, day FROM batch", Columns: all}
 	rows, err := runSQL(t, newAttempt(t), step, in)
 	wantRows(t, rows, err, "9007199254740993|1|(null)|1", "1.5|(null)|[1.0, 2.0]|ä", "(null)|{'a': 1}|(null)|(null)")
 	in.Parts = []processor.Part{rowsOf(in.Parts[1], 0, 1)}
@@ -151,7 +152,7 @@ func TestParquetInFolders(t *testing.T) {
 	}
 	for own, want := range map[string]string{"": "01", "day VARCHAR": "own"} { // which the plan names where folders are no columns
 		in := parquetInput(columns("n BIGINT", own), parts[0])
-		days, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "SELECT day FROM batch", Columns: columns("n BIGINT", "day VARCHAR")}, in)
+		days, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: "SELECT day FROM batch", Columns: columns("n BIGINT", "day VARCHAR")}, in)
 		wantRows(t, days, err, want)
 	}
 }
@@ -210,7 +211,7 @@ func TestParquetRewrittenWithItsOldTime(t *testing.T) {
 			t.Fatal(err)
 		}
 		part := parquetPart(t, path)
-		step := e.Step(&pb.SqlStep{Query: fmt.Sprintf("SELECT count(*) FROM batch WHERE n = %d", n)}, nil)
+		step := e.Step(&workpb.SqlStep{Query: fmt.Sprintf("SELECT count(*) FROM batch WHERE n = %d", n)}, nil)
 		runStep(t, step, "a", parquetInput(columns("n INTEGER"), part), "1")
 		step.Close()
 	}
@@ -252,7 +253,7 @@ func TestParquetReportsProgress(t *testing.T) {
 	var share func() float64
 	a, midway := newAttempt(t), false
 	a.Track = func(f func() float64) { share = f }
-	step, _ := newStep(&pb.SqlStep{Query: "SELECT n + 1 FROM batch"}, Options{})
+	step, _ := newStep(&workpb.SqlStep{Query: "SELECT n + 1 FROM batch"}, Options{})
 	defer step.Close()
 	out := watched{each: func() { midway = midway || share() > 0.1 && share() < 0.9 }}
 	if err := step.Run(t.Context(), &a.Attempt, parquetInput(columns("n BIGINT"), parquetPart(t, path)), out); err != nil || !midway || share != nil {

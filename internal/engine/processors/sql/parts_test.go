@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // DuckDB reads the parts that a batch is cut into when it has failed, each record in one
@@ -41,16 +42,16 @@ func TestHalvesAreTheWhole(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		plan := &pb.Plan{Format: sniffed.Format, Columns: sniffed.Columns}
+		plan := &workpb.Plan{Format: sniffed.Format, Columns: sniffed.Columns}
 		if plan.Columns == nil {
 			plan.Csv, plan.Columns = plainCSV(), columns("n BIGINT", "s VARCHAR")
 			plan.Csv.Header = new(true)
 		}
-		reader, all := source.NewReader(src, plan, source.Options{}), &pb.Split{To: fragments[0].GetExtent(), Source: fragments[0]}
+		reader, all := source.NewReader(src, plan, source.Options{}), &workpb.Split{To: fragments[0].GetExtent(), Source: fragments[0]}
 		want := rowsOfSplit(t, reader, all)
 		var got []string
 		for rest, pieces := all, 0; ; pieces++ {
-			cuts, err := reader.Halve(t.Context(), []*pb.Split{rest}, nil)
+			cuts, err := reader.Halve(t.Context(), []*workpb.Split{rest}, nil)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -59,8 +60,8 @@ func TestHalvesAreTheWhole(t *testing.T) {
 				break
 			}
 			at := rest.From + cuts[0]
-			got = append(got, rowsOfSplit(t, reader, &pb.Split{From: rest.From, To: at, Source: rest.Source})...)
-			rest = &pb.Split{From: at, To: rest.To, Source: rest.Source}
+			got = append(got, rowsOfSplit(t, reader, &workpb.Split{From: rest.From, To: at, Source: rest.Source})...)
+			rest = &workpb.Split{From: at, To: rest.To, Source: rest.Source}
 		}
 		if len(want) < 1000 || !slices.Equal(got, want) {
 			t.Errorf("%s: the parts have %d rows, and the whole %d", name, len(got), len(want))
@@ -68,9 +69,9 @@ func TestHalvesAreTheWhole(t *testing.T) {
 	}
 }
 
-func rowsOfSplit(t *testing.T, r *source.Reader, s *pb.Split) []string {
+func rowsOfSplit(t *testing.T, r *source.Reader, s *workpb.Split) []string {
 	t.Helper()
-	rows, err := runQuery(t, newAttempt(t), "SELECT n, s FROM batch", r.Input([]*pb.Split{s}))
+	rows, err := runQuery(t, newAttempt(t), "SELECT n, s FROM batch", r.Input([]*workpb.Split{s}))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -9,8 +9,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // places are where the records lie that a step writes.
@@ -38,7 +38,7 @@ func TestRecordsKnowTheirPlaces(t *testing.T) {
 		{jsonInput(columns("a BIGINT"), textPart("x", 0, "\n{\"a\":1}\n"), textPart("y", 7, "{\"a\":2}\n{\"a\":3}")), "x 1, y 7, y 15"},
 	} {
 		var got places
-		step, err := newStep(&pb.SqlStep{Query: Table}, Options{})
+		step, err := newStep(&workpb.SqlStep{Query: Table}, Options{})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -9,11 +9,11 @@ import (
 	"strconv"
 	"strings"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Planner is a DuckDB instance for planning, for one goroutine at a time. It can't read any file of the worker,
@@ -68,7 +68,7 @@ const NoType = `"NULL"`
 
 // Unite matches the columns of several tables by name, and finds types for all their values, as UNION
 // ALL BY NAME does.
-func (p *Planner) Unite(ctx context.Context, tables [][]*pb.Column) ([]*pb.Column, error) {
+func (p *Planner) Unite(ctx context.Context, tables [][]*workpb.Column) ([]*workpb.Column, error) {
 	selects, valued := make([]string, len(tables)), map[string]bool{}
 	for i, columns := range tables {
 		selects[i] = duckdb.SelectNulls(columns)
@@ -89,14 +89,14 @@ func (p *Planner) Unite(ctx context.Context, tables [][]*pb.Column) ([]*pb.Colum
 }
 
 // CheckTexts fails for a text that doesn't fit a column's type, or that a cast would round.
-func (p *Planner) CheckTexts(ctx context.Context, c *pb.Column, texts []string) error {
+func (p *Planner) CheckTexts(ctx context.Context, c *workpb.Column, texts []string) error {
 	_, err := p.Rows(ctx, fmt.Sprintf("SELECT count(%s) FROM unnest(CAST(%s AS VARCHAR[])) texts(v)", checked("v", c), duckdb.QuoteStrings(texts)))
 	return err
 }
 
 // DescribeParquet returns the columns of the first shape, or those of all shapes if byName is set. DuckDB reads
 // copies of the files without their rows.
-func (p *Planner) DescribeParquet(ctx context.Context, shapes []*source.Shape, byName bool) ([]*pb.Column, error) {
+func (p *Planner) DescribeParquet(ctx context.Context, shapes []*source.Shape, byName bool) ([]*workpb.Column, error) {
 	if err := os.Mkdir(p.folder, 0o700); err != nil {
 		return nil, err
 	}

@@ -16,12 +16,13 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // parts streams and counts the Arrow records of all parts. The batches are processor.Placed.
 func (r *run) parts(ctx context.Context) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		added := slices.DeleteFunc(slices.Clone(r.columns), func(c *pb.Column) bool { return !fromPath(r.in, c) })
+		added := slices.DeleteFunc(slices.Clone(r.columns), func(c *workpb.Column) bool { return !fromPath(r.in, c) })
 		var first *arrow.Schema
 		for _, part := range r.in.Parts {
 			row := part.Offset
@@ -75,7 +76,7 @@ func structFields(t arrow.DataType) []arrow.Field {
 }
 
 // withPathColumns adds filename and folders' columns to a part's records. The caller releases the result.
-func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*pb.Column) arrow.RecordBatch {
+func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*workpb.Column) arrow.RecordBatch {
 	if len(added) == 0 {
 		batch.Retain()
 		return batch
@@ -146,7 +147,7 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 }
 
 // exported returns a query that casts its answer to the types in which Arrow keeps its values.
-func exported(query string, result []*pb.Column) string {
+func exported(query string, result []*workpb.Column) string {
 	inner, items, casts := make([]string, len(result)), make([]string, len(result)), false
 	for i, c := range result {
 		inner[i] = fmt.Sprint("c", i)
@@ -163,10 +164,10 @@ func exported(query string, result []*pb.Column) string {
 }
 
 // columnsOf returns the columns of a query's records. Only those with a mark have a type.
-func columnsOf(schema *arrow.Schema) []*pb.Column {
-	var columns []*pb.Column
+func columnsOf(schema *arrow.Schema) []*workpb.Column {
+	var columns []*workpb.Column
 	for i, name := range format.Distinct(schema) {
-		c := &pb.Column{Name: name}
+		c := &workpb.Column{Name: name}
 		if format.HasMarks(schema.Field(i)) {
 			c.Type = format.FieldType(schema.Field(i))
 		}

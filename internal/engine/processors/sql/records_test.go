@@ -14,6 +14,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func openDB(t *testing.T) *duckdb.DB {
@@ -85,7 +86,7 @@ func TestTypesFromQueryToQuery(t *testing.T) {
 }
 
 func TestInstanceServesManyStreams(t *testing.T) {
-	step, _ := newStep(&pb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch", Columns: columns("n BIGINT")}, Options{})
+	step, _ := newStep(&workpb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch", Columns: columns("n BIGINT")}, Options{})
 	defer step.Close()
 	for i := range 5 {
 		a, out := newAttempt(t), collector{}

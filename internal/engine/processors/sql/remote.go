@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/temp"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // AllColumnsCounter counts the batches that have fetched whole row groups, because DuckDB has read a column that
@@ -45,7 +46,7 @@ func (r *run) withExcerpts(ctx context.Context) error {
 }
 
 // selection returns what the query needs of a table; nil for all of it.
-func (r *run) selection(table string) *pb.Selection {
+func (r *run) selection(table string) *workpb.Selection {
 	for _, s := range r.q.step.GetSelections() {
 		if s.GetTable() == table && !r.q.fetchesAll.Load() {
 			return s
@@ -81,7 +82,7 @@ func (r *run) allow(k *kind, in processor.Input) error {
 
 // unionOf appends the rows of some queries. DuckDB reads the first column of a union even if a query needs
 // none, so that column is a constant.
-func unionOf(selects []string, columns []*pb.Column) string {
+func unionOf(selects []string, columns []*workpb.Column) string {
 	switch len(selects) {
 	case 0:
 		return duckdb.SelectNulls(columns) + " WHERE false"
@@ -102,7 +103,7 @@ const dataOptimizers = "statistics_propagation, late_materialization, join_filte
 //
 // DuckDB refuses to write a plan in which an optimizer has left stale types. So there are several ways to ask,
 // of which the first is closest to the plan that will run.
-func (p *Planner) Optimized(ctx context.Context, step *pb.SqlStep) (plan string, err error) {
+func (p *Planner) Optimized(ctx context.Context, step *workpb.SqlStep) (plan string, err error) {
 	query := strings.TrimRight(step.GetQuery(), "; \t\r\n")
 	for _, way := range []struct{ without, query string }{
 		{"column_lifetime", query},
@@ -116,9 +117,9 @@ func (p *Planner) Optimized(ctx context.Context, step *pb.SqlStep) (plan string,
 	return plan, err
 }
 
-func (p *Planner) optimizedWithout(ctx context.Context, optimizers, query string, step *pb.SqlStep) (string, error) {
+func (p *Planner) optimizedWithout(ctx context.Context, optimizers, query string, step *workpb.SqlStep) (string, error) {
 	setup := fmt.Sprintf("BEGIN; SET disabled_optimizers = '%s, %s';", dataOptimizers, optimizers)
-	for _, t := range append([]*pb.Table{{Name: "batch", Columns: step.GetColumns()}}, step.GetTables()...) {
+	for _, t := range append([]*workpb.Table{{Name: "batch", Columns: step.GetColumns()}}, step.GetTables()...) {
 		// A batch reads views, of which DuckDB sometimes scans more columns than of a table.
 		setup += fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TABLE memory.main.%[1]s (%s); CREATE TEMP VIEW %[1]s AS FROM memory.main.%[1]s;",
 			duckdb.QuoteName(t.GetName()), duckdb.ColumnList(t.GetColumns()))

@@ -17,11 +17,11 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func remotePart(url string, content []byte, rows int64) processor.Part {
@@ -45,9 +45,9 @@ func TestSkippedRowGroupsKeepTensors(t *testing.T) {
 	if err := pqarrow.WriteTable(table, &file, 1, nil, pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema())); err != nil {
 		t.Fatal(err)
 	}
-	engine, noRows := NewEngine(Options{TempDir: t.TempDir()}), &pb.Selection{Table: "batch", Rows: &pb.Condition{Operator: "OR"}}
+	engine, noRows := NewEngine(Options{TempDir: t.TempDir()}), &workpb.Selection{Table: "batch", Rows: &workpb.Condition{Operator: "OR"}}
 	defer engine.Close()
-	step, out := engine.Step(&pb.SqlStep{Query: "SELECT t FROM batch", Selections: []*pb.Selection{noRows}}, nil), &collector{}
+	step, out := engine.Step(&workpb.SqlStep{Query: "SELECT t FROM batch", Selections: []*workpb.Selection{noRows}}, nil), &collector{}
 	defer step.Close()
 	err = step.Run(t.Context(), &newAttempt(t).Attempt, parquetInput(columns("t DOUBLE[2]"), remotePart("s3://b/t.parquet", file.Bytes(), 1)), out)
 	if err != nil || len(out.rows) > 0 || !format.IsTensor(out.schema.Field(0)) {
@@ -69,7 +69,7 @@ func TestRemoteParquet(t *testing.T) {
 	engine, fallbacks := NewEngine(Options{TempDir: temp, Roots: served}), int64(0)
 	t.Cleanup(func() { engine.Close() })
 	run := func(query string, selected []string, parts ...processor.Part) ([]string, error) {
-		step, a, out := engine.Step(&pb.SqlStep{Query: query, Selections: []*pb.Selection{{Table: "batch", Columns: selected}}}, nil), newAttempt(t), &collector{}
+		step, a, out := engine.Step(&workpb.SqlStep{Query: query, Selections: []*workpb.Selection{{Table: "batch", Columns: selected}}}, nil), newAttempt(t), &collector{}
 		t.Cleanup(func() { step.Close() })
 		a.JobID, a.Count = query, func(_ string, n int64) { fallbacks += n }
 		err := step.Run(t.Context(), &a.Attempt, parquetInput(columns("a BIGINT", "b BIGINT"), parts...), out)

@@ -13,6 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // foreign are queries that would see more than their batch. %s is a file that is
@@ -113,7 +114,7 @@ func TestCancel(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			ctx, cancel := context.WithCancelCause(t.Context())
-			step, err := newStep(&pb.SqlStep{Query: "SELECT sum(hash(a.range + b.range)) FROM batch, range(10000000) a, range(10000000) b"}, Options{})
+			step, err := newStep(&workpb.SqlStep{Query: "SELECT sum(hash(a.range + b.range)) FROM batch, range(10000000) a, range(10000000) b"}, Options{})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -131,7 +132,7 @@ func TestCancel(t *testing.T) {
 }
 
 func TestOutOfMemory(t *testing.T) {
-	step, err := newStep(&pb.SqlStep{Query: "SELECT count(DISTINCT range * 7919) FROM batch, range(5000000)"}, Options{})
+	step, err := newStep(&workpb.SqlStep{Query: "SELECT count(DISTINCT range * 7919) FROM batch, range(5000000)"}, Options{})
 	if err != nil {
 		t.Fatal(err)
 	}

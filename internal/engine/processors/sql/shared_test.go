@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Four slots run two batches each.
@@ -79,11 +80,11 @@ func TestAWorkerReadsATextTableOnce(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		file := &pb.Fragment{Path: path, SizeBytes: info.Size(), Extent: plannedBytes, ModifiedUnixNanos: info.ModTime().UnixNano()}
+		file := &workpb.Fragment{Path: path, SizeBytes: info.Size(), Extent: plannedBytes, ModifiedUnixNanos: info.ModTime().UnixNano()}
 		e := NewEngine(Options{TempDir: t.TempDir()})
-		step := e.Step(&pb.SqlStep{Query: "SELECT x.s, y.m, (SELECT count(*) FROM t) FROM t x JOIN t y ON x.m = y.n", Tables: []*pb.Table{{
+		step := e.Step(&workpb.SqlStep{Query: "SELECT x.s, y.m, (SELECT count(*) FROM t) FROM t x JOIN t y ON x.m = y.n", Tables: []*workpb.Table{{
 			Name: "t", Source: &pb.Source{Files: []string{path}}, Columns: cols,
-			Files: &pb.Plan{Format: pb.Format_FORMAT_CSV, Csv: plainCSV(), Columns: cols, Fragments: []*pb.Fragment{file}},
+			Files: &workpb.Plan{Format: pb.Format_FORMAT_CSV, Csv: plainCSV(), Columns: cols, Fragments: []*workpb.Fragment{file}},
 		}}}, nil)
 		for _, threads := range []int{1, 2} {
 			a := newAttempt(t)

@@ -19,6 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // sequence is outputs with the numbers [from, to) in the column n.
@@ -54,9 +55,9 @@ func (s *sequence) input() processor.Input {
 
 // stageStep returns a query over `batch` and tables of stages, which all have the column n.
 func stageStep(e *Engine, query string, names ...string) processor.Step {
-	step := &pb.SqlStep{Query: query, Columns: columns("n BIGINT"), Recursive: strings.HasPrefix(query, "WITH RECURSIVE")}
+	step := &workpb.SqlStep{Query: query, Columns: columns("n BIGINT"), Recursive: strings.HasPrefix(query, "WITH RECURSIVE")}
 	for _, name := range names {
-		step.Tables = append(step.Tables, &pb.Table{Name: name, OfStages: true, Columns: columns("n INTEGER")})
+		step.Tables = append(step.Tables, &workpb.Table{Name: name, OfStages: true, Columns: columns("n INTEGER")})
 	}
 	return e.Step(step, nil)
 }
@@ -179,16 +180,16 @@ func TestTextTablesAreProjected(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	file := &pb.Fragment{Path: path, SizeBytes: info.Size(), Extent: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano()}
-	tables := []*pb.Table{{
+	file := &workpb.Fragment{Path: path, SizeBytes: info.Size(), Extent: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano()}
+	tables := []*workpb.Table{{
 		Name: "t", Source: &pb.Source{Files: []string{path}}, Columns: cols,
-		Files: &pb.Plan{Format: pb.Format_FORMAT_CSV, Csv: plainCSV(), Columns: cols, Fragments: []*pb.Fragment{file}},
+		Files: &workpb.Plan{Format: pb.Format_FORMAT_CSV, Csv: plainCSV(), Columns: cols, Fragments: []*workpb.Fragment{file}},
 	}}
 	a := newAttempt(t)
 	a.OnlyBatch = true
-	got, err := runSQL(t, a, &pb.SqlStep{Query: "SELECT x.n, y.m, (SELECT count(*) FROM t) FROM t x JOIN t y ON x.m = y.n", Tables: tables}, linesInput(textPart("in", 0, "a\n")))
+	got, err := runSQL(t, a, &workpb.SqlStep{Query: "SELECT x.n, y.m, (SELECT count(*) FROM t) FROM t x JOIN t y ON x.m = y.n", Tables: tables}, linesInput(textPart("in", 0, "a\n")))
 	wantRows(t, got, err, "1|4|2")
-	_, err = runSQL(t, a, &pb.SqlStep{Query: "SELECT sum(bad) FROM t", Tables: tables}, linesInput(textPart("in", 0, "a\n")))
+	_, err = runSQL(t, a, &workpb.SqlStep{Query: "SELECT sum(bad) FROM t", Tables: tables}, linesInput(textPart("in", 0, "a\n")))
 	if f, _ := errors.AsType[*processor.Failure](err); f == nil || !f.InTable || !strings.Contains(f.Error(), "bad record at offset 0") {
 		t.Errorf("got %v", err)
 	}

@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Options configure an Engine.
@@ -44,7 +45,7 @@ type Options struct {
 
 // query is a stage's query.
 type query struct {
-	step    *pb.SqlStep
+	step    *workpb.SqlStep
 	sql     string                               // the step's query, adapted for Arrow
 	uploads func(context.Context) *uploads.Files // the job's; may be nil
 	engine  *Engine
@@ -84,7 +85,7 @@ type run struct {
 	a       *processor.Attempt
 	in      processor.Input
 	out     processor.Output
-	columns []*pb.Column
+	columns []*workpb.Column
 	request *format.Request // how the text was read; nil for other input
 	shaped  []arrow.Field   // see shapedOf
 	places  placeQueue      // of the records that the query Table has not yet written
@@ -231,7 +232,7 @@ func (e writeError) Unwrap() error { return e.error }
 const RunningClock = -1
 
 // clockOf returns the time that a query's clocks show; 0 if it reads none.
-func clockOf(step *pb.SqlStep) int64 {
+func clockOf(step *workpb.SqlStep) int64 {
 	if now := step.GetNowUnixMicros(); now != RunningClock {
 		return now
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestCSV(t *testing.T) {
@@ -45,7 +46,7 @@ func TestSelectedColumns(t *testing.T) {
 		run := func(onlySelects bool) (answer string, instances int) {
 			a, out, e := newAttempt(t), collector{}, newEngine(t)
 			a.allowed = 1
-			step := e.Step(&pb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns, OnlySelects: onlySelects}, nil)
+			step := e.Step(&workpb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns, OnlySelects: onlySelects}, nil)
 			defer step.Close()
 			if err := step.Run(t.Context(), &a.Attempt, in, &out); err != nil {
 				t.Fatal(err)
@@ -66,10 +67,10 @@ func TestSelectedColumns(t *testing.T) {
 
 // No column name makes the shortcut take another query for a plain SELECT.
 func TestSelectedColumnsWithOddNames(t *testing.T) {
-	var all []*pb.Column
+	var all []*workpb.Column
 	lists := []string{"*", "a, a", "a, A", "a AS b, b AS a", "a b", "NULL", "true", "user", "current_schema", "input", "'a'", "* EXCLUDE a", "COLUMNS('a')"}
 	for _, name := range []string{"a", "b", "NULL", "true", "user", "current_schema", "input", "*", "a, b", `a"`, `a", "b`, "DISTINCT a", "'a'"} {
-		all, lists = append(all, &pb.Column{Name: name, Type: "VARCHAR"}), append(lists, duckdb.QuoteName(name))
+		all, lists = append(all, &workpb.Column{Name: name, Type: "VARCHAR"}), append(lists, duckdb.QuoteName(name))
 	}
 	in, p := csvInput(all, textPart("a.csv", 0, strings.Repeat("a,b,c,d,e,f,g,h,i,j,k,l,m\n", 2))), openPlanner(t)
 	for _, list := range lists {
@@ -77,12 +78,12 @@ func TestSelectedColumnsWithOddNames(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		want, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns}, in)
+		want, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns}, in)
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Run(list, func(t *testing.T) {
-			got, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns, OnlySelects: d.OnlySelects}, in)
+			got, err := runSQL(t, newAttempt(t), &workpb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns, OnlySelects: d.OnlySelects}, in)
 			wantRows(t, got, err, want...)
 		})
 	}
@@ -137,7 +138,7 @@ func TestEmpty(t *testing.T) {
 }
 
 func TestInstancesAreReused(t *testing.T) {
-	step, _ := newStep(&pb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"}, Options{})
+	step, _ := newStep(&workpb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"}, Options{})
 	defer step.Close()
 	a := newAttempt(t)
 	for i, want := range []string{"3", "30", "4"} {
@@ -154,7 +155,7 @@ func TestInstancesAreReused(t *testing.T) {
 func TestSpill(t *testing.T) {
 	dir := t.TempDir()
 	run := func(o Options, memory int64) (string, error) {
-		step, err := newStep(&pb.SqlStep{Query: "SELECT count(*) FROM (SELECT range, hash(range)::VARCHAR AS h FROM batch, range(600000) ORDER BY h DESC OFFSET 1)"}, o)
+		step, err := newStep(&workpb.SqlStep{Query: "SELECT count(*) FROM (SELECT range, hash(range)::VARCHAR AS h FROM batch, range(600000) ORDER BY h DESC OFFSET 1)"}, o)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -245,7 +246,7 @@ func TestBefore(t *testing.T) {
 		"lines": {"line", linesInput(textPart("f", 0, "b\na\nb\n"))},
 	} {
 		t.Run(name, func(t *testing.T) {
-			step, err := newStep(&pb.SqlStep{
+			step, err := newStep(&workpb.SqlStep{
 				Before: []string{"CREATE OR REPLACE TEMP TYPE kinds AS ENUM (SELECT DISTINCT " + c.column + " FROM batch ORDER BY 1)"},
 				Query:  "SELECT a, b FROM batch PIVOT (count(*) FOR " + c.column + " IN kinds)",
 			}, Options{TempDir: t.TempDir()})

@@ -19,6 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // tableHeadBytes is how much of a stream's CSV table is searched for its header.
@@ -31,7 +32,7 @@ const loadedBytes = 4 << 20
 // table is one of a query's tables during one batch. It is either loaded into the instance and kept for the
 // next batches, or a view that reads its records at each scan.
 type table struct {
-	*pb.Table
+	*workpb.Table
 	in      processor.Input
 	version string // identifies the records; empty if each batch has different ones
 	loads   bool
@@ -273,7 +274,7 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 }
 
 // readHeader gives a file of a stream's CSV table the columns that its header has now.
-func readHeader(ctx context.Context, t *pb.Table, in processor.Input, file *processor.Part) error {
+func readHeader(ctx context.Context, t *workpb.Table, in processor.Input, file *processor.Part) error {
 	dialect, err := format.DialectOf(in)
 	if err != nil || !dialect.Header || len(t.GetSource().GetCsv().GetNames()) > 0 {
 		return err
@@ -295,7 +296,7 @@ func readHeader(ctx context.Context, t *pb.Table, in processor.Input, file *proc
 }
 
 // Know gives a planner a table's columns, without its rows.
-func (p *Planner) Know(ctx context.Context, t *pb.Table) error {
+func (p *Planner) Know(ctx context.Context, t *workpb.Table) error {
 	name := duckdb.QuoteName(t.GetName())
 	if err := p.Exec(ctx, fmt.Sprintf("CREATE OR REPLACE TEMP TABLE %s (%s)", name, duckdb.ColumnList(t.GetColumns()))); err != nil {
 		return processor.Fatal("%v", err)

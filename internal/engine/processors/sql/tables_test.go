@@ -10,17 +10,18 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // streamTable returns the table t, whose file is listed for each batch.
-func streamTable(path string, files *pb.Plan) *pb.Table {
-	return &pb.Table{Name: "t", Source: &pb.Source{Files: []string{path}}, Files: files, Columns: files.GetColumns(), Reloads: true}
+func streamTable(path string, files *workpb.Plan) *workpb.Table {
+	return &workpb.Table{Name: "t", Source: &pb.Source{Files: []string{path}}, Files: files, Columns: files.GetColumns(), Reloads: true}
 }
 
 func TestAStreamReloadsItsTables(t *testing.T) {
 	path, cols := filepath.Join(t.TempDir(), "t.csv"), columns("k VARCHAR", "n BIGINT")
-	table := streamTable(path, &pb.Plan{Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Header: new(true)}, Columns: cols})
-	step := NewEngine(Options{}).Step(&pb.SqlStep{Query: "SELECT line || k || n FROM batch, t", Columns: format.LineColumns()[:1], Tables: []*pb.Table{table}}, nil)
+	table := streamTable(path, &workpb.Plan{Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Header: new(true)}, Columns: cols})
+	step := NewEngine(Options{}).Step(&workpb.SqlStep{Query: "SELECT line || k || n FROM batch, t", Columns: format.LineColumns()[:1], Tables: []*workpb.Table{table}}, nil)
 	defer step.Close()
 	// Each version has another size, so the test does not depend on the clock.
 	for _, version := range []struct{ text, want, logged string }{

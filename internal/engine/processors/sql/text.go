@@ -7,11 +7,11 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // text runs the query over CSV, JSON or lines. Only the columns that it reads are converted.
@@ -51,7 +51,7 @@ var sameInArrow = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TI
 
 // selected returns the columns of a query that only selects columns, and so needs no DuckDB; nil
 // for other queries.
-func (r *run) selected() (columns []*pb.Column) {
+func (r *run) selected() (columns []*workpb.Column) {
 	if !r.q.step.GetOnlySelects() {
 		return nil
 	}
@@ -80,8 +80,8 @@ func (u unplaced) WriteRecords(batch arrow.RecordBatch) error {
 }
 
 // pick returns the columns at some indexes.
-func pick(all []*pb.Column, indexes []int) []*pb.Column {
-	picked := make([]*pb.Column, len(indexes))
+func pick(all []*workpb.Column, indexes []int) []*workpb.Column {
+	picked := make([]*workpb.Column, len(indexes))
 	for i, at := range indexes {
 		picked[i] = all[at]
 	}

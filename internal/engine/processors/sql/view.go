@@ -7,20 +7,20 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // view is a table as a view of a stream.
 type view struct {
-	columns []*pb.Column
+	columns []*workpb.Column
 	names   []string      // of these columns in the stream; empty for one that is NULL
 	schema  *arrow.Schema // of the records, with the columns' own names
 }
 
-func newView(columns []*pb.Column, schema *arrow.Schema) view {
+func newView(columns []*workpb.Column, schema *arrow.Schema) view {
 	return view{columns, format.NamesOf(columns), schema}
 }
 
@@ -51,7 +51,7 @@ var textTypes = []string{"", "VARCHAR", "JSON", "VARIANT"}
 
 // isUnparsed reports whether a column arrives as text that DuckDB must parse, such as a UUID, or
 // a list in CSV.
-func (v view) isUnparsed(c *pb.Column) bool {
+func (v view) isUnparsed(c *workpb.Column) bool {
 	typ, _, _ := strings.Cut(c.GetType(), " ") // without a collation
 	at := v.schema.FieldIndices(c.GetName())
 	return len(at) == 1 && v.schema.Field(at[0]).Type.ID() == arrow.STRING && !slices.Contains(textTypes, typ)
@@ -73,7 +73,7 @@ func finerType(typ string) string {
 }
 
 // checked returns a text value, or fails if its cast to the column's type would fail or round.
-func checked(value string, c *pb.Column) string {
+func checked(value string, c *workpb.Column) string {
 	finer := reader.MapType(c.GetType(), finerType)
 	fits := fmt.Sprintf("TRY(CAST(%s AS %s) IS NULL) IS NOT NULL", value, c.GetType())
 	if finer != c.GetType() {

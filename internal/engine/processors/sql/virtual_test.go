@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // hive are files in folders that are named after values.
@@ -47,7 +48,7 @@ func TestVirtualColumnsAsDuckDB(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			step := &pb.SqlStep{Query: list + "batch ORDER BY filename, n", Columns: columns("n BIGINT", "day BIGINT", "country VARCHAR", "filename VARCHAR")}
+			step := &workpb.SqlStep{Query: list + "batch ORDER BY filename, n", Columns: columns("n BIGINT", "day BIGINT", "country VARCHAR", "filename VARCHAR")}
 			rows, err := runSQL(t, newAttempt(t), step, c.in)
 			wantRows(t, rows, err, lined(want))
 		})
@@ -55,7 +56,7 @@ func TestVirtualColumnsAsDuckDB(t *testing.T) {
 }
 
 func TestLinesKnowTheirFolders(t *testing.T) {
-	step := &pb.SqlStep{Query: "SELECT line, country, day, \"offset\" FROM batch", Columns: columns("line VARCHAR", "offset BIGINT", "country VARCHAR", "day BIGINT")}
+	step := &workpb.SqlStep{Query: "SELECT line, country, day, \"offset\" FROM batch", Columns: columns("line VARCHAR", "offset BIGINT", "country VARCHAR", "day BIGINT")}
 	in := linesInput(textPart("country=DE/day=5/x", 0, "a\nb\n"), textPart("country=AT/x", 0, "c\n"))
 	rows, err := runSQL(t, newAttempt(t), step, in)
 	wantRows(t, rows, err, "a|DE|5|0", "b|DE|5|2", "c|AT|(null)|0")

@@ -8,11 +8,11 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // Stream is the streaming.Sink for a table. It writes the rows of an epoch and its mark in one transaction.
@@ -30,7 +30,7 @@ type Stream struct {
 
 // NewStream returns the sink of the stream whose first job has the given ID.
 func NewStream(rules *network.Rules, to *pb.PostgresSink, job string) *Stream {
-	return &Stream{session: session{to: api.ResolvePostgres(to), rules: rules}, job: job}
+	return &Stream{session: session{to: jobspec.ResolvePostgres(to), rules: rules}, job: job}
 }
 
 // Last returns the last mark.

@@ -11,10 +11,11 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Table is the sink.Target for the table of a job that ends.
@@ -28,8 +29,8 @@ type Table struct {
 }
 
 // NewTable returns a job's output table. It makes no connection.
-func NewTable(rules *network.Rules, job *pb.JobContext) *Table {
-	to := api.ResolvePostgres(job.GetSpec().GetSink().GetPostgres())
+func NewTable(rules *network.Rules, job *workpb.JobContext) *Table {
+	to := jobspec.ResolvePostgres(job.GetSpec().GetSink().GetPostgres())
 	staging := fmt.Sprintf("%s%s_%d", stagingPrefix, strings.ReplaceAll(job.GetJobId(), "-", "_"), job.GetRetry())
 	return &Table{to: to, rules: rules, job: job.GetJobId(), retry: job.GetRetry() > 0, staging: beside(to, staging), marker: job.GetPlan().GetSinkMarker()}
 }

@@ -4,17 +4,17 @@ import (
 	"context"
 	"fmt"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // List plans the commit of the winners' rows, which are in source order.
-func (t *Table) List(_ context.Context, files []*pb.OutputFile) (*pb.CommitList, error) {
-	return &pb.CommitList{Files: files}, nil
+func (t *Table) List(_ context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
+	return &workpb.CommitList{Files: files}, nil
 }
 
 // Place moves the winners' rows into the table, unless the job has a receipt. Then it drops the staging table.
-func (t *Table) Place(ctx context.Context, list *pb.CommitList) error {
+func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 	return t.with(ctx, outage, func(s *session) error {
 		err := s.locked(ctx, s.table(), func() error {
 			added, err := s.conn.Exec(ctx, "INSERT INTO "+beside(t.to, receipts)+" VALUES ($1, $2, now()) ON CONFLICT DO NOTHING", t.marker, t.job)
@@ -31,7 +31,7 @@ func (t *Table) Place(ctx context.Context, list *pb.CommitList) error {
 }
 
 // move inserts the winners' rows, within the commit's transaction.
-func (t *Table) move(ctx context.Context, s *session, files []*pb.OutputFile) error {
+func (t *Table) move(ctx context.Context, s *session, files []*workpb.OutputFile) error {
 	columns, err := t.stagedColumns(ctx, s)
 	if err != nil {
 		return err
@@ -51,7 +51,7 @@ func (t *Table) move(ctx context.Context, s *session, files []*pb.OutputFile) er
 
 // winners returns the FROM clause for the winners' rows. It counts them, because a database that has failed over
 // may have lost some.
-func (t *Table) winners(ctx context.Context, s *session, files []*pb.OutputFile) (string, error) {
+func (t *Table) winners(ctx context.Context, s *session, files []*workpb.OutputFile) (string, error) {
 	var attempts []byte
 	var written, found int64
 	for _, file := range files {

@@ -12,24 +12,25 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // planned returns the table of a job that has been planned.
 func planned(t *testing.T, to *pb.PostgresSink, id string) *Table {
-	job := &pb.JobContext{JobId: id, Spec: &pb.JobSpec{Sink: &pb.Sink{Postgres: to}}}
+	job := &workpb.JobContext{JobId: id, Spec: &pb.JobSpec{Sink: &pb.Sink{Postgres: to}}}
 	marker, err := NewTable(nil, job).Mark(t.Context())
 	check(t, err)
-	job.Plan = &pb.Plan{SinkMarker: marker}
+	job.Plan = &workpb.Plan{SinkMarker: marker}
 	return NewTable(nil, job)
 }
 
 // stage runs an attempt, and returns the commit in which only that attempt wins.
-func stage(t *testing.T, table *Table, values ...string) (*pb.CommitList, error) {
+func stage(t *testing.T, table *Table, values ...string) (*workpb.CommitList, error) {
 	w, err := table.Begin(t.Context(), "w", "", nil)
 	check(t, err)
 	check(t, w.WriteRecords(texts(values...).Records[0]))
 	_, err = w.Finish()
-	return &pb.CommitList{Files: []*pb.OutputFile{{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, len(values))}}}, err
+	return &workpb.CommitList{Files: []*workpb.OutputFile{{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, len(values))}}}, err
 }
 
 func wantError(t *testing.T, err error, text string) {
@@ -116,14 +117,14 @@ func arrays(t *testing.T, db *Stream) {
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"words":["cut"],"grid":[[0,0]]},`+rows+"]"))
 	check(t, err)
 	batch = batch.NewSlice(1, 3)
-	table, list := planned(t, db.to, "job-6"), &pb.CommitList{}
+	table, list := planned(t, db.to, "job-6"), &workpb.CommitList{}
 	for range 2 { // only the first attempt adds the staging table's columns
 		w, err := table.Begin(t.Context(), "w", "", nil)
 		check(t, err)
 		check(t, w.WriteRecords(batch))
 		_, err = w.Finish()
 		check(t, err)
-		list.Files = []*pb.OutputFile{{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, 2)}}
+		list.Files = []*workpb.OutputFile{{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, 2)}}
 	}
 	check(t, table.Place(t.Context(), list))
 	check(t, db.Commit(t.Context(), &streaming.Results{Records: []arrow.RecordBatch{batch}}, nil))
@@ -165,7 +166,7 @@ func hostileNames(t *testing.T, db *Stream) {
 		check(t, w.WriteRecords(array.NewRecordBatch(schema, texts(name).Records[0].Columns(), 1)))
 		_, err = w.Finish()
 		check(t, err)
-		check(t, table.Place(t.Context(), &pb.CommitList{Files: []*pb.OutputFile{{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, 1)}}}))
+		check(t, table.Place(t.Context(), &workpb.CommitList{Files: []*workpb.OutputFile{{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, 1)}}}))
 		if got := query(t, db, "SELECT "+quote(name)+" FROM "+quote(name)); fmt.Sprint(got) != "["+name+"]" {
 			t.Errorf("%q has %q", name, got)
 		}

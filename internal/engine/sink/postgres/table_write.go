@@ -10,9 +10,9 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // copyBytes is how much text one COPY sends. Between two, an attempt holds no lock.
@@ -36,7 +36,7 @@ type writer struct {
 }
 
 // Begin starts an attempt's output, if this worker may reach the database.
-func (t *Table) Begin(ctx context.Context, worker, _ string, _ []*pb.Split) (sink.Writer, error) {
+func (t *Table) Begin(ctx context.Context, worker, _ string, _ []*workpb.Split) (sink.Writer, error) {
 	_, err := configOf(t.rules, t.to.GetUrl())
 	return &writer{ctx: ctx, table: t, worker: worker, attempt: rand.Int64()}, err
 }
@@ -143,7 +143,7 @@ func (s *session) refusesNullKeys(ctx context.Context) (refuses bool, err error)
 }
 
 // Finish sends the last rows, and returns an output that names them; nil if there are none.
-func (w *writer) Finish() (*pb.Output, error) {
+func (w *writer) Finish() (*workpb.Output, error) {
 	defer w.Abandon()
 	if len(w.columns) == 0 {
 		return nil, nil
@@ -151,7 +151,7 @@ func (w *writer) Finish() (*pb.Output, error) {
 	if err := w.flush(); err != nil || w.rows == 0 {
 		return nil, err
 	}
-	return sink.OutputOf(&pb.OutputFile{Aside: fmt.Sprintf(stagedName, w.attempt, w.rows), Bytes: w.bytes, Worker: w.worker})
+	return sink.OutputOf(&workpb.OutputFile{Aside: fmt.Sprintf(stagedName, w.attempt, w.rows), Bytes: w.bytes, Worker: w.worker})
 }
 
 // Abandon ends the connection. The rows go with the staging table.

@@ -2,16 +2,16 @@
 package target
 
 import (
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/postgres"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Of returns a job's folder or table, within a worker's roots and addresses. It returns nil if the job has no
 // commit, because it is a stream or its client reads the result.
-func Of(r *roots.Roots, rules *network.Rules, job *pb.JobContext) sink.Target {
+func Of(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.Target {
 	switch spec := job.GetSpec(); {
 	case spec.GetFollow() != nil:
 	case spec.GetSink().GetFiles() != nil:

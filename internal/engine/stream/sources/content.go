@@ -8,9 +8,9 @@ import (
 	"math"
 	"os"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // errNoText means that a file can't be followed.
@@ -25,7 +25,7 @@ type content struct {
 }
 
 // size returns how far a listed file can be read. For a compressed file that is unknown.
-func (c *content) size(listed *pb.Fragment) int64 {
+func (c *content) size(listed *workpb.Fragment) int64 {
 	if c.unpack != nil {
 		return math.MaxInt64
 	}
@@ -52,7 +52,7 @@ func (c *content) read(from, n int64) ([]byte, error) {
 	if _, err := io.CopyN(io.Discard, c.unpacked, from-c.at); err != nil && err != io.EOF {
 		return nil, err
 	}
-	got, err := api.ReadChunk(c.unpacked, text)
+	got, err := protocol.ReadChunk(c.unpacked, text)
 	if c.at = from + int64(got); err == io.EOF {
 		err = nil
 	}
@@ -73,7 +73,7 @@ func (c *content) Close() error {
 }
 
 // open opens a file and returns its key. It returns nil if the file is gone, or has no whole line yet.
-func (f *Files) open(of *pb.Fragment) (opened *content, key string, err error) {
+func (f *Files) open(of *workpb.Fragment) (opened *content, key string, err error) {
 	file, err := f.Roots.Open(of.GetPath())
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, "", nil

@@ -7,10 +7,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // quietFor is how long a record of several lines waits for its next line. It is shorter than the
@@ -31,7 +31,7 @@ type Text struct {
 // tooLong returns the start of a record that is too long.
 func (t *Text) tooLong(name string, at int64, record []byte) *processor.BadRecord {
 	reason := fmt.Sprintf("the record is longer than %d bytes (source.max_record_bytes)", t.MaxRecord)
-	return format.NewBadRecord(name, at, record[:min(len(record), api.MaxBadRecordBytes)], reason)
+	return format.NewBadRecord(name, at, record[:min(len(record), protocol.MaxBadRecordBytes)], reason)
 }
 
 // cutter collects a fragment's text, and cuts it after the last whole record. It starts at a record,

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -53,11 +54,11 @@ type Files struct {
 }
 
 // list returns the existing files. A pattern may match none yet.
-func (f *Files) list(ctx context.Context) (all []*pb.Fragment, err error) {
+func (f *Files) list(ctx context.Context) (all []*workpb.Fragment, err error) {
 	for _, name := range f.Source.GetFiles() {
 		of := proto.CloneOf(f.Source)
 		of.Files = []string{name}
-		var list []*pb.Fragment
+		var list []*workpb.Fragment
 		for range listAgain {
 			if list, err = source.List(ctx, of, source.Options{Roots: f.Roots}); !errors.Is(err, fs.ErrNotExist) {
 				break
@@ -99,7 +100,7 @@ func (f *Files) Sample(ctx context.Context) ([]byte, string, error) {
 	}
 }
 
-func (f *Files) start(fragment *pb.Fragment) ([]byte, error) {
+func (f *Files) start(fragment *workpb.Fragment) ([]byte, error) {
 	file, _, err := f.open(fragment)
 	if err != nil || file == nil {
 		return nil, err
@@ -130,7 +131,7 @@ func (f *Files) Since(ctx context.Context, at time.Time) (Positions, error) {
 	return positions, err
 }
 
-func (f *Files) passOver(of *pb.Fragment, at time.Time, positions Positions) error {
+func (f *Files) passOver(of *workpb.Fragment, at time.Time, positions Positions) error {
 	file, key, err := f.open(of)
 	if errors.Is(err, errNoText) || err == nil && file == nil {
 		return nil

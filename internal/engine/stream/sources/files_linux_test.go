@@ -6,8 +6,8 @@ import (
 	"syscall"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A listed file may become a named pipe or a link before it is opened.
@@ -25,7 +25,7 @@ func TestSwappedFilesAreRefused(t *testing.T) {
 		roots *roots.Roots
 		path  string
 	}{{allowed, pipe}, {nil, pipe}, {allowed, link}} {
-		if _, _, err := (&Files{Roots: c.roots}).open(&pb.Fragment{Path: c.path}); err == nil {
+		if _, _, err := (&Files{Roots: c.roots}).open(&workpb.Fragment{Path: c.path}); err == nil {
 			t.Errorf("%s was opened", c.path)
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/roots"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // following reads a folder that a test changes.
@@ -230,7 +231,7 @@ func TestAShortFileWithCarriageReturnsKeepsItsKey(t *testing.T) {
 		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		file, key, err := new(Files).open(&pb.Fragment{Path: path})
+		file, key, err := new(Files).open(&workpb.Fragment{Path: path})
 		if keys[key] = true; file == nil || len(keys) > 1 {
 			t.Fatalf("%q: the keys are %v: %v", text, keys, err)
 		}

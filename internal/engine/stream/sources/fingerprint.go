@@ -7,8 +7,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // fingerprintBytes is how many bytes a fingerprint covers.
@@ -74,7 +74,7 @@ func (r *tailer) remember(t *tail, file *content) error {
 }
 
 // resume continues a file at its position, or from its start if it was overwritten.
-func (r *tailer) resume(key string, fragment *pb.Fragment, file *content) (*tail, error) {
+func (r *tailer) resume(key string, fragment *workpb.Fragment, file *content) (*tail, error) {
 	emptied := 0
 	for r.from[idOf(key, emptied+1)] > 0 || r.to.fingerprint(idOf(key, emptied+1)).At > 0 {
 		emptied++
@@ -127,7 +127,7 @@ func (r *tailer) matchArchives() error {
 
 // original returns the longest fragment that a compressed file starts with, or "". The
 // candidates are sorted by length.
-func (r *tailer) original(archive *pb.Fragment, candidates []string) (found string, err error) {
+func (r *tailer) original(archive *workpb.Fragment, candidates []string) (found string, err error) {
 	file, _, err := r.files.open(archive)
 	if file == nil {
 		return "", err
@@ -154,7 +154,7 @@ func (r *tailer) original(archive *pb.Fragment, candidates []string) (found stri
 
 // withoutUnfinished leaves compressed files that may still be written to a later run: they have
 // just changed, and their originals still exist.
-func (f *Files) withoutUnfinished(list []*pb.Fragment) []*pb.Fragment {
+func (f *Files) withoutUnfinished(list []*workpb.Fragment) []*workpb.Fragment {
 	if !f.Ends || f.Postponed == nil {
 		return list
 	}
@@ -162,9 +162,9 @@ func (f *Files) withoutUnfinished(list []*pb.Fragment) []*pb.Fragment {
 	for _, fragment := range list {
 		paths[fragment.GetPath()] = true
 	}
-	var finished []*pb.Fragment
+	var finished []*workpb.Fragment
 	for _, fragment := range list {
-		if _, original := api.CompressionOf(fragment.GetPath()); original != fragment.GetPath() && paths[original] && justChanged(fragment) {
+		if _, original := jobspec.CompressionOf(fragment.GetPath()); original != fragment.GetPath() && paths[original] && justChanged(fragment) {
 			f.Postponed(fragment.GetName(), "the file may still be being compressed")
 		} else {
 			finished = append(finished, fragment)
@@ -173,6 +173,6 @@ func (f *Files) withoutUnfinished(list []*pb.Fragment) []*pb.Fragment {
 	return finished
 }
 
-func justChanged(of *pb.Fragment) bool {
+func justChanged(of *workpb.Fragment) bool {
 	return time.Since(time.Unix(0, of.GetModifiedUnixNanos())) < keptOpen
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // topic is the topic t with two partitions, in virtual time.
@@ -70,8 +71,8 @@ func (k *topic) start() (stop func()) {
 }
 
 // rows returns some columns of the topic as JSON lines, and the offsets of the bad records.
-func (k *topic) rows(f pb.Format, columns ...*pb.Column) (rows string, bad []int64) {
-	in := processor.Input{Format: f, MaxRecordBytes: 100, Columns: []*pb.Column{{Name: "line"}}}
+func (k *topic) rows(f pb.Format, columns ...*workpb.Column) (rows string, bad []int64) {
+	in := processor.Input{Format: f, MaxRecordBytes: 100, Columns: []*workpb.Column{{Name: "line"}}}
 	dialect, err := format.DialectOf(in)
 	k.check(err)
 	k.check(k.source.Run(k.Context(), Text{Dialect: *dialect, Envelope: format.NamesOf(format.EnvelopeColumns())}, nil, k.buffer))
@@ -111,7 +112,7 @@ func TestAMessageIsOneRecord(t *testing.T) {
 	} {
 		withTopic(t, func(k *topic) {
 			k.produce(c.messages...)
-			rows, bad := k.rows(f, &pb.Column{Name: "line"}, &pb.Column{Name: format.KafkaOffset, Type: "BIGINT"})
+			rows, bad := k.rows(f, &workpb.Column{Name: "line"}, &workpb.Column{Name: format.KafkaOffset, Type: "BIGINT"})
 			if rows != c.rows || !slices.Equal(bad, c.bad) {
 				k.Errorf("%s: got %s and bad records at %d, want %s and %d", f, rows, bad, c.rows, c.bad)
 			}

@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // tailer reads files as they grow.
@@ -39,14 +40,14 @@ type entry struct {
 // tail is a file and how far it was read.
 type tail struct {
 	cutter
-	key      string       // see identify
-	emptied  int          // how often it was truncated and kept its key
-	of       *pb.Fragment // as it was listed
-	file     *content     // nil while it is closed
-	size     int64        // when it was listed
-	largest  int64        // the largest size that was seen
-	read     int64        // bytes read
-	before   []byte       // the last of those bytes; empty if the input is finite
+	key      string           // see identify
+	emptied  int              // how often it was truncated and kept its key
+	of       *workpb.Fragment // as it was listed
+	file     *content         // nil while it is closed
+	size     int64            // when it was listed
+	largest  int64            // the largest size that was seen
+	read     int64            // bytes read
+	before   []byte           // the last of those bytes; empty if the input is finite
 	grew     time.Time
 	gone     bool // it is no longer listed
 	replaced bool // by a file with the same key
@@ -150,7 +151,7 @@ func (r *tailer) restMissing() {
 }
 
 // add begins to follow a file.
-func (r *tailer) add(key string, emptied int, fragment *pb.Fragment) *tail {
+func (r *tailer) add(key string, emptied int, fragment *workpb.Fragment) *tail {
 	t := &tail{key: key, emptied: emptied, cutter: cutter{name: fragment.GetName()}, grew: time.Now()}
 	r.known[key], r.order = t, append(r.order, t)
 	r.begin(t, idOf(key, emptied))

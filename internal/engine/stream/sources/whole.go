@@ -8,8 +8,8 @@ import (
 	"io"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // File is a listed file that the steps read themselves.
@@ -18,7 +18,7 @@ type File struct {
 	Head []byte
 
 	files *Files
-	of    *pb.Fragment
+	of    *workpb.Fragment
 	key   string
 }
 

@@ -16,6 +16,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/rpc"
 )
 
 const actAsMillrace = "COMBOS_ACT_AS_MILLRACE"
@@ -144,7 +145,7 @@ func (f *Fleet) StrikeMerger(ctx context.Context, id string) {
 
 // merger returns the index of a worker that runs a merge of a job, or -1.
 func (f *Fleet) merger(ctx context.Context, id string) int {
-	running, _ := f.Client.Running(ctx, id) // the caller's next call fails too
+	running, _ := rpc.Running(ctx, f.Client, id) // the caller's next call fails too
 	for _, batch := range running {
 		if batch.GetKind() == pb.LeaseKind_LEASE_KIND_MERGE && !batch.GetWaiting() {
 			return f.Find(batch.GetWorker())

@@ -8,10 +8,10 @@ import (
 	"strings"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // The data and the cluster that TestPlansAtScale plans for.
@@ -112,7 +112,7 @@ func (m *model) run(t *testing.T, stage *derive.Stage) (whole int64) {
 		if i == 0 {
 			name = "batch"
 		}
-		if read.Mode == pb.ReadMode_READ_MODE_ALL {
+		if read.Mode == workpb.ReadMode_READ_MODE_ALL {
 			whole += bytes
 		}
 		var items []string
@@ -184,7 +184,7 @@ func (m *model) measure(t *testing.T, table string, batches int, limited bool) {
 	}
 }
 
-func (m *model) columns(t *testing.T, table string) []*pb.Column {
+func (m *model) columns(t *testing.T, table string) []*workpb.Column {
 	columns, err := m.samples[0].Describe(t.Context(), "FROM "+table)
 	if err != nil {
 		t.Fatal(err)

@@ -4,11 +4,11 @@ import (
 	"os"
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A query whose scans DuckDB doesn't show still gives the right answer, but fetches all of its remote files.
@@ -22,11 +22,11 @@ func TestScansOfQueriesOverABucket(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer planner.Close()
-		queries, step := fromExtension(t, planner.DB, name, generator), &pb.SqlStep{Columns: []*pb.Column{{Name: "n", Type: "INTEGER"}}}
+		queries, step := fromExtension(t, planner.DB, name, generator), &workpb.SqlStep{Columns: []*workpb.Column{{Name: "n", Type: "INTEGER"}}}
 		tables, _ := planner.Rows(t.Context(), "SHOW TABLES")
 		for _, row := range tables {
 			columns, _ := planner.Describe(t.Context(), "FROM "+row[0])
-			step.Tables = append(step.Tables, &pb.Table{Name: row[0], Columns: columns})
+			step.Tables = append(step.Tables, &workpb.Table{Name: row[0], Columns: columns})
 		}
 		if os.Getenv("BUCKET_TESTS") != "full" {
 			queries = queries[:3]

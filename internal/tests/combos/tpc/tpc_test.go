@@ -22,6 +22,9 @@ import (
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -143,12 +146,12 @@ func (r *trial) forceWays(t *testing.T, query string, want *answer) {
 }
 
 // count notes the large tables of a query that no stage splits into batches.
-func (r *trial) count(number int, query string, plan *pb.Plan) {
+func (r *trial) count(number int, query string, plan *workpb.Plan) {
 	large := slices.DeleteFunc(slices.Clone(r.large), func(table string) bool { return !mentions(query, table) })
 	whole := func(table string) bool {
-		return !slices.ContainsFunc(plan.GetStages(), func(s *pb.StagePlan) bool {
+		return !slices.ContainsFunc(plan.GetStages(), func(s *workpb.StagePlan) bool {
 			scanned := cmp.Or(s.GetScan().GetTable(), plan.GetTable())
-			return s.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE && scanned.GetName() == table && s.GetCut().GetRule() != pb.CutRule_CUT_RULE_ONE
+			return s.GetInput() == workpb.StageInput_STAGE_INPUT_SOURCE && scanned.GetName() == table && s.GetCut().GetRule() != workpb.CutRule_CUT_RULE_ONE
 		})
 	}
 	r.lock.Lock()
@@ -166,16 +169,16 @@ func (r *trial) count(number int, query string, plan *pb.Plan) {
 }
 
 // chainsJoins reports whether a join of exchanged tables reads the keyed output of another.
-func chainsJoins(stages []*pb.StagePlan) bool {
-	joined := func(s *pb.StagePlan) []*pb.Read {
-		reads := slices.DeleteFunc(slices.Clone(s.GetReads()), func(r *pb.Read) bool { return r.GetMode() != pb.ReadMode_READ_MODE_HASH })
+func chainsJoins(stages []*workpb.StagePlan) bool {
+	joined := func(s *workpb.StagePlan) []*workpb.Read {
+		reads := slices.DeleteFunc(slices.Clone(s.GetReads()), func(r *workpb.Read) bool { return r.GetMode() != workpb.ReadMode_READ_MODE_HASH })
 		if len(reads) < 2 {
 			return nil
 		}
 		return reads
 	}
-	return slices.ContainsFunc(stages, func(s *pb.StagePlan) bool {
-		return slices.ContainsFunc(joined(s), func(r *pb.Read) bool { return joined(stages[r.GetStages()[0]-1]) != nil })
+	return slices.ContainsFunc(stages, func(s *workpb.StagePlan) bool {
+		return slices.ContainsFunc(joined(s), func(r *workpb.Read) bool { return joined(stages[r.GetStages()[0]-1]) != nil })
 	})
 }
 
@@ -184,7 +187,7 @@ type result struct {
 	columns []string // names and types
 	rows    []row
 	sizes   []int // the rows of each batch
-	plan    *pb.Plan
+	plan    *workpb.Plan
 }
 
 // run runs a query as a job. Each scan has one batch more than there are partitions.
@@ -200,7 +203,7 @@ func (r *trial) run(ctx context.Context, client *api.Client, query string, parti
 	if err != nil {
 		return nil, err
 	}
-	spec, err := api.ParseJob(file, "job.json")
+	spec, err := jobspec.ParseJob(file, "job.json")
 	if err != nil {
 		return nil, err
 	}
@@ -225,7 +228,7 @@ func (r *trial) run(ctx context.Context, client *api.Client, query string, parti
 	if err != nil {
 		return nil, err
 	}
-	explained, err := client.Explain(ctx, id)
+	explained, err := rpc.Explain(ctx, client, id)
 	got.plan = explained.GetPlan()
 	return got, err
 }

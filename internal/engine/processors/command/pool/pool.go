@@ -10,10 +10,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/millrace/millrace/api"
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/needs"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // staleAfter is the idle time after which a process gives its memory to any batch of another job.
@@ -51,7 +51,7 @@ func New(slots int, gpus []string) *Pool {
 // step is a program or a Python function of a stage.
 type step struct {
 	pool   *Pool
-	job    *pb.JobContext
+	job    *workpb.JobContext
 	cpus   int
 	share  needs.Share
 	slots  float64 // that a process keeps; the warm steps of a lease divide its slots
@@ -60,12 +60,12 @@ type step struct {
 }
 
 // Step returns the processor for a step of a job's stage. It calls makeStep for each process.
-func (p *Pool) Step(job *pb.JobContext, planned *pb.Step, makeStep func(gpus []string) processor.Step) processor.Step {
+func (p *Pool) Step(job *workpb.JobContext, planned *workpb.Step, makeStep func(gpus []string) processor.Step) processor.Step {
 	s := &step{pool: p, job: job, cpus: int(planned.GetNeeds().GetCpus()), share: needs.Share(planned.GetNeeds().GetMilliGpus()), make: makeStep}
 	if sum := needs.Of(job.GetStage()); needs.IsWarm(planned) {
 		s.slots = float64(sum.Slots(p.slots)) / float64(max(sum.Warm, 1))
 	}
-	inLanes := s.streams() && api.SharesProcess(planned.GetPython().GetFunction(), planned.GetPython().GetOptions())
+	inLanes := s.streams() && jobspec.SharesProcess(planned.GetPython().GetFunction(), planned.GetPython().GetOptions())
 	hasNoSlot := s.slots == 0 && s.share == 0
 	s.shared = job.GetStage().GetCalls().GetShared() || inLanes || hasNoSlot
 	return s

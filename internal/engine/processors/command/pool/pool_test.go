@@ -8,9 +8,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/needs"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // worker records the starts and ends of a pool's processes.
@@ -31,8 +31,8 @@ func (fake) Run(_ context.Context, a *processor.Attempt, _ processor.Input, _ pr
 func (f fake) Close() error { f.ended(); return nil }
 
 func (w *worker) step(job uint64, milliGPUs uint32) processor.Step {
-	planned := &pb.Step{Processor: &pb.Step_Python{Python: &pb.PythonStep{}}, Needs: &pb.Needs{MilliGpus: milliGPUs}}
-	return w.pool.Step(&pb.JobContext{Job: job, Stage: &pb.StagePlan{Steps: []*pb.Step{planned}}}, planned, func(gpus []string) processor.Step {
+	planned := &workpb.Step{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{}}, Needs: &workpb.Needs{MilliGpus: milliGPUs}}
+	return w.pool.Step(&workpb.JobContext{Job: job, Stage: &workpb.StagePlan{Steps: []*workpb.Step{planned}}}, planned, func(gpus []string) processor.Step {
 		name := fmt.Sprint(job, strings.Join(gpus, ""))
 		w.events = append(w.events, "+"+name)
 		return fake{func() { w.events = append(w.events, "-"+name) }}

@@ -1,0 +1,312 @@
+package jobspec
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/location"
+)
+
+// rules runs the checks that the bounds of single fields can't express.
+func (c *checker) rules(spec *pb.JobSpec) {
+	c.source(spec)
+	c.tables(spec)
+	c.stages(spec)
+	c.sink(spec.GetSink())
+	c.exclusive("keep one", batchSizeFields(spec.GetBatch())...)
+	c.namedOutputs(spec)
+	c.partitionedOutputs(spec)
+	c.sortedStages(spec)
+	c.urls(spec)
+	c.streaming(spec)
+	c.postgres(spec)
+	c.rate(spec)
+	c.stageLabels(spec)
+	if limit := spec.GetLimits().GetMaxBad(); limit != "" {
+		if _, err := ParseMaxBad(limit); err != nil {
+			c.add("limits.max_bad", "is "+quoted(limit), maxBadHint)
+		}
+	}
+}
+
+// presence records whether a field is set.
+type presence struct {
+	field string
+	set   bool
+}
+
+// exclusive reports a fault if more than one of the fields is set.
+func (c *checker) exclusive(hint string, fields ...presence) {
+	var all []string
+	for _, field := range fields {
+		if field.set {
+			all = append(all, field.field)
+		}
+	}
+	if len(all) > 1 {
+		c.add(all[0], "and "+strings.Join(all[1:], " and ")+" are given", hint)
+	}
+}
+
+const sourceHint = "one of files, stdin, records, range, lists and kafka"
+
+func (c *checker) source(spec *pb.JobSpec) {
+	s, lacking := spec.GetSource(), LacksInput(spec)
+	if s == nil && lacking {
+		c.add("source", "is missing", "name the input with "+sourceHint)
+		return
+	}
+	kinds := []presence{
+		{"source.files", len(s.GetFiles()) > 0}, {"source.stdin", s.GetStdin()},
+		{"source.records", len(s.GetRecords()) > 0}, {"source.range", s.GetRange() != nil},
+		{"source.lists", len(s.GetLists()) > 0}, {"source.kafka", s.GetKafka() != nil},
+	}
+	if lacking {
+		c.add("source", "is empty", sourceHint)
+	}
+	if topics := kinds[len(kinds)-1]; kinds[0].set && topics.set { // files and kafka can be combined: the topics follow the files
+		kinds = kinds[:len(kinds)-1]
+	}
+	c.exclusive("keep one", kinds...)
+	c.files(s)
+	c.inline(s)
+	c.lists(spec)
+	c.csv(s)
+	c.recordStart(s)
+	if s.GetFormat() == pb.Format_FORMAT_FILES {
+		c.wholeFiles(spec)
+	}
+}
+
+// wholeFiles refuses the options that have no meaning if each file is one record.
+func (c *checker) wholeFiles(spec *pb.JobSpec) {
+	s := spec.GetSource()
+	for _, option := range []presence{
+		{"source.csv", s.GetCsv() != nil}, {"source.encoding", s.GetEncoding() != ""},
+		{"source.compression", s.GetCompression() > pb.Compression_COMPRESSION_NONE}, {"follow", spec.GetFollow() != nil},
+	} {
+		if option.set {
+			c.add(option.field, "can't be used with source.format files", "each file is read once, as it is")
+		}
+	}
+}
+
+func (c *checker) files(s *pb.Source) {
+	for i, file := range s.GetFiles() {
+		if file == "" {
+			c.add(fmt.Sprintf("source.files[%d]", i), "is empty", "a file, a folder or a pattern")
+		}
+	}
+}
+
+// urls checks the URLs in the source and the sink.
+func (c *checker) urls(spec *pb.JobSpec) {
+	isStream := spec.GetFollow() != nil
+	check := func(field, path string) bool {
+		if isStream && location.IsURL(path) {
+			c.add(field, "is a URL", "a stream's files must be local; to process only the new objects of a bucket, use millrace run --incremental")
+			return false
+		}
+		return c.url(field, path)
+	}
+	for i, file := range spec.GetSource().GetFiles() {
+		if location.IsURL(file) && !check(fmt.Sprintf("source.files[%d]", i), file) {
+			break
+		}
+	}
+	check("source.folder", spec.GetSource().GetFolder())
+	if folder := spec.GetSink().GetFiles().GetFolder(); location.Of(folder).IsWeb() {
+		c.add("sink.files.folder", "is on a web server, which can only be read", "a folder, s3://, gs:// or az://")
+	} else {
+		check("sink.files.folder", folder)
+	}
+}
+
+// url checks a field that takes a path or a URL, and reports whether it is valid.
+func (c *checker) url(field, path string) bool {
+	err := location.Check(path)
+	if err != nil {
+		c.add(field, "is "+quoted(location.Redacted(path)), err.Error())
+	}
+	return err == nil
+}
+
+// inline checks the sources that are part of the spec: records and range.
+func (c *checker) inline(s *pb.Source) {
+	size := 0
+	for i, record := range s.GetRecords() {
+		size += len(record)
+		if strings.ContainsAny(record, "\n") {
+			c.add(fmt.Sprintf("source.records[%d]", i), "holds a newline", "each record must be one line")
+		}
+	}
+	if size > MaxInlineBytes {
+		c.add("source.records", fmt.Sprintf("have %d bytes", size),
+			fmt.Sprintf("at most %d in all; put them in a file", MaxInlineBytes))
+	}
+	if r := s.GetRange(); r.GetTo() < r.GetFrom() {
+		c.add("source.range", fmt.Sprintf("runs from %d to %d", r.GetFrom(), r.GetTo()), "to must be at least from")
+	} else if r.GetTo()-r.GetFrom() < 0 {
+		c.add("source.range", "is too long", "at most 9223372036854775807 integers")
+	}
+	if s.GetRange() != nil && s.GetFormat() > pb.Format_FORMAT_LINES {
+		c.add("source.format", "is "+ShortName(s.GetFormat()), "a range is lines")
+	}
+	if len(s.GetRecords()) > 0 && s.GetFormat() > pb.Format_FORMAT_JSON {
+		c.add("source.format", "is "+ShortName(s.GetFormat()), "records are lines, csv or json")
+	}
+}
+
+func (c *checker) stage(at string, stage *pb.Stage) {
+	switch p := stage.GetProcessor().(type) {
+	case nil:
+		c.add(at, "has no processor", "one of sql, command, python, function and repeat")
+	case *pb.Stage_Sql:
+		c.blank(at+".sql", p.Sql)
+	case *pb.Stage_Command:
+		c.blank(at+".command", p.Command)
+		c.commandLine(at+".command", p.Command, stage.GetCommandOptions())
+	case *pb.Stage_Function:
+		c.blank(at+".function", p.Function)
+	case *pb.Stage_Python:
+		if _, _, ok := SplitPython(p.Python); !ok {
+			c.add(at+".python", "is "+quoted(p.Python), "give a file and a function, as in clean.py:parse")
+		}
+		c.python(at+".python_options", stage.GetPythonOptions())
+	}
+	c.needs(at, stage)
+	if stage.GetColumns() != "" && stage.GetPython() == "" && stage.GetCommand() == "" {
+		c.add(at+".columns", "apply only to command and python stages", "leave them out; the input's columns are declared by source.types")
+	}
+	if stage.GetPythonOptions() != nil && stage.GetPython() == "" {
+		c.add(at+".python_options", "apply only to python stages", "leave them out")
+	}
+	if options := stage.GetCommandOptions(); options != nil {
+		c.command(at, stage, options)
+	}
+}
+
+// blank rejects text that is only whitespace. The field's bound rejects empty text.
+func (c *checker) blank(at, text string) {
+	if text != "" && strings.TrimSpace(text) == "" {
+		c.add(at, "is blank", "give it a value")
+	}
+}
+
+// commandLine checks that a command can be split into words.
+func (c *checker) commandLine(at, line string, options *pb.CommandOptions) {
+	if HasShell(options) || strings.TrimSpace(line) == "" {
+		return
+	}
+	switch _, err := SplitCommand(line); {
+	case errors.Is(err, errOpenQuote):
+		c.add(at, "has a quote that is never closed", "close it, or escape it with a backslash")
+	case errors.Is(err, errLastEscape):
+		c.add(at, "ends in a backslash", "remove it, or write two for a literal backslash")
+	}
+}
+
+func (c *checker) command(at string, stage *pb.Stage, options *pb.CommandOptions) {
+	at += ".command_options"
+	if _, ok := stage.GetProcessor().(*pb.Stage_Command); !ok && stage.GetProcessor() != nil {
+		c.add(at, "can't be used without "+strings.Replace(at, "_options", "", 1), "only programs have options")
+	}
+	statuses := options.GetOkExit()
+	for i, status := range statuses[:min(len(statuses), MaxOkExits)] { // a longer list has its own fault
+		if status > MaxExitStatus {
+			c.add(fmt.Sprintf("%s.ok_exit[%d]", at, i), fmt.Sprintf("is %d", status), fmt.Sprintf("it must be from 0 to %d", MaxExitStatus))
+		}
+	}
+	c.variables(at, options.GetEnv())
+	if f := options.GetInputFormat(); f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_FILES {
+		c.add(at+".input_format", "is "+ShortName(f), "lines, csv, json or arrow: a program reads a stream")
+	}
+	if f := options.GetOutputFormat(); f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_FILES {
+		c.add(at+".output_format", "is "+ShortName(f), "lines, csv, json or arrow: a program writes a stream")
+	}
+	if options.GetWarm() {
+		c.warm(at, options)
+	}
+}
+
+// warm checks the formats of a warm command, which reads and writes Arrow.
+func (c *checker) warm(at string, options *pb.CommandOptions) {
+	for _, f := range []struct {
+		name   string
+		format pb.Format
+	}{{"input_format", options.GetInputFormat()}, {"output_format", options.GetOutputFormat()}} {
+		if f.format != pb.Format_FORMAT_UNSPECIFIED && f.format != pb.Format_FORMAT_ARROW {
+			c.add(at+"."+f.name, "is "+ShortName(f.format), "a warm command always uses arrow; leave it out")
+		}
+	}
+}
+
+func (c *checker) sink(s *pb.Sink) {
+	if s.GetFormat() == pb.Format_FORMAT_FILES {
+		c.add("sink.format", "is files, which is only for input", "lines, csv, json, parquet or arrow")
+	}
+	if s.GetFiles() != nil && s.GetFiles().GetFolder() == "" {
+		c.add("sink.files", "can't be used without sink.files.folder", "name the folder that files go to")
+	}
+	files := s.GetFiles()
+	c.exclusive("keep one", presence{"sink.files.overwrite", files.GetOverwrite()}, presence{"sink.files.append", files.GetAppend()},
+		presence{"sink.files.overwrite_partitions", files.GetOverwritePartitions()})
+	if files.GetOverwritePartitions() && len(files.GetPartitionBy()) == 0 {
+		c.add("sink.files.overwrite_partitions", "can't be used without sink.files.partition_by", "name the columns of the partitions")
+	}
+}
+
+// streaming checks follow, and the sources and sinks that require it.
+func (c *checker) streaming(spec *pb.JobSpec) {
+	s, to := spec.GetSource(), spec.GetSink()
+	c.exclusive("keep one", presence{"sink.files", to.GetFiles() != nil}, presence{"sink.kafka", to.GetKafka() != nil}, presence{"sink.postgres", to.GetPostgres() != nil}, presence{"sink.webhook", to.GetWebhook() != nil})
+	c.topics("source.kafka", s.GetKafka(), MaxTopics)
+	c.topics("sink.kafka", to.GetKafka(), 1)
+	if len(to.GetKafka().GetPartitions()) > 0 {
+		c.add("sink.kafka.partitions", "applies only to a source", "sink.kafka.key, which decides a message's partition")
+	}
+	if w := to.GetWebhook(); w != nil && !strings.HasPrefix(w.GetUrl(), "http://") && !strings.HasPrefix(w.GetUrl(), "https://") {
+		c.add("sink.webhook.url", "is "+quoted(w.GetUrl()), "http:// or https://")
+	}
+	if f := spec.GetFollow(); f != nil {
+		now := time.Now()
+		if since, err := ParseSince(f.GetSince(), now); err != nil || since.After(now) {
+			c.add("follow.since", "is "+quoted(f.GetSince()), "use a past time such as 2026-01-31T07:00:00Z, a date, a duration such as 7d, or now")
+		}
+		if u := f.GetUntil(); u != "" && u != Now {
+			c.add("follow.until", "is "+quoted(u), "the only value is now")
+		}
+		if s.GetRange() != nil || len(s.GetRecords()) > 0 {
+			c.add("follow", "can't be used with records or range", "files, stdin or kafka; or leave follow out")
+		}
+		if s.GetHivePartitioning() {
+			c.add("source.hive_partitioning", "can't be used with follow", "leave it out, and extract the values from the filename column")
+		}
+		return
+	}
+	for _, field := range []presence{{"source.kafka", s.GetKafka() != nil}, {"sink.kafka", to.GetKafka() != nil}, {"sink.webhook", to.GetWebhook() != nil}} {
+		if field.set {
+			c.add(field.field, "needs a job that follows its input", "add follow: {} (--follow)")
+		}
+	}
+}
+
+func (c *checker) topics(at string, k *pb.Kafka, limit int) {
+	switch {
+	case k == nil:
+	case len(k.GetBrokers()) == 0:
+		c.add(at+".brokers", "are missing", "one or more, as host:port")
+	case len(k.GetTopics()) == 0 || len(k.GetTopics()) > limit:
+		c.add(at+".topics", fmt.Sprintf("are %d", len(k.GetTopics())), map[bool]string{true: "exactly one", false: "at least one"}[limit == 1])
+	}
+}
+
+// batchSizeFields returns the mutually exclusive ways to set the batch size.
+func batchSizeFields(b *pb.Batching) []presence {
+	return []presence{
+		{"batch.batches", b.GetBatches() > 0}, {"batch.records", b.GetRecords() > 0}, {"batch.bytes", b.GetBytes() > 0},
+	}
+}

@@ -1,0 +1,73 @@
+package jobspec
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"regexp/syntax"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// WhitespaceDelimiter is the CSV delimiter that stands for any run of spaces and tabs.
+const WhitespaceDelimiter = `\s+`
+
+// csv checks that the special bytes of a CSV dialect don't conflict.
+func (c *checker) csv(s *pb.Source) {
+	csv := s.GetCsv()
+	if csv == nil {
+		return
+	}
+	if f := s.GetFormat(); f != pb.Format_FORMAT_CSV && f != pb.Format_FORMAT_UNSPECIFIED {
+		c.add("source.csv", "can't be used with source.format "+ShortName(f), "leave one of them out")
+	}
+	delimiter := csv.GetDelimiter()
+	if delimiter == WhitespaceDelimiter {
+		delimiter = " \t"
+	}
+	for _, field := range []struct{ name, value string }{
+		{"delimiter", delimiter}, {"quote", csv.GetQuote()}, {"escape", csv.GetEscape()}, {"comment", csv.GetComment()},
+		{"decimal", csv.GetDecimal()}, {"thousands", csv.GetThousands()},
+	} {
+		at, is := "source.csv."+field.name, "is "+quoted(field.value)
+		number := field.name == "decimal" || field.name == "thousands"
+		// A quoted number may contain the delimiter: "1,000".
+		quotable := number && (csv.Quote == nil || csv.GetQuote() != "")
+		switch {
+		case field.value == "":
+		case strings.ContainsAny(field.value, "\r\n"):
+			c.add(at, is, "use a byte other than a line end")
+		case number && strings.ContainsAny(field.value, "0123456789+-eE"):
+			c.add(at, is, "use a byte that is not a digit, a sign or an exponent")
+		case field.name != "delimiter" && !quotable && strings.Contains(delimiter, field.value):
+			c.add(at, is+", which is also in source.csv.delimiter", "use different bytes")
+		case field.name != "quote" && field.name != "escape" && field.name != "delimiter" && field.value == csv.GetQuote():
+			c.add(at, is+", which is also source.csv.quote", "use different bytes")
+		}
+	}
+	if csv.GetThousands() == cmp.Or(csv.GetDecimal(), ".") {
+		c.add("source.csv.thousands", "is "+quoted(csv.GetThousands())+", which is also the decimal mark", "set source.csv.decimal to another byte")
+	}
+}
+
+// recordStart checks the pattern for records of several lines.
+func (c *checker) recordStart(s *pb.Source) {
+	const at = "source.record_start"
+	pattern := s.GetRecordStart()
+	if pattern == "" || len(pattern) > maxRegexpBytes { // the bound reports a long one
+		return
+	}
+	_, err := syntax.Parse(pattern, syntax.Perl)
+	if wrong, ok := errors.AsType[*syntax.Error](err); ok {
+		c.add(at, "is not a regular expression", fmt.Sprintf("%s in %s", wrong.Code, quoted(wrong.Expr)))
+	}
+	switch {
+	case s.GetFormat() > pb.Format_FORMAT_LINES:
+		c.add(at, "can't be used with source.format "+ShortName(s.GetFormat()), "it applies only to lines")
+	case s.GetCsv() != nil:
+		c.add(at, "can't be used with source.csv", "it applies only to lines")
+	case len(s.GetRecords()) > 0 || s.GetRange() != nil || s.GetKafka() != nil:
+		c.add(at, "can't be used with records, range or kafka", "it applies only to files and standard input")
+	}
+}

@@ -1,0 +1,28 @@
+package jobspec
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+func TestResolvePostgres(t *testing.T) {
+	to := ResolvePostgres(&pb.PostgresSink{Url: "postgres://me@a:1,b:2/db?table=s.a%20b&sslmode=require&key=x,y&port=1"})
+	if got := fmt.Sprint(to.GetUrl(), "|", to.GetTable(), to.GetKey()); got != "postgres://me@a:1,b:2/db?sslmode=require&port=1|s.a b[x y]" {
+		t.Error(got)
+	}
+}
+
+func TestPostgresPasswordsAreRefusedUnquoted(t *testing.T) {
+	for _, url := range []string{
+		"postgres://me:secret@db/x", "postgresql://:secret@db", "postgres://me:secret/?@db/x", "postgres://me@site:secret@db/x",
+		"postgres://db/x?password=secret", "postgres://db/x?a=%&p%61ssword=secret", "postgres://db/x?sslpassword=secret", "host=db password = secret",
+	} {
+		_, err := ParseJob([]byte("source: {files: [a]}\nstages: [{command: cat}]\nsink: {postgres: {table: t, url: '"+url+"'}}"), "job.yaml")
+		if said := fmt.Sprint(err); !strings.Contains(said, "has a password") || strings.Contains(said, "secret") {
+			t.Errorf("%s: %s", url, said)
+		}
+	}
+}

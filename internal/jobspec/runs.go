@@ -1,0 +1,110 @@
+package jobspec
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/placeholder"
+)
+
+// Runs says how often a stage's program runs.
+type Runs int
+
+const (
+	// RunsPerBatch gives the program a batch on standard input. It is also the value for other stages.
+	RunsPerBatch Runs = iota
+	// RunsPerFile gives the program a file's path as an argument.
+	RunsPerFile
+	// RunsPerRecord gives the program a record's values as arguments. Failed runs are set aside.
+	RunsPerRecord
+)
+
+// RunsOf returns how often the program of one of a job's stages runs.
+func RunsOf(spec *pb.JobSpec, s *pb.Stage) Runs {
+	switch {
+	case s.GetCommand() == "":
+	case s.GetCommandOptions().GetEachLine(), len(spec.GetSource().GetLists()) > 0 && readsSource(spec, s):
+		return RunsPerRecord
+	case len(placeholder.In(s.GetCommand())) > 0:
+		return RunsPerFile
+	}
+	return RunsPerBatch
+}
+
+// HasRuns reports whether one of a job's programs runs this often.
+func HasRuns(spec *pb.JobSpec, runs Runs) bool {
+	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return RunsOf(spec, s) == runs })
+}
+
+func readsSource(spec *pb.JobSpec, s *pb.Stage) bool {
+	return IsInputName(s.GetReads()) || s.GetReads() == "" && s == spec.GetStages()[0]
+}
+
+// Combinations returns the number of combinations of a source's lists, or a number above MaxCombinations.
+func Combinations(s *pb.Source) int64 {
+	n := int64(1)
+	for _, list := range s.GetLists() {
+		n = min(n*int64(len(list.GetValues())), MaxCombinations+1)
+	}
+	return n
+}
+
+// lists checks a source of lists.
+func (c *checker) lists(spec *pb.JobSpec) {
+	const at = "source.lists"
+	s, size := spec.GetSource(), 0
+	if len(s.GetLists()) == 0 {
+		return
+	}
+	for _, list := range s.GetLists() {
+		for _, value := range list.GetValues() {
+			size += len(value) + 1
+		}
+	}
+	switch {
+	case size > MaxInlineBytes:
+		c.add(at, fmt.Sprintf("have %d bytes", size), fmt.Sprintf("at most %d in all; put the values in a file, and use each_line (--each-line)", MaxInlineBytes))
+	case Combinations(s) > MaxCombinations:
+		c.add(at, "have too many combinations", fmt.Sprintf("at most %d", MaxCombinations))
+	case spec.GetFollow() != nil:
+		c.add(at, "can't be followed", "leave follow (--follow) out")
+	case s.GetFormat() != pb.Format_FORMAT_UNSPECIFIED || s.GetCsv() != nil || s.GetRecordStart() != "":
+		c.add(at, "have no format", "leave the format options out")
+	case slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return readsSource(spec, s) && s.GetCommand() == "" }):
+		c.add(at, "are the arguments of a program", "use command (--command), or put the values in a file")
+	}
+}
+
+// runs checks a stage whose program gets values as arguments. The planner checks the names of columns.
+func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
+	runs, options, found := RunsOf(spec, s), s.GetCommandOptions(), placeholder.In(s.GetCommand())
+	if runs == RunsPerBatch {
+		return
+	}
+	argv, _ := CommandArgv(s.GetCommand(), options) // a malformed command has its own fault
+	_, err := placeholder.New(argv, HasShell(options), make(placeholder.Names, len(spec.GetSource().GetLists())))
+	switch {
+	case len(argv) > 0 && err != nil && !errors.Is(err, placeholder.ErrNoPlace):
+		problem, hint, _ := strings.Cut(err.Error(), ": ")
+		c.add(at+".command", problem, hint)
+	case runs == RunsPerFile && !readsFiles(spec, s):
+		c.add(at+".command", "has "+found[0]+", but its input is not whole files",
+			"add "+at+".command_options.each_line to run it for each line or record, or write {"+found[0]+"} to pass the braces on")
+	case options.GetWarm() || options.GetInputFormat() != pb.Format_FORMAT_UNSPECIFIED:
+		c.add(at+".command", "gets its values as arguments, and nothing on standard input",
+			"leave out "+at+".command_options.warm and "+at+".command_options.input_format, or write {{}} to pass braces on")
+	case spec.GetFollow() != nil && slices.Contains(found, "{#}"):
+		c.add(at+".command", "has {#}", "the records of a stream have no numbers")
+	}
+}
+
+// readsFiles reports whether a stage can get the paths of the source's files.
+func readsFiles(spec *pb.JobSpec, s *pb.Stage) bool {
+	files, format := spec.GetSource().GetFiles(), spec.GetSource().GetFormat()
+	named := len(files) > 0 && !slices.Contains(files, "-") && spec.GetFollow() == nil
+	unread := format == pb.Format_FORMAT_UNSPECIFIED || format == pb.Format_FORMAT_FILES
+	return named && unread && readsSource(spec, s) && s.GetExchange() != pb.Exchange_EXCHANGE_SORT
+}

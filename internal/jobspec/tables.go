@@ -1,0 +1,74 @@
+package jobspec
+
+import (
+	"maps"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// HasInput reports whether a job's source names any records. Without an input, the largest table
+// of the first query becomes the source.
+func HasInput(spec *pb.JobSpec) bool {
+	s := spec.GetSource()
+	return len(s.GetFiles()) > 0 || s.GetStdin() || len(s.GetRecords()) > 0 || s.GetRange() != nil || len(s.GetLists()) > 0 || s.GetKafka() != nil
+}
+
+// LacksInput reports whether a job has no input, though it needs one. Only the planner knows
+// whether a query needs one, because that takes DuckDB's parser.
+func LacksInput(spec *pb.JobSpec) bool {
+	if HasInput(spec) || spec.GetFollow() != nil || len(spec.GetStages()) == 0 {
+		return !HasInput(spec)
+	}
+	if first := spec.GetStages()[0]; first.GetReads() != "" {
+		return !HasTable(spec, first.GetReads())
+	}
+	return spec.GetStages()[0].GetSql() == ""
+}
+
+// IsInputName reports whether a name in a query means the stage's input.
+func IsInputName(name string) bool {
+	return sqlname.Equal(name, SourceName) || sqlname.Equal(name, "batch")
+}
+
+// TableOption returns the flag that gives a table an option, quoted for a shell.
+func TableOption(table, option string) string {
+	return "--table-option " + ShellQuoted(table+"."+option)
+}
+
+// ShellQuoted returns a text as one word of a shell.
+func ShellQuoted(text string) string { return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'" }
+
+// tables checks the names, paths and options of a job's named tables. The planner checks the files
+// that queries name.
+func (c *checker) tables(spec *pb.JobSpec) {
+	if max(len(spec.GetTables()), len(spec.GetTableOptions())) > MaxTables { // the fields' bounds report it
+		return
+	}
+	names := slices.Sorted(maps.Keys(spec.GetTables()))
+	for i, name := range names {
+		at := join("tables", name)
+		c.url(at, spec.GetTables()[name])
+		if same := slices.IndexFunc(names[:i], func(other string) bool { return sqlname.Equal(other, name) }); same >= 0 {
+			c.add(at, "differs from "+quoted(names[same])+" only in case", "give one of them another name")
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(spec.GetTableOptions())) {
+		c.tableOptions(join("table_options", name), spec.GetTableOptions()[name])
+	}
+}
+
+func (c *checker) tableOptions(at string, options *pb.Source) {
+	if HasInput(&pb.JobSpec{Source: options}) || options.GetFolder() != "" {
+		c.add(at, "names an input", "keep only format options here, and give the path under tables")
+	}
+	own := &checker{}
+	own.csv(options)
+	own.recordStart(options)
+	rename := strings.NewReplacer("source.", at+".").Replace
+	for _, f := range own.faults {
+		c.add(rename(f.Path), rename(f.Problem), rename(f.Meant))
+	}
+}

@@ -1,0 +1,89 @@
+package protocol
+
+import (
+	"strings"
+	"unicode/utf8"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+)
+
+// The limits on a worker's report about a batch. The texts come from programs, file names and
+// records, so they can be anything. The worker clips them, because an oversized or non-UTF-8
+// message would break its session on every retry. The coordinator clips them again, because it
+// stores them.
+const (
+	MaxFailureBytes       = 16 << 10
+	MaxDetailBytes        = 8 << 10
+	MaxArgumentBytes      = 64 << 10
+	MaxBadRecords         = 20
+	MaxBadRecordBytes     = 200
+	MaxReasonBytes        = 1 << 10
+	MaxCounters           = 100
+	MaxCounterNameBytes   = 100
+	MaxProgressBytes      = 400
+	maxSignalBytes        = 64
+	maxBadRecordFileBytes = jobspec.MaxPathBytes
+)
+
+// AddCounter adds to a custom counter. It ignores new names once there are MaxCounters. Change notes get only
+// half of these, so that they don't displace the job's own counters.
+func AddCounter(custom map[string]int64, name string, n int64) {
+	if _, known := custom[name]; !known && strings.HasPrefix(name, ChangeNotePrefix) {
+		notes := 0
+		for other := range custom {
+			if strings.HasPrefix(other, ChangeNotePrefix) {
+				notes++
+			}
+		}
+		if notes >= MaxCounters/2 {
+			name = MoreChangesNote
+		}
+	}
+	if _, known := custom[name]; known || len(custom) < MaxCounters {
+		custom[name] += n
+	}
+}
+
+// Clip truncates text to at most maxBytes bytes of valid UTF-8.
+func Clip(text string, maxBytes int) string {
+	text = strings.ToValidUTF8(text, "\uFFFD")
+	if len(text) <= maxBytes {
+		return text
+	}
+	for maxBytes > 0 && !utf8.RuneStart(text[maxBytes]) {
+		maxBytes--
+	}
+	return strings.Clone(text[:maxBytes]) // a slice would keep the whole text in memory
+}
+
+// ClipFailure returns a copy of f that is within the limits, or nil for nil.
+func ClipFailure(f *pb.Failure) *pb.Failure {
+	if f == nil {
+		return nil
+	}
+	clipped := &pb.Failure{
+		Message: Clip(f.GetMessage(), MaxFailureBytes), ExitStatus: f.GetExitStatus(),
+		Signal: Clip(f.GetSignal(), maxSignalBytes), Detail: Clip(f.GetDetail(), MaxDetailBytes),
+	}
+	bad := f.GetBadRecords()
+	for _, record := range bad[:min(len(bad), MaxBadRecords)] {
+		clipped.BadRecords = append(clipped.BadRecords, ClipBadRecord(record))
+	}
+	clipped.Widenings = clipWidenings(f.GetWidenings())
+	if call := f.GetCall(); call != nil {
+		clipped.Call = &pb.PythonCall{Function: Clip(call.GetFunction(), jobspec.MaxPathBytes)}
+		if len(call.GetArgument()) <= MaxArgumentBytes { // a part would be useless
+			clipped.Call.Argument = call.GetArgument()
+		}
+	}
+	return clipped
+}
+
+// ClipBadRecord returns a copy of a bad record that is within the limits.
+func ClipBadRecord(bad *pb.BadRecord) *pb.BadRecord {
+	return &pb.BadRecord{
+		File: Clip(bad.GetFile(), maxBadRecordFileBytes), Offset: bad.GetOffset(),
+		Record: Clip(bad.GetRecord(), MaxBadRecordBytes), Reason: Clip(bad.GetReason(), MaxReasonBytes),
+	}
+}

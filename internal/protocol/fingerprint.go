@@ -1,0 +1,31 @@
+package protocol
+
+import (
+	"regexp"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// variableParts matches the parts that differ between messages about the same failure: quoted
+// text, paths and numbers. An apostrophe inside a word is not a quote, and a single digit at
+// the end of a name is not a number. It also matches an exit status, so that Fingerprint can
+// keep it.
+var variableParts = regexp.MustCompile(`(?s)\bstatus [0-9]+|(?:\bb|\B)'.*?'\B|"(?:[^"\\]|\\.)*"|` + "`[^`]*`|‘[^’]*’" +
+	`|(?:/[^/\s:,;)]+)+/?|\b(?:0x)?[0-9a-fA-F]*[0-9][0-9a-fA-F]*|[0-9]{2,}`)
+
+const maxFingerprintBytes = 200
+
+// Fingerprint returns a readable key that groups similar failures. It is the first line of the
+// message, without the parts that vary from record to record.
+func Fingerprint(f *pb.Failure) string {
+	text := variableParts.ReplaceAllStringFunc(f.GetMessage(), func(part string) string {
+		if strings.HasPrefix(part, "status ") {
+			return part
+		}
+		return "…"
+	})
+	text, _, _ = strings.Cut(text, "\n")
+	text, _, _ = strings.Cut(text, " (input: ")
+	return Clip(text, maxFingerprintBytes)
+}

@@ -1,0 +1,65 @@
+// Package protocol has the versions and limits on which Millrace's processes agree. It decides how a message that is
+// too large is shortened. It sends nothing.
+package protocol
+
+import (
+	"cmp"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Version is this program's version of the protocol between worker and coordinator. A
+// coordinator accepts workers of its own version and the previous one.
+const Version uint32 = 1
+
+// PlanVersion is listed among a worker's processors, and among the requirements of each stage that
+// it plans. It changes when older workers would misread a plan, and so keeps them off its job.
+const PlanVersion = "plan:3"
+
+// MaxInlineFiles is the most fragments that a worker puts into a plan. More go into a file list.
+const MaxInlineFiles = 1_000
+
+// PoolLabel is the label whose value is the name of a worker's pool.
+const PoolLabel = "pool"
+
+const (
+	// MaxMessageBytes limits an answer of a coordinator, and a request that is sent in pieces. The
+	// largest are jobs and plans with many files.
+	MaxMessageBytes = 64 << 20
+	// MaxPieceBytes limits the data in one request to a coordinator.
+	MaxPieceBytes = 1 << 20
+)
+
+// MaxQuestions limits each list in an InspectRequest.
+const MaxQuestions = 16
+
+// ScannedTable returns the table whose fragments a stage reads; nil for the job's own input.
+func ScannedTable(job *workpb.JobContext) *workpb.Table {
+	return cmp.Or(job.GetStage().GetScan().GetTable(), job.GetPlan().GetTable())
+}
+
+// Scanned returns the source and the format of the fragments that a stage reads.
+func Scanned(job *workpb.JobContext) (*pb.Source, *workpb.Plan) {
+	t := ScannedTable(job)
+	if t == nil {
+		return job.GetSpec().GetSource(), job.GetPlan()
+	}
+	return t.GetSource(), cmp.Or(t.GetFiles(), job.GetPlan())
+}
+
+// PublicColumns returns the names and types of a plan's columns.
+func PublicColumns(columns []*workpb.Column) (public []*pb.Column) {
+	for _, c := range columns {
+		public = append(public, &pb.Column{Name: c.GetName(), Type: c.GetType()})
+	}
+	return public
+}
+
+// ColumnsOf returns the columns of a result, as the engine takes them.
+func ColumnsOf(header *pb.ResultHeader) (columns []*workpb.Column) {
+	for _, c := range header.GetColumns() {
+		columns = append(columns, &workpb.Column{Name: c.GetName(), Type: c.GetType()})
+	}
+	return columns
+}

@@ -38,7 +38,11 @@ func TestMain(m *testing.M) {
 	flag.Parse()
 	if !longtest.Enabled() { // internal/cli has the quick tests of the command line
 		fmt.Println("SKIPPED: these tests build four programs; make long runs them")
-		return
+		// go test hides that line unless it has -v. With no test selected, it prints "[no tests to run]".
+		if err := flag.Set("test.run", "^$"); err != nil {
+			panic(err)
+		}
+		os.Exit(m.Run())
 	}
 	os.Exit(buildAndRun(m))
 }

@@ -168,7 +168,7 @@ func askJob[T any](ctx context.Context, l *leader, id plan.JobID, f func(*state.
 func answered[T any](ctx context.Context, l *leader, send func(context.Context, func()) error, f func() (T, error)) (T, error) {
 	var none, value T
 	var refusal error
-	up := l.uptime.Load().ctx
+	up := l.healthy.Load().ctx
 	if up.Err() != nil {
 		return none, clientError(context.Cause(up))
 	}
@@ -244,10 +244,10 @@ func (g *gate) close() {
 	g.inside.Wait()
 }
 
-// host runs each part of a stream's handler in a goroutine. It returns when a part returns, the
+// serveCall runs each part of a stream's handler in a goroutine. It returns when a part returns, the
 // stream ends or the period ends. The handler must return then, because only that unblocks a part in
-// Send or Recv. The period is the term for a worker, and the uptime for a client.
-func (l *leader) host(stream, period context.Context, parts ...func(ctx context.Context) error) error {
+// Send or Recv. The period is the term for a worker, and the healthy period for a client.
+func (l *leader) serveCall(stream, period context.Context, parts ...func(ctx context.Context) error) error {
 	if period.Err() != nil {
 		return clientError(context.Cause(period))
 	}

@@ -15,7 +15,7 @@ import (
 func TestCallIsUnsureAfterAStoreFailureThatEndsTheTerm(t *testing.T) {
 	l := &leader{dispatcher: &dispatch.Dispatcher{}}
 	l.ctx, l.end = context.WithCancelCause(t.Context())
-	l.uptime.Store(newUptime(l.ctx))
+	l.healthy.Store(newHealthyPeriod(l.ctx))
 	owner := func(_ context.Context, call func()) error {
 		call()
 		l.stall(rpc.Errorf(api.Unavailable, "the store fails"))

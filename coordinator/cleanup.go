@@ -53,7 +53,7 @@ type jobCleanup struct {
 }
 
 // cleanUp carries out an order to delete.
-func (c *chores) cleanUp(order ledger.Order) {
+func (c *housekeeping) cleanUp(order ledger.Order) {
 	switch e := order.(type) {
 	case ledger.DropObjects:
 		c.remove(deletion{objects: e.Objects})
@@ -72,7 +72,7 @@ func (c *chores) cleanUp(order ledger.Order) {
 }
 
 // remove deletes objects in the background. It is called by the owner.
-func (c *chores) remove(d deletion) {
+func (c *housekeeping) remove(d deletion) {
 	c.mu.Lock()
 	full := len(c.deletions.waiting)+c.deletions.pausing >= maxDeletions
 	c.mu.Unlock()
@@ -80,7 +80,7 @@ func (c *chores) remove(d deletion) {
 		return
 	}
 	c.countDeletions(d.job, 1)
-	c.add(&c.deletions, chore{
+	c.add(&c.deletions, storeOp{
 		do: func(ctx context.Context) error {
 			err := d.carryOut(ctx, c.store)
 			if err == nil {
@@ -106,7 +106,7 @@ func (d deletion) carryOut(ctx context.Context, s store.Store) (err error) {
 	return err
 }
 
-func (c *chores) countDeletions(id plan.JobID, n int) {
+func (c *housekeeping) countDeletions(id plan.JobID, n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	j := c.cleanups[id]
@@ -121,7 +121,7 @@ func (c *chores) countDeletions(id plan.JobID, n int) {
 }
 
 // deleting returns a channel that closes when a job's deletions are done, or nil if it has none.
-func (c *chores) deleting(id plan.JobID) <-chan struct{} {
+func (c *housekeeping) deleting(id plan.JobID) <-chan struct{} {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if j := c.cleanups[id]; j != nil {
@@ -131,8 +131,8 @@ func (c *chores) deleting(id plan.JobID) <-chan struct{} {
 }
 
 // sweep calls review for every job that has objects in the store.
-func (c *chores) sweep() {
-	c.add(&c.deletions, chore{do: func(ctx context.Context) error {
+func (c *housekeeping) sweep() {
+	c.add(&c.deletions, storeOp{do: func(ctx context.Context) error {
 		for after := output.Root; ; {
 			id, err := c.jobAfter(ctx, after)
 			if err != nil || id == 0 {
@@ -147,7 +147,7 @@ func (c *chores) sweep() {
 }
 
 // jobAfter returns the job of the first object after a name, or 0 if there is none.
-func (c *chores) jobAfter(ctx context.Context, name string) (uint64, error) {
+func (c *housekeeping) jobAfter(ctx context.Context, name string) (uint64, error) {
 	for object, err := range c.store.List(ctx, output.Root, name) {
 		if err != nil {
 			return 0, err
@@ -160,7 +160,7 @@ func (c *chores) jobAfter(ctx context.Context, name string) (uint64, error) {
 }
 
 // review repeats the deletions for a job that has ended or is forgotten. It is called by the owner.
-func (c *chores) review(id plan.JobID) {
+func (c *housekeeping) review(id plan.JobID) {
 	s := c.l.ledger.State()
 	j := s.Job(id)
 	if j == nil && id <= s.LastJob {

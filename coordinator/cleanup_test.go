@@ -44,7 +44,7 @@ func TestFailingDeletionsBlockNothingAndEnd(t *testing.T) {
 	s := &lockedObjects{Store: store.NewMemory()}
 	inWorld(t, Config{Store: s}, func(w *world) {
 		var locked []string
-		for job := range uint64(2 * choresAtOnce) {
+		for job := range uint64(2 * storeOpsAtOnce) {
 			id, prefix := w.endedJob(), output.LogPrefix(job+1)
 			locked = append(locked, prefix+"0-locked")
 			w.must(s.Create(w.ctx, prefix+"0-locked", strings.NewReader("")))
@@ -61,7 +61,7 @@ func TestFailingDeletionsBlockNothingAndEnd(t *testing.T) {
 		advance(abandonAfter + lastRetry)
 		refusals := s.refusals.Load()
 		advance(time.Hour)
-		if more := s.refusals.Load() - refusals; more > 0 || w.c.routing.Load().leader.chores.deleting(plan.JobID(1)) != nil {
+		if more := s.refusals.Load() - refusals; more > 0 || w.c.routing.Load().leader.housekeeping.deleting(plan.JobID(1)) != nil {
 			t.Errorf("the deletions go on: %d more attempts", more)
 		}
 	})

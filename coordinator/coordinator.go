@@ -42,7 +42,7 @@ type Coordinator struct {
 	admit       *admission.Gate
 	results     *admission.Budget // memory for results and relayed records in transit
 	queuedCalls *admission.Budget // calls that wait for the owner
-	claimed     atomic.Int64      // bytes of submissions that are not yet in the log
+	reserved    atomic.Int64      // bytes of submissions that are not yet in the log
 
 	started     time.Time
 	startedWall plan.Time // the wall clock's time at started

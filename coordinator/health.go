@@ -78,7 +78,7 @@ func (c *Coordinator) expireHealth(l *leader) {
 	c.setHealth("", false)
 	redirect := *errHung
 	redirect.Leader = successor(slices.Values(c.config.Members()), l.logName, uint64(l.fence.Term))
-	l.resetUptime(&redirect)
+	l.resetHealthyPeriod(&redirect)
 	c.watchdog.expired.Store(true)
 }
 

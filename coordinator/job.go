@@ -185,7 +185,7 @@ func (l *leader) stageEnded(e ledger.StageEnded) {
 
 // jobEnded starts the cleanup of a job, and informs its workers and clients.
 func (l *leader) jobEnded(e ledger.JobEnded) {
-	l.chores.cleanUp(e)
+	l.housekeeping.cleanUp(e)
 	l.c.overflows.Forget(uint64(e.Job))
 	l.releaseAll(e.Job)
 	view, err := l.view(e.Job)
@@ -203,7 +203,7 @@ func (l *leader) jobEnded(e ledger.JobEnded) {
 }
 
 func (l *leader) jobForgotten(e ledger.JobForgotten) {
-	l.chores.cleanUp(e)
+	l.housekeeping.cleanUp(e)
 	l.logger.Info("job forgotten", "job", l.names.name(e.Job))
 	l.jobOwners.Delete(e.Job)
 	l.jobSecrets.Delete(e.Job)

@@ -71,7 +71,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err != nil {
 		return nil, err
 	}
-	fits, release := s.c.claimSpace(proto.Size(r))
+	fits, release := s.c.reserveSpace(proto.Size(r))
 	defer release()
 	e := wire.Submission(r, owned.user, owned.groups...)
 	e.Settings.Replaces, e.Settings.RetainBytes = uint64(old), s.c.config.RetainBytes
@@ -154,9 +154,9 @@ func (l *leader) replaced(s *facts.Settings) (plan.JobID, error) {
 	return cmp.Or(plan.JobID(sj.Settings.Writer), old), nil
 }
 
-// checkSubmission validates a submission. Alone means that the only worker runs in the client's
+// checkSubmission validates a submission. LoneWorker means that the only worker runs in the client's
 // process.
-func checkSubmission(r *pb.SubmitJobRequest, alone bool) error {
+func checkSubmission(r *pb.SubmitJobRequest, loneWorker bool) error {
 	if len(r.GetKey()) > jobspec.MaxKeyBytes {
 		return rpc.Errorf(api.Invalid, "the key has %d bytes; at most %d are allowed", len(r.GetKey()), jobspec.MaxKeyBytes)
 	}
@@ -178,10 +178,10 @@ func checkSubmission(r *pb.SubmitJobRequest, alone bool) error {
 	if err := rpc.Invalid(sqlsecret.Check(r.GetSpec())); err != nil {
 		return err
 	}
-	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && alone) { // that worker reads the client's stdin itself
+	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && loneWorker) { // that worker reads the client's stdin itself
 		return rpc.Errorf(api.Invalid, "source.stdin: the client must put its standard input where workers can read it, and submit that as a file")
 	}
-	if alone || r.GetPlanOnly() { // the client prints a stream's results, or there are none
+	if loneWorker || r.GetPlanOnly() { // the client prints a stream's results, or there are none
 		return nil
 	}
 	return rpc.RequireSink(r.GetSpec())
@@ -237,7 +237,7 @@ func (s *jobService) WatchJob(r *pb.WatchJobRequest, stream grpc.ServerStreaming
 	if err != nil {
 		return err
 	}
-	return l.host(stream.Context(), l.uptime.Load().ctx, func(ctx context.Context) error { return l.watch(ctx, id, stream) })
+	return l.serveCall(stream.Context(), l.healthy.Load().ctx, func(ctx context.Context) error { return l.watch(ctx, id, stream) })
 }
 
 // CancelJob ends a job.

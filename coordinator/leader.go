@@ -26,18 +26,18 @@ import (
 // leader is the state of one term. Any goroutine may use the first group of fields, and the
 // budgets. The others belong to the owner.
 type leader struct {
-	c          *Coordinator
-	logger     *slog.Logger
-	ctx        context.Context // ends with the term; its cause is the error for calls
-	end        context.CancelCauseFunc
-	names      jobNames
-	jobOwners  sync.Map // the ownership of each plan.JobID
-	jobSecrets sync.Map // the mask.Secrets of each plan.JobID that a page has shown
-	chores     *chores
-	fence      plan.Fence // the log and the term, without a lease
-	logName    gossip.LogName
-	uptime     atomic.Pointer[uptime]
-	relayed    relay.Pairs
+	c            *Coordinator
+	logger       *slog.Logger
+	ctx          context.Context // ends with the term; its cause is the error for calls
+	end          context.CancelCauseFunc
+	names        jobNames
+	jobOwners    sync.Map // the ownership of each plan.JobID
+	jobSecrets   sync.Map // the mask.Secrets of each plan.JobID that a page has shown
+	housekeeping *housekeeping
+	fence        plan.Fence // the log and the term, without a lease
+	logName      gossip.LogName
+	healthy      atomic.Pointer[healthyPeriod]
+	relayed      relay.Pairs
 
 	ledger *ledger.Ledger
 	now    plan.Time // the ledger's time
@@ -77,8 +77,8 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 	}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
 	l.fence = plan.Fence{Log: plan.LogID(binary.BigEndian.Uint64(n.Log[:])), Term: plan.Term(n.Term)}
-	l.chores = newChores(l)
-	l.uptime.Store(newUptime(l.ctx))
+	l.housekeeping = newHousekeeping(l)
+	l.healthy.Store(newHealthyPeriod(l.ctx))
 	durable := o.replica.State.Facts
 	l.ledger = ledger.New(o.c.config.ledger(), o.replica.State, l.fence.Log, l.fence.Term, o.c.cautiousWallTime())
 	var lasting dispatch.Log
@@ -89,7 +89,7 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 	l.now, l.ticked = l.ledger.Now(), time.Now()
 	l.tick()
 	l.step(ledger.Ticked{})
-	l.chores.sweep()
+	l.housekeeping.sweep()
 	return l
 }
 
@@ -168,9 +168,9 @@ func (l *leader) Do(order ledger.Order) {
 	case ledger.JobForgotten:
 		l.jobForgotten(e)
 	case ledger.Pack:
-		l.chores.pack(e)
+		l.housekeeping.pack(e)
 	default:
-		l.chores.cleanUp(order)
+		l.housekeeping.cleanUp(order)
 	}
 }
 

@@ -33,7 +33,7 @@ func (l *leader) writeOverflow(ctx context.Context, id plan.JobID, prefix string
 	stored, err := overflow.Write(ctx, l.c.config.Store, prefix, encoded)
 	l.later(func() { // the job's cleanup may have run before the object existed
 		if l.ledger.State().Job(id) == nil {
-			l.dispatcher.Promise(func() { l.chores.cleanUp(ledger.JobForgotten{Job: id}) })
+			l.dispatcher.Promise(func() { l.housekeeping.cleanUp(ledger.JobForgotten{Job: id}) })
 		}
 	})
 	return stored, err

@@ -51,7 +51,7 @@ func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
 		close(now)
 		return now
 	}
-	return l.chores.deleting(id)
+	return l.housekeeping.deleting(id)
 }
 
 // retry has the ledger reopen a job. Asking again while the retry runs changes nothing.

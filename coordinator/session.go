@@ -38,7 +38,7 @@ func (s *workerService) Session(stream grpc.BidiStreamingServer[workpb.SessionRe
 	if err != nil {
 		return err
 	}
-	return l.host(stream.Context(), l.ctx, func(ctx context.Context) error { return l.session(ctx, stream) })
+	return l.serveCall(stream.Context(), l.ctx, func(ctx context.Context) error { return l.session(ctx, stream) })
 }
 
 // session is one worker's session. The last group of fields belongs to the owner.
@@ -144,7 +144,7 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 	if err := l.handleRequest(ctx, s, first); err != nil {
 		return err
 	}
-	return l.host(ctx, l.ctx,
+	return l.serveCall(ctx, l.ctx,
 		func(ctx context.Context) error { return l.readSession(ctx, s, stream) },
 		func(ctx context.Context) error { return l.writeSession(ctx, s, stream) })
 }

@@ -15,9 +15,9 @@ var errStoreFull = rpc.Errorf(api.Full, "there is no room for this job in the co
 // isFull reports whether an error comes from a full disk.
 func isFull(err error) bool { return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) }
 
-// claimSpace reports whether a submission of this size leaves the log's reserve free,
+// reserveSpace reports whether a submission of this size leaves the log's reserve free,
 // together with the other submissions that are not yet written. Call release in either case.
-func (c *Coordinator) claimSpace(bytes int) (fits bool, release func()) {
-	fits = c.claimed.Add(int64(bytes)) <= store.Spare(c.config.Store)
-	return fits, func() { c.claimed.Add(-int64(bytes)) }
+func (c *Coordinator) reserveSpace(bytes int) (fits bool, release func()) {
+	fits = c.reserved.Add(int64(bytes)) <= store.Spare(c.config.Store)
+	return fits, func() { c.reserved.Add(-int64(bytes)) }
 }

@@ -13,16 +13,16 @@ import (
 // keeps no client waiting: calls and streams end with UNAVAILABLE, and the clients retry.
 // Workers keep their sessions until gossip names a new leader.
 
-// uptime is a period of a term in which the store works and the owner makes progress. Its context
+// healthyPeriod is a period of a term in which the store works and the owner makes progress. Its context
 // ends with the error for calls, or with the term.
-type uptime struct {
+type healthyPeriod struct {
 	ctx context.Context
 	end context.CancelCauseFunc
 }
 
-func newUptime(term context.Context) *uptime {
+func newHealthyPeriod(term context.Context) *healthyPeriod {
 	ctx, end := context.WithCancelCause(term)
-	return &uptime{ctx, end}
+	return &healthyPeriod{ctx, end}
 }
 
 // stall records that the store fails, or with nil that it works again.
@@ -31,17 +31,17 @@ func (l *leader) stall(why error) {
 		return
 	}
 	l.dispatcher.Stalled = why != nil
-	l.resetUptime(why)
+	l.resetHealthyPeriod(why)
 }
 
-// resetUptime ends the uptime with an error, or with nil begins the next one. Any goroutine may
+// resetHealthyPeriod ends the healthy period with an error, or with nil begins the next one. Any goroutine may
 // call it.
-func (l *leader) resetUptime(why error) {
-	next := newUptime(l.ctx)
+func (l *leader) resetHealthyPeriod(why error) {
+	next := newHealthyPeriod(l.ctx)
 	if why != nil {
 		next.end(why)
 	}
-	l.uptime.Swap(next).end(why)
+	l.healthy.Swap(next).end(why)
 }
 
 // stall records that the store fails, or with nil that it works again.

@@ -44,7 +44,7 @@ func (l *leader) subscribe(stream context.Context, id plan.JobID, budget *admiss
 	}
 	defer budget.Give(caller, 1)
 	s := &subscriber{changed: make(chan struct{}, 1), ended: make(chan struct{}, 1), reads: budget == l.readers && !allowsStale(stream)}
-	up := l.uptime.Load().ctx
+	up := l.healthy.Load().ctx
 	if up.Err() != nil {
 		return clientError(context.Cause(up))
 	}
@@ -59,7 +59,7 @@ func (l *leader) subscribe(stream context.Context, id plan.JobID, budget *admiss
 	for i, part := range parts {
 		bound[i] = func(ctx context.Context) error { return part(ctx, s) }
 	}
-	return l.host(stream, up, bound...)
+	return l.serveCall(stream, up, bound...)
 }
 
 func (l *leader) addSubscriber(id plan.JobID, s *subscriber) {

@@ -106,7 +106,7 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 	err = in.Create(ctx, name, output.FrameUpload(output.VerifyUpload(u.file, u)))
 	u.l.later(func() { // the job's cleanup may have run before the object existed
 		if j := u.l.ledger.State().Job(u.job); j == nil || j.Phase.Over() {
-			u.l.chores.remove(deletion{objects: []string{name}})
+			u.l.housekeeping.remove(deletion{objects: []string{name}})
 		}
 	})
 	switch {

@@ -98,7 +98,7 @@ func (l *Ledger) split(t *task, at []int64) {
 	for _, to := range append(slices.Clone(at), int64(t.to)) {
 		n := l.addTask(k, from, plan.Position(to))
 		n.spent, n.inherited, n.firstFailure, n.lastErr = t.spent, t.spent, t.firstFailure, t.lastErr
-		n.partOf = t.origin()
+		n.partOf = t.ancestor()
 		n.slots, n.isolated = t.slots, t.isolated
 		for _, x := range t.excluded {
 			if x.class != plan.ClassNoRoom { // a part may fit where the whole did not

@@ -22,7 +22,7 @@ type breaker struct {
 	wait        time.Duration
 	until       plan.Time // the time of the next trial; 0 while the breaker is closed
 	began       plan.Time // when the last trial started
-	origin      uint32    // the last trial's original batch; 0 once its failure is counted
+	ancestor    uint32    // the last trial's original batch; 0 once its failure is counted
 	disabled    bool      // the longest wait has passed, and failures are handled as usual
 }
 
@@ -70,7 +70,7 @@ func (t *task) suggestsBadData() bool {
 // wait after a failed trial. A job without any success fails instead of waiting.
 func (l *Ledger) updateBreaker(t *task, failure *pb.Failure) {
 	k, b := t.work, &t.work.breaker
-	b.origin = 0
+	b.ancestor = 0
 	if b.until == 0 {
 		if t.suggestsBadData() {
 			return
@@ -123,7 +123,7 @@ func (l *Ledger) breakerBlocks(k *work) bool {
 func (l *Ledger) trial(k *work, w *workers.Worker) (found *task) {
 	fits := func(t *task) bool { return l.leasable(t) && l.fit(t, w).Kind == why.Nothing }
 	for _, t := range k.ready {
-		if k.mayAllBeBad() && t.origin() == k.breaker.origin && fits(t) {
+		if k.mayAllBeBad() && t.ancestor() == k.breaker.ancestor && fits(t) {
 			return t
 		}
 	}

@@ -76,7 +76,7 @@
 //   - Does a batch end before its worker's allocation? canFinish in until.go.
 //   - Which worker is served first? Demand in workers/demand.go.
 //   - When is a batch preempted? mustYield in preempt.go.
-//   - When is a slow stage cut again for idle slots? widen in widen.go.
+//   - When is a slow stage cut again for idle slots? recut in recut.go.
 //   - How long may an attempt take? timeout in timeout.go.
 //   - Does a failure cost a retry, or exclude the worker? failures in failures.go.
 //   - Is a failed batch retried, halved or set aside? decide in failures.go, giveUp in bad.go.

@@ -123,7 +123,7 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 
 // blameWorker counts a failure against a worker, unless the batch failed on another worker before.
 func (l *Ledger) blameWorker(w *workers.Worker, t *task) {
-	batch := batchOf{t.work.job.ID, t.origin()}
+	batch := batchOf{t.work.job.ID, t.ancestor()}
 	if before := t.lastErr.worker; before != "" && before != w.Worker {
 		l.fleet.Excuse(w, batch)
 		return
@@ -217,8 +217,8 @@ type batchOf struct {
 	number uint32
 }
 
-// origin is the number of the original batch that the task is, or is a part of.
-func (t *task) origin() uint32 {
+// ancestor is the number of the original batch that the task is, or is a part of.
+func (t *task) ancestor() uint32 {
 	if t.partOf > 0 {
 		return t.partOf
 	}

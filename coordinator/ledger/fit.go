@@ -228,7 +228,7 @@ func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task
 
 // askFor returns the inputs for sizing a stage's next batch at a speed.
 func (l *Ledger) askFor(k *work, speed float64) cut.Ask {
-	ask := cut.Ask{Left: k.free.Size, Slots: l.slotsFor(k), Speed: speed, Most: k.durable.Most, Shared: k.input.Shared, Costly: k.widened || k.runsUsersCode()}
+	ask := cut.Ask{Left: k.free.Size, Slots: l.slotsFor(k), Speed: speed, Most: k.durable.Most, Shared: k.input.Shared, Costly: k.wasRecut || k.runsUsersCode()}
 	if ask.Most > 0 { // if a larger batch succeeded, one record needed the memory, not the size
 		ask.Most = max(ask.Most, k.durable.Largest)
 	}

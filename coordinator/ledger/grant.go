@@ -184,7 +184,7 @@ func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 	l.lastLease++
 	k := t.work
 	if k.breaker.until > 0 {
-		k.breaker.began, k.breaker.origin = l.now, t.origin()
+		k.breaker.began, k.breaker.ancestor = l.now, t.ancestor()
 		l.scheduleJob(k.job, l.now.Add(l.cfg.Stuck), l.jobDue)
 	}
 	if j := k.job; j.Settings.Replaces != 0 && j.Checkpoint() == nil {
@@ -259,7 +259,7 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 	} else if x.executes() {
 		l.addExecutor(x)
 	} else if t.mayShare() {
-		l.addHost(x)
+		l.addAnchor(x)
 	}
 	x.cost = int64(max(t.estimate(w), l.cfg.Sizes.Least)) * int64(slots)
 	x.alone = t.isolated && w.Leases == 0
@@ -401,7 +401,7 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	l.chronicleEnd(x, how, reason)
 	delete(l.leases, x.fence)
 	l.loads[w].remove(x)
-	l.removeHost(x)
+	l.removeAnchor(x)
 	l.fillSlots(w)
 	if x.duplicate {
 		t.work.duplicates = without(t.work.duplicates, x)

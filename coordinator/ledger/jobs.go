@@ -84,13 +84,13 @@ type work struct {
 	packing       map[plan.Range]bool // the starts of piles that are being packed
 	unpacked      bool                // its inputs are too large for a lease until they are packed
 	tooManyInputs bool                // it reads more than MaxOutputs
-	widened       bool                // see widen
+	wasRecut      bool                // see recut
 	pace          pace
 	meter         slow.Stage
 	callPace      cut.CallPace
 	called        cut.Set  // positions that the user's code has seen in attempts that don't count
 	firstBad      *task    // the first record that fails the job unless a LIMIT ends it before; may be nil
-	hosts         []*lease // the next one to get a guest first
+	anchors       []*lease // the next one to get a guest first
 	breaker       breaker
 	suspects      bool       // a task may be a suspect
 	recent        [2]success // of two different workers, the latest first

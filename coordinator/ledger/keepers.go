@@ -108,7 +108,7 @@ func (l *Ledger) unseats(j, stream *job) bool {
 	return j.user.running < stream.user.running && l.now.Sub(j.waitingSince) >= keeperWait*l.cfg.PreemptAfter
 }
 
-// starves reports whether keepers have all slots of a worker, and a batch has no claim to any of them.
+// starves reports whether keepers have all slots of a worker, and a batch has no right to any of them.
 func (l *Ledger) starves(t *task, w *workers.Worker) bool {
 	j := t.work.job
 	yields := func(x *lease) bool {

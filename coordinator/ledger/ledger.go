@@ -42,7 +42,7 @@ type Ledger struct {
 	candidates heapOf[*job]        // scratch space of turns
 	excluding  map[plan.JobID]bool // jobs whose open stages may have excluded a worker
 	leases     map[plan.Fence]*lease
-	hosted     []*work // the stages that have hosts
+	anchored   []*work // the stages that have anchors
 	executing  []*work // the stages that have executors
 	lastGrant  plan.Time
 	lastLease  uint64 // the number of the last lease

@@ -46,7 +46,7 @@ func (l *Ledger) race() {
 	if !l.catchingUp() {
 		for _, k := range works {
 			l.cancelSuperseded(k)
-			l.widen(k)
+			l.recut(k)
 		}
 	}
 	l.match()

@@ -245,16 +245,16 @@ func (c *Cluster) persist(config *coordinator.Config) {
 var ErrTakenOver = errors.New("another process started the same job and has taken it over")
 
 // join creates the worker and the client. Each has its own connection to the coordinator, so that
-// reading a large result never delays the worker's messages. The parameter alone is true if no other
+// reading a large result never delays the worker's messages. The parameter singleUser is true if no other
 // process can continue the worker's jobs.
-func (c *Cluster) join(config Config, alone bool) error {
+func (c *Cluster) join(config Config, singleUser bool) error {
 	forClient, err := c.dial()
 	if err != nil {
 		return err
 	}
 	c.Client = api.NewClient(forClient)
 	workerConfig := agent.Config{
-		Alone: alone, Resumable: config.Resumable, AllowCommands: command.Allowed{command.Any},
+		SingleUser: singleUser, Resumable: config.Resumable, AllowCommands: command.Allowed{command.Any},
 		Name: workerName, Hosts: config.Hosts, Slots: config.Slots, GPUs: config.GPUs, Cores: config.Cores,
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,

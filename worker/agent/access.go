@@ -30,7 +30,7 @@ type access struct {
 	distant atomic.Bool // the coordinator is on another machine, or its store is a bucket
 
 	// The agent's mutex guards these.
-	conn       Conn                   // for remote and the relay; separate from the session's, so that renewals never wait
+	conn       Conn                   // for remote and the relay; the session has another, so that heartbeats never wait for data
 	opened     map[string]store.Store // by address
 	probe      string                 // the current coordinator's probe
 	stopSearch context.CancelFunc     // ends the retries of findStore
@@ -126,7 +126,7 @@ func (a *Agent) inDataRoot(address string) bool {
 	return err == nil
 }
 
-// checkWritable creates and deletes an object. Many workers may only read the store.
+// checkWritable creates and deletes an object. A worker may have read-only access to the store.
 func checkWritable(ctx context.Context, in store.Store, name string) error {
 	if err := in.Create(ctx, name, strings.NewReader(name)); err != nil && !errors.Is(err, store.ErrExists) {
 		return err

@@ -57,12 +57,12 @@ type Agent struct {
 	processes *pool.Pool
 	pythons   map[string]python.Environment // by name
 
-	link    *link                // nil before the first connection
-	lost    lost                 // why the last session ended
-	known   map[uint64]*knownJob // by number
-	running map[session.Fence]*running
-	slots   chan *running // to the goroutines that run attempts
-	ending  []*ended      // ended jobs that are not cleaned up yet
+	link     *link                // nil before the first connection
+	lost     lost                 // why the last session ended
+	known    map[uint64]*knownJob // by number
+	running  map[session.Fence]*running
+	slots    chan *running // to the goroutines that run attempts
+	cleanups []*cleanup    // unfinished ones, of jobs that have ended or stopped
 
 	totals   totals
 	usage    usage
@@ -79,9 +79,9 @@ type running struct {
 	live   attempt.Live
 	ctx    context.Context
 	cancel context.CancelCauseFunc
-	after  []*ended // cleanups that the attempt waits for
+	after  []*cleanup // cleanups that the attempt waits for
 
-	executors chan io.ReadWriteCloser // to a stream's keeper, from this worker; made by keeperOf
+	executors chan io.ReadWriteCloser // passes the connections of this worker's executors to a keeper; made by keeperOf
 }
 
 // New makes a worker and its temporary folder, and removes the folders of crashed workers. Nothing
@@ -118,8 +118,8 @@ func New(config Config) (*Agent, error) {
 	return a, nil
 }
 
-// Drain asks the worker to leave. Running batches get the grace period within (0 means the default), and
-// waiting ones go back to the coordinator.
+// Drain asks the worker to leave. Waiting batches go back to the coordinator. Running batches may go on
+// for the given time; 0 means the default.
 func (a *Agent) Drain(within time.Duration) {
 	a.log.Info("worker drains")
 	a.post(func() { a.step(session.DrainAsked{Within: within}) })
@@ -160,13 +160,13 @@ func (a *Agent) close() error {
 	a.disconnect()
 	close(a.slots)
 	a.workers.Wait()
-	a.endRest()
+	a.cleanUpAtExit()
 	return errors.Join(a.runner.Close(), a.engine.Close(), a.access.Close(), a.temp.Close())
 }
 
-// post runs a change of the agent's state, and sends the resulting messages. The change is dropped if
-// the agent is closing. The caller's goroutine runs it, so that a slot starts its next lease without a
-// hand-over.
+// post runs do under the agent's mutex, and sends the messages that do has queued. Before Run, do is kept for
+// later, and once the agent closes, it is dropped. It runs on the caller's goroutine, so that a slot starts its
+// next lease without waking another goroutine.
 func (a *Agent) post(do func()) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -219,6 +219,7 @@ func (a *Agent) do(effect session.Effect) {
 // ErrNoCoordinator is in the error of a worker that has never attached when its Config.IdleExit is over.
 var ErrNoCoordinator = errors.New("no coordinator accepted the worker")
 
+// explainLeaving logs why the worker leaves, or makes the reason Run's error.
 func (a *Agent) explainLeaving(why session.Reason) {
 	switch why {
 	case session.Asked:

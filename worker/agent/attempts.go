@@ -12,10 +12,11 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
+// start passes a lease to a free slot. A guest has no slot, and gets its own goroutine.
 func (a *Agent) start(lease session.Lease) {
 	r := lease.Work.(*running)
 	r.ctx, r.cancel = context.WithCancelCause(a.ctx)
-	r.after = a.before(r.lease.GetRange().GetJob())
+	r.after = a.cleanupsOf(r.lease.GetRange().GetJob())
 	r.live.WantsSlots = func() { a.post(func() { a.step(session.Progressed{}) }) }
 	a.running[lease.Fence] = r
 	if lease.Guest {
@@ -26,6 +27,7 @@ func (a *Agent) start(lease session.Lease) {
 	a.slots <- r
 }
 
+// kill cancels an attempt. The attempt still reports its outcome.
 func (a *Agent) kill(e session.Kill) {
 	r := a.running[e.Fence]
 	switch {
@@ -45,9 +47,10 @@ func (a *Agent) runSlot() {
 	}
 }
 
+// attempt runs one attempt, and gives its outcome to the session machine.
 func (a *Agent) attempt(r *running) {
 	defer r.cancel(nil)
-	r.awaitEnds(r.ctx)
+	r.awaitCleanups(r.ctx)
 	a.processes.EndStale(r.lease.GetRange().GetJob(), time.Now())
 	ctx, stop := withTimeout(r.ctx, r.lease)
 	defer stop()
@@ -71,7 +74,7 @@ func (a *Agent) attempt(r *running) {
 	a.post(func() {
 		delete(a.running, ended.Fence)
 		a.step(ended)
-		a.endJobs()
+		a.startCleanups()
 	})
 }
 

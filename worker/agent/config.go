@@ -38,7 +38,7 @@ type Config struct {
 	Slots int
 	// GPUs names the GPUs for programs, as CUDA_VISIBLE_DEVICES does.
 	GPUs []string
-	// Cores is the number of threads and of shares of the memory. Default: Slots.
+	// Cores is the number of threads. The memory is divided into as many shares. Default: Slots.
 	Cores int
 	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
@@ -72,7 +72,7 @@ type Config struct {
 	Owner string
 	// OnlyFor lists the users whose jobs the worker runs; empty for all.
 	OnlyFor []string
-	// Programs configures their sandbox. If it is nil, they run with all rights of the worker's user.
+	// Programs configures the sandbox of programs. If it is nil, they run with all rights of the worker's user.
 	Programs *box.Config
 	// PythonEnvs has the folder or the interpreter of each Python environment that jobs may use, by name.
 	PythonEnvs map[string]string
@@ -80,7 +80,7 @@ type Config struct {
 	DrainWithin time.Duration
 	// IdleExit is how long the worker stays without a batch; 0 means forever.
 	IdleExit time.Duration
-	// Until is the time by which the worker has left; the zero time means never.
+	// Until is the time by which the worker must exit; the zero time means never.
 	Until time.Time
 	// Functions are the Go functions in the binary; may be nil.
 	Functions *function.Registry
@@ -90,12 +90,13 @@ type Config struct {
 	Force *derive.Force
 	// Resumable is as in planner.Deps.
 	Resumable bool
-	// Alone means that this is the only worker, and that the coordinator and all jobs end with it. The worker
-	// then removes uncommitted output files when it exits. A host of `run --ssh` sets it too, but removes none.
-	Alone bool
+	// SingleUser means that the worker serves one `millrace run`, in its process or on one of its hosts. The
+	// worker trusts all plans, and its jobs end when it exits.
+	SingleUser bool
 	// Hosts is the number of hosts that run the batches which this worker plans, for `run --ssh`.
 	Hosts int
-	// KeepsFiles reports whether an Alone worker must leave those files to a later process; may be nil.
+	// KeepsFiles reports whether a SingleUser worker leaves its uncommitted output files to a later process.
+	// If it is nil, the worker removes them when it exits.
 	KeepsFiles func() bool
 	// Modules replaces the source code of Python functions, by FILE.py:FUNCTION. A continued job's plan has
 	// the code of its first run.

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// This file alone converts between the contract and the session machine.
+// All conversions between protocol messages and the session machine's types are in this file.
 
 func (a *Agent) decode(r *workpb.SessionResponse) session.Response {
 	response := session.Response{
@@ -62,7 +62,7 @@ func (a *Agent) send(m session.Message) {
 	})
 }
 
-// heartbeat sends a heartbeat.
+// heartbeat queues a heartbeat, in place of any unsent one.
 func (a *Agent) heartbeat(e session.SendHeartbeat) {
 	beat := &workpb.Heartbeat{Sequence: e.Sequence, UsedCores: a.usage.cores, UsedMemoryBytes: a.usage.memory}
 	a.measureUsage()

@@ -55,7 +55,7 @@ func (a *Agent) restart(ctx context.Context, r *running, reason string) {
 	if a.config.Supervisor == nil {
 		return
 	}
-	note, _ := proto.Marshal(a.runner.Unfinished(ctx, r.lease, r.job)) // without a note, it is a usual crash
+	note, _ := proto.Marshal(a.runner.Unfinished(ctx, r.lease, r.job)) // if this fails, the next process reports an ordinary crash
 	a.config.Supervisor.Restart(reason, note)
 }
 

@@ -28,7 +28,7 @@ func (a *Agent) noteFailure(o *workpb.Outcome) {
 		pb.OutcomeClass_OUTCOME_CLASS_RETURNED, pb.OutcomeClass_OUTCOME_CLASS_CANCELLED:
 		return
 	}
-	if a.config.Alone { // the user sees the failure itself
+	if a.config.SingleUser { // `run` prints the failure
 		return
 	}
 	o.DiskFull = o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM || mentionsFullDisk(o.GetFailure()) || a.temp.Full()

@@ -107,11 +107,11 @@ func TestFilesOutsideOfTheRoots(t *testing.T) {
 	}
 }
 
-// A worker that is alone takes its jobs with it, and leaves nothing of them in their sinks;
+// A worker that is singleUser takes its jobs with it, and leaves nothing of them in their sinks;
 // any other leaves the files of jobs that go on.
 func TestWhatLiesAsideGoesWithTheLastWorker(t *testing.T) {
-	for _, alone := range []bool{true, false} {
-		b, h := start(t, func(c *agent.Config) { c.Alone = alone })
+	for _, singleUser := range []bool{true, false} {
+		b, h := start(t, func(c *agent.Config) { c.SingleUser = singleUser })
 		hear(t, b, attach)
 		b.says <- answer()
 		around, grant := t.TempDir(), work(5, "cat")
@@ -127,8 +127,8 @@ func TestWhatLiesAsideGoesWithTheLastWorker(t *testing.T) {
 			t.Fatalf("the outcome is %v", done)
 		}
 		h.stop()
-		if left, err := os.ReadDir(around); err != nil || (len(left) == 0) != alone {
-			t.Errorf("alone %t: there is %q, %v", alone, left, err)
+		if left, err := os.ReadDir(around); err != nil || (len(left) == 0) != singleUser {
+			t.Errorf("singleUser %t: there is %q, %v", singleUser, left, err)
 		}
 	}
 }

@@ -48,8 +48,8 @@ func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processo
 			}
 			return a.makeStep(job, step)
 		},
-		PackTable: func(ctx context.Context, attempt *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error {
-			return (&withTables{agent: a, job: job, planned: step}).pack(ctx, attempt, t, to)
+		SnapshotTable: func(ctx context.Context, attempt *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error {
+			return (&withTables{agent: a, job: job, planned: step}).snapshot(ctx, attempt, t, to)
 		},
 		Source: func() (sources.Source, error) { return a.input(job.GetSpec()) },
 		Sink:   func() (streaming.Sink, error) { return a.results(job) },

@@ -24,10 +24,10 @@ type Increment struct {
 	Sink *pb.Sink
 	// Replaceable is as in sink.FileTarget.AllowReplacing.
 	Replaceable func(name string) bool
-	// Staged replaces the last step of the commit.
+	// Staged gets the list of staged files. It runs instead of the step that moves them into place.
 	Staged func(context.Context, *workpb.JobContext, *workpb.CommitList) error
 
-	revised sync.Map // of contexts, by their digest
+	revised sync.Map // the results of revise, by the context's digest
 }
 
 // revise returns the context that a job's attempts get.
@@ -52,7 +52,7 @@ func (n *Increment) commit(to sink.Target, job *workpb.JobContext, step *workpb.
 	return sink.NewCommit(to, step)
 }
 
-// input returns nil for a nil Increment.
+// input returns Input, or nil for a nil Increment.
 func (n *Increment) input() *planner.Increment {
 	if n == nil {
 		return nil

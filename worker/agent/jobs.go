@@ -48,95 +48,98 @@ func (k *knownJob) complete(grant *workpb.Lease) *workpb.JobContext {
 	return found
 }
 
-// ended is a job that is over, with what was there of it then. It may live again, when
-// it is retried: what begins then waits until this is tidied.
-type ended struct {
+// cleanup removes the programs and files of a job that has ended or stopped. A retry of the job has the
+// same number, and may start at once. So the order is fixed:
+//  1. The attempts that were running at the job's end return.
+//  2. The cleanup runs.
+//  3. The attempts of the retry begin. Otherwise the cleanup could remove their files.
+type cleanup struct {
 	job      uint64
-	contexts []*workpb.JobContext
-	running  []*running // to their end nothing is removed
+	contexts []*workpb.JobContext // name the output files to remove; nil keeps the files
+	running  []*running           // the attempts that must return first
 	begun    bool
-	tidied   chan struct{} // closed when nothing is left
+	done     chan struct{} // closed when the cleanup has finished
 }
 
-// end notes that a job is over.
+// end forgets an ended job, and queues a cleanup that also removes its uncommitted output files.
 func (a *Agent) end(job uint64) {
-	e := a.release(job)
+	c := a.release(job)
 	if k := a.known[job]; k != nil {
-		e.contexts = k.contexts
+		c.contexts = k.contexts
 		delete(a.known, job)
 	}
 }
 
-// release has a job's programs and uploads freed. Its output files stay.
-func (a *Agent) release(job uint64) *ended {
-	e := &ended{job: job, tidied: make(chan struct{})}
+// release queues a cleanup of a job's programs and uploads. The job's output files stay.
+func (a *Agent) release(job uint64) *cleanup {
+	c := &cleanup{job: job, done: make(chan struct{})}
 	for _, r := range a.running {
 		if r.lease.GetRange().GetJob() == job {
-			e.running = append(e.running, r)
+			c.running = append(c.running, r)
 		}
 	}
-	a.ending = append(a.ending, e)
-	return e
+	a.cleanups = append(a.cleanups, c)
+	return c
 }
 
-// endJobs tidies up after the jobs that are over, once nothing of theirs runs.
-func (a *Agent) endJobs() {
-	a.ending = slices.DeleteFunc(a.ending, (*ended).isTidied)
-	for _, e := range a.ending {
-		if !e.begun && !slices.ContainsFunc(e.running, a.runs) {
-			a.tidy(e)
+// startCleanups starts each cleanup whose attempts have all returned, and forgets the finished cleanups.
+func (a *Agent) startCleanups() {
+	a.cleanups = slices.DeleteFunc(a.cleanups, (*cleanup).isDone)
+	for _, c := range a.cleanups {
+		if !c.begun && !slices.ContainsFunc(c.running, a.runs) {
+			a.startCleanup(c)
 		}
 	}
 }
 
-func (e *ended) isTidied() bool {
+func (c *cleanup) isDone() bool {
 	select {
-	case <-e.tidied:
+	case <-c.done:
 		return true
 	default:
 		return false
 	}
 }
 
+// runs reports whether an attempt is still in progress.
 func (a *Agent) runs(r *running) bool { return a.running[fence(r.lease.GetFence())] == r }
 
-// tidy removes what is left of a job, beside the session, which must not wait for programs
-// that take their time to end.
-func (a *Agent) tidy(e *ended) {
-	e.begun = true
-	a.verified.Delete(e.job)
+// startCleanup runs a cleanup in the background. A program can be slow to exit, and must not block the session.
+func (a *Agent) startCleanup(c *cleanup) {
+	c.begun = true
+	a.verified.Delete(c.job)
 	a.workers.Go(func() {
-		defer close(e.tidied)
-		if err := a.runner.EndJob(e.job, e.contexts...); err != nil {
-			a.log.Warn("files of a job could not be removed", "job", e.job, "error", err)
+		defer close(c.done)
+		if err := a.runner.EndJob(c.job, c.contexts...); err != nil {
+			a.log.Warn("files of a job could not be removed", "job", c.job, "error", err)
 		}
 	})
 }
 
-// before are the ends of a job that an attempt at it has to wait for.
-func (a *Agent) before(job uint64) (list []*ended) {
-	for _, e := range a.ending {
-		if e.job == job {
-			list = append(list, e)
+// cleanupsOf returns a job's unfinished cleanups. A new attempt of the job must wait for them.
+func (a *Agent) cleanupsOf(job uint64) (list []*cleanup) {
+	for _, c := range a.cleanups {
+		if c.job == job {
+			list = append(list, c)
 		}
 	}
 	return list
 }
 
-// awaitEnds waits until what an attempt finds is of its own job's life.
-func (r *running) awaitEnds(ctx context.Context) {
-	for _, e := range r.after {
+// awaitCleanups waits until the earlier runs of the attempt's job are cleaned up, or ctx ends.
+func (r *running) awaitCleanups(ctx context.Context) {
+	for _, c := range r.after {
 		select {
-		case <-e.tidied:
+		case <-c.done:
 		case <-ctx.Done():
 		}
 	}
 }
 
-// endRest tidies up after jobs whose end had to wait for what ran, and after all others
-// where they end with the worker.
-func (a *Agent) endRest() {
-	if a.config.Alone {
+// cleanUpAtExit runs the remaining cleanups, and waits for them. All attempts must have returned. The jobs of
+// a SingleUser worker end with the worker, so they are cleaned up too.
+func (a *Agent) cleanUpAtExit() {
+	if a.config.SingleUser {
 		for _, job := range a.jobs() {
 			if keeps := a.config.KeepsFiles; keeps != nil && keeps() {
 				a.release(job)
@@ -145,9 +148,9 @@ func (a *Agent) endRest() {
 			}
 		}
 	}
-	for _, e := range a.ending {
-		if !e.begun {
-			a.tidy(e)
+	for _, c := range a.cleanups {
+		if !c.begun {
+			a.startCleanup(c)
 		}
 	}
 	a.workers.Wait()

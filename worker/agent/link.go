@@ -34,8 +34,8 @@ type link struct {
 	bytes  int64 // of the outcomes in unsent
 }
 
-// maxResponse limits a message from the coordinator, in bytes. A large lease comes whole if
-// the coordinator's store fails.
+// maxResponse limits a message from the coordinator, in bytes. It is high because a large lease is sent
+// inline if the coordinator can't write it to the store.
 const maxResponse = 1 << 30
 
 // connect opens a stream for a session, and closes the previous one.
@@ -180,7 +180,7 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *workpb.SessionRespo
 	if attached := r.GetAttached(); attached != nil {
 		a.attached(from, attached)
 	}
-	for _, job := range r.GetStoppedJobs() { // first: the grants may belong to its retry
+	for _, job := range r.GetStoppedJobs() { // before the grants, which may belong to the job's retry
 		a.release(job)
 	}
 	a.step(session.Received{Session: l.number, Response: a.decode(r)})
@@ -191,7 +191,7 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *workpb.SessionRespo
 	for _, job := range r.GetEndedJobs() {
 		a.end(job)
 	}
-	a.endJobs()
+	a.startCleanups()
 }
 
 // attached handles the coordinator's answer to an attach.
@@ -248,7 +248,7 @@ func (a *Agent) broken(l *link, err error) {
 	a.step(session.Broken{Session: l.number, Why: why})
 }
 
-// whyBroken classifies the error that ended a session. A name conflict may pass when the other worker exits.
+// whyBroken classifies the error that ended a session. A name conflict may end when the other worker exits.
 // An incompatible worker or a wrong certificate is permanent.
 func whyBroken(err *api.Error) session.Break {
 	switch {

@@ -11,10 +11,10 @@ import (
 // spareLife is how long a permit stays valid if no call waits for it. Saved permits would allow a burst.
 const spareLife = 50 * time.Millisecond
 
-// permits is the worker's side of one job's rate. While calls wait, one request is on its way or queued
-// at the leader. Without a leader, no call starts.
+// permits is the worker's side of one job's rate limit. Each call needs a permit from the leader, so no
+// call starts without a leader. While calls wait, one request for permits is outstanding.
 type permits struct {
-	waiting []chan struct{} // the oldest first; closed with the permit
+	waiting []chan struct{} // one for each call, the oldest first; closed when the call may start
 	spare   int
 	expires time.Time // of the spare permits
 }
@@ -70,8 +70,8 @@ func (a *Agent) askPermits(job uint64) {
 	}
 }
 
-// receivePermits hands out the permits of a message, and asks for the missing ones. It also repeats the
-// requests that may be lost: with an earlier session, or while the job had no lease here.
+// receivePermits hands out the permits of a message, and asks for the missing ones. It asks again after an
+// attach or a grant, because a request is lost if its session ends or the job has no lease on this worker.
 func (a *Agent) receivePermits(r *workpb.SessionResponse) {
 	for _, p := range r.GetPermits() {
 		if k := a.known[p.GetJob()]; k != nil {

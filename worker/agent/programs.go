@@ -102,7 +102,7 @@ func (a *Agent) findPythons() error {
 }
 
 // programPaths returns the files and folders of the programs that the operator has named by path. It
-// leaves out a path that jobs could turn into a link to any other.
+// leaves out a path that a job could replace by a symbolic link.
 func (a *Agent) programPaths() (paths []string) {
 	for _, name := range slices.Sorted(maps.Keys(a.pythons)) {
 		paths = append(paths, a.pythons[name].Paths...)

@@ -56,7 +56,7 @@ func (a *Agent) acceptDuring(ctx context.Context, keeper *running) (conn io.Read
 	return conn
 }
 
-// dialKeeper connects an executor to its stream's keeper. Ctx is the attempt's, and it fails only when ctx ends.
+// dialKeeper connects an executor to its stream's keeper. It retries until the attempt's context ends.
 func (a *Agent) dialKeeper(ctx context.Context, job uint64) (io.ReadWriteCloser, error) {
 	for ctx.Err() == nil {
 		switch keeper := a.keeperOf(job); {
@@ -91,8 +91,8 @@ func (a *Agent) keeperOf(job uint64) *running {
 	return nil
 }
 
-// callRelay waits for a partner at the coordinator. After a failure it pauses, and returns nil. The call uses
-// the store's connection, so it delays no renewal, and ends when the worker attaches to another leader.
+// callRelay waits until the coordinator connects a keeper with an executor. After a failure it pauses, and
+// returns nil. The call uses the store's connection, so it delays no heartbeat, and ends with a failover.
 func (a *Agent) callRelay(ctx context.Context, lease *workpb.LeaseProof) (conn io.ReadWriteCloser) {
 	a.mu.Lock()
 	coordinator := a.access.conn
@@ -103,7 +103,7 @@ func (a *Agent) callRelay(ctx context.Context, lease *workpb.LeaseProof) (conn i
 	}
 	if err != nil && ctx.Err() == nil {
 		log := a.log.Debug
-		if api.CodeOf(err) == api.Full { // other failures pass, or the session reports them
+		if api.CodeOf(err) == api.Full { // other failures are transient, or the session reports them
 			log = a.log.Warn
 		}
 		log("a stream's keeper and executor could not be connected", "job", lease.GetRange().GetJob(), "error", err)
@@ -112,8 +112,8 @@ func (a *Agent) callRelay(ctx context.Context, lease *workpb.LeaseProof) (conn i
 	return conn
 }
 
-// offer hands a connection to a keeper, and reports whether the keeper took it before it was gone or ctx ended.
-// Otherwise it closes the connection.
+// offer hands a connection to a keeper, and reports whether the keeper took it. If gone is closed or ctx
+// ends first, it closes the connection.
 func offer(ctx context.Context, conn io.ReadWriteCloser, keeper chan<- io.ReadWriteCloser, gone <-chan struct{}) bool {
 	select {
 	case keeper <- conn:

@@ -62,7 +62,7 @@ func (a *Agent) replay(ctx context.Context, batch *workpb.GetBatchResponse, lett
 			job.Stage.Output = workpb.OutputKind_OUTPUT_KIND_ARROW
 		}
 	}
-	if calls := job.GetStage().GetCalls(); calls != nil { // the first failed call is the answer
+	if calls := job.GetStage().GetCalls(); calls != nil { // a replay reports the first failed call
 		calls.MayStop, calls.Retries = false, 0
 	}
 	limited, stop := withTimeout(ctx, lease)
@@ -104,7 +104,7 @@ func (a *Agent) readLetter(ctx context.Context, job *workpb.JobContext, lease *w
 		lease.Splits = lease.GetSplits()[i : i+1]
 		return nil
 	}
-	if alone := letter.GetAttempts() > 0; alone && (source.GetUnit() == workpb.Unit_UNIT_RECORDS || isUploaded(job, source) || a.isUnchanged(ctx, source)) {
+	if ownBatch := letter.GetAttempts() > 0; ownBatch && (source.GetUnit() == workpb.Unit_UNIT_RECORDS || isUploaded(job, source) || a.isUnchanged(ctx, source)) {
 		return nil
 	}
 	switch as := plan.GetFormat(); {

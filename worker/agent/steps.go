@@ -36,7 +36,7 @@ func (a *Agent) makeRunner() {
 	}
 	a.processes = pool.New(c.Slots, c.GPUs)
 	maxCopyBytes := c.TempBytes
-	if c.Alone { // `run` has no flag that raises the limit
+	if c.SingleUser { // `run` has no flag that raises the limit
 		maxCopyBytes = 0
 	}
 	a.runner = attempt.NewRunner(attempt.Config{
@@ -47,7 +47,7 @@ func (a *Agent) makeRunner() {
 	if c.Increment != nil {
 		a.runner.Revise = c.Increment.revise
 	}
-	if !c.Alone { // a lone worker makes its own plans, and no client asks for its logs
+	if !c.SingleUser { // the plans of `run` are the user's own, and no client asks for its logs
 		a.runner.Verify = a.verify
 		a.runner.Logs = joblog.New(c.Name, a.store, a.log)
 	}
@@ -80,13 +80,13 @@ func (a *Agent) openSandbox() (err error) {
 	return err
 }
 
-// broadcastShare is the fraction of a worker's memory that holds copies of broadcast tables.
+// broadcastShare divides a worker's memory to give the limit for copies of broadcast tables.
 const broadcastShare = 16
 
 func (a *Agent) sqlOptions() sql.Options {
 	return sql.Options{
 		TempDir: a.temp.Path(), MaxTempBytes: a.config.TempBytes, SharedBytes: a.config.MemoryBytes / broadcastShare,
-		Roots: a.config.Roots, Alone: a.config.Alone,
+		Roots: a.config.Roots, SingleUser: a.config.SingleUser,
 	}
 }
 
@@ -154,10 +154,10 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 // plan makes the plan of a job.
 func (a *Agent) plan(ctx context.Context, job *workpb.JobContext, files *uploads.Files, slots int) (*workpb.Plan, error) {
 	deps, trial := a.plannerDeps(files), a.runner.Trial(job)
-	if deps.SlotBytes = trial.MemoryBytes; !a.config.Alone {
+	if deps.SlotBytes = trial.MemoryBytes; !a.config.SingleUser {
 		deps.FleetSlots = slots
 	}
-	if deps.ForHosts { // they may not have attached yet, so they count as machines like this one
+	if deps.ForHosts { // the hosts may not have attached yet, so assume that each has this machine's cores
 		deps.FleetSlots = a.config.Hosts * a.config.Cores
 	}
 	deps.Try = func(ctx context.Context, query *workpb.SqlStep, in processor.Input, out processor.Output) error {

@@ -33,7 +33,7 @@ type withTables struct {
 
 	mu     sync.Mutex
 	tables []processor.Table // nil until they are read
-	folder string            // has a program's copies
+	folder string            // has the copies of the tables, for a program
 }
 
 // Run runs the step with the tables.
@@ -75,12 +75,12 @@ func (w *withTables) load(ctx context.Context, a *processor.Attempt) (tables []p
 	return tables, folder, nil
 }
 
-// options say how a table's files are reached. The caller closes their uploads.
+// options returns the options for reading a table's files. The caller must close Options.Uploads.
 func (w *withTables) options(ctx context.Context, t *workpb.Table) source.Options {
 	return source.Options{Roots: w.agent.config.Roots, Uploads: w.agent.runner.Uploads.Of(ctx, w.job).Table(t), MaxCopyBytes: w.agent.runner.MaxCopyBytes}
 }
 
-// snapshotOf returns the bytes that pack has written for a table of a stream.
+// snapshotOf returns the bytes that snapshot has written for a table of a stream.
 func snapshotOf(ctx context.Context, a *processor.Attempt, t *workpb.Table) ([]byte, error) {
 	for _, read := range a.Reads {
 		if read.Table == t.GetName() && len(read.Parts) == 1 && read.Parts[0].Open != nil {
@@ -120,7 +120,7 @@ func (w *withTables) read(ctx context.Context, a *processor.Attempt, t *workpb.T
 		content, err = snapshotOf(ctx, a, t)
 	} else {
 		kept := &keptRecords{}
-		err = w.pack(ctx, a, t, kept)
+		err = w.snapshot(ctx, a, t, kept)
 		content = kept.Bytes()
 	}
 	if in = source.NewReader(t.GetSource(), t.GetFiles(), source.Options{}).Input(nil); in.Format == pb.Format_FORMAT_LINES {
@@ -132,11 +132,11 @@ func (w *withTables) read(ctx context.Context, a *processor.Attempt, t *workpb.T
 	return processor.Input{Format: pb.Format_FORMAT_ARROW, Columns: t.GetColumns(), Parts: []processor.Part{{Records: records}}}, err
 }
 
-// pack writes a table's content. A program's files become a ZIP archive. A function gets lines as text,
+// snapshot writes a table's content. A program's files become a ZIP archive. A function gets lines as text,
 // and other formats as records with a query's columns.
-func (w *withTables) pack(ctx context.Context, a *processor.Attempt, t *workpb.Table, to processor.Output) error {
+func (w *withTables) snapshot(ctx context.Context, a *processor.Attempt, t *workpb.Table, to processor.Output) error {
 	if w.planned.GetCommand() != nil {
-		return w.packFiles(ctx, a, t, to)
+		return w.zipFiles(ctx, a, t, to)
 	}
 	o := w.options(ctx, t)
 	defer o.Uploads.Close()
@@ -157,8 +157,8 @@ func (w *withTables) pack(ctx context.Context, a *processor.Attempt, t *workpb.T
 	return convert.Run(ctx, &quiet, in, to)
 }
 
-// packFiles writes a table's files as a ZIP archive. Its comment is the program's path in it.
-func (w *withTables) packFiles(ctx context.Context, a *processor.Attempt, t *workpb.Table, to io.Writer) error {
+// zipFiles writes a table's files as a ZIP archive. The archive's comment is the relative path that the program gets.
+func (w *withTables) zipFiles(ctx context.Context, a *processor.Attempt, t *workpb.Table, to io.Writer) error {
 	folder, err := os.MkdirTemp(w.agent.temp.Path(), "tables-")
 	if err != nil {
 		return err

@@ -118,7 +118,7 @@ func TestAForgedPlanIsNotReplayed(t *testing.T) {
 
 func refusedInReplay(t *testing.T, m *workpb.SessionResponse) {
 	t.Helper()
-	config := agent.Config{Name: "client", Slots: 1, MemoryBytes: 1 << 28, TempDir: t.TempDir(), Alone: true, AllowCommands: command.Allowed{command.Any}}
+	config := agent.Config{Name: "client", Slots: 1, MemoryBytes: 1 << 28, TempDir: t.TempDir(), SingleUser: true, AllowCommands: command.Allowed{command.Any}}
 	err := agent.Replay(t.Context(), config, &workpb.GetBatchResponse{Context: m.Jobs[0], Lease: m.Grants[0]}, nil, func(o *workpb.Outcome, _ []processor.Part) error {
 		if !isForged(o) {
 			t.Errorf("the outcome is %v", o)

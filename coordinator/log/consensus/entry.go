@@ -115,7 +115,7 @@ type draft struct {
 	number Number
 	data   []byte
 	digest Sum
-	sealed bool          // it takes no more facts
+	closed bool          // it takes no more facts
 	state  func() []byte // encodes the snapshot that follows the entry
 }
 
@@ -132,7 +132,7 @@ func (d *draft) add(fact []byte) {
 // room returns the most bytes that a fact needs in a draft.
 func room(fact []byte) int { return len(fact) + binary.MaxVarintLen32 }
 
-func (d *draft) fits(room int) bool { return !d.sealed && len(d.data)+room <= maxDraft }
+func (d *draft) fits(room int) bool { return !d.closed && len(d.data)+room <= maxDraft }
 
 // finish adds the header and the checksum.
 func (d *draft) finish(header *Entry) {

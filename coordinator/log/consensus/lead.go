@@ -67,7 +67,7 @@ func (m *Machine) Snapshot(state func() []byte) {
 		return
 	}
 	d := m.draft(0)
-	d.state, d.sealed = state, true
+	d.state, d.closed = state, true
 	m.keeping.busy = true
 	m.keeping.repeats++
 }
@@ -120,7 +120,7 @@ func (m *Machine) write() {
 
 func (m *Machine) finish(d *draft) {
 	kind := FactsAdded
-	if d.sealed {
+	if d.closed {
 		kind = StateKept
 	}
 	header := m.header(d, kind, m.place.Term)
@@ -164,7 +164,7 @@ func (m *Machine) made() {
 	m.keeping.count(len(d.data))
 	m.keeping.time(m.now - m.writing.since)
 	m.emit(Durable{d.number})
-	if d.sealed {
+	if d.closed {
 		m.save(d.state)
 	}
 }

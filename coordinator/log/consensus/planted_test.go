@@ -31,7 +31,7 @@ var planted = []struct{ name, file, old, new string }{
 	{"a deposed leader keeps the facts that it applied", "lead.go",
 		"if wasCandidate {", "if wasCandidate || bug == 7 {"},
 	{"a snapshot is written before its entry", "lead.go",
-		"m.finish(w.sent)\n", "m.finish(w.sent)\nif bug == 8 && w.sent.sealed {\nearly := m.place\nearly.pass(w.sent.number, w.sent.digest)\nm.orders = append(m.orders, Save{early, w.sent.state})\n}\n"},
+		"m.finish(w.sent)\n", "m.finish(w.sent)\nif bug == 8 && w.sent.closed {\nearly := m.place\nearly.pass(w.sent.number, w.sent.digest)\nm.orders = append(m.orders, Save{early, w.sent.state})\n}\n"},
 	{"a diverged replica leads", "lead.go",
 		"case newest == Ref{} ||", "case newest == Ref{} || bug == 9 ||"},
 	{"nothing: the sweep keeps only the entries after the newest snapshot", "keep.go",

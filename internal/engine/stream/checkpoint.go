@@ -52,8 +52,8 @@ type progress struct {
 	// Passed means that a record has passed the steps. Failed counts the bad records before it.
 	Passed bool  `json:",omitempty"`
 	Failed int64 `json:",omitempty"`
-	// Alone means that the replaced job writes no more results.
-	Alone bool `json:",omitempty"`
+	// SoleWriter means that the replaced job writes no more results.
+	SoleWriter bool `json:",omitempty"`
 	// Sink holds a webhook's alerts.
 	Sink json.RawMessage `json:",omitempty"`
 }
@@ -71,7 +71,7 @@ func (k *keeper) adopt(ctx context.Context, data []byte) error {
 	if err != nil {
 		return fmt.Errorf("read the sink's progress: %w", err)
 	}
-	m.Alone = m.Alone && m.By == k.job.GetJobId()
+	m.SoleWriter = m.SoleWriter && m.By == k.job.GetJobId()
 	switch {
 	case m.Job != k.Job:
 		return k.inherit(ctx, m)
@@ -122,7 +122,7 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 		return nil
 	}
 	k.progress = *from.head
-	k.Alone = k.Alone && !k.first
+	k.SoleWriter = k.SoleWriter && !k.first
 	if k.Clock != nil {
 		k.Clock.Late, k.Clock.Idle, k.Clock.Patient = k.clock.Late, k.clock.Idle, k.clock.Patient
 		k.clock = k.Clock

@@ -44,17 +44,17 @@ func (k *keeper) marked() ([]byte, error) {
 	return k.marks.encode(m)
 }
 
-// seal wraps a mark's head in JSON with the CRC-32 of the base and the head. BaseSum is the CRC-32 of
+// addChecksum wraps a mark's head in JSON with the CRC-32 of the base and the head. BaseSum is the CRC-32 of
 // the base, and 0 if there is none.
-func seal(head []byte, baseSum uint32) []byte {
+func addChecksum(head []byte, baseSum uint32) []byte {
 	return fmt.Appendf(nil, `{"Sum":%d,"Head":%s}`, crc32.Update(baseSum, crc32.IEEETable, head), head)
 }
 
-// unseal verifies a mark's checksum, and returns its parts.
-func unseal(data []byte) (head, base []byte, _ error) {
+// verifyChecksum verifies a mark's checksum, and returns its parts.
+func verifyChecksum(data []byte) (head, base []byte, _ error) {
 	head, base = streaming.SplitMark(data)
 	var s struct{ Head json.RawMessage }
-	if json.Unmarshal(head, &s) != nil || !bytes.Equal(head, seal(s.Head, crc32.ChecksumIEEE(base))) {
+	if json.Unmarshal(head, &s) != nil || !bytes.Equal(head, addChecksum(s.Head, crc32.ChecksumIEEE(base))) {
 		return nil, nil, errors.New("it is damaged: it doesn't match its checksum")
 	}
 	return s.Head, base, nil
@@ -83,7 +83,7 @@ func (e *markEncoder) encode(m mark) ([]byte, error) {
 	whole, err := json.Marshal(m)
 	if err != nil || len(whole) <= smallMark {
 		*e = markEncoder{}
-		return seal(whole, 0), err
+		return addChecksum(whole, 0), err
 	}
 	*e = markEncoder{base: whole, sum: crc32.ChecksumIEEE(whole), epoch: m.Epoch, positions: maps.Clone(m.Positions)}
 	head, err := e.head(m)
@@ -99,14 +99,14 @@ func (e *markEncoder) head(m mark) ([]byte, error) {
 	}
 	m.Positions, m.Ends = moved, endsAfter(m.Ends, e.epoch)
 	head, err := json.Marshal(m)
-	head = seal(head, e.sum)
+	head = addChecksum(head, e.sum)
 	e.written += len(head)
 	return head, err
 }
 
 // decodeMark reverses encode. The result may have files that were forgotten since its base.
 func decodeMark(data []byte) (*mark, error) {
-	head, rest, err := unseal(data)
+	head, rest, err := verifyChecksum(data)
 	if err != nil {
 		return nil, err
 	}

@@ -50,9 +50,9 @@ const (
 type Deps struct {
 	// Make makes a step that runs in each epoch.
 	Make func(*workpb.Step) (processor.Step, error)
-	// PackTable writes a table of a program or a function. A step gets these bytes back as a Read, in place
+	// SnapshotTable writes a table of a program or a function. A step gets these bytes back as a Read, in place
 	// of a table that has OfStages set.
-	PackTable func(ctx context.Context, a *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error
+	SnapshotTable func(ctx context.Context, a *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error
 	// Roots hold the files of the tables; nil allows all.
 	Roots *roots.Roots
 	// Source opens the input.

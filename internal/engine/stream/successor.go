@@ -48,7 +48,7 @@ func digest(m proto.Message) string {
 // without the windows that are already written.
 func (k *keeper) inherit(ctx context.Context, m *mark) error {
 	inherited := fmt.Sprint(m.Job, "/", m.By, "/", m.Epoch)
-	if k.Alone || k.Inherited == inherited {
+	if k.SoleWriter || k.Inherited == inherited {
 		return nil
 	}
 	for fragment, at := range k.Positions { // --since must not skip records whose results are missing
@@ -97,8 +97,8 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 func (l *lease) takeOver() error {
 	before := l.Spec
 	l.Spec = l.specDigest()
-	if !l.Alone && l.job.GetWriter() != "" {
-		l.Alone = true
+	if !l.SoleWriter && l.job.GetWriter() != "" {
+		l.SoleWriter = true
 		if l.plan.GetChanges() && l.hasGroups() && l.Spec != before {
 			if err := l.kept.touchAll(l.ctx); err != nil {
 				return err

@@ -158,7 +158,7 @@ func (ts *tables) read(ctx context.Context, a *processor.Attempt, key, version s
 	if r.step.GetSql() != nil {
 		err = ts.query(ctx, &quiet, r.table, content)
 	} else {
-		err = ts.deps.PackTable(ctx, &quiet, r.step, r.table, content)
+		err = ts.deps.SnapshotTable(ctx, &quiet, r.step, r.table, content)
 	}
 	switch {
 	case content.full:

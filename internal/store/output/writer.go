@@ -50,12 +50,12 @@ func (w *Writer) Frame(parts ...[]byte) error {
 		return fmt.Errorf("a batch of records has %d bytes: at most %d can be passed on", left, MaxFrame)
 	}
 	if w.open > 0 {
-		w.seal(w.open - HeaderBytes) // the last frame of Write
+		w.finishPiece(w.open - HeaderBytes) // the last frame of Write
 	}
 	for _, p := range parts {
 		for len(p) > 0 {
 			if p = w.fill(p); w.full() && left > pieceBytes {
-				w.seal(left)
+				w.finishPiece(left)
 				left -= pieceBytes
 				if err := w.flushIfDue(); err != nil {
 					return err
@@ -64,7 +64,7 @@ func (w *Writer) Frame(parts ...[]byte) error {
 		}
 	}
 	w.fill(nil) // an empty frame has no piece yet
-	w.seal(left)
+	w.finishPiece(left)
 	return w.flushIfDue()
 }
 
@@ -72,7 +72,7 @@ func (w *Writer) Frame(parts ...[]byte) error {
 func (w *Writer) Write(p []byte) (int, error) {
 	for rest := p; len(rest) > 0; {
 		if rest = w.fill(rest); w.full() {
-			w.seal(pieceBytes)
+			w.finishPiece(pieceBytes)
 			if err := w.flushIfDue(); err != nil {
 				return len(p) - len(rest), err
 			}
@@ -93,8 +93,8 @@ func (w *Writer) fill(p []byte) []byte {
 
 func (w *Writer) full() bool { return w.open == HeaderBytes+pieceBytes }
 
-// seal finishes the open piece. Left is the size of the frame from this piece to its end.
-func (w *Writer) seal(left int) {
+// finishPiece finishes the open piece. Left is the size of the frame from this piece to its end.
+func (w *Writer) finishPiece(left int) {
 	start := len(w.buffer) - w.open
 	h, body := header{left: left}, w.buffer[start+HeaderBytes:]
 	if w.Compress && len(body) >= minCompressBytes {

@@ -78,7 +78,7 @@ func newTarget(t *testing.T, w walls) *target {
 	cluster, err := embedded.Start(embedded.Config{
 		Slots: 1, MemoryBytes: 256 << 20, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler),
 		Adjust: func(c *agent.Config) {
-			c.Alone, c.Roots, c.Network, c.AllowCommands = false, served, &network.Rules{}, nil
+			c.SingleUser, c.Roots, c.Network, c.AllowCommands = false, served, &network.Rules{}, nil
 		},
 	})
 	must(t, err)

@@ -75,11 +75,11 @@ type place struct {
 	stage  uint32
 }
 
-// hosts has the leases with a slot that a leader knows of, until it gets their outcomes.
-type hosts map[plan.Fence]place
+// anchors has the leases with a slot that a leader knows of, until it gets their outcomes.
+type anchors map[plan.Fence]place
 
 // note follows the events in which workers report leases.
-func (h hosts) note(e ledger.Event) {
+func (h anchors) note(e ledger.Event) {
 	switch e := e.(type) {
 	case ledger.WorkerAttached:
 		for _, x := range e.Leases {
@@ -94,18 +94,18 @@ func (h hosts) note(e ledger.Event) {
 	}
 }
 
-// checkGuest checks that a guest is granted only beside a host of its stage.
-func (b *checker) checkGuest(h hosts, g ledger.Grant, calls *workpb.Calls) {
+// checkGuest checks that a guest is granted only beside an anchor of its stage.
+func (b *checker) checkGuest(h anchors, g ledger.Grant, calls *workpb.Calls) {
 	at := place{g.Worker, g.Lease.Range.Job, g.Lease.Range.Stage}
 	if !g.Lease.Guest {
 		h[plan.FenceOf(g.Lease.Fence)] = at
 		return
 	}
 	b.w.note("guest")
-	for _, host := range h {
-		if host == at && calls.GetShared() {
+	for _, anchor := range h {
+		if anchor == at && calls.GetShared() {
 			return
 		}
 	}
-	b.fail("%v is a guest on %s, which has no host", g.Lease.Range, g.Worker)
+	b.fail("%v is a guest on %s, which has no anchor", g.Lease.Range, g.Worker)
 }

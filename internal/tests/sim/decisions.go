@@ -191,7 +191,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		inputs += len(t.Outputs)
 	}
 	calls, limit := j.StagePlan(r.Stage).GetCalls(), int64(j.Settings.Limits.GetConcurrency())
-	b.checkGuest(l.hosts, g, calls)
+	b.checkGuest(l.anchors, g, calls)
 	if calls.GetShared() && limit == 0 && g.Lease.Kind != plan.KindMerge {
 		limit = jobspec.DefaultSharedCalls
 	}

@@ -11,7 +11,7 @@
 //   - everything promised, acknowledged or committed is in the log and is not repeated; if only
 //     leaders die, only merges and preempted batches run twice;
 //   - without faults, no record is called twice or counted as repeated, however slow it is, except
-//     for the last call of a failed record; a guest is granted only beside a host;
+//     for the last call of a failed record; a guest is granted only beside an anchor;
 //   - a frozen leader or wrong gossip alone loses no attempt, and a silent worker's leases expire;
 //   - a job that crashes workers fails, and costs the other jobs no attempt;
 //   - a live worker keeps its name, and each request gets an answer;

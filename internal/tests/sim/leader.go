@@ -25,7 +25,7 @@ type leader struct {
 	renewed    map[plan.WorkerID]plan.Time // each worker's last attach, heartbeat or grant
 	arriving   *link                       // the link whose attach the ledger is handling
 	handover   handover
-	hosts      hosts
+	anchors    anchors
 	wakes      int // counts timers; only the last one fires
 
 	began         plan.Time
@@ -41,7 +41,7 @@ func (c *coordinator) lead(term plan.Term) {
 	durable := c.replica.State.Facts
 	inherited := newHandover(c.replica.State, c.w.params.ledger, c.clock())
 	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
-	l.renewed, l.handover, l.hosts = map[plan.WorkerID]plan.Time{}, inherited, hosts{}
+	l.renewed, l.handover, l.anchors = map[plan.WorkerID]plan.Time{}, inherited, anchors{}
 	l.began, l.lastInherited, l.paidUntil = l.ledger.Now(), c.replica.State.LastJob, map[plan.JobID]plan.Time{}
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
 	c.leader = l
@@ -61,7 +61,7 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	}
 	l.noteRenewals(d.Orders)
 	l.handover.note(e)
-	l.hosts.note(e)
+	l.anchors.note(e)
 	l.w.checker.checkDecision(l, &d)
 	l.w.checker.checkStreamLeases(l, keepers, e, &d)
 	for _, o := range d.Orders {

@@ -116,16 +116,16 @@ func (i *input) close() {
 	}
 }
 
-// widening is a pipe that is enlarged before its first large write.
-type widening struct {
+// growingPipe is a pipe that is enlarged before its first large write.
+type growingPipe struct {
 	pipe *os.File
 	wide bool
 }
 
-func (w *widening) Write(p []byte) (int, error) {
+func (w *growingPipe) Write(p []byte) (int, error) {
 	if !w.wide && len(p) >= largeBytes {
 		w.wide = true
-		widen(w.pipe)
+		enlarge(w.pipe)
 	}
 	return w.pipe.Write(p)
 }

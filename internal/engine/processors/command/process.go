@@ -106,7 +106,7 @@ func (p *process) feed(in *input) error {
 		return in.write(io.Discard)
 	}
 	defer p.stdin.Close()
-	err := ignoreClosed(chain.Caught(func() error { return in.write(&widening{pipe: p.stdin}) }))
+	err := ignoreClosed(chain.Caught(func() error { return in.write(&growingPipe{pipe: p.stdin}) }))
 	if in.over.Load() {
 		return nil // its input was stopped with it
 	}
@@ -134,7 +134,7 @@ func (p *process) copyOut(out io.Writer) error {
 		n, err := p.stdout.Read(*buffer)
 		if n >= largeBytes && !large {
 			large = true
-			widen(p.stdout.File)
+			enlarge(p.stdout.File)
 		}
 		if n > 0 {
 			if _, writeErr := out.Write((*buffer)[:n]); writeErr != nil {

@@ -31,8 +31,8 @@ func attributes(cell *box.Cell) *syscall.SysProcAttr {
 	return sys
 }
 
-// widen makes a pipe larger, if the system allows.
-func widen(pipe *os.File) {
+// enlarge makes a pipe larger, if the system allows.
+func enlarge(pipe *os.File) {
 	if conn, err := pipe.SyscallConn(); err == nil {
 		_ = conn.Control(func(fd uintptr) { _, _ = unix.FcntlInt(fd, unix.F_SETPIPE_SZ, widePipe) })
 	}

@@ -12,8 +12,8 @@ import (
 // attributes starts a program in its own process group.
 func attributes(*box.Cell) *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
 
-// widen does nothing: pipes have a fixed size here.
-func widen(*os.File) {}
+// enlarge does nothing: pipes have a fixed size here.
+func enlarge(*os.File) {}
 
 // awaitExit waits for the program.
 func awaitExit(p *process) { p.state, _ = p.handle.Wait() }

@@ -129,7 +129,7 @@ func (p *program) take(proc *process, out processor.Output) error {
 	if p.step.GetOptions().GetOutputFormat() != pb.Format_FORMAT_ARROW {
 		return proc.copyOut(out)
 	}
-	widen(proc.stdout.File)
+	enlarge(proc.stdout.File)
 	if err := CopyArrow(proc.stdout, out); err != nil && err != errNoStream {
 		return p.explainArrow(err)
 	}

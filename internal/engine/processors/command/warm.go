@@ -94,8 +94,8 @@ func (w *warm) borrow(a *processor.Attempt, in processor.Input) (*warmProcess, e
 	if err != nil {
 		return nil, err
 	}
-	widen(proc.stdin)
-	widen(proc.stdout.File)
+	enlarge(proc.stdin)
+	enlarge(proc.stdout.File)
 	k := &warmProcess{process: proc, finish: sync.OnceFunc(proc.finish), exited: make(chan struct{})}
 	k.out = bufio.NewReaderSize(proc.stdout, copyBytes)
 	go func() { defer close(k.exited); proc.wait() }()

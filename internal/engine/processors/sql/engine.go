@@ -57,7 +57,7 @@ func (e *Engine) Warm() {
 
 // Planner returns an idle planner, or a new one.
 func (e *Engine) Planner() (*Planner, error) {
-	if !e.opts.Alone {
+	if !e.opts.SingleUser {
 		defer e.Warm() // the batches need another instance
 	}
 	if p := e.takePlanner(); p != nil {

@@ -32,7 +32,7 @@ func runStep(t *testing.T, step processor.Step, job string, in processor.Input, 
 
 func TestPlannerLeavesItsInstance(t *testing.T) {
 	e := newEngine(t)
-	e.opts.Alone = true
+	e.opts.SingleUser = true
 	e.Warm()
 	for range 2 {
 		p, err := e.Planner()

@@ -209,7 +209,7 @@ func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*insta
 
 // start gives an instance its database and its folder.
 func (e *Engine) start(ctx context.Context, i *instance) (err error) {
-	if e.opts.Alone && len(i.options.AllowedFolders) == 0 {
+	if e.opts.SingleUser && len(i.options.AllowedFolders) == 0 {
 		if p := e.takePlanner(); p != nil {
 			i.db, i.options.TempDir = p.DB, p.folder
 			if err = i.db.EndPlanning(ctx, i.options.Settings); err != nil {

@@ -38,9 +38,9 @@ type Options struct {
 	Idle int
 	// Roots hold the tables and the Parquet files that queries may read; nil allows every file.
 	Roots *roots.Roots
-	// Alone means that all jobs are one user's. A batch that reads no Parquet file may then take over the
+	// SingleUser means that all jobs are one user's. A batch that reads no Parquet file may then take over the
 	// planner's instance, whose duckdb.Settings aren't locked.
-	Alone bool
+	SingleUser bool
 }
 
 // query is a stage's query.

@@ -108,7 +108,7 @@ func (g *Gather[V]) drain(o Options[V], out func(arrow.RecordBatch) error) error
 				break
 			}
 			r.data = t.appendKey(r.data, &left[i])
-			r.seal(left[i].value)
+			r.finishRow(left[i].value)
 		}
 		if err := write(r); err != nil {
 			return err

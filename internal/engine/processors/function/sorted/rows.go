@@ -33,8 +33,8 @@ func (r *rows[V]) full() bool {
 	return len(r.values) >= batchRows || len(r.data)+r.weight >= batchBytes
 }
 
-// seal completes a row whose key was appended to data.
-func (r *rows[V]) seal(value V) {
+// finishRow completes a row whose key was appended to data.
+func (r *rows[V]) finishRow(value V) {
 	r.offsets = append(r.offsets, int32(len(r.data)))
 	r.values = append(r.values, value)
 	if r.weigh != nil {

@@ -109,7 +109,7 @@ func (t *tree[V]) merge(o Options[V]) []*rows[V] {
 			t.advance()
 		}
 		r.data = append(r.data, key...)
-		r.seal(value)
+		r.finishRow(value)
 	}
 }
 

@@ -19,13 +19,13 @@ import (
 )
 
 const (
-	// choresAtOnce is how many chores of one lane run at a time.
-	choresAtOnce = 8
+	// storeOpsAtOnce is how many operations of one lane run at a time.
+	storeOpsAtOnce = 8
 	// probeWithin is the timeout for creating the store probe.
 	probeWithin = 5 * time.Second
-	// firstRetry is the pause before a chore is retried. It doubles up to lastRetry.
+	// firstRetry is the pause before an operation is retried. It doubles up to lastRetry.
 	firstRetry, lastRetry = 100 * time.Millisecond, 30 * time.Second
-	// abandonAfter is how long a chore that may be abandoned is retried.
+	// abandonAfter is how long an operation that may be abandoned is retried.
 	abandonAfter = 10 * time.Minute
 )
 
@@ -50,9 +50,9 @@ func (c *Coordinator) createProbe(ctx context.Context) {
 	}
 }
 
-// chores are the leader's background operations in the store. A chore that fails returns to the
+// housekeeping holds the leader's background operations in the store. An operation that fails returns to the
 // end of its lane after a pause, so that it doesn't hold up the others.
-type chores struct {
+type housekeeping struct {
 	l        *leader
 	store    store.Store
 	packed   int // the number of packs so far; belongs to the owner
@@ -64,15 +64,15 @@ type chores struct {
 	cleanups  map[plan.JobID]*jobCleanup
 }
 
-// lane is a queue of chores with its own goroutines.
+// lane is a queue of operations with its own goroutines.
 type lane struct {
-	waiting []chore
-	pausing int // failed chores that will return to waiting
+	waiting []storeOp
+	pausing int // failed operations that will return to waiting
 	running int
 }
 
-// chore is an operation that is retried until it succeeds or the term ends.
-type chore struct {
+// storeOp is an operation that is retried until it succeeds or the term ends.
+type storeOp struct {
 	do func(context.Context) error
 	// abandon, if set, ends the retries after abandonAfter. It gets the last error.
 	abandon func(error)
@@ -81,21 +81,21 @@ type chore struct {
 	pause   time.Duration // before the last retry
 }
 
-func newChores(l *leader) *chores {
-	return &chores{l: l, store: l.c.config.Store, cleanups: map[plan.JobID]*jobCleanup{}}
+func newHousekeeping(l *leader) *housekeeping {
+	return &housekeeping{l: l, store: l.c.config.Store, cleanups: map[plan.JobID]*jobCleanup{}}
 }
 
-func (c *chores) add(in *lane, k chore) {
+func (c *housekeeping) add(in *lane, k storeOp) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	in.waiting = append(in.waiting, k)
-	if in.running < choresAtOnce && c.l.c.work.run(func() { c.work(in) }) {
+	if in.running < storeOpsAtOnce && c.l.c.work.run(func() { c.work(in) }) {
 		in.running++
 	}
 }
 
-// work runs the chores of a lane until it is empty.
-func (c *chores) work(in *lane) {
+// work runs the operations of a lane until it is empty.
+func (c *housekeeping) work(in *lane) {
 	for {
 		c.mu.Lock()
 		if len(in.waiting) == 0 || c.l.ctx.Err() != nil {
@@ -104,7 +104,7 @@ func (c *chores) work(in *lane) {
 			return
 		}
 		k := in.waiting[0]
-		in.waiting[0] = chore{}
+		in.waiting[0] = storeOp{}
 		in.waiting = in.waiting[1:]
 		c.mu.Unlock()
 		if err := k.do(c.l.ctx); err != nil && c.l.ctx.Err() == nil {
@@ -113,8 +113,8 @@ func (c *chores) work(in *lane) {
 	}
 }
 
-// retry queues a failed chore again after a pause, or abandons it.
-func (c *chores) retry(in *lane, k chore, err error) {
+// retry queues a failed operation again after a pause, or abandons it.
+func (c *housekeeping) retry(in *lane, k storeOp, err error) {
 	if k.failing.IsZero() {
 		k.failing = time.Now()
 	}
@@ -133,17 +133,17 @@ func (c *chores) retry(in *lane, k chore, err error) {
 	})
 }
 
-func (c *chores) countPausing(in *lane, n int) {
+func (c *housekeeping) countPausing(in *lane, n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	in.pausing += n
 }
 
 // pack moves small outputs from the ledger into an object with a unique name.
-func (c *chores) pack(e ledger.Pack) {
+func (c *housekeeping) pack(e ledger.Pack) {
 	c.packed++
 	object := fmt.Sprintf("%s-pack-%d-%d-%d", output.Name(e.Range.Proto(), c.l.fence.Proto()), e.Range.From, e.Range.To, c.packed)
-	c.add(&c.packs, chore{do: func(ctx context.Context) error {
+	c.add(&c.packs, storeOp{do: func(ctx context.Context) error {
 		err := c.store.Create(ctx, object, bytes.NewReader(e.Data))
 		if err != nil && !errors.Is(err, store.ErrExists) {
 			return err

@@ -12,13 +12,13 @@ import (
 const (
 	// A batch is costly once it has taken costlyTargets times Sizes.Target, and one more for each Sizes.First bytes.
 	costlyTargets = 3
-	// leastWidening is how many batches must replace each costly one, to make up for its lost work.
-	leastWidening = 2
+	// leastParts is how many batches must replace each costly one, to make up for its lost work.
+	leastParts = 2
 )
 
-// widen stops a stage's batches and cuts them for all slots, if most of the stage is costly while slots are
+// recut stops a stage's batches and cuts them for all slots, if most of the stage is costly while slots are
 // idle. It does so once.
-func (l *Ledger) widen(k *work) {
+func (l *Ledger) recut(k *work) {
 	if !k.sizedByPieces() || k.job.Paused || k.job.user.full() {
 		return
 	}
@@ -27,15 +27,15 @@ func (l *Ledger) widen(k *work) {
 	var costly []*task
 	var positions plan.Position
 	for _, span := range k.tasks.List {
-		if t := span.Value; l.isCostly(t) && l.batchEnd(k, t.from, t.to, ask)-t.from <= (t.to-t.from)/leastWidening {
+		if t := span.Value; l.isCostly(t) && l.batchEnd(k, t.from, t.to, ask)-t.from <= (t.to-t.from)/leastParts {
 			costly, positions = append(costly, t), positions+t.to-t.from
 		}
 	}
 	slots := len(costly) + len(k.duplicates) + l.fleet.Free
-	if positions <= k.durable.Width/2 || min(slots, ask.Slots) < leastWidening*len(costly) {
+	if positions <= k.durable.Width/2 || min(slots, ask.Slots) < leastParts*len(costly) {
 		return
 	}
-	k.widened, k.pace = true, pace{} // a guess from the bytes read is too high
+	k.wasRecut, k.pace = true, pace{} // a guess from the bytes read is too high
 	for _, t := range costly {
 		l.cancelRange(k, t.from, t.to, "the batch is divided among idle slots")
 	}
@@ -45,7 +45,7 @@ func (l *Ledger) widen(k *work) {
 
 // sizedByPieces reports whether the size of an exchange limits the number of the stage's batches.
 func (k *work) sizedByPieces() bool {
-	if k.kind != plan.KindProcess || k.widened || k.runsUsersCode() {
+	if k.kind != plan.KindProcess || k.wasRecut || k.runsUsersCode() {
 		return false
 	}
 	return k.cutsAnywhere() && (k.input.Keyed || plan.Keyed(k.plan))

@@ -149,12 +149,13 @@ var mayImport = map[string][]string{
 	"internal/sqlname":     {},
 	"internal/sqlsecret":   {"internal/location", "api"},
 	"api":                  {"internal/mtls", "internal/jobspec", "internal/protocol"},
-	"internal/jobspec":     {"internal/location", "internal/sqlname", "internal/placeholder", "internal/needs", "api/millracev1"},
+	"internal/jobspec":     {"internal/formats", "internal/location", "internal/sqlname", "internal/placeholder", "internal/needs", "api/millracev1"},
 	"internal/protocol":    {"internal/jobspec", "internal/workv1", "api/millracev1"},
 	"internal/rpc":         {"api"},
 	"internal/workv1":      {"api/millracev1"},
 	"internal/needs":       {"api"},
 	"internal/placeholder": {},
+	"internal/formats":     {"api/millracev1"},
 	"internal/mtls":        {},
 	"internal/private":     {},
 }
@@ -162,7 +163,7 @@ var mayImport = map[string][]string{
 var (
 	base = []string{"internal/store", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
 	// contract may be imported wherever api may.
-	contract  = []string{"internal/jobspec", "internal/protocol", "internal/rpc", "internal/workv1"}
+	contract  = []string{"internal/formats", "internal/jobspec", "internal/protocol", "internal/rpc", "internal/workv1"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)
 	// testTools may import anything. Only tests and other test tools may import them.
 	testTools = []string{"internal/tests", "scripts"}
@@ -380,6 +381,16 @@ func TestNamesAreComparedAsInDuckDB(t *testing.T) {
 					t.Errorf("%s uses strings.%s: use package sqlname", path, function)
 				}
 			}
+		}
+	}
+}
+
+// A new format gets the next number, whatever it can do.
+func TestFormatsHaveNoOrder(t *testing.T) {
+	ordered := regexp.MustCompile(`[<>]=? pb\.Format_\w+|pb\.Format_\w+ [<>]|\b(min|max)\(.*pb\.Format_\w+`)
+	for _, path := range goFiles(t, ".", shipped) {
+		if source := read(t, path); strings.Contains(source, "pb.Format_") && ordered.MatchString(source) {
+			t.Errorf("%s has %q: ask the format's row in internal/formats", path, ordered.FindString(source))
 		}
 	}
 }

@@ -23,6 +23,7 @@
 // # Where each rule is
 //
 //   - Which format has a file? peek in source/sniff.go, FormatOfText in source/content.go.
+//   - Which code reads and writes a format? formatCodecs in format/codec.go.
 //   - Which files are refused? foreignFormats in source/foreign.go, lakeFormats in source/lake.go.
 //   - Which folders give columns? Folders in source/list.go, addFolders in planner/folders.go.
 //   - Which objects does planning open? peekAll in source/assumed.go, holdBack in planner/objects.go.

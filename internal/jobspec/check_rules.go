@@ -7,6 +7,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/location"
 )
 
@@ -152,11 +153,11 @@ func (c *checker) inline(s *pb.Source) {
 	} else if r.GetTo()-r.GetFrom() < 0 {
 		c.add("source.range", "is too long", "at most 9223372036854775807 integers")
 	}
-	if s.GetRange() != nil && s.GetFormat() > pb.Format_FORMAT_LINES {
+	if s.GetRange() != nil && formats.Of(s.GetFormat()).HasColumns() {
 		c.add("source.format", "is "+ShortName(s.GetFormat()), "a range is lines")
 	}
-	if len(s.GetRecords()) > 0 && s.GetFormat() > pb.Format_FORMAT_JSON {
-		c.add("source.format", "is "+ShortName(s.GetFormat()), "records are lines, csv or json")
+	if len(s.GetRecords()) > 0 && formats.Of(s.GetFormat()).Binary() {
+		c.add("source.format", "is "+ShortName(s.GetFormat()), "records are "+formats.Names(formats.Text).Or())
 	}
 }
 
@@ -221,11 +222,11 @@ func (c *checker) command(at string, stage *pb.Stage, options *pb.CommandOptions
 		}
 	}
 	c.variables(at, options.GetEnv())
-	if f := options.GetInputFormat(); f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_FILES {
-		c.add(at+".input_format", "is "+ShortName(f), "lines, csv, json or arrow: a program reads a stream")
+	if f := options.GetInputFormat(); !formats.Of(f).Piped {
+		c.add(at+".input_format", "is "+ShortName(f), formats.Names(formats.Piped).Or()+": a program reads a stream")
 	}
-	if f := options.GetOutputFormat(); f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_FILES {
-		c.add(at+".output_format", "is "+ShortName(f), "lines, csv, json or arrow: a program writes a stream")
+	if f := options.GetOutputFormat(); !formats.Of(f).Piped {
+		c.add(at+".output_format", "is "+ShortName(f), formats.Names(formats.Piped).Or()+": a program writes a stream")
 	}
 	if options.GetWarm() {
 		c.warm(at, options)
@@ -245,8 +246,8 @@ func (c *checker) warm(at string, options *pb.CommandOptions) {
 }
 
 func (c *checker) sink(s *pb.Sink) {
-	if s.GetFormat() == pb.Format_FORMAT_FILES {
-		c.add("sink.format", "is files, which is only for input", "lines, csv, json, parquet or arrow")
+	if f := s.GetFormat(); formats.Of(f).InputOnly {
+		c.add("sink.format", "is "+ShortName(f)+", which is only for input", formats.Names(formats.Writable).Or())
 	}
 	if s.GetFiles() != nil && s.GetFiles().GetFolder() == "" {
 		c.add("sink.files", "can't be used without sink.files.folder", "name the folder that files go to")

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/formats"
 )
 
 // WhitespaceDelimiter is the CSV delimiter that stands for any run of spaces and tabs.
@@ -63,7 +64,7 @@ func (c *checker) recordStart(s *pb.Source) {
 		c.add(at, "is not a regular expression", fmt.Sprintf("%s in %s", wrong.Code, quoted(wrong.Expr)))
 	}
 	switch {
-	case s.GetFormat() > pb.Format_FORMAT_LINES:
+	case formats.Of(s.GetFormat()).HasColumns():
 		c.add(at, "can't be used with source.format "+ShortName(s.GetFormat()), "it applies only to lines")
 	case s.GetCsv() != nil:
 		c.add(at, "can't be used with source.csv", "it applies only to lines")

@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/runner/output"
@@ -99,7 +100,7 @@ func copyFormat(header *pb.ResultHeader) string {
 	switch produced := header.GetFormat(); {
 	case produced == pb.Format_FORMAT_ARROW && fitsParquet(protocol.ColumnsOf(header)):
 		return output.Parquet
-	case produced > pb.Format_FORMAT_LINES:
+	case formats.Of(produced).HasColumns():
 		return jobspec.ShortName(produced)
 	}
 	return ""

@@ -46,7 +46,7 @@ func (r *run) noteChanges(job *pb.Job) {
 		}
 	}
 	// The planner can't tell whether the client turns Arrow into a table or into text.
-	keepsMetadata := r.spec.GetSink().GetFiles() != nil || r.Output != nil && (r.Output.Format == output.Parquet || r.Output.Format == jobspec.ShortName(pb.Format_FORMAT_ARROW))
+	keepsMetadata := r.spec.GetSink().GetFiles() != nil || r.Output != nil && r.Output.HoldsMetadata()
 	for _, note := range job.GetNotes() {
 		if keepsMetadata && strings.HasPrefix(note, protocol.MetadataNotePrefix) {
 			r.notef("%s", note)

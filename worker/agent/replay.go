@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
@@ -110,7 +111,7 @@ func (a *Agent) readLetter(ctx context.Context, job *workpb.JobContext, lease *w
 	switch as := plan.GetFormat(); {
 	case int64(len(protocol.LetterRecord(letter))) < letter.GetRecordBytes():
 		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is missing here or has changed", len(protocol.LetterRecord(letter)), letter.GetRecordBytes(), letter.GetFile())
-	case as == pb.Format_FORMAT_PARQUET || as == pb.Format_FORMAT_ARROW:
+	case formats.Of(as).Binary():
 		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed", jobspec.ShortName(as), letter.GetFile())
 	}
 	dialect, err := format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()})

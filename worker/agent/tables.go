@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -150,7 +151,7 @@ func (w *withTables) snapshot(ctx context.Context, a *processor.Attempt, t *work
 		return format.Encode(ctx, &quiet, in, in.Format, format.EncoderOptions{}, to)
 	}
 	convert := format.NewReadStep(&workpb.ReadStep{Columns: t.GetColumns()})
-	if in.Format == pb.Format_FORMAT_PARQUET || in.Format == pb.Format_FORMAT_ARROW {
+	if formats.Of(in.Format).Binary() {
 		convert = w.agent.engine.Step(&workpb.SqlStep{Query: sql.Table, Columns: t.GetColumns(), Result: t.GetColumns()}, nil)
 	}
 	defer convert.Close()

@@ -7,8 +7,8 @@ import (
 	"slices"
 	"sort"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -61,13 +61,13 @@ func New(p *workpb.Plan, s *workpb.StagePlan) *Layout {
 // tableUnit returns the unit of the table that a stage scans, which a file list doesn't record. It
 // is unspecified for the job's source.
 func tableUnit(s *workpb.StagePlan) workpb.Unit {
-	switch s.GetScan().GetTable().GetFiles().GetFormat() {
-	case pb.Format_FORMAT_UNSPECIFIED:
-		return workpb.Unit_UNIT_UNSPECIFIED
-	case pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_ARROW, pb.Format_FORMAT_FILES:
+	switch f := formats.Of(s.GetScan().GetTable().GetFiles().GetFormat()); {
+	case f.Text:
+		return workpb.Unit_UNIT_BYTES
+	case f.Binary():
 		return workpb.Unit_UNIT_ROWS
 	}
-	return workpb.Unit_UNIT_BYTES
+	return workpb.Unit_UNIT_UNSPECIFIED
 }
 
 func (y *Layout) count() int { return len(y.whole) }

@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/script"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/runner/output"
 )
@@ -67,8 +68,8 @@ func (c *copyTarget) set(v script.Value) (err error) {
 	switch v.Name {
 	case "format":
 		n, known := jobspec.ParseEnum(c.format.Descriptor(), strings.ToLower(v.Text))
-		if c.format = pb.Format(n); !known || c.format <= pb.Format_FORMAT_LINES {
-			return fmt.Errorf("is %q: write csv, json, parquet or arrow", v.Text)
+		if c.format = pb.Format(n); !known || !formats.WritesColumns(formats.Of(c.format)) {
+			return fmt.Errorf("is %q: write %s", v.Text, formats.Names(formats.WritesColumns).Or())
 		}
 	case "header":
 		yes, err = v.Bool()
@@ -113,7 +114,10 @@ const delimiters = ",;|\t#~^*!$%&=@/\x01\x1f"
 
 // apply sets a job's output. As in DuckDB, the default format is CSV, and a single file is replaced.
 func (c *copyTarget) apply(job *Job) error {
-	sink := &pb.Sink{Format: max(c.format, pb.Format_FORMAT_CSV)}
+	sink := &pb.Sink{Format: c.format}
+	if !formats.Of(c.format).HasColumns() {
+		sink.Format = pb.Format_FORMAT_CSV
+	}
 	if c.csv.Delimiter != 0 && sink.Format != pb.Format_FORMAT_CSV {
 		return errors.New("DELIMITER is for CSV, and the format is " + jobspec.ShortName(sink.Format))
 	}

@@ -12,6 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -52,45 +53,55 @@ func (o EncoderOptions) note(column, change string) {
 	}
 }
 
-// NewEncoder makes an encoder for records of one schema: CSV, JSON lines, PARQUET, ARROW or LINES
-// (with tabs between columns).
+// NewEncoder makes an encoder for records of one schema. Lines have tabs between columns.
 //
 // Values are written as DuckDB writes them. NULL is an empty field in CSV and lines. In JSON, NaN
 // and the infinities are null, and times, bytes and the keys of maps are strings. For Parquet and Arrow,
 // storage decides the types. An empty schema gives empty CSV, and one column in Parquet and Arrow,
 // because DuckDB reads no file without any.
 func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
-	if schema.NumFields() == 0 && (f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_ARROW) {
+	if schema.NumFields() == 0 && formats.Of(f).Types == formats.Stored {
 		e, err := NewEncoder(f, w, SchemaOf([]*workpb.Column{{Name: "json", Type: "JSON"}}), o)
 		return noRecords{e}, err
 	}
-	switch f {
-	case pb.Format_FORMAT_CSV:
-		return notingEncoder{newCSVEncoder(w, schema, o), o, hasEmptyText, noteEmpty}, nil
-	case pb.Format_FORMAT_JSON:
-		for _, field := range schema.Fields() {
-			if AnyField(field, func(f arrow.Field) bool { return slices.Contains(lostTypes, kindOf(reader.MarkOf(f))) }) {
-				o.note(field.Name, noteText)
-			}
-		}
-		return notingEncoder{&rowEncoder{w: w, style: asJSON, row: jsonRow(schema)}, o, hasNonFinite, noteNaN}, nil
-	case pb.Format_FORMAT_LINES:
-		if schema.NumFields() == 1 { // the column is the text itself
-			return &rowEncoder{w: w, row: lineRow}, nil
-		}
-		return notingEncoder{&rowEncoder{w: w, row: lineRow}, o, hasBreaks, noteBreaks}, nil
-	case pb.Format_FORMAT_PARQUET:
-		stored := storedSchema(schema, f, o)
-		e, err := newParquetEncoder(w, schema, stored, o)
-		return storingEncoder{e, stored}, err
-	case pb.Format_FORMAT_ARROW:
-		if schema = storedSchema(schema, f, o); !o.ArrowFile {
-			return storingEncoder{ipc.NewWriter(w, ipc.WithSchema(schema)), schema}, nil
-		}
-		e, err := ipc.NewFileWriter(w, ipc.WithSchema(schema))
-		return storingEncoder{e, schema}, err
+	if encode := formatCodecs[f].NewEncoder; encode != nil {
+		return encode(w, schema, o)
 	}
 	return nil, processor.Fatal("records can't be written as %s", f)
+}
+
+func encodeCSV(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
+	return notingEncoder{newCSVEncoder(w, schema, o), o, hasEmptyText, noteEmpty}, nil
+}
+
+func encodeJSON(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
+	for _, field := range schema.Fields() {
+		if AnyField(field, func(f arrow.Field) bool { return slices.Contains(lostTypes, kindOf(reader.MarkOf(f))) }) {
+			o.note(field.Name, noteText)
+		}
+	}
+	return notingEncoder{&rowEncoder{w: w, style: asJSON, row: jsonRow(schema)}, o, hasNonFinite, noteNaN}, nil
+}
+
+func encodeLines(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
+	if schema.NumFields() == 1 { // the column is the text itself
+		return &rowEncoder{w: w, row: lineRow}, nil
+	}
+	return notingEncoder{&rowEncoder{w: w, row: lineRow}, o, hasBreaks, noteBreaks}, nil
+}
+
+func encodeParquet(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
+	stored := storedSchema(schema, pb.Format_FORMAT_PARQUET, o)
+	e, err := newParquetEncoder(w, schema, stored, o)
+	return storingEncoder{e, stored}, err
+}
+
+func encodeArrow(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
+	if schema = storedSchema(schema, pb.Format_FORMAT_ARROW, o); !o.ArrowFile {
+		return storingEncoder{ipc.NewWriter(w, ipc.WithSchema(schema)), schema}, nil
+	}
+	e, err := ipc.NewFileWriter(w, ipc.WithSchema(schema))
+	return storingEncoder{e, schema}, err
 }
 
 // noRecords writes an empty table whose columns are unknown.

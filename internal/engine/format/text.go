@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -58,16 +59,12 @@ func Encode(ctx context.Context, a *processor.Attempt, in processor.Input, want 
 // sameColumns reports whether records of two schemas fit into one file. Text has no types.
 func sameColumns(a, b *arrow.Schema, file pb.Format) bool {
 	return a == b || slices.EqualFunc(a.Fields(), b.Fields(), func(x, y arrow.Field) bool {
-		return x.Name == y.Name && (holdsText(file) || arrow.TypeEqual(x.Type, y.Type))
+		return x.Name == y.Name && (formats.Of(file).Text || arrow.TypeEqual(x.Type, y.Type))
 	})
 }
 
 func passesAsText(in processor.Input, want pb.Format) bool {
-	return holdsText(in.Format) && (in.Format == want || want == pb.Format_FORMAT_LINES)
-}
-
-func holdsText(f pb.Format) bool {
-	return f == pb.Format_FORMAT_LINES || f == pb.Format_FORMAT_CSV || f == pb.Format_FORMAT_JSON
+	return formats.Of(in.Format).Text && (in.Format == want || want == pb.Format_FORMAT_LINES)
 }
 
 // copyBytes is how much text is copied at once.

@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -84,10 +85,8 @@ func (b *builder) readsSourceDirectly() bool {
 			return f.GetPath() == "" && !b.flow.source
 		case pb.Format_FORMAT_PARQUET:
 			return f.GetWhole()
-		case pb.Format_FORMAT_ARROW:
-			return f.GetUnit() != workpb.Unit_UNIT_ROWS
 		}
-		return false
+		return formats.Of(format).Decoded() && f.GetUnit() != workpb.Unit_UNIT_ROWS
 	})
 }
 
@@ -194,7 +193,7 @@ func (b *builder) measureCalls(ctx context.Context) error {
 		}
 	}
 	fragments := b.plan.GetFragments()
-	isText := flow{format: b.plan.GetFormat()}.isText() && !b.plan.GetDocuments()
+	isText := formats.Of(b.plan.GetFormat()).Text && !b.plan.GetDocuments()
 	if len(all) == 0 || b.planOnly || !isText || !slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return f.GetPath() != "" }) {
 		return nil
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
@@ -53,7 +54,7 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 	return err
 }
 
-// uniteShapes finds DuckDB's types for the columns of Parquet or Arrow files.
+// uniteShapes finds DuckDB's types for the columns of files with a schema.
 func (p *planner) uniteShapes(ctx context.Context) error {
 	err := p.openSQL(ctx)
 	if err != nil {
@@ -141,8 +142,7 @@ func (b *builder) noteLosses(result pb.Format) {
 				in.source.Note(protocol.ChangeNote(name, lost))
 			}
 		}
-		holdsMetadata := result == pb.Format_FORMAT_PARQUET || result == pb.Format_FORMAT_ARROW
-		if keys := metadataOf(in.sniffed.Shapes, kept); holdsMetadata && len(kept) > 0 && keys != "" {
+		if keys := metadataOf(in.sniffed.Shapes, kept); formats.Of(result).Metadata && len(kept) > 0 && keys != "" {
 			in.source.Note(protocol.MetadataNotePrefix + keys)
 		}
 	}
@@ -242,7 +242,7 @@ func (p *planner) retype(ctx context.Context) error {
 		}
 	}
 	declared, err := p.declaring(ctx, "source.types", p.spec.GetSource().GetTypes())
-	isText := p.plan.GetFormat() == pb.Format_FORMAT_CSV || p.plan.GetFormat() == pb.Format_FORMAT_JSON
+	isText := formats.Of(p.plan.GetFormat()).Types == formats.Guessed
 	for _, c := range declared {
 		i := slices.IndexFunc(p.plan.Columns, func(known *workpb.Column) bool { return sqlname.Equal(known.GetName(), c.GetName()) })
 		switch {
@@ -268,7 +268,7 @@ func (p *planner) keepText() error {
 	if !p.spec.GetSource().GetAllText() {
 		return nil
 	}
-	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON {
+	if f := p.plan.GetFormat(); formats.Of(f).Binary() {
 		return processor.Fatal("--all-text is for CSV and JSON, and the input is %s: use COLUMNS(*)::VARCHAR in the query", jobspec.ShortName(f))
 	}
 	for _, c := range p.plan.GetColumns() {

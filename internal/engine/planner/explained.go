@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -46,7 +47,7 @@ func (b *builder) explainRefusal(ctx context.Context, query string, err error) e
 
 // textSample reads the sample of CSV or JSON again. It returns nil for other formats, and after a failure.
 func (p *planner) textSample(ctx context.Context) []fileStart {
-	if f := p.plan.GetFormat(); f != pb.Format_FORMAT_CSV && f != pb.Format_FORMAT_JSON {
+	if formats.Of(p.plan.GetFormat()).Types != formats.Guessed {
 		return nil
 	}
 	starts, _ := p.starts(ctx)

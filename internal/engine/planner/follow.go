@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -80,7 +81,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if p.plan.GetDocuments() {
 		return processor.Fatal("only JSON with one record per line can be followed: pipe it through jq -c")
 	}
-	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON {
+	if f := p.plan.GetFormat(); formats.Of(f).Binary() {
 		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s", jobspec.ShortName(f))
 	}
 	b, err := p.build(ctx)

@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/needs"
 	"github.com/millrace/millrace/internal/placeholder"
@@ -98,7 +99,7 @@ func (b *builder) rewriteCSV(ctx context.Context) error {
 
 // commandOptions returns the options with both formats set. A warm program reads and writes Arrow.
 func commandOptions(given *pb.CommandOptions, input pb.Format) *pb.CommandOptions {
-	if input == pb.Format_FORMAT_PARQUET || input == pb.Format_FORMAT_ARROW {
+	if formats.Of(input).Binary() {
 		input = pb.Format_FORMAT_CSV
 	}
 	o := &pb.CommandOptions{

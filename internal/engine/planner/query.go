@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -297,7 +298,7 @@ func (p *planner) sourceTable(columns []*workpb.Column) derive.Table {
 // virtual returns the source's columns that a query may name, though `*` leaves them out. Only
 // text has offsets.
 func (p *planner) virtual() []*workpb.Column {
-	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON {
+	if formats.Of(p.plan.GetFormat()).Binary() {
 		return format.LineColumns()[1:2]
 	}
 	if p.topics {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -60,7 +61,7 @@ func (b *builder) prepareSideTable(ctx context.Context, t *workpb.Table, records
 	if err := b.describeTable(ctx, t); err != nil {
 		return ofTable(t, err)
 	}
-	if !(flow{format: t.GetFiles().GetFormat()}).isText() {
+	if !formats.Of(t.GetFiles().GetFormat()).Text {
 		require(b.current, "sql")
 	}
 	return nil

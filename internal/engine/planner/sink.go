@@ -7,6 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -36,13 +37,13 @@ func (b *builder) sink(ctx context.Context) error {
 		return processor.Fatal("%s", jobspec.NotParquet)
 	}
 	if ext := source.Unwritable(files.GetName()); ext != "" && b.flow.format == pb.Format_FORMAT_ARROW { // a program may write any format
-		return processor.Fatal("sink.files.name: records can't be written as %s: use .parquet, .csv, .json or .arrow", ext)
+		return processor.Fatal("sink.files.name: records can't be written as %s: use %s", ext, formats.Extensions(formats.WritesColumns).Or())
 	}
 	if err := b.partitionBy(ctx, files.GetPartitionBy()); err != nil {
 		return err
 	}
 	b.noteLosses(want)
-	if steps := b.current.GetSteps(); len(steps) > 0 && lastOf(steps).GetSql() != nil && (flow{format: want}).isText() {
+	if steps := b.current.GetSteps(); len(steps) > 0 && lastOf(steps).GetSql() != nil && formats.Of(want).Text {
 		query := lastOf(steps).GetSql()
 		query.Query, query.Result = derive.ForText(query.GetQuery(), query.GetResult())
 	}
@@ -55,7 +56,7 @@ func (b *builder) sink(ctx context.Context) error {
 	}
 	// The client can't write the header of columns that are unknown until the job runs.
 	unnamed := want == pb.Format_FORMAT_CSV && b.flow.format == pb.Format_FORMAT_ARROW && len(b.flow.columns) == 0 && b.spec.GetFollow() == nil
-	whole := unnamed || want == pb.Format_FORMAT_PARQUET || want == pb.Format_FORMAT_ARROW && b.flow.format != want
+	whole := unnamed || !formats.Of(want).Piped || want == pb.Format_FORMAT_ARROW && b.flow.format != want
 	if (files.GetSingle() || files == nil && whole) && !b.isOneBatch() {
 		b.end()
 		b.name = lastOf(b.stages).GetName()
@@ -143,13 +144,13 @@ func (b *builder) resultFormat(files bool) pb.Format {
 	if !files || b.flow.format != pb.Format_FORMAT_ARROW {
 		return b.flow.format
 	}
-	if f := source.FormatCalled(b.spec.GetSink().GetFiles().GetName()); f > pb.Format_FORMAT_LINES {
+	if f := source.FormatCalled(b.spec.GetSink().GetFiles().GetName()); formats.Of(f).HasColumns() {
 		return f
 	}
-	switch b.plan.GetFormat() {
-	case pb.Format_FORMAT_LINES:
+	switch f := b.plan.GetFormat(); {
+	case f == pb.Format_FORMAT_LINES:
 		return pb.Format_FORMAT_CSV
-	case pb.Format_FORMAT_FILES:
+	case formats.Of(f).InputOnly:
 		return pb.Format_FORMAT_PARQUET
 	}
 	return b.plan.GetFormat()

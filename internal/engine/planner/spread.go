@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
@@ -48,13 +49,13 @@ func estimate(fragments []*workpb.Fragment) (bytes int64) {
 func (b *builder) relations(d *derive.Derivation) []*derive.Relation {
 	list := []*derive.Relation{{
 		Columns: d.BatchColumns, Bytes: b.sizeOf(b.input),
-		Columnar: b.flow.format == pb.Format_FORMAT_PARQUET, Earlier: !b.flow.source,
+		Columnar: formats.Of(b.flow.format).Scanned, Earlier: !b.flow.source,
 	}}
 	for _, t := range b.tablesIn(d.Whole) {
 		fragments := t.GetFiles().GetFragments()
 		list = append(list, &derive.Relation{
 			Name: t.GetName(), Columns: t.GetColumns(), Bytes: estimate(fragments) + b.stored[sqlname.Fold(t.GetName())].bytes,
-			Columnar: t.GetFiles().GetFormat() == pb.Format_FORMAT_PARQUET, Whole: len(fragments) <= protocol.MaxInlineFiles, Earlier: t.GetOfStages(),
+			Columnar: formats.Of(t.GetFiles().GetFormat()).Scanned, Whole: len(fragments) <= protocol.MaxInlineFiles, Earlier: t.GetOfStages(),
 		})
 	}
 	return list

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -42,12 +43,12 @@ func records(columns []*workpb.Column) flow {
 
 // isText reports whether the flow is lines, CSV or JSON.
 func (f flow) isText() bool {
-	return f.format == pb.Format_FORMAT_LINES || f.format == pb.Format_FORMAT_CSV || f.format == pb.Format_FORMAT_JSON
+	return formats.Of(f.format).Text
 }
 
 // isProgramTable reports whether the flow is the CSV or JSON that a program wrote.
 func (f flow) isProgramTable() bool {
-	return !f.source && !f.table && f.isText() && f.format != pb.Format_FORMAT_LINES
+	return !f.source && !f.table && formats.Of(f.format).Types == formats.Guessed
 }
 
 // builder turns the user's stages into the plan's stages and steps.

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -195,15 +196,15 @@ func (p *planner) useOptions(ctx context.Context, t *workpb.Table, own *pb.Sourc
 	src, fragments := proto.CloneOf(t.GetSource()), p.plan.GetFragments()
 	first := fragments[max(slices.IndexFunc(fragments, func(f *workpb.Fragment) bool { return f.GetSizeBytes() > 0 }), 0)]
 	shown := source.FormatCalled(first.GetPath())
-	if shown > pb.Format_FORMAT_LINES && src.GetFormat() == p.defaults.GetFormat() {
+	if formats.Of(shown).HasColumns() && src.GetFormat() == p.defaults.GetFormat() {
 		src.Format = own.GetFormat()
 	}
 	if p.defaults != nil && cmp.Or(src.GetFormat(), shown) == pb.Format_FORMAT_UNSPECIFIED {
 		shown, err = p.formatOfContent(ctx, src, proto.CloneOf(first))
 	}
-	if f := cmp.Or(src.GetFormat(), shown); p.defaults != nil && f > pb.Format_FORMAT_CSV {
+	if f := cmp.Or(src.GetFormat(), shown); p.defaults != nil && formats.Of(f).HasColumns() && f != pb.Format_FORMAT_CSV {
 		src.Csv, src.RecordStart = own.GetCsv(), own.GetRecordStart()
-		if f > pb.Format_FORMAT_JSON {
+		if formats.Of(f).Binary() {
 			src.Types, src.Encoding, src.Compression = own.GetTypes(), own.GetEncoding(), own.GetCompression()
 			src.AllText = own.GetAllText()
 		}

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -74,7 +75,7 @@ func layoutOf(job *workpb.JobContext) layout {
 		path:        files.GetFolder(),
 		mode:        modeOf(files),
 		job:         name,
-		extension:   cmp.Or(extensions[job.GetPlan().GetResultFormat()], ".txt"),
+		extension:   cmp.Or(formats.Of(job.GetPlan().GetResultFormat()).PartExtension, ".txt"),
 		marker:      job.GetPlan().GetSinkMarker(),
 		pattern:     files.GetName(),
 		partitionBy: files.GetPartitionBy(),
@@ -127,10 +128,6 @@ func (f *layout) taken(name string) error {
 
 func (f *layout) holdsInput(input string) error {
 	return processor.Fatal("the output folder %s holds %s, which is input: overwriting would remove it; name another folder", f.path, input)
-}
-
-var extensions = map[pb.Format]string{
-	pb.Format_FORMAT_CSV: ".csv", pb.Format_FORMAT_JSON: ".jsonl", pb.Format_FORMAT_PARQUET: ".parquet", pb.Format_FORMAT_ARROW: ".arrows",
 }
 
 // names numbers the files, unless they are named after their inputs. It returns a map with true for each

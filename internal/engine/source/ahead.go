@@ -5,8 +5,8 @@ import (
 	"slices"
 	"sync"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -34,7 +34,7 @@ type upcoming struct {
 // over returns a reader that expects the splits to be read in order.
 func (r *Reader) over(splits []*workpb.Split) *Reader {
 	inObject := func(s *workpb.Split) bool { return r.options.isRemote(s.GetSource()) }
-	if r.options.ahead != nil || r.input.Format == pb.Format_FORMAT_PARQUET || !slices.ContainsFunc(splits, inObject) {
+	if r.options.ahead != nil || formats.Of(r.input.Format).Scanned || !slices.ContainsFunc(splits, inObject) {
 		return r
 	}
 	a := &fetchAhead{options: r.options, places: map[*workpb.Fragment]int{}}
@@ -53,7 +53,7 @@ func (r *Reader) over(splits []*workpb.Split) *Reader {
 func (r *Reader) expectedBytes(s *workpb.Split) byteRange {
 	f := s.GetSource()
 	switch size := f.GetSizeBytes(); {
-	case r.input.Format == pb.Format_FORMAT_ARROW && f.GetUnit() == workpb.Unit_UNIT_ROWS && size > mostBlock:
+	case r.hasCodec() && f.GetUnit() == workpb.Unit_UNIT_ROWS && size > mostBlock:
 	case f.GetUnit() <= workpb.Unit_UNIT_BYTES && !r.numbered(f): // the margins hold the records at both cuts
 		return byteRange{max(s.GetFrom()-leastBlock, 0), min(s.GetTo()+leastBlock, size)}
 	case f.GetNumbered() && size > mostBlock: // a batch may stop early, and all must ask the Spool for the same blocks

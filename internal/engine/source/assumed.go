@@ -12,6 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -71,7 +72,7 @@ func (s *sniffer) usualCompressions(sample []int) map[nameKind]pb.Compression {
 	usual := map[nameKind]pb.Compression{}
 	for _, i := range sample {
 		kind, t, own := s.kindOf(s.fragments[i]), s.traits[i], s.fragments[i].GetCompression()
-		asNamed := isText(t.format) && t.format == kind.format && t.packed == nil
+		asNamed := formats.Of(t.format).Text && t.format == kind.format && t.packed == nil
 		if others, seen := usual[kind]; !asNamed || seen && others != own {
 			own = pb.Compression_COMPRESSION_UNSPECIFIED
 		}

@@ -10,6 +10,7 @@ import (
 	"unicode"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/placeholder"
 )
 
@@ -40,7 +41,7 @@ func TakesBytes(spec *pb.JobSpec) bool {
 	if first.GetCommandOptions().GetEachLine() {
 		return len(placeholder.Named(first.GetCommand())) == 0
 	}
-	return first.GetCommand() != "" && first.GetCommandOptions().GetInputFormat() <= pb.Format_FORMAT_LINES && !first.GetCommandOptions().GetWarm()
+	return first.GetCommand() != "" && !formats.Of(first.GetCommandOptions().GetInputFormat()).HasColumns() && !first.GetCommandOptions().GetWarm()
 }
 
 // evenRecords returns the first records of a text if a delimiter gives nine in ten of them as many fields

@@ -5,9 +5,11 @@ import (
 	"encoding/json"
 	"io"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 )
@@ -15,19 +17,8 @@ import (
 // FormatCalled returns the format that a file's extension names; unspecified if there is none.
 func FormatCalled(path string) pb.Format {
 	_, name := jobspec.CompressionOf(strings.ToLower(location.Base(path)))
-	switch filepath.Ext(name) {
-	case ".csv", ".tsv", ".tab", ".psv":
-		return pb.Format_FORMAT_CSV
-	case ".json", ".jsonl", ".ndjson":
-		return pb.Format_FORMAT_JSON
-	case ".parquet", ".pq":
-		return pb.Format_FORMAT_PARQUET
-	case ".arrow", ".arrows", ".feather", ".ipc":
-		return pb.Format_FORMAT_ARROW
-	case ".txt", ".log", ".text":
-		return pb.Format_FORMAT_LINES
-	}
-	return pb.Format_FORMAT_UNSPECIFIED
+	ext := filepath.Ext(name)
+	return formats.Find(func(r *formats.Row) bool { return slices.Contains(r.Extensions, ext) })
 }
 
 // emptyBzip2 replaces the first block in an empty bzip2 file.
@@ -48,24 +39,14 @@ func compressionOf(b []byte) pb.Compression {
 
 // IsText reports whether a file with this start may be text. Other files don't grow.
 func IsText(start []byte) bool {
-	return compressionOf(start) == pb.Compression_COMPRESSION_NONE && foreignOf(start) == nil && isText(binaryFormat(start))
+	return compressionOf(start) == pb.Compression_COMPRESSION_NONE && foreignOf(start) == nil && binaryFormat(start) == pb.Format_FORMAT_UNSPECIFIED
 }
 
-// binaryFormat returns Parquet or Arrow if a file's first decompressed bytes show it; otherwise unspecified.
+// binaryFormat returns the format that a file's first decompressed bytes show; unspecified for text.
 func binaryFormat(b []byte) pb.Format {
-	switch {
-	case hasMark(b, 0, "PAR1"):
-		return pb.Format_FORMAT_PARQUET
-	case hasMark(b, 0, "ARROW1"), isArrowStream(b):
-		return pb.Format_FORMAT_ARROW
-	}
-	return pb.Format_FORMAT_UNSPECIFIED
-}
-
-// isArrowStream recognizes the start of an IPC stream: a continuation mark, and a length that is a
-// multiple of 8.
-func isArrowStream(b []byte) bool {
-	return len(b) >= 8 && bytes.HasPrefix(b, []byte{0xff, 0xff, 0xff, 0xff}) && b[4]%8 == 0 && b[7] == 0
+	return formats.Find(func(r *formats.Row) bool {
+		return r.Magic != "" && hasMark(b, 0, r.Magic) || r.Begins != nil && r.Begins(b)
+	})
 }
 
 // isObject reports whether the first line consists of JSON objects. A long line may be cut off.

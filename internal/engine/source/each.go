@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -142,7 +143,7 @@ const binaryStart = 8000
 func (r *Reader) eachFile(ctx context.Context, s *workpb.Split, most int, f func(Record) error) error {
 	var in io.ReadCloser
 	var err error
-	if isText(r.input.Format) {
+	if formats.Of(r.input.Format).Text {
 		in, err = r.withHead(s)(ctx)
 	} else {
 		in, err = openCompressed(ctx, s.GetSource(), r.options)

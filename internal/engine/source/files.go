@@ -12,6 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -38,7 +39,7 @@ func sniffFiles(ctx context.Context, fragments []*workpb.Fragment, o Options) (*
 
 // StepFormat returns the format in which steps get the records of a source.
 func StepFormat(f pb.Format) pb.Format {
-	if f == pb.Format_FORMAT_FILES {
+	if formats.Of(f).Decoded() {
 		return pb.Format_FORMAT_ARROW
 	}
 	return f

@@ -8,6 +8,7 @@ import (
 	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -122,6 +123,9 @@ func Unwritable(path string) string {
 		return ".bz2"
 	}
 	ext := filepath.Ext(name)
+	if formats.Of(FormatCalled(path)).InputOnly {
+		return ext
+	}
 	if slices.ContainsFunc(foreignFormats, func(f foreignFormat) bool { return slices.Contains(strings.Fields(f.extensions), ext) }) {
 		return ext
 	}

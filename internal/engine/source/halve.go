@@ -101,7 +101,7 @@ func (r *Reader) spans(ctx context.Context, s *workpb.Split, part processor.Part
 	case s.GetSource().GetUnit() > workpb.Unit_UNIT_BYTES:
 	case part.Open != nil:
 		return r.eachText(ctx, s, 0, func(record Record) error { return f(record.Offset, record.Size) })
-	default: // an Arrow stream
+	default: // a binary file without blocks
 		end = s.GetFrom()
 		for batch, err := range part.Records(ctx) {
 			if err != nil {

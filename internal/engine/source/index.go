@@ -4,8 +4,8 @@ import (
 	"context"
 	"io"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -17,7 +17,7 @@ func (r *Reader) Index(ctx context.Context, fragments []*workpb.Fragment, n int6
 		case f.GetWhole():
 		case f.GetUnit() != workpb.Unit_UNIT_BYTES || f.GetNumbered():
 			every(f, n)
-		case isText(r.input.Format):
+		case formats.Of(r.input.Format).Text:
 			return r.indexText(ctx, f, n)
 		}
 		return nil
@@ -63,8 +63,4 @@ func every(f *workpb.Fragment, n int64) {
 		}
 	}
 	f.Cuts, f.Whole = cuts, len(cuts) == 0
-}
-
-func isText(f pb.Format) bool {
-	return f != pb.Format_FORMAT_PARQUET && StepFormat(f) != pb.Format_FORMAT_ARROW
 }

@@ -9,16 +9,23 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // numbered reports whether a file's positions are record numbers. That holds for files that can only
-// be read from their start: compressed files, other encodings than UTF-8, and Arrow streams. Such a
+// be read from their start: compressed files, other encodings than UTF-8, and binary files without blocks. Such a
 // file has as many positions as bytes unless Number has counted them, and the last one stands for all
 // further records.
 func (r *Reader) numbered(f *workpb.Fragment) bool {
 	return f.GetNumbered() || f.GetUnit() <= workpb.Unit_UNIT_BYTES &&
-		(f.GetCompression() > pb.Compression_COMPRESSION_NONE || r.input.Format == pb.Format_FORMAT_ARROW || encoded(r.source))
+		(f.GetCompression() > pb.Compression_COMPRESSION_NONE || r.hasCodec() || encoded(r.source))
+}
+
+// hasCodec reports whether a format.Codec reads the files.
+func (r *Reader) hasCodec() bool {
+	row := formats.Of(r.input.Format)
+	return row.Decoded() && row.Types == formats.Stored
 }
 
 // span returns the record numbers of a split of a numbered file.

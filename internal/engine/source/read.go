@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -60,7 +61,7 @@ func (r *Reader) Parts(splits []*workpb.Split) []processor.Part {
 	same := &commonSchema{columns: r.input.Columns, several: len(splits) > 1}
 	for i, s := range splits {
 		parts[i] = r.part(s)
-		if !isText(r.input.Format) {
+		if formats.Of(r.input.Format).Binary() {
 			parts[i].Records = func(ctx context.Context) processor.Records { return r.records(ctx, s, same) }
 		}
 	}
@@ -100,7 +101,7 @@ func (r *Reader) part(s *workpb.Split) processor.Part {
 		}
 	case r.input.Format == pb.Format_FORMAT_FILES:
 		p.ToRow = 1
-	case r.input.Format == pb.Format_FORMAT_ARROW: // has records only
+	case formats.Of(r.input.Format).Decoded(): // has records only
 	default:
 		p.Open = func(ctx context.Context) (io.ReadCloser, error) { return r.open(ctx, s) }
 		p.Compressed = f.GetCompression() > pb.Compression_COMPRESSION_NONE

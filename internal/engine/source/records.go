@@ -2,7 +2,6 @@ package source
 
 import (
 	"bufio"
-	"bytes"
 	"cmp"
 	"context"
 	"fmt"
@@ -11,7 +10,6 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/bitutil"
-	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/arrow-go/v18/parquet/file"
 	"github.com/apache/arrow-go/v18/parquet/metadata"
@@ -20,6 +18,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -68,7 +67,7 @@ func (r *Reader) records(ctx context.Context, s *workpb.Split, same *commonSchem
 			return
 		}
 		if err = cmp.Or(err, invalid); err != nil {
-			err = processor.Fatal("%s: can't be read as %s: %v", f.GetPath(), formatName(r.input.Format), err)
+			err = processor.Fatal("%s: can't be read as %s: %v", f.GetPath(), formats.Of(r.input.Format).Title, err)
 		}
 		if err = cmp.Or(verify(in, f), ctx.Err(), err); err != nil {
 			yield(nil, err)
@@ -82,9 +81,9 @@ func (r *Reader) rows(ctx context.Context, in File, s *workpb.Split, yield func(
 	case r.input.Format == pb.Format_FORMAT_PARQUET:
 		return parquetRows(ctx, in, s, yield)
 	case s.GetSource().GetUnit() == workpb.Unit_UNIT_ROWS:
-		return arrowRows(in, s, yield)
+		return blockRows(r.input.Format, in, s, yield)
 	}
-	rows, stream, err := openArrow(ctx, s.GetSource(), r.options)
+	rows, stream, err := openRecords(ctx, r.input.Format, s.GetSource(), r.options)
 	if err != nil {
 		return err
 	}
@@ -188,17 +187,17 @@ func groupBytes(g *metadata.RowGroupMetaData, size int64) byteRange {
 	return all
 }
 
-func arrowRows(in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
-	fr, counts, err := format.ReadArrowFile(section(in, s.GetSource().GetSizeBytes()))
+func blockRows(as pb.Format, in File, s *workpb.Split, yield func(int64, arrow.RecordBatch) bool) error {
+	blocks, err := format.CodecOf(as).OpenBlocks(section(in, s.GetSource().GetSizeBytes()))
 	if err != nil {
 		return err
 	}
 	at := int64(0)
-	for i, n := range counts {
+	for i, n := range blocks.Rows {
 		if at += n; n == 0 || at <= s.GetFrom() {
 			continue
 		}
-		b, err := fr.RecordBatchAt(i)
+		b, err := blocks.Read(i)
 		if err != nil || !yield(at-n, b) {
 			return err
 		}
@@ -230,18 +229,13 @@ func withoutGaps(d arrow.ArrayData) arrow.ArrayData {
 	return array.NewData(d.DataType(), d.Len(), buffers, children, d.NullN(), d.Offset())
 }
 
-// openArrow opens a whole file as an Arrow stream. The file format is a stream, too, between its magic
-// bytes and its footer.
-func openArrow(ctx context.Context, f *workpb.Fragment, o Options) (*ipc.Reader, io.Closer, error) {
+// openRecords opens a whole file with its format's codec.
+func openRecords(ctx context.Context, as pb.Format, f *workpb.Fragment, o Options) (array.RecordReader, io.Closer, error) {
 	in, err := openCompressed(ctx, f, o)
 	if err != nil {
 		return nil, nil, err
 	}
-	buffered := bufio.NewReaderSize(in, 64<<10)
-	if start, _ := buffered.Peek(8); bytes.HasPrefix(start, []byte("ARROW1")) {
-		buffered.Discard(8)
-	}
-	r, err := format.ReadArrowStream(buffered)
+	r, err := format.CodecOf(as).Read(bufio.NewReaderSize(in, 64<<10))
 	if err != nil {
 		in.Close()
 		return nil, nil, err

@@ -16,16 +16,17 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Shape is the columns that some Parquet or Arrow files have in common.
+// Shape is the columns that some files with a schema have in common.
 type Shape struct {
 	// Path is the first of these files.
 	Path string
-	// Empty is a Parquet file of this shape without rows. It is nil for Arrow.
+	// Empty is a Parquet file of this shape without rows. It is nil for other formats.
 	Empty []byte
 	// Columns have DuckDB's types.
 	Columns []*workpb.Column
@@ -46,20 +47,20 @@ type Shape struct {
 // nullType is the type of a column without values. The type in another file replaces it.
 const nullType = `"NULL"`
 
-// readShapes finds the columns and the rows of Parquet or Arrow files.
+// readShapes finds the columns and the rows of files with a schema.
 func (s *sniffer) readShapes() error {
 	shapes := make([]*Shape, len(s.fragments))
 	err := s.options.ForEach(s.ctx, s.fragments, func(i int) error {
 		f := s.fragments[i]
 		if f.GetSizeBytes() == 0 {
-			return Problemf("%s: is empty, so it is not a valid %s file", f.GetPath(), formatName(s.Format))
+			return Problemf("%s: is empty, so it is not a valid %s file", f.GetPath(), formats.Of(s.Format).Title)
 		}
 		in, err := openChecked(s.ctx, f, s.options)
 		if err != nil {
 			return err
 		}
 		defer in.Close()
-		read := s.arrowShape
+		read := s.decodedShape
 		switch footer, err := s.footerOf(f); {
 		case err != nil:
 			return err
@@ -69,7 +70,7 @@ func (s *sniffer) readShapes() error {
 			read = s.parquetShape
 		}
 		if err := protect(new(false), func() (err error) { shapes[i], err = read(in, i); return err }); err != nil {
-			return cmp.Or(verify(in, f), Problemf("%s: can't be read as %s: %w", f.GetPath(), formatName(s.Format), err))
+			return cmp.Or(verify(in, f), Problemf("%s: can't be read as %s: %w", f.GetPath(), formats.Of(s.Format).Title, err))
 		}
 		return nil
 	})
@@ -280,23 +281,24 @@ func setRows(f *workpb.Fragment, n int64) {
 	f.Unit, f.Extent, f.Records = workpb.Unit_UNIT_ROWS, max(n, 1), n
 }
 
-// arrowShape also lets a file be cut between its record batches. A stream stays whole.
-func (s *sniffer) arrowShape(in File, i int) (*Shape, error) {
+// decodedShape also lets a file be cut between its blocks. A file without blocks stays whole.
+func (s *sniffer) decodedShape(in File, i int) (*Shape, error) {
 	f := s.fragments[i]
-	if f.Whole = s.traits[i].stream || f.GetCompression() != pb.Compression_COMPRESSION_NONE; f.Whole {
-		r, in, err := openArrow(s.ctx, f, s.options)
+	if f.Whole = !s.traits[i].blocks || f.GetCompression() != pb.Compression_COMPRESSION_NONE; f.Whole {
+		r, in, err := openRecords(s.ctx, s.Format, f, s.options)
 		if err != nil {
 			return nil, err
 		}
 		defer in.Close()
+		defer r.Release()
 		return s.shapeOfArrow(r.Schema()), nil
 	}
-	r, counts, err := format.ReadArrowFile(section(in, f.GetSizeBytes()))
+	blocks, err := format.CodecOf(s.Format).OpenBlocks(section(in, f.GetSizeBytes()))
 	if err != nil {
 		return nil, err
 	}
 	at := int64(0)
-	for _, n := range counts {
+	for _, n := range blocks.Rows {
 		if at > 0 && n > 0 {
 			f.Cuts = append(f.Cuts, at)
 		}
@@ -304,7 +306,7 @@ func (s *sniffer) arrowShape(in File, i int) (*Shape, error) {
 	}
 	setRows(f, at)
 	f.Whole = len(f.Cuts) == 0
-	return s.shapeOfArrow(r.Schema()), nil
+	return s.shapeOfArrow(blocks.Schema), nil
 }
 
 func (s *sniffer) shapeOfArrow(schema *arrow.Schema) *Shape {

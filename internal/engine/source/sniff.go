@@ -14,6 +14,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/protocol"
@@ -24,13 +25,13 @@ import (
 type Sniffed struct {
 	// Format of all files; never unspecified.
 	Format pb.Format
-	// Columns of Parquet, Arrow and lines; nil for CSV and JSON.
+	// Columns is nil for a format whose types are guessed.
 	Columns []*workpb.Column
 	// Documents means that JSON records are not one on each line, so that files can't be cut.
 	Documents bool
 	// FirstLines of CSV files; empty for long ones, and for files without a line.
 	FirstLines []string
-	// Shapes are the different columns of Parquet or Arrow files, in the order of the files.
+	// Shapes are the different columns of files with a schema, in the order of the files.
 	Shapes []*Shape
 	// Mixed means that some shapes lack a column, or have it in another type.
 	Mixed bool
@@ -47,7 +48,7 @@ const longPeekSize = 256 << 10
 // Sniff finds the format of a source's files, which must all have the same. It completes each
 // fragment: its compression, unit, extent, and whether it must stay whole.
 //
-// The first bytes show Parquet and Arrow. For text, the extension gives the format, or else
+// The first bytes show a binary format. For text, the extension gives the format, or else
 // FormatOfText does.
 func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o Options) (*Sniffed, error) {
 	if src.GetFormat() == pb.Format_FORMAT_FILES {
@@ -77,9 +78,9 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 	}
 	if s.Format == pb.Format_FORMAT_LINES {
 		s.Columns = format.LineColumns()
-	} else if !isText(s.Format) && s.Packed != nil {
+	} else if formats.Of(s.Format).Binary() && s.Packed != nil {
 		return nil, s.Packed
-	} else if !isText(s.Format) {
+	} else if formats.Of(s.Format).Binary() {
 		return &s.Sniffed, s.readShapes()
 	}
 	return &s.Sniffed, nil
@@ -103,7 +104,7 @@ type traits struct {
 	guessed  bool   // only the text shows that it is CSV or lines
 	fields   int    // of each line, if it is guessed to be lines though it may be a table
 	first    string // see Sniffed.FirstLines
-	stream   bool   // Arrow data is not in the file format
+	blocks   bool   // see format.Codec.HasBlocks
 	document bool   // see Sniffed.Documents
 	packed   error  // see Sniffed.Packed
 }
@@ -128,22 +129,26 @@ func (s *sniffer) peek(i int) error {
 		return err
 	}
 	binary := binaryFormat(head)
-	t.packed, t.stream = foreignProblem(f, head), !bytes.HasPrefix(head, []byte("ARROW1"))
+	t.packed = foreignProblem(f, head)
+	t.format = cmp.Or(s.Format, binary, FormatCalled(f.GetPath()))
+	if hasBlocks := format.CodecOf(t.format).HasBlocks; hasBlocks != nil {
+		t.blocks = hasBlocks(head)
+	}
 	if binary != pb.Format_FORMAT_UNSPECIFIED && s.Format != pb.Format_FORMAT_UNSPECIFIED && s.Format != binary {
-		t.packed = Problemf("%s: is %s, and not %s: leave out --format, which is for the input; --output-format is for the result", f.GetPath(), formatName(binary), formatName(s.Format))
+		t.packed = Problemf("%s: is %s, and not %s: leave out --format, which is for the input; --output-format is for the result", f.GetPath(), formats.Of(binary).Title, formats.Of(s.Format).Title)
 	}
 	if encoded(s.source) {
 		if head, err = s.start(f, buffer[:], peekSize, false); err != nil {
 			return err
 		}
 	}
-	if t.format = cmp.Or(s.Format, binary, FormatCalled(f.GetPath())); t.format == pb.Format_FORMAT_UNSPECIFIED {
+	if t.format == pb.Format_FORMAT_UNSPECIFIED {
 		if err := s.guess(f, t, head); err != nil {
 			return err
 		}
 	}
-	table := t.format == pb.Format_FORMAT_CSV || t.format == pb.Format_FORMAT_JSON
-	if isUTF16(head) && isText(s.Format) || table && isBareUTF16(head) {
+	table := formats.Of(t.format).Types == formats.Guessed
+	if isUTF16(head) && !formats.Of(s.Format).Binary() || table && isBareUTF16(head) {
 		if f.Whole, t.packed = true, utf16Error(f.GetPath()); !s.options.AnyText {
 			return t.packed
 		}
@@ -331,15 +336,15 @@ func (s *sniffer) agree() error {
 			return s.Packed
 		case s.traits[i].format != s.Format && hasContent(f):
 			return Problemf("%s: is %s, but %s is %s: name files of one format, or set --format",
-				s.fragments[leader].GetPath(), formatName(s.Format), f.GetPath(), formatName(s.traits[i].format))
-		case inline && !isText(s.Format):
+				s.fragments[leader].GetPath(), formats.Of(s.Format).Title, f.GetPath(), formats.Of(s.traits[i].format).Title)
+		case inline && formats.Of(s.Format).Binary():
 			return Problemf("source: inline records are text")
-		case s.Format == pb.Format_FORMAT_PARQUET && f.GetCompression() != pb.Compression_COMPRESSION_NONE:
-			return Problemf("%s: Parquet is read from plain files only: decompress it first", f.GetPath())
+		case !formats.Of(s.Format).ReadsCompressed && f.GetCompression() != pb.Compression_COMPRESSION_NONE:
+			return Problemf("%s: %s is read from plain files only: decompress it first", f.GetPath(), formats.Of(s.Format).Title)
 		}
 	}
 	if s.source.GetCsv() != nil && s.Format != pb.Format_FORMAT_CSV {
-		return Problemf("%s: is read as %s, but the job has CSV options: remove them, or set the job's source.format to csv", s.fragments[0].GetPath(), formatName(s.Format))
+		return Problemf("%s: is read as %s, but the job has CSV options: remove them, or set the job's source.format to csv", s.fragments[0].GetPath(), formats.Of(s.Format).Title)
 	}
 	return nil
 }
@@ -347,10 +352,4 @@ func (s *sniffer) agree() error {
 // hasContent reports whether a fragment is anything but an empty file.
 func hasContent(f *workpb.Fragment) bool {
 	return f.GetUnit() != workpb.Unit_UNIT_BYTES || f.GetSizeBytes() > 0
-}
-
-// formatName returns a format's name for messages.
-func formatName(f pb.Format) string {
-	names := map[pb.Format]string{pb.Format_FORMAT_CSV: "CSV", pb.Format_FORMAT_JSON: "JSON", pb.Format_FORMAT_PARQUET: "Parquet", pb.Format_FORMAT_ARROW: "Arrow"}
-	return cmp.Or(names[f], "text lines")
 }

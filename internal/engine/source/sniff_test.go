@@ -18,6 +18,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/tests/corpus"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -37,7 +38,7 @@ func sniffed(t *testing.T, src *pb.Source, contents ...string) (string, error) {
 	for _, c := range s.Columns {
 		names = append(names, c.Name)
 	}
-	return strings.TrimSpace(formatName(s.Format) + " " + strings.Join(names, ",")), nil
+	return strings.TrimSpace(formats.Of(s.Format).Title + " " + strings.Join(names, ",")), nil
 }
 
 func TestSniff(t *testing.T) {
@@ -265,7 +266,7 @@ func FuzzSniff(f *testing.F) {
 		}
 		src := files(write(t, filepath.Join(t.TempDir(), "x"+ext), text))
 		fragments, s, err := plan(t, src)
-		if err != nil || !isText(s.Format) {
+		if err != nil || formats.Of(s.Format).Binary() {
 			return
 		}
 		if _, err := ReadStart(t.Context(), src, fragments[0], 100, Options{}); err != nil && class(err) == 0 {

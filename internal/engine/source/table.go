@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/protocol"
@@ -54,7 +55,7 @@ func relist(ctx context.Context, t *workpb.Table, o Options) ([]*workpb.Fragment
 	if err != nil {
 		return nil, err
 	}
-	if f := t.GetFiles().GetFormat(); StepFormat(f) == pb.Format_FORMAT_ARROW { // its reader needs the record batches
+	if f := t.GetFiles().GetFormat(); formats.Of(f).Decoded() { // its reader needs the record batches
 		_, err = Sniff(ctx, &pb.Source{Format: f}, fragments, o)
 		return fragments, err
 	}

@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/rpc"
@@ -43,11 +44,12 @@ const tempPrefix = ".millrace-"
 func Create(ctx context.Context, path string, overwrite bool) (_ *Writer, err error) {
 	f := &file{path: path}
 	if ext := source.Unwritable(path); ext != "" {
-		return nil, rpc.Errorf(api.Invalid, "can't write %s files: use .parquet, .arrow, .csv, .json or .txt, and .gz or .zst to compress text. "+
-			"For a folder, write %s/; for a program's own output, redirect standard output", ext, path)
+		return nil, rpc.Errorf(api.Invalid, "can't write %s files: use %s, and .gz or .zst to compress text. "+
+			"For a folder, write %s/; for a program's own output, redirect standard output", ext, formats.Extensions(formats.Writable).Or(), path)
 	}
-	if ext := strings.ToLower(filepath.Ext(path)); ext != f.extension() && source.FormatCalled(path) > pb.Format_FORMAT_JSON {
-		return nil, rpc.Errorf(api.Invalid, "can't write %s: only text, CSV and JSON can be compressed this way; remove %s", path, ext)
+	if ext := strings.ToLower(filepath.Ext(path)); ext != f.extension() && !formats.Of(source.FormatCalled(path)).WritesCompressed {
+		compressible := formats.Extensions(func(r *formats.Row) bool { return r.WritesCompressed })
+		return nil, rpc.Errorf(api.Invalid, "can't write %s: only %s can be compressed this way; remove %s", path, compressible.Or(), ext)
 	}
 	if location.IsURL(path) {
 		f.draft, err = createObject(ctx, path, overwrite)
@@ -122,7 +124,7 @@ func (f *file) delimiter() byte {
 // out.json` already are JSON.
 func (f *file) formatFor(produced pb.Format) string {
 	named := source.FormatCalled(f.path)
-	linesToText := produced <= pb.Format_FORMAT_LINES && named <= pb.Format_FORMAT_JSON
+	linesToText := !formats.Of(produced).HasColumns() && !formats.Of(named).Binary()
 	textToLines := produced != pb.Format_FORMAT_ARROW && named == pb.Format_FORMAT_LINES
 	if linesToText || textToLines {
 		return ""

@@ -3,12 +3,12 @@ package output
 import (
 	"cmp"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/rpc"
 )
@@ -24,11 +24,10 @@ const (
 )
 
 // Formats lists all values of Writer.Format.
-func Formats() []string { return append(jobFormats(), Table) }
+func Formats() []string { return append(formats.Names(formats.Writable), Table) }
 
-func jobFormats() []string {
-	return slices.DeleteFunc(jobspec.ShortNames(pb.Format(0).Descriptor()), func(name string) bool { return parseFormat(name) == pb.Format_FORMAT_FILES })
-}
+// HoldsMetadata reports whether the writer's format can hold metadata beside the records.
+func (w *Writer) HoldsMetadata() bool { return formats.Of(parseFormat(w.Format)).Metadata }
 
 // parseFormat converts a name such as "csv" to a pb.Format. It returns FORMAT_UNSPECIFIED for an unknown
 // name.
@@ -83,7 +82,7 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 // spec.
 func (w *Writer) prepareFolder(spec *pb.JobSpec) error {
 	if w.Format == Table {
-		return rpc.Errorf(api.Invalid, "--output-format table is for terminals; for a folder, use one of %s", strings.Join(jobFormats(), ", "))
+		return rpc.Errorf(api.Invalid, "--output-format table is for terminals; for a folder, use one of %s", strings.Join(formats.Names(formats.Writable), ", "))
 	}
 	if w.Format != "" {
 		SetJobFormat(spec, parseFormat(w.Format))
@@ -103,8 +102,8 @@ func (w *Writer) prepareStream(spec *pb.JobSpec, last *pb.Stage, records bool) e
 	case programWrites(last, pb.Format_FORMAT_JSON):
 		w.Format = JSON
 	}
-	if w.Format == Table || parseFormat(w.Format) > pb.Format_FORMAT_JSON {
-		return rpc.Errorf(api.Invalid, "--output-format %s needs a complete result, but a stream never ends: use lines, csv or json", w.Format)
+	if w.Format == Table || formats.Of(parseFormat(w.Format)).Binary() {
+		return rpc.Errorf(api.Invalid, "--output-format %s needs a complete result, but a stream never ends: use %s", w.Format, formats.Names(formats.Text).Or())
 	}
 	SetJobFormat(spec, parseFormat(w.Format))
 	return nil
@@ -125,7 +124,7 @@ func (w *Writer) formatToProduce(last *pb.Stage) pb.Format {
 	// default. Workers can't handle these two cases.
 	unknownColumns := programWrites(last, pb.Format_FORMAT_ARROW) || programWrites(last, pb.Format_FORMAT_JSON)
 	clientCSV := w.Format == CSV && (unknownColumns || w.file.delimiter() != 0 || w.CSV != Dialect{})
-	if w.Format == Table || w.Format == Parquet || clientCSV {
+	if w.Format == Table || !formats.Of(parseFormat(w.Format)).Piped || clientCSV {
 		return pb.Format_FORMAT_ARROW
 	}
 	return parseFormat(w.Format)

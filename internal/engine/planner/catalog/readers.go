@@ -13,18 +13,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
-// readerFormats has DuckDB's table functions that Millrace's own reader replaces.
-var readerFormats = map[string]pb.Format{
-	"read_csv": pb.Format_FORMAT_CSV, "read_csv_auto": pb.Format_FORMAT_CSV,
-	"read_json": pb.Format_FORMAT_JSON, "read_json_auto": pb.Format_FORMAT_JSON,
-	"read_ndjson": pb.Format_FORMAT_JSON, "read_ndjson_auto": pb.Format_FORMAT_JSON,
-	"read_parquet": pb.Format_FORMAT_PARQUET, "parquet_scan": pb.Format_FORMAT_PARQUET,
+// readerFormat returns the format of a table function that Millrace's own reader replaces; otherwise unspecified.
+func readerFormat(function string) pb.Format {
+	return formats.Find(func(r *formats.Row) bool { return slices.Contains(r.Functions, function) })
 }
 
 // reader is a path in a query, or a call such as read_csv.
@@ -45,7 +43,7 @@ type reader struct {
 // readerOf returns the reader for a reference that names no known table.
 func readerOf(q *script.Query, ref *script.Ref) (r *reader, err error) {
 	switch {
-	case ref.Call && readerFormats[ref.Name] == 0:
+	case ref.Call && readerFormat(ref.Name) == 0:
 		return nil, q.Forbid(ref)
 	case ref.Call:
 		arguments, err := q.Arguments(ref)
@@ -81,7 +79,7 @@ const maxNameBytes = 1000
 
 // newReader maps the arguments of a call to a source.
 func newReader(function string, arguments []script.Value) (*reader, error) {
-	r := &reader{source: &pb.Source{Format: readerFormats[function]}}
+	r := &reader{source: &pb.Source{Format: readerFormat(function)}}
 	known := optionsOf(r.source.GetFormat())
 	for _, v := range arguments {
 		switch set := known[v.Name]; {
@@ -180,7 +178,7 @@ func optionsOf(f pb.Format) map[string]option {
 	add("filename", setFilename)
 	add("hive_partitioning", boolean(func(r *reader, b bool) { r.source.HivePartitioning = &b }))
 	add("union_by_name", boolean(func(r *reader, b bool) { r.source.UnionByName = b }))
-	if f == pb.Format_FORMAT_PARQUET {
+	if formats.Of(f).Binary() {
 		return all
 	}
 	add("auto_detect", boolean(func(r *reader, b bool) { r.undetected = !b }))

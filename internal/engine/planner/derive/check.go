@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+
+	"github.com/millrace/millrace/internal/formats"
 )
 
 // The tables that a query may read.
@@ -145,7 +147,7 @@ func insteadOf(function string) string {
 			return a.advice
 		}
 	}
-	return "a query can read files, as in FROM 'logs/*.csv', and call read_csv, read_json, read_parquet, " + strings.Join(tableFunctions, ", ")
+	return "a query can read files, as in FROM 'logs/*.csv', and call " + strings.Join(append(formats.Functions(), tableFunctions...), ", ")
 }
 
 // at returns a refusal with the position of n.

@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/formats"
 )
 
 // input is a batch on its way to a program.
@@ -30,7 +31,7 @@ func (p *program) openInput(ctx context.Context, a *processor.Attempt, in proces
 	ctx, cancel := context.WithCancel(ctx)
 	i, want := &input{cancel: cancel}, p.step.GetOptions().GetInputFormat()
 	if want == pb.Format_FORMAT_UNSPECIFIED {
-		if want = in.Format; want == pb.Format_FORMAT_PARQUET || want == pb.Format_FORMAT_ARROW {
+		if want = in.Format; formats.Of(want).Binary() {
 			want = pb.Format_FORMAT_CSV
 		}
 	}

@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/formats"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -66,7 +67,7 @@ func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Inpu
 	if len(r.columns) == 0 {
 		r.columns = in.Columns
 	}
-	if q.step.GetQuery() == Table && (in.Format == pb.Format_FORMAT_PARQUET || in.Format == pb.Format_FORMAT_ARROW) {
+	if q.step.GetQuery() == Table && formats.Of(in.Format).Binary() {
 		r.places.addRows(in.Parts)
 	}
 	return r.locate(ctx, r.failure(ctx, r.withExcerpts(ctx)))

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -235,7 +236,7 @@ func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, e
 
 // tableStreams returns a function that opens a stream of a table for one scan.
 func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Stream, error), error) {
-	if t.in.Format == pb.Format_FORMAT_ARROW || t.in.Format == pb.Format_FORMAT_PARQUET || len(t.in.Parts) == 0 {
+	if formats.Of(t.in.Format).Binary() || len(t.in.Parts) == 0 {
 		counts := t.version == "" // the batch's own records count as its input, once
 		return func() (*duckdb.Stream, error) {
 			a := *r.a

@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/private"
 )
 
@@ -154,7 +155,7 @@ func (f *Files) stem(n int) string { return fmt.Sprintf("part-%s-%08d", f.Job, n
 // isPart reports whether a name is that of file n, in any format.
 func (f *Files) isPart(name string, n int) bool {
 	extension, ok := strings.CutPrefix(name, f.stem(n))
-	return ok && (extension == "" || slices.Contains(slices.Collect(maps.Values(extensions)), extension))
+	return ok && formats.Find(func(r *formats.Row) bool { return r.StreamExtension() == extension }) != pb.Format_FORMAT_UNSPECIFIED
 }
 
 // partitionStem returns the name of partition i of commit n. The names differ, because a file system that ignores
@@ -190,7 +191,7 @@ func (f *Files) move(stem, subfolder string) error {
 // Commit writes the files.
 func (f *Files) Commit(_ context.Context, r *Results, mark []byte) (err error) {
 	n := f.last + 1
-	next := note{File: f.stem(n) + extensions[f.Format]}
+	next := note{File: f.stem(n) + formats.Of(f.Format).StreamExtension()}
 	next.Mark, next.Base = SplitMark(mark)
 	if len(f.To.GetPartitionBy()) == 0 {
 		err = f.stage(f.stem(n), r)
@@ -283,10 +284,6 @@ func (f *Files) sync(path string) error {
 		return err
 	}
 	return cmp.Or(folder.Sync(), folder.Close())
-}
-
-var extensions = map[pb.Format]string{
-	pb.Format_FORMAT_CSV: ".csv", pb.Format_FORMAT_JSON: ".json", pb.Format_FORMAT_PARQUET: ".parquet", pb.Format_FORMAT_ARROW: ".arrow",
 }
 
 // Close removes the scratch folder.

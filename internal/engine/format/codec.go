@@ -1,0 +1,78 @@
+package format
+
+import (
+	"bufio"
+	"bytes"
+	"io"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/formats"
+)
+
+// Codec is the code for a row of package formats. Text and Parquet have only an encoder here: package
+// reader and DuckDB read them.
+type Codec struct {
+	// NewEncoder begins a file. It is nil for a format that is only for input.
+	NewEncoder func(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error)
+	// Read reads a file's decompressed content from its start. The caller validates the records.
+	Read func(content *bufio.Reader) (array.RecordReader, error)
+	// HasBlocks reports whether OpenBlocks can open a file with these first bytes. Both are nil for a
+	// format whose files can't be split.
+	HasBlocks func(start []byte) bool
+	// OpenBlocks opens an uncompressed file, so that several batches can share it.
+	OpenBlocks func(file *io.SectionReader) (*FileBlocks, error)
+}
+
+// FileBlocks are the pieces of a file that can be read separately.
+type FileBlocks struct {
+	Schema *arrow.Schema
+	// Rows has the number of rows in each block.
+	Rows []int64
+	// Read returns the records of block i.
+	Read func(i int) (arrow.RecordBatch, error)
+}
+
+var formatCodecs = map[pb.Format]Codec{
+	pb.Format_FORMAT_LINES:   {NewEncoder: encodeLines},
+	pb.Format_FORMAT_CSV:     {NewEncoder: encodeCSV},
+	pb.Format_FORMAT_JSON:    {NewEncoder: encodeJSON},
+	pb.Format_FORMAT_PARQUET: {NewEncoder: encodeParquet},
+	pb.Format_FORMAT_ARROW:   {NewEncoder: encodeArrow, Read: readArrowContent, HasBlocks: isArrowFile, OpenBlocks: openArrowBlocks},
+}
+
+// CodecOf returns a format's codec; an empty one if it has none.
+func CodecOf(f pb.Format) Codec { return formatCodecs[f] }
+
+// Register adds a format whose files have a schema. Call it from the init function of the format's file in
+// this package. It panics if the codec lacks a function that the row needs.
+func Register(row formats.Row, c Codec) {
+	if c.Read == nil || row.InputOnly != (c.NewEncoder == nil) || (c.HasBlocks == nil) != (c.OpenBlocks == nil) {
+		panic("format: " + row.Title + " needs Read, either NewEncoder or InputOnly, and both or none of HasBlocks and OpenBlocks")
+	}
+	formats.Add(row)
+	formatCodecs[row.ID] = c
+}
+
+func isArrowFile(start []byte) bool {
+	return bytes.HasPrefix(start, []byte(formats.Of(pb.Format_FORMAT_ARROW).Magic))
+}
+
+// readArrowContent reads an Arrow stream. The file format is a stream, too, between its magic bytes and
+// its footer.
+func readArrowContent(content *bufio.Reader) (array.RecordReader, error) {
+	if start, _ := content.Peek(8); isArrowFile(start) {
+		content.Discard(8)
+	}
+	return ReadArrowStream(content)
+}
+
+func openArrowBlocks(file *io.SectionReader) (*FileBlocks, error) {
+	r, counts, err := ReadArrowFile(file)
+	if err != nil {
+		return nil, err
+	}
+	return &FileBlocks{Schema: r.Schema(), Rows: counts, Read: r.RecordBatchAt}, nil
+}

@@ -1,0 +1,151 @@
+// Package formats is the table of file formats: one row says how a format is recognized, split, compressed,
+// typed, read and written. It touches no data, so clients and the coordinator can link it. The code that
+// reads and writes a format is its Codec in internal/engine/format.
+package formats
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Row says what a format can do.
+type Row struct {
+	ID pb.Format
+	// Title is the format's name in a sentence.
+	Title string
+
+	// Extensions name the format's files, in lower case. Messages suggest the first.
+	Extensions []string
+	// Magic begins the format's files, and overrules their names; "" if there is none.
+	Magic string
+	// Begins recognizes the first bytes of a file that lacks Magic; may be nil.
+	Begins func(start []byte) bool
+	// Functions are the table functions with which SQL names such files. Messages suggest the first.
+	Functions []string
+
+	// Text is split at any byte. It can be followed, given inline, and printed by a stream. Other
+	// formats are split by row numbers.
+	Text bool
+	// Types says where the columns and their types come from.
+	Types Types
+	// ReadsCompressed and WritesCompressed allow compression of the whole file, as in a.csv.gz.
+	ReadsCompressed, WritesCompressed bool
+	// Scanned means that DuckDB reads the files itself, and fetches only the bytes that it needs.
+	Scanned bool
+	// Piped means that programs read and write the format, and that each batch can write its own
+	// piece of a result. A result in another format has one writer.
+	Piped bool
+
+	// InputOnly means that the format can't be written.
+	InputOnly bool
+	// Metadata means that a file can hold keys and values beside its records.
+	Metadata bool
+	// PartExtension ends the names of the files in an output folder. Add sets the first extension by default.
+	PartExtension string
+	// streamExtension replaces PartExtension for a stream, if it is set.
+	streamExtension string
+}
+
+// Types says where a format's columns and their types come from.
+type Types int
+
+// The values of Row.Types.
+const (
+	Untyped Types = iota // a record is one text
+	Guessed              // from a sample, unless the job declares them
+	Stored               // each file has a schema
+	Fixed                // every input has the same columns
+)
+
+var rows = []*Row{
+	{
+		ID: pb.Format_FORMAT_LINES, Title: "text lines", Extensions: []string{".txt", ".log", ".text"},
+		Text: true, Types: Untyped, ReadsCompressed: true, WritesCompressed: true, Piped: true,
+	},
+	{
+		ID: pb.Format_FORMAT_CSV, Title: "CSV", Extensions: []string{".csv", ".tsv", ".tab", ".psv"},
+		Functions: []string{"read_csv", "read_csv_auto"}, PartExtension: ".csv",
+		Text: true, Types: Guessed, ReadsCompressed: true, WritesCompressed: true, Piped: true,
+	},
+	{
+		ID: pb.Format_FORMAT_JSON, Title: "JSON", Extensions: []string{".json", ".jsonl", ".ndjson"},
+		Functions: []string{"read_json", "read_json_auto", "read_ndjson", "read_ndjson_auto"}, PartExtension: ".jsonl", streamExtension: ".json",
+		Text: true, Types: Guessed, ReadsCompressed: true, WritesCompressed: true, Piped: true,
+	},
+	{
+		ID: pb.Format_FORMAT_PARQUET, Title: "Parquet", Extensions: []string{".parquet", ".pq"}, Magic: "PAR1",
+		Functions: []string{"read_parquet", "parquet_scan"}, PartExtension: ".parquet",
+		Types: Stored, Scanned: true, Metadata: true,
+	},
+	{
+		ID: pb.Format_FORMAT_ARROW, Title: "Arrow", Extensions: []string{".arrow", ".arrows", ".feather", ".ipc"},
+		Magic: "ARROW1", Begins: isArrowStream, PartExtension: ".arrows", streamExtension: ".arrow",
+		Types: Stored, ReadsCompressed: true, Piped: true, Metadata: true,
+	},
+	{ID: pb.Format_FORMAT_FILES, Title: "whole files", Types: Fixed, InputOnly: true},
+}
+
+// isArrowStream recognizes the start of an IPC stream: a continuation mark, and a length that is a
+// multiple of 8.
+func isArrowStream(b []byte) bool {
+	return len(b) >= 8 && string(b[:4]) == "\xff\xff\xff\xff" && b[4]%8 == 0 && b[7] == 0
+}
+
+var (
+	// unspecified describes bytes that are passed on unchanged.
+	unspecified = &Row{Title: "bytes", ReadsCompressed: true, WritesCompressed: true, Piped: true}
+	// unlinked stands for an added format in a program without the engine, such as a Go client.
+	unlinked = &Row{Title: "an unknown format", Types: Stored}
+)
+
+// Add adds the row of a format that a codec converts to and from Arrow. Only format.Register calls it.
+// It panics if the row claims more than a codec can do, because clients check jobs without the row.
+func Add(r Row) {
+	needsEngine := r.Text || r.Piped || r.Scanned
+	if Of(r.ID) != unlinked || r.Types != Stored || needsEngine {
+		panic("formats: " + r.Title + " needs its own ID and stored types, and can't be Text, Piped or Scanned")
+	}
+	if len(r.Extensions) > 0 {
+		r.PartExtension = cmp.Or(r.PartExtension, r.Extensions[0])
+	}
+	rows = append(rows, &r)
+}
+
+// Of returns a format's row, which is never nil. The caller must not change it.
+func Of(f pb.Format) *Row {
+	for _, r := range rows {
+		if r.ID == f {
+			return r
+		}
+	}
+	if f == pb.Format_FORMAT_UNSPECIFIED {
+		return unspecified
+	}
+	return unlinked
+}
+
+// Find returns the first format whose row matches; unspecified if there is none.
+func Find(matches func(*Row) bool) pb.Format {
+	if i := slices.IndexFunc(rows, matches); i >= 0 {
+		return rows[i].ID
+	}
+	return pb.Format_FORMAT_UNSPECIFIED
+}
+
+// Name returns the format's name in flags and job files.
+func (r *Row) Name() string { return strings.ToLower(strings.TrimPrefix(r.ID.String(), "FORMAT_")) }
+
+// HasColumns reports whether records have fields, as opposed to lines or bytes.
+func (r *Row) HasColumns() bool { return r.Types != Untyped }
+
+// Binary reports whether the format is known, and is not text.
+func (r *Row) Binary() bool { return !r.Text && r != unspecified }
+
+// Decoded reports whether the source converts the files to Arrow records for the first step.
+func (r *Row) Decoded() bool { return r.Binary() && !r.Scanned }
+
+// StreamExtension is PartExtension for the files of a stream.
+func (r *Row) StreamExtension() string { return cmp.Or(r.streamExtension, r.PartExtension) }

@@ -93,7 +93,7 @@ func TestBoundPlansShowWhatTreesLack(t *testing.T) {
 		"SELECT en::ENUM('hi', 'lo', 'it''s'), sum(a::int8)::text FROM input GROUP BY 1":                                                        PartialMerge,
 		"WITH r AS (SELECT 1::DECIMAL(5, 1), apply([1], lambda x: x)) SELECT count(*) FROM input, r":                                            PartialMerge,
 		"WITH r AS NOT MATERIALIZED (SELECT random() AS r) SELECT count(*) FROM input, r p, r q WHERE p.r = q.r GROUP BY ROLLUP (g), k":         One,
-		"WITH r AS MATERIALIZED (SELECT rowid AS n, uuid() FROM input) SELECT count(*) FROM r NATURAL JOIN r q":                                 One,
+		"WITH r AS MATERIALIZED (SELECT rowid AS n, uuid() FROM input) SELECT count(*) FROM r NATURAL JOIN r q":                                 PartialMerge,
 		"WITH r AS NOT MATERIALIZED (SELECT random() AS r) SELECT count(*) FROM input, r p, r q, (WITH r AS (SELECT 1) FROM r) WHERE p.r = q.r": One,
 		"SELECT g, k, count(*) FROM input GROUP BY ROLLUP (g), k":                                                                               PartialMerge,
 	} {

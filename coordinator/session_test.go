@@ -150,8 +150,8 @@ func TestHealthAndReflection(t *testing.T) {
 		for _, s := range answer.GetListServicesResponse().GetService() {
 			served[s.GetName()] = true
 		}
-		if !served["millrace.v1.JobService"] || !served["millrace.work.v1.WorkerService"] || !served["grpc.health.v1.Health"] {
-			t.Errorf("reflection lists only %v", served)
+		if !served["millrace.v1.JobService"] || served["millrace.work.v1.WorkerService"] || !served["grpc.health.v1.Health"] {
+			t.Errorf("reflection lists %v", served)
 		}
 		w.must(stream.CloseSend())
 	})

@@ -150,7 +150,9 @@ var mayImport = map[string][]string{
 	"internal/sqlsecret":   {"internal/location", "api"},
 	"api":                  {"internal/mtls", "internal/jobspec", "internal/protocol"},
 	"internal/jobspec":     {"internal/formats", "internal/location", "internal/sqlname", "internal/placeholder", "internal/needs", "api/millracev1"},
-	"internal/protocol":    {"internal/jobspec", "internal/workv1", "api/millracev1"},
+	"internal/note":        {"internal/jobspec", "api/millracev1"},
+	"internal/advice":      {"internal/note", "internal/jobspec", "api/millracev1"},
+	"internal/protocol":    {"internal/note", "internal/jobspec", "internal/workv1", "api/millracev1"},
 	"internal/rpc":         {"api"},
 	"internal/workv1":      {"api/millracev1"},
 	"internal/needs":       {"api"},
@@ -163,7 +165,7 @@ var mayImport = map[string][]string{
 var (
 	base = []string{"internal/store", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
 	// contract may be imported wherever api may.
-	contract  = []string{"internal/formats", "internal/jobspec", "internal/protocol", "internal/rpc", "internal/workv1"}
+	contract  = []string{"internal/formats", "internal/note", "internal/advice", "internal/jobspec", "internal/protocol", "internal/rpc", "internal/workv1"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)
 	// testTools may import anything. Only tests and other test tools may import them.
 	testTools = []string{"internal/tests", "scripts"}

@@ -76,8 +76,8 @@ func (c Code) String() string {
 	return codeInfos[c].name
 }
 
-// Error is the only error type that crosses process boundaries. Code, Message, Leader and
-// Failure are preserved through gRPC.
+// Error is the only error type that crosses process boundaries. Code, Message, Leader,
+// Failure and Note are preserved through gRPC.
 type Error struct {
 	// Code says what to do next.
 	Code Code
@@ -87,6 +87,8 @@ type Error struct {
 	Leader string
 	// Failure is the cause of a job's failure, if Code is Failed.
 	Failure *pb.Failure
+	// Note has the kind and the remedies of a refusal. It may be nil.
+	Note *pb.Note
 	// Answered is true if a coordinator sent the error, and false if it arose locally or in
 	// the transport.
 	Answered bool
@@ -113,6 +115,9 @@ func (e *Error) GRPCStatus() *status.Status {
 	details := []protoadapt.MessageV1{protoadapt.MessageV1Of(info)}
 	if e.Failure != nil {
 		details = append(details, protoadapt.MessageV1Of(e.Failure))
+	}
+	if e.Note != nil {
+		details = append(details, protoadapt.MessageV1Of(e.Note))
 	}
 	plain := status.New(e.Code.grpcCode(), e.Message)
 	full, err := plain.WithDetails(details...)
@@ -174,6 +179,8 @@ func fromStatus(s *status.Status) *Error {
 			e.addInfo(d)
 		case *pb.Failure:
 			e.Failure = d
+		case *pb.Note:
+			e.Note = d
 		}
 	}
 	return e

@@ -50,7 +50,8 @@ func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 				break
 			}
 		}
-		view.Failure = wire.NamedFailure(fault, splits)
+		named := wire.NamedFailure(fault, splits)
+		view.Failure.Message, view.Failure.Input = named.Message, named.Input
 		return view
 	}, nil
 }

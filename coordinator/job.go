@@ -16,6 +16,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/advice"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/rpc"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -78,12 +80,15 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 		return nil, l.unknown(id)
 	}
 	view := wire.Job(v, l.names.name(id))
+	if f := view.Failure; f != nil {
+		f.Notes = append(f.Notes, advice.ForFailure(f, wire.Spec(v.Spec))...)
+	}
 	if reasons := l.ledger.Hopeless(id); reasons != nil {
-		view.Notes = append(view.Notes, "No attached worker can run it: "+why.Sentence(reasons)+".")
+		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+why.Sentence(reasons)+"."))
 	}
 	worksToDeadline := v.Settings.FinishBy > 0 && !v.Phase.Over() && v.Stats.Remaining > 0
 	if late := l.now.Add(v.Skew + v.Stats.Remaining).Sub(plan.Time(v.Settings.FinishBy)); worksToDeadline && late > 0 {
-		view.Notes = append(view.Notes, fmt.Sprintf("At this speed it will finish %v late (--finish-by).", why.Shown(late)))
+		view.Notes = append(view.Notes, note.Scheduling.New("detail", fmt.Sprintf("At this speed it will finish %v late (--finish-by).", why.Shown(late))))
 	}
 	return view, nil
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/rpc"
 )
 
@@ -39,7 +40,7 @@ func TestJobRunsToItsEnd(t *testing.T) {
 		if s := done.GetStats(); s.GetBatchesDone() != 10 || s.GetCounters().GetRecordsIn() != 10 || s.GetCounters().GetRecordsOut() != 10 {
 			t.Errorf("the stats are %v", s)
 		}
-		if done.GetName() != "test" || !slices.Contains(done.GetNotes(), "planned by a test") || done.GetEnded() == nil {
+		if done.GetName() != "test" || !slices.Contains(note.Texts(done.GetNotes()), "planned by a test") || done.GetEnded() == nil {
 			t.Errorf("the job is %v", done)
 		}
 	})
@@ -149,7 +150,7 @@ func TestCancelRevokesLeasesAndEndsTheJob(t *testing.T) {
 		defer r.Close()
 		cancelled, err := w.client.Cancel(w.ctx, job.GetId(), "changed my mind")
 		w.must(err)
-		if cancelled.GetState() != pb.JobState_JOB_STATE_CANCELLED || !slices.Contains(cancelled.GetNotes(), "cancelled: changed my mind") {
+		if cancelled.GetState() != pb.JobState_JOB_STATE_CANCELLED || note.Cancelled.In(cancelled.GetNotes()).GetValues()["reason"] != "changed my mind" {
 			t.Errorf("the job is %v", cancelled)
 		}
 		f.receiveUntil(func() bool { return len(f.received.Revokes) == 4 && len(f.received.EndedJobs) == 1 })

@@ -82,7 +82,7 @@ func (l *leader) listed(ctx context.Context, j *state.Job) *pb.Job {
 		return publicView(view)
 	}
 	if view.Failure != nil {
-		view.Failure.Call = nil // the arguments of maxListed jobs could exceed protocol.MaxMessageBytes
+		view.Failure.Call, view.Failure.Notes = nil, nil // those of maxListed jobs could exceed protocol.MaxMessageBytes
 	}
 	return view
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/overflow"
@@ -85,10 +86,10 @@ func TestALargeSpecIsAnObject(t *testing.T) {
 
 		f := w.attachWithCredit()
 		p := planOf(1)
-		p.Notes = []string{strings.Repeat("n", overflow.InlineBytes)} // the next context is stored, too
+		p.Notes = []*pb.Note{{Text: strings.Repeat("n", overflow.InlineBytes)}} // the next context is stored, too
 		f.plan(p)
 		l := f.grant()
-		if c := f.completeContext(l); !proto.Equal(c.GetSpec(), largeSpec()) || !slices.Equal(c.GetPlan().GetNotes(), p.GetNotes()) || c.GetStage().GetName() != "cat" {
+		if c := f.completeContext(l); !proto.Equal(c.GetSpec(), largeSpec()) || !slices.Equal(note.Texts(c.GetPlan().GetNotes()), note.Texts(p.GetNotes())) || c.GetStage().GetName() != "cat" {
 			t.Error("the worker's context differs from the job")
 		}
 		f.done(l, "x")

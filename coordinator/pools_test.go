@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -62,7 +63,7 @@ func TestAttemptsLostToLeavingWorkersAreShown(t *testing.T) {
 		f.receiveUntil(func() bool { return len(f.received.Acks) > 0 })
 		job, err := w.client.Get(w.ctx, id)
 		w.must(err)
-		if !slices.ContainsFunc(job.Notes, func(note string) bool { return strings.HasPrefix(note, "1 attempt was lost") }) {
+		if !slices.ContainsFunc(job.Notes, func(n *pb.Note) bool { return note.Scheduling.Is(n) && strings.HasPrefix(n.Text, "1 attempt was lost") }) {
 			t.Errorf("the notes are %q", job.Notes)
 		}
 	})

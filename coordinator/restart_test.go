@@ -2,7 +2,6 @@ package coordinator
 
 import (
 	"io"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -74,7 +73,7 @@ func TestARestartIsHiddenFromTheReader(t *testing.T) {
 			t.Errorf("the header has the type %s", typ)
 		}
 		const note = `started again: column zip has "01220" in z.csv, so it is VARCHAR, not BIGINT; --types 'zip VARCHAR' avoids the second run`
-		if notes := w.waitForState(id, pb.JobState_JOB_STATE_DONE).GetNotes(); !slices.Contains(notes, note) {
+		if notes := w.waitForState(id, pb.JobState_JOB_STATE_DONE).GetNotes(); notes[0].GetText() != note {
 			t.Errorf("got the notes %q, want %q among them", notes, note)
 		}
 		synctest.Wait()

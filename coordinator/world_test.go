@@ -154,7 +154,7 @@ func planOf(batches int64) *workpb.Plan {
 		}},
 		ResultFormat:  pb.Format_FORMAT_LINES,
 		ResultColumns: []*workpb.Column{{Name: "line", Type: "VARCHAR"}},
-		Notes:         []string{"planned by a test"},
+		Notes:         []*pb.Note{{Text: "planned by a test"}},
 	}
 }
 

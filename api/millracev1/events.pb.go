@@ -389,61 +389,6 @@ func (x *Waiting) GetReasons() []string {
 	return nil
 }
 
-// Note is a message from the client. The coordinator's notes are in Job.notes.
-type Note struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// One sentence.
-	Text string `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
-	// The note is only a guess about a mistake, which --quiet hides.
-	Hint          bool `protobuf:"varint,2,opt,name=hint,proto3" json:"hint,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Note) Reset() {
-	*x = Note{}
-	mi := &file_millrace_v1_events_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Note) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Note) ProtoMessage() {}
-
-func (x *Note) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_events_proto_msgTypes[3]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Note.ProtoReflect.Descriptor instead.
-func (*Note) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_events_proto_rawDescGZIP(), []int{3}
-}
-
-func (x *Note) GetText() string {
-	if x != nil {
-		return x.Text
-	}
-	return ""
-}
-
-func (x *Note) GetHint() bool {
-	if x != nil {
-		return x.Hint
-	}
-	return false
-}
-
 // Summary is the outcome of a command that runs or follows a job. --stats and --json write it too.
 type Summary struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -463,14 +408,16 @@ type Summary struct {
 	// Present if the job ran in the client's own process.
 	Local *LocalRun `protobuf:"bytes,6,opt,name=local,proto3" json:"local,omitempty"`
 	// Present if the command retried the job.
-	Retry         *RetryOutcome `protobuf:"bytes,7,opt,name=retry,proto3" json:"retry,omitempty"`
+	Retry *RetryOutcome `protobuf:"bytes,7,opt,name=retry,proto3" json:"retry,omitempty"`
+	// The error as a note, if the command was refused for a reason that has a kind.
+	Refusal       *Note `protobuf:"bytes,8,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Summary) Reset() {
 	*x = Summary{}
-	mi := &file_millrace_v1_events_proto_msgTypes[4]
+	mi := &file_millrace_v1_events_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -482,7 +429,7 @@ func (x *Summary) String() string {
 func (*Summary) ProtoMessage() {}
 
 func (x *Summary) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_events_proto_msgTypes[4]
+	mi := &file_millrace_v1_events_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -495,7 +442,7 @@ func (x *Summary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Summary.ProtoReflect.Descriptor instead.
 func (*Summary) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_events_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_events_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Summary) GetJob() *Job {
@@ -547,6 +494,13 @@ func (x *Summary) GetRetry() *RetryOutcome {
 	return nil
 }
 
+func (x *Summary) GetRefusal() *Note {
+	if x != nil {
+		return x.Refusal
+	}
+	return nil
+}
+
 // SavedOutput is the file or folder that has a job's result.
 type SavedOutput struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -562,7 +516,7 @@ type SavedOutput struct {
 
 func (x *SavedOutput) Reset() {
 	*x = SavedOutput{}
-	mi := &file_millrace_v1_events_proto_msgTypes[5]
+	mi := &file_millrace_v1_events_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -574,7 +528,7 @@ func (x *SavedOutput) String() string {
 func (*SavedOutput) ProtoMessage() {}
 
 func (x *SavedOutput) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_events_proto_msgTypes[5]
+	mi := &file_millrace_v1_events_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -587,7 +541,7 @@ func (x *SavedOutput) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedOutput.ProtoReflect.Descriptor instead.
 func (*SavedOutput) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_events_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_events_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SavedOutput) GetPath() string {
@@ -630,7 +584,7 @@ type LocalRun struct {
 
 func (x *LocalRun) Reset() {
 	*x = LocalRun{}
-	mi := &file_millrace_v1_events_proto_msgTypes[6]
+	mi := &file_millrace_v1_events_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -642,7 +596,7 @@ func (x *LocalRun) String() string {
 func (*LocalRun) ProtoMessage() {}
 
 func (x *LocalRun) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_events_proto_msgTypes[6]
+	mi := &file_millrace_v1_events_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -655,7 +609,7 @@ func (x *LocalRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocalRun.ProtoReflect.Descriptor instead.
 func (*LocalRun) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_events_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_events_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *LocalRun) GetSlots() int32 {
@@ -710,7 +664,7 @@ type RetryOutcome struct {
 
 func (x *RetryOutcome) Reset() {
 	*x = RetryOutcome{}
-	mi := &file_millrace_v1_events_proto_msgTypes[7]
+	mi := &file_millrace_v1_events_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -722,7 +676,7 @@ func (x *RetryOutcome) String() string {
 func (*RetryOutcome) ProtoMessage() {}
 
 func (x *RetryOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_events_proto_msgTypes[7]
+	mi := &file_millrace_v1_events_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -735,7 +689,7 @@ func (x *RetryOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryOutcome.ProtoReflect.Descriptor instead.
 func (*RetryOutcome) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_events_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_events_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *RetryOutcome) GetRecords() int64 {
@@ -770,7 +724,7 @@ var File_millrace_v1_events_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_events_proto_rawDesc = "" +
 	"\n" +
-	"\x18millrace/v1/events.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\"\xa5\x03\n" +
+	"\x18millrace/v1/events.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xa5\x03\n" +
 	"\x05Event\x12.\n" +
 	"\x04time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12.\n" +
 	"\bprogress\x18\x02 \x01(\v2\x10.millrace.v1.JobH\x00R\bprogress\x123\n" +
@@ -790,10 +744,7 @@ const file_millrace_v1_events_proto_rawDesc = "" +
 	"\vbytes_total\x18\x04 \x01(\x03R\n" +
 	"bytesTotal\"#\n" +
 	"\aWaiting\x12\x18\n" +
-	"\areasons\x18\x01 \x03(\tR\areasons\".\n" +
-	"\x04Note\x12\x12\n" +
-	"\x04text\x18\x01 \x01(\tR\x04text\x12\x12\n" +
-	"\x04hint\x18\x02 \x01(\bR\x04hint\"\xaa\x02\n" +
+	"\areasons\x18\x01 \x03(\tR\areasons\"\xd7\x02\n" +
 	"\aSummary\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x1d\n" +
@@ -802,7 +753,8 @@ const file_millrace_v1_events_proto_rawDesc = "" +
 	"\twall_time\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\bwallTime\x120\n" +
 	"\x06output\x18\x05 \x01(\v2\x18.millrace.v1.SavedOutputR\x06output\x12+\n" +
 	"\x05local\x18\x06 \x01(\v2\x15.millrace.v1.LocalRunR\x05local\x12/\n" +
-	"\x05retry\x18\a \x01(\v2\x19.millrace.v1.RetryOutcomeR\x05retry\"M\n" +
+	"\x05retry\x18\a \x01(\v2\x19.millrace.v1.RetryOutcomeR\x05retry\x12+\n" +
+	"\arefusal\x18\b \x01(\v2\x11.millrace.v1.NoteR\arefusal\"M\n" +
 	"\vSavedOutput\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x14\n" +
@@ -838,43 +790,44 @@ func file_millrace_v1_events_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_events_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_events_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_millrace_v1_events_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_millrace_v1_events_proto_goTypes = []any{
 	(ActivityKind)(0),             // 0: millrace.v1.ActivityKind
 	(*Event)(nil),                 // 1: millrace.v1.Event
 	(*Activity)(nil),              // 2: millrace.v1.Activity
 	(*Waiting)(nil),               // 3: millrace.v1.Waiting
-	(*Note)(nil),                  // 4: millrace.v1.Note
-	(*Summary)(nil),               // 5: millrace.v1.Summary
-	(*SavedOutput)(nil),           // 6: millrace.v1.SavedOutput
-	(*LocalRun)(nil),              // 7: millrace.v1.LocalRun
-	(*RetryOutcome)(nil),          // 8: millrace.v1.RetryOutcome
-	(*timestamppb.Timestamp)(nil), // 9: google.protobuf.Timestamp
-	(*Job)(nil),                   // 10: millrace.v1.Job
+	(*Summary)(nil),               // 4: millrace.v1.Summary
+	(*SavedOutput)(nil),           // 5: millrace.v1.SavedOutput
+	(*LocalRun)(nil),              // 6: millrace.v1.LocalRun
+	(*RetryOutcome)(nil),          // 7: millrace.v1.RetryOutcome
+	(*timestamppb.Timestamp)(nil), // 8: google.protobuf.Timestamp
+	(*Job)(nil),                   // 9: millrace.v1.Job
+	(*Note)(nil),                  // 10: millrace.v1.Note
 	(*LogEntry)(nil),              // 11: millrace.v1.LogEntry
 	(*DeadLetter)(nil),            // 12: millrace.v1.DeadLetter
 	(*durationpb.Duration)(nil),   // 13: google.protobuf.Duration
 }
 var file_millrace_v1_events_proto_depIdxs = []int32{
-	9,  // 0: millrace.v1.Event.time:type_name -> google.protobuf.Timestamp
-	10, // 1: millrace.v1.Event.progress:type_name -> millrace.v1.Job
+	8,  // 0: millrace.v1.Event.time:type_name -> google.protobuf.Timestamp
+	9,  // 1: millrace.v1.Event.progress:type_name -> millrace.v1.Job
 	2,  // 2: millrace.v1.Event.activity:type_name -> millrace.v1.Activity
 	3,  // 3: millrace.v1.Event.waiting:type_name -> millrace.v1.Waiting
-	4,  // 4: millrace.v1.Event.note:type_name -> millrace.v1.Note
+	10, // 4: millrace.v1.Event.note:type_name -> millrace.v1.Note
 	11, // 5: millrace.v1.Event.program_output:type_name -> millrace.v1.LogEntry
 	12, // 6: millrace.v1.Event.dead_letter:type_name -> millrace.v1.DeadLetter
-	5,  // 7: millrace.v1.Event.end:type_name -> millrace.v1.Summary
+	4,  // 7: millrace.v1.Event.end:type_name -> millrace.v1.Summary
 	0,  // 8: millrace.v1.Activity.kind:type_name -> millrace.v1.ActivityKind
-	10, // 9: millrace.v1.Summary.job:type_name -> millrace.v1.Job
+	9,  // 9: millrace.v1.Summary.job:type_name -> millrace.v1.Job
 	13, // 10: millrace.v1.Summary.wall_time:type_name -> google.protobuf.Duration
-	6,  // 11: millrace.v1.Summary.output:type_name -> millrace.v1.SavedOutput
-	7,  // 12: millrace.v1.Summary.local:type_name -> millrace.v1.LocalRun
-	8,  // 13: millrace.v1.Summary.retry:type_name -> millrace.v1.RetryOutcome
-	14, // [14:14] is the sub-list for method output_type
-	14, // [14:14] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	5,  // 11: millrace.v1.Summary.output:type_name -> millrace.v1.SavedOutput
+	6,  // 12: millrace.v1.Summary.local:type_name -> millrace.v1.LocalRun
+	7,  // 13: millrace.v1.Summary.retry:type_name -> millrace.v1.RetryOutcome
+	10, // 14: millrace.v1.Summary.refusal:type_name -> millrace.v1.Note
+	15, // [15:15] is the sub-list for method output_type
+	15, // [15:15] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_events_proto_init() }
@@ -883,6 +836,7 @@ func file_millrace_v1_events_proto_init() {
 		return
 	}
 	file_millrace_v1_job_service_proto_init()
+	file_millrace_v1_note_proto_init()
 	file_millrace_v1_status_proto_init()
 	file_millrace_v1_events_proto_msgTypes[0].OneofWrappers = []any{
 		(*Event_Progress)(nil),
@@ -899,7 +853,7 @@ func file_millrace_v1_events_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_events_proto_rawDesc), len(file_millrace_v1_events_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   8,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

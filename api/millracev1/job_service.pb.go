@@ -117,8 +117,8 @@ type Job struct {
 	Submitted *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=submitted,proto3" json:"submitted,omitempty"`
 	// The time at which the job ended.
 	Ended *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=ended,proto3" json:"ended,omitempty"`
-	// Notes for the user, such as why a stage is split as it is.
-	Notes []string `protobuf:"bytes,10,rep,name=notes,proto3" json:"notes,omitempty"`
+	// Notes for the user, such as doubtful guesses about the input.
+	Notes []*Note `protobuf:"bytes,10,rep,name=notes,proto3" json:"notes,omitempty"`
 	// The submitter: the name in the client's certificate, or SubmitJobRequest.user without TLS.
 	User string `protobuf:"bytes,11,opt,name=user,proto3" json:"user,omitempty"`
 	// The result is kept, and can be read repeatedly.
@@ -236,7 +236,7 @@ func (x *Job) GetEnded() *timestamppb.Timestamp {
 	return nil
 }
 
-func (x *Job) GetNotes() []string {
+func (x *Job) GetNotes() []*Note {
 	if x != nil {
 		return x.Notes
 	}
@@ -3192,7 +3192,7 @@ var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x18millrace/v1/status.proto\"\xe5\x05\n" +
+	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xf8\x05\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12+\n" +
@@ -3202,9 +3202,9 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\rfailure_class\x18\x06 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\ffailureClass\x12+\n" +
 	"\x05stats\x18\a \x01(\v2\x15.millrace.v1.JobStatsR\x05stats\x128\n" +
 	"\tsubmitted\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\tsubmitted\x120\n" +
-	"\x05ended\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\x05ended\x12\x14\n" +
+	"\x05ended\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\x05ended\x12'\n" +
 	"\x05notes\x18\n" +
-	" \x03(\tR\x05notes\x12\x12\n" +
+	" \x03(\v2\x11.millrace.v1.NoteR\x05notes\x12\x12\n" +
 	"\x04user\x18\v \x01(\tR\x04user\x12\x12\n" +
 	"\x04kept\x18\f \x01(\bR\x04kept\x124\n" +
 	"\aexpires\x18\r \x01(\v2\x1a.google.protobuf.TimestampR\aexpires\x12!\n" +
@@ -3512,14 +3512,15 @@ var file_millrace_v1_job_service_proto_goTypes = []any{
 	(*Failure)(nil),                 // 45: millrace.v1.Failure
 	(OutcomeClass)(0),               // 46: millrace.v1.OutcomeClass
 	(*timestamppb.Timestamp)(nil),   // 47: google.protobuf.Timestamp
-	(*Counters)(nil),                // 48: millrace.v1.Counters
-	(*durationpb.Duration)(nil),     // 49: google.protobuf.Duration
-	(*BadRecord)(nil),               // 50: millrace.v1.BadRecord
-	(*StreamStatus)(nil),            // 51: millrace.v1.StreamStatus
-	(*JobSpec)(nil),                 // 52: millrace.v1.JobSpec
-	(LeaseKind)(0),                  // 53: millrace.v1.LeaseKind
-	(Format)(0),                     // 54: millrace.v1.Format
-	(*DeadLetter)(nil),              // 55: millrace.v1.DeadLetter
+	(*Note)(nil),                    // 48: millrace.v1.Note
+	(*Counters)(nil),                // 49: millrace.v1.Counters
+	(*durationpb.Duration)(nil),     // 50: google.protobuf.Duration
+	(*BadRecord)(nil),               // 51: millrace.v1.BadRecord
+	(*StreamStatus)(nil),            // 52: millrace.v1.StreamStatus
+	(*JobSpec)(nil),                 // 53: millrace.v1.JobSpec
+	(LeaseKind)(0),                  // 54: millrace.v1.LeaseKind
+	(Format)(0),                     // 55: millrace.v1.Format
+	(*DeadLetter)(nil),              // 56: millrace.v1.DeadLetter
 }
 var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Job.state:type_name -> millrace.v1.JobState
@@ -3528,89 +3529,90 @@ var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	2,  // 3: millrace.v1.Job.stats:type_name -> millrace.v1.JobStats
 	47, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
 	47, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
-	47, // 6: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
-	47, // 7: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
-	48, // 8: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
-	49, // 9: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
-	49, // 10: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
-	49, // 11: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
-	49, // 12: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
-	50, // 13: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
-	5,  // 14: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
-	4,  // 15: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
-	26, // 16: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
-	3,  // 17: millrace.v1.JobStats.reasons:type_name -> millrace.v1.SlowReason
-	51, // 18: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
-	49, // 19: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
-	49, // 20: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
-	49, // 21: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
-	49, // 22: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
-	49, // 23: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
-	49, // 24: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
-	52, // 25: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	49, // 26: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
-	43, // 27: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	47, // 28: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
-	1,  // 29: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 30: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 31: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 32: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
-	0,  // 33: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
-	1,  // 34: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
-	1,  // 35: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 36: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 37: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 38: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	53, // 39: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	42, // 40: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	49, // 41: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	49, // 42: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	49, // 43: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	29, // 44: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	54, // 45: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	44, // 46: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	55, // 47: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	1,  // 48: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	40, // 49: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	41, // 50: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	47, // 51: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
-	6,  // 52: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
-	8,  // 53: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
-	10, // 54: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
-	12, // 55: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	14, // 56: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	16, // 57: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	18, // 58: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	20, // 59: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	22, // 60: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	24, // 61: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	27, // 62: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	30, // 63: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	32, // 64: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	34, // 65: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	36, // 66: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	38, // 67: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	7,  // 68: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	9,  // 69: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
-	11, // 70: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	13, // 71: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	15, // 72: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	17, // 73: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	19, // 74: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	21, // 75: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	23, // 76: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	25, // 77: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	28, // 78: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	31, // 79: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	33, // 80: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	35, // 81: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	37, // 82: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	39, // 83: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	68, // [68:84] is the sub-list for method output_type
-	52, // [52:68] is the sub-list for method input_type
-	52, // [52:52] is the sub-list for extension type_name
-	52, // [52:52] is the sub-list for extension extendee
-	0,  // [0:52] is the sub-list for field type_name
+	48, // 6: millrace.v1.Job.notes:type_name -> millrace.v1.Note
+	47, // 7: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
+	47, // 8: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
+	49, // 9: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
+	50, // 10: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
+	50, // 11: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
+	50, // 12: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
+	50, // 13: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
+	51, // 14: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
+	5,  // 15: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
+	4,  // 16: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
+	26, // 17: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
+	3,  // 18: millrace.v1.JobStats.reasons:type_name -> millrace.v1.SlowReason
+	52, // 19: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
+	50, // 20: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
+	50, // 21: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
+	50, // 22: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
+	50, // 23: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
+	50, // 24: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
+	50, // 25: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
+	53, // 26: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	50, // 27: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	43, // 28: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
+	47, // 29: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	1,  // 30: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 31: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 32: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 33: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
+	0,  // 34: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
+	1,  // 35: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
+	1,  // 36: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 37: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 38: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 39: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
+	54, // 40: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	42, // 41: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	50, // 42: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	50, // 43: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	50, // 44: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	29, // 45: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	55, // 46: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	44, // 47: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	56, // 48: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	1,  // 49: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
+	40, // 50: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	41, // 51: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	47, // 52: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	6,  // 53: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
+	8,  // 54: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
+	10, // 55: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
+	12, // 56: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
+	14, // 57: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	16, // 58: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	18, // 59: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	20, // 60: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	22, // 61: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	24, // 62: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	27, // 63: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	30, // 64: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	32, // 65: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	34, // 66: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	36, // 67: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	38, // 68: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	7,  // 69: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	9,  // 70: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	11, // 71: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	13, // 72: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	15, // 73: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	17, // 74: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	19, // 75: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	21, // 76: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	23, // 77: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	25, // 78: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	28, // 79: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	31, // 80: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	33, // 81: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	35, // 82: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	37, // 83: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	39, // 84: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	69, // [69:85] is the sub-list for method output_type
+	53, // [53:69] is the sub-list for method input_type
+	53, // [53:53] is the sub-list for extension type_name
+	53, // [53:53] is the sub-list for extension extendee
+	0,  // [0:53] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_service_proto_init() }
@@ -3619,6 +3621,7 @@ func file_millrace_v1_job_service_proto_init() {
 		return
 	}
 	file_millrace_v1_job_proto_init()
+	file_millrace_v1_note_proto_init()
 	file_millrace_v1_status_proto_init()
 	file_millrace_v1_job_service_proto_msgTypes[26].OneofWrappers = []any{}
 	file_millrace_v1_job_service_proto_msgTypes[31].OneofWrappers = []any{}

@@ -288,7 +288,9 @@ type Counters struct {
 	// Records that a program or function got more than once. All records of a lost batch count.
 	RecordsRepeated int64 `protobuf:"varint,7,opt,name=records_repeated,json=recordsRepeated,proto3" json:"records_repeated,omitempty"`
 	// Output files that were written.
-	FilesOut      int64 `protobuf:"varint,8,opt,name=files_out,json=filesOut,proto3" json:"files_out,omitempty"`
+	FilesOut int64 `protobuf:"varint,8,opt,name=files_out,json=filesOut,proto3" json:"files_out,omitempty"`
+	// The attempts' notes. Clients find them in Job.notes, and not here.
+	Notes         []*Note `protobuf:"bytes,9,rep,name=notes,proto3" json:"notes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -379,6 +381,13 @@ func (x *Counters) GetFilesOut() int64 {
 	return 0
 }
 
+func (x *Counters) GetNotes() []*Note {
+	if x != nil {
+		return x.Notes
+	}
+	return nil
+}
+
 // Failure describes an error.
 type Failure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -399,7 +408,12 @@ type Failure struct {
 	// coordinator sets this.
 	AfterSource bool `protobuf:"varint,7,opt,name=after_source,json=afterSource,proto3" json:"after_source,omitempty"`
 	// The failed call, if a Python function has failed on one record.
-	Call          *PythonCall `protobuf:"bytes,8,opt,name=call,proto3" json:"call,omitempty"`
+	Call *PythonCall `protobuf:"bytes,8,opt,name=call,proto3" json:"call,omitempty"`
+	// The causes, which have the severity ERROR and are part of the message. A failed job has at least
+	// one. Its advice follows, with the severity HINT.
+	Notes []*Note `protobuf:"bytes,9,rep,name=notes,proto3" json:"notes,omitempty"`
+	// The failed batch's input, if it was added to the message.
+	Input         string `protobuf:"bytes,10,opt,name=input,proto3" json:"input,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -488,6 +502,20 @@ func (x *Failure) GetCall() *PythonCall {
 		return x.Call
 	}
 	return nil
+}
+
+func (x *Failure) GetNotes() []*Note {
+	if x != nil {
+		return x.Notes
+	}
+	return nil
+}
+
+func (x *Failure) GetInput() string {
+	if x != nil {
+		return x.Input
+	}
+	return ""
 }
 
 // PythonCall is a call of a Python function, for a client that repeats it.
@@ -1256,7 +1284,7 @@ var File_millrace_v1_status_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_status_proto_rawDesc = "" +
 	"\n" +
-	"\x18millrace/v1/status.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xe9\x02\n" +
+	"\x18millrace/v1/status.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16millrace/v1/note.proto\"\x92\x03\n" +
 	"\bCounters\x12\x1d\n" +
 	"\n" +
 	"records_in\x18\x01 \x01(\x03R\trecordsIn\x12\x19\n" +
@@ -1267,10 +1295,11 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x0frecords_skipped\x18\x05 \x01(\x03R\x0erecordsSkipped\x129\n" +
 	"\x06custom\x18\x06 \x03(\v2!.millrace.v1.Counters.CustomEntryR\x06custom\x12)\n" +
 	"\x10records_repeated\x18\a \x01(\x03R\x0frecordsRepeated\x12\x1b\n" +
-	"\tfiles_out\x18\b \x01(\x03R\bfilesOut\x1a9\n" +
+	"\tfiles_out\x18\b \x01(\x03R\bfilesOut\x12'\n" +
+	"\x05notes\x18\t \x03(\v2\x11.millrace.v1.NoteR\x05notes\x1a9\n" +
 	"\vCustomEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xb2\x02\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xf1\x02\n" +
 	"\aFailure\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\tR\amessage\x12\x1f\n" +
 	"\vexit_status\x18\x02 \x01(\x05R\n" +
@@ -1281,7 +1310,10 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"badRecords\x123\n" +
 	"\twidenings\x18\x06 \x03(\v2\x15.millrace.v1.WideningR\twidenings\x12!\n" +
 	"\fafter_source\x18\a \x01(\bR\vafterSource\x12+\n" +
-	"\x04call\x18\b \x01(\v2\x17.millrace.v1.PythonCallR\x04call\"D\n" +
+	"\x04call\x18\b \x01(\v2\x17.millrace.v1.PythonCallR\x04call\x12'\n" +
+	"\x05notes\x18\t \x03(\v2\x11.millrace.v1.NoteR\x05notes\x12\x14\n" +
+	"\x05input\x18\n" +
+	" \x01(\tR\x05input\"D\n" +
 	"\n" +
 	"PythonCall\x12\x1a\n" +
 	"\bfunction\x18\x01 \x01(\tR\bfunction\x12\x1a\n" +
@@ -1415,33 +1447,36 @@ var file_millrace_v1_status_proto_goTypes = []any{
 	(*StreamPartition)(nil),       // 11: millrace.v1.StreamPartition
 	(*ClosedWindow)(nil),          // 12: millrace.v1.ClosedWindow
 	nil,                           // 13: millrace.v1.Counters.CustomEntry
-	(*durationpb.Duration)(nil),   // 14: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
+	(*Note)(nil),                  // 14: millrace.v1.Note
+	(*durationpb.Duration)(nil),   // 15: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
 }
 var file_millrace_v1_status_proto_depIdxs = []int32{
 	13, // 0: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	7,  // 1: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
-	6,  // 2: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
-	5,  // 3: millrace.v1.Failure.call:type_name -> millrace.v1.PythonCall
-	4,  // 4: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
-	9,  // 5: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
-	14, // 6: millrace.v1.StreamStatus.lag:type_name -> google.protobuf.Duration
-	14, // 7: millrace.v1.StreamStatus.target:type_name -> google.protobuf.Duration
-	15, // 8: millrace.v1.StreamStatus.watermark:type_name -> google.protobuf.Timestamp
-	15, // 9: millrace.v1.StreamStatus.checkpoint:type_name -> google.protobuf.Timestamp
-	14, // 10: millrace.v1.StreamStatus.epoch_time:type_name -> google.protobuf.Duration
-	14, // 11: millrace.v1.StreamStatus.epoch_delay:type_name -> google.protobuf.Duration
-	11, // 12: millrace.v1.StreamStatus.partitions:type_name -> millrace.v1.StreamPartition
-	12, // 13: millrace.v1.StreamStatus.windows:type_name -> millrace.v1.ClosedWindow
-	2,  // 14: millrace.v1.StreamStatus.limit:type_name -> millrace.v1.StreamLimit
-	15, // 15: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
-	15, // 16: millrace.v1.ClosedWindow.start:type_name -> google.protobuf.Timestamp
-	15, // 17: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
-	18, // [18:18] is the sub-list for method output_type
-	18, // [18:18] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	14, // 1: millrace.v1.Counters.notes:type_name -> millrace.v1.Note
+	7,  // 2: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
+	6,  // 3: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
+	5,  // 4: millrace.v1.Failure.call:type_name -> millrace.v1.PythonCall
+	14, // 5: millrace.v1.Failure.notes:type_name -> millrace.v1.Note
+	4,  // 6: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
+	9,  // 7: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
+	15, // 8: millrace.v1.StreamStatus.lag:type_name -> google.protobuf.Duration
+	15, // 9: millrace.v1.StreamStatus.target:type_name -> google.protobuf.Duration
+	16, // 10: millrace.v1.StreamStatus.watermark:type_name -> google.protobuf.Timestamp
+	16, // 11: millrace.v1.StreamStatus.checkpoint:type_name -> google.protobuf.Timestamp
+	15, // 12: millrace.v1.StreamStatus.epoch_time:type_name -> google.protobuf.Duration
+	15, // 13: millrace.v1.StreamStatus.epoch_delay:type_name -> google.protobuf.Duration
+	11, // 14: millrace.v1.StreamStatus.partitions:type_name -> millrace.v1.StreamPartition
+	12, // 15: millrace.v1.StreamStatus.windows:type_name -> millrace.v1.ClosedWindow
+	2,  // 16: millrace.v1.StreamStatus.limit:type_name -> millrace.v1.StreamLimit
+	16, // 17: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
+	16, // 18: millrace.v1.ClosedWindow.start:type_name -> google.protobuf.Timestamp
+	16, // 19: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
+	20, // [20:20] is the sub-list for method output_type
+	20, // [20:20] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_status_proto_init() }
@@ -1449,6 +1484,7 @@ func file_millrace_v1_status_proto_init() {
 	if File_millrace_v1_status_proto != nil {
 		return
 	}
+	file_millrace_v1_note_proto_init()
 	file_millrace_v1_status_proto_msgTypes[5].OneofWrappers = []any{
 		(*DeadLetter_Record)(nil),
 		(*DeadLetter_BinaryRecord)(nil),

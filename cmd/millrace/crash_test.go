@@ -9,6 +9,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -74,6 +75,9 @@ func TestNoQueryTakesAWorkerAway(t *testing.T) {
 				t.Errorf("%q is missing in: %s", want, message)
 			}
 		}
+	}
+	if f := c.job(deep).GetFailure(); !note.WorkerCrashed.Caused(f) {
+		t.Errorf("the causes are %v", f.GetNotes())
 	}
 	for _, name := range names {
 		c.attached(name)

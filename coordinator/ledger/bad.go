@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -124,7 +125,7 @@ func (l *Ledger) giveUp(t *task) {
 	k := t.work
 	switch {
 	case !t.ofRecords(), plan.Whole(k.plan):
-		l.failJobBy(t, spentReason(t))
+		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)))
 	case failures[t.lastErr.class].certain && k.durable.Batches > 0, k.doneAt() > t.firstFailure:
 		l.setAside(t)
 	default:
@@ -168,7 +169,7 @@ func (l *Ledger) settleSuspects(k *work) {
 		}
 		t.enter(taskUndecided)
 		if k.durable.Batches == 0 {
-			l.failJobBy(t, "no batch succeeded")
+			l.failJobAs(t, note.NoBatchSucceeded.New())
 			return
 		}
 		l.setAside(t)
@@ -202,7 +203,7 @@ func (l *Ledger) setAside(t *task) {
 	case t.indivisible:
 		l.failJobBy(t, tooMany(j.badRecords()+1, j.MaxBad()))
 	default:
-		l.failJobBy(t, spentReason(t))
+		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)))
 	}
 }
 

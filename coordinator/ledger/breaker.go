@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 )
 
@@ -85,7 +86,7 @@ func (l *Ledger) updateBreaker(t *task, failure *pb.Failure) {
 	case l.now < b.until: // the attempt started before the breaker opened
 		return
 	case b.tried >= trialsWithoutSuccess && k.noSuccess():
-		l.failJobBy(t, "no batch succeeded, and all failed with the same error")
+		l.failJobAs(t, note.NoBatchSucceeded.New("detail", ", and all failed with the same error"))
 		return
 	case b.wait >= l.cfg.BreakerMax && k.free.Size == 0: // the last batches may have bad data
 		b.disabled, b.until = true, 0

@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -206,9 +207,9 @@ func (l *Ledger) giveUpCall(t *task) {
 	}
 	switch {
 	case k.job.overBudget():
-		l.failJobBy(t, spentReason(t)+overBudget)
+		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)+overBudget))
 	case !k.calls().Final && k.job.allowsBad() && k.onlyFails(t):
-		l.failJobBy(t, "no call succeeded")
+		l.failJobAs(t, note.NoCallSucceeded.New())
 	default:
 		l.setAside(t)
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // Any batch that runs on a worker may be the cause of its crash. So each of them is isolated: it runs
@@ -39,7 +40,7 @@ func (l *Ledger) isolate(x *lease, took time.Duration) {
 	if k := t.work; k.plan != nil {
 		what = "stage " + plan.Label(j.Plan, k.stage)
 	}
-	l.failJobBy(t, fmt.Sprintf("%s crashed a worker %d times while it ran there alone; the last time, %s", what, j.Crashes, crashOf(x.worker)))
+	l.failJobAs(t, note.WorkerCrashed.New("stage", what, "times", fmt.Sprint(j.Crashes), "crash", crashOf(x.worker)))
 }
 
 // crashOf describes a worker's last crash.

@@ -177,6 +177,9 @@ func (l *Ledger) explainWorkers(t *task) []why.Reason {
 	if l.cfg.Planner != "" { // users know only their hosts
 		attached--
 	}
+	if attached <= 0 && l.cfg.Planner != "" {
+		return []why.Reason{{Kind: why.NoHosts}}
+	}
 	if attached <= 0 {
 		return []why.Reason{{Kind: why.NoWorkers}}
 	}

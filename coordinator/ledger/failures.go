@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 )
 
@@ -167,13 +168,13 @@ func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 	case row.ends, class == plan.ClassNoRoom && l.cfg.LoneWorker && l.cfg.Planner == "": // there is no other disk
 		l.failJobBy(t, FailedForGood)
 	case spends && t.work.job.overBudget():
-		l.failJobBy(t, spentReason(t)+overBudget)
+		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)+overBudget))
 	case class == plan.ClassUnavailable && (t.usedUp() || l.exhausted(t)): // no record is at fault
-		l.failJobBy(t, spentReason(t))
+		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)))
 	case t.usedUp():
 		l.abandon(t)
 	case class == plan.ClassExpired && spends && l.exhausted(t): // no record is known to be bad, so none is set aside
-		l.failJobBy(t, spentReason(t))
+		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)))
 	case class == plan.ClassKilledMemory && t.hasHalves():
 		l.split(t, []int64{int64(t.from+t.to) / 2})
 	case row.halves && l.shouldHalve(t):
@@ -248,7 +249,8 @@ func (l *Ledger) recallWaiting(w *workers.Worker, reason string) {
 // exclude excludes a worker from the batch or the stage that it has failed.
 func (l *Ledger) exclude(t *task, w *workers.Worker, e attemptError) {
 	row := &failures[e.class]
-	x := exclusion{worker: w.Worker, pool: l.poolOf(w), incarnation: w.Incarnation, until: plan.Never, fence: e.fence, class: e.class, reason: e.reason}
+	x := exclusion{worker: w.Worker, pool: l.poolOf(w), incarnation: w.Incarnation, until: plan.Never, fence: e.fence, class: e.class, reason: e.reason,
+		causes: e.failure.GetNotes()}
 	switch row.excludes {
 	case fromBatch:
 		x.until = l.now.Add(l.cfg.Fleet.Lease)
@@ -291,14 +293,17 @@ func spentReason(t *task) string {
 	return "a batch failed" + times
 }
 
+// failJobAs is failJobBy for a reason that has a kind.
+func (l *Ledger) failJobAs(t *task, cause *pb.Note) { l.failJobBy(t, cause.Text, cause) }
+
 // failJobBy fails a job because of a batch. A batch that may be unneeded is parked instead.
-func (l *Ledger) failJobBy(t *task, reason string) {
+func (l *Ledger) failJobBy(t *task, reason string, causes ...*pb.Note) {
 	if t.unneeded() {
 		l.park(t, taskParked)
 		return
 	}
 	k, last := t.work, &t.lastErr
-	fault := &facts.Fault{Class: last.class, Reason: reason, Detail: last.failure, Spent: t.spent >= k.job.attempts() || k.job.overBudget()}
+	fault := &facts.Fault{Class: last.class, Reason: reason, Causes: causes, Detail: last.failure, Spent: t.spent >= k.job.attempts() || k.job.overBudget()}
 	if t.lastCall && k.calls().GetRetries() == 0 { // this failure wasn't counted as a retry
 		fault.Spent = false
 	}
@@ -313,7 +318,7 @@ func (l *Ledger) failJobBy(t *task, reason string) {
 // ones. It returns nil if there is none, or if the last error says more.
 func (l *Ledger) firstCause(t *task) *state.Failure {
 	x := t.work.durable.Failed.Get(t.from, t.to)
-	inReason := func(c plan.Class) bool { return plan.OfWorker(c) && !l.cfg.LoneWorker } // see noWorkerReason
+	inReason := func(c plan.Class) bool { return plan.OfWorker(c) && !l.cfg.LoneWorker } // see failWithoutWorker
 	switch last := t.lastErr.class; {
 	case x == nil || x.Value.Detail == nil:
 		return nil
@@ -419,7 +424,7 @@ func (l *Ledger) checkExcluded(t *task) {
 			return
 		}
 		t.lastErr = attemptError{class: class}
-		l.failJobBy(t, l.noWorkerReason(t))
+		l.failWithoutWorker(t)
 		return
 	}
 	t.excluded = slices.DeleteFunc(t.excluded, func(x exclusion) bool { return failures[x.class].fallback == left })
@@ -449,10 +454,13 @@ func (l *Ledger) hasCandidate(t *task, away bool) bool {
 	})
 }
 
-// noWorkerReason explains why no worker can run a batch.
-func (l *Ledger) noWorkerReason(t *task) string {
+// failWithoutWorker fails a job because no worker can run one of its batches.
+func (l *Ledger) failWithoutWorker(t *task) {
 	if l.cfg.LoneWorker {
-		return FailedForGood
+		l.failJobBy(t, FailedForGood)
+		return
 	}
-	return "no eligible worker can run it: " + describeUnfit(l.unfit(t))
+	cause := note.NoEligibleWorker.New("reasons", describeUnfit(l.unfit(t)))
+	first := slices.Concat(t.excluded, t.work.excluded)[0]
+	l.failJobBy(t, cause.Text, append([]*pb.Note{cause}, first.causes...)...)
 }

@@ -139,6 +139,7 @@ type exclusion struct {
 	fence       plan.Fence // of the failed attempt
 	class       plan.Class // of the failure
 	reason      string
+	causes      []*pb.Note
 }
 
 func (x *exclusion) applies(w *workers.Worker, now plan.Time) bool {

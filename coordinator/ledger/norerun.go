@@ -6,6 +6,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // With --retries 0, a user's program is not started twice on the same batch. Every way to
@@ -48,7 +49,7 @@ func (l *Ledger) abandon(t *task) {
 	case interrupted:
 		l.failJobBy(t, strings.TrimSuffix("a batch was interrupted, and --retries 0 forbids a second attempt: "+t.lastErr.reason, ": "))
 	case !j.allowsBad() || !failures[t.lastErr.class].spends:
-		l.failJobBy(t, spentReason(t))
+		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)))
 	case t.divisible():
 		l.changeKind(t, plan.KindHalve)
 	default:

@@ -10,11 +10,11 @@ import (
 )
 
 func TestField(t *testing.T) {
-	m, err := proto.Marshal(&pb.Job{Id: "id", Name: "name", Paused: true, Notes: []string{"first", "second"}})
+	m, err := proto.Marshal(&pb.Job{Id: "id", Name: "name", Paused: true, Notes: []*pb.Note{{Kind: "first"}, {Kind: "second"}}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	for field, want := range map[protowire.Number]string{1: "id", 2: "name", 10: "first", 4: "", 99: ""} {
+	for field, want := range map[protowire.Number]string{1: "id", 2: "name", 10: "\n\x05first", 4: "", 99: ""} {
 		got, found := Field(m, field)
 		if string(got) != want || found != (want != "") {
 			t.Errorf("field %d: got %q (found: %v), want %q", field, got, found, want)

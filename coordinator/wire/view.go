@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/coordinator/raw"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 )
 
@@ -52,6 +53,10 @@ func Job(v why.Job, id string) *pb.Job {
 		Kept:      !v.Settings.Once && !v.PlanOnly && !HasCommit(v.Spec),
 
 		DeadLettersDropped: v.LettersDropped(),
+	}
+	if len(j.Stats.Counters.GetNotes()) > 0 { // they are in j.Notes
+		j.Stats.Counters = plan.Copy(j.Stats.Counters)
+		j.Stats.Counters.Notes = nil
 	}
 	if v.Settings.FinishBy > 0 {
 		j.FinishBy = Timestamp(plan.Time(v.Settings.FinishBy))
@@ -92,8 +97,11 @@ func failure(v *facts.Fault) *pb.Failure {
 	case v.Reason != "" && v.Reason != ledger.FailedForGood:
 		f.Message = v.Reason + ": " + f.GetMessage()
 	}
-	if v.Detail == nil && len(v.Inputs) > 0 && !strings.Contains(v.Reason, "(input: ") { // a worker's detail already names the input
-		f.Message += " (input: " + ranges(v) + ")"
+	if f.Notes = slices.Concat(v.Causes, f.Notes); len(f.Notes) == 0 {
+		f.Notes = []*pb.Note{note.Failed.New("reason", protocol.Clip(f.Message, protocol.MaxReasonBytes))}
+	}
+	if v.Detail == nil && len(v.Inputs) > 0 && !note.NoEligibleWorker.Caused(f) { // a worker's error already names the input
+		protocol.SetInput(f, ranges(v))
 	}
 	return f
 }
@@ -115,28 +123,28 @@ func ranges(v *facts.Fault) string {
 	return strings.Join(parts, "; ")
 }
 
-// notes returns the reason for a restart, the planner's notes, the workers that can't run the job,
+// notes returns the reason for a restart, the notes of the planner and the attempts, the workers that can't run the job,
 // the attempts that were cut off, and the reason for a cancellation.
-func notes(v why.Job) []string {
-	parts := slices.Clip(v.Plan.GetNotes())
+func notes(v why.Job) []*pb.Note {
+	parts := note.Add(slices.Clip(v.Plan.GetNotes()), v.Stats.Counters.GetNotes()...)
 	if v.RestartedBy != nil {
-		parts = append([]string{protocol.RestartNote(v.RestartedBy.Widenings)}, parts...) // the planner's notes may widen further
+		parts = append([]*pb.Note{protocol.RestartNote(v.RestartedBy.Widenings)}, parts...) // the planner's notes may widen further
 	}
 	for _, u := range v.Unable[:min(len(v.Unable), maxUnable)] {
-		parts = append(parts, fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason))
+		parts = append(parts, note.Scheduling.New("detail", fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason)))
 	}
 	if more := len(v.Unable) - maxUnable; more > 0 {
-		parts = append(parts, fmt.Sprintf("and %d more workers", more))
+		parts = append(parts, note.Scheduling.New("detail", fmt.Sprintf("and %d more workers", more)))
 	}
 	if v.CutOff.Attempts > 0 {
-		parts = append(parts, v.CutOff.String())
+		parts = append(parts, note.Scheduling.New("detail", v.CutOff.String()))
 	}
 	switch {
 	case v.Fault == nil:
 	case v.Phase == state.PhaseCancelled && v.Fault.Reason != "":
-		parts = append(parts, "cancelled: "+v.Fault.Reason)
+		parts = append(parts, note.Cancelled.New("reason", v.Fault.Reason))
 	case v.Phase == state.PhaseDone:
-		parts = append(parts, retryFailure(v.Fault))
+		parts = append(parts, note.Scheduling.New("detail", retryFailure(v.Fault)))
 	}
 	return parts
 }

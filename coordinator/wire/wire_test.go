@@ -87,7 +87,7 @@ func validPlan() *workpb.Plan {
 			},
 			{Name: "two", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Output: workpb.OutputKind_OUTPUT_KIND_FILES},
 		},
-		Format: pb.Format_FORMAT_CSV, Columns: []*workpb.Column{{Name: "a", Type: "BIGINT"}}, Notes: []string{"n"},
+		Format: pb.Format_FORMAT_CSV, Columns: []*workpb.Column{{Name: "a", Type: "BIGINT"}}, Notes: []*pb.Note{{Text: "n"}},
 	}
 }
 

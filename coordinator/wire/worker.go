@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store/output"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -256,5 +257,6 @@ func clipCounters(c *pb.Counters) {
 	*c = pb.Counters{
 		RecordsIn: max(c.RecordsIn, 0), BytesIn: max(c.BytesIn, 0), RecordsOut: max(c.RecordsOut, 0), BytesOut: max(c.BytesOut, 0),
 		RecordsSkipped: max(c.RecordsSkipped, 0), RecordsRepeated: max(c.RecordsRepeated, 0), FilesOut: max(c.FilesOut, 0), Custom: custom,
+		Notes: protocol.ClipNotes(c.Notes, note.MaxGathered+1),
 	}
 }

@@ -19,11 +19,11 @@ func exactlyOne(question string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		switch len(args) {
 		case 0:
-			return usage("%s\nSee: %s --help", question, cmd.CommandPath())
+			return usage("%s%w", question, seeHelp{cmd})
 		case 1:
 			return nil
 		}
-		return usage("%s takes one argument, but got %s\nSee: %s --help", cmd.Name(), strings.Join(args, " "), cmd.CommandPath())
+		return usage("%s takes one argument, but got %s%w", cmd.Name(), strings.Join(args, " "), seeHelp{cmd})
 	}
 }
 
@@ -32,7 +32,7 @@ func exactlyOne(question string) cobra.PositionalArgs {
 func oneOrMore(question string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if len(args) == 0 {
-			return usage("%s\nSee: %s --help", question, cmd.CommandPath())
+			return usage("%s%w", question, seeHelp{cmd})
 		}
 		return nil
 	}
@@ -50,3 +50,8 @@ func protectComments(args []string) []string {
 	}
 	return args
 }
+
+// seeHelp is the last line of an error about the command line. Only the terminal shows it.
+type seeHelp struct{ cmd *cobra.Command }
+
+func (s seeHelp) Error() string { return "\nSee: " + s.cmd.CommandPath() + " --help" }

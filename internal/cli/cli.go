@@ -333,7 +333,7 @@ Exit statuses:
 	root.SetErr(a.stderr)
 	a.addRootFlags(root)
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
-		return usage("%w%s\nSee: %s --help", err, suggestFlag(cmd, err), cmd.CommandPath())
+		return usage("%w%s%w", err, suggestFlag(cmd, err), seeHelp{cmd})
 	})
 	version := root.Flags().BoolP("version", "v", false, "print the version")
 	root.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -471,7 +471,7 @@ func rootArgs(cmd *cobra.Command, args []string) error {
 	if near := similarCommands(cmd, args[0]); len(near) > 0 {
 		text += ": did you mean " + strings.Join(near, " or ") + "?"
 	}
-	return usage("%s\nSee: %s --help", text, cmd.CommandPath())
+	return usage("%s%w", text, seeHelp{cmd})
 }
 
 // similarCommands returns the commands that the user may have meant by an unknown one. The typed word

@@ -124,7 +124,7 @@ func (r *reporter) printDescription(input *describe.Input) error {
 		return err
 	}
 	job := r.summary.GetJob()
-	job.Notes = slices.DeleteFunc(job.Notes, func(note string) bool { return slices.Contains(input.Notes, note) })
+	job.Notes = slices.DeleteFunc(job.Notes, func(n *pb.Note) bool { return slices.Contains(input.Notes, n.GetText()) })
 	_, err := fmt.Fprint(a.stderr, view.Summary(r.summary))
 	return err
 }

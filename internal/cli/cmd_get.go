@@ -8,7 +8,9 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/advice"
 	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -79,7 +81,8 @@ func jobReport(job *pb.Job, waiting []string) string {
 	b.WriteString(view.Job(job, waiting))
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		view.WriteFailure(&b, "the job", job.GetFailure(), jobflags.WithFlagNames)
-		view.WriteHints(&b, view.FailureHint(job.GetFailure(), nil), view.RetryHint(job, ""))
+		hints := note.Add(note.Select(job.GetFailure().GetNotes(), note.Hint), advice.Retry(job, ""))
+		view.WriteHints(&b, note.Texts(hints)...)
 	}
 	view.WriteSetAside(&b, job.GetStats(), view.LettersHint(job))
 	return b.String()

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/advice"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/cli/early"
 	"github.com/millrace/millrace/internal/cli/jobflags"
@@ -20,8 +21,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/runner"
-	"github.com/millrace/millrace/internal/view"
 )
 
 const runName = "run"
@@ -232,12 +233,12 @@ func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*
 	if err != nil {
 		return nil, err
 	}
-	r.note(job.Warning, false)
+	r.note(note.ClientNotice.New("message", job.Warning))
 	if err := r.openOutput(ctx); err != nil {
 		r.close()
 		return nil, err
 	}
-	r.note(view.CommandHint(job.Spec), true)
+	r.note(advice.ForCommand(job.Spec))
 	return r, nil
 }
 

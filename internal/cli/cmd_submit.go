@@ -164,7 +164,7 @@ func (a *app) printSubmitted(job *pb.Job) error {
 		return a.printJSONLine(job)
 	}
 	for _, note := range job.GetNotes() {
-		fmt.Fprintf(a.stderr, "millrace: job %s: %s\n", job.GetId(), view.Plain(note))
+		fmt.Fprintf(a.stderr, "millrace: job %s: %s\n", job.GetId(), view.Plain(note.GetText()))
 	}
 	return a.print("%s\n", job.GetId())
 }

@@ -66,7 +66,7 @@ func slurmFlagError(cmd *cobra.Command, err error) error {
 			advice += sbatchExample
 		}
 	}
-	return usage("%w%s\nSee: %s --help", err, advice, cmd.CommandPath())
+	return usage("%w%s%w", err, advice, seeHelp{cmd})
 }
 
 const sbatchExample = "\nsbatch's options go after --, as in: millrace up slurm --max 20 --data-root . -- --partition=short --time=4:00:00 --cpus-per-task=2 --mem=4G"

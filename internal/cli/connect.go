@@ -8,11 +8,13 @@ import (
 	"net"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -63,7 +65,22 @@ type connection struct {
 	server  string
 	tls     identity.Files
 	options []api.DialOption // for further connections to these coordinators
+	owner   *ownerCheck      // nil if any user's server will do
 }
+
+// ownerCheck remembers that a server belongs to another user. gRPC keeps only the text of that error.
+type ownerCheck struct {
+	credentials.TransportCredentials
+	foreign atomic.Bool
+}
+
+func (o *ownerCheck) ClientHandshake(ctx context.Context, authority string, c net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	c, info, err := o.TransportCredentials.ClientHandshake(ctx, authority, c)
+	o.foreign.Store(errors.Is(err, sameuser.ErrOther))
+	return c, info, err
+}
+
+func (o *ownerCheck) Clone() credentials.TransportCredentials { return o }
 
 // isForeign reports whether the job belongs to another user. The current user is the name in conn's
 // certificate. Without TLS, users are not authenticated, and isForeign returns false.
@@ -91,14 +108,16 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 		return nil, err
 	}
 	var options []api.DialOption
+	var owner *ownerCheck
 	if o.server == "" && !o.tls.Set() { // any user can listen on the default address
-		options = append(options, api.WithGRPC(grpc.WithTransportCredentials(identity.SameUser())))
+		owner = &ownerCheck{TransportCredentials: identity.SameUser()}
+		options = append(options, api.WithGRPC(grpc.WithTransportCredentials(owner)))
 	}
 	client, err := dial(server, o.tls, options...)
 	if err != nil {
 		return nil, err
 	}
-	return &connection{client, server, o.tls, options}, nil
+	return &connection{client, server, o.tls, options, owner}, nil
 }
 
 // dial creates a client for a comma-separated list of coordinators.
@@ -158,7 +177,7 @@ func (conn *connection) callError(ctx context.Context, err error) error {
 	switch text := err.Error(); {
 	case strings.Contains(text, "unknown service millrace."):
 		return failed(fmt.Errorf("the server at %s is not a coordinator (%w)", conn.server, err))
-	case strings.Contains(text, sameuser.ErrOther.Error()) && api.CodeOf(err) == api.Unavailable:
+	case conn.owner != nil && conn.owner.foreign.Load() && api.CodeOf(err) == api.Unavailable:
 		return failed(fmt.Errorf("%s\nStart your own cluster with millrace up, use millrace login, or name this server with --server if you trust it", transportMessage(err)))
 	case strings.Contains(text, "error reading server preface"):
 		return failed(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", conn.server, transportMessage(err)))

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"strings"
 	"sync"
 	"time"
 
@@ -159,6 +160,9 @@ func withError(summary *pb.Summary, err error) *pb.Summary {
 		// The command line, the job file or a setting was invalid. This case includes Cobra's own
 		// errors, such as an unknown command. They have no exit status, and occur before a job exists.
 		runner.SetError(summary, api.Invalid, err)
+		if help, ok := errors.AsType[seeHelp](err); ok {
+			summary.Error = strings.TrimSuffix(summary.Error, help.Error())
+		}
 	case hasStatus && exit.status > statusSignal:
 		runner.SetError(summary, api.Cancelled, err)
 	default:

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/note"
 )
 
 func TestShellOperatorsNeedAShellOrQuotes(t *testing.T) {
@@ -43,7 +44,7 @@ func TestHabitsForOtherMachinesGetHints(t *testing.T) {
 func TestMissingFileOnAHostGetsAHint(t *testing.T) {
 	for _, onHosts := range []bool{false, true} {
 		r := &reporter{options: &reportOptions{onHosts: onHosts}}
-		hint := r.failureHint(&pb.Failure{Detail: "grep: ref.txt: No such file or directory"})
+		hint := note.HostLacksFile.In(r.failureHints(&pb.Job{Failure: &pb.Failure{Detail: "grep: ref.txt: No such file or directory"}})).GetText()
 		if strings.Contains(hint, "--upload-file") != onHosts {
 			t.Errorf("on hosts: %t, hint: %q", onHosts, hint)
 		}

@@ -26,7 +26,7 @@ func TestNamesOfOthersArePlain(t *testing.T) {
 	a := &app{stdout: file, stderr: file}
 	bad := []*pb.BadRecord{{File: evil, Reason: evil, Record: evil}}
 	job := &pb.Job{
-		Id: "a-1", Name: evil, User: evil, State: pb.JobState_JOB_STATE_FAILED, Notes: []string{evil},
+		Id: "a-1", Name: evil, User: evil, State: pb.JobState_JOB_STATE_FAILED, Notes: []*pb.Note{{Text: evil}},
 		Failure: &pb.Failure{Message: evil, Signal: evil, BadRecords: bad},
 		Stats:   &pb.JobStats{Skipped: bad, Counters: &pb.Counters{RecordsSkipped: 1}},
 	}
@@ -46,7 +46,7 @@ func TestNamesOfOthersArePlain(t *testing.T) {
 	for _, err := range []error{
 		a.print("%s", jobReport(job, []string{evil})), a.printTable(view.JobTable([]*pb.Job{job}, job.GetSubmitted().AsTime())),
 		view.WriteLogEntry(file, &pb.LogEntry{Worker: evil, Text: evil}),
-		a.printPlan(&workpb.ExplainJobResponse{Plan: plan, Cutting: []string{evil}, Waiting: []string{evil}}, &pb.Job{Notes: []string{evil}}),
+		a.printPlan(&workpb.ExplainJobResponse{Plan: plan, Cutting: []string{evil}, Waiting: []string{evil}}, &pb.Job{Notes: []*pb.Note{{Text: evil}}}),
 		a.printTable(view.WorkerTable([]*pb.Worker{{Name: evil, Labels: map[string]string{evil: evil}, Zone: evil, Reason: evil}})),
 	} {
 		if err != nil {

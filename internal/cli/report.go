@@ -18,11 +18,11 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/advice"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/cli/settings"
-	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/view"
@@ -130,7 +130,7 @@ type reporter struct {
 
 	readsStdin bool        // true if the job reads standard input; saved early, because the runner modifies the spec
 	waitText   string      // the latest explanation of why the job is waiting
-	guesses    []string    // the notes that showGuesses has printed
+	guesses    []*pb.Note  // the notes that showGuesses has printed
 	first      *pb.Job     // the job's status in the first progress event
 	summary    *pb.Summary // the job's outcome; nil until the end event arrives
 
@@ -226,16 +226,15 @@ func (r *reporter) runnerOptions() runner.Options {
 // forever.
 func (r *reporter) shouldExplainWaiting() bool { return !r.options.quiet || r.spec.GetFollow() != nil }
 
-// note prints a message for the user, and records it in the --events file. The --quiet flag hides a
-// message that is marked as a hint. An empty message is ignored.
-func (r *reporter) note(text string, hint bool) {
-	if text != "" {
-		r.handle(noteEvent(text, hint))
+// note prints a note, and records it in the --events file. It ignores a note without text.
+func (r *reporter) note(n *pb.Note) {
+	if n.GetText() != "" {
+		r.handle(noteEvent(n))
 	}
 }
 
-func noteEvent(text string, hint bool) *pb.Event {
-	return &pb.Event{Time: timestamppb.Now(), Kind: &pb.Event_Note{Note: &pb.Note{Text: strings.ToValidUTF8(text, "?"), Hint: hint}}}
+func noteEvent(n *pb.Note) *pb.Event {
+	return &pb.Event{Time: timestamppb.Now(), Kind: &pb.Event_Note{Note: n}}
 }
 
 // handle writes an event to the --events file. Depending on the event's kind, it also updates the
@@ -258,7 +257,7 @@ func (r *reporter) handle(event *pb.Event) {
 	case *pb.Event_Waiting:
 		r.showWaiting(view.WaitingLine(e.Waiting))
 	case *pb.Event_Note:
-		if !e.Note.GetHint() || !r.options.quiet {
+		if e.Note.GetSeverity() == note.Notice || !r.options.quiet {
 			fmt.Fprintf(r.bar, "millrace: %s\n", view.Plain(e.Note.GetText()))
 		}
 	case *pb.Event_DeadLetter:
@@ -266,25 +265,24 @@ func (r *reporter) handle(event *pb.Event) {
 			r.lettersErr = view.WriteJSONLine(r.deadLetters, e.DeadLetter)
 		}
 	case *pb.Event_End:
-		for _, warning := range view.Warnings(e.End.GetJob()) {
-			r.app.events.write(noteEvent(warning, true))
+		for _, warning := range note.Select(e.End.GetJob().GetNotes(), note.Warning) {
+			r.app.events.write(noteEvent(warning))
 		}
 		r.summary = e.End
 		r.bar.stop()
 	}
 }
 
-// showGuesses prints a stream's notes about doubtful guesses and about its query as soon as it is planned. The
+// showGuesses prints a stream's warnings as soon as it is planned. The
 // summary of a stream may never come.
 func (r *reporter) showGuesses(job *pb.Job) {
 	if r.spec.GetFollow() == nil || r.options.quiet || r.options.explain || r.app.json {
 		return
 	}
-	for _, note := range job.GetNotes() {
-		warns := strings.HasPrefix(note, protocol.GuessNotePrefix) || strings.HasPrefix(note, planner.StreamNotePrefix)
-		if warns && !slices.Contains(r.guesses, note) {
-			r.guesses = append(r.guesses, note)
-			fmt.Fprintln(r.bar, view.Plain(note))
+	for _, n := range note.Select(job.GetNotes(), note.Warning) {
+		if !note.Contains(r.guesses, n) {
+			r.guesses = append(r.guesses, n)
+			fmt.Fprintln(r.bar, view.Plain(n.GetText()))
 		}
 	}
 }
@@ -293,9 +291,6 @@ func (r *reporter) showGuesses(job *pb.Job) {
 // bar, each new reason is printed on its own line. The --quiet flag hides these lines, unless the job
 // has --follow.
 func (r *reporter) showWaiting(reason string) {
-	if r.options.onHosts && strings.HasPrefix(reason, "No worker is attached") {
-		reason = "No host is ready"
-	}
 	r.bar.setWaiting(reason)
 	isNew := reason != "" && view.WithoutDurations(reason) != view.WithoutDurations(r.waitText)
 	if r.waitText = reason; isNew && r.shouldExplainWaiting() && !r.bar.enabled {
@@ -404,17 +399,30 @@ func (r *reporter) printOutcome() error {
 		return nil
 	}
 	job := r.summary.GetJob()
-	job.Notes = slices.DeleteFunc(slices.Clone(job.Notes), func(note string) bool { return slices.Contains(r.guesses, note) })
+	job.Notes = slices.DeleteFunc(slices.Clone(job.Notes), func(n *pb.Note) bool { return note.Contains(r.guesses, n) })
 	_, err := fmt.Fprint(r.app.stderr, view.Summary(r.summary))
 	return err
 }
 
-// failureHint is view.FailureHint, but it knows that a host of --ssh lacks most of this machine's files.
-func (r *reporter) failureHint(f *pb.Failure) string {
-	if r.options.onHosts && strings.Contains(f.GetMessage()+f.GetDetail(), "No such file") {
-		return "a host gets only the input and the files that the command names: send others with --upload-file FILE"
+// failureHints returns the coordinator's advice for a failed job, and the advice that depends on this command.
+func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
+	f := job.GetFailure()
+	hints := note.Select(f.GetNotes(), note.Hint)
+	for i, hint := range hints {
+		if r.readsStdin && hint.Values["input"] != "" {
+			hints[i] = note.With(hint, "input", "standard input")
+		}
 	}
-	return view.FailureHint(f, r.spec)
+	if missing := advice.ForHosts(f); r.options.onHosts && missing != nil {
+		hints = []*pb.Note{missing}
+	}
+	switch {
+	case r.conn != nil:
+		return note.Add(hints, advice.ForCluster(f, r.spec), advice.Retry(job, r.options.file))
+	case r.summary.GetLocal().GetResumable() && job.GetRetriable():
+		return append(hints, note.ClientHint.New("message", "fix the cause, then run the same command again to continue; with other flags, the job starts over"))
+	}
+	return hints
 }
 
 // printProblems prints the job's failure and its bad records, with advice.
@@ -423,12 +431,9 @@ func (r *reporter) printProblems() {
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		reword := func(message string) string { return r.options.query.WithPlace(jobflags.WithFlagNames(message)) }
 		view.WriteFailure(stderr, "the job", r.live.withoutShown(job.GetFailure()), reword)
-		hints := []string{r.failureHint(job.GetFailure()), view.FormatHint(job.GetFailure(), r.spec, r.readsStdin), r.uploadHint(), r.retryHint()}
-		view.WriteHints(stderr, hints...)
-		for _, hint := range hints {
-			if hint != "" {
-				r.app.events.write(noteEvent(hint, true))
-			}
+		for _, hint := range r.failureHints(job) {
+			view.WriteHints(stderr, hint.GetText())
+			r.app.events.write(noteEvent(hint))
 		}
 	}
 	switch {
@@ -441,25 +446,6 @@ func (r *reporter) printProblems() {
 	if r.hasBadRecords() && job.GetState() == pb.JobState_JOB_STATE_DONE {
 		view.WriteHints(stderr, "the exit status is 1; --allow-bad makes it 0")
 	}
-}
-
-// uploadHint suggests --upload if a job on a cluster has failed because the workers can't see its input.
-func (r *reporter) uploadHint() string {
-	if r.conn == nil {
-		return ""
-	}
-	return view.UploadHint(r.summary.GetJob().GetFailure(), r.spec)
-}
-
-// retryHint returns advice on how to continue a failed job, or "" if the job can't be continued.
-func (r *reporter) retryHint() string {
-	switch job := r.summary.GetJob(); {
-	case r.conn != nil:
-		return view.RetryHint(job, r.options.file)
-	case r.summary.GetLocal().GetResumable() && job.GetRetriable():
-		return "fix the cause, then run the same command again to continue; with other flags, the job starts over"
-	}
-	return ""
 }
 
 // lettersHint returns advice on where to find the job's dead letters (bad records).

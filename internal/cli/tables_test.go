@@ -39,7 +39,7 @@ func TestTablesAreReadLikeInput(t *testing.T) {
 	}
 	w := newWorld(t, files)
 	w.want(w.run("", append(args, "--sql", "SELECT "+strings.Join(selects, ", ")+" FROM input")...),
-		0, "{"+strings.Join(want, ",")+"}\n", "skipped a preamble of 1 line", "packed.csv.gz (the table t_packed)")
+		0, "{"+strings.Join(want, ",")+"}\n", "skipped a preamble of 1 line", "packed.csv.gz (--table-option 't_packed.csv-skip=0' reads it) (the table t_packed)")
 }
 
 func TestBadRecordsInTables(t *testing.T) {

@@ -1863,7 +1863,9 @@ type Fault struct {
 	Attempt uint32               `protobuf:"varint,8,opt,name=attempt" json:"attempt,omitempty"`
 	// The lease's first 100 splits. If the plan has a file list: the first and the last, without
 	// their sources.
-	Inputs        []*workv1.Split `protobuf:"bytes,9,rep,name=inputs" json:"inputs,omitempty"`
+	Inputs []*workv1.Split `protobuf:"bytes,9,rep,name=inputs" json:"inputs,omitempty"`
+	// The reason as notes, if it has a kind.
+	Causes        []*millracev1.Note `protobuf:"bytes,10,rep,name=causes" json:"causes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1957,6 +1959,13 @@ func (x *Fault) GetAttempt() uint32 {
 func (x *Fault) GetInputs() []*workv1.Split {
 	if x != nil {
 		return x.Inputs
+	}
+	return nil
+}
+
+func (x *Fault) GetCauses() []*millracev1.Note {
+	if x != nil {
+		return x.Causes
 	}
 	return nil
 }
@@ -2358,7 +2367,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x93\f\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x93\f\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -2502,7 +2511,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x05fault\x18\x04 \x01(\v2\x18.millrace.facts.v1.FaultR\x05fault\x12)\n" +
 	"\x04time\x18\x05 \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12\x1c\n" +
 	"\tresumable\x18\x06 \x01(\bR\tresumable\x12\x1a\n" +
-	"\bnumbered\x18\a \x01(\rR\bnumbered\"\xcb\x02\n" +
+	"\bnumbered\x18\a \x01(\rR\bnumbered\"\xf6\x02\n" +
 	"\x05Fault\x12/\n" +
 	"\x05class\x18\x01 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12,\n" +
@@ -2512,7 +2521,9 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x05range\x18\x06 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
 	"\x05batch\x18\a \x01(\rR\x05batch\x12\x18\n" +
 	"\aattempt\x18\b \x01(\rR\aattempt\x12/\n" +
-	"\x06inputs\x18\t \x03(\v2\x17.millrace.work.v1.SplitR\x06inputs\"C\n" +
+	"\x06inputs\x18\t \x03(\v2\x17.millrace.work.v1.SplitR\x06inputs\x12)\n" +
+	"\x06causes\x18\n" +
+	" \x03(\v2\x11.millrace.v1.NoteR\x06causes\"C\n" +
 	"\vJobReopened\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12\x12\n" +
@@ -2594,6 +2605,7 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(millracev1.OutcomeClass)(0), // 39: millrace.v1.OutcomeClass
 	(millracev1.JobState)(0),     // 40: millrace.v1.JobState
 	(*workv1.Split)(nil),         // 41: millrace.work.v1.Split
+	(*millracev1.Note)(nil),      // 42: millrace.v1.Note
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -2653,13 +2665,14 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	32, // 54: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
 	31, // 55: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
 	41, // 56: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
-	35, // 57: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
-	36, // 58: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
-	59, // [59:59] is the sub-list for method output_type
-	59, // [59:59] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	42, // 57: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
+	35, // 58: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
+	36, // 59: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
+	60, // [60:60] is the sub-list for method output_type
+	60, // [60:60] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }

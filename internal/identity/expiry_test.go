@@ -63,7 +63,7 @@ func TestRejectionsAreRateLimited(t *testing.T) {
 		}
 	}
 	expired := func(at int) error {
-		return fmt.Errorf("the certificate expired at noon%s%d here", mtls.NowIs, at)
+		return fmt.Errorf("at %d: %w", at, &mtls.ValidityError{Problem: "the certificate expired at noon"})
 	}
 	count("10.0.0.1", 0, expired(0), "0 true")
 	count("10.0.0.1", time.Second, expired(1), "0 false")

@@ -3,7 +3,6 @@ package identity
 import (
 	"errors"
 	"net"
-	"strings"
 	"time"
 
 	"github.com/millrace/millrace/internal/mtls"
@@ -23,7 +22,10 @@ func reason(err error) string {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		return op.Op + ": " + op.Err.Error()
 	}
-	text, _, _ := strings.Cut(err.Error(), mtls.NowIs)
+	text := err.Error()
+	if invalid, ok := errors.AsType[*mtls.ValidityError](err); ok {
+		text = invalid.Problem
+	}
 	return protocol.Clip(text, maxReasonBytes)
 }
 

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/placeholder"
@@ -86,10 +85,9 @@ func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
 	}
 	argv, _ := CommandArgv(s.GetCommand(), options) // a malformed command has its own fault
 	_, err := placeholder.New(argv, HasShell(options), make(placeholder.Names, len(spec.GetSource().GetLists())))
-	switch {
-	case len(argv) > 0 && err != nil && !errors.Is(err, placeholder.ErrNoPlace):
-		problem, hint, _ := strings.Cut(err.Error(), ": ")
-		c.add(at+".command", problem, hint)
+	switch mistake, misplaced := errors.AsType[*placeholder.Mistake](err); {
+	case misplaced && !errors.Is(err, placeholder.ErrNoPlace):
+		c.add(at+".command", mistake.Problem, mistake.Advice)
 	case runs == RunsPerFile && !readsFiles(spec, s):
 		c.add(at+".command", "has "+found[0]+", but its input is not whole files",
 			"add "+at+".command_options.each_line to run it for each line or record, or write {"+found[0]+"} to pass the braces on")

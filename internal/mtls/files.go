@@ -150,16 +150,24 @@ func (k *Keys) verify(c *x509.Certificate, usage x509.ExtKeyUsage, intermediates
 	return fmt.Errorf("the certificate of %s: %w", name, err)
 }
 
-// NowIs precedes the current time in an error message. A log that groups equal errors cuts the
-// message there.
-const NowIs = ", and it is "
+// ValidityError means that a certificate has expired or is not valid yet.
+type ValidityError struct {
+	// Problem names the certificate and its limit. Unlike the whole message, it doesn't change with time.
+	Problem string
+
+	now    time.Time
+	advice string
+}
+
+// Error returns the problem, the current time and what to do.
+func (e *ValidityError) Error() string {
+	return fmt.Sprintf("%s, and it is %s here: %s", e.Problem, e.now.UTC().Format(time.RFC3339), e.advice)
+}
 
 // validityError explains that a certificate has expired or is not valid yet.
 func validityError(c *x509.Certificate, now time.Time) error {
 	if now.Before(c.NotBefore) {
-		return fmt.Errorf("the certificate of %s is not valid before %s"+NowIs+"%s here: check the clocks",
-			c.Subject.CommonName, c.NotBefore.Format(time.RFC3339), now.UTC().Format(time.RFC3339))
+		return &ValidityError{fmt.Sprintf("the certificate of %s is not valid before %s", c.Subject.CommonName, c.NotBefore.Format(time.RFC3339)), now, "check the clocks"}
 	}
-	return fmt.Errorf("the certificate of %s expired at %s"+NowIs+"%s here: issue a new one",
-		c.Subject.CommonName, c.NotAfter.Format(time.RFC3339), now.UTC().Format(time.RFC3339))
+	return &ValidityError{fmt.Sprintf("the certificate of %s expired at %s", c.Subject.CommonName, c.NotAfter.Format(time.RFC3339)), now, "issue a new one"}
 }

@@ -46,7 +46,7 @@ func New(argv []string, shell bool, names Names) (_ *Command, err error) {
 }
 
 // ErrFirstWord is the error for a command whose program would depend on a value.
-var ErrFirstWord = errors.New("has a placeholder in its first word: name the program, as in sh -c {} for values that are commands")
+var ErrFirstWord error = &Mistake{"has a placeholder in its first word", "name the program, as in sh -c {} for values that are commands"}
 
 // Uses reports whether a placeholder refers to a column by its name or number.
 func (c *Command) Uses(column int) bool {
@@ -117,3 +117,12 @@ func (w word) scriptArgv(v Values, own []string) []string {
 	fmt.Fprintf(&prologue, "shift %d; ", len(values))
 	return slices.Concat([]string{prologue.String() + script, name}, values, own)
 }
+
+// Mistake is a misplaced placeholder.
+type Mistake struct {
+	// Problem says what the command has, and Advice what to write.
+	Problem, Advice string
+}
+
+// Error returns the problem and the advice.
+func (m *Mistake) Error() string { return m.Problem + ": " + m.Advice }

@@ -1,7 +1,6 @@
 package placeholder
 
 import (
-	"errors"
 	"regexp"
 	"slices"
 	"strings"
@@ -15,7 +14,7 @@ var (
 )
 
 // ErrNoPlace is the error for a script without placeholders, to which no value can be appended.
-var ErrNoPlace = errors.New("has no place for the value at its end: write {} where the value belongs")
+var ErrNoPlace error = &Mistake{"has no place for the value at its end", "write {} where the value belongs"}
 
 // withPlaceholder returns a script that has a placeholder, at its end if it had none.
 func withPlaceholder(text string, names Names) (word, error) {
@@ -46,7 +45,7 @@ func newScript(w word, shell string) (word, error) {
 		h.before, reopen = reopen+h.before, ""
 		switch {
 		case q.in(literalDocument):
-			return w, errors.New("has a placeholder in a quoted here-document: write <<EOF instead of <<'EOF'")
+			return w, &Mistake{"has a placeholder in a quoted here-document", "write <<EOF instead of <<'EOF'"}
 		case q.in(single): // the double quotes keep several values in one word
 			h.before, reopen = h.before+`'"`, `"'`
 		case q.in(dollarSingle):

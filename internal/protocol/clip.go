@@ -4,6 +4,8 @@ import (
 	"strings"
 	"unicode/utf8"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
 )
@@ -22,24 +24,14 @@ const (
 	MaxCounters           = 100
 	MaxCounterNameBytes   = 100
 	MaxProgressBytes      = 400
+	maxCauses             = 2
+	maxNoteBytes          = 4 << 10
 	maxSignalBytes        = 64
 	maxBadRecordFileBytes = jobspec.MaxPathBytes
 )
 
-// AddCounter adds to a custom counter. It ignores new names once there are MaxCounters. Change notes get only
-// half of these, so that they don't displace the job's own counters.
+// AddCounter adds to a custom counter. It ignores new names once there are MaxCounters.
 func AddCounter(custom map[string]int64, name string, n int64) {
-	if _, known := custom[name]; !known && strings.HasPrefix(name, ChangeNotePrefix) {
-		notes := 0
-		for other := range custom {
-			if strings.HasPrefix(other, ChangeNotePrefix) {
-				notes++
-			}
-		}
-		if notes >= MaxCounters/2 {
-			name = MoreChangesNote
-		}
-	}
 	if _, known := custom[name]; known || len(custom) < MaxCounters {
 		custom[name] += n
 	}
@@ -65,6 +57,7 @@ func ClipFailure(f *pb.Failure) *pb.Failure {
 	clipped := &pb.Failure{
 		Message: Clip(f.GetMessage(), MaxFailureBytes), ExitStatus: f.GetExitStatus(),
 		Signal: Clip(f.GetSignal(), maxSignalBytes), Detail: Clip(f.GetDetail(), MaxDetailBytes),
+		Input: Clip(f.GetInput(), MaxFailureBytes), Notes: ClipNotes(f.GetNotes(), maxCauses),
 	}
 	bad := f.GetBadRecords()
 	for _, record := range bad[:min(len(bad), MaxBadRecords)] {
@@ -86,4 +79,16 @@ func ClipBadRecord(bad *pb.BadRecord) *pb.BadRecord {
 		File: Clip(bad.GetFile(), maxBadRecordFileBytes), Offset: bad.GetOffset(),
 		Record: Clip(bad.GetRecord(), MaxBadRecordBytes), Reason: Clip(bad.GetReason(), MaxReasonBytes),
 	}
+}
+
+// ClipNotes returns copies of the first notes. An oversized note loses its values and remedies, because
+// clipping would change their meaning.
+func ClipNotes(notes []*pb.Note, most int) (clipped []*pb.Note) {
+	for _, n := range notes[:min(len(notes), most)] {
+		if encoded, err := proto.Marshal(n); err != nil || len(encoded) > maxNoteBytes {
+			n = &pb.Note{Kind: Clip(n.GetKind(), MaxCounterNameBytes), Severity: n.GetSeverity(), Text: Clip(n.GetText(), MaxReasonBytes)}
+		}
+		clipped = append(clipped, proto.CloneOf(n))
+	}
+	return clipped
 }

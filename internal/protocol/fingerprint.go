@@ -19,13 +19,26 @@ const maxFingerprintBytes = 200
 // Fingerprint returns a readable key that groups similar failures. It is the first line of the
 // message, without the parts that vary from record to record.
 func Fingerprint(f *pb.Failure) string {
-	text := variableParts.ReplaceAllStringFunc(f.GetMessage(), func(part string) string {
+	text := variableParts.ReplaceAllStringFunc(WithoutInput(f), func(part string) string {
 		if strings.HasPrefix(part, "status ") {
 			return part
 		}
 		return "…"
 	})
 	text, _, _ = strings.Cut(text, "\n")
-	text, _, _ = strings.Cut(text, " (input: ")
 	return Clip(text, maxFingerprintBytes)
 }
+
+// SetInput sets a failure's input, and names it at the end of the message's first line.
+func SetInput(f *pb.Failure, input string) {
+	line, _, _ := strings.Cut(f.Message, "\n") // an excerpt of the query may follow
+	f.Input = input
+	f.Message = line + inputSuffix(f) + f.Message[len(line):]
+}
+
+// WithoutInput returns a failure's message as it was before SetInput.
+func WithoutInput(f *pb.Failure) string {
+	return strings.Replace(f.GetMessage(), inputSuffix(f), "", 1)
+}
+
+func inputSuffix(f *pb.Failure) string { return " (input: " + f.GetInput() + ")" }

@@ -65,9 +65,9 @@ var failureGroups = [][]string{
 func TestFingerprintGroupsFailures(t *testing.T) {
 	groups := map[string]int{}
 	for i, messages := range failureGroups {
-		first := Fingerprint(&pb.Failure{Message: messages[0]})
+		first := Fingerprint(failureOf(messages[0]))
 		for _, message := range messages {
-			if got := Fingerprint(&pb.Failure{Message: message}); got != first {
+			if got := Fingerprint(failureOf(message)); got != first {
 				t.Errorf("got the fingerprint\n%q, want\n%q", got, first)
 			}
 		}
@@ -82,4 +82,11 @@ func TestFingerprintIsShort(t *testing.T) {
 	if n := len(Fingerprint(&pb.Failure{Message: strings.Repeat("a word ", 1000)})); n > maxFingerprintBytes {
 		t.Errorf("got %d bytes, want at most %d", n, maxFingerprintBytes)
 	}
+}
+
+// failureOf returns a failure with the input that its message names.
+func failureOf(message string) *pb.Failure {
+	_, rest, _ := strings.Cut(message, "(input: ")
+	input, _, _ := strings.Cut(rest, ")")
+	return &pb.Failure{Message: message, Input: input}
 }

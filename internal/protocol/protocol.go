@@ -63,3 +63,11 @@ func ColumnsOf(header *pb.ResultHeader) (columns []*workpb.Column) {
 	}
 	return columns
 }
+
+// The labels that a view leaves out where its layout already says the same.
+const (
+	// OneBatchLabel precedes the reason why a stage is one batch.
+	OneBatchLabel = "one batch: "
+	// CommandLabel precedes the quoted command in a program's failure.
+	CommandLabel = "the command "
+)

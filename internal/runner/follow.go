@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -14,6 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -158,8 +158,8 @@ func failureError(subject string, job *pb.Job) error {
 // cancelledError returns the error of a cancelled job, with the reason from its notes.
 func cancelledError(job *pb.Job) error {
 	state := "cancelled"
-	if i := slices.IndexFunc(job.GetNotes(), func(note string) bool { return strings.HasPrefix(note, state) }); i >= 0 {
-		state = job.GetNotes()[i]
+	if n := note.Cancelled.In(job.GetNotes()); n != nil {
+		state += ": " + n.Values["reason"]
 	}
 	return rpc.Errorf(api.Cancelled, "the job was %s", state)
 }
@@ -183,11 +183,10 @@ func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 		}
 	}
 	r.noteChanges(job)
-	r.noteLateDoubts(job)
+	r.emitNotices(job)
 	dropsLate := r.spec.GetFollow() != nil && !r.spec.GetFollow().GetKeepLate()
 	if late := job.GetStats().GetCounters().GetCustom()["late"]; late > 0 && dropsLate {
-		r.notef("%s dropped; --late keeps windows open longer, and --keep-late sets such records aside",
-			view.Count(late, "late record was", "late records were"))
+		r.note(note.DroppedLate.New("records", view.Count(late, "late record was", "late records were")))
 	}
 	if !r.WantDeadLetters || recordsSetAside(job) == 0 || job.GetDeadLettersDropped() {
 		return nil
@@ -198,7 +197,8 @@ func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 		}
 		letter.File = cmp.Or(r.copies[letter.GetFile()], letter.GetFile())
 		if f := letter.GetFailure(); f != nil {
-			f.Message = r.withNames(f.Message)
+			f.Message, f.Input = r.withNames(f.Message), r.withNames(f.Input)
+			note.Rename(r.withNames, f.Notes...)
 		}
 		r.emit(&pb.Event{Kind: &pb.Event_DeadLetter{DeadLetter: letter}})
 	}

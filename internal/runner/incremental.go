@@ -262,7 +262,7 @@ func (n *incrementalRun) selectNew() (files []*workpb.Fragment, err error) {
 		return nil, invalid("%s has no files, so --overwrite would only delete: check the input", n.input.name)
 	case len(selection.Read) > 0:
 		for _, note := range n.input.notes {
-			n.hintf("%s", note)
+			n.note(note)
 		}
 	case n.latest.Load() != nil: // this run has finished an earlier job
 	case len(all) == 0:

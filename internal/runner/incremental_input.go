@@ -32,7 +32,7 @@ type growingInput struct {
 	bases      []string // see source.Bases
 	grows      bool     // it has a folder or a pattern
 	folders    []string // as in planner.Increment
-	notes      []string
+	notes      []*pb.Note
 	definition history.Definition
 	// brokenLinks and misnamed are the paths that the run skips. The names of misnamed are not UTF-8.
 	brokenLinks, misnamed []string
@@ -105,7 +105,7 @@ func listGrowing(ctx context.Context, spec *pb.JobSpec) (_ *growingInput, err er
 	var found []*growingInput
 	for _, t := range tables {
 		in := &growingInput{table: t.GetName(), name: protocol.Clip(strings.Join(t.GetSource().GetFiles(), ", "), 200)}
-		options := source.Options{Growing: true, Note: func(note string) { in.notes = append(in.notes, note) }}
+		options := source.Options{Growing: true, Note: func(note *pb.Note) { in.notes = append(in.notes, note) }}
 		options.BrokenLink = func(path string) { in.brokenLinks = append(in.brokenLinks, path) }
 		if in.files, err = source.List(ctx, t.GetSource(), options); err != nil {
 			return nil, err

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
-	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/runner/history"
 	"github.com/millrace/millrace/internal/runner/journal"
 	"github.com/millrace/millrace/internal/store"
@@ -64,8 +64,12 @@ func (n *incrementalRun) runJob(ctx context.Context, in *jobInput) error {
 	case err == nil && job.GetFailure() == nil:
 		return j.commit(ctx, in, job)
 	case err == nil: // a job is done again after its retry has failed
-		advice := "put it back as it was, or build everything again with --overwrite"
-		n.notef("the retry of the run %s failed: %s", j.Retries, strings.Replace(job.GetFailure().GetMessage(), source.GoneAdvice, advice, 1))
+		reason := job.GetFailure().GetMessage()
+		if changed := note.InputChanged.In(job.GetFailure().GetNotes()); changed != nil {
+			reason = changed.Values["file"] + " " + changed.Values["change"] +
+				": put it back as it was, or build everything again with --overwrite, which deletes the earlier output"
+		}
+		n.notef("the retry of the run %s failed: %s", j.Retries, reason)
 		n.summary.WallTime, n.leftBad = nil, true
 		return j.endRetry(ctx)
 	case n.journal.IsOvertaken(ctx): // the other run has removed the staged output

@@ -18,6 +18,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // Standard input and pipes can be read only once, but a batch may run several times. So the runner
@@ -157,7 +158,8 @@ func (r *run) restoreNames(job *pb.Job) {
 	}
 	f := job.GetFailure()
 	if f != nil {
-		f.Message, f.Detail = r.withNames(f.Message), r.withNames(f.Detail)
+		f.Message, f.Detail, f.Input = r.withNames(f.Message), r.withNames(f.Detail), r.withNames(f.Input)
+		note.Rename(r.withNames, f.Notes...)
 	}
 	if stats := job.GetStats(); stats != nil {
 		stats.Retrying = r.withNames(stats.Retrying)

@@ -22,6 +22,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/runner/output"
@@ -153,13 +154,23 @@ func (r *run) emit(event *pb.Event) {
 	}
 }
 
+func (r *run) note(n *pb.Note) { r.emit(&pb.Event{Kind: &pb.Event_Note{Note: n}}) }
+
+// notice emits a note so that --quiet doesn't hide it.
+func (r *run) notice(n *pb.Note) {
+	n = proto.CloneOf(n)
+	n.Severity = note.Notice
+	r.note(n)
+}
+
+// notef says what the client does. A message with a remedy needs a kind of its own.
 func (r *run) notef(format string, args ...any) {
-	r.emit(&pb.Event{Kind: &pb.Event_Note{Note: &pb.Note{Text: protocol.Clip(fmt.Sprintf(format, args...), maxTextBytes)}}})
+	r.note(note.ClientNotice.New("message", protocol.Clip(fmt.Sprintf(format, args...), maxTextBytes)))
 }
 
 // hintf is notef for a note that --quiet hides.
 func (r *run) hintf(format string, args ...any) {
-	r.emit(&pb.Event{Kind: &pb.Event_Note{Note: &pb.Note{Text: protocol.Clip(fmt.Sprintf(format, args...), maxTextBytes), Hint: true}}})
+	r.note(note.ClientHint.New("message", protocol.Clip(fmt.Sprintf(format, args...), maxTextBytes)))
 }
 
 func (r *run) emitActivity(activity *pb.Activity) {
@@ -224,6 +235,7 @@ func (r *run) end(ctx context.Context, err error) error {
 // SetError records an error in a summary.
 func SetError(summary *pb.Summary, code api.Code, err error) {
 	summary.Error, summary.ErrorCode = protocol.Clip(err.Error(), maxTextBytes), code.String()
+	summary.Refusal = api.AsError(err).Note
 }
 
 // orInterrupted returns context.Cause(ctx) if err is non-nil and ctx has ended. Otherwise it returns err.

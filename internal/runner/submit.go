@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"regexp"
 	"time"
 
 	"github.com/millrace/millrace/api"
@@ -15,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/telemetry"
 )
 
@@ -49,17 +49,14 @@ func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submiss
 	}
 	job := r.latest.Load()
 	err := r.followOnCluster(ctx, job, s.CancelOnInterrupt)
-	if (s.Upload || len(s.Files) > 0) && missesOutputFolder.MatchString(r.latest.Load().GetFailure().GetMessage()) {
-		r.notef("-o FOLDER is a path on the workers, also with --upload: to get the result here, use -o FILE, or millrace run --ssh")
+	if (s.Upload || len(s.Files) > 0) && note.OutputUnreachable.Caused(r.latest.Load().GetFailure()) {
+		r.note(note.OutputOnWorkers.New())
 	}
 	if r.Explain {
 		_ = client.Remove(ctx, job.GetId()) // the job was only planned, so don't leave it in the cluster's job list
 	}
 	return r.end(ctx, err)
 }
-
-// missesOutputFolder matches the failures of workers that can't reach a job's local output folder.
-var missesOutputFolder = regexp.MustCompile(`the output folder(: /| /.* can't be made| /.* all workers share)`)
 
 // submitWithInputs makes the job's inputs available to the workers, and submits the job.
 func (r *run) submitWithInputs(ctx context.Context, s Submission) error {

@@ -1,7 +1,6 @@
 package runner
 
 import (
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -10,7 +9,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/runner/output"
 )
 
@@ -29,38 +28,36 @@ func (r *run) summarize(job *pb.Job) {
 	}
 }
 
-// noteChanges emits the notes about columns that the output's format has changed. Workers report theirs as
-// counters. CSV on standard output gets none, because it is the default in a pipe.
+// noteChanges emits the notes about what the output's format has changed. CSV on standard output gets none,
+// because it is the default in a pipe.
 func (r *run) noteChanges(job *pb.Job) {
 	if !isDone(job) || r.summary.GetOutput() == nil && r.Output != nil && r.Output.Format == output.CSV {
 		return
 	}
-	notes := slices.Collect(maps.Keys(job.GetStats().GetCounters().GetCustom()))
+	notes := slices.Clone(job.GetNotes())
 	if r.Output != nil {
-		notes = append(notes, r.Output.Notes()...)
+		notes = note.Add(notes, r.Output.Notes()...)
 	}
-	slices.Sort(notes)
-	for _, note := range slices.Compact(notes) {
-		if strings.HasPrefix(note, protocol.ChangeNotePrefix) || note == protocol.MoreChangesNote {
-			r.notef("%s", note)
-		}
-	}
+	slices.SortFunc(notes, func(a, b *pb.Note) int { return strings.Compare(a.GetText(), b.GetText()) })
 	// The planner can't tell whether the client turns Arrow into a table or into text.
 	keepsMetadata := r.spec.GetSink().GetFiles() != nil || r.Output != nil && r.Output.HoldsMetadata()
-	for _, note := range job.GetNotes() {
-		if keepsMetadata && strings.HasPrefix(note, protocol.MetadataNotePrefix) {
-			r.notef("%s", note)
+	for _, n := range notes {
+		if isAboutWriting(n) || keepsMetadata && note.DroppedMetadata.Is(n) {
+			r.notice(n)
 		}
 	}
 }
 
-// noteLateDoubts emits the doubts about guessed types that only records after the sample have raised.
-// Workers report them as counters.
-func (r *run) noteLateDoubts(job *pb.Job) {
-	for _, doubt := range slices.Sorted(maps.Keys(job.GetStats().GetCounters().GetCustom())) {
-		tells := func(note string) bool { return strings.HasPrefix(note, doubt) }
-		if strings.HasPrefix(doubt, protocol.GuessNotePrefix) && !slices.ContainsFunc(job.GetNotes(), tells) {
-			r.notef("%s (--types changes that)", doubt)
+func isAboutWriting(n *pb.Note) bool { return note.ChangedOnWrite.Is(n) || note.MoreColumns.Is(n) }
+
+// emitNotices emits the job's other notices, unless the planner has raised the same doubt.
+func (r *run) emitNotices(job *pb.Job) {
+	for _, n := range note.Select(job.GetNotes(), note.Notice) {
+		sameDoubt := func(planned *pb.Note) bool {
+			return note.DroppedNanoseconds.Is(n) && note.GuessedType.Is(planned) && planned.Values["column"] == n.Values["column"]
+		}
+		if !isAboutWriting(n) && !slices.ContainsFunc(job.GetNotes(), sameDoubt) {
+			r.note(n)
 		}
 	}
 }

@@ -151,7 +151,7 @@ func (r *run) collectUploads(ctx context.Context, spec *pb.JobSpec, more ...stri
 		return nil, err
 	}
 	u := newUploadList(workDir)
-	listing := source.Options{Note: func(sentence string) { r.notef("%s", sentence) }}
+	listing := source.Options{Note: r.notice}
 	if local := withoutURLs(spec.GetSource()); len(local.GetFiles()) > 0 {
 		inputs, err := source.List(ctx, local, listing)
 		if err == nil {

@@ -4,10 +4,12 @@ import (
 	"cmp"
 	"fmt"
 	"io"
-	"regexp"
+	"strconv"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // WriteFailure writes a failure's message, and then any details that the message doesn't include. The
@@ -16,7 +18,7 @@ import (
 func WriteFailure(to io.Writer, subject string, f *pb.Failure, reword func(string) string) {
 	message := f.GetMessage()
 	fmt.Fprintf(to, "millrace: %s failed: %s\n", subject, strings.TrimSpace(Indent(PlainLines(reword(message)), "  ")))
-	if status := f.GetExitStatus(); status > 0 && !strings.Contains(message, fmt.Sprint("status ", status)) {
+	if status := f.GetExitStatus(); status > 0 && !note.ProgramExited.Caused(f) {
 		fmt.Fprintf(to, "  exit status: %d\n", status)
 	}
 	if !strings.Contains(message, f.GetSignal()) {
@@ -61,13 +63,19 @@ func WriteFailedRuns(to io.Writer, stats *pb.JobStats, hint string) {
 	}
 	fmt.Fprintf(to, "millrace: %s failed; %s\n", Count(failed, "run", "runs"), Plain(hint))
 	for _, bad := range stats.GetSkipped() {
-		fmt.Fprintf(to, "  %s: %s\n", Plain(cmp.Or(bad.GetRecord(), `""`)), Plain(commandName.ReplaceAllString(bad.GetReason(), "")))
+		fmt.Fprintf(to, "  %s: %s\n", Plain(cmp.Or(bad.GetRecord(), `""`)), Plain(withoutCommand(bad.GetReason())))
 	}
 	writeUnlisted(to, stats)
 }
 
-// commandName matches the start of a program's failure.
-var commandName = regexp.MustCompile(`^the command "([^"\\]|\\.)*" `)
+// withoutCommand removes the command from the start of a program's failure.
+func withoutCommand(reason string) string {
+	rest, labelled := strings.CutPrefix(reason, protocol.CommandLabel)
+	if command, err := strconv.QuotedPrefix(rest); labelled && err == nil {
+		return strings.TrimSpace(rest[len(command):])
+	}
+	return reason
+}
 
 // WriteBadRecords writes one line for each bad record.
 func WriteBadRecords(to io.Writer, records []*pb.BadRecord) {
@@ -93,4 +101,13 @@ func RecordPlace(bad Located) string {
 		return bad.GetFile()
 	}
 	return fmt.Sprintf("%s at offset %d", bad.GetFile(), bad.GetOffset())
+}
+
+// WriteHints writes each hint as an indented line. It skips empty hints.
+func WriteHints(to io.Writer, hints ...string) {
+	for _, hint := range hints {
+		if hint != "" {
+			fmt.Fprintln(to, " ", Plain(hint))
+		}
+	}
 }

@@ -115,7 +115,7 @@ func Job(job *pb.Job, waitReasons []string) string {
 	line("counted", strings.Join(counted, ", "))
 	line("result", keptLine(job))
 	for _, note := range job.GetNotes() {
-		line("note", note)
+		line("note", note.GetText())
 	}
 	return b.String()
 }

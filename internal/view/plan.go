@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -22,7 +23,7 @@ func Plan(explained *workpb.ExplainJobResponse, job *pb.Job) string {
 	if explained.GetPlan() != nil {
 		writePlan(&b, explained)
 	}
-	writeSentences(&b, "notes", extraNotes(job.GetNotes(), explained.GetPlan()))
+	writeSentences(&b, "notes", note.Texts(job.GetNotes()))
 	if !api.Ended(job.GetState()) {
 		writeSentences(&b, "cut", explained.GetCutting())
 		writeSentences(&b, "waits", explained.GetWaiting())
@@ -42,19 +43,6 @@ func writeSentences(to io.Writer, heading string, sentences []string) {
 	for _, sentence := range sentences {
 		fmt.Fprintf(to, "  %s\n", Plain(sentence))
 	}
-}
-
-// extraNotes returns a job's notes without duplicates. It also omits each note that equals a stage's
-// Reason, because the printed plan already shows that text.
-func extraNotes(notes []string, plan *workpb.Plan) []string {
-	var extra []string
-	for _, note := range notes {
-		inPlan := slices.ContainsFunc(plan.GetStages(), func(s *workpb.StagePlan) bool { return s.GetReason() == note })
-		if !inPlan && !slices.Contains(extra, note) {
-			extra = append(extra, note)
-		}
-	}
-	return extra
 }
 
 func writePlan(to io.Writer, explained *workpb.ExplainJobResponse) {

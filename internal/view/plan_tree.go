@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -77,7 +78,7 @@ func (t tree) draw(n int, firstPrefix, indent string) {
 	stage := t.plan.GetStages()[n-1]
 	fmt.Fprintf(t.to, "%sstage %d%s: %s\n", firstPrefix, n, nameSuffix(stage.GetName()), batchesLine(stage))
 	if stage.GetReason() != "" {
-		fmt.Fprintf(t.to, "%s│  why: %s\n", indent, Plain(strings.TrimPrefix(stage.GetReason(), "one batch: ")))
+		fmt.Fprintf(t.to, "%s│  why: %s\n", indent, Plain(strings.TrimPrefix(stage.GetReason(), protocol.OneBatchLabel)))
 	}
 	branches := t.branches(n, stage)
 	for i, b := range branches {

@@ -2,15 +2,13 @@ package view
 
 import (
 	"fmt"
-	"maps"
 	"regexp"
-	"slices"
 	"strings"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // Summary returns the lines to print after a job has ended. The first lines are the job's notes about
@@ -19,11 +17,11 @@ import (
 func Summary(summary *pb.Summary) string {
 	var b strings.Builder
 	job, stats := summary.GetJob(), summary.GetJob().GetStats()
-	for _, note := range Warnings(job) {
-		if strings.HasPrefix(note, protocol.RestartNotePrefix) {
-			note = "millrace: the job " + note
+	for _, n := range note.Select(job.GetNotes(), note.Warning) {
+		if note.Restarted.Is(n) {
+			b.WriteString("millrace: the job ")
 		}
-		fmt.Fprintln(&b, Plain(note))
+		fmt.Fprintln(&b, Plain(n.GetText()))
 	}
 	b.WriteString(slowSummary(job))
 	if saved := summary.GetOutput(); saved.GetFiles() > 0 {
@@ -77,21 +75,3 @@ var durations = regexp.MustCompile(`\b([\d.]+(h|m|s|ms|µs|ns))+\b`)
 // WithoutDurations removes durations such as 59m26.9s from a text. Callers use it to ignore elapsed time
 // when they compare two status messages.
 func WithoutDurations(text string) string { return durations.ReplaceAllString(text, "") }
-
-// Warnings returns the job's notes that the user sees without asking for the plan.
-func Warnings(job *pb.Job) (warnings []string) {
-	for _, note := range job.GetNotes() {
-		for _, prefix := range []string{protocol.RestartNotePrefix, protocol.SkipNotePrefix, protocol.GuessNotePrefix, protocol.UniteNotePrefix, protocol.ChangeNotePrefix, protocol.BroadcastNotePrefix} {
-			if strings.HasPrefix(note, prefix) {
-				warnings = append(warnings, note)
-				break
-			}
-		}
-	}
-	for _, name := range slices.Sorted(maps.Keys(job.GetStats().GetCounters().GetCustom())) {
-		if strings.HasPrefix(name, protocol.BroadcastNotePrefix) {
-			warnings = append(warnings, name)
-		}
-	}
-	return warnings
-}

@@ -532,8 +532,8 @@ type Plan struct {
 	ResultColumns []*Column `protobuf:"bytes,6,rep,name=result_columns,json=resultColumns,proto3" json:"result_columns,omitempty"`
 	// The format of the result as it reaches the sink.
 	ResultFormat millracev1.Format `protobuf:"varint,7,opt,name=result_format,json=resultFormat,proto3,enum=millrace.v1.Format" json:"result_format,omitempty"`
-	// The planner's notes for the user, one sentence each.
-	Notes []string `protobuf:"bytes,8,rep,name=notes,proto3" json:"notes,omitempty"`
+	// The planner's notes for the user.
+	Notes []*millracev1.Note `protobuf:"bytes,8,rep,name=notes,proto3" json:"notes,omitempty"`
 	// The content of a marker file that the planner left in the sink's staging folder; empty if there
 	// is none. A worker that can't see the marker doesn't share the planner's file system, and
 	// refuses to write.
@@ -648,7 +648,7 @@ func (x *Plan) GetResultFormat() millracev1.Format {
 	return millracev1.Format(0)
 }
 
-func (x *Plan) GetNotes() []string {
+func (x *Plan) GetNotes() []*millracev1.Note {
 	if x != nil {
 		return x.Notes
 	}
@@ -3522,7 +3522,7 @@ var File_millrace_work_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\"\x80\a\n" +
+	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\x93\a\n" +
 	"\x04Plan\x128\n" +
 	"\tfragments\x18\x01 \x03(\v2\x1a.millrace.work.v1.FragmentR\tfragments\x123\n" +
 	"\x06stages\x18\x02 \x03(\v2\x1b.millrace.work.v1.StagePlanR\x06stages\x12+\n" +
@@ -3530,8 +3530,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x03csv\x18\x04 \x01(\v2\x10.millrace.v1.CsvR\x03csv\x122\n" +
 	"\acolumns\x18\x05 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x12?\n" +
 	"\x0eresult_columns\x18\x06 \x03(\v2\x18.millrace.work.v1.ColumnR\rresultColumns\x128\n" +
-	"\rresult_format\x18\a \x01(\x0e2\x13.millrace.v1.FormatR\fresultFormat\x12\x14\n" +
-	"\x05notes\x18\b \x03(\tR\x05notes\x12\x1f\n" +
+	"\rresult_format\x18\a \x01(\x0e2\x13.millrace.v1.FormatR\fresultFormat\x12'\n" +
+	"\x05notes\x18\b \x03(\v2\x11.millrace.v1.NoteR\x05notes\x12\x1f\n" +
 	"\vsink_marker\x18\t \x01(\tR\n" +
 	"sinkMarker\x12\x1c\n" +
 	"\tdocuments\x18\n" +
@@ -3893,11 +3893,12 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	nil,                               // 40: millrace.work.v1.StreamStep.StartEntry
 	(millracev1.Format)(0),            // 41: millrace.v1.Format
 	(*millracev1.Csv)(nil),            // 42: millrace.v1.Csv
-	(millracev1.Compression)(0),       // 43: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 44: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 45: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 46: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 47: millrace.v1.ParquetOptions
+	(*millracev1.Note)(nil),           // 43: millrace.v1.Note
+	(millracev1.Compression)(0),       // 44: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 45: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 46: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 47: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 48: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	12, // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
@@ -3907,76 +3908,77 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	11, // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
 	11, // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
 	41, // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	10, // 7: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	9,  // 8: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	31, // 9: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
-	15, // 10: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
-	13, // 11: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
-	10, // 12: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	0,  // 13: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
-	0,  // 14: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	43, // 15: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	18, // 16: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
-	2,  // 17: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	17, // 18: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
-	18, // 19: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
-	3,  // 20: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	41, // 21: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	16, // 22: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
-	15, // 23: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	14, // 24: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
-	31, // 25: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,  // 26: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
-	4,  // 27: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
-	28, // 28: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	32, // 29: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	33, // 30: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	38, // 31: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	34, // 32: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	25, // 33: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	22, // 34: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	35, // 35: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	36, // 36: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	37, // 37: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	20, // 38: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	21, // 39: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	31, // 40: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	19, // 41: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	39, // 42: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	18, // 43: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	18, // 44: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	18, // 45: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	18, // 46: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	11, // 47: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	24, // 48: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	40, // 49: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	23, // 50: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	18, // 51: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,  // 52: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,  // 53: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	26, // 54: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	11, // 55: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	11, // 56: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	31, // 57: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	29, // 58: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	30, // 59: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	30, // 60: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	11, // 61: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	44, // 62: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	8,  // 63: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	11, // 64: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	45, // 65: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	7,  // 66: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	46, // 67: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	11, // 68: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	11, // 69: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	41, // 70: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	47, // 71: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	72, // [72:72] is the sub-list for method output_type
-	72, // [72:72] is the sub-list for method input_type
-	72, // [72:72] is the sub-list for extension type_name
-	72, // [72:72] is the sub-list for extension extendee
-	0,  // [0:72] is the sub-list for field type_name
+	43, // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	10, // 8: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
+	9,  // 9: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
+	31, // 10: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	15, // 11: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
+	13, // 12: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
+	10, // 13: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
+	0,  // 14: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
+	0,  // 15: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
+	44, // 16: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	18, // 17: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	2,  // 18: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
+	17, // 19: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
+	18, // 20: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	3,  // 21: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
+	41, // 22: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	16, // 23: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
+	15, // 24: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	14, // 25: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
+	31, // 26: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	1,  // 27: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
+	4,  // 28: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
+	28, // 29: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	32, // 30: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	33, // 31: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	38, // 32: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	34, // 33: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	25, // 34: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	22, // 35: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	35, // 36: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	36, // 37: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	37, // 38: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	20, // 39: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	21, // 40: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	31, // 41: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	19, // 42: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	39, // 43: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	18, // 44: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	18, // 45: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	18, // 46: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	18, // 47: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	11, // 48: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	24, // 49: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	40, // 50: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	23, // 51: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	18, // 52: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,  // 53: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,  // 54: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	26, // 55: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	11, // 56: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	11, // 57: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	31, // 58: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	29, // 59: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	30, // 60: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	30, // 61: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	11, // 62: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	45, // 63: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	8,  // 64: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	11, // 65: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	46, // 66: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	7,  // 67: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	47, // 68: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	11, // 69: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	11, // 70: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	41, // 71: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	48, // 72: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	73, // [73:73] is the sub-list for method output_type
+	73, // [73:73] is the sub-list for method input_type
+	73, // [73:73] is the sub-list for extension type_name
+	73, // [73:73] is the sub-list for extension extendee
+	0,  // [0:73] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }

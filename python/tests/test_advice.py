@@ -26,3 +26,12 @@ def test_count_leaves_the_store_alone(tmp_path):
     numbers = mill.sql("FROM range(5)", store=tmp_path / "store")
     assert numbers.map(lambda record: record if record["range"] % 2 else None).count() == 2
     assert not (tmp_path / "store").exists()
+
+
+def test_a_remedy_is_a_keyword_argument(tmp_path, capfd):
+    path = tmp_path / "a.csv"
+    path.write_text("day,n\n01/02/2026,1\n")
+    assert [record["day"].month for record in mill.read(path)] == [2]
+    assert "(csv_date_format='%m/%d/%Y' changes it)" in capfd.readouterr().err
+    assert [record["day"].month for record in mill.read(path, csv_date_format="%m/%d/%Y")] == [1]
+    assert "guessed" not in capfd.readouterr().err

@@ -59,7 +59,7 @@ func newBench(t *testing.T) *bench {
 	b.Runner = NewRunner(Config{
 		Worker: "w", Slots: 4, MemoryBytes: 400, Store: store.NewMemory(), Temp: folder,
 		Plan: func(context.Context, *workpb.JobContext, *uploads.Files, int) (*workpb.Plan, error) {
-			return &workpb.Plan{Notes: []string{"planned"}, Stages: []*workpb.StagePlan{{}}}, nil
+			return &workpb.Plan{Notes: []*pb.Note{{Text: "planned"}}, Stages: []*workpb.StagePlan{{}}}, nil
 		},
 		Steps: b.step,
 	})

@@ -36,7 +36,7 @@ func (r *Runner) halve(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	if bad.GetFile() != "" && filePerInput(job) {
 		return nil // the failure already names a record in the file
 	}
-	outcome.Failure.Message, outcome.Failure.BadRecords = withoutInput(lease.GetFailure().GetMessage()), nil
+	outcome.Failure.Message, outcome.Failure.Input, outcome.Failure.BadRecords = protocol.WithoutInput(lease.GetFailure()), "", nil
 	return reader.Each(ctx, lease.GetSplits(), protocol.MaxBadRecordBytes, func(record source.Record) error {
 		if len(outcome.Failure.BadRecords) < protocol.MaxBadRecords {
 			outcome.Failure.BadRecords = append(outcome.Failure.BadRecords, badRecord(record, lease.GetFailure()))
@@ -116,7 +116,7 @@ func (r *Runner) setAside(ctx context.Context, lease *workpb.Lease, job *workpb.
 
 // badRecord describes a record that breaks its stage, with the stage's reason.
 func badRecord(record source.Record, failure *pb.Failure) *pb.BadRecord {
-	reason, _, _ := strings.Cut(withoutInput(failure.GetMessage()), "\n")
+	reason, _, _ := strings.Cut(protocol.WithoutInput(failure), "\n")
 	for _, known := range failure.GetBadRecords() {
 		if known.GetOffset() < 0 || known.GetFile() == record.File && known.GetOffset() == record.Offset {
 			reason = known.GetReason()

@@ -49,7 +49,7 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 		Position: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
 		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.memory(job) * int64(slots) / int64(r.Slots),
 		OnlyBatch: onlyBatch(lease, job.GetStage()), Reads: reads, Programs: files.Programs,
-		Read: live.read, Delivered: live.delivered, Status: live.setStatus, Count: live.count,
+		Read: live.read, Delivered: live.delivered, Status: live.setStatus, Count: live.count, Note: live.note,
 		MaySkip: lease.GetMaySkip() > 0, Divisible: cut.GetRule() != workpb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
 		Skip: b.skip, Log: b.log, TempDir: b.tempDir,
 		Last:   func() { b.outcome.Last = true },

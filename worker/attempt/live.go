@@ -3,12 +3,14 @@ package attempt
 import (
 	"fmt"
 	"maps"
+	"slices"
 	"sync"
 	"sync/atomic"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -29,6 +31,7 @@ type Live struct {
 	status string
 	stream *pb.StreamStatus
 	custom map[string]int64
+	notes  []*pb.Note
 	bad    []*pb.BadRecord
 	nbad   int64
 	call   *pb.PythonCall // the failed call of bad[0]; nil if it had none
@@ -72,6 +75,12 @@ func (l *Live) setStream(status *pb.StreamStatus) {
 	if grows && l.WantsSlots != nil {
 		l.WantsSlots()
 	}
+}
+
+func (l *Live) note(n *pb.Note) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.notes = note.Gather(l.notes, n)
 }
 
 // count adds to a counter; counters beyond the limit are dropped.
@@ -120,11 +129,11 @@ func (l *Live) tooManySkipped(limit uint64) error {
 }
 
 func (l *Live) failure(limit uint64) error {
-	first, hint := l.bad[0], "--max-bad N sets up to N bad records aside and finishes the rest"
+	place, reason := format.Where(l.bad[0].GetFile(), l.bad[0].GetOffset()), l.bad[0].GetReason()
+	f := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.BadRecord.New("place", place, "reason", reason))
 	if limit > 0 {
-		hint = fmt.Sprintf("%d are bad so far, and --max-bad allows only %d more", l.nbad, limit)
+		f = processor.Fatal("a bad record%s: %s; %d are bad so far, and --max-bad allows only %d more", place, reason, l.nbad, limit)
 	}
-	f := processor.Fatal("a bad record%s: %s; %s", format.Where(first.GetFile(), first.GetOffset()), first.GetReason(), hint)
 	f.Detail.BadRecords, f.Detail.Call, f.Detail.Detail = l.bad, l.call, l.trace
 	return f
 }
@@ -147,6 +156,6 @@ func (l *Live) counters(c *pb.Counters) *pb.Counters {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	c.RecordsIn, c.BytesIn, c.RecordsSkipped = l.records.Load(), l.bytes.Load(), l.nbad
-	c.Custom = maps.Clone(l.custom)
+	c.Custom, c.Notes = maps.Clone(l.custom), slices.Clone(l.notes)
 	return c
 }

@@ -8,11 +8,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
-
-// inputMark precedes the input's name at the end of a failure's first line.
-const inputMark = " (input: "
 
 // withInput adds the attempt's input to a failure's message, unless the message already names the input or
 // doesn't depend on it.
@@ -27,16 +25,8 @@ func withInput(f *pb.Failure, err error, lease *workpb.Lease) *pb.Failure {
 			return f
 		}
 	}
-	line, _, _ := strings.Cut(f.Message, "\n") // an excerpt of the query may follow
-	f.Message = line + inputMark + where + ")" + f.Message[len(line):]
+	protocol.SetInput(f, where)
 	return f
-}
-
-// withoutInput reverses withInput.
-func withoutInput(message string) string {
-	line, _, _ := strings.Cut(message, "\n")
-	before, _, _ := strings.Cut(line, inputMark)
-	return before + message[len(line):]
 }
 
 // inputOf names the input of a batch.

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 )
 
@@ -24,7 +25,8 @@ func Add(sum, c *pb.Counters) *pb.Counters {
 	sum.RecordsSkipped, sum.RecordsRepeated = sum.RecordsSkipped+c.RecordsSkipped, sum.RecordsRepeated+c.RecordsRepeated
 	sum.FilesOut += c.FilesOut
 	AddCustom(sum, c.Custom)
-	if sum.RecordsIn|sum.BytesIn|sum.RecordsOut|sum.BytesOut|sum.RecordsSkipped|sum.RecordsRepeated|sum.FilesOut == 0 && len(sum.Custom) == 0 {
+	sum.Notes = note.Gather(sum.Notes, c.Notes...)
+	if sum.RecordsIn|sum.BytesIn|sum.RecordsOut|sum.BytesOut|sum.RecordsSkipped|sum.RecordsRepeated|sum.FilesOut == 0 && len(sum.Custom)+len(sum.Notes) == 0 {
 		return nil
 	}
 	return sum

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 )
 
@@ -23,13 +24,12 @@ func TestAddLimitsCustomCounters(t *testing.T) {
 	}
 }
 
-func TestChangeNotesLeaveRoomForOtherCounters(t *testing.T) {
-	sum := &pb.Counters{}
-	for i := range protocol.MaxCounters {
-		AddCustom(sum, map[string]int64{protocol.ChangeNote(fmt.Sprint(i), "changes"): 1})
+func TestNotesAreLimited(t *testing.T) {
+	var sum *pb.Counters
+	for i := range 4 * note.MaxGathered {
+		sum = Add(sum, &pb.Counters{Notes: []*pb.Note{note.ChangedOnWrite.New("column", fmt.Sprint(i/2))}})
 	}
-	AddCustom(sum, map[string]int64{"late": 1})
-	if sum.Custom["late"] != 1 || sum.Custom[protocol.MoreChangesNote] != protocol.MaxCounters/2 {
-		t.Errorf("got %v", sum.Custom)
+	if n := sum.Notes; len(n) != note.MaxGathered+1 || n[1].Values["column"] != "1" || !note.MoreColumns.Is(n[note.MaxGathered]) {
+		t.Errorf("got %v", n)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -102,6 +103,7 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 		s.Counters.RecordsSkipped += g.Sum.GetRecordsSkipped()
 		s.Counters.RecordsRepeated += g.Sum.GetRecordsRepeated()
 		plan.AddCustom(s.Counters, g.Sum.GetCustom())
+		s.Counters.Notes = note.Gather(s.Counters.Notes, g.Sum.GetNotes()...)
 	}
 	c, last := s.Counters, written(j, stages)
 	c.RecordsOut, c.BytesOut, c.FilesOut = last.Sum.GetRecordsOut(), last.Sum.GetBytesOut(), last.Sum.GetFilesOut()

@@ -32,6 +32,7 @@ const (
 	Reader                // the job waits for its result to be read
 	Packing               // the stage's input is being written to the store
 	NoWorkers             // no worker is attached
+	NoHosts               // no host of --ssh is attached
 	Pool                  // Name says what a pool does, or why it can't help
 
 	LacksLabel     // the worker lacks the label named
@@ -135,6 +136,8 @@ func (r Reason) String() string {
 		return "its input is being written to the store"
 	case Pool:
 		return r.Name
+	case NoHosts:
+		return "no host is ready"
 	case NoWorkers:
 		return "no worker is attached"
 	}

@@ -8,6 +8,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -71,7 +72,7 @@ func New(explained *workpb.ExplainJobResponse, bytes int64) *Input {
 	plan := explained.GetPlan()
 	in := &Input{
 		Files: explained.GetFragments(), Bytes: bytes, Format: jobspec.ShortName(plan.GetFormat()),
-		Compression: []string{}, Notes: append([]string{}, plan.GetNotes()...),
+		Compression: []string{}, Notes: note.Texts(plan.GetNotes()),
 	}
 	for _, f := range plan.GetFragments() {
 		if name := jobspec.ShortName(f.GetCompression()); f.GetCompression() > pb.Compression_COMPRESSION_NONE && !slices.Contains(in.Compression, name) {

@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // numberFormats are the usual decimal marks and thousands separators, apart from the default.
@@ -15,7 +15,7 @@ var numberFormats = []reader.Dialect{
 }
 
 // CSVAdvice returns the flags that make numbers or NULLs of CSV values, and how many of the values
-// they explain. Table is as for protocol.FormatFlag.
+// they explain. Table is as for note.Flag.
 func CSVAdvice(table string, values ...string) (flags string, explained int) {
 	var nulls, numbers, list []string
 	for _, value := range values {
@@ -30,7 +30,7 @@ func CSVAdvice(table string, values ...string) (flags string, explained int) {
 		list = append(list, numberFlags(table, numbers))
 	}
 	for _, null := range slices.Compact(slices.Sorted(slices.Values(nulls))) {
-		list = append(list, protocol.FormatFlag(table, "csv-null", null))
+		list = append(list, note.Flag(table, "csv-null", null))
 	}
 	return strings.Join(list, " and "), len(nulls) + len(numbers)
 }
@@ -49,10 +49,10 @@ func numberFlags(table string, numbers []string) string {
 	flags := func(d reader.Dialect) string {
 		var list []string
 		if d.DecimalMark != 0 {
-			list = append(list, protocol.FormatFlag(table, "csv-decimal", string(d.DecimalMark)))
+			list = append(list, note.Flag(table, "csv-decimal", string(d.DecimalMark)))
 		}
 		if d.Thousands != 0 {
-			list = append(list, protocol.FormatFlag(table, "csv-thousands", string(d.Thousands)))
+			list = append(list, note.Flag(table, "csv-thousands", string(d.Thousands)))
 		}
 		return strings.Join(list, " ")
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -37,19 +38,19 @@ type EncoderOptions struct {
 	Threads int
 	// Parquet has the compression and the size of row groups; nil for the defaults.
 	Parquet *pb.ParquetOptions
-	// Note gets an protocol.ChangeNote for each column whose type or values change; may be nil. It may get a
+	// Note gets a note for each column whose type or values change; may be nil. It may get a
 	// note several times.
-	Note func(note string)
+	Note func(*pb.Note)
 }
 
-// OptionsOf returns the options of a step. Its notes reach the client as the names of counters.
+// OptionsOf returns the options of a step.
 func OptionsOf(step *workpb.EncodeStep, a *processor.Attempt) EncoderOptions {
-	return EncoderOptions{Header: step.GetHeader(), Parquet: step.GetParquet(), Note: func(note string) { a.Count(note, 1) }}
+	return EncoderOptions{Header: step.GetHeader(), Parquet: step.GetParquet(), Note: a.Note}
 }
 
 func (o EncoderOptions) note(column, change string) {
 	if o.Note != nil {
-		o.Note(protocol.ChangeNote(column, change))
+		o.Note(note.ChangedOnWrite.New("column", protocol.Clip(column, notedNameBytes), "change", change))
 	}
 }
 

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 )
 
@@ -70,7 +71,7 @@ func (r Request) account(ctx context.Context, in processor.Input, d decoded) err
 	}
 	for _, c := range d.batch.DroppedNanos {
 		if r.Note != nil {
-			r.Note(TypeGuessNote(c.Type, protocol.Clip(c.Name, notedNameBytes), "nanoseconds"), 1)
+			r.Note(note.DroppedNanoseconds.New("type", c.Type, "column", jobspec.SQLName(protocol.Clip(c.Name, notedNameBytes))))
 		}
 	}
 	if r.Count != nil {
@@ -79,13 +80,8 @@ func (r Request) account(ctx context.Context, in processor.Input, d decoded) err
 	return nil
 }
 
-// notedNameBytes is how much of a column's name fits into a note that is the name of a counter.
-const notedNameBytes = 24
-
-// TypeGuessNote says that a column has values that put its guessed type in doubt.
-func TypeGuessNote(typ, column, has string) string {
-	return fmt.Sprintf("%s%s for the column %s, which has %s", protocol.GuessNotePrefix, typ, jobspec.SQLName(column), has)
-}
+// notedNameBytes is how much of a column's name a note has.
+const notedNameBytes = 256
 
 // corruptionBytes is how much of a compressed file's text is read to find damage.
 const corruptionBytes = 256 << 20

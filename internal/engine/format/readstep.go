@@ -16,7 +16,7 @@ import (
 // NewReadStep makes the step that converts the source's text, or a program's output, to records.
 func NewReadStep(step *workpb.ReadStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-		r := Request{Columns: step.GetColumns(), Members: step.GetMembers(), TimeZone: a.TimeZone, Threads: a.Threads, Skip: a.Skip, Count: a.Read, Note: a.Count}
+		r := Request{Columns: step.GetColumns(), Members: step.GetMembers(), TimeZone: a.TimeZone, Threads: a.Threads, Skip: a.Skip, Count: a.Read, Note: a.Note}
 		if !step.GetProgram() {
 			return r.Copy(ctx, in, out)
 		}

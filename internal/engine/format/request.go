@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -42,9 +43,9 @@ type Request struct {
 	Skip Skip
 	// Count gets the records and bytes that were read since its last call. It may be nil.
 	Count func(records, bytes int64)
-	// Note is an attempt's Count. It gets a note, without a flag, on each guess that has changed a value.
+	// Note gets a note on each guess that has changed a value.
 	// It may be nil.
-	Note func(note string, times int64)
+	Note func(*pb.Note)
 }
 
 // Decoder returns a decoder for the request, which knows the schema and whether it is exact.
@@ -233,7 +234,7 @@ func Reason(bad reader.Bad, f pb.Format) string {
 		hint = "if the text has another encoding, name it, as in --encoding latin-1"
 	case misfits != nil && misfits[0].Format != "":
 		hint = "the order of day and month was guessed from the first records; to change it, use " +
-			protocol.FormatFlag("", protocol.TimeFormatFlag(misfits[0].Format), misfits[0].Format)
+			note.Flag("", "csv-"+protocol.TimeUnit(misfits[0].Format)+"-format", misfits[0].Format)
 	case misfits != nil && misfits[0].Column.Empty:
 		name := jobspec.SQLName(misfits[0].Column.Name)
 		hint = fmt.Sprintf("the column is empty in the first records; give its type, as in --types '%s %s' or '%[1]s VARCHAR'", name, misfits[0].Wider)

@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// The notes about a column that changes in a file. Each follows the column's name: see protocol.ChangeNote.
+// The notes about a column that changes in a file. Each follows the column's name: see note.ChangedOnWrite.
 const (
 	noteText     = "is written as text, because the format lacks its type"
 	noteOurText  = "is text for other readers, because the format lacks its type"

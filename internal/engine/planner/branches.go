@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -68,7 +69,7 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 	b.dropUnusedContent(n.stage)
 	switch n.stage.GetExchange() {
 	case pb.Exchange_EXCHANGE_COLLECT:
-		b.collect("one batch: all outputs of the previous stage are collected")
+		b.collect(protocol.OneBatchLabel + "all outputs of the previous stage are collected")
 	case pb.Exchange_EXCHANGE_SORT:
 		if err := b.sortLines(ctx); err != nil {
 			return err

@@ -171,7 +171,7 @@ func (b *builder) limitCalls(d *derive.Derivation) {
 	case d.FirstRecords != nil:
 		b.current.PrefixLimit = d.FirstRecords
 	case d.Limited:
-		b.plan.Notes = append(b.plan.Notes, "stage "+b.name+": the LIMIT can stop the calls before it only if their columns are declared, "+columnsHint)
+		b.addNote(planDetail("stage " + b.name + ": the LIMIT can stop the calls before it only if their columns are declared, " + columnsHint))
 	}
 }
 

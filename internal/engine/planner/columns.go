@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -139,11 +139,11 @@ func (b *builder) noteLosses(result pb.Format) {
 		})
 		for _, name := range kept {
 			if lost := lossOf(in.sniffed.Shapes, name, b.spec.GetTimeZone()); lost != "" {
-				in.source.Note(protocol.ChangeNote(name, lost))
+				in.source.Note(note.ChangedOnRead.New("column", name, "change", lost))
 			}
 		}
 		if keys := metadataOf(in.sniffed.Shapes, kept); formats.Of(result).Metadata && len(kept) > 0 && keys != "" {
-			in.source.Note(protocol.MetadataNotePrefix + keys)
+			in.source.Note(note.DroppedMetadata.New("keys", keys))
 		}
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -50,7 +50,7 @@ func (b *builder) dropUnusedContent(s *pb.Stage) {
 	}
 	b.plan.Columns, b.columns, b.flow.columns = withoutContent(b.plan.GetColumns()), withoutContent(b.columns), withoutContent(b.flow.columns)
 	if path, _, ok := jobspec.SplitPython(s.GetPython()); ok {
-		b.source.Note(protocol.SkipNotePrefix + "the column content, because " + path + " doesn't have that word")
+		b.source.Note(note.SkippedContent.New("file", path))
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -47,8 +48,7 @@ func (b *builder) addDistinct(ctx context.Context, s *pb.Stage, d *derive.Deriva
 			Of: w.Of, ReadsClock: w.ReadsClock,
 		})
 	} else if b.spec.GetFollow().GetUntil() == "" {
-		b.plan.Notes = append(b.plan.Notes, StreamNotePrefix+"DISTINCT remembers every key, in about 40 bytes each: "+
-			"to forget old keys, name the records' time and a limit, as in ORDER BY ts with --late 1h")
+		b.addNote(note.UnboundedDistinct.New())
 	}
 	b.distinct.before = len(stage.GetSteps())
 	return true, b.answer(distinct.Restore, distinct.Columns, d, "")

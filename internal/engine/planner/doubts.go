@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -17,13 +18,13 @@ import (
 const mostTypeNotes = 3
 
 // noteGuess tells the user about a doubtful guess, and about the flag that settles it.
-func (p *planner) noteGuess(guess, advice string) {
-	p.source.Note(protocol.GuessNotePrefix + guess + " (" + advice + ")")
+func (p *planner) noteGuess(kind *note.Kind, values ...string) {
+	p.source.Note(kind.New(append(values, "table", p.flagTable())...))
 }
 
 // flag returns a format flag for the files that the planner describes.
 func (p *planner) flag(name, value string) string {
-	return protocol.FormatFlag(p.flagTable(), name, value)
+	return note.Flag(p.flagTable(), name, value)
 }
 
 // flagTable returns the table that a format flag must name; "" if a plain flag will do.
@@ -44,22 +45,22 @@ func (f *csvFiles) noteDialect() {
 	t, leader := f.table, f.starts[f.table.Leader]
 	name := f.nameOf(leader.fragment)
 	if t.OtherDelimiter != "" {
-		guess := fmt.Sprintf("the delimiter %q for %s", t.Delimiter, name)
+		guess := note.GuessedDelimiter
 		if len(f.plan.GetColumns()) == 1 {
-			guess = "that " + name + " has one column"
+			guess = note.GuessedOneColumn
 		}
 		other := strings.Trim(strconv.Quote(t.OtherDelimiter), `"`)
 		if t.OtherDelimiter == reader.Whitespace {
 			other = "whitespace"
 		}
-		f.noteGuess(guess, f.flag("csv-delimiter", other)+" fits too")
+		f.noteGuess(guess, "file", name, "delimiter", strconv.Quote(t.Delimiter), "other", t.OtherDelimiter, "other_name", other)
 		return
 	}
 	switch {
 	case t.HeaderInDoubt && t.Header:
-		f.noteGuess("that "+name+" begins with a header", f.flag("csv-header", "false")+" reads it as a record")
+		f.noteGuess(note.GuessedHeader, "file", name)
 	case t.HeaderInDoubt:
-		f.noteGuess("that "+name+" has no header", f.flag("csv-header", "true")+" reads its first line as one")
+		f.noteGuess(note.GuessedNoHeader, "file", name)
 	}
 }
 
@@ -73,12 +74,12 @@ func (p *planner) noteColumns() {
 		}
 		if found.Doubt.Has != "" && c.GetGuessed() && c.GetType() == found.Type {
 			if doubts++; doubts <= mostTypeNotes {
-				effect := " changes that"
+				guess := note.GuessedType
 				if c.GetType() == "VARCHAR" && found.Doubt.Other == "DOUBLE" {
-					effect = " sorts and compares it as numbers"
+					guess = note.GuessedText
 				}
-				note := format.TypeGuessNote(format.Excerpt([]byte(c.GetType()), shownBytes), c.GetName(), found.Doubt.Has)
-				p.source.Note(note + " (" + p.typeFlag(c, found.Doubt.Other) + effect + ")")
+				p.noteGuess(guess, "type", format.Excerpt([]byte(c.GetType()), shownBytes), "column", jobspec.SQLName(c.GetName()),
+					"has", found.Doubt.Has, "other", found.Doubt.Other)
 			}
 		}
 		if found.Date != "" && c.GetTimeFormat() != "" && c.GetType() != "VARCHAR" {
@@ -87,7 +88,7 @@ func (p *planner) noteColumns() {
 		}
 	}
 	if doubts > mostTypeNotes {
-		p.noteGuess("the types of "+plural(int64(doubts-mostTypeNotes), "more column")+" in doubt", p.flag("all-text", "true")+" reads all as text")
+		p.noteGuess(note.GuessedMoreTypes, "columns", plural(int64(doubts-mostTypeNotes), "more column"))
 	}
 }
 
@@ -99,7 +100,7 @@ func (p *planner) noteOrder(c *workpb.Column, date string) bool {
 	if !c.GetOrderGuessed() || same || strings.HasPrefix(own, "%d.") {
 		return false
 	}
-	p.noteGuess("the order of day and month: "+readAs(c, date), p.flag(protocol.TimeFormatFlag(other), other)+" changes it")
+	p.noteDate(note.GuessedDateOrder, c, date, other)
 	return true
 }
 
@@ -109,11 +110,12 @@ func (p *planner) noteCentury(c *workpb.Column, date string) bool {
 	if !strings.Contains(own, "%y") {
 		return false
 	}
-	p.noteGuess("the century: "+readAs(c, date), p.typeFlag(c, "VARCHAR")+" keeps the text; "+p.flag(protocol.TimeFormatFlag(own), own)+" confirms it")
+	p.noteDate(note.GuessedCentury, c, date, own)
 	return true
 }
 
-// readAs says how a column reads a date.
-func readAs(c *workpb.Column, date string) string {
-	return fmt.Sprintf("%.60q in the column %s is %s", date, jobspec.SQLName(c.GetName()), reader.ISODate(date, c.GetTimeFormat()))
+// noteDate notes how a column reads a date, and suggests a format.
+func (p *planner) noteDate(kind *note.Kind, c *workpb.Column, date, suggested string) {
+	p.noteGuess(kind, "value", fmt.Sprintf("%.60q", date), "column", jobspec.SQLName(c.GetName()),
+		"date", reader.ISODate(date, c.GetTimeFormat()), "unit", protocol.TimeUnit(suggested), "format", suggested)
 }

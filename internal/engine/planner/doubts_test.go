@@ -7,9 +7,9 @@ import (
 	"strings"
 	"testing"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -29,7 +29,7 @@ func guessesAt(t *testing.T, options string, files []string) (notes, types strin
 	}
 	p := newPlanner(&workpb.JobContext{Spec: spec}, Deps{})
 	defer p.close()
-	p.source = source.Options{Note: func(note string) { notes += strings.TrimPrefix(note, protocol.GuessNotePrefix) + "\n" }}
+	p.source = source.Options{Note: func(n *pb.Note) { notes += strings.TrimPrefix(n.Text, "guessed ") + "\n" }}
 	if err := p.readSource(t.Context()); err != nil {
 		t.Fatal(err)
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -116,7 +116,7 @@ func (p *planner) addFolders(ctx context.Context) {
 		folder := &workpb.Column{Name: name, Type: p.folderType(ctx, name)}
 		switch at := slices.IndexFunc(p.columns, func(c *workpb.Column) bool { return sqlname.Equal(c.GetName(), name) }); {
 		case p.keepsOwn(name):
-			p.source.Note(fmt.Sprintf("%sthe folder names %s=…, because the files have that column (--hive-partitioning takes the folders' values)", protocol.SkipNotePrefix, name))
+			p.source.Note(note.SkippedFolderNames.New("column", name))
 			continue
 		case at < 0:
 			p.columns = append(p.columns, folder)
@@ -155,8 +155,8 @@ func (p *planner) leaveOut(ctx context.Context, d *derive.Derivation) error {
 	return ctx.Err()
 }
 
-func leftOutNote(left, all int) string {
-	return fmt.Sprintf("%d of %d files can't match, and are not read", left, all)
+func leftOutNote(left, all int) *pb.Note {
+	return planDetail(fmt.Sprintf("%d of %d files can't match, and are not read", left, all))
 }
 
 // filterFiles divides files by a condition on their names and on the columns of their folders. If the condition

@@ -23,12 +23,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
-
-// StreamNotePrefix starts a note about a query that behaves differently in a stream.
-const StreamNotePrefix = "in this stream, "
 
 // checkpoints is how many checkpoints a stream may have.
 const checkpoints = 1 << 40
@@ -68,8 +65,11 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		RecordStart: of.GetRecordStart(), AllText: of.GetAllText(),
 	}
 	p.noteUnfollowed(ctx, of)
-	note := p.source.Note
-	p.source = source.Options{Threads: p.deps.Threads, Note: func(sentence string) { note(rename(sentence)) }}
+	tell := p.source.Note
+	p.source = source.Options{Threads: p.deps.Threads, Note: func(n *pb.Note) {
+		note.Rename(rename, n)
+		tell(n)
+	}}
 	p.topics = of.GetKafka() != nil
 	p.source.AsLines = p.topics               // a topic has no header
 	if p.spec.GetLimits().GetMaxBad() == "" { // a stream has no limit by default
@@ -119,7 +119,7 @@ func (p *planner) noteUnfollowed(ctx context.Context, of *pb.Source) {
 		return compression == pb.Compression_COMPRESSION_UNSPECIFIED
 	})
 	if finite := p.spec.GetFollow().GetUntil() != "" || of.GetKafka() != nil; len(files) > 0 && !finite {
-		p.source.Note(fmt.Sprintf("%s%s, such as %s: only --until now reads them", protocol.SkipNotePrefix, plural(int64(len(files)), "compressed file"), files[0].GetName()))
+		p.source.Note(note.SkippedCompressed.New("files", plural(int64(len(files)), "compressed file"), "file", files[0].GetName()))
 	}
 }
 
@@ -200,8 +200,7 @@ type followed struct {
 // stopClocks leaves the steps so far at the time of planning, because a replay must build the same state.
 func (b *builder) stopClocks() {
 	if len(b.clocked) > 0 && b.spec.GetFollow().GetUntil() == "" {
-		b.plan.Notes = append(b.plan.Notes, StreamNotePrefix+"now() stays at the job's start up to the last stage with groups or DISTINCT: "+
-			"use a time in the records, or call now() in a later stage")
+		b.addNote(note.StoppedClock.New())
 	}
 	b.clocked = nil
 }
@@ -213,9 +212,7 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 		return processor.Fatal("stage %s: in a stream, only the rows of one window can be ranked or grouped again: "+
 			"the stage before must be a query that selects its time_bucket or time_buckets", b.name)
 	case d.Groups == nil:
-		return processor.Fatal("the query needs the complete input (%s), but a stream never ends: "+
-			"each GROUP BY and PARTITION BY needs the same window, such as time_bucket(INTERVAL '1 minute', ts), and there can be no LIMIT; "+
-			"a DISTINCT before them needs a stage of its own", d.Reason)
+		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.NeedsWholeInput.New("reason", d.Reason))
 	case d.Groups.Window == nil && d.Kind == derive.One:
 		return processor.Fatal("%s: in a stream, it needs a time window: GROUP BY time_bucket(INTERVAL '1 minute', ts)", d.Reason)
 	}

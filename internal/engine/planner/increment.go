@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -212,7 +212,8 @@ func (p *planner) reportColumns(ctx context.Context) error {
 			c.Empty, remedy = isNull && (earlier == nil || earlier.GetEmpty()), "a CAST"
 		}
 		if guessed = append(guessed, c); earlier != nil && earlier.GetType() != c.GetType() {
-			p.source.Note(protocol.ChangeNote(c.GetName(), fmt.Sprintf("is %.200s now, and was %.200s in earlier runs (%s fixes a type)", c.GetType(), earlier.GetType(), remedy)))
+			p.source.Note(note.ChangedOnRead.New("column", c.GetName(),
+				"change", fmt.Sprintf("is %.200s now, and was %.200s in earlier runs (%s fixes a type)", c.GetType(), earlier.GetType(), remedy)))
 		}
 	}
 	if p.increment.Guessed == nil {

@@ -37,7 +37,7 @@ func (b *builder) whyOneQuery(ctx context.Context, d *derive.Derivation, tables 
 	case reason != "":
 		return reason
 	case tables[0].Bytes > trialBytes && len(tables) == 1 && b.trial(ctx, d) > trialRows/leastShrinking:
-		return "one batch: partial results would hardly be smaller than the input, and there is one machine"
+		return protocol.OneBatchLabel + "partial results would hardly be smaller than the input, and there is one machine"
 	}
 	return ""
 }
@@ -50,9 +50,9 @@ func (b *builder) whyOneQueryBySize(tables []*derive.Relation) string {
 	case b.isSmall():
 		return "one batch, since the input is small"
 	case bytesOf(tables[1:]) > largeBytes:
-		return "one batch: on one machine, all threads share the hash tables of its joins"
+		return protocol.OneBatchLabel + "on one machine, all threads share the hash tables of its joins"
 	case tables[0].Columnar && tables[0].Bytes > largeBytes && tables[0].Bytes < quickParquetBytes:
-		return "one batch: on one machine, one query reads this much Parquet fastest"
+		return protocol.OneBatchLabel + "on one machine, one query reads this much Parquet fastest"
 	}
 	return ""
 }

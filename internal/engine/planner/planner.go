@@ -7,7 +7,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"slices"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -25,6 +24,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -89,15 +90,17 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 		source:    source.Options{Roots: deps.Roots, Uploads: deps.Uploads, Threads: deps.Threads},
 		described: map[*workpb.Table]*planner{}, increment: deps.Increment,
 	}
-	p.source.Note = func(sentence string) {
-		if !slices.Contains(p.plan.Notes, sentence) { // a table may be listed twice
-			p.plan.Notes = append(p.plan.Notes, sentence)
-		}
-	}
+	p.source.Note = p.addNote
 	p.target = target.Of(deps.Roots, deps.Network, job)
 	p.folder, _ = p.target.(sink.FileTarget)
 	return p
 }
+
+// addNote adds a note to the plan, once: a table may be listed twice.
+func (p *planner) addNote(n *pb.Note) { p.plan.Notes = note.Add(p.plan.Notes, n) }
+
+// planDetail returns a remark that explains the plan.
+func planDetail(text string) *pb.Note { return note.PlanDetail.New("detail", text) }
 
 func (p *planner) run(ctx context.Context) (*workpb.Plan, error) {
 	plan, err := p.runOnce(ctx)
@@ -233,11 +236,19 @@ func failure(err error) error {
 	switch problem, ok := errors.AsType[*source.Problem](err); {
 	case !ok:
 		return err
+	case problem.Elsewhere() && !isUnservedURL(problem):
+		return processor.InputGone("%v", problem).As(note.InputNotFound)
 	case problem.Elsewhere():
 		return processor.InputGone("%v", problem)
 	default:
 		return processor.Fatal("%v", problem)
 	}
+}
+
+// isUnservedURL reports whether an error is about a URL that this worker may not open.
+func isUnservedURL(err error) bool {
+	outside, ok := errors.AsType[*roots.Outside](err)
+	return ok && location.IsURL(outside.Path)
 }
 
 // reword changes the message of a failure. It leaves other errors unchanged.

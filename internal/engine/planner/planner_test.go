@@ -164,7 +164,7 @@ func show(p *workpb.Plan) string {
 	}
 	fmt.Fprintf(&b, "result %s: %s\n", word(p.GetResultFormat()), columnText(p.GetResultColumns()))
 	for _, n := range p.GetNotes() {
-		fmt.Fprintf(&b, "note: %s\n", n)
+		fmt.Fprintf(&b, "note: %s\n", n.GetText())
 	}
 	return b.String()
 }

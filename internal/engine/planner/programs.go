@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/needs"
 	"github.com/millrace/millrace/internal/placeholder"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -188,7 +189,7 @@ func (b *builder) unite() {
 
 // uniteAll gives undeclared results of a Python function one schema for the whole job.
 func (b *builder) uniteAll() {
-	b.collect("one batch: the columns of all batches are united (`columns` declares them)")
+	b.collect(protocol.OneBatchLabel + "the columns of all batches are united (`columns` declares them)")
 	b.unite()
 }
 
@@ -276,7 +277,7 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 	if !b.isOneBatch() {
 		explain(mapping, fmt.Sprintf("the values that %s emits are sorted and combined in each batch, and merged once", s.GetFunction()))
 		mapping.Combine = phase(s, workpb.FunctionPhase_FUNCTION_PHASE_COMBINE)
-		b.collect("one batch: the sorted outputs are merged")
+		b.collect(protocol.OneBatchLabel + "the sorted outputs are merged")
 	}
 	b.add(phase(s, workpb.FunctionPhase_FUNCTION_PHASE_REDUCE), requires, result)
 	return nil

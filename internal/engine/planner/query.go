@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -62,7 +63,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 	for _, name := range d.PerBatch {
-		b.plan.Notes = append(b.plan.Notes, "stage "+b.name+": "+name+"() is evaluated again for each batch and each retry")
+		b.addNote(planDetail("stage " + b.name + ": " + name + "() is evaluated again for each batch and each retry"))
 	}
 	if b.flow.window != "" && !d.PerMicroBatch {
 		return b.addWithin(ctx, s, d)
@@ -377,7 +378,7 @@ func (b *builder) addSplit(d *derive.Derivation) error {
 	explain(stage, d.Reason)
 	b.mergeable(d.Combine, d.PrefixLimit)
 	b.end()
-	return b.answer(d.Merge, d.PartialColumns, d, "one batch: the partial results are merged")
+	return b.answer(d.Merge, d.PartialColumns, d, protocol.OneBatchLabel+"the partial results are merged")
 }
 
 // mergeable gives the current stage the query that combines its partials, and the number of rows that are

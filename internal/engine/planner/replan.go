@@ -5,11 +5,11 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"slices"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -24,7 +24,7 @@ func (b *builder) addReplan(read *workpb.Read) {
 	copy(measured, b.measured)
 	b.begin(&workpb.StagePlan{
 		Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE}, Reads: []*workpb.Read{read}, Replans: true,
-		Reason: "one batch: if this result is large, the later stages are planned again",
+		Reason: protocol.OneBatchLabel + "if this result is large, the later stages are planned again",
 	}, b.flow)
 	step := &workpb.ReplanStep{Stage: uint32(len(b.stages)), Measured: measured, FleetSlots: uint32(b.deps.FleetSlots), SlotBytes: b.deps.SlotBytes}
 	b.add(&workpb.Step{Processor: &workpb.Step_Replan{Replan: step}}, "sql", b.flow).Output = workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED
@@ -92,9 +92,9 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 	}
 	if slices.EqualFunc(plan.Stages[:done], old.Stages[:done], func(a, b *workpb.StagePlan) bool { return proto.Equal(a, b) }) {
 		a.Replan(plan.Stages[done:])
-		for _, note := range plan.GetNotes() {
-			if strings.HasPrefix(note, protocol.BroadcastNotePrefix) && !slices.Contains(old.GetNotes(), note) {
-				a.Count(note, 1)
+		for _, n := range plan.GetNotes() {
+			if a.Note != nil && note.LargeBroadcast.Is(n) {
+				a.Note(n)
 			}
 		}
 	}

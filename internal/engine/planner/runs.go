@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/placeholder"
-	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -68,7 +68,7 @@ func (b *builder) noteUnknownNames(s *pb.Stage) {
 	}
 	unknown := slices.DeleteFunc(placeholder.Named(s.GetCommand()), names.Has)
 	if len(unknown) > 0 && len(names) > 0 && jobspec.RunsOf(b.spec, s) == jobspec.RunsPerRecord {
-		b.source.Note(fmt.Sprintf("%s%.100s when replacing placeholders, because the input has only {%.300s}", protocol.SkipNotePrefix, unknown[0], strings.Join(names, "}, {")))
+		b.source.Note(note.SkippedPlaceholder.New("placeholder", fmt.Sprintf("%.100s", unknown[0]), "known", fmt.Sprintf("{%.300s}", strings.Join(names, "}, {"))))
 	}
 }
 

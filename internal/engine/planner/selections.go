@@ -55,7 +55,7 @@ func (p *planner) selections(ctx context.Context, step *workpb.SqlStep, tables [
 	plan, err := p.queries.Optimized(ctx, step)
 	scans, unreadable := bound.ReadScans(plan)
 	if err != nil || unreadable != nil {
-		p.source.Note("a query fetches all columns and rows of its Parquet files, because DuckDB doesn't show what it reads")
+		p.source.Note(planDetail("a query fetches all columns and rows of its Parquet files, because DuckDB doesn't show what it reads"))
 		return nil
 	}
 	for _, t := range tables {

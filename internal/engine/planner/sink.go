@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -60,7 +61,7 @@ func (b *builder) sink(ctx context.Context) error {
 	if (files.GetSingle() || files == nil && whole) && !b.isOneBatch() {
 		b.end()
 		b.name = lastOf(b.stages).GetName()
-		explain(b.open(), "one batch: the results become one file")
+		explain(b.open(), protocol.OneBatchLabel+"the results become one file")
 	}
 	if files.GetName() != "" && (len(b.stages) > 1 || b.isOneBatch()) {
 		return processor.Fatal("there can't be a file for each input, because stage %s combines all inputs (%s): write FROM batch to query "+
@@ -106,8 +107,8 @@ func (b *builder) tableSink(ctx context.Context) error {
 func (b *builder) addCommit() {
 	lastOf(b.stages).Output = workpb.OutputKind_OUTPUT_KIND_FILES
 	b.stages = append(b.stages,
-		commit(workpb.CommitPhase_COMMIT_PHASE_LIST, workpb.OutputKind_OUTPUT_KIND_BYTES, "one batch: the output files are checked and listed"),
-		commit(workpb.CommitPhase_COMMIT_PHASE_PLACE, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED, "one batch: the output files are put in place as listed"))
+		commit(workpb.CommitPhase_COMMIT_PHASE_LIST, workpb.OutputKind_OUTPUT_KIND_BYTES, protocol.OneBatchLabel+"the output files are checked and listed"),
+		commit(workpb.CommitPhase_COMMIT_PHASE_PLACE, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED, protocol.OneBatchLabel+"the output files are put in place as listed"))
 }
 
 // settleStages settles the cuts of the source, and puts the stages into the plan.

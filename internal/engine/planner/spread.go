@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -175,23 +176,20 @@ func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []
 	return b.answer(last.Query, last.Input.Columns, d, last.Reason)
 }
 
-// noteBroadcast warns of a broadcast that is larger than a slot's memory. The note fits in the name of a counter.
+// noteBroadcast warns of a broadcast that is larger than a slot's memory.
 func (b *builder) noteBroadcast(table *derive.Relation) {
-	const longest = 20
+	const longest = 200
 	name := protocol.Clip(cmp.Or(table.Name, b.plan.GetTable().GetName(), "input"), longest)
 	if len(table.Stages) > 0 {
 		name = "a subquery or join"
 	}
-	note := protocol.BroadcastNotePrefix + name + ", which may not fit in memory; a join by = divides it"
-	if !slices.Contains(b.plan.Notes, note) {
-		b.plan.Notes = append(b.plan.Notes, note)
-	}
+	b.addNote(note.LargeBroadcast.New("name", name))
 }
 
 // gather gives a query's answer as one batch to code that sees batches, however the query was spread.
 func (b *builder) gather() {
 	if b.spreadAnswer {
-		b.collect("one batch: the stage gets the whole answer of the query before it")
+		b.collect(protocol.OneBatchLabel + "the stage gets the whole answer of the query before it")
 	}
 }
 

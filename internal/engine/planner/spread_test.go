@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/tests/awkward"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -101,9 +102,9 @@ func TestLargeTablesAreBroadcastOnlyWithANote(t *testing.T) {
 		job := jobOf(t, `stages: [{sql: "SELECT a.few, count(*) FROM input a JOIN b ON `+on+` GROUP BY ALL"}]`)
 		plan, err := Plan(t.Context(), job, Deps{FleetSlots: 1000, SlotBytes: 2 << 30})
 		got := graphOf(plan.GetStages())
-		for _, note := range plan.GetNotes() {
-			if strings.HasPrefix(note, protocol.BroadcastNotePrefix) {
-				got += "; " + note
+		for _, n := range plan.GetNotes() {
+			if note.LargeBroadcast.Is(n) {
+				got += "; " + n.GetText()
 			}
 		}
 		if err != nil || got != want {

@@ -3,7 +3,7 @@ package planner
 import (
 	"cmp"
 	"context"
-	"regexp"
+	"errors"
 	"slices"
 	"strings"
 
@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -138,14 +138,13 @@ func (p *planner) chooseSource(ctx context.Context) error {
 	return ofTable(t, p.useOptions(ctx, t, p.spec.GetTableOptions()[t.GetName()]))
 }
 
-// formatFlag matches the flags that messages suggest for reading files.
-var formatFlag = regexp.MustCompile(`--(csv-|format|types|all-text|encoding|input-compression|union-by-name|max-record)`)
-
 // ofTable makes an error name its table.
 func ofTable(t *workpb.Table, err error) error {
-	return reword(failure(err), func(message string) string {
-		if formatFlag.MatchString(message) {
-			message += "\nFor a table, write such a flag as " + jobspec.TableOption(t.GetName(), "FLAG=VALUE")
+	err = failure(err)
+	f, _ := errors.AsType[*processor.Failure](err)
+	return reword(err, func(message string) string {
+		if f.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL { // the files are there, but can't be read
+			message += "\nFor a table, write a format flag as " + jobspec.TableOption(t.GetName(), "FLAG=VALUE")
 		}
 		if strings.HasPrefix(message, t.GetName()+": ") || strings.HasPrefix(message, t.GetName()+"/: ") {
 			return message
@@ -162,12 +161,8 @@ func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 	files := &planner{
 		spec: &pb.JobSpec{TimeZone: p.spec.GetTimeZone()}, plan: t.GetFiles(), deps: p.deps, queries: p.queries,
 		widenings: p.widenings, tableName: t.GetName(), defaults: p.defaults, sample: tableSampleBytes,
-		source: source.Options{Roots: p.deps.Roots, Uploads: p.deps.Uploads.Table(t), Threads: p.deps.Threads, Note: func(note string) {
-			if !strings.HasPrefix(note, protocol.GuessNotePrefix) { // its flag names the table
-				note, _, _ = strings.Cut(note, " (--") // that flag is the input's
-				note += " (the table " + t.GetName() + ")"
-			}
-			p.plan.Notes = append(p.plan.Notes, note)
+		source: source.Options{Roots: p.deps.Roots, Uploads: p.deps.Uploads.Table(t), Threads: p.deps.Threads, Note: func(n *pb.Note) {
+			p.addNote(note.OfTable(n, t.GetName()))
 		}},
 	}
 	if p.described[t] = files; p.mayHoldBack(t) {

@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"unicode/utf8"
 
@@ -16,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -101,7 +102,7 @@ func (p *planner) readCSV(ctx context.Context) error {
 
 func (p *planner) emptyTable() {
 	p.plan.Columns = []*workpb.Column{{Name: "column0", Type: "VARCHAR"}}
-	p.source.Note("no file has a line: the input is an empty table with the column column0")
+	p.source.Note(planDetail("no file has a line: the input is an empty table with the column column0"))
 }
 
 // givenCSV returns the job's CSV options.
@@ -329,11 +330,11 @@ func (f *csvFiles) noteSkipped() {
 	t, leader := f.table, f.starts[f.table.Leader]
 	if t.Skip > f.given.Skip {
 		first, _, _ := bytes.Cut(bytes.TrimSpace(leader.Text), []byte{t.Newline()})
-		f.source.Note(protocol.SkipNotePrefix + fmt.Sprintf("a preamble of %s in each file, from %q in %s (--csv-skip 0 reads it)",
-			plural(int64(t.Skip), "line"), format.Excerpt(reader.TrimLineEnd(first), shownBytes), f.nameOf(leader.fragment)))
+		f.source.Note(note.SkippedPreamble.New("lines", plural(int64(t.Skip), "line"),
+			"first", strconv.Quote(format.Excerpt(reader.TrimLineEnd(first), shownBytes)), "file", f.nameOf(leader.fragment)))
 	}
 	if t.Comment != f.given.Comment {
-		f.source.Note(protocol.SkipNotePrefix + fmt.Sprintf("lines that begin with %c as comments (--csv-comment '' reads them)", t.Comment))
+		f.source.Note(note.SkippedComments.New("mark", string(rune(t.Comment))))
 	}
 }
 

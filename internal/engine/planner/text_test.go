@@ -204,7 +204,7 @@ func TestDetectsCSVAsDuckDB(t *testing.T) {
 		text := randomFile(random, strings.Split(kind.values, "|"))
 		writeFile(t, "x.csv", text)
 		p := &planner{spec: &pb.JobSpec{Source: &pb.Source{Files: []string{"x.csv"}}}, plan: &workpb.Plan{}}
-		p.source.Note = func(string) {}
+		p.source.Note = func(*pb.Note) {}
 		if err := p.readSource(t.Context()); err != nil {
 			t.Fatal(err)
 		}

@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -248,6 +249,8 @@ type Attempt struct {
 	Log func(text []byte)
 	// Count adds to a custom counter.
 	Count func(name string, delta int64)
+	// Note reports a note for the job's user; may be nil. Equal notes count as one.
+	Note func(*pb.Note)
 	// Delivered counts the records, bytes and files that a stream has sent to its sink since the last call.
 	Delivered func(*pb.Counters)
 	// Last reports that the input of a serial stage has ended, or an iteration, so no batch or round follows.
@@ -321,6 +324,17 @@ type Failure struct {
 func (f *Failure) OfTable() *Failure {
 	f.InTable = true
 	return f
+}
+
+// As gives the failure a kind whose only value is the reason, and returns the failure.
+func (f *Failure) As(kind *note.Kind) *Failure {
+	f.Detail.Notes = []*pb.Note{kind.New("reason", f.Error())}
+	return f
+}
+
+// FailWith makes a failure of a class from its cause.
+func FailWith(class pb.OutcomeClass, cause *pb.Note) *Failure {
+	return &Failure{Class: class, Detail: &pb.Failure{Message: cause.GetText(), ExitStatus: -1, Notes: []*pb.Note{cause}}}
 }
 
 // Error is the failure's message.

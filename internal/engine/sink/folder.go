@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -77,14 +78,14 @@ func (f *Folder) unusable(what string, err error) error {
 	switch {
 	case errors.As(err, &outside) && filepath.IsAbs(f.path):
 		outside.Path = f.path
-		return processor.InputGone("the output folder: %v", outside)
+		return processor.InputGone("the output folder: %v", outside).As(note.OutputUnreachable)
 	case errors.Is(err, syscall.ENOSPC):
 		return fmt.Errorf("the output folder: %w", err)
 	}
 	if at, is := errors.AsType[*fs.PathError](err); is {
 		err = at.Err
 	}
-	return processor.Fatal("the output folder %s %s: %v", f.path, what, err)
+	return processor.Fatal("the output folder %s %s: %v", f.path, what, err).As(note.OutputUnreachable)
 }
 
 // CheckInputs fails if overwriting the folder would remove an input file.

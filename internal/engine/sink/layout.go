@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -118,8 +119,7 @@ func (f *layout) notEmpty(held string) error {
 	if strings.HasPrefix(held, stagingPrefix) && !strings.HasSuffix(held, beforeSuffix) {
 		held += ", the files of a job that still runs or can be retried"
 	}
-	return processor.Fatal("the output folder %s is not empty (it holds %s): choose another, or replace its files with the job's sink.files.overwrite, "+
-		"or add to them with the job's sink.files.append", f.path, held)
+	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OutputNotEmpty.New("folder", f.path, "held", held))
 }
 
 func (f *layout) taken(name string) error {

@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -160,9 +160,9 @@ func leadingIn(src *pb.Source, fragments []*workpb.Fragment) (n int) {
 }
 
 // noteSkipped counts what the entries match but the list lacks. Another entry may have named it.
-func (w *walker) noteSkipped(list []*workpb.Fragment, nameOf func(path string) string, note func(string)) {
+func (w *walker) noteSkipped(list []*workpb.Fragment, nameOf func(path string) string, tell func(*pb.Note)) {
 	if len(w.links) > 0 {
-		note(fmt.Sprintf("%s%s, the first because %v", protocol.SkipNotePrefix, counted(len(w.links), "link", "links"), w.links[0]))
+		tell(note.SkippedLinks.New("links", counted(len(w.links), "link", "links"), "reason", w.links[0].Error()))
 	}
 	for i := 0; i < len(list) && len(w.skipped) > 0; i++ {
 		for path := list[i].GetPath(); len(path) > 1; path = path[:max(strings.LastIndexByte(path, '/'), 0)] {
@@ -174,11 +174,10 @@ func (w *walker) noteSkipped(list []*workpb.Fragment, nameOf func(path string) s
 		paths[isHidden] = append(paths[isHidden], path)
 	}
 	if some := paths[true]; len(some) > 0 {
-		note(fmt.Sprintf("%s%s %s: names that begin with _ or . are read only if the path or pattern has that character",
-			protocol.SkipNotePrefix, counted(len(some), "hidden file or folder,", "hidden files or folders, such as"), nameOf(slices.Min(some))))
+		tell(note.SkippedHidden.New("files", counted(len(some), "hidden file or folder,", "hidden files or folders, such as"), "file", nameOf(slices.Min(some))))
 	}
 	if some := paths[false]; len(some) > 0 {
-		note(fmt.Sprintf("%s%s %s", protocol.SkipNotePrefix, counted(len(some), "pipe, device or link in a loop,", "pipes, devices or links in a loop, such as"), nameOf(slices.Min(some))))
+		tell(note.SkippedSpecial.New("files", counted(len(some), "pipe, device or link in a loop,", "pipes, devices or links in a loop, such as"), "file", nameOf(slices.Min(some))))
 	}
 }
 

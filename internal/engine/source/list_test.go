@@ -196,7 +196,7 @@ func TestSkippedFilesAreCounted(t *testing.T) {
 		"loop":                 "skipped 1 pipe, device or link in a loop, loop/self",
 	} {
 		got := ""
-		_, err := ListNames(t.Context(), files(strings.Fields(entries)...), Options{Note: func(note string) { got += note }})
+		_, err := ListNames(t.Context(), files(strings.Fields(entries)...), Options{Note: func(n *pb.Note) { got += n.Text }})
 		if got, _, _ = strings.Cut(got, ":"); got != want || err != nil {
 			t.Errorf("%s: got %q, %v; want %q", entries, got, err, want)
 		}

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -82,11 +83,8 @@ func Current(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.
 	return now, err
 }
 
-// GoneAdvice ends the message about a file that has changed or is gone.
-const GoneAdvice = "run the job again to read it as it is now"
-
 func gone(f *workpb.Fragment, text string) error {
-	return processor.InputGone("%s %s: %s", f.GetPath(), text, GoneAdvice)
+	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE, note.InputChanged.New("file", f.GetPath(), "change", text))
 }
 
 // decompressor reads the content of a file, and turns decompression errors into failures.

@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -100,7 +101,11 @@ func TestALinkThatLeadsOut(t *testing.T) {
 		"root": {4, "skipped 5 links, the first because " + base + "/root/etc/etc"}, "root/*/*.csv": {3, base + "/root/file/s.csv"}, "root/plain": {1, ""},
 	} {
 		var notes []string
-		o.Note = func(sentence string) { notes = append(notes, sentence) }
+		o.Note = func(n *pb.Note) {
+			if note.SkippedLinks.Is(n) {
+				notes = append(notes, n.Text)
+			}
+		}
 		fragments, err := List(t.Context(), files(base+"/"+entry), o)
 		if said := strings.Join(notes, "|"); err != nil || len(fragments) != want.files || !strings.Contains(said, want.note) || (said == "") != (want.note == "") {
 			t.Errorf("%s: %d files, %q, %v", entry, len(fragments), said, err)

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/formats"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -89,7 +89,7 @@ func (s *sniffer) readShapes() error {
 // unite matches the columns of all shapes by name. The planner finds a common type for a column
 // whose types differ.
 func (s *sniffer) unite() {
-	note := ""
+	first := ""
 	for k, shape := range s.Shapes {
 		for _, c := range shape.Columns {
 			switch at := columnAt(s.Columns, c.GetName()); {
@@ -99,7 +99,7 @@ func (s *sniffer) unite() {
 				s.Columns[at] = &workpb.Column{Name: s.Columns[at].GetName(), Type: c.GetType()}
 			}
 		}
-		note = cmp.Or(note, difference(s.Shapes[0], shape), difference(shape, s.Shapes[0]))
+		first = cmp.Or(first, difference(s.Shapes[0], shape), difference(shape, s.Shapes[0]))
 	}
 	for _, shape := range s.Shapes {
 		s.Mixed = s.Mixed || slices.ContainsFunc(s.Columns, func(c *workpb.Column) bool {
@@ -107,8 +107,8 @@ func (s *sniffer) unite() {
 			return at < 0 || shape.Columns[at].GetType() != c.GetType()
 		})
 	}
-	if note != "" && !s.source.GetUnionByName() && s.options.Note != nil {
-		s.options.Note(protocol.UniteNotePrefix + note)
+	if first != "" && !s.source.GetUnionByName() && s.options.Note != nil {
+		s.options.Note(note.UnitedFiles.New("difference", first))
 	}
 }
 

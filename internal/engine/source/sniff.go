@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
-	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -211,13 +211,12 @@ func (s *sniffer) settleGuesses() {
 			s.traits[i].format = format
 		}
 	}
-	asCSV, asLines := protocol.FormatFlag(s.options.FlagTable, "format", "csv"), protocol.FormatFlag(s.options.FlagTable, "format", "lines")
 	switch name, fields := s.fragments[first].GetName(), s.traits[first].fields; {
 	case s.options.Note == nil:
 	case format == pb.Format_FORMAT_CSV && hasContent(s.fragments[first]):
-		s.options.Note(fmt.Sprintf("%sthat %s is CSV (%s, or %s)", protocol.GuessNotePrefix, name, asCSV, asLines))
+		s.options.Note(note.GuessedCSV.New("file", name, "table", s.options.FlagTable))
 	case fields > 0:
-		s.options.Note(fmt.Sprintf("%sthat %s is lines: they have %d fields each, but no header (%s, or %s)", protocol.GuessNotePrefix, name, fields, asLines, asCSV))
+		s.options.Note(note.GuessedLines.New("file", name, "fields", fmt.Sprint(fields), "table", s.options.FlagTable))
 	}
 }
 

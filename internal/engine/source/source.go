@@ -35,8 +35,8 @@ type Options struct {
 	// Uploads are the files that the job's client has uploaded. If any of them are input, they
 	// replace the local files of Roots.
 	Uploads *uploads.Files
-	// Note takes a sentence for the job's user. It may be nil.
-	Note func(sentence string)
+	// Note takes a note for the job's user. It may be nil.
+	Note func(*pb.Note)
 	// Threads may work at once; one for each core if 0.
 	Threads int
 	// Growing lets List return any number of files, also none for an entry, and names that are not UTF-8. Its

@@ -78,7 +78,7 @@ func BadInTable(t *workpb.Table) func(*processor.BadRecord) error {
 		wider := Widenings{Plan: t.GetFiles(), Table: t.GetName()}
 		advice := "a table that is read whole can't skip it: correct the file or the table's options, as in " + jobspec.TableOption(t.GetName(), "types=NAME VARCHAR")
 		if wider.Add(bad) {
-			advice = "add " + protocol.TypesFlag(wider.List)
+			advice = "add " + protocol.RestartNote(wider.List).GetRemedies()[0].GetText()
 		} else if misfits, ok := errors.AsType[reader.Misfits](bad.Cause); ok && t.GetFiles().GetFormat() == pb.Format_FORMAT_CSV {
 			if flags, _ := format.CSVAdvice(t.GetName(), misfits[0].Value); flags != "" {
 				advice = "to read it, use " + flags

@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // arrowFile is an Arrow file of rows that are given as JSON.
@@ -77,7 +78,11 @@ func TestTablesAreUnited(t *testing.T) {
 	)
 	var notes []string
 	fragments, _ := List(t.Context(), src, Options{})
-	Sniff(t.Context(), src, fragments, Options{Note: func(note string) { notes = append(notes, note) }})
+	Sniff(t.Context(), src, fragments, Options{Note: func(n *pb.Note) {
+		if note.UnitedFiles.Is(n) {
+			notes = append(notes, n.Text)
+		}
+	}})
 	if len(notes) != 1 || !strings.Contains(notes[0], `"n" is BIGINT in `+src.Files[0]+", and TINYINT in "+src.Files[1]) {
 		t.Errorf("the notes are %q", notes)
 	}

@@ -53,7 +53,7 @@ func (e *execution) processByHeader(pieces []sources.Piece) error {
 // try runs the steps over pieces. It keeps their output and counts only if they pass.
 func (e *execution) try(pieces []sources.Piece) error {
 	part := e.newExecution(e.ctx, e.a, e.slice)
-	part.a.Count = e.a.Count
+	part.a.Count, part.a.Note = e.a.Count, e.a.Note
 	if err := part.run(pieces); err != nil {
 		part.made.Release()
 		return err

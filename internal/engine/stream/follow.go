@@ -182,8 +182,13 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 	}
 }
 
-// account reports an answer's custom counters, and sets its bad records aside.
+// account reports an answer's notes and custom counters, and sets its bad records aside.
 func (l *lease) account(got *answer) error {
+	for _, n := range got.notes {
+		if l.a.Note != nil {
+			l.a.Note(n)
+		}
+	}
 	for name, delta := range got.counters {
 		l.a.Count(name, delta)
 	}

@@ -10,10 +10,13 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/stream/peer"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -123,6 +126,11 @@ func (r *reply) fields(c *peer.Codec) {
 	peer.Map(c, &r.high, peer.Int)
 	peer.List(c, &r.bad, badRecordFields)
 	peer.Map(c, &r.counters, peer.Int)
+	if peer.If(c, len(r.notes) > 0) {
+		list := &pb.Counters{Notes: r.notes}
+		protoField(c, list)
+		r.notes = protocol.ClipNotes(list.Notes, note.MaxGathered)
+	}
 	peer.Bool(c, &r.passed)
 	for _, count := range []*int64{(*int64)(&r.took), &r.records, &r.bytes, &r.late} {
 		if peer.Int(c, count); *count < 0 {

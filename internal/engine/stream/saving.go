@@ -9,9 +9,11 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/stream/keyed"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // frozen writes the state as it was at some time. It must be called exactly once, and before the state is closed.
@@ -139,6 +141,11 @@ func (l *lease) postponeReports() {
 		p.lock.Lock()
 		defer p.lock.Unlock()
 		p.answer.counters[name] += delta
+	}
+	l.a.Note = func(n *pb.Note) {
+		p.lock.Lock()
+		defer p.lock.Unlock()
+		p.answer.notes = note.Gather(p.answer.notes, n)
 	}
 	if l.a.MaySkip {
 		l.a.Skip = func(bad *processor.BadRecord) error {

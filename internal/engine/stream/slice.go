@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
@@ -17,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -39,8 +41,9 @@ type answer struct {
 	high     map[string]clock.Micros // the highest time in each fragment
 	bad      []*processor.BadRecord
 	counters map[string]int64 // custom ones
-	passed   bool             // a record has passed the steps
-	took     time.Duration    // in the steps
+	notes    []*pb.Note
+	passed   bool          // a record has passed the steps
+	took     time.Duration // in the steps
 
 	records, bytes, late int64
 }
@@ -121,6 +124,11 @@ func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *
 		e.lock.Lock()
 		defer e.lock.Unlock()
 		e.counters[name] += delta
+	}
+	e.a.Note = func(n *pb.Note) {
+		e.lock.Lock()
+		defer e.lock.Unlock()
+		e.notes = note.Gather(e.notes, n)
 	}
 	e.a.Skip = func(bad *processor.BadRecord) error {
 		e.lock.Lock()

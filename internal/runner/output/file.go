@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/rpc"
 )
 
@@ -100,7 +101,8 @@ func (w *Writer) Close() {
 }
 
 func errExists(path string) error {
-	return rpc.Errorf(api.Conflict, "%s already exists: add --overwrite to replace it", path)
+	n := note.OutputExists.New("file", path)
+	return &api.Error{Code: api.Conflict, Message: n.GetText(), Note: n}
 }
 
 // extension returns the file's extension, ignoring a compression suffix: ".csv" for out.csv.gz. It

@@ -5,10 +5,10 @@ package output
 
 import (
 	"io"
-	"slices"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -37,7 +37,7 @@ type Writer struct {
 	terminal *Terminal          // nil unless the output goes to a terminal
 	file     *file              // the output file of a Writer from Create; otherwise nil
 	parquet  *pb.ParquetOptions // from Prepare; nil for the defaults
-	notes    []string           // about columns that the format changes
+	notes    []*pb.Note         // about columns that the format changes
 	filter   bool               // Write replaces control characters with question marks
 	before   func()             // called once, before the next write; may be nil
 	preview  *Preview           // may be nil
@@ -84,13 +84,9 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 func (w *Writer) Err() error { return w.err }
 
 // Notes returns the notes about the columns that changed as they were written.
-func (w *Writer) Notes() []string { return w.notes }
+func (w *Writer) Notes() []*pb.Note { return w.notes }
 
-func (w *Writer) note(note string) {
-	if !slices.Contains(w.notes, note) {
-		w.notes = append(w.notes, note)
-	}
-}
+func (w *Writer) note(n *pb.Note) { w.notes = note.Add(w.notes, n) }
 
 // WriteResult converts a job's result to the writer's format, and writes it.
 func (w *Writer) WriteResult(job *pb.Job, result *api.Result) error {

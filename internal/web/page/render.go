@@ -16,7 +16,9 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -91,7 +93,7 @@ func (r room) functions() template.FuncMap {
 		"fields": strings.Fields, "segment": url.PathEscape,
 
 		"title": title, "state": view.JobState, "percent": percent, "sentence": sentence, "pace": pace, "figures": figures,
-		"ended": api.Ended, "failureHint": view.FailureHint, "warnings": view.Warnings, "clusterSentence": clusterSentence,
+		"ended": api.Ended, "failureHint": failureHint, "warnings": warnings, "clusterSentence": clusterSentence,
 		"eventTime": eventTime, "badRecords": badRecords,
 
 		"strip": r.strip, "timeline": timelineOf, "plan": r.plan, "slots": slotsOf,
@@ -175,4 +177,14 @@ func (f Filter) pager(shown, perPage, all int) pager {
 		p.Next = f.Link(f.State, p.Last)
 	}
 	return p
+}
+
+// failureHint returns the advice of a failure.
+func failureHint(f *pb.Failure) string {
+	return strings.Join(note.Texts(note.Select(f.GetNotes(), note.Hint)), "; ")
+}
+
+// warnings returns the notes that a job's page shows.
+func warnings(job *pb.Job) []string {
+	return note.Texts(note.Select(job.GetNotes(), note.Warning, note.Notice))
 }

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ._advice import for_unknown_flag
+from ._options import note_text
 
 # A Restore gets a DeadLetter as JSON; a job's failure is put into the same form. It returns the input, and
 # a function without arguments that repeats the call. It returns None if no Python call has failed.
@@ -139,6 +140,9 @@ def _failure(run: Run) -> dict[str, Any]:
 def error_of(run: Run, message: str, hints: list[str], restore: Restore | None) -> JobError:
     """Builds the error of a failed run."""
     failure, culprit = _failure(run), None
+    for note in failure.get("notes", []):
+        if note["remedies"]:  # a cause is part of the message
+            message = message.replace(note["text"], note_text(note))
     parts = [for_unknown_flag(message), failure.get("detail", "").rstrip()]
     if failure.get("bad_records") or failure.get("call"):
         record = (failure["bad_records"] or [{}])[0]

@@ -12,7 +12,7 @@ from typing import IO, Any
 
 from . import _progress
 from ._errors import plain
-from ._options import with_option_names
+from ._options import note_text, with_option_names
 
 _LOG_LINES = 40  # kept for the error of a program that has crashed
 
@@ -47,7 +47,7 @@ class Events:
     def note(self, text: str, hint: bool = False) -> None:
         """Prints a message. `quiet=True` hides a hint."""
         if not (hint and self._quiet):
-            self._progress.print(f"millrace: {plain(with_option_names(text))}")
+            self._progress.print(f"millrace: {plain(text)}")
 
     def read_log(self, pipe: IO[bytes]) -> None:
         """Shows the log's warnings. The other lines of standard error repeat the events."""
@@ -74,11 +74,11 @@ class Events:
             case {"waiting": {"reasons": [reason, *_]}}:
                 earlier, self._waiting = self._waiting, re.sub(r"\d[\d.hms]*", "", reason)
                 if self._waiting != earlier:  # more than a time or a count has changed
-                    self.note(f"the job waits: {reason}", hint=True)
-            case {"note": {"text": text, "hint": True}} if self._failed:
-                self.hints.append(with_option_names(text))
-            case {"note": {"text": text, "hint": hint}}:
-                self.note(text, hint)
+                    self.note(f"the job waits: {with_option_names(reason)}", hint=True)
+            case {"note": note} if self._failed and note["severity"] != "SEVERITY_NOTICE":
+                self.hints.append(note_text(note))
+            case {"note": note}:
+                self.note(note_text(note), hint=note["severity"] != "SEVERITY_NOTICE")
             case {"program_output": {"text": text}}:
                 self._progress.print(text if self._trusted else plain(text))
             case {"dead_letter": letter}:

@@ -12,7 +12,7 @@ from typing import IO, Any, Literal
 
 from ._errors import BadInput, JobError, Restore, Run, error_of
 from ._events import Events
-from ._options import Options, to_flags, with_option_names
+from ._options import Options, note_text, to_flags, with_option_names
 from ._program import Process
 
 __all__ = ["Job", "Options", "Run", "Target"]
@@ -148,8 +148,10 @@ class Job:
         run = Run(events.summary, [BadInput(letter, self._restore) for letter in events.letters])
         if status:
             message = run.stats["error"] or "".join(events.log)
-            if not run.id:  # a job's own error may quote flags of the user's programs
-                message = with_option_names(message.partition("\nSee: ")[0])
+            if refusal := run.stats.get("refusal"):
+                message = note_text(refusal)
+            elif not run.id:  # a job's own error may quote flags of the user's programs
+                message = with_option_names(message)
             raise error_of(run, message.replace(f"{self.folder.resolve()}/", ""), events.hints, self._restore)
         if run.bad:
             events.note(f"bad inputs set aside: {len(run.bad):,}; see .bad", hint=True)

@@ -133,7 +133,7 @@ def _texts(name: str, value: Any) -> Iterator[str]:
 
 
 def with_option_names(advice: str) -> str:
-    """Spells the flags in the program's advice as options.
+    """Spells the flags in a text as options. Unlike a remedy, such a flag comes without its value.
 
     >>> with_option_names("use --max-bad N or --overwrite; workers need --data-root")
     'use max_bad=N or overwrite=True; workers need --data-root'
@@ -146,4 +146,39 @@ def with_option_names(advice: str) -> str:
         is_switch = "bool" in str(kind) and not flag[2]
         return f"{name}={'True' if is_switch else (flag[2] or '')[1:]}"
 
-    return re.sub(r"(?:submit )?(?<![\w-])--([a-z][a-z-]+)(=| [A-Z\d'])?", spell, advice)
+    return re.sub(r"(?<![\w-])--([a-z][a-z-]+)(=| [A-Z\d'])?", spell, advice)
+
+
+def to_options(flags: Sequence[str]) -> dict[str, Any]:
+    """Returns the options for the flags of a remedy; none if a flag is no option.
+
+    >>> to_options(["--csv-header=false", "--csv-skip=0", "--table-option=a=1.csv.types=v DATE"])
+    {'csv_header': False, 'csv_skip': 0, 'table_option': {'a=1.csv.types': 'v DATE'}}
+    """
+    options: dict[str, Any] = {}
+    for flag in flags:
+        name, _, text = flag.removeprefix("--").partition("=")
+        name = name.replace("-", "_")
+        kind = str(Options.__annotations__.get(name, ""))
+        if not kind:
+            return {}
+        if "Mapping" in kind:
+            key, _, value = text.rpartition("=")
+            options.setdefault(name, {})[key] = value
+        elif "bool" in kind:
+            options[name] = text == "true"
+        else:
+            options[name] = int(text) if "int" in kind and text.isdigit() else text
+    return options
+
+
+def note_text(note: Mapping[str, Any]) -> str:
+    """Returns the text of a note, with its remedies as keyword arguments."""
+    done, rest = "", note["text"]
+    for remedy in note["remedies"]:
+        before, found, after = rest.partition(remedy["text"])
+        if found and (options := to_options(remedy["flags"])):
+            shown = {k: (v or "...") if remedy["needs_value"] else repr(v) for k, v in options.items()}
+            done += with_option_names(before) + ", ".join(f"{k}={v}" for k, v in shown.items())
+            rest = after
+    return done + with_option_names(rest)

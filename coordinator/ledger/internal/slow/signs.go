@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -136,7 +137,7 @@ func oneBatch(e *evidence) finding {
 	}
 	text := fmt.Sprintf("Stage %s ran for %v as one batch, on %d of %d slots", e.label(), why.Shown(b.Took), b.Slots, e.Slots)
 	if e.stage.Reason != "" {
-		text += ": " + quote(strings.TrimPrefix(e.stage.Reason, "one batch: "))
+		text += ": " + quote(strings.TrimPrefix(e.stage.Reason, protocol.OneBatchLabel))
 	}
 	return finding{scale(b.Took, unused), text + ".", "Filter or aggregate before this stage; more workers won't help."}
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -60,7 +61,7 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*wo
 // adopt takes over the outcome of split. An unsplittable query becomes one batch.
 func (of *Derivation) adopt(parts *Derivation, err error) error {
 	if why, ok := errors.AsType[unsplittable](err); ok {
-		parts = &Derivation{Kind: One, Reason: "one batch: " + string(why)}
+		parts = &Derivation{Kind: One, Reason: protocol.OneBatchLabel + string(why)}
 	} else if err != nil {
 		return err
 	}

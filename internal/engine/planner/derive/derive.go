@@ -23,6 +23,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -240,7 +241,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 		return nil, err
 	}
 	if d.in.Absent {
-		out.Kind, out.Reason = One, "one batch: the query reads no table"
+		out.Kind, out.Reason = One, protocol.OneBatchLabel+"the query reads no table"
 	}
 	out.BatchColumns, out.Traits = d.columns, traits
 	out.PerBatch, out.PerMicroBatch, out.Truncates = volatile, batches > 0, truncates
@@ -360,7 +361,7 @@ const eachBatch = "the query reads batch: each micro-batch is processed independ
 
 // asWritten derives a query that runs unchanged, as one batch.
 func asWritten(query string, result []*workpb.Column, reason string) *Derivation {
-	return &Derivation{Kind: One, Whole: query, ResultColumns: result, Before: []string{inputView}, Reason: "one batch: " + reason}
+	return &Derivation{Kind: One, Whole: query, ResultColumns: result, Before: []string{inputView}, Reason: protocol.OneBatchLabel + reason}
 }
 
 // inputView lets a query read its one batch as input.

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -69,7 +70,7 @@ func (s *spreader) oneBatch(ctx context.Context, query node, reason string) (*St
 			t["alias"], t["table_name"] = alias(t), name
 		}
 	}
-	return s.emit(ctx, query, "one batch: "+reason)
+	return s.emit(ctx, query, protocol.OneBatchLabel+reason)
 }
 
 // emit returns the stage for a query whose divided tables are marked. It first adds the stages that

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"slices"
+
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // PivotValues stands for the values of a PIVOT that come from the data: ON k IN (__values()) means ON k, and
@@ -124,5 +126,5 @@ func (d *deriver) pivot(ctx context.Context, queries []any) (*Derivation, error)
 	for i, values := range texts[:last] {
 		texts[i] = fmt.Sprintf("CREATE OR REPLACE TEMP TYPE %s AS ENUM (%s)", pivotType(i), values)
 	}
-	return &Derivation{Kind: One, Before: texts[:last], Whole: texts[last], Reason: "one batch: the columns of a PIVOT depend on all records"}, nil
+	return &Derivation{Kind: One, Before: texts[:last], Whole: texts[last], Reason: protocol.OneBatchLabel + "the columns of a PIVOT depend on all records"}, nil
 }

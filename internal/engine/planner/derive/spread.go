@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/planner/bound"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -53,7 +54,7 @@ func (of *Derivation) Spread(ctx context.Context, q Querier, tables []*Relation,
 	}
 	_, refused := errors.AsType[*Refusal](err)
 	if _, cannot := errors.AsType[unsplittable](err); (cannot || refused) && ctx.Err() == nil {
-		return nil, "one batch: " + firstLine(err), nil
+		return nil, protocol.OneBatchLabel + firstLine(err), nil
 	}
 	return stages, "", cmp.Or(err, ctx.Err())
 }

@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 
@@ -20,6 +21,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -44,7 +47,7 @@ func newProgram(step *workpb.CommandStep, in *box.Box) *program {
 	if jobspec.HasShell(step.GetOptions()) && len(p.argv) > 0 {
 		line = p.argv[len(p.argv)-1]
 	}
-	p.name = fmt.Sprintf("the command %q", shorten(line))
+	p.name = protocol.CommandLabel + strconv.Quote(shorten(line))
 	p.find = sync.OnceValues(func() (string, error) { return lookUp(p.argv) })
 	p.base = sync.OnceValue(func() []string { return inherited(in, step.GetOptions().GetEnv()) })
 	return p
@@ -167,8 +170,9 @@ func (p *program) exitFailure(proc *process) error {
 	if proc.lacksProcesses {
 		hint += fmt.Sprintf(" after reaching its limit of %d processes", box.MaxProcesses)
 	}
-	f := proc.failure(class, "%s exited with status %d%s%s", p.name, code, hint, lastLine(proc.report.end()))
-	f.Detail.ExitStatus = int32(code)
+	cause := note.ProgramExited.New("program", p.name, "status", strconv.Itoa(code))
+	f := proc.failure(class, "%s%s%s", cause.GetText(), hint, lastLine(proc.report.end()))
+	f.Detail.ExitStatus, f.Detail.Notes = int32(code), []*pb.Note{cause}
 	return f
 }
 

@@ -78,6 +78,7 @@ func (t *talk) failure(f *fault, bad *processor.BadRecord) *processor.Failure {
 	}
 	if f.exit != nil {
 		detail.ExitStatus, detail.Signal = f.exit.GetExitStatus(), f.exit.GetSignal()
+		detail.Notes = f.exit.GetNotes()
 	}
 	return &processor.Failure{Class: f.class, Detail: detail}
 }

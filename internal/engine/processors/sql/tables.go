@@ -248,7 +248,7 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 			return duckdb.NewStream(ctx, r.q.shared.records(ctx, t, "", records))
 		}, nil
 	}
-	request := format.Request{Columns: t.GetColumns(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Reuse: true, Skip: source.BadInTable(t.Table), Note: r.a.Count}
+	request := format.Request{Columns: t.GetColumns(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Reuse: true, Skip: source.BadInTable(t.Table), Note: r.a.Note}
 	if !t.GetReloads() { // like a stream's input, its tables may gain JSON fields
 		request.Members = append(format.NamesOf(t.GetColumns()), "")
 	}

@@ -1,14 +1,20 @@
-package view
+package advice
 
 import (
 	"regexp"
+	"slices"
+	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // unknownSyntax matches DuckDB's errors for the stream syntax of other engines.
 const unknownSyntax = `syntax error at or near|Function with name (tumble|hop|session|window|proctime)\w* does not exist`
+
+// needsWholeInput stands for the kind note.NeedsWholeInput, in place of a pattern for DuckDB's error.
+const needsWholeInput = ""
 
 // dialectHints translates the habits of Flink, Spark and ksqlDB. The first row that matches both the error
 // and a query applies.
@@ -27,29 +33,44 @@ var dialectHints = []struct{ failure, query, hint string }{
 	{unknownSyntax, `\bgroup\s+by\b[^;]*\bwith\s+(rollup|cube)\b`, "write GROUP BY ROLLUP (a, b) or GROUP BY CUBE (a, b)"},
 	{unknownSyntax, `\blateral\s+view\b`, "in place of LATERAL VIEW explode(tags), write CROSS JOIN unnest(tags) AS t(tag)"},
 	{unknownSyntax, `\b(distribute|cluster|sort)\s+by\b`, "to sort, write ORDER BY; to divide the output by columns, use --partition-by"},
-	{`a window function.*a stream never ends`, `\brow_number\s*\(`,
+	{needsWholeInput, `\brow_number\s*\(`,
 		"for the first row of each key, write SELECT DISTINCT ON (id) * FROM input; for the latest value, GROUP BY id with arg_max(value, ts)"},
-	{`a window function.*a stream never ends`, `\blag\s*\(`,
+	{needsWholeInput, `\blag\s*\(`,
 		"to compare a record with earlier ones, use a Python class that remembers them, with -j 1"},
-	{`first rows.*a stream never ends`, `\blimit\b`, "to see the first rows, leave out LIMIT and add | head"},
+	{needsWholeInput, `\blimit\b`, "to see the first rows, leave out LIMIT and add | head"},
 }
 
 // missingEnvelope matches the error for a column that other engines fill from a Kafka message.
 const missingEnvelope = `(?i)column "(_|row|kafka_)?(key|headers?|time|timestamp|topic|partition|offset)" not found`
 
-// dialectHint shows how to write a failed query that is in another engine's SQL. It returns "" for
-// other failures. The patterns are compiled here, so that they don't slow down each command's start.
-func dialectHint(message string, spec *pb.JobSpec) string {
-	matches := func(pattern, text string) bool { return regexp.MustCompile(pattern).MatchString(text) }
-	if spec.GetSource().GetKafka() != nil && matches(missingEnvelope, message) {
-		return "the first stage has the columns kafka_key, kafka_headers, kafka_time, kafka_topic, kafka_partition and kafka_offset"
+// patterns caches the compiled patterns. Compiling them all would slow down each command's start.
+var patterns sync.Map
+
+func matches(pattern, text string) bool {
+	compiled, known := patterns.Load(pattern)
+	if !known {
+		compiled = regexp.MustCompile(pattern)
+		patterns.Store(pattern, compiled)
 	}
-	for _, stage := range jobspec.Stages(spec) {
-		for _, row := range dialectHints {
-			if matches(row.failure, message) && matches("(?i)"+row.query, stage.GetSql()) {
-				return row.hint
-			}
+	return compiled.(*regexp.Regexp).MatchString(text)
+}
+
+// dialectHint shows how to write a failed query that is in another engine's SQL. It returns nil for
+// other failures.
+func dialectHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+	message := f.GetMessage()
+	if spec.GetSource().GetKafka() != nil && matches(missingEnvelope, message) {
+		return note.OtherDialect.New("advice", "the first stage has the columns kafka_key, kafka_headers, kafka_time, kafka_topic, kafka_partition and kafka_offset")
+	}
+	for _, row := range dialectHints {
+		fits := note.NeedsWholeInput.Caused(f)
+		if row.failure != needsWholeInput {
+			fits = matches(row.failure, message)
+		}
+		hasHabit := func(s *pb.Stage) bool { return matches("(?i)"+row.query, s.GetSql()) }
+		if fits && slices.ContainsFunc(jobspec.Stages(spec), hasHabit) {
+			return note.OtherDialect.New("advice", row.hint)
 		}
 	}
-	return ""
+	return nil
 }

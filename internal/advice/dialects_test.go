@@ -1,4 +1,4 @@
-package view
+package advice
 
 import (
 	"strings"
@@ -15,7 +15,7 @@ func TestHintsForSparkQueries(t *testing.T) {
 		{"FROM a DISTRIBUTE BY k", "BY", "--partition-by"},
 	} {
 		spec := &pb.JobSpec{Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: c.query}}}}
-		if got := dialectHint(`syntax error at or near "`+c.near+`"`, spec); !strings.Contains(got, c.want) {
+		if got := dialectHint(&pb.Failure{Message: `syntax error at or near "` + c.near + `"`}, spec).GetText(); !strings.Contains(got, c.want) {
 			t.Errorf("%s: got %q, want %q", c.query, got, c.want)
 		}
 	}

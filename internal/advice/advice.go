@@ -1,0 +1,163 @@
+// Package advice chooses the hints for a job and for its failure. It reads the kinds of our own errors, and
+// the texts of DuckDB and of programs. Package note has the wording.
+package advice
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+)
+
+var (
+	// shellSyntax matches a word that needs a shell to work: a pipe, && or a redirection.
+	shellSyntax = regexp.MustCompile(`^(\||&&$|<|[12&]?>)`)
+	// ownBraces matches a {} that is probably meant for the program itself.
+	ownBraces = regexp.MustCompile(`(\bxargs\b.* -[Ii] ?['"]?|\s-exec(dir)?\s.*[^{]|\s(=|//)\s+)\{\}`)
+	// unsupported matches the placeholders of GNU parallel that Millrace lacks.
+	unsupported = regexp.MustCompile(`\{%\}|\{=.*=\}`)
+	// readsOneLine matches a script that reads one line into a variable, and then uses a variable.
+	readsOneLine = regexp.MustCompile(`^\s*(IFS=\S* +)?read\s[^;&\n]+[;&\n]+[^;&|\n]*\$[^;\n]*;?\s*$`)
+	// endsWithGrep matches a command whose exit status is that of grep.
+	endsWithGrep = regexp.MustCompile(`(^|\| )([ef]?grep|rg) ([^|;'"]|'[^']*'|"[^"]*")*$`)
+	// usageError matches the messages that programs typically print for wrong arguments.
+	usageError = regexp.MustCompile(`(?i)\busage:|--help\b|(unrecognized|unknown|invalid|illegal) option`)
+)
+
+// ForCommand describes a likely mistake in the command of one of the job's stages, such as a pipe
+// without --shell. It returns nil if it finds no mistake.
+func ForCommand(spec *pb.JobSpec) *pb.Note {
+	for _, stage := range jobspec.Stages(spec) {
+		line := stage.GetCommand()
+		if hint := runsHint(line, jobspec.RunsOf(spec, stage)); hint != nil {
+			return hint
+		}
+		if spec.GetFollow() != nil && len(stage.GetCommandOptions().GetOkExit()) == 0 && endsWithGrep.MatchString(line) {
+			return note.GrepInStream.New()
+		}
+		if jobspec.HasShell(stage.GetCommandOptions()) {
+			continue
+		}
+		words, _ := jobspec.SplitCommand(line)
+		unquoted := strings.Fields(line)
+		for _, word := range words {
+			if shellSyntax.MatchString(word) && slices.Contains(unquoted, word) || strings.HasPrefix(word, "$MILLRACE_") {
+				return note.NeedsShell.New("word", strconv.Quote(word))
+			}
+		}
+	}
+	return nil
+}
+
+// runsHint describes a likely mistake about placeholders, or about how often a command runs.
+func runsHint(line string, runs jobspec.Runs) *pb.Note {
+	switch {
+	case runs == jobspec.RunsPerBatch && readsOneLine.MatchString(line):
+		return note.ReadsOneLine.New()
+	case runs == jobspec.RunsPerBatch:
+	case ownBraces.MatchString(line):
+		return note.OwnBraces.New()
+	case unsupported.MatchString(line):
+		return note.UnknownPlaceholder.New("placeholder", unsupported.FindString(line))
+	}
+	return nil
+}
+
+// ForFailure returns the hints for a failed job that hold for every client.
+func ForFailure(f *pb.Failure, spec *pb.JobSpec) []*pb.Note {
+	return note.Add(nil, failureHint(f, spec), formatHint(f, spec))
+}
+
+// failureHint suggests what to do after a job has failed, such as adding --max-bad. It returns nil if it
+// has no advice. The spec may be nil.
+func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+	const cannotRun = 126 // shells exit with 126 if they can't run a program, and 127 if they can't find it
+	if hint := dialectHint(f, spec); hint != nil {
+		return hint
+	}
+	switch status, mistake := f.GetExitStatus(), ForCommand(spec); {
+	case status > 0 && mistake != nil:
+		return mistake
+	case jobspec.HasRuns(spec, jobspec.RunsPerRecord):
+	case status == 1 && f.GetDetail() == "" && f.GetCall() == nil && slices.ContainsFunc(jobspec.Stages(spec), isCommand):
+		return note.StatusOne.New()
+	case status > 0 && usageError.MatchString(f.GetDetail()) && !jobspec.HasRuns(spec, jobspec.RunsPerFile):
+		return note.CheckArguments.New()
+	case note.WorkerCrashed.Caused(f):
+		return note.SeeWorkerLog.New()
+	case f.GetAfterSource():
+		if spec.GetLimits().GetMaxBad() != "" && note.BatchFailed.Caused(f) {
+			return note.BadAfterSource.New()
+		}
+	case note.NoCallSucceeded.Caused(f):
+		return note.AllBad.New()
+	case spec.GetLimits().GetMaxBad() != "" && note.NoBatchSucceeded.Caused(f):
+		return note.FirstBad.New()
+	case spec.GetLimits().GetMaxBad() != "", spec.GetFollow() != nil, note.BadRecord.Caused(f): // a stream has no limit by default
+	case len(f.GetBadRecords()) > 0:
+		if !note.NoBatchSucceeded.Caused(f) {
+			return note.SetAside.New()
+		}
+	case status > 0 && status < cannotRun || f.GetSignal() != "":
+		return note.FindBad.New()
+	}
+	return nil
+}
+
+func isCommand(s *pb.Stage) bool { return s.GetCommand() != "" }
+
+// formatHint suggests --format if a query failed to find its columns because the input was read as
+// lines, or because it was not. Otherwise it returns nil. The spec may be nil.
+func formatHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+	switch {
+	case spec.GetSource().GetFormat() != pb.Format_FORMAT_UNSPECIFIED:
+	case strings.Contains(f.GetMessage(), `Candidate bindings: "line"`):
+		return note.ReadAsLines.New("input", "the input")
+	case strings.Contains(f.GetMessage(), `column "line" not found`):
+		return note.WantsLines.New("input", "the input")
+	}
+	return nil
+}
+
+// missingFile matches the errors of programs and Python libraries that don't find a file.
+var missingFile = regexp.MustCompile(`FileNotFoundError|No such file or directory|NO_SUCHFILE`)
+
+// ForCluster suggests an upload if the workers of a cluster lack a file. Otherwise it returns nil. The spec
+// may be nil.
+func ForCluster(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+	if missingFile.MatchString(f.GetMessage() + f.GetDetail()) {
+		return note.UploadFile.New()
+	}
+	if spec.GetFollow() == nil && note.InputNotFound.Caused(f) {
+		return note.UploadInput.New()
+	}
+	return nil
+}
+
+// ForHosts is ForCluster for the hosts of --ssh.
+func ForHosts(f *pb.Failure) *pb.Note {
+	if missingFile.MatchString(f.GetMessage() + f.GetDetail()) {
+		return note.HostLacksFile.New()
+	}
+	return nil
+}
+
+// Retry suggests the `millrace retry` command for a failed job. It returns nil if a retry wouldn't
+// help. If outputFile is not empty, the hint adds a `millrace result` command to write that file,
+// because `millrace retry` doesn't know the file's path.
+func Retry(job *pb.Job, outputFile string) *pb.Note {
+	// A retry can't fix a fatal error, such as a mistake in a query. The user must change the job.
+	if !job.GetRetriable() || job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL {
+		return nil
+	}
+	then := ""
+	if outputFile != "" {
+		then = fmt.Sprintf(" && millrace result %s -o %q", job.GetId(), outputFile)
+	}
+	return note.Retry.New("job", job.GetId(), "then", then)
+}

@@ -1,0 +1,273 @@
+package cli
+
+import (
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+)
+
+var noteFiles = map[string]string{
+	"a.csv": "k,v\n1,7\n2,x\n", "a.txt": "a\nb\n", "table": "k,v\n1,7\n2,8\n", "numbers": "1,2,3\n4,5,6\n7,8,9\n",
+	"two.csv": "1,a;b\n2,c;d\n", "one.csv": "root:x:0\nbin:x:1\n", "names.csv": "AD,Andorra\nAT,Austria\n", "year.csv": "country,2024\nAustria,5\n",
+	"version.csv": "v\n1.9\n1.10\n", "code.csv": "v\n900\n12e3\n", "many.csv": "a,b,c,d\n1.9,1.9,1.9,1.9\n1.10,1.10,1.10,1.10\n",
+	"day.csv": "d,n\n01/02/2026,1\n", "old.csv": "d,n\n7/25/62,1\n", "title.csv": "Report\nk,v\n1,7\n2,8\n3,9\n",
+	"comment.csv": "k,v\n1,7\n# more\n2,8\n3,9\n", "short.csv": "k,v\n1,7\n2,8,9\n3,9\n4,1\n",
+	"hive/k=5/a.csv": "k,v\n1,7\n", "in/a.txt": "a\n", "in/_b.txt": "b\n", "out/old.txt": "old\n",
+	"t.json": `{"ts":"2020-01-01 00:00:01"}` + "\n", "f.py": "def f(x): return x\ndef fail(x): raise ValueError\n",
+}
+
+// followed is what a command does with a remedy.
+type followed struct {
+	choice string // the value, if the remedy leaves it to the user
+	stdout string
+	files  int // in the folder out, if not 0
+}
+
+func prints(outputs ...string) (list []followed) {
+	for _, text := range outputs {
+		list = append(list, followed{stdout: text})
+	}
+	return list
+}
+
+const perMinute = `--until now --store s --allow-bad "SELECT time_bucket(INTERVAL '1 min', ts) AS t, count(*) FROM input GROUP BY t" 't*.json' -o new/`
+
+// noteCases provoke notes with the arguments of `millrace run`. Each has one outcome for each remedy.
+var noteCases = []struct {
+	kind     *note.Kind
+	args     string
+	remedies []followed
+}{
+	{note.GuessedCSV, "'SELECT count(*) n FROM input' table", prints("n\n2\n", "n\n3\n")},
+	{note.GuessedLines, "'SELECT #1 a FROM input LIMIT 1' numbers", prints("a\n\"1,2,3\"\n", "a\n1\n")},
+	{note.GuessedDelimiter, "'SELECT max(#2) a FROM input' two.csv", prints("a\nd\n")},
+	{note.GuessedOneColumn, "'SELECT min(#1) a FROM input' one.csv", prints("a\nbin\n")},
+	{note.GuessedHeader, "'SELECT count(*) n FROM input' names.csv", prints("n\n2\n")},
+	{note.GuessedHeader, "'SELECT count(*) n FROM input, t' a.csv --table t=names.csv", prints("n\n4\n")},
+	{note.GuessedNoHeader, "'SELECT count(*) n FROM input' year.csv", prints("n\n1\n")},
+	{note.GuessedType, "'FROM input' version.csv", prints("v\n1.9\n1.10\n")},
+	{note.GuessedText, "'SELECT max(v)::INT v FROM input' code.csv", prints("v\n12000\n")},
+	{note.GuessedMoreTypes, "'SELECT d FROM input' many.csv", prints("d\n1.9\n1.10\n")},
+	{note.GuessedDateOrder, "'SELECT d FROM input' day.csv", prints("d\n2026-01-02\n")},
+	{note.GuessedCentury, "'SELECT d FROM input' old.csv", prints("d\n7/25/62\n", "d\n2062-07-25\n")},
+	{note.DroppedNanoseconds, "'SELECT count(DISTINCT v) n FROM input' late.csv", []followed{{choice: "v TIMESTAMP_NS", stdout: "n\n2\n"}}},
+	{note.Restarted, "'SELECT min(v) v FROM input' late.csv", prints("v\n01220\n")},
+	{note.SkippedPreamble, "'SELECT count(*) > 0 a FROM input' title.csv --max-bad 9 --allow-bad", prints("a\ntrue\n")},
+	{note.SkippedComments, "'SELECT count(*) n FROM input' comment.csv --max-bad 1 --allow-bad", prints("n\n3\n")},
+	{note.SkippedFolderNames, "'SELECT k FROM input' hive", prints("k\n5\n")},
+	{note.SkippedHidden, "--command cat in", nil},
+	{note.SkippedSpecial, "--command cat in", nil},
+	{note.SkippedContent, "--python f.py:f --format files a.txt", nil},
+	{note.SkippedPlaceholder, "--each-line --command 'echo {k} {w}' a.csv", nil},
+	{note.ChangedOnWrite, `"SELECT 'nan'::DOUBLE x FROM input" a.csv -o new/ --output-format json`, nil},
+	{note.ChangedOnRead, "'FROM input' zone.arrow -o b.parquet", nil},
+	{note.DroppedMetadata, "'FROM input' zone.arrow -o b.parquet", nil},
+	{note.PlanDetail, "'SELECT random() FROM input' a.csv", nil},
+	{note.ClientNotice, "--command cat in --incremental --store s -o new/", nil},
+	{note.ClientHint, "--command cat '*.new' --incremental --store s -o new/", nil},
+	{note.Failed, "'SELECT nope FROM input' a.csv", nil},
+	{note.BatchFailed, "--command false a.txt --retries 0", nil},
+	{note.ProgramExited, "--command false a.txt --retries 0", nil},
+	{note.NoBatchSucceeded, "--shell --command 'exit 3' a.txt --retries 1 --max-bad 5", nil},
+	{note.NoCallSucceeded, "--python f.py:fail a.txt --retries 0 --max-bad 5", nil},
+	{note.BadRecord, "'SELECT sum(v) v FROM input' short.csv --allow-bad", []followed{{choice: "1", stdout: "v\n17\n"}}},
+	{note.InputChanged, "--slots 1 --shell --command 'rm -f in/a.txt' a.txt in/a.txt", nil},
+	{note.NeedsWholeInput, "--until now 'SELECT lag(k) OVER () FROM input' a.csv", nil},
+	{note.OtherDialect, "--until now 'SELECT lag(k) OVER () FROM input' a.csv", nil},
+	{note.OutputExists, "--command cat a.txt --output=out/old.txt", []followed{{choice: "out/new.txt", files: 2}, {files: 2}}},
+	{note.OutputNotEmpty, "--command cat a.txt --output=out/", []followed{{choice: "new/", files: 1}, {files: 2}, {files: 1}}},
+	{note.NeedsShell, "--command 'test $MILLRACE_ATTEMPT -gt 0' a.txt --retries 0", prints("")},
+	{note.GrepInStream, "--until now --command 'grep a' a.txt", prints("a\n")},
+	{note.StatusOne, "--command 'grep c' a.txt --retries 0", prints("")},
+	{note.SetAside, "'SELECT v::INT v FROM input' a.csv --allow-bad", []followed{{choice: "1", stdout: "v\n7\n"}}},
+	{note.FindBad, `--command "awk '/b/ {exit 3} 1'" a.txt --retries 1 --allow-bad`, []followed{{choice: "1", stdout: "a\n"}}},
+	{note.WantsLines, "'SELECT max(line) a FROM input' a.csv", prints("a\n\"k,v\"\n")},
+}
+
+// noteSetups prepare what noteFiles can't hold.
+var noteSetups = map[*note.Kind]func(*world){
+	note.DroppedNanoseconds: func(w *world) {
+		w.write("late.csv", lateCSV("2026-01-02 10:00:00.123456", "2026-01-02 10:00:00.123456789"))
+	},
+	note.Restarted:       func(w *world) { w.write("late.csv", lateCSV("2000", "01220")) },
+	note.SkippedSpecial:  func(w *world) { w.fifo("in/pipe") },
+	note.ClientNotice:    func(w *world) { _ = os.Symlink("gone", filepath.Join(w.dir, "in/link")) },
+	note.ChangedOnRead:   writeZoned,
+	note.DroppedMetadata: writeZoned,
+}
+
+// writeZoned writes an Arrow file with a time zone and metadata.
+func writeZoned(w *world) {
+	fields := []arrow.Field{{Name: "t", Type: &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "Asia/Tokyo"}}}
+	var file strings.Builder
+	schema := arrow.NewSchema(fields, new(arrow.MetadataFrom(map[string]string{"owner": "me"})))
+	if err := ipc.NewWriter(&file, ipc.WithSchema(schema)).Close(); err != nil {
+		w.Fatal(err)
+	}
+	w.write("zone.arrow", file.String())
+}
+
+func (w *world) words(line string) []string {
+	words, err := jobspec.SplitCommand(line)
+	if err != nil {
+		w.Fatal(err)
+	}
+	return words
+}
+
+// notesIn returns all notes in a file of events.
+func (w *world) notesIn(name string) []*pb.Note {
+	events := w.events(name)
+	job := events.end().GetJob()
+	notes := note.Add(slices.Concat(job.GetNotes(), job.GetFailure().GetNotes()), events.end().GetRefusal())
+	for _, e := range events {
+		notes = note.Add(notes, e.GetNote())
+	}
+	return notes
+}
+
+// provoke runs a command that must give notes of some kinds, and returns the first of these.
+func (w *world) provoke(args []string, kinds ...*note.Kind) *pb.Note {
+	w.Helper()
+	got := w.run("", append(args, "--events=events")...)
+	notes := w.notesIn("events")
+	for _, kind := range kinds {
+		if n := kind.In(notes); n == nil || n.Severity != note.Remark && !strings.Contains(got.stderr, strings.Split(n.Text, "\n")[0]) {
+			w.Fatalf("%s is missing, or not shown: %v\n%s", kind.Name, notes, got.stderr)
+		}
+	}
+	return kinds[0].In(notes)
+}
+
+// follow runs a command again with a note's remedy. The command must succeed without that note.
+func (w *world) follow(args []string, n *pb.Note, remedy int, want followed) {
+	w.Helper()
+	r := n.GetRemedies()[remedy]
+	for _, flag := range r.GetFlags() {
+		name := strings.SplitAfter(flag, "=")[0]
+		if r.GetNeedsValue() {
+			flag = name + want.choice
+		}
+		args = append(slices.DeleteFunc(slices.Clone(args), func(arg string) bool { return strings.HasPrefix(arg, name) }), flag)
+	}
+	w.want(w.run("", append(args, "--events=events")...), 0, want.stdout)
+	if note.Contains(w.notesIn("events"), n) {
+		w.Errorf("with %s, the note stays: %s", r.GetText(), n.GetText())
+	}
+	if old, _ := os.ReadFile(filepath.Join(w.dir, "out/old.txt")); (string(old) != "old\n") != r.GetDeletesData() {
+		w.Errorf("after %v, the earlier output is %q", r, old)
+	}
+	if files, _ := fs.Glob(os.DirFS(w.dir), "out/[^._]*"); want.files > 0 && len(files) != want.files {
+		w.Errorf("after %s, the files are %q, want %d", r.GetText(), files, want.files)
+	}
+}
+
+func TestNotesAndTheirRemedies(t *testing.T) {
+	needSQL(t)
+	t.Parallel()
+	for _, c := range noteCases {
+		t.Run(c.kind.Name, func(t *testing.T) {
+			w := newWorld(t, noteFiles)
+			if _, err := exec.LookPath("python3"); err != nil && strings.Contains(c.args, "--python") {
+				t.Skip(err)
+			}
+			if setup := noteSetups[c.kind]; setup != nil {
+				setup(w)
+			}
+			args := w.words("run " + c.args)
+			n := w.provoke(args, c.kind)
+			if len(n.GetRemedies()) != len(c.remedies) {
+				t.Fatalf("the case must follow each remedy of %v", n)
+			}
+			for i, want := range c.remedies {
+				w.follow(args, n, i, want)
+			}
+		})
+	}
+}
+
+func TestNotesAboutLines(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, noteFiles)
+	for i, text := range []string{"k\n1\n", "oops\n{\"k\":1}\n"} {
+		w.write("text", text)
+		args := w.words("run 'SELECT k FROM input' text --max-bad 1 --allow-bad")
+		w.follow(args, w.provoke(args, note.ReadAsLines), i, followed{stdout: "k\n1\n"})
+	}
+}
+
+func TestNotesOfStreams(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, noteFiles)
+	w.want(w.run("", w.words("run --command cat a.txt -o in/c.txt.gz")...), 0, "")
+	args := w.words("run --follow 'SELECT DISTINCT line, year(now()) > 0 a FROM input' in")
+	w.interrupted(w.command(append(args, "--events=events")...), "now()", syscall.SIGINT)
+	notes := w.notesIn("events")
+	skipped := note.SkippedCompressed.In(notes)
+	if skipped == nil || note.UnboundedDistinct.In(notes) == nil || note.StoppedClock.In(notes) == nil {
+		t.Fatal(notes)
+	}
+	w.follow(args, skipped, 0, followed{stdout: "line,a\na,true\nb,true\n"})
+
+	args = w.words("run " + perMinute)
+	w.run("", args...)
+	w.write("t2.json", noteFiles["t.json"])
+	late := w.provoke(args, note.DroppedLate)
+	w.write("t3.json", noteFiles["t.json"])
+	w.follow(args, late, 1, followed{})
+}
+
+func TestNotesOnACluster(t *testing.T) {
+	c := newWorld(t, noteFiles).cluster()
+	c.worker("w")
+	outside := newSerialWorld(t, map[string]string{"b.txt": "b\n", "out/old.txt": "old\n"})
+	submit := func(line string, more ...string) []string {
+		return c.client(append(c.words("submit --wait --retries 0 "+line), more...)...).Args[1:]
+	}
+	c.env = c.client().Env
+
+	args := submit("--command cat", filepath.Join(outside.dir, "b.txt"))
+	c.follow(args, c.provoke(args, note.UploadInput, note.NoEligibleWorker, note.InputNotFound), 0, followed{stdout: "b\n"})
+	c.provoke(submit("--command cat a.txt --upload -o", outside.dir+"/out/"), note.OutputOnWorkers, note.OutputUnreachable)
+
+	args = submit("--shell --command 'cat *.model' b.txt --upload")
+	outside.env = c.env
+	outside.write("b.model", "m\n")
+	outside.follow(args, outside.provoke(args, note.UploadFile), 0, followed{choice: "b.model", stdout: "m\n"})
+
+	c.write("s.sh", "exit 1")
+	retry := c.provoke(submit("a.txt --command", c.script("s.sh")), note.Retry)
+	if f := c.job(retry.GetValues()["job"]).GetFailure(); note.StatusOne.In(f.GetNotes()) == nil {
+		t.Errorf("another client gets no advice: %v", f)
+	}
+	c.write("s.sh", "cat")
+	c.output(c.ask(retry.GetRemedies()[0].GetCommand()[1:]...))
+	c.want(c.ask("result", retry.GetValues()["job"]), 0, "a\nb\n")
+}
+
+func TestDocsListEveryNote(t *testing.T) {
+	inRemedies := strings.Fields("$other $other_name $unit $format $types $job")
+	table := "| kind | severity | text |\n|---|---|---|\n"
+	for _, k := range note.Kinds {
+		var values []string
+		for _, name := range append(regexp.MustCompile(`\$[a-z_]+`).FindAllString(k.Text, -1), inRemedies...) {
+			values = append(values, name[1:], strings.ToUpper(name[1:]))
+		}
+		table += fmt.Sprintf("| `%s` | %s | `%s` |\n", k.Name, jobspec.ShortName(k.Severity), k.New(values...).GetText())
+	}
+	generated(t, docs+"reference/notes.md", "<!-- kinds: begin; go test ./internal/cli -run TestDocs -update -->\n", table, "<!-- kinds: end -->")
+}

@@ -1,0 +1,141 @@
+// Package note has the table of notes: each kind's severity, wording and remedies. Other packages decide
+// when a note applies, and supply its values. They tell notes apart by kind, and never by text.
+package note
+
+import (
+	"maps"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Kind is a row of the table.
+type Kind struct {
+	// Name is the value of Note.kind.
+	Name string
+	// Severity decides where clients show the note.
+	Severity pb.Severity
+	// Text is the wording. $file stands for the value named file, and $1 for the first remedy.
+	Text string
+
+	remedies []remedy
+}
+
+// Kinds lists the table's rows in order.
+var Kinds []*Kind
+
+func row(name string, severity pb.Severity, text string, remedies ...remedy) *Kind {
+	k := &Kind{name, severity, text, remedies}
+	Kinds = append(Kinds, k)
+	return k
+}
+
+// New makes a note from pairs of a name and a value. A missing value is empty. The value named table
+// makes the remedies apply to that table, and not to the job's source.
+func (k *Kind) New(pairs ...string) *pb.Note { return k.render(nil, pairs) }
+
+func (k *Kind) render(values map[string]string, pairs []string) *pb.Note {
+	n := &pb.Note{Kind: k.Name, Severity: k.Severity, Values: map[string]string{}}
+	maps.Copy(n.Values, values)
+	for pair := range slices.Chunk(pairs, 2) {
+		if pair[1] != "" {
+			n.Values[pair[0]] = strings.ToValidUTF8(pair[1], "\uFFFD")
+		}
+	}
+	for _, r := range k.remedies {
+		n.Remedies = append(n.Remedies, r.render(n.Values))
+	}
+	n.Text = os.Expand(k.Text, func(name string) string {
+		if number, err := strconv.Atoi(name); err == nil {
+			return n.Remedies[number-1].Text
+		}
+		return n.Values[name]
+	})
+	return n
+}
+
+// With returns a note with some values replaced. A note of an unknown kind stays as it is.
+func With(n *pb.Note, pairs ...string) *pb.Note {
+	for _, k := range Kinds {
+		if k.Is(n) {
+			return k.render(n.Values, pairs)
+		}
+	}
+	return n
+}
+
+// OfTable turns a note about the job's source into one about a table.
+func OfTable(n *pb.Note, table string) *pb.Note {
+	if n.Values["table"] == "" {
+		n = With(n, "table", table)
+		n.Text += " (the table " + table + ")"
+	}
+	return n
+}
+
+// Rename changes the names of files in notes, in place.
+func Rename(rename func(string) string, notes ...*pb.Note) {
+	for _, n := range notes {
+		n.Text = rename(n.Text)
+		for name, value := range n.Values {
+			n.Values[name] = rename(value)
+		}
+	}
+}
+
+// Is reports whether a note has this kind.
+func (k *Kind) Is(n *pb.Note) bool { return n.GetKind() == k.Name }
+
+// In returns the first note of this kind, or nil.
+func (k *Kind) In(notes []*pb.Note) *pb.Note {
+	if i := slices.IndexFunc(notes, k.Is); i >= 0 {
+		return notes[i]
+	}
+	return nil
+}
+
+// Caused reports whether a failure has a note of this kind.
+func (k *Kind) Caused(f *pb.Failure) bool { return k.In(f.GetNotes()) != nil }
+
+// Contains reports whether a list has a note with the same kind and values.
+func Contains(notes []*pb.Note, n *pb.Note) bool {
+	return slices.ContainsFunc(notes, func(other *pb.Note) bool { return other.Kind == n.Kind && maps.Equal(other.Values, n.Values) })
+}
+
+// Add appends the notes that a list lacks. It leaves out nil.
+func Add(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
+	for _, n := range more {
+		if n != nil && !Contains(notes, n) {
+			notes = append(notes, n)
+		}
+	}
+	return notes
+}
+
+// MaxGathered limits the notes from a job's attempts.
+const MaxGathered = 50
+
+// Gather is Add for the notes from attempts. One last note stands for all beyond MaxGathered.
+func Gather(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
+	if notes = Add(slices.Clip(notes), more...); len(notes) > MaxGathered {
+		return append(notes[:MaxGathered:MaxGathered], MoreColumns.New())
+	}
+	return notes
+}
+
+// Select returns the notes that have one of the severities.
+func Select(notes []*pb.Note, severities ...pb.Severity) []*pb.Note {
+	return slices.DeleteFunc(slices.Clone(notes), func(n *pb.Note) bool { return !slices.Contains(severities, n.GetSeverity()) })
+}
+
+// Texts returns the text of each note.
+func Texts(notes []*pb.Note) []string {
+	texts := make([]string, len(notes))
+	for i, n := range notes {
+		texts[i] = n.GetText()
+	}
+	return texts
+}

@@ -1,0 +1,180 @@
+package note
+
+import pb "github.com/millrace/millrace/api/millracev1"
+
+// The severities, which note.proto explains.
+const (
+	Remark  = pb.Severity_SEVERITY_REMARK
+	Hint    = pb.Severity_SEVERITY_HINT
+	Warning = pb.Severity_SEVERITY_WARNING
+	Notice  = pb.Severity_SEVERITY_NOTICE
+	Error   = pb.Severity_SEVERITY_ERROR
+)
+
+// The remedies that several kinds share.
+var (
+	asCSV          = set("source.format", "csv")
+	asLines        = set("source.format", "lines")
+	otherDelimiter = setBy("source.csv.delimiter", "$other", "csv-delimiter", "$other_name")
+	timeFormat     = set("source.csv.${unit}_format", "$format")
+	maxBad         = choose(set("limits.max_bad", "N"))
+	okExit         = setBy("stages[].command_options.ok_exit", "[0, 1]", "ok-exit", "0,1")
+)
+
+// The guesses about the input.
+var (
+	GuessedCSV   = row("guessed_csv", Warning, "guessed that $file is CSV ($1, or $2)", asCSV, asLines)
+	GuessedLines = row("guessed_lines", Warning,
+		"guessed that $file is lines: they have $fields fields each, but no header ($1, or $2)", asLines, asCSV)
+	GuessedDelimiter = row("guessed_delimiter", Warning,
+		"guessed the delimiter $delimiter for $file ($1 fits too)", otherDelimiter)
+	GuessedOneColumn = row("guessed_one_column", Warning, "guessed that $file has one column ($1 fits too)", otherDelimiter)
+	GuessedHeader    = row("guessed_header", Warning,
+		"guessed that $file begins with a header ($1 reads it as a record)", set("source.csv.header", "false"))
+	GuessedNoHeader = row("guessed_no_header", Warning,
+		"guessed that $file has no header ($1 reads its first line as one)", set("source.csv.header", "true"))
+	GuessedType = row("guessed_type", Warning,
+		"guessed $type for the column $column, which has $has ($1 changes that)", set("source.types", "$column $other"))
+	GuessedText = row("guessed_text", Warning,
+		"guessed $type for the column $column, which has $has ($1 sorts and compares it as numbers)", set("source.types", "$column $other"))
+	GuessedMoreTypes = row("guessed_more_types", Warning,
+		"guessed the types of $columns in doubt ($1 reads all as text)", set("source.all_text", "true"))
+	GuessedDateOrder = row("guessed_date_order", Warning,
+		"guessed the order of day and month: $value in the column $column is $date ($1 changes it)", timeFormat)
+	GuessedCentury = row("guessed_century", Warning,
+		"guessed the century: $value in the column $column is $date ($1 keeps the text; $2 confirms it)",
+		set("source.types", "$column VARCHAR"), timeFormat)
+	DroppedNanoseconds = row("dropped_nanoseconds", Notice,
+		"guessed $type for the column $column, which has nanoseconds ($1 changes that)", choose(set("source.types", "")))
+	Restarted = row("restarted", Warning,
+		"started again: $reasons; $1 avoids the second run", both(set("source.types", "$types"), timeFormat))
+)
+
+// The input that a job leaves out.
+var (
+	SkippedPreamble = row("skipped_preamble", Warning,
+		"skipped a preamble of $lines in each file, from $first in $file ($1 reads it)", set("source.csv.skip", "0"))
+	SkippedComments = row("skipped_comments", Warning,
+		"skipped lines that begin with $mark as comments ($1 reads them)", set("source.csv.comment", ""))
+	SkippedFolderNames = row("skipped_folder_names", Warning,
+		"skipped the folder names $column=…, because the files have that column ($1 takes the folders' values)",
+		set("source.hive_partitioning", "true"))
+	SkippedHidden = row("skipped_hidden", Warning,
+		"skipped $files $file: names that begin with _ or . are read only if the path or pattern has that character")
+	SkippedLinks      = row("skipped_links", Warning, "skipped $links, the first because $reason")
+	SkippedSpecial    = row("skipped_special", Warning, "skipped $files $file")
+	SkippedCompressed = row("skipped_compressed", Warning,
+		"skipped $files, such as $file: only $1 reads them", set("follow.until", "now"))
+	SkippedContent     = row("skipped_content", Warning, "skipped the column content, because $file doesn't have that word")
+	SkippedPlaceholder = row("skipped_placeholder", Warning,
+		"skipped $placeholder when replacing placeholders, because the input has only $known")
+	DroppedLate = row("dropped_late", Notice,
+		"$records dropped; $1 keeps windows open longer, and $2 sets such records aside",
+		choose(set("follow.late", "")), set("follow.keep_late", "true"))
+)
+
+// The columns that change as they are read or written.
+var (
+	UnitedFiles     = row("united_files", Warning, "united files that differ by column name: $difference")
+	ChangedOnRead   = row("changed_on_read", Warning, "the column \"$column\" $change")
+	ChangedOnWrite  = row("changed_on_write", Notice, "the column \"$column\" $change")
+	MoreColumns     = row("more_columns", Notice, "the types or values of more columns change than these notes name")
+	DroppedMetadata = row("dropped_metadata", Remark, "the input's metadata is not copied: $keys")
+)
+
+// The notes about a job's plan.
+var (
+	PlanDetail     = row("plan_detail", Remark, "$detail")
+	LargeBroadcast = row("large_broadcast", Warning,
+		"each batch reads all of $name, which may not fit in memory; a join by = divides it")
+	UnboundedDistinct = row("unbounded_distinct", Warning,
+		"in this stream, DISTINCT remembers every key, in about 40 bytes each: to forget old keys, name the records' time and a "+
+			"limit, as in ORDER BY ts with --late 1h")
+	StoppedClock = row("stopped_clock", Warning,
+		"in this stream, now() stays at the job's start up to the last stage with groups or DISTINCT: use a time in the "+
+			"records, or call now() in a later stage")
+)
+
+// The notes about a job's progress.
+var (
+	Scheduling   = row("scheduling", Remark, "$detail")
+	Cancelled    = row("cancelled", Remark, "cancelled: $reason")
+	ClientNotice = row("client_notice", Notice, "$message")
+	ClientHint   = row("client_hint", Hint, "$message")
+)
+
+// The causes of failures and refusals. Failed is any cause without a row of its own.
+var (
+	Failed           = row("failed", Error, "$reason")
+	BatchFailed      = row("batch_failed", Error, "$reason")
+	NoBatchSucceeded = row("no_batch_succeeded", Error, "no batch succeeded$detail")
+	NoCallSucceeded  = row("no_call_succeeded", Error, "no call succeeded")
+	NoEligibleWorker = row("no_eligible_worker", Error, "no eligible worker can run it: $reasons")
+	WorkerCrashed    = row("worker_crashed", Error,
+		"$stage crashed a worker $times times while it ran there alone; the last time, $crash")
+	ProgramExited = row("program_exited", Error, "$program exited with status $status")
+	BadRecord     = row("bad_record", Error,
+		"a bad record$place: $reason; $1 sets up to N bad records aside and finishes the rest", maxBad)
+	InputNotFound   = row("input_not_found", Error, "$reason")
+	InputChanged    = row("input_changed", Error, "$file $change: run the job again to read it as it is now")
+	NeedsWholeInput = row("needs_whole_input", Error,
+		"the query needs the complete input ($reason), but a stream never ends: each GROUP BY and PARTITION BY needs the same "+
+			"window, such as time_bucket(INTERVAL '1 minute', ts), and there can be no LIMIT; a DISTINCT before them needs a stage of its own")
+	OutputUnreachable = row("output_unreachable", Error, "$reason")
+	OutputExists      = row("output_exists", Error,
+		"$file already exists: choose another name ($1), or add $2, which deletes the old file",
+		choose(option("output", "")), deleting(option("overwrite", "true")))
+	OutputNotEmpty = row("output_not_empty", Error,
+		"the output folder $folder is not empty (it holds $held): choose another $1, add to its files with $2, or use $3, which deletes them",
+		choose(setBy("sink.files.folder", "", "output", "")),
+		setBy("sink.files.append", "true", "append", "true"),
+		deleting(setBy("sink.files.overwrite", "true", "overwrite", "true")))
+)
+
+// The advice about likely mistakes.
+var (
+	NeedsShell = row("needs_shell", Hint,
+		"$word is passed to the program as an argument: add $1 for pipes, redirections and variables",
+		setBy("stages[].command_options.shell", "sh", "shell", "true"))
+	GrepInStream = row("grep_in_stream", Hint,
+		"grep exits with 1 if nothing in a batch matches, which makes its records bad: add $1", okExit)
+	StatusOne    = row("status_one", Hint, "if status 1 is not an error, as with grep when nothing matches, add $1", okExit)
+	ReadsOneLine = row("reads_one_line", Hint,
+		"read takes only the first line of each file or batch: to run a program for each line, use --each-line, with {} for the line")
+	OwnBraces = row("own_braces", Hint,
+		"{} is replaced before the program starts, and standard input is empty: write {{}} for braces that the program should get")
+	UnknownPlaceholder = row("unknown_placeholder", Hint,
+		"$placeholder is not replaced: the placeholders are {}, {.}, {/}, {//}, {/.}, {#}, {1} and {name}")
+	CheckArguments = row("check_arguments", Hint,
+		"check the program's arguments: it gets the file on standard input; for its path, write {}")
+	OtherDialect = row("other_dialect", Hint, "$advice")
+	SeeWorkerLog = row("see_worker_log", Hint,
+		"that worker's log has the details; in a query, look for very deep JSON and deeply nested expressions")
+	SetAside = row("set_aside", Hint, "$1 sets up to N bad records aside and finishes the rest", maxBad)
+	FindBad  = row("find_bad", Hint, "if only a few records cause this, $1 finds up to N and sets them aside", maxBad)
+	AllBad   = row("all_bad", Hint,
+		"if all these records are really bad, let a function mark them with BadRecord, or let a program skip them")
+	FirstBad = row("first_bad", Hint,
+		"--max-bad sets failing records aside only once a batch has succeeded; if the first records are really bad, let a "+
+			"function mark them with BadRecord, or let a program skip them")
+	BadAfterSource = row("bad_after_source", Hint,
+		"--max-bad applies only while the input is read, and this stage runs after a join, group or sort: check the values in "+
+			"an earlier stage, or use TRY(...) in a query")
+	ReadAsLines = row("read_as_lines", Hint,
+		"$input was read as lines of text: set its format with $1 or $2", asCSV, set("source.format", "json"))
+	WantsLines = row("wants_lines", Hint, "to get each line of $input in the column line, add $1", asLines)
+)
+
+// The advice that depends on how the client runs the job.
+var (
+	UploadInput = row("upload_input", Hint,
+		"if the files are only on this machine, $1 sends them to the workers", option("upload", "true"))
+	UploadFile = row("upload_file", Hint,
+		"if the code needs a file from this machine, such as a model, $1 sends it to the workers",
+		choose(option("upload-file", "PATH")))
+	HostLacksFile = row("host_lacks_file", Hint,
+		"a host gets only the input and the files that the command names: send others with $1", choose(option("upload-file", "FILE")))
+	OutputOnWorkers = row("output_on_workers", Notice,
+		"-o FOLDER is a path on the workers, also with --upload: to get the result here, use -o FILE, or millrace run --ssh")
+	Retry = row("retry", Hint, "fix the cause, then continue with: $1$then", run("retry", "$job"))
+)

@@ -50,11 +50,11 @@ func (l *Ledger) allowanceOf(t *task) allowance {
 		return allowance{attempts: max(usual, leastCommits), losses: unlimited, insists: true}
 	case t.kind == plan.KindPlan && t.lastErr.class == plan.ClassKilledTime:
 		return allowance{attempts: timedPlans, losses: unlimited}
-	case t.kind >= plan.KindHalve: // lastErr is the failure of processing, not of this lease
+	case plan.SearchesBadRecord(t.kind): // lastErr is the failure of processing, not of this lease
 		return allowance{attempts: usual, losses: unlimited, insists: true}
 	case !t.ofRecords():
 		return allowance{attempts: own, losses: unlimited}
-	case k.isSerial() && k.job.Settings.MaxAttempts == 0: // a stream waits out an outage
+	case k.role == roleStream && k.job.Settings.MaxAttempts == 0: // a stream waits out an outage
 		return allowance{attempts: unlimited, losses: lostStreams - 1}
 	}
 	return allowance{attempts: own, losses: l.cfg.MaxLost} // more losses suggest a batch that takes whole workers down

@@ -21,7 +21,7 @@ import (
 
 // calls describes the stage's calls; nil if it makes none.
 func (k *work) calls() *workpb.Calls {
-	if k.kind != plan.KindProcess {
+	if !k.runsSteps() {
 		return nil
 	}
 	return k.plan.Calls
@@ -229,7 +229,7 @@ func (k *work) onlyFails(t *task) bool {
 
 // noteCalled remembers that the user's code has seen a lease's records, and that its results are lost.
 func (x *lease) noteCalled() {
-	if k := x.task.work; x.kind == plan.KindProcess && k.runsUsersCode() && !k.isSerial() {
+	if k := x.task.work; x.kind == plan.KindProcess && k.runsUsersCode() && k.role != roleStream {
 		k.called.Add(x.task.from, x.task.to)
 	}
 }

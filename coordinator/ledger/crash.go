@@ -56,12 +56,6 @@ func (l *Ledger) isolating(w *workers.Worker) *lease {
 	return nil
 }
 
-// endless reports whether a lease may never end, because it waits for a stream's input.
-func (x *lease) endless() bool {
-	k := x.task.work
-	return k.isSerial() || k.kind == plan.KindPlan && k.job.Settings.Stream
-}
-
 // endLongIsolation takes a worker back from an isolated lease that may never end: a stream's, or one
 // without progress. The batch runs again beside others. Its time doubles with each crash, so that a
 // slow crash is counted in the end.
@@ -73,7 +67,7 @@ func (l *Ledger) endLongIsolation(w *workers.Worker) {
 	const mostDoublings = 16
 	doublings := min(x.task.crashes, mostDoublings)
 	long := l.silentFor(x) > l.cfg.Stuck<<doublings
-	if x.endless() {
+	if x.task.work.endless() {
 		long = l.now.Sub(x.granted) > l.cfg.Fleet.Lease<<doublings
 	}
 	if long {
@@ -87,7 +81,7 @@ func (l *Ledger) endLongIsolation(w *workers.Worker) {
 func (l *Ledger) evictStreams(w *workers.Worker) {
 	h := l.loads[w]
 	j := h.reservation.job
-	stays := func(x *lease) bool { return !x.endless() || x.alone }
+	stays := func(x *lease) bool { return !x.task.work.endless() || x.alone }
 	if j == nil || w.Demand() == workers.NoDemand || slices.ContainsFunc(h.leases, stays) {
 		return
 	}

@@ -136,7 +136,7 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 func (l *Ledger) chronicleDone(k *work, o *workpb.Outcome) {
 	c, skipped := k.job.chronicle, o.Counters.GetRecordsSkipped()
 	c.Done(o, l.now)
-	if skipped == 0 || !k.scans() || k.isSerial() {
+	if skipped == 0 || !k.scans() || k.role == roleStream {
 		return
 	}
 	r, records := plan.RangeOf(o.Range), o.Failure.GetBadRecords()

@@ -7,6 +7,8 @@
 // durable. Sessions, leases and speeds exist only in the leader's memory; a new leader learns them
 // from the workers.
 //
+// Each open stage has one role, such as planning, a stream or a commit; role.go has their table.
+//
 // To follow a failing batch, read outcome, then fail and decide in failures.go, then bad.go. For a
 // crashed worker, read crash.go.
 //

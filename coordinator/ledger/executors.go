@@ -30,9 +30,6 @@ type executors struct {
 	excluded exclusions // workers whose executors have failed
 }
 
-// executes reports whether the lease is an executor.
-func (x *lease) executes() bool { return x.kind == plan.KindExecute }
-
 // mostExecutors is the limit on a stream's executors. It leaves room for the keeper.
 func (l *Ledger) mostExecutors(k *work) int {
 	return min(cmp.Or(k.concurrency(), maxStreamSlots), maxStreamSlots, l.coresFor(k)) - 1
@@ -132,7 +129,7 @@ func (l *Ledger) inheritedExecutor(f plan.Fence, r plan.Range) *task {
 		return nil
 	}
 	k := j.oldest()
-	if !k.isSerial() || k.stage != r.Stage || len(k.executors.leases) >= l.mostExecutors(k) {
+	if k.role != roleStream || k.stage != r.Stage || len(k.executors.leases) >= l.mostExecutors(k) {
 		return nil
 	}
 	return k.newExecutor()

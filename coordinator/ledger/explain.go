@@ -120,9 +120,9 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 		reasons = slices.Concat(reasons, l.explainWorkers(next), l.explainPools(next))
 	} else if k.unpacked {
 		reasons = append(reasons, why.Reason{Kind: why.Packing})
-	} else if k.hasUnleased() && k.withheld == 0 && !k.isSerial() {
+	} else if k.hasUnleased() && k.withheld == 0 && k.role != roleStream {
 		reasons = append(reasons, why.Reason{Kind: why.Reader})
-	} else if leased > 0 && !k.isSerial() { // a stream with a lease is running
+	} else if leased > 0 && k.role != roleStream { // a stream with a lease is running
 		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased + j.leases - k.leases})
 	}
 	if n := k.stage; n > 0 && j.awaitsInputs(n+1) {
@@ -163,7 +163,7 @@ func (l *Ledger) next(k *work) *task {
 		}
 	}
 	if from, to, ok := l.uncut(k); ok {
-		return &task{work: k, kind: k.kind, from: from, to: to, uncut: true}
+		return &task{work: k, kind: k.kind(), from: from, to: to, uncut: true}
 	}
 	if l.lacksExecutor(k) {
 		return k.newExecutor()
@@ -173,23 +173,18 @@ func (l *Ledger) next(k *work) *task {
 
 // explainWorkers returns why no worker takes a batch. It applies the same rule as granting.
 func (l *Ledger) explainWorkers(t *task) []why.Reason {
-	attached := l.fleet.Attached()
-	if l.cfg.Planner != "" { // users know only their hosts
-		attached--
-	}
-	if attached <= 0 && l.cfg.Planner != "" {
-		return []why.Reason{{Kind: why.NoHosts}}
-	}
-	if attached <= 0 {
-		return []why.Reason{{Kind: why.NoWorkers}}
-	}
 	var reasons []why.Reason
+	attached := 0
 	for _, w := range l.fleet.All() {
+		if !w.Attached || t.work.group.isForOthers(w) {
+			continue
+		}
+		attached++
 		r := l.fit(t, w)
 		if r.Kind == why.Nothing && w.Demand() == workers.Ahead {
 			r.Kind = why.Busy // another batch comes first
 		}
-		if !w.Attached || r.Kind == why.Nothing || string(w.Worker) == l.cfg.Planner {
+		if r.Kind == why.Nothing {
 			continue
 		}
 		if r.Kind == why.Busy && l.starves(t, w) {
@@ -197,9 +192,18 @@ func (l *Ledger) explainWorkers(t *task) []why.Reason {
 		}
 		i := slices.IndexFunc(reasons, func(x why.Reason) bool { return x.Kind == r.Kind && x.Name == r.Name })
 		if i < 0 {
-			i, reasons = len(reasons), append(reasons, why.Reason{Kind: r.Kind, Name: r.Name, M: attached})
+			i, reasons = len(reasons), append(reasons, why.Reason{Kind: r.Kind, Name: r.Name})
 		}
 		reasons[i].N++
+	}
+	if attached == 0 && l.cfg.Planner != "" {
+		return []why.Reason{{Kind: why.NoHosts}}
+	}
+	if attached == 0 {
+		return []why.Reason{{Kind: why.NoWorkers}}
+	}
+	for i := range reasons {
+		reasons[i].M = attached
 	}
 	return reasons
 }

@@ -149,7 +149,7 @@ func (t *task) remember(e attemptError, now plan.Time) {
 	switch {
 	case row.ends:
 		t.lastErr = e
-	case t.kind >= plan.KindHalve: // the search is about the failure of processing, so that one stays
+	case plan.SearchesBadRecord(t.kind): // the search is about the failure of processing, so that one stays
 		if plan.Replaces(t.lastErr.class, row.spends) {
 			t.lastErr = e
 		}
@@ -206,7 +206,7 @@ func (l *Ledger) logFailure(t *task, f *facts.RangeFailed) {
 	if f.Spends {
 		t.spent++
 	}
-	if t.work.kind != plan.KindMerge && (f.Spends || f.Detail != nil) {
+	if t.work.role != roleMerge && (f.Spends || f.Detail != nil) {
 		f.Range = t.rangeOf().Proto()
 		l.record(f)
 	}
@@ -355,7 +355,7 @@ func (t *task) describeIn(f *facts.Fault) {
 
 // purpose is the task's original kind, also while it is being halved or set aside.
 func (t *task) purpose() plan.Kind {
-	if t.kind >= plan.KindHalve {
+	if plan.SearchesBadRecord(t.kind) {
 		return plan.KindProcess
 	}
 	return t.kind
@@ -367,7 +367,7 @@ func (l *Ledger) backOff(t *task) {
 	wait := l.cfg.BackoffMax
 	if n := max(t.spent, 1) - 1; t.inherited >= t.work.job.attempts() {
 		wait = l.cfg.BackoffMin
-	} else if t.work.isSerial() { // the whole stream waits for it
+	} else if t.work.role == roleStream { // the whole stream waits for it
 		wait = min(l.cfg.BackoffMin<<min(n, 5), wait)
 	} else if n < 16 {
 		wait = min(l.cfg.BackoffMin<<n, wait)

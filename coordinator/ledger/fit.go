@@ -123,7 +123,7 @@ func (l *Ledger) canRun(t *task, w *workers.Worker) why.Reason {
 	}
 	if x := t.excluded.find(w, l.now); x != nil && t.kind == plan.KindExecute {
 		return why.Reason{Kind: failures[x.class].reason, Name: x.reason}
-	} else if x != nil && (t.kind < plan.KindHalve || failures[x.class].excludes != fromBatch) {
+	} else if x != nil && (!plan.SearchesBadRecord(t.kind) || failures[x.class].excludes != fromBatch) {
 		return why.Reason{Kind: failures[x.class].reason}
 	}
 	return why.Reason{}
@@ -194,15 +194,12 @@ func (l *Ledger) leasable(t *task) bool {
 // inputsFit reports whether a lease can carry the stage's inputs.
 func (k *work) inputsFit() bool { return !k.unpacked && !k.tooManyInputs }
 
-// isSerial reports whether each batch of the stage needs the previous batch's output.
-func (k *work) isSerial() bool { return k.plan != nil && k.plan.Cut.GetSerial() }
-
 // readable is the last position at which a batch may start. In a serial stage, that is the end of
 // the previous batch. When too much of a read-once result is unread, only the batch that the reader
 // waits for may start. Outputs that were already sent don't count toward UnreadOutputs.
 func (l *Ledger) readable(k *work) plan.Position {
 	g := k.durable
-	if k.isSerial() {
+	if k.role == roleStream {
 		return g.Front
 	}
 	read := max(k.job.Read, k.job.sent)
@@ -218,7 +215,7 @@ func (l *Ledger) readable(k *work) plan.Position {
 // cutFor sizes a batch for a worker at the start of a free range. It doesn't add the task.
 func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task {
 	ask := l.askFor(k, k.pace.of(w))
-	t := task{work: k, kind: k.kind, from: from, to: l.batchEnd(k, from, to, ask)}
+	t := task{work: k, kind: k.kind(), from: from, to: l.batchEnd(k, from, to, ask)}
 	if ask.Speed > 0 && !l.endsInTime(&t, w, 1) {
 		fits := ask.Speed * (w.Until.Sub(l.now) - endSlack).Seconds() / 2 // a cut may come later than asked
 		ask.Most = plan.Position(max(min(fits, float64(t.to-from)), 1))
@@ -300,7 +297,7 @@ func (p *pace) of(w *workers.Worker) float64 {
 // estimate returns the batch's expected duration on a worker, or 0 if it is unknown.
 func (t *task) estimate(w *workers.Worker) plan.Duration {
 	speed := t.work.pace.of(w)
-	if speed == 0 || t.kind >= plan.KindHalve {
+	if speed == 0 || t.kind != t.work.kind() { // the pace says nothing about executors, or the search for a bad record
 		return 0
 	}
 	return plan.Duration(min(float64(t.to-t.from)/speed, 3600) * 1e9)

@@ -308,7 +308,7 @@ func (l *Ledger) describe(x *lease) *workpb.Lease {
 	if bad, may := uint64(j.badRecords()), j.maxBad(nil); bad < may {
 		d.MaySkip = may - bad
 	}
-	if t.kind == plan.KindHalve || t.kind == plan.KindSetAside {
+	if plan.SearchesBadRecord(t.kind) {
 		d.Failure, d.Failed, d.FailedAttempt = t.lastErr.failure, t.processFailures, t.lastErr.attempt
 		if d.Failure == nil {
 			d.Failure = &pb.Failure{Message: spentReason(t), ExitStatus: -1}
@@ -318,13 +318,13 @@ func (l *Ledger) describe(x *lease) *workpb.Lease {
 		d.FleetSlots = uint32(min(l.slotsFor(k), cmp.Or(j.user.quota, math.MaxInt)))
 	}
 	switch {
-	case k.kind == plan.KindMerge:
+	case k.role == roleMerge:
 		for i := k.durable.Done.After(t.from); i < len(k.durable.Done.List) && k.durable.Done.List[i].From < t.to; i++ {
 			d.Inputs = appendOutput(d.Inputs, k.durable.Done.List[i].Value)
 		}
 		return d
 	case x.executes():
-	case k.isSerial():
+	case k.role == roleStream:
 		before := j.Checkpoint()
 		if old := l.state.Job(plan.JobID(j.Settings.Replaces)); before == nil && old != nil {
 			before = old.Checkpoint()
@@ -537,7 +537,7 @@ func (l *Ledger) cancelRange(k *work, from, to plan.Position, reason string) {
 			l.end(t.lease, superseded, reason)
 		}
 		t.enter(taskDropped)
-		if k.kind == plan.KindMerge {
+		if k.role == roleMerge {
 			continue
 		}
 		k.free.Add(t.from, t.to)

@@ -36,9 +36,14 @@ const (
 	anyProgram = program + "*"
 )
 
+// isForOthers reports whether w is a host and the group is the planner's, or the other way round.
+func (g *group) isForOthers(w *workers.Worker) bool {
+	return g.planner != "" && g.plans != (string(w.Worker) == g.planner)
+}
+
 // missing returns the first requirement that the worker lacks, if any.
 func (g *group) missing(w *workers.Worker) why.Reason {
-	if g.planner != "" && g.plans != (string(w.Worker) == g.planner) {
+	if g.isForOthers(w) {
 		return why.Reason{Kind: why.Reserved}
 	}
 	for _, key := range g.labelKeys {

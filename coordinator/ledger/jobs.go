@@ -60,7 +60,7 @@ type work struct {
 	opens      int  // the open stage: the same, or the reader of the outputs that it merges
 	offered    bool // it had a batch to lease at the last requeue
 	leases     int  // active ones
-	kind       plan.Kind
+	role       role
 	group      *group
 	needs      needs.Sum // of each lease
 	durable    *state.Stage
@@ -177,14 +177,13 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 // too many outputs, merges of those come first.
 func (l *Ledger) beginWork(j *job, stage int) {
 	g := j.Stages[stage]
-	k := &work{job: j, stage: stage, opens: stage, kind: plan.KindProcess, durable: g, plan: j.StagePlan(stage), basis: l.state.Facts}
+	k := &work{job: j, stage: stage, opens: stage, role: roleOf(j.Job, stage), durable: g, plan: j.StagePlan(stage), basis: l.state.Facts}
 	k.pace.guess(float64(g.Done.Size), g.Elapsed)
 	from, merges := l.merges(k)
 	switch {
-	case stage == 0:
-		k.kind = plan.KindPlan
+	case stage == 0: // planning has no inputs
 	case len(merges) > 0:
-		k.stage, k.kind, k.durable, k.plan = from, plan.KindMerge, j.Stages[from], j.StagePlan(from)
+		k.stage, k.role, k.durable, k.plan = from, roleMerge, j.Stages[from], j.StagePlan(from)
 		k.reads = plan.Reads(j.Plan, stage) // only to pack them
 	default:
 		l.measureInputs(k)
@@ -200,7 +199,7 @@ func (l *Ledger) beginWork(j *job, stage int) {
 	l.packInputs(k)
 	k.group = l.acquireGroup(k)
 	j.works = append(j.works, k)
-	if k.kind == plan.KindMerge {
+	if k.role == roleMerge {
 		for _, r := range merges {
 			l.makeReady(l.addTask(k, r[0], r[1]))
 		}
@@ -271,7 +270,7 @@ func (l *Ledger) hasLeasable(k *work) bool {
 
 // placing reports whether a worker has begun to move the job's files into place. That step can't be
 // cancelled, because the old output may be partly gone.
-func (j *job) placing() bool { return j.oldest().places() && j.oldest().begun() }
+func (j *job) placing() bool { return j.oldest().role == rolePlace && j.oldest().begun() }
 
 // begun reports whether a batch of the stage was leased, or may have been by a previous leader.
 func (k *work) begun() bool {
@@ -303,24 +302,18 @@ func (l *Ledger) endJob(j *job, phase state.Phase, why *facts.Fault) {
 
 // resumable reports whether a job could be continued if it failed now.
 func (j *job) resumable() bool {
-	switch s := j.Settings; {
+	switch {
 	case j.Consumed():
 		return false
-	case s.Stream || j.oldest().isSerial(): // a new job continues from its checkpoint instead
+	case j.oldest().endless(): // a new job continues from its checkpoint instead
 		return false
 	case j.PlanOnly || j.Uploading: // it has no batches
 		return false
 	case j.Before != nil: // it returns to its earlier result
 		return false
 	}
-	return !j.oldest().places() // that step follows a listing of the output folder, which would be stale by then
+	return j.oldest().role != rolePlace // that step follows a listing of the output folder, which would be stale by then
 }
-
-// places reports whether the stage moves the job's files into the output folder.
-func (k *work) places() bool { return k.commits() && k.stage == len(k.job.Plan.Stages) }
-
-// commits reports whether the stage is a step of the commit of the job's files.
-func (k *work) commits() bool { return k.plan != nil && k.plan.Commits }
 
 // closeJob releases the leases and outputs of an ended job, and schedules its expiry.
 func (l *Ledger) closeJob(j *job) {

@@ -21,12 +21,9 @@ type seat struct {
 	slots int
 }
 
-// keeps reports whether the lease is a stream's keeper.
-func (x *lease) keeps() bool { return x.task.work.isSerial() && !x.executes() }
-
 // keeper returns the lease of a stream's keeper, or nil.
 func (k *work) keeper() *lease {
-	if !k.isSerial() || len(k.tasks.List) == 0 {
+	if k.role != roleStream || len(k.tasks.List) == 0 {
 		return nil
 	}
 	return k.tasks.List[0].Value.lease
@@ -46,7 +43,7 @@ func (l *Ledger) holdSeat(x *lease) {
 
 // nextKeeper returns the batch of a stream that waits for a keeper, or nil.
 func (l *Ledger) nextKeeper(j *job) *task {
-	if k := j.oldest(); j.queue != nil && k.isSerial() && k.keeper() == nil {
+	if k := j.oldest(); j.queue != nil && k.role == roleStream && k.keeper() == nil {
 		return l.next(k)
 	}
 	return nil

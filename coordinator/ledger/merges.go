@@ -54,7 +54,7 @@ func (j *job) numbersRecordsOf(stage uint32) bool {
 // keeps them, because it may be undone.
 func (k *work) dropsMerged() bool {
 	isExchange := plan.Keyed(k.plan) && k.job.Before == nil
-	return k.kind == plan.KindMerge && (isExchange || k.job.Rewrites(k.stage))
+	return k.role == roleMerge && (isExchange || k.job.Rewrites(k.stage))
 }
 
 // rangesToCombine returns the ranges of a stage's inputs that should be merged first. Inputs are

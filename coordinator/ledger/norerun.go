@@ -15,12 +15,12 @@ import (
 // runsOnce reports whether the stage runs a user's program or function, and has no retries.
 // A stream is exempt: it replays its input from the last checkpoint by design.
 func (k *work) runsOnce() bool {
-	return k.job.Settings.MaxAttempts == 1 && k.runsUsersCode() && !k.isSerial()
+	return k.job.Settings.MaxAttempts == 1 && k.runsUsersCode() && k.role != roleStream
 }
 
 // runsUsersCode reports whether the stage's batches run a program or a function.
 func (k *work) runsUsersCode() bool {
-	return k.kind == plan.KindProcess && plan.RunsUsersCode(k.plan)
+	return k.runsSteps() && plan.RunsUsersCode(k.plan)
 }
 
 // runsOnce reports whether the task may be started only once.

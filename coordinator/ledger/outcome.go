@@ -126,12 +126,6 @@ func (l *Ledger) whyStale(f plan.Fence, kind plan.Kind, r plan.Range) string {
 	return ""
 }
 
-// grants reports whether the stage has leases of a kind. Processing also has those that search for
-// bad records.
-func (k *work) grants(kind plan.Kind) bool {
-	return kind == k.kind || k.kind == plan.KindProcess && kind >= plan.KindHalve
-}
-
 // batchDone records a successful attempt, or passes on the cuts that a KindHalve lease found.
 func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	r := plan.RangeOf(o.Range)
@@ -174,9 +168,9 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	k.free.Cut(r.From, r.To)
 	f := &facts.RangeDone{
 		At: int64(l.now), Kind: o.Kind, Range: o.Range, Output: o.Output, Counters: k.withRepeats(o), Elapsed: o.Elapsed, Plan: o.Plan,
-		Letters: o.Letters, Last: o.Last && (k.isSerial() || plan.RepeatOf(k.plan) != nil),
+		Letters: o.Letters, Last: o.Last && (k.role == roleStream || plan.RepeatOf(k.plan) != nil),
 	}
-	if k.isSerial() {
+	if k.role == roleStream {
 		l.dropOutputs(k.durable.Done.List, 0, r.From)
 	}
 	if k.dropsMerged() {
@@ -190,7 +184,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	}
 	l.chronicleDone(k, o)
 	l.record(f)
-	if k.isSerial() {
+	if k.role == roleStream {
 		k.basis = l.state.Facts // the next batch depends on this one's output
 		k.withheld = 0          // so no earlier leader has a valid lease for it
 		if r.From == 0 && j.Settings.Writer != 0 {
@@ -293,12 +287,12 @@ func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 	case j.Phase.Over():
 		l.closeJob(j)
 		return
-	case k.kind == plan.KindMerge && len(k.tasks.List) > 0: // other merges are unfinished
+	case k.role == roleMerge && len(k.tasks.List) > 0: // other merges are unfinished
 		if k.unpacked { // an earlier leader's merge may have replaced a pile that they wait for
 			delete(k.packing, plan.Range{Stage: k.stage, From: plan.Position(o.Range.From)})
 			l.packInputs(k)
 		}
-	case k.kind == plan.KindMerge || g.Complete():
+	case k.role == roleMerge || g.Complete():
 		l.cancelRange(k, 0, endOfInput, "the records before it are enough")
 		l.openStages(j, k)
 		l.newWork = true

@@ -102,7 +102,7 @@ func (m *placement) add(k *work, n int) {
 	if u.quota > 0 {
 		n = min(n, max(u.quota-m.slots[u]+each-1, 0)/each)
 	}
-	t := cmp.Or(m.l.next(k), &task{work: k, kind: k.kind})
+	t := cmp.Or(m.l.next(k), &task{work: k, kind: k.kind()})
 	left := m.fillAttached(t, n)
 	for i := 0; i < len(m.growths) && left > 0; i++ {
 		left = m.grow(&m.growths[i], t, left)

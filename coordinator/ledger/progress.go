@@ -26,7 +26,7 @@ const (
 
 // addRunning adds the progress inside the running batches to a job's view, and lists the slow ones.
 func (l *Ledger) addRunning(v *why.Job, k *work, at plan.Time) {
-	if k.kind != plan.KindProcess || k.isSerial() {
+	if !k.runsSteps() || k.role == roleStream {
 		return
 	}
 	var positions float64
@@ -80,7 +80,7 @@ func (l *Ledger) positionsRead(x *lease) float64 {
 
 // noteStream keeps a stream's report, which may be nil. It adds what only the earlier leases knew.
 func (l *Ledger) noteStream(k *work, s *pb.StreamStatus) {
-	if s == nil || !k.isSerial() {
+	if s == nil || k.role != roleStream {
 		return
 	}
 	s.LateRecords += k.durable.Sum.GetCustom()["late"]
@@ -113,7 +113,7 @@ func (l *Ledger) showProgress(x *lease, p *workpb.Progress) {
 	x.slowRecord = protocol.Clip(p.GetSlowRecord(), protocol.MaxProgressBytes)
 	moved := !sameProgress(p, x.read) || p.ShareDone != x.share
 	x.share = p.ShareDone
-	if k := x.task.work; !k.isSerial() && (moved || x.isSlow(l.now)) {
+	if k := x.task.work; k.role != roleStream && (moved || x.isSlow(l.now)) {
 		l.notifyJob(k.job.ID)
 	}
 }

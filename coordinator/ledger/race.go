@@ -122,7 +122,7 @@ func (l *Ledger) silentFor(x *lease) time.Duration {
 func (l *Ledger) slowest(w *workers.Worker, works []*work, slots int) (found *task) {
 	shared, most := 0, time.Duration(0)
 	for _, k := range works {
-		if k.kind == plan.KindMerge || k.runsOnce() {
+		if k.role == roleMerge || k.runsOnce() {
 			continue
 		}
 		shared += len(k.duplicates)
@@ -147,7 +147,7 @@ func (t *task) mayRace() bool {
 	switch k := t.work; {
 	case t.phase != taskLeased || t.lease.waits():
 		return false
-	case k.isSerial() || k.job.Settings.Stream: // a stream is slow because it waits for its input
+	case k.endless(): // a stream is slow because it waits for its input
 		return false
 	case t.firstFailure > 0 || t.isolated: // its data is the likely cause, not its worker
 		return false
@@ -208,7 +208,7 @@ func (l *Ledger) timeLeft(x *lease) time.Duration {
 
 // progress records a lease's progress.
 func (l *Ledger) progress(x *lease, p *workpb.Progress) {
-	if k := x.task.work; k.isSerial() && p.Status != x.read.GetStatus() { // a new lease has no status at first
+	if k := x.task.work; k.role == roleStream && p.Status != x.read.GetStatus() { // a new lease has no status at first
 		k.status = p.Status
 		l.notifyJob(k.job.ID)
 	}

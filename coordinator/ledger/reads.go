@@ -13,16 +13,16 @@ import (
 // order and sizes stay the same. So every leader gives a range the same inputs.
 
 // scans reports whether the stage's batches read fragments.
-func (k *work) scans() bool { return k.kind == plan.KindProcess && plan.Scans(k.plan) }
+func (k *work) scans() bool { return k.runsSteps() && plan.Scans(k.plan) }
 
 // overRecords reports whether the stage's positions are the records of earlier stages.
-func (k *work) overRecords() bool { return k.kind == plan.KindProcess && plan.OverRecords(k.plan) }
+func (k *work) overRecords() bool { return k.runsSteps() && plan.OverRecords(k.plan) }
 
 // hasRecords reports whether the stage's positions locate records.
 func (k *work) hasRecords() bool { return k.scans() || k.overRecords() }
 
 // partitioned reports whether the stage's batches are ranges of partitions.
-func (k *work) partitioned() bool { return k.kind == plan.KindProcess && plan.Partitioned(k.plan) }
+func (k *work) partitioned() bool { return k.runsSteps() && plan.Partitioned(k.plan) }
 
 // repeats reports whether the work is part of a round of an iteration.
 func (k *work) repeats() bool {

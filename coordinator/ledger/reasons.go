@@ -13,7 +13,7 @@ import (
 // startMeter begins to measure a stage.
 func (k *work) startMeter() {
 	k.meter = slow.Stage{Plan: k.job.Plan, Limits: k.job.Settings.Limits}
-	if k.kind == plan.KindProcess && !k.commits() {
+	if k.runsSteps() && !k.commits() {
 		k.meter.Number = k.stage
 	}
 	if k.scans() {
@@ -26,7 +26,7 @@ func (l *Ledger) waitOf(j *job) slow.Wait {
 	switch k := j.oldest(); {
 	case j.queue != nil && j.leases == 0:
 		return slow.Slot
-	case j.queue != nil, j.Paused, j.Phase.Over(), k.isSerial():
+	case j.queue != nil, j.Paused, j.Phase.Over(), k.role == roleStream:
 	case k.breaker.until > 0:
 		return slow.Backoff
 	case !k.hasUnleased() && len(k.tasks.List) > k.leasedTasks():
@@ -96,7 +96,7 @@ func (l *Ledger) slowReasons(v *why.Job, at plan.Time) []*pb.SlowReason {
 	found, elapsed := l.findings[v.ID], v.Stats.Elapsed-v.Stats.Paused
 	switch j := l.jobs[v.ID]; {
 	case j == nil:
-	case j.oldest().isSerial(): // only a stream's present matters, however long it has run
+	case j.oldest().role == roleStream: // only a stream's present matters, however long it has run
 		found, elapsed = l.withStage(nil, j.oldest(), at), 0
 	default:
 		for _, k := range j.works {

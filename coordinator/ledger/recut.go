@@ -45,7 +45,7 @@ func (l *Ledger) recut(k *work) {
 
 // sizedByPieces reports whether the size of an exchange limits the number of the stage's batches.
 func (k *work) sizedByPieces() bool {
-	if k.kind != plan.KindProcess || k.wasRecut || k.runsUsersCode() {
+	if !k.runsSteps() || k.wasRecut || k.runsUsersCode() {
 		return false
 	}
 	return k.cutsAnywhere() && (k.input.Keyed || plan.Keyed(k.plan))

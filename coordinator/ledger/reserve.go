@@ -55,7 +55,7 @@ func (l *Ledger) reservedForOthers(w *workers.Worker, t *task) bool {
 	}
 	// Other users aren't barred while the reserving user has a batch there, which may never end.
 	user := h.reservation.job.user
-	own := func(x *lease) bool { return x.task.work.job.user == user && !x.task.work.isSerial() }
+	own := func(x *lease) bool { return x.task.work.job.user == user && x.task.work.role != roleStream }
 	return j.user == user || !slices.ContainsFunc(h.leases, own)
 }
 

@@ -63,7 +63,7 @@ func (l *Ledger) remaining(j *job, bySpeed plan.Duration) plan.Duration {
 	}
 	for _, x := range l.leasesOf(j) {
 		switch share := x.shareDone(); {
-		case x.duplicate || x.task.work.isSerial():
+		case x.duplicate || x.task.work.role == roleStream:
 		case share > 0:
 			bySpeed = max(bySpeed, plan.Duration(float64(x.age(l.now))*(1-share)/max(share, 1-mostDone)))
 		default:
@@ -95,7 +95,7 @@ func (l *Ledger) Failing(id plan.JobID) *workpb.Lease {
 // StreamLease returns the job and the kind of a lease, if the worker holds it as a stream's keeper or executor.
 func (l *Ledger) StreamLease(worker plan.WorkerID, fence plan.Fence) (job plan.JobID, kind plan.Kind, held bool) {
 	x := l.leases[fence]
-	if x == nil || x.worker != l.fleet.Get(worker) || !x.task.work.isSerial() {
+	if x == nil || x.worker != l.fleet.Get(worker) || x.task.work.role != roleStream {
 		return 0, 0, false
 	}
 	return x.task.work.job.ID, x.kind, true

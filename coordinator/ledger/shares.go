@@ -196,7 +196,7 @@ func (l *Ledger) dequeue(j *job) {
 // charge adds nanoseconds of work to a job's virtual time. The cost may be negative. A stream only follows
 // the clock, which puts it near the front of its queue; see fairTurns.
 func (j *job) charge(cost int64) {
-	if j.oldest().isSerial() {
+	if j.oldest().role == roleStream {
 		j.virtualTime = j.share.clock
 	} else {
 		j.virtualTime += float64(cost) / float64(j.weight)

@@ -129,7 +129,7 @@ func (t *task) waitsForOthers() bool { return t.phase == taskSuspect || t.phase 
 // addTask cuts a batch. The caller decides its phase.
 func (l *Ledger) addTask(k *work, from, to plan.Position) *task {
 	k.job.batches++
-	t := &task{work: k, kind: k.kind, from: from, to: to, number: k.job.batches}
+	t := &task{work: k, kind: k.kind(), from: from, to: to, number: k.job.batches}
 	for _, x := range k.duplicates { // programs name their files by the attempt number
 		if x.task.from < to && from < x.task.to {
 			t.tries = max(t.tries, x.task.tries)

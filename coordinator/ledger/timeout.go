@@ -18,7 +18,7 @@ func (l *Ledger) timeout(t *task) time.Duration {
 	if t.work.calls().GetTimed() || s.Stream { // the limit is for each call
 		limit = 0
 	}
-	if s.Stream || t.work.isSerial() || t.work.commits() {
+	if t.work.endless() || t.work.commits() {
 		return limit
 	}
 	if t.kind == plan.KindPlan {

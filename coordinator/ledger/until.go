@@ -59,7 +59,7 @@ func (l *Ledger) mayEndInTime(t *task, w *workers.Worker) bool {
 func (t *task) usualTime(w *workers.Worker) time.Duration {
 	const year = 365 * 24 * 3600
 	speed := t.work.pace.of(w)
-	if speed == 0 || t.kind != plan.KindProcess || t.work.isSerial() {
+	if speed == 0 || t.kind != plan.KindProcess || t.work.role == roleStream {
 		return 0
 	}
 	return time.Duration(min(float64(t.to-t.from)/speed, year) * 1e9)
@@ -78,7 +78,7 @@ func (l *Ledger) noteCutOff(x *lease, how ending) {
 	t, k, w := x.task, x.task.work, x.worker
 	leaves := w.Draining || w.Until > 0 && l.now >= w.Until
 	interrupted := how == stopped || how == lost || how == expired
-	if !leaves || !interrupted || k.isSerial() {
+	if !leaves || !interrupted || k.role == roleStream {
 		return
 	}
 	ran := max(x.age(w.Heard), 0)

@@ -83,7 +83,7 @@ func (l *Ledger) leasesWanted(k *work, a activity, most int, at plan.Time) int {
 	switch {
 	case j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay.AsDuration()):
 		return len(a.running)
-	case k.isSerial():
+	case k.role == roleStream:
 		return min(1+l.executorsWanted(k), most)
 	case k.plan == nil || k.breaker.until > 0:
 		return max(a.long, 1)
@@ -112,7 +112,7 @@ func (l *Ledger) countUncut(k *work, most int) (n int) {
 // stage has finished, the first long one shows that each batch is worth a slot.
 func (l *Ledger) leasesForWork(k *work, a activity, at plan.Time) float64 {
 	switch {
-	case k.kind == plan.KindProcess && k.durable.Done.Size > 0:
+	case k.runsSteps() && k.durable.Done.Size > 0:
 		return k.secondsLeft(a) / l.timePerSlot(k, at).Seconds()
 	case a.long == 0 && k.takesAtLeast <= worthASlot:
 		return float64(len(a.running))

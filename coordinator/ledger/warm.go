@@ -74,7 +74,7 @@ func (k *work) displaces() bool { return k.needs.Warm > 0 || k.needs.GPUs > 0 }
 
 // chooseWarm is choose, except that a stage within its time slice goes first.
 func (l *Ledger) chooseWarm(k *work, w *workers.Worker) (t *task, busy bool) {
-	if !k.displaces() || k.isSerial() {
+	if !k.displaces() || k.role == roleStream {
 		return l.choose(k, w)
 	}
 	h := l.loads[w]

@@ -120,14 +120,14 @@ func (l *Ledger) taskToAdopt(w *workers.Worker, h *workpb.HeldLease) *task {
 		return nil
 	case known != nil && known.Value.phase != taskLeased:
 		t = known.Value
-	case k.kind == plan.KindMerge || k.tasks.Overlaps(r.From, r.To):
+	case k.role == roleMerge || k.tasks.Overlaps(r.From, r.To):
 		return nil
 	default:
 		t = l.addTask(k, r.From, r.To)
 	}
 	if t.kind != h.Kind {
 		t.processFailures, t.kind = max(t.spent, t.processFailures), h.Kind
-		if h.Kind >= plan.KindHalve { // it has attempts of its own, as in changeKind
+		if plan.SearchesBadRecord(h.Kind) { // it has attempts of its own, as in changeKind
 			t.spent = 0
 		}
 	}

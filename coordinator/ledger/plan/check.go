@@ -108,6 +108,8 @@ func checkStage(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 		return errors.New("replans: it must be one batch that collects outputs")
 	case s.Commits && n < len(p.Stages) && !p.Stages[n].Commits:
 		return fmt.Errorf("commits files, and stage %d does more with them", n+1)
+	case s.Cut.GetSerial() && s.Commits:
+		return errors.New("is serial: it can't also commit files")
 	case s.Cut.GetSerial() && (len(p.Stages) > 1 || !onePositionEach(s.Cut)):
 		return errors.New("is serial: it must be the only stage, with one position per batch")
 	case s.Cut.GetSize() < 0 || s.Cut.GetRule() == workpb.CutRule_CUT_RULE_BATCHES && !within(s.Cut.GetSize(), 1, jobspec.MaxBatches):

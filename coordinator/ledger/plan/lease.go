@@ -19,6 +19,10 @@ const (
 	KindExecute     = pb.LeaseKind_LEASE_KIND_EXECUTE
 )
 
+// SearchesBadRecord reports whether a kind belongs to the search for a bad record, which halves a failed
+// batch until one record is left, and sets that aside.
+func SearchesBadRecord(k Kind) bool { return k == KindHalve || k == KindSetAside }
+
 // Class is how an attempt ended.
 type Class = pb.OutcomeClass
 

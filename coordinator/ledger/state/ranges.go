@@ -49,17 +49,15 @@ func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 	return ""
 }
 
-// hasKind reports whether a stage can have leases of a kind.
+// hasKind reports whether a stage can have facts about leases of a kind. Executors leave no facts.
 func (j *Job) hasKind(stage int, kind plan.Kind) bool {
 	switch {
-	case kind == plan.KindUnspecified:
-		return false
 	case stage == 0 || kind == plan.KindPlan:
 		return stage == 0 && kind == plan.KindPlan
-	case kind >= plan.KindHalve:
+	case plan.SearchesBadRecord(kind):
 		return plan.HasRecords(j.StagePlan(stage))
 	}
-	return true
+	return kind == plan.KindProcess || kind == plan.KindMerge
 }
 
 // HasFailed reports whether an attempt's failure is already logged. A worker repeats an outcome

@@ -1,0 +1,73 @@
+package ledger
+
+import (
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+)
+
+// role is what an open stage does for its job. It is fixed when the stage's work begins.
+type role uint8
+
+const (
+	roleBatches    role = iota // runs its steps over independent batches
+	rolePlan                   // plans a job that is no stream
+	rolePlanStream             // plans a stream, which needs the stream's first records
+	roleMerge                  // merges an earlier stage's outputs, before their reader starts
+	roleStream                 // has one keeper at a time, which continues from the last checkpoint, and its executors
+	rolePrepare                // a step of the commit of the job's files, before the last
+	rolePlace                  // the commit's last step, which moves the files into the output folder
+)
+
+// roles has the properties that several roles share. The methods of the same names explain them.
+var roles = [...]struct {
+	kind             plan.Kind
+	endless, commits bool
+}{
+	roleBatches:    {kind: plan.KindProcess},
+	rolePlan:       {kind: plan.KindPlan},
+	rolePlanStream: {kind: plan.KindPlan, endless: true},
+	roleMerge:      {kind: plan.KindMerge},
+	roleStream:     {kind: plan.KindProcess, endless: true},
+	rolePrepare:    {kind: plan.KindProcess, commits: true},
+	rolePlace:      {kind: plan.KindProcess, commits: true},
+}
+
+// roleOf returns the role of a stage whose inputs need no merges.
+func roleOf(j *state.Job, stage int) role {
+	switch p := j.StagePlan(stage); {
+	case stage == 0 && j.Settings.Stream:
+		return rolePlanStream
+	case stage == 0:
+		return rolePlan
+	case p.Cut.GetSerial():
+		return roleStream
+	case p.Commits && stage == len(j.Plan.Stages):
+		return rolePlace
+	case p.Commits:
+		return rolePrepare
+	}
+	return roleBatches
+}
+
+// kind returns the kind of the stage's new batches.
+func (k *work) kind() plan.Kind { return roles[k.role].kind }
+
+// endless reports whether the stage's leases may never end, because they wait for a stream's input.
+func (k *work) endless() bool { return roles[k.role].endless }
+
+// commits reports whether the stage is a step of the commit of the job's files.
+func (k *work) commits() bool { return roles[k.role].commits }
+
+// runsSteps reports whether the stage runs the steps of its plan. Planning and merges don't.
+func (k *work) runsSteps() bool { return k.kind() == plan.KindProcess }
+
+// grants reports whether the stage's batches can have leases of a kind.
+func (k *work) grants(kind plan.Kind) bool {
+	return kind == k.kind() || k.runsSteps() && plan.SearchesBadRecord(kind)
+}
+
+// keeps reports whether the lease is a stream's keeper.
+func (x *lease) keeps() bool { return x.task.work.role == roleStream && !x.executes() }
+
+// executes reports whether the lease is one of a stream's executors.
+func (x *lease) executes() bool { return x.kind == plan.KindExecute }

@@ -460,6 +460,9 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	if job.Fault.Class == plan.ClassCrashed {
 		return j.crashes >= 3
 	}
+	if job.Fault.Class == plan.ClassNoRoom && len(b.w.separateWorkers()) == 0 {
+		return true // the only disk is full
+	}
 	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
 	stage, records, badHere := int(job.Fault.Range.GetStage()), d.records, bad
 	var c *workpb.Cut

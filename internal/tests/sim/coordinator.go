@@ -42,12 +42,19 @@ func (c *coordinator) start() {
 	c.log = consensus.New(config)
 	c.stepLog(nil)
 	c.watch()
+	if c.w.lone != nil {
+		c.opinions = nil
+		c.w.startLocalWorkers()
+	}
 }
 
 // kill ends the process, and breaks its links.
 func (c *coordinator) kill() {
 	c.end()
 	c.resign()
+	if c.w.lone != nil {
+		c.w.endLocalWorkers()
+	}
 }
 
 // stepLog steps the log with an answer, or with nil.

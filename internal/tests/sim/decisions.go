@@ -118,8 +118,12 @@ func (b *checker) checkRestart(id plan.JobID) {
 
 // checkUnrunnable checks that a job fails as unrunnable only if no attached worker can run it.
 func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
-	d := b.w.defOf(l.ledger.State().Job(jobOf(f)).Spec)
+	j := l.ledger.State().Job(jobOf(f))
+	d := b.w.defOf(j.Spec)
 	for _, k := range b.w.workers {
+		if !k.mayRun(j.StagePlan(int(f.Fault.Range.GetStage()))) {
+			continue
+		}
 		to := l.links[k.id]
 		if v, _ := l.ledger.Worker(k.id, 0); to != nil && to.worker == k && v.Attached && !v.Cordoned && !v.Draining && k.canRun(d) {
 			b.fail("job %d fails as unrunnable, but %s can run it: %+v", f.Job, k.name, f.Fault)
@@ -154,6 +158,7 @@ func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 		}
 		reasons := l.ledger.Explain(j.ID)
 		b.checkGathering(l, j, reasons)
+		b.checkCounted(j, reasons, workers)
 		b.checkOverlap(l, j, reasons)
 		streams := j.StagePlan(len(j.Stages)-1).GetCut().GetSerial() && len(l.ledger.Leases(j.ID, 1, 0)) > 0
 		if len(reasons) == 0 && !streams {

@@ -1,6 +1,7 @@
 // Package sim runs Millrace's pure state machines on simulated data: the ledger, dispatcher and log
 // of several coordinators over one store, and the sessions of several workers. A seed determines
-// the jobs, the data, the requests and every fault, so the same seed gives the same run.
+// the jobs, the data, the requests and every fault, so the same seed gives the same run. Some seeds
+// also run as `millrace run` or `run --ssh`; see [Setup].
 //
 // The checker is an independent model. It reads the log and knows the data, but none of the
 // ledger's rules. After every step it checks that:
@@ -22,6 +23,7 @@
 //   - no worker idles while it could run waiting work, and every wait has a reason;
 //   - a stream's real queue and clock write each record once and in order, and close only whole windows;
 //   - a stream keeps its slot, and gets no more executors than it wants;
+//   - with hosts, only the lone worker plans and commits; in `run`, queries stay within the cores;
 //   - pauses, delays, limits, cordons, drains and labels are respected.
 //
 // Faults stop after a while. Then every job must end, every result must be read, and every worker
@@ -33,6 +35,7 @@
 //	go test ./internal/tests/sim                                          a few seeds
 //	go test ./internal/tests/sim -run TestSeeds -seeds=100000 -timeout=0  more
 //	go test ./internal/tests/sim -run TestSeeds -seed=42 -seeds=1 -v      one, with its trace
+//	go test ./internal/tests/sim -run TestSeeds -setup=ssh                every seed in one setup
 //	go test ./internal/tests/sim -run TestPlantedBugs -planted=all -v     the checker's own test
 //	go test ./internal/tests/sim -run TestScale -batches=10000000 -v      ten million batches
 package sim

@@ -10,6 +10,9 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
+// startWithin is how long a worker may take to start.
+const startWithin = 2 * time.Second
+
 // begin starts all processes and clients, and schedules the faults.
 func (w *world) begin() {
 	w.faulty = true
@@ -17,7 +20,7 @@ func (w *world) begin() {
 		c.start()
 	}
 	for _, k := range w.workers {
-		w.after(w.between(0, 2*time.Second), k.start)
+		w.after(w.between(0, startWithin), k.revive)
 	}
 	for _, c := range w.clients {
 		w.after(c.def.submitAt, c.submit)
@@ -31,7 +34,9 @@ func (w *world) begin() {
 		}
 	})
 	w.repeat(l.crashes, func() {
-		if k := one(w, w.workers); k.alive && w.chance(0.3) {
+		if k := one(w, w.workers); k == w.lone {
+			w.killLeader()
+		} else if k.alive && w.chance(0.3) {
 			k.crash()
 		} else if k.alive {
 			k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
@@ -129,7 +134,7 @@ func (w *world) freezeWorker() {
 }
 
 func (w *world) drainWorker() {
-	k, within := one(w, w.workers), w.between(0, 10*time.Second)
+	k, within := one(w, w.separateWorkers()), w.between(0, 10*time.Second)
 	if w.chance(0.5) {
 		if c := w.leader(); c != nil {
 			c.step(ledger.WorkersDrained{Workers: []plan.WorkerID{k.id}, Within: within})
@@ -178,7 +183,7 @@ func (w *world) spreadFalseGossip() {
 
 func (w *world) cordon() {
 	on := w.chance(0.5)
-	k := one(w, w.workers)
+	k := one(w, w.separateWorkers())
 	w.operate(ledger.WorkersCordoned{Workers: []plan.WorkerID{k.id}, Cordoned: on})
 }
 

@@ -23,6 +23,9 @@ type handover struct {
 }
 
 func newHandover(s *state.State, c ledger.Config, at plan.Time) handover {
+	if c.LoneWorker { // no lease outlives the earlier process
+		return handover{}
+	}
 	return handover{lastJob: s.LastJob, facts: s.Facts, until: at.Add(min(c.Grace, c.Fleet.Gone)), missing: slices.Clone(s.Workers)}
 }
 

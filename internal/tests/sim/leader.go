@@ -68,6 +68,7 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 		switch o := o.(type) {
 		case ledger.Grant:
 			l.w.checker.checkGrant(l, o)
+			l.w.checker.checkSetup(l, o)
 			l.w.checker.checkGPUs(l, o)
 			l.w.checker.checkTimeLeft(l, o)
 		case ledger.Permit:

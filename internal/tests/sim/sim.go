@@ -25,9 +25,12 @@ type Outcome struct {
 	Seen map[string]int
 }
 
-// Run simulates the world of a seed. It passes a trace to tracer, unless that is nil.
-func Run(seed uint64, tracer func(string)) (o Outcome) {
+// Run simulates the world of a seed in a setup. It passes a trace to tracer, unless that is nil.
+func Run(seed uint64, setup Setup, tracer func(string)) (o Outcome) {
 	w := newWorld(seed)
+	if setup != Cluster {
+		w.makeLocal(setup)
+	}
 	w.tracer = tracer
 	defer func() {
 		if p := recover(); p != nil && tracer == nil {

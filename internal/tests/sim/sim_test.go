@@ -14,14 +14,31 @@ import (
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
 	seedCount = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 300 in make long")
+	onlySetup = flag.String("setup", "", "run every seed in this setup only: cluster, run or ssh")
 	onlyFirst = flag.Bool("first", false, "stop at the first fault")
 )
 
 // The first alwaysTwice seeds run twice, and after them one seed in twiceEvery.
 const alwaysTwice, twiceEvery = 300, 50
 
+// setupsOf returns the setups in which a seed runs.
+func setupsOf(seed uint64) []Setup {
+	switch {
+	case *onlySetup != "":
+		return []Setup{Setup(*onlySetup)}
+	case seed%7 == 1:
+		return []Setup{Cluster, Local}
+	case seed%7 == 2:
+		return []Setup{Cluster, SSH}
+	}
+	return []Setup{Cluster}
+}
+
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.
 func TestSeeds(t *testing.T) {
+	if !slices.Contains([]Setup{"", Cluster, Local, SSH}, Setup(*onlySetup)) {
+		t.Fatalf("-setup=%s: want cluster, run or ssh", *onlySetup)
+	}
 	seeds := cmp.Or(*seedCount, longtest.Size(40, 300))
 	var tracer func(string)
 	if seeds == 1 && testing.Verbose() {
@@ -29,10 +46,10 @@ func TestSeeds(t *testing.T) {
 	}
 	var lock sync.Mutex
 	failed, seen := 0, map[string]int{}
-	longtest.EachSeed(*firstSeed, seeds, func(seed uint64) bool {
-		got := Run(seed, nil)
-		if twice := seed-*firstSeed < alwaysTwice || seed%twiceEvery == 0; twice && !slices.Equal(got.Hashes, Run(seed, tracer).Hashes) {
-			t.Errorf("seed %d: two runs differ", seed)
+	try := func(seed uint64, setup Setup) bool {
+		got := Run(seed, setup, nil)
+		if twice := seed-*firstSeed < alwaysTwice || seed%twiceEvery == 0; twice && !slices.Equal(got.Hashes, Run(seed, setup, tracer).Hashes) {
+			t.Errorf("seed %d, %s: two runs differ", seed, setup)
 		}
 		lock.Lock()
 		defer lock.Unlock()
@@ -40,10 +57,18 @@ func TestSeeds(t *testing.T) {
 			seen[kind] += n
 		}
 		if got.Fault != nil {
-			t.Errorf("%v\nreplay: go test ./internal/tests/sim -run TestSeeds -seed=%d -seeds=1 -v", got.Fault, seed)
+			t.Errorf("%v\nreplay: go test ./internal/tests/sim -run TestSeeds -seed=%d -seeds=1 -setup=%s -v", got.Fault, seed, setup)
 			failed++
 		}
 		return failed == 0 || failed < 10 && !*onlyFirst
+	}
+	longtest.EachSeed(*firstSeed, seeds, func(seed uint64) bool {
+		for _, setup := range setupsOf(seed) {
+			if !try(seed, setup) {
+				return false
+			}
+		}
+		return true
 	})
 	t.Log(seen)
 }

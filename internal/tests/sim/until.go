@@ -11,10 +11,10 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// drawUntil draws the end of a new process's allocation; 0 for none. Allocations end only in worlds with
+// drawUntil draws the end of a new process's allocation; 0 for none. Allocations end only in clusters with
 // drains, and before the faults do.
 func (k *worker) drawUntil() session.Time {
-	if k.w.params.drains == 0 || !k.w.fails(0.5) {
+	if k.w.params.drains == 0 || k.w.lone != nil || !k.w.fails(0.5) {
 		return 0
 	}
 	life := session.DrainBefore + k.w.between(0, 15*time.Second)

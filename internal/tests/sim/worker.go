@@ -107,7 +107,8 @@ func (k *worker) stop(opinion pb.GossipOpinion) {
 }
 
 func (k *worker) revive() {
-	if !k.alive && !k.lost {
+	runIsDown := k.w.lone != nil && !k.w.coordinators[0].alive
+	if !k.alive && !k.lost && !runIsDown {
 		k.start()
 	}
 }
@@ -281,8 +282,11 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	k.step(session.Finished{Fence: fence(a.Fence), Result: o, Bytes: int64(len(o.Output.GetData()))})
 }
 
-// gossip spreads an opinion of the worker.
+// gossip spreads an opinion of the worker. There is none of a lone worker.
 func (k *worker) gossip(o pb.GossipOpinion) {
+	if k == k.w.lone {
+		return
+	}
 	k.opinion = o
 	for _, c := range k.w.coordinators {
 		c.later(k.w.between(0, 500*time.Millisecond), func() {

@@ -1,0 +1,119 @@
+package sim
+
+import (
+	"math"
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Setup is how a world's processes are arranged.
+type Setup string
+
+const (
+	// Cluster has coordinators and workers that fail independently.
+	Cluster Setup = "cluster"
+	// Local is `millrace run`: one process has the coordinator and the lone worker. After a crash, the next
+	// process continues from the store.
+	Local Setup = "run"
+	// SSH is `millrace run --ssh`: the lone worker only plans and commits. The other workers are hosts, which
+	// end with the lone worker's process.
+	SSH Setup = "ssh"
+)
+
+// makeLocal turns a cluster into the processes of `run`, and configures the ledger as package embedded does.
+func (w *world) makeLocal(setup Setup) {
+	p := &w.params
+	w.coordinators, w.lone = w.coordinators[:1], w.drawWorker(0)
+	w.lone.name, w.lone.id = "lone", "lone"
+	p.ledger.LoneWorker = true
+	p.steady = p.steady && p.leaderCrashes == 0 // the attempts are lost with the leader
+	if setup == SSH {
+		p.ledger.Planner = w.lone.name
+		w.workers = append(w.workers, w.lone)
+		return
+	}
+	w.workers = []*worker{w.lone}
+	p.ledger.Cores = w.maybeNumber(0.5, 1, w.lone.slots)
+	p.drains, p.cordons = 0, 0
+	for _, c := range w.clients { // such a record would end every process, and no coordinator would count it
+		c.def.flaws = slices.DeleteFunc(c.def.flaws, func(f flaw) bool { return f.kind == kills })
+	}
+}
+
+// separateWorkers returns the workers that have their own processes.
+func (w *world) separateWorkers() []*worker {
+	return slices.DeleteFunc(slices.Clone(w.workers), func(k *worker) bool { return k == w.lone })
+}
+
+// startLocalWorkers starts the workers of a new process of `run`. Hosts take longer than the lone worker.
+func (w *world) startLocalWorkers() {
+	w.lone.revive()
+	for _, k := range w.separateWorkers() {
+		w.after(w.between(0, startWithin), k.revive)
+	}
+}
+
+// endLocalWorkers ends all workers with the process of `run`.
+func (w *world) endLocalWorkers() {
+	for _, k := range w.workers {
+		if k.supervisor = 0; k.alive {
+			k.end()
+		}
+	}
+}
+
+// mayRun reports whether the setup lets a worker run a stage; nil stands for planning.
+func (k *worker) mayRun(s *workpb.StagePlan) bool {
+	needsOrigin := s == nil || s.Replans || s.Commits
+	return k.w.params.ledger.Planner == "" || needsOrigin == (k == k.w.lone)
+}
+
+// checkSetup checks that a grant goes to the right machine, and that queries don't outnumber the cores.
+func (b *checker) checkSetup(l *leader, g ledger.Grant) {
+	r := plan.RangeOf(g.Lease.Range)
+	s := l.ledger.State().Job(r.Job).StagePlan(r.Stage)
+	if slices.ContainsFunc(b.w.workers, func(k *worker) bool { return k.id == g.Worker && !k.mayRun(s) }) {
+		b.fail("%v is leased to %s, but hosts run all batches, and only the lone worker plans and commits", r, g.Worker)
+	}
+	cores := b.w.params.ledger.Cores
+	if cores == 0 || s == nil || plan.RunsUsersCode(s) {
+		return
+	}
+	leases := 0
+	for _, x := range l.ledger.Leases(r.Job, math.MaxInt, 0) {
+		if x.Range.Stage == r.Stage {
+			leases++
+		}
+	}
+	if leases > cores {
+		b.fail("the stage of %v has %d leases on %d cores", r, leases, cores)
+	}
+}
+
+// checkCounted checks that the reasons for a wait count the workers that the setup allows. It skips a job
+// whose open stages may need different workers.
+func (b *checker) checkCounted(j *state.Job, reasons []why.Reason, workers []why.Worker) {
+	if b.w.params.ledger.Planner == "" {
+		return
+	}
+	planning := j.IsOpen(0)
+	if !planning && slices.ContainsFunc(j.Plan.Stages, b.w.lone.mayRun) {
+		return
+	}
+	allowed := 0
+	for _, k := range workers {
+		if k.Attached && planning == (k.Worker.Worker == b.w.lone.id) {
+			allowed++
+		}
+	}
+	for _, r := range reasons {
+		if counts := r.Kind == why.NoHosts || r.Kind >= why.LacksLabel; counts && r.M != allowed {
+			b.fail("job %d may use %d workers, but waits because: %v", j.ID, allowed, r)
+		}
+	}
+}

@@ -81,6 +81,9 @@ type running struct {
 	cancel context.CancelCauseFunc
 	after  []*cleanup // cleanups that the attempt waits for
 
+	watched atomic.Pointer[context.Context] // ctx with the lease's timeout; nil before and after the runner's call
+	stopBy  time.Time                       // see findStuck
+
 	executors chan io.ReadWriteCloser // passes the connections of this worker's executors to a keeper; made by keeperOf
 }
 
@@ -134,6 +137,13 @@ func (a *Agent) Follow(term uint64) {
 // Run works until the worker has drained, the coordinator has refused it for good, or ctx ends. It
 // returns when everything it started has ended and its temporary files are gone.
 func (a *Agent) Run(parent context.Context) error {
+	if a.config.Supervisor != nil {
+		stop := make(chan struct{})
+		var watcher sync.WaitGroup
+		watcher.Go(func() { a.watchAttempts(stop) })
+		defer watcher.Wait()
+		defer close(stop) // after a.close, which may wait for a stuck attempt
+	}
 	for range a.config.Slots {
 		go a.runSlot()
 	}

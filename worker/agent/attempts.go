@@ -55,12 +55,12 @@ func (a *Agent) attempt(r *running) {
 	ctx, stop := withTimeout(r.ctx, r.lease)
 	defer stop()
 	ctx, traced := a.trace(ctx, r)
-	returned := a.restartIfStuck(ctx, r)
+	r.watched.Store(&ctx)
 	if !r.lease.GetGuest() {
 		a.busy.Add(1)
 	}
 	outcome := a.runner.Run(a.limitPlanning(ctx, r), r.lease, r.job, &r.live)
-	returned()
+	r.watched.Store(nil)
 	if !r.lease.GetGuest() {
 		a.busy.Add(-1)
 	}

@@ -31,23 +31,37 @@ func (a *Agent) limitPlanning(ctx context.Context, r *running) context.Context {
 	return duckdb.WithLimits(ctx, limits)
 }
 
-// restartIfStuck restarts the worker if an attempt ignores the end of its context. Call ended when the attempt returns.
-func (a *Agent) restartIfStuck(ctx context.Context, r *running) (ended func()) {
-	if a.config.Supervisor == nil {
-		return func() {}
-	}
-	returned := make(chan struct{})
-	stop := context.AfterFunc(ctx, func() {
+// watchAttempts restarts the worker if an attempt ignores the end of its context. It runs until stop is
+// closed. It polls, because a callback on each context would slow down tiny batches.
+func (a *Agent) watchAttempts(stop <-chan struct{}) {
+	for tick := time.Tick(time.Second); ; {
 		select {
-		case <-returned:
-		case <-time.After(stopWithin):
-			a.restart(ctx, r, fmt.Sprintf("ended itself, because a batch did not stop within %v", stopWithin))
+		case <-stop:
+			return
+		case <-tick:
 		}
-	})
-	return func() {
-		stop()
-		close(returned)
+		if ctx, r := a.findStuck(time.Now()); r != nil {
+			a.restart(ctx, r, fmt.Sprintf("ended itself, because a batch did not stop within %v", stopWithin))
+			return
+		}
 	}
+}
+
+// findStuck gives each newly cancelled attempt a deadline. It returns an attempt that has missed its
+// deadline, with its context, or nil.
+func (a *Agent) findStuck(now time.Time) (context.Context, *running) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for _, r := range a.running {
+		switch ctx := r.watched.Load(); {
+		case ctx == nil || (*ctx).Err() == nil:
+		case r.stopBy.IsZero():
+			r.stopBy = now.Add(stopWithin)
+		case !now.Before(r.stopBy):
+			return *ctx, r
+		}
+	}
+	return nil, nil
 }
 
 // restart ends the process because of an attempt whose context has ended. Without a supervisor it does nothing.

@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/supervisor"
 	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/attempt"
+	"github.com/millrace/millrace/worker/session"
 )
 
 // An attempt that goes on long after its time limit ends the process, and the next process reports it.
@@ -23,9 +24,12 @@ func TestStuckAttemptRestartsTheWorker(t *testing.T) {
 			}
 			a := &Agent{config: Config{Supervisor: child}, runner: &attempt.Runner{}}
 			ctx, cancel := context.WithTimeoutCause(t.Context(), timeout, attempt.ErrTimeout)
-			returned := a.restartIfStuck(ctx, &running{lease: &workpb.Lease{Fence: &workpb.Fence{Lease: 7}}})
+			r := &running{lease: &workpb.Lease{Fence: &workpb.Fence{Lease: 7}}}
+			r.watched.Store(&ctx)
+			a.running = map[session.Fence]*running{{Lease: 7}: r}
+			go a.watchAttempts(t.Context().Done())
 			<-time.After(runs) // in virtual time
-			returned()
+			r.watched.Store(nil)
 			cancel()
 			<-time.After(2 * stopWithin)
 			synctest.Wait()

@@ -110,7 +110,8 @@ func (l *link) write(ctx context.Context, to workpb.WorkerService_SessionClient)
 
 // send sends a request, in pieces if it is too large for one message.
 func send(to workpb.WorkerService_SessionClient, request *workpb.SessionRequest) error {
-	if proto.Size(request) <= protocol.MaxPieceBytes {
+	size := proto.MarshalOptions{UseCachedSize: true}.Size(request) // each outcome was measured when its attempt ended
+	if size <= protocol.MaxPieceBytes {
 		return to.Send(request)
 	}
 	rest, err := proto.Marshal(request)

@@ -241,7 +241,7 @@ func (r *Runner) dispatch(ctx context.Context, lease *workpb.Lease, job *workpb.
 	if ctx.Err() != nil {
 		return context.Cause(ctx) // it was cancelled before it began
 	}
-	if err := r.Temp.Check(); err != nil {
+	if err := r.Temp.CheckRecent(); err != nil {
 		return processor.Unable("the folder for temporary files was replaced: %v; restart the worker", err)
 	}
 	if job == nil {

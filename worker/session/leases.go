@@ -19,12 +19,15 @@ type leases struct {
 
 // entry is a held lease, and later its outcome.
 type entry struct {
-	lease   Lease
-	phase   phase
-	killed  bool
-	began   Time    // the start time
-	outcome Outcome // set in phase finished
+	lease  Lease
+	phase  phase
+	killed bool
+	began  Time  // the start time
+	result any   // Outcome.Result, in phase finished
+	size   int64 // Outcome.Bytes
 }
+
+func (e *entry) outcome() Outcome { return Outcome{e.lease, e.result, e.size} }
 
 // phase is the state of a lease on the worker.
 type phase uint8
@@ -38,7 +41,7 @@ const (
 // outcomeBytes is the memory overhead of an outcome, excluding its result.
 const outcomeBytes = 256
 
-func (e *entry) bytes() int64 { return e.outcome.Bytes + outcomeBytes }
+func (e *entry) bytes() int64 { return e.size + outcomeBytes }
 
 // all returns all entries in grant order.
 func (l *leases) all() []*entry {
@@ -118,11 +121,11 @@ func (m *Machine) giveBack(e *entry) {
 // report keeps an outcome until it is acknowledged. The outcome is sent now if the worker is
 // attached, and otherwise after the next attach.
 func (m *Machine) report(e *entry, result any, bytes int64) {
-	e.phase, e.outcome = finished, Outcome{e.lease, result, bytes}
+	e.phase, e.result, e.size = finished, result, bytes
 	m.leases.finished++
 	m.leases.kept += e.bytes()
 	if m.link.phase == attached {
-		m.message.Outcomes = append(m.message.Outcomes, e.outcome)
+		m.message.Outcomes = append(m.message.Outcomes, e.outcome())
 	}
 }
 
@@ -136,7 +139,7 @@ func (m *Machine) acknowledged(a Ack) {
 	m.leases.kept -= e.bytes()
 	delete(m.leases.held, a.Fence)
 	if a.Refused {
-		m.do(Discard{e.outcome})
+		m.do(Discard{e.outcome()})
 	}
 }
 

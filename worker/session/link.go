@@ -177,7 +177,7 @@ func (m *Machine) confirmed(a *Attached) {
 	}
 	for _, e := range m.leases.all() {
 		if e.phase == finished {
-			m.message.Outcomes = append(m.message.Outcomes, e.outcome)
+			m.message.Outcomes = append(m.message.Outcomes, e.outcome())
 		} else if !keep[e.lease.Fence] {
 			m.revoked(Revoke{Fence: e.lease.Fence})
 		}

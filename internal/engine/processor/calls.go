@@ -90,8 +90,8 @@ func NewCalls(rules CallRules) *Calls { return &Calls{rules, &callNotes{}} }
 // Later returns the Calls for the steps after the first one that makes calls. Their records are not
 // those of the stage's input, so they can't end the batch early.
 func (c *Calls) Later() *Calls {
-	if c == nil {
-		return nil
+	if c == nil || !c.rules.MayStop {
+		return c
 	}
 	later := *c
 	later.rules.MayStop = false

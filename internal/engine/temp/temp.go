@@ -12,7 +12,9 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
+	"time"
 	"unicode/utf8"
 
 	"github.com/millrace/millrace/internal/private"
@@ -23,8 +25,9 @@ const prefix = "millrace-worker-"
 
 // Folder is one worker's temporary folder. It is safe for concurrent use.
 type Folder struct {
-	path  string
-	clean *cleaner
+	path   string
+	clean  *cleaner
+	passed atomic.Pointer[time.Time] // when CheckRecent last found the folder in order
 
 	mu         sync.Mutex
 	lock       lock
@@ -126,6 +129,22 @@ func (f *Folder) Check() error {
 		return nil
 	}
 	return private.CheckFolder(f.path, info)
+}
+
+// checkEvery is how long CheckRecent trusts a check. An attempt relies on its check for much longer.
+const checkEvery = time.Millisecond
+
+// CheckRecent is Check, unless a check has just passed. The system call would be a large part of a tiny batch.
+func (f *Folder) CheckRecent() error {
+	if at := f.passed.Load(); at != nil && time.Since(*at) < checkEvery {
+		return nil
+	}
+	began := time.Now()
+	err := f.Check()
+	if err == nil {
+		f.passed.Store(&began)
+	}
+	return err
 }
 
 // IsFull reports whether err means a full disk or an exceeded quota.

@@ -189,8 +189,9 @@ func TestAnotherUsersFolderIsNeitherUsedNorRemoved(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	f.passed.Store(new(time.Now().Add(-checkEvery)))
 	otheruser.Give(t, f.Path())
-	if f.Check() == nil {
+	if f.CheckRecent() == nil {
 		t.Error("the folder passes the check")
 	}
 	f.Close()

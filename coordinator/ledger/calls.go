@@ -175,7 +175,7 @@ func (l *Ledger) callFailed(t *task, w *workers.Worker, e attemptError) {
 		l.exclude(t, w, e)
 		t.ran = !l.hasCandidate(t, false)
 	}
-	t.remember(e, l.now)
+	l.remember(t, e)
 	t.lastErr = e
 	l.totals.Failed[e.class]++
 	l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: true, Call: true})

@@ -97,7 +97,7 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 		l.blameWorker(x.worker, t)
 	}
 	e.worker, e.attempt = x.worker.Worker, t.tries
-	t.remember(e, l.now)
+	l.remember(t, e)
 	l.exclude(t, x.worker, e)
 	counted, kind := row.outage && t.countsForBreaker(), t.kind
 	if counted {
@@ -137,7 +137,7 @@ func (l *Ledger) blameWorker(w *workers.Worker, t *task) {
 }
 
 // remember adds a failed attempt to the task's history.
-func (t *task) remember(e attemptError, now plan.Time) {
+func (l *Ledger) remember(t *task, e attemptError) {
 	row := &failures[e.class]
 	t.ran = t.ran || t.runsOnce() && !plan.OfWorker(e.class) // that worker could not start the program
 	if row.free {
@@ -147,7 +147,7 @@ func (t *task) remember(e attemptError, now plan.Time) {
 		t.lost, t.isolated = 0, false
 	}
 	switch {
-	case row.ends:
+	case l.endsJob(e.class):
 		t.lastErr = e
 	case plan.SearchesBadRecord(t.kind): // the search is about the failure of processing, so that one stays
 		if plan.Replaces(t.lastErr.class, row.spends) {
@@ -159,13 +159,19 @@ func (t *task) remember(e attemptError, now plan.Time) {
 	default:
 		t.lastErr = e
 	}
-	t.firstFailure = cmp.Or(t.firstFailure, now)
+	t.firstFailure = cmp.Or(t.firstFailure, l.now)
+}
+
+// endsJob reports whether one failure of a class fails its job.
+func (l *Ledger) endsJob(class plan.Class) bool {
+	oneDisk := l.cfg.LoneWorker && l.cfg.Planner == ""
+	return failures[class].ends || class == plan.ClassNoRoom && oneDisk
 }
 
 // decide chooses whether a failed batch ends its job, is halved, or is retried.
 func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 	switch row := &failures[class]; {
-	case row.ends, class == plan.ClassNoRoom && l.cfg.LoneWorker && l.cfg.Planner == "": // there is no other disk
+	case l.endsJob(class):
 		l.failJobBy(t, FailedForGood)
 	case spends && t.work.job.overBudget():
 		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)+overBudget))
@@ -322,7 +328,7 @@ func (l *Ledger) firstCause(t *task) *state.Failure {
 	switch last := t.lastErr.class; {
 	case x == nil || x.Value.Detail == nil:
 		return nil
-	case last == plan.ClassFatal || last == plan.ClassCrashed || t.indivisible: // the last error is final, or names the bad record
+	case l.endsJob(last) || last == plan.ClassCrashed || t.indivisible: // the last error is final, or names the bad record
 		return nil
 	case last == plan.ClassUnavailable: // without the outage, the job might have gone on
 		return nil

@@ -233,7 +233,7 @@ func (h *harness) configure(a args) {
 			c.Sizes.Piece, c.Sizes.MergeCost = a.num(name), 1
 		case "carry":
 			c.MaxInline = int(a.num(name))
-		case "alone":
+		case "loneworker":
 			c.LoneWorker = true
 		case "quota":
 			c.Quotas = map[string]int{}

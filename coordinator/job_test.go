@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/rpc"
 )
@@ -50,7 +51,7 @@ func TestLeaseCarriesContextSplitsAndLimits(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
 		job := w.submit("", func(s *pb.JobSpec) {
-			s.Limits = &pb.Limits{BatchTimeout: durationpb.New(time.Minute), MaxBad: "7"}
+			s.Limits = &pb.Limits{BatchTimeout: durationpb.New(time.Minute), MaxBad: jobspec.BadRecords(7)}
 		})
 		f.credit(10)
 		p := planOf(3)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -53,7 +54,7 @@ func (w *world) letters(client *api.Client, id string) string {
 	return list.String()
 }
 
-func allowBadRecords(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: "9"} }
+func allowBadRecords(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(9)} }
 
 // Dead letters can be read while the job runs, and after any end. Small ones are in the ledger, and
 // large ones in the store.

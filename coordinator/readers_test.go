@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
@@ -34,7 +35,7 @@ func (w *world) dialNarrow(net *network) *api.Client {
 // runLargeJob runs a job that expires two seconds after its end. Its result and its dead letters
 // are objects in the store, and its last batch can be retried.
 func (w *world) runLargeJob(f *fakeWorker) (id string) {
-	job, err := w.client.Submit(w.ctx, spec(func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: "99"} }), "", api.KeepFor(2*time.Second))
+	job, err := w.client.Submit(w.ctx, spec(func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(99)} }), "", api.KeepFor(2*time.Second))
 	w.must(err)
 	f.credit(20)
 	f.plan(planOf(2*largeBatches + 1))

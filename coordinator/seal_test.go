@@ -10,6 +10,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
@@ -106,7 +107,7 @@ func TestALeaseWithARetiredKeyRunsAgain(t *testing.T) {
 // A refusal would make the worker delete dead letters that the job keeps.
 func TestAnOutcomeWithStoredLettersIsReportedTwice(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
-		w.submit("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: "10"} })
+		w.submit("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(10)} })
 		f := w.attach("w1", 1)
 		f.credit(2)
 		f.plan(planOf(2))

@@ -12,6 +12,7 @@ import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -23,6 +24,55 @@ const (
 	// Verify that runtime/protoimpl is sufficiently up-to-date.
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
+
+// When a stream ends.
+type Until int32
+
+const (
+	// Never.
+	Until_UNTIL_UNSPECIFIED Until = 0
+	// After the data that exists when the job starts.
+	Until_UNTIL_NOW Until = 1
+)
+
+// Enum value maps for Until.
+var (
+	Until_name = map[int32]string{
+		0: "UNTIL_UNSPECIFIED",
+		1: "UNTIL_NOW",
+	}
+	Until_value = map[string]int32{
+		"UNTIL_UNSPECIFIED": 0,
+		"UNTIL_NOW":         1,
+	}
+)
+
+func (x Until) Enum() *Until {
+	p := new(Until)
+	*p = x
+	return p
+}
+
+func (x Until) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Until) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_v1_job_proto_enumTypes[0].Descriptor()
+}
+
+func (Until) Type() protoreflect.EnumType {
+	return &file_millrace_v1_job_proto_enumTypes[0]
+}
+
+func (x Until) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Until.Descriptor instead.
+func (Until) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{0}
+}
 
 // What a stream does if unread messages have been deleted.
 type Gap int32
@@ -61,11 +111,11 @@ func (x Gap) String() string {
 }
 
 func (Gap) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_job_proto_enumTypes[0].Descriptor()
+	return file_millrace_v1_job_proto_enumTypes[1].Descriptor()
 }
 
 func (Gap) Type() protoreflect.EnumType {
-	return &file_millrace_v1_job_proto_enumTypes[0]
+	return &file_millrace_v1_job_proto_enumTypes[1]
 }
 
 func (x Gap) Number() protoreflect.EnumNumber {
@@ -74,7 +124,7 @@ func (x Gap) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Gap.Descriptor instead.
 func (Gap) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{0}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{1}
 }
 
 // When a stream writes the groups of a query.
@@ -114,11 +164,11 @@ func (x Results) String() string {
 }
 
 func (Results) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_job_proto_enumTypes[1].Descriptor()
+	return file_millrace_v1_job_proto_enumTypes[2].Descriptor()
 }
 
 func (Results) Type() protoreflect.EnumType {
-	return &file_millrace_v1_job_proto_enumTypes[1]
+	return &file_millrace_v1_job_proto_enumTypes[2]
 }
 
 func (x Results) Number() protoreflect.EnumNumber {
@@ -127,7 +177,7 @@ func (x Results) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Results.Descriptor instead.
 func (Results) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{1}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{2}
 }
 
 // A record format.
@@ -183,11 +233,11 @@ func (x Format) String() string {
 }
 
 func (Format) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_job_proto_enumTypes[2].Descriptor()
+	return file_millrace_v1_job_proto_enumTypes[3].Descriptor()
 }
 
 func (Format) Type() protoreflect.EnumType {
-	return &file_millrace_v1_job_proto_enumTypes[2]
+	return &file_millrace_v1_job_proto_enumTypes[3]
 }
 
 func (x Format) Number() protoreflect.EnumNumber {
@@ -196,7 +246,7 @@ func (x Format) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Format.Descriptor instead.
 func (Format) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{3}
 }
 
 // A file's compression. A compressed file is not split into batches.
@@ -244,11 +294,11 @@ func (x Compression) String() string {
 }
 
 func (Compression) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_job_proto_enumTypes[3].Descriptor()
+	return file_millrace_v1_job_proto_enumTypes[4].Descriptor()
 }
 
 func (Compression) Type() protoreflect.EnumType {
-	return &file_millrace_v1_job_proto_enumTypes[3]
+	return &file_millrace_v1_job_proto_enumTypes[4]
 }
 
 func (x Compression) Number() protoreflect.EnumNumber {
@@ -257,7 +307,7 @@ func (x Compression) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Compression.Descriptor instead.
 func (Compression) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{4}
 }
 
 // The type of a batch in Python.
@@ -305,11 +355,11 @@ func (x PythonFormat) String() string {
 }
 
 func (PythonFormat) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_job_proto_enumTypes[4].Descriptor()
+	return file_millrace_v1_job_proto_enumTypes[5].Descriptor()
 }
 
 func (PythonFormat) Type() protoreflect.EnumType {
-	return &file_millrace_v1_job_proto_enumTypes[4]
+	return &file_millrace_v1_job_proto_enumTypes[5]
 }
 
 func (x PythonFormat) Number() protoreflect.EnumNumber {
@@ -318,7 +368,7 @@ func (x PythonFormat) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use PythonFormat.Descriptor instead.
 func (PythonFormat) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{5}
 }
 
 // How a stage's output reaches the next stage.
@@ -363,11 +413,11 @@ func (x Exchange) String() string {
 }
 
 func (Exchange) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_job_proto_enumTypes[5].Descriptor()
+	return file_millrace_v1_job_proto_enumTypes[6].Descriptor()
 }
 
 func (Exchange) Type() protoreflect.EnumType {
-	return &file_millrace_v1_job_proto_enumTypes[5]
+	return &file_millrace_v1_job_proto_enumTypes[6]
 }
 
 func (x Exchange) Number() protoreflect.EnumNumber {
@@ -376,7 +426,7 @@ func (x Exchange) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Exchange.Descriptor instead.
 func (Exchange) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{6}
 }
 
 // The shell that runs a command.
@@ -416,11 +466,11 @@ func (x Shell) String() string {
 }
 
 func (Shell) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_job_proto_enumTypes[6].Descriptor()
+	return file_millrace_v1_job_proto_enumTypes[7].Descriptor()
 }
 
 func (Shell) Type() protoreflect.EnumType {
-	return &file_millrace_v1_job_proto_enumTypes[6]
+	return &file_millrace_v1_job_proto_enumTypes[7]
 }
 
 func (x Shell) Number() protoreflect.EnumNumber {
@@ -429,7 +479,7 @@ func (x Shell) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Shell.Descriptor instead.
 func (Shell) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{7}
 }
 
 // The compression inside a Parquet file.
@@ -477,11 +527,11 @@ func (x ParquetCodec) String() string {
 }
 
 func (ParquetCodec) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_job_proto_enumTypes[7].Descriptor()
+	return file_millrace_v1_job_proto_enumTypes[8].Descriptor()
 }
 
 func (ParquetCodec) Type() protoreflect.EnumType {
-	return &file_millrace_v1_job_proto_enumTypes[7]
+	return &file_millrace_v1_job_proto_enumTypes[8]
 }
 
 func (x ParquetCodec) Number() protoreflect.EnumNumber {
@@ -490,7 +540,64 @@ func (x ParquetCodec) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ParquetCodec.Descriptor instead.
 func (ParquetCodec) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{8}
+}
+
+// What a job does with an output that already has data.
+type IfExists int32
+
+const (
+	// Fail. A stream appends.
+	IfExists_IF_EXISTS_UNSPECIFIED IfExists = 0
+	// Add the result, and delete nothing.
+	IfExists_IF_EXISTS_APPEND IfExists = 1
+	// Replace all data when the result is complete.
+	IfExists_IF_EXISTS_OVERWRITE IfExists = 2
+	// Replace only the folders of `partition_by` that the job writes to.
+	IfExists_IF_EXISTS_OVERWRITE_PARTITIONS IfExists = 3
+)
+
+// Enum value maps for IfExists.
+var (
+	IfExists_name = map[int32]string{
+		0: "IF_EXISTS_UNSPECIFIED",
+		1: "IF_EXISTS_APPEND",
+		2: "IF_EXISTS_OVERWRITE",
+		3: "IF_EXISTS_OVERWRITE_PARTITIONS",
+	}
+	IfExists_value = map[string]int32{
+		"IF_EXISTS_UNSPECIFIED":          0,
+		"IF_EXISTS_APPEND":               1,
+		"IF_EXISTS_OVERWRITE":            2,
+		"IF_EXISTS_OVERWRITE_PARTITIONS": 3,
+	}
+)
+
+func (x IfExists) Enum() *IfExists {
+	p := new(IfExists)
+	*p = x
+	return p
+}
+
+func (x IfExists) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (IfExists) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_v1_job_proto_enumTypes[9].Descriptor()
+}
+
+func (IfExists) Type() protoreflect.EnumType {
+	return &file_millrace_v1_job_proto_enumTypes[9]
+}
+
+func (x IfExists) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use IfExists.Descriptor instead.
+func (IfExists) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{9}
 }
 
 // A job: its source, its stages and its sink. A job file has the same fields.
@@ -689,9 +796,9 @@ type Follow struct {
 	// When groups are written. Default: final for windows, otherwise changes.
 	Results Results `protobuf:"varint,4,opt,name=results,proto3,enum=millrace.v1.Results" json:"results,omitempty"`
 	// Skip data before this time: 2026-01-31T07:00:00Z, a date, an age such as 7d, or `now`.
-	Since string `protobuf:"bytes,5,opt,name=since,proto3" json:"since,omitempty"`
+	Since *Since `protobuf:"bytes,5,opt,name=since,proto3" json:"since,omitempty"`
 	// With `now`, stop after the existing data, and print alerts instead of sending them.
-	Until string `protobuf:"bytes,6,opt,name=until,proto3" json:"until,omitempty"`
+	Until Until `protobuf:"varint,6,opt,name=until,proto3,enum=millrace.v1.Until" json:"until,omitempty"`
 	// What to do if Kafka has deleted unread messages. Default: fail.
 	OnGap Gap `protobuf:"varint,7,opt,name=on_gap,json=onGap,proto3,enum=millrace.v1.Gap" json:"on_gap,omitempty"`
 	// Set late records aside. By default they are only counted.
@@ -758,18 +865,18 @@ func (x *Follow) GetResults() Results {
 	return Results_RESULTS_UNSPECIFIED
 }
 
-func (x *Follow) GetSince() string {
+func (x *Follow) GetSince() *Since {
 	if x != nil {
 		return x.Since
 	}
-	return ""
+	return nil
 }
 
-func (x *Follow) GetUntil() string {
+func (x *Follow) GetUntil() Until {
 	if x != nil {
 		return x.Until
 	}
-	return ""
+	return Until_UNTIL_UNSPECIFIED
 }
 
 func (x *Follow) GetOnGap() Gap {
@@ -785,6 +892,93 @@ func (x *Follow) GetKeepLate() bool {
 	}
 	return false
 }
+
+// The time at which a stream starts to read. A job file has it as one value, such as 7d.
+type Since struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Exactly one.
+	//
+	// Types that are valid to be assigned to Start:
+	//
+	//	*Since_Time
+	//	*Since_Age
+	Start         isSince_Start `protobuf_oneof:"start"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Since) Reset() {
+	*x = Since{}
+	mi := &file_millrace_v1_job_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Since) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Since) ProtoMessage() {}
+
+func (x *Since) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Since.ProtoReflect.Descriptor instead.
+func (*Since) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Since) GetStart() isSince_Start {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *Since) GetTime() *timestamppb.Timestamp {
+	if x != nil {
+		if x, ok := x.Start.(*Since_Time); ok {
+			return x.Time
+		}
+	}
+	return nil
+}
+
+func (x *Since) GetAge() *durationpb.Duration {
+	if x != nil {
+		if x, ok := x.Start.(*Since_Age); ok {
+			return x.Age
+		}
+	}
+	return nil
+}
+
+type isSince_Start interface {
+	isSince_Start()
+}
+
+type Since_Time struct {
+	// A past time.
+	Time *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=time,proto3,oneof"`
+}
+
+type Since_Age struct {
+	// This long before the job starts. `now` is 0.
+	Age *durationpb.Duration `protobuf:"bytes,2,opt,name=age,proto3,oneof"`
+}
+
+func (*Since_Time) isSince_Start() {}
+
+func (*Since_Age) isSince_Start() {}
 
 // The input: exactly one of files, stdin, records, range, lists and kafka. A stream may have both
 // files and kafka.
@@ -840,7 +1034,7 @@ type Source struct {
 
 func (x *Source) Reset() {
 	*x = Source{}
-	mi := &file_millrace_v1_job_proto_msgTypes[2]
+	mi := &file_millrace_v1_job_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -852,7 +1046,7 @@ func (x *Source) String() string {
 func (*Source) ProtoMessage() {}
 
 func (x *Source) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[2]
+	mi := &file_millrace_v1_job_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -865,7 +1059,7 @@ func (x *Source) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Source.ProtoReflect.Descriptor instead.
 func (*Source) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Source) GetFiles() []string {
@@ -1019,7 +1213,7 @@ type ValueList struct {
 
 func (x *ValueList) Reset() {
 	*x = ValueList{}
-	mi := &file_millrace_v1_job_proto_msgTypes[3]
+	mi := &file_millrace_v1_job_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1031,7 +1225,7 @@ func (x *ValueList) String() string {
 func (*ValueList) ProtoMessage() {}
 
 func (x *ValueList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[3]
+	mi := &file_millrace_v1_job_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1044,7 +1238,7 @@ func (x *ValueList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ValueList.ProtoReflect.Descriptor instead.
 func (*ValueList) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ValueList) GetValues() []string {
@@ -1070,9 +1264,9 @@ type Kafka struct {
 	User string `protobuf:"bytes,5,opt,name=user,proto3" json:"user,omitempty"`
 	// PLAIN (the default), SCRAM-SHA-256 or SCRAM-SHA-512.
 	Mechanism string `protobuf:"bytes,6,opt,name=mechanism,proto3" json:"mechanism,omitempty"`
-	// In a sink, the column that becomes the message key.
+	// The column that becomes the message key.
 	Key string `protobuf:"bytes,7,opt,name=key,proto3" json:"key,omitempty"`
-	// In a source, read only these partitions of each topic. Default: all.
+	// Read only these partitions of each topic. Default: all.
 	Partitions    []uint32 `protobuf:"varint,8,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1080,7 +1274,7 @@ type Kafka struct {
 
 func (x *Kafka) Reset() {
 	*x = Kafka{}
-	mi := &file_millrace_v1_job_proto_msgTypes[4]
+	mi := &file_millrace_v1_job_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1092,7 +1286,7 @@ func (x *Kafka) String() string {
 func (*Kafka) ProtoMessage() {}
 
 func (x *Kafka) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[4]
+	mi := &file_millrace_v1_job_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1105,7 +1299,7 @@ func (x *Kafka) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Kafka.ProtoReflect.Descriptor instead.
 func (*Kafka) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Kafka) GetBrokers() []string {
@@ -1177,7 +1371,7 @@ type IntegerRange struct {
 
 func (x *IntegerRange) Reset() {
 	*x = IntegerRange{}
-	mi := &file_millrace_v1_job_proto_msgTypes[5]
+	mi := &file_millrace_v1_job_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1189,7 +1383,7 @@ func (x *IntegerRange) String() string {
 func (*IntegerRange) ProtoMessage() {}
 
 func (x *IntegerRange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[5]
+	mi := &file_millrace_v1_job_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1202,7 +1396,7 @@ func (x *IntegerRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IntegerRange.ProtoReflect.Descriptor instead.
 func (*IntegerRange) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *IntegerRange) GetFrom() int64 {
@@ -1260,7 +1454,7 @@ type Csv struct {
 
 func (x *Csv) Reset() {
 	*x = Csv{}
-	mi := &file_millrace_v1_job_proto_msgTypes[6]
+	mi := &file_millrace_v1_job_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1272,7 +1466,7 @@ func (x *Csv) String() string {
 func (*Csv) ProtoMessage() {}
 
 func (x *Csv) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[6]
+	mi := &file_millrace_v1_job_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1285,7 +1479,7 @@ func (x *Csv) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Csv.ProtoReflect.Descriptor instead.
 func (*Csv) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Csv) GetDelimiter() string {
@@ -1441,7 +1635,7 @@ type Stage struct {
 
 func (x *Stage) Reset() {
 	*x = Stage{}
-	mi := &file_millrace_v1_job_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1453,7 +1647,7 @@ func (x *Stage) String() string {
 func (*Stage) ProtoMessage() {}
 
 func (x *Stage) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1466,7 +1660,7 @@ func (x *Stage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stage.ProtoReflect.Descriptor instead.
 func (*Stage) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Stage) GetName() string {
@@ -1639,7 +1833,7 @@ type Repeat struct {
 
 func (x *Repeat) Reset() {
 	*x = Repeat{}
-	mi := &file_millrace_v1_job_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1651,7 +1845,7 @@ func (x *Repeat) String() string {
 func (*Repeat) ProtoMessage() {}
 
 func (x *Repeat) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1664,7 +1858,7 @@ func (x *Repeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Repeat.ProtoReflect.Descriptor instead.
 func (*Repeat) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Repeat) GetStages() []*Stage {
@@ -1697,7 +1891,7 @@ type PythonOptions struct {
 	Interpreter string `protobuf:"bytes,2,opt,name=interpreter,proto3" json:"interpreter,omitempty"`
 	// Call the function with many records at once.
 	Batches bool `protobuf:"varint,3,opt,name=batches,proto3" json:"batches,omitempty"`
-	// With `batches`: the records in each call. Default: by measured speed.
+	// The records in each call. Default: by measured speed.
 	Size uint32 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`
 	// Run the calls of a plain function in threads of one process. The calls of an `async def`
 	// function always share a process.
@@ -1705,7 +1899,7 @@ type PythonOptions struct {
 	// Keyword arguments for the class, or for each call of the function. A value that is JSON, such
 	// as 5 or [1, 2], is parsed; any other value is a str.
 	Args map[string]string `protobuf:"bytes,10,rep,name=args,proto3" json:"args,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// With `batches`: the type of the function's argument.
+	// The type of the function's argument.
 	Format PythonFormat `protobuf:"varint,11,opt,name=format,proto3,enum=millrace.v1.PythonFormat" json:"format,omitempty"`
 	// Extra environment variables.
 	Env map[string]string `protobuf:"bytes,20,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -1717,7 +1911,7 @@ type PythonOptions struct {
 
 func (x *PythonOptions) Reset() {
 	*x = PythonOptions{}
-	mi := &file_millrace_v1_job_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1729,7 +1923,7 @@ func (x *PythonOptions) String() string {
 func (*PythonOptions) ProtoMessage() {}
 
 func (x *PythonOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1742,7 +1936,7 @@ func (x *PythonOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonOptions.ProtoReflect.Descriptor instead.
 func (*PythonOptions) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PythonOptions) GetModule() string {
@@ -1832,7 +2026,7 @@ type CommandOptions struct {
 
 func (x *CommandOptions) Reset() {
 	*x = CommandOptions{}
-	mi := &file_millrace_v1_job_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1844,7 +2038,7 @@ func (x *CommandOptions) String() string {
 func (*CommandOptions) ProtoMessage() {}
 
 func (x *CommandOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1857,7 +2051,7 @@ func (x *CommandOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandOptions.ProtoReflect.Descriptor instead.
 func (*CommandOptions) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CommandOptions) GetInputFormat() Format {
@@ -1909,7 +2103,7 @@ func (x *CommandOptions) GetEnv() map[string]string {
 	return nil
 }
 
-// Where results go. Only streams can use kafka and webhook.
+// Where results go.
 type Sink struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Files in a folder.
@@ -1930,7 +2124,7 @@ type Sink struct {
 
 func (x *Sink) Reset() {
 	*x = Sink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1942,7 +2136,7 @@ func (x *Sink) String() string {
 func (*Sink) ProtoMessage() {}
 
 func (x *Sink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1955,7 +2149,7 @@ func (x *Sink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Sink.ProtoReflect.Descriptor instead.
 func (*Sink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Sink) GetFiles() *FileSink {
@@ -2013,7 +2207,7 @@ type ParquetOptions struct {
 
 func (x *ParquetOptions) Reset() {
 	*x = ParquetOptions{}
-	mi := &file_millrace_v1_job_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2025,7 +2219,7 @@ func (x *ParquetOptions) String() string {
 func (*ParquetOptions) ProtoMessage() {}
 
 func (x *ParquetOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2038,7 +2232,7 @@ func (x *ParquetOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParquetOptions.ProtoReflect.Descriptor instead.
 func (*ParquetOptions) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ParquetOptions) GetCompression() ParquetCodec {
@@ -2073,7 +2267,7 @@ type Webhook struct {
 
 func (x *Webhook) Reset() {
 	*x = Webhook{}
-	mi := &file_millrace_v1_job_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2085,7 +2279,7 @@ func (x *Webhook) String() string {
 func (*Webhook) ProtoMessage() {}
 
 func (x *Webhook) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2098,7 +2292,7 @@ func (x *Webhook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Webhook.ProtoReflect.Descriptor instead.
 func (*Webhook) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Webhook) GetUrl() string {
@@ -2135,22 +2329,20 @@ type PostgresSink struct {
 	// The database, as postgres://user@host/name, without a password. `?table=sales&key=day,shop`
 	// sets `table` and `key`.
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	// The table, optionally with its schema. It is created if missing. A job that ends needs `key`,
-	// `append` or `overwrite` if the table has rows.
+	// The table, optionally with its schema. It is created if missing. A job that ends needs `key`
+	// or `if_exists` if the table has rows.
 	Table string `protobuf:"bytes,2,opt,name=table,proto3" json:"table,omitempty"`
 	// A row replaces an earlier row with the same values in these columns.
 	Key []string `protobuf:"bytes,3,rep,name=key,proto3" json:"key,omitempty"`
-	// Add the rows to the table's rows. A stream always does.
-	Append bool `protobuf:"varint,4,opt,name=append,proto3" json:"append,omitempty"`
-	// Replace the table's rows when the result is complete.
-	Overwrite     bool `protobuf:"varint,5,opt,name=overwrite,proto3" json:"overwrite,omitempty"`
+	// What happens to the table's rows: append or overwrite. A stream always appends.
+	IfExists      IfExists `protobuf:"varint,4,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PostgresSink) Reset() {
 	*x = PostgresSink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2162,7 +2354,7 @@ func (x *PostgresSink) String() string {
 func (*PostgresSink) ProtoMessage() {}
 
 func (x *PostgresSink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2175,7 +2367,7 @@ func (x *PostgresSink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PostgresSink.ProtoReflect.Descriptor instead.
 func (*PostgresSink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PostgresSink) GetUrl() string {
@@ -2199,18 +2391,11 @@ func (x *PostgresSink) GetKey() []string {
 	return nil
 }
 
-func (x *PostgresSink) GetAppend() bool {
+func (x *PostgresSink) GetIfExists() IfExists {
 	if x != nil {
-		return x.Append
+		return x.IfExists
 	}
-	return false
-}
-
-func (x *PostgresSink) GetOverwrite() bool {
-	if x != nil {
-		return x.Overwrite
-	}
-	return false
+	return IfExists_IF_EXISTS_UNSPECIFIED
 }
 
 // Result files in a folder.
@@ -2218,8 +2403,8 @@ type FileSink struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The folder: a path, or a URL with s3://, gs:// or az://. By default it must be empty or missing.
 	Folder string `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
-	// Replace the folder's contents when the result is complete.
-	Overwrite bool `protobuf:"varint,2,opt,name=overwrite,proto3" json:"overwrite,omitempty"`
+	// What happens to the folder's files. A stream always appends.
+	IfExists IfExists `protobuf:"varint,2,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
 	// Write one file instead of one per batch.
 	Single bool `protobuf:"varint,3,opt,name=single,proto3" json:"single,omitempty"`
 	// Write one file per input file, with a name such as `{stem}.txt`.
@@ -2227,18 +2412,14 @@ type FileSink struct {
 	// How often a stream finishes a file; 1s to 10m. Default: 20s.
 	Every *durationpb.Duration `protobuf:"bytes,5,opt,name=every,proto3" json:"every,omitempty"`
 	// Write one file for each value of these columns, in folders such as `country=AT/year=2026`.
-	PartitionBy []string `protobuf:"bytes,6,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
-	// Add the files to the folder, and delete nothing.
-	Append bool `protobuf:"varint,7,opt,name=append,proto3" json:"append,omitempty"`
-	// Replace only the folders of `partition_by` that the job writes to.
-	OverwritePartitions bool `protobuf:"varint,8,opt,name=overwrite_partitions,json=overwritePartitions,proto3" json:"overwrite_partitions,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	PartitionBy   []string `protobuf:"bytes,6,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FileSink) Reset() {
 	*x = FileSink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2250,7 +2431,7 @@ func (x *FileSink) String() string {
 func (*FileSink) ProtoMessage() {}
 
 func (x *FileSink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2263,7 +2444,7 @@ func (x *FileSink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileSink.ProtoReflect.Descriptor instead.
 func (*FileSink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *FileSink) GetFolder() string {
@@ -2273,11 +2454,11 @@ func (x *FileSink) GetFolder() string {
 	return ""
 }
 
-func (x *FileSink) GetOverwrite() bool {
+func (x *FileSink) GetIfExists() IfExists {
 	if x != nil {
-		return x.Overwrite
+		return x.IfExists
 	}
-	return false
+	return IfExists_IF_EXISTS_UNSPECIFIED
 }
 
 func (x *FileSink) GetSingle() bool {
@@ -2308,20 +2489,6 @@ func (x *FileSink) GetPartitionBy() []string {
 	return nil
 }
 
-func (x *FileSink) GetAppend() bool {
-	if x != nil {
-		return x.Append
-	}
-	return false
-}
-
-func (x *FileSink) GetOverwritePartitions() bool {
-	if x != nil {
-		return x.OverwritePartitions
-	}
-	return false
-}
-
 // The batch size: at most one of batches, records and bytes.
 type Batching struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2342,7 +2509,7 @@ type Batching struct {
 
 func (x *Batching) Reset() {
 	*x = Batching{}
-	mi := &file_millrace_v1_job_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2354,7 +2521,7 @@ func (x *Batching) String() string {
 func (*Batching) ProtoMessage() {}
 
 func (x *Batching) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2367,7 +2534,7 @@ func (x *Batching) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batching.ProtoReflect.Descriptor instead.
 func (*Batching) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Batching) GetBatches() uint64 {
@@ -2419,18 +2586,18 @@ type Limits struct {
 	MaxMemoryBytes int64 `protobuf:"varint,4,opt,name=max_memory_bytes,json=maxMemoryBytes,proto3" json:"max_memory_bytes,omitempty"`
 	// How many bad records to set aside before failing: a number, or a share such as 1%. Default:
 	// 0; no limit in a stream.
-	MaxBad string `protobuf:"bytes,5,opt,name=max_bad,json=maxBad,proto3" json:"max_bad,omitempty"`
+	MaxBad *BadRecordLimit `protobuf:"bytes,5,opt,name=max_bad,json=maxBad,proto3" json:"max_bad,omitempty"`
 	// How many attempts may fail in the whole job. Default: no limit.
 	RetryBudget uint64 `protobuf:"varint,6,opt,name=retry_budget,json=retryBudget,proto3" json:"retry_budget,omitempty"`
 	// The most calls or runs in the whole job, such as 100/s, 3000/m or 500/h. Default: no limit.
-	Rate          string `protobuf:"bytes,7,opt,name=rate,proto3" json:"rate,omitempty"`
+	Rate          *Rate `protobuf:"bytes,7,opt,name=rate,proto3" json:"rate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Limits) Reset() {
 	*x = Limits{}
-	mi := &file_millrace_v1_job_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2442,7 +2609,7 @@ func (x *Limits) String() string {
 func (*Limits) ProtoMessage() {}
 
 func (x *Limits) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2455,7 +2622,7 @@ func (x *Limits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Limits.ProtoReflect.Descriptor instead.
 func (*Limits) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Limits) GetConcurrency() uint32 {
@@ -2486,11 +2653,11 @@ func (x *Limits) GetMaxMemoryBytes() int64 {
 	return 0
 }
 
-func (x *Limits) GetMaxBad() string {
+func (x *Limits) GetMaxBad() *BadRecordLimit {
 	if x != nil {
 		return x.MaxBad
 	}
-	return ""
+	return nil
 }
 
 func (x *Limits) GetRetryBudget() uint64 {
@@ -2500,36 +2667,179 @@ func (x *Limits) GetRetryBudget() uint64 {
 	return 0
 }
 
-func (x *Limits) GetRate() string {
+func (x *Limits) GetRate() *Rate {
 	if x != nil {
 		return x.Rate
 	}
-	return ""
+	return nil
+}
+
+// How many bad records a job may set aside. A job file has it as one value, such as 100 or 1%.
+type BadRecordLimit struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Exactly one.
+	//
+	// Types that are valid to be assigned to Limit:
+	//
+	//	*BadRecordLimit_Records
+	//	*BadRecordLimit_Percent
+	Limit         isBadRecordLimit_Limit `protobuf_oneof:"limit"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BadRecordLimit) Reset() {
+	*x = BadRecordLimit{}
+	mi := &file_millrace_v1_job_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BadRecordLimit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BadRecordLimit) ProtoMessage() {}
+
+func (x *BadRecordLimit) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BadRecordLimit.ProtoReflect.Descriptor instead.
+func (*BadRecordLimit) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *BadRecordLimit) GetLimit() isBadRecordLimit_Limit {
+	if x != nil {
+		return x.Limit
+	}
+	return nil
+}
+
+func (x *BadRecordLimit) GetRecords() uint64 {
+	if x != nil {
+		if x, ok := x.Limit.(*BadRecordLimit_Records); ok {
+			return x.Records
+		}
+	}
+	return 0
+}
+
+func (x *BadRecordLimit) GetPercent() float64 {
+	if x != nil {
+		if x, ok := x.Limit.(*BadRecordLimit_Percent); ok {
+			return x.Percent
+		}
+	}
+	return 0
+}
+
+type isBadRecordLimit_Limit interface {
+	isBadRecordLimit_Limit()
+}
+
+type BadRecordLimit_Records struct {
+	// A number of records.
+	Records uint64 `protobuf:"varint,1,opt,name=records,proto3,oneof"`
+}
+
+type BadRecordLimit_Percent struct {
+	// A percentage of all records, from 0 to 100.
+	Percent float64 `protobuf:"fixed64,2,opt,name=percent,proto3,oneof"`
+}
+
+func (*BadRecordLimit_Records) isBadRecordLimit_Limit() {}
+
+func (*BadRecordLimit_Percent) isBadRecordLimit_Limit() {}
+
+// A number of calls in a period, from 1 per hour to 1,000,000 per second. A job file has it as one
+// value, such as 100/s.
+type Rate struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The calls in each period. They are spaced evenly.
+	Calls float64 `protobuf:"fixed64,1,opt,name=calls,proto3" json:"calls,omitempty"`
+	// The period.
+	Per           *durationpb.Duration `protobuf:"bytes,2,opt,name=per,proto3" json:"per,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Rate) Reset() {
+	*x = Rate{}
+	mi := &file_millrace_v1_job_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Rate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Rate) ProtoMessage() {}
+
+func (x *Rate) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Rate.ProtoReflect.Descriptor instead.
+func (*Rate) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *Rate) GetCalls() float64 {
+	if x != nil {
+		return x.Calls
+	}
+	return 0
+}
+
+func (x *Rate) GetPer() *durationpb.Duration {
+	if x != nil {
+		return x.Per
+	}
+	return nil
 }
 
 var File_millrace_v1_job_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
-	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\"\x9f\a\n" +
-	"\aJobSpec\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12+\n" +
-	"\x06source\x18\x02 \x01(\v2\x13.millrace.v1.SourceR\x06source\x12*\n" +
-	"\x06stages\x18\x03 \x03(\v2\x12.millrace.v1.StageR\x06stages\x12%\n" +
-	"\x04sink\x18\x04 \x01(\v2\x11.millrace.v1.SinkR\x04sink\x12+\n" +
-	"\x05batch\x18\x05 \x01(\v2\x15.millrace.v1.BatchingR\x05batch\x12/\n" +
-	"\x05delay\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x05delay\x12\x1d\n" +
-	"\aretries\x18\a \x01(\rH\x00R\aretries\x88\x01\x01\x12+\n" +
-	"\x06limits\x18\b \x01(\v2\x13.millrace.v1.LimitsR\x06limits\x128\n" +
-	"\x06labels\x18\t \x03(\v2 .millrace.v1.JobSpec.LabelsEntryR\x06labels\x12\x1a\n" +
+	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19millrace/v1/options.proto\"\xff\a\n" +
+	"\aJobSpec\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x05R\x04name\x121\n" +
+	"\x06source\x18\x02 \x01(\v2\x13.millrace.v1.SourceB\x04\xc8\xf3\x18\x01R\x06source\x120\n" +
+	"\x06stages\x18\x03 \x03(\v2\x12.millrace.v1.StageB\x04\xc8\xf3\x18\x02R\x06stages\x12+\n" +
+	"\x04sink\x18\x04 \x01(\v2\x11.millrace.v1.SinkB\x04\xc8\xf3\x18\x03R\x04sink\x121\n" +
+	"\x05batch\x18\x05 \x01(\v2\x15.millrace.v1.BatchingB\x04\xc8\xf3\x18\x02R\x05batch\x125\n" +
+	"\x05delay\x18\x06 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\x05delay\x12#\n" +
+	"\aretries\x18\a \x01(\rB\x04\xc8\xf3\x18\x04H\x00R\aretries\x88\x01\x01\x121\n" +
+	"\x06limits\x18\b \x01(\v2\x13.millrace.v1.LimitsB\x04\xc8\xf3\x18\x04R\x06limits\x12>\n" +
+	"\x06labels\x18\t \x03(\v2 .millrace.v1.JobSpec.LabelsEntryB\x04\xc8\xf3\x18\x04R\x06labels\x12 \n" +
 	"\bpriority\x18\n" +
-	" \x01(\x05R\bpriority\x12\x1b\n" +
-	"\x06weight\x18\v \x01(\x01H\x01R\x06weight\x88\x01\x01\x12\x1b\n" +
-	"\ttime_zone\x18\f \x01(\tR\btimeZone\x12+\n" +
-	"\x06follow\x18\r \x01(\v2\x13.millrace.v1.FollowR\x06follow\x128\n" +
-	"\x06tables\x18\x0e \x03(\v2 .millrace.v1.JobSpec.TablesEntryR\x06tables\x12!\n" +
-	"\tspeculate\x18\x0f \x01(\bH\x02R\tspeculate\x88\x01\x01\x12K\n" +
-	"\rtable_options\x18\x14 \x03(\v2&.millrace.v1.JobSpec.TableOptionsEntryR\ftableOptions\x1a9\n" +
+	" \x01(\x05B\x04\xc8\xf3\x18\x04R\bpriority\x12!\n" +
+	"\x06weight\x18\v \x01(\x01B\x04\xc8\xf3\x18\x04H\x01R\x06weight\x88\x01\x01\x12!\n" +
+	"\ttime_zone\x18\f \x01(\tB\x04\xc8\xf3\x18\x02R\btimeZone\x121\n" +
+	"\x06follow\x18\r \x01(\v2\x13.millrace.v1.FollowB\x04\xc8\xf3\x18\x01R\x06follow\x12>\n" +
+	"\x06tables\x18\x0e \x03(\v2 .millrace.v1.JobSpec.TablesEntryB\x04\xc8\xf3\x18\x01R\x06tables\x12'\n" +
+	"\tspeculate\x18\x0f \x01(\bB\x04\xc8\xf3\x18\x04H\x02R\tspeculate\x88\x01\x01\x12Q\n" +
+	"\rtable_options\x18\x14 \x03(\v2&.millrace.v1.JobSpec.TableOptionsEntryB\x04\xc8\xf3\x18\x01R\ftableOptions\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
@@ -2543,76 +2853,89 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\b_retriesB\t\n" +
 	"\a_weightB\f\n" +
 	"\n" +
-	"_speculate\"\xbd\x02\n" +
-	"\x06Follow\x123\n" +
-	"\alatency\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\alatency\x12-\n" +
-	"\x04late\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x04late\x12-\n" +
-	"\x04idle\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x04idle\x12.\n" +
-	"\aresults\x18\x04 \x01(\x0e2\x14.millrace.v1.ResultsR\aresults\x12\x14\n" +
-	"\x05since\x18\x05 \x01(\tR\x05since\x12\x14\n" +
-	"\x05until\x18\x06 \x01(\tR\x05until\x12'\n" +
-	"\x06on_gap\x18\a \x01(\x0e2\x10.millrace.v1.GapR\x05onGap\x12\x1b\n" +
-	"\tkeep_late\x18\b \x01(\bR\bkeepLate\"\xf5\x05\n" +
-	"\x06Source\x12\x14\n" +
-	"\x05files\x18\x01 \x03(\tR\x05files\x12\x14\n" +
-	"\x05stdin\x18\x02 \x01(\bR\x05stdin\x12\x18\n" +
-	"\arecords\x18\x03 \x03(\tR\arecords\x12/\n" +
-	"\x05range\x18\x04 \x01(\v2\x19.millrace.v1.IntegerRangeR\x05range\x12+\n" +
-	"\x06format\x18\x05 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12:\n" +
-	"\vcompression\x18\x06 \x01(\x0e2\x18.millrace.v1.CompressionR\vcompression\x12\"\n" +
-	"\x03csv\x18\a \x01(\v2\x10.millrace.v1.CsvR\x03csv\x12-\n" +
-	"\x10max_record_bytes\x18\b \x01(\x03H\x00R\x0emaxRecordBytes\x88\x01\x01\x12\"\n" +
-	"\runion_by_name\x18\t \x01(\bR\vunionByName\x12\x1a\n" +
+	"_speculate\"\xa9\x03\n" +
+	"\x06Follow\x129\n" +
+	"\alatency\x18\x01 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\alatency\x128\n" +
+	"\x04late\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\n" +
+	"R\x04late\x128\n" +
+	"\x04idle\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\n" +
+	"R\x04idle\x129\n" +
+	"\aresults\x18\x04 \x01(\x0e2\x14.millrace.v1.ResultsB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\n" +
+	"R\aresults\x12.\n" +
+	"\x05since\x18\x05 \x01(\v2\x12.millrace.v1.SinceB\x04\xc8\xf3\x18\x01R\x05since\x12.\n" +
+	"\x05until\x18\x06 \x01(\x0e2\x12.millrace.v1.UntilB\x04\xc8\xf3\x18\x01R\x05until\x12-\n" +
+	"\x06on_gap\x18\a \x01(\x0e2\x10.millrace.v1.GapB\x04\xc8\xf3\x18\x01R\x05onGap\x12&\n" +
+	"\tkeep_late\x18\b \x01(\bB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\n" +
+	"R\bkeepLate\"}\n" +
+	"\x05Since\x126\n" +
+	"\x04time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampB\x04\xc8\xf3\x18\x01H\x00R\x04time\x123\n" +
+	"\x03age\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x01H\x00R\x03ageB\a\n" +
+	"\x05start\"\xf5\a\n" +
+	"\x06Source\x12\x1f\n" +
+	"\x05files\x18\x01 \x03(\tB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\x05files\x12\x1f\n" +
+	"\x05stdin\x18\x02 \x01(\bB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\x05stdin\x12$\n" +
+	"\arecords\x18\x03 \x03(\tB\n" +
+	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x012R\arecords\x12;\n" +
+	"\x05range\x18\x04 \x01(\v2\x19.millrace.v1.IntegerRangeB\n" +
+	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x012R\x05range\x12:\n" +
+	"\x06format\x18\x05 \x01(\x0e2\x13.millrace.v1.FormatB\r\xc8\xf3\x18\x01\xd2\xf3\x18\x05\x14\x15\x16\x18\x17R\x06format\x12G\n" +
+	"\vcompression\x18\x06 \x01(\x0e2\x18.millrace.v1.CompressionB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x01\x14\x15R\vcompression\x121\n" +
+	"\x03csv\x18\a \x01(\v2\x10.millrace.v1.CsvB\r\xc8\xf3\x18\x01\xd2\xf3\x18\x05\x14\x15\x16\x18\x1fR\x03csv\x123\n" +
+	"\x10max_record_bytes\x18\b \x01(\x03B\x04\xc8\xf3\x18\x04H\x00R\x0emaxRecordBytes\x88\x01\x01\x12/\n" +
+	"\runion_by_name\x18\t \x01(\bB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x01\x14\x15R\vunionByName\x12*\n" +
 	"\bencoding\x18\n" +
-	" \x01(\tR\bencoding\x120\n" +
-	"\x11hive_partitioning\x18\v \x01(\bH\x01R\x10hivePartitioning\x88\x01\x01\x12\x16\n" +
-	"\x06folder\x18\f \x01(\tR\x06folder\x12(\n" +
-	"\x05kafka\x18\r \x01(\v2\x12.millrace.v1.KafkaR\x05kafka\x12\x14\n" +
-	"\x05types\x18\x0e \x01(\tR\x05types\x12!\n" +
-	"\frecord_start\x18\x0f \x01(\tR\vrecordStart\x12\x19\n" +
-	"\ball_text\x18\x14 \x01(\bR\aallText\x12\x1a\n" +
-	"\bfilename\x18\x1e \x01(\bR\bfilename\x12#\n" +
-	"\rignore_errors\x18\x1f \x01(\bR\fignoreErrors\x12,\n" +
-	"\x05lists\x18( \x03(\v2\x16.millrace.v1.ValueListR\x05lists\x12\x16\n" +
-	"\x06hidden\x18Z \x01(\bR\x06hiddenB\x13\n" +
+	" \x01(\tB\x0e\xc8\xf3\x18\x01\xd2\xf3\x18\x06\x14\x15\x18\x1e\x1f R\bencoding\x12<\n" +
+	"\x11hive_partitioning\x18\v \x01(\bB\n" +
+	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x01\x14H\x01R\x10hivePartitioning\x88\x01\x01\x12!\n" +
+	"\x06folder\x18\f \x01(\tB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\x06folder\x124\n" +
+	"\x05kafka\x18\r \x01(\v2\x12.millrace.v1.KafkaB\n" +
+	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x022R\x05kafka\x12\"\n" +
+	"\x05types\x18\x0e \x01(\tB\f\xc8\xf3\x18\x01\xd2\xf3\x18\x04\x14\x15\x16\x18R\x05types\x12.\n" +
+	"\frecord_start\x18\x0f \x01(\tB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x14\x15\x1eR\vrecordStart\x12*\n" +
+	"\ball_text\x18\x14 \x01(\bB\x0f\xc8\xf3\x18\x01\xd2\xf3\x18\a\x14\x15\x16\x18\x1e\x1f R\aallText\x12'\n" +
+	"\bfilename\x18\x1e \x01(\bB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x01\x14\x15R\bfilename\x124\n" +
+	"\rignore_errors\x18\x1f \x01(\bB\x0f\xc8\xf3\x18\x01\xd2\xf3\x18\a\x14\x15\x16\x18\x1e\x1f R\fignoreErrors\x128\n" +
+	"\x05lists\x18( \x03(\v2\x16.millrace.v1.ValueListB\n" +
+	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x012R\x05lists\x12!\n" +
+	"\x06hidden\x18Z \x01(\bB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\x14R\x06hiddenB\x13\n" +
 	"\x11_max_record_bytesB\x14\n" +
-	"\x12_hive_partitioning\"#\n" +
-	"\tValueList\x12\x16\n" +
-	"\x06values\x18\x01 \x03(\tR\x06values\"\xc5\x01\n" +
-	"\x05Kafka\x12\x18\n" +
-	"\abrokers\x18\x01 \x03(\tR\abrokers\x12\x16\n" +
-	"\x06topics\x18\x02 \x03(\tR\x06topics\x12\x14\n" +
-	"\x05group\x18\x03 \x01(\tR\x05group\x12\x10\n" +
-	"\x03tls\x18\x04 \x01(\bR\x03tls\x12\x12\n" +
-	"\x04user\x18\x05 \x01(\tR\x04user\x12\x1c\n" +
-	"\tmechanism\x18\x06 \x01(\tR\tmechanism\x12\x10\n" +
-	"\x03key\x18\a \x01(\tR\x03key\x12\x1e\n" +
+	"\x12_hive_partitioning\")\n" +
+	"\tValueList\x12\x1c\n" +
+	"\x06values\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x01R\x06values\"\x84\x02\n" +
+	"\x05Kafka\x12\x1e\n" +
+	"\abrokers\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x06R\abrokers\x12\x1c\n" +
+	"\x06topics\x18\x02 \x03(\tB\x04\xc8\xf3\x18\x06R\x06topics\x12\x1f\n" +
+	"\x05group\x18\x03 \x01(\tB\t\xc8\xf3\x18\x05\xd2\xf3\x18\x012R\x05group\x12\x16\n" +
+	"\x03tls\x18\x04 \x01(\bB\x04\xc8\xf3\x18\x06R\x03tls\x12\x18\n" +
+	"\x04user\x18\x05 \x01(\tB\x04\xc8\xf3\x18\x06R\x04user\x12\"\n" +
+	"\tmechanism\x18\x06 \x01(\tB\x04\xc8\xf3\x18\x06R\tmechanism\x12\x1b\n" +
+	"\x03key\x18\a \x01(\tB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x013R\x03key\x12)\n" +
 	"\n" +
-	"partitions\x18\b \x03(\rR\n" +
-	"partitions\"2\n" +
-	"\fIntegerRange\x12\x12\n" +
-	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\x03R\x02to\"\xc8\x05\n" +
-	"\x03Csv\x12!\n" +
-	"\tdelimiter\x18\x01 \x01(\tH\x00R\tdelimiter\x88\x01\x01\x12\x19\n" +
-	"\x05quote\x18\x02 \x01(\tH\x01R\x05quote\x88\x01\x01\x12\x1b\n" +
-	"\x06escape\x18\x03 \x01(\tH\x02R\x06escape\x88\x01\x01\x12\x1b\n" +
-	"\x06header\x18\x04 \x01(\bH\x03R\x06header\x88\x01\x01\x12\x1d\n" +
-	"\acomment\x18\x05 \x01(\tH\x04R\acomment\x88\x01\x01\x12\x17\n" +
-	"\x04skip\x18\x06 \x01(\rH\x05R\x04skip\x88\x01\x01\x12$\n" +
-	"\vdate_format\x18\a \x01(\tH\x06R\n" +
-	"dateFormat\x88\x01\x01\x12.\n" +
-	"\x10timestamp_format\x18\b \x01(\tH\aR\x0ftimestampFormat\x88\x01\x01\x12\x1b\n" +
-	"\x06strict\x18\t \x01(\bH\bR\x06strict\x88\x01\x01\x12\x1e\n" +
+	"partitions\x18\b \x03(\rB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\n" +
+	"partitions\">\n" +
+	"\fIntegerRange\x12\x18\n" +
+	"\x04from\x18\x01 \x01(\x03B\x04\xc8\xf3\x18\x01R\x04from\x12\x14\n" +
+	"\x02to\x18\x02 \x01(\x03B\x04\xc8\xf3\x18\x01R\x02to\"\xa8\x06\n" +
+	"\x03Csv\x12'\n" +
+	"\tdelimiter\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x01H\x00R\tdelimiter\x88\x01\x01\x12\x1f\n" +
+	"\x05quote\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x01H\x01R\x05quote\x88\x01\x01\x12!\n" +
+	"\x06escape\x18\x03 \x01(\tB\x04\xc8\xf3\x18\x01H\x02R\x06escape\x88\x01\x01\x12!\n" +
+	"\x06header\x18\x04 \x01(\bB\x04\xc8\xf3\x18\x01H\x03R\x06header\x88\x01\x01\x12#\n" +
+	"\acomment\x18\x05 \x01(\tB\x04\xc8\xf3\x18\x01H\x04R\acomment\x88\x01\x01\x12\x1d\n" +
+	"\x04skip\x18\x06 \x01(\rB\x04\xc8\xf3\x18\x01H\x05R\x04skip\x88\x01\x01\x12*\n" +
+	"\vdate_format\x18\a \x01(\tB\x04\xc8\xf3\x18\x01H\x06R\n" +
+	"dateFormat\x88\x01\x01\x124\n" +
+	"\x10timestamp_format\x18\b \x01(\tB\x04\xc8\xf3\x18\x01H\aR\x0ftimestampFormat\x88\x01\x01\x12!\n" +
+	"\x06strict\x18\t \x01(\bB\x04\xc8\xf3\x18\x01H\bR\x06strict\x88\x01\x01\x12$\n" +
 	"\bnew_line\x18\n" +
-	" \x01(\tH\tR\anewLine\x88\x01\x01\x12\x14\n" +
-	"\x05nulls\x18\v \x03(\tR\x05nulls\x12\x1d\n" +
-	"\adecimal\x18\f \x01(\tH\n" +
-	"R\adecimal\x88\x01\x01\x12!\n" +
-	"\tthousands\x18\r \x01(\tH\vR\tthousands\x88\x01\x01\x12&\n" +
-	"\fnull_padding\x18\x0e \x01(\bH\fR\vnullPadding\x88\x01\x01\x12*\n" +
-	"\x0echeck_comments\x18\x0f \x01(\bH\rR\rcheckComments\x88\x01\x01\x12\x14\n" +
-	"\x05names\x18\x14 \x03(\tR\x05namesB\f\n" +
+	" \x01(\tB\x04\xc8\xf3\x18\x01H\tR\anewLine\x88\x01\x01\x12\x1a\n" +
+	"\x05nulls\x18\v \x03(\tB\x04\xc8\xf3\x18\x01R\x05nulls\x12#\n" +
+	"\adecimal\x18\f \x01(\tB\x04\xc8\xf3\x18\x01H\n" +
+	"R\adecimal\x88\x01\x01\x12'\n" +
+	"\tthousands\x18\r \x01(\tB\x04\xc8\xf3\x18\x01H\vR\tthousands\x88\x01\x01\x12,\n" +
+	"\fnull_padding\x18\x0e \x01(\bB\x04\xc8\xf3\x18\x01H\fR\vnullPadding\x88\x01\x01\x120\n" +
+	"\x0echeck_comments\x18\x0f \x01(\bB\x04\xc8\xf3\x18\x01H\rR\rcheckComments\x88\x01\x01\x12\x1a\n" +
+	"\x05names\x18\x14 \x03(\tB\x04\xc8\xf3\x18\x01R\x05namesB\f\n" +
 	"\n" +
 	"_delimiterB\b\n" +
 	"\x06_quoteB\t\n" +
@@ -2630,107 +2953,120 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
 	"_thousandsB\x0f\n" +
 	"\r_null_paddingB\x11\n" +
-	"\x0f_check_comments\"\xc6\x04\n" +
-	"\x05Stage\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x03sql\x18\x02 \x01(\tH\x00R\x03sql\x12\x1a\n" +
-	"\acommand\x18\x03 \x01(\tH\x00R\acommand\x12\x1c\n" +
-	"\bfunction\x18\x04 \x01(\tH\x00R\bfunction\x12\x18\n" +
-	"\x06python\x18\b \x01(\tH\x00R\x06python\x12-\n" +
-	"\x06repeat\x18\v \x01(\v2\x13.millrace.v1.RepeatH\x00R\x06repeat\x12\x14\n" +
-	"\x05reads\x18\x05 \x01(\tR\x05reads\x121\n" +
-	"\bexchange\x18\x06 \x01(\x0e2\x15.millrace.v1.ExchangeR\bexchange\x12D\n" +
-	"\x0fcommand_options\x18\a \x01(\v2\x1b.millrace.v1.CommandOptionsR\x0ecommandOptions\x12\x18\n" +
-	"\acolumns\x18\t \x01(\tR\acolumns\x12A\n" +
+	"\x0f_check_comments\"\xc3\x05\n" +
+	"\x05Stage\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x02R\x04name\x12\x18\n" +
+	"\x03sql\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02H\x00R\x03sql\x12 \n" +
+	"\acommand\x18\x03 \x01(\tB\x04\xc8\xf3\x18\x02H\x00R\acommand\x12\"\n" +
+	"\bfunction\x18\x04 \x01(\tB\x04\xc8\xf3\x18\x02H\x00R\bfunction\x12\x1e\n" +
+	"\x06python\x18\b \x01(\tB\x04\xc8\xf3\x18\x02H\x00R\x06python\x128\n" +
+	"\x06repeat\x18\v \x01(\v2\x13.millrace.v1.RepeatB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01H\x00R\x06repeat\x12\x1a\n" +
+	"\x05reads\x18\x05 \x01(\tB\x04\xc8\xf3\x18\x02R\x05reads\x127\n" +
+	"\bexchange\x18\x06 \x01(\x0e2\x15.millrace.v1.ExchangeB\x04\xc8\xf3\x18\x02R\bexchange\x12O\n" +
+	"\x0fcommand_options\x18\a \x01(\v2\x1b.millrace.v1.CommandOptionsB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\vR\x0ecommandOptions\x12$\n" +
+	"\acolumns\x18\t \x01(\tB\n" +
+	"\xc8\xf3\x18\x02\xd2\xf3\x18\x02\v\rR\acolumns\x12L\n" +
 	"\x0epython_options\x18\n" +
-	" \x01(\v2\x1a.millrace.v1.PythonOptionsR\rpythonOptions\x12\x12\n" +
-	"\x04cpus\x18\x14 \x01(\rR\x04cpus\x12\x12\n" +
-	"\x04gpus\x18\x15 \x01(\x01R\x04gpus\x126\n" +
-	"\x06labels\x18\x16 \x03(\v2\x1e.millrace.v1.Stage.LabelsEntryR\x06labels\x1a9\n" +
+	" \x01(\v2\x1a.millrace.v1.PythonOptionsB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\rR\rpythonOptions\x12\x1f\n" +
+	"\x04cpus\x18\x14 \x01(\rB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\v\r\fR\x04cpus\x12\x1e\n" +
+	"\x04gpus\x18\x15 \x01(\x01B\n" +
+	"\xc8\xf3\x18\x04\xd2\xf3\x18\x02\v\rR\x04gpus\x12C\n" +
+	"\x06labels\x18\x16 \x03(\v2\x1e.millrace.v1.Stage.LabelsEntryB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\v\r\fR\x06labels\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +
-	"\tprocessor\"i\n" +
-	"\x06Repeat\x12*\n" +
-	"\x06stages\x18\x01 \x03(\v2\x12.millrace.v1.StageR\x06stages\x12\x14\n" +
-	"\x05until\x18\x02 \x01(\tR\x05until\x12\x1d\n" +
+	"\tprocessor\"{\n" +
+	"\x06Repeat\x120\n" +
+	"\x06stages\x18\x01 \x03(\v2\x12.millrace.v1.StageB\x04\xc8\xf3\x18\x02R\x06stages\x12\x1a\n" +
+	"\x05until\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02R\x05until\x12#\n" +
 	"\n" +
-	"max_rounds\x18\x03 \x01(\rR\tmaxRounds\"\xc8\x03\n" +
-	"\rPythonOptions\x12\x16\n" +
-	"\x06module\x18\x01 \x01(\tR\x06module\x12 \n" +
-	"\vinterpreter\x18\x02 \x01(\tR\vinterpreter\x12\x18\n" +
-	"\abatches\x18\x03 \x01(\bR\abatches\x12\x12\n" +
-	"\x04size\x18\x04 \x01(\rR\x04size\x12\x18\n" +
-	"\athreads\x18\x05 \x01(\bR\athreads\x128\n" +
+	"max_rounds\x18\x03 \x01(\rB\x04\xc8\xf3\x18\x02R\tmaxRounds\"\x88\x04\n" +
+	"\rPythonOptions\x12\x1c\n" +
+	"\x06module\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x02R\x06module\x12&\n" +
+	"\vinterpreter\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02R\vinterpreter\x12\x1e\n" +
+	"\abatches\x18\x03 \x01(\bB\x04\xc8\xf3\x18\x02R\abatches\x12\x1d\n" +
+	"\x04size\x18\x04 \x01(\rB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x0eR\x04size\x12\x1e\n" +
+	"\athreads\x18\x05 \x01(\bB\x04\xc8\xf3\x18\x04R\athreads\x12>\n" +
 	"\x04args\x18\n" +
-	" \x03(\v2$.millrace.v1.PythonOptions.ArgsEntryR\x04args\x121\n" +
-	"\x06format\x18\v \x01(\x0e2\x19.millrace.v1.PythonFormatR\x06format\x125\n" +
-	"\x03env\x18\x14 \x03(\v2#.millrace.v1.PythonOptions.EnvEntryR\x03env\x12 \n" +
-	"\venvironment\x18\x15 \x01(\tR\venvironment\x1a7\n" +
+	" \x03(\v2$.millrace.v1.PythonOptions.ArgsEntryB\x04\xc8\xf3\x18\x02R\x04args\x12<\n" +
+	"\x06format\x18\v \x01(\x0e2\x19.millrace.v1.PythonFormatB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x0eR\x06format\x12;\n" +
+	"\x03env\x18\x14 \x03(\v2#.millrace.v1.PythonOptions.EnvEntryB\x04\xc8\xf3\x18\x02R\x03env\x12&\n" +
+	"\venvironment\x18\x15 \x01(\tB\x04\xc8\xf3\x18\x02R\venvironment\x1a7\n" +
 	"\tArgsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe6\x02\n" +
-	"\x0eCommandOptions\x126\n" +
-	"\finput_format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\vinputFormat\x128\n" +
-	"\routput_format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatR\foutputFormat\x12\x17\n" +
-	"\aok_exit\x18\x03 \x03(\rR\x06okExit\x12(\n" +
-	"\x05shell\x18\x04 \x01(\x0e2\x12.millrace.v1.ShellR\x05shell\x12\x12\n" +
-	"\x04warm\x18\x05 \x01(\bR\x04warm\x12\x1b\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x90\x03\n" +
+	"\x0eCommandOptions\x12<\n" +
+	"\finput_format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x02R\vinputFormat\x12>\n" +
+	"\routput_format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x02R\foutputFormat\x12\x1d\n" +
+	"\aok_exit\x18\x03 \x03(\rB\x04\xc8\xf3\x18\x02R\x06okExit\x12.\n" +
+	"\x05shell\x18\x04 \x01(\x0e2\x12.millrace.v1.ShellB\x04\xc8\xf3\x18\x02R\x05shell\x12\x18\n" +
+	"\x04warm\x18\x05 \x01(\bB\x04\xc8\xf3\x18\x02R\x04warm\x12!\n" +
 	"\teach_line\x18\n" +
-	" \x01(\bR\beachLine\x126\n" +
-	"\x03env\x18\x06 \x03(\v2$.millrace.v1.CommandOptions.EnvEntryR\x03env\x1a6\n" +
+	" \x01(\bB\x04\xc8\xf3\x18\x02R\beachLine\x12<\n" +
+	"\x03env\x18\x06 \x03(\v2$.millrace.v1.CommandOptions.EnvEntryB\x04\xc8\xf3\x18\x02R\x03env\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa8\x02\n" +
-	"\x04Sink\x12+\n" +
-	"\x05files\x18\x01 \x01(\v2\x15.millrace.v1.FileSinkR\x05files\x12+\n" +
-	"\x06format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12(\n" +
-	"\x05kafka\x18\x03 \x01(\v2\x12.millrace.v1.KafkaR\x05kafka\x125\n" +
-	"\bpostgres\x18\x04 \x01(\v2\x19.millrace.v1.PostgresSinkR\bpostgres\x12.\n" +
-	"\awebhook\x18\x05 \x01(\v2\x14.millrace.v1.WebhookR\awebhook\x125\n" +
-	"\aparquet\x18\x06 \x01(\v2\x1b.millrace.v1.ParquetOptionsR\aparquet\"s\n" +
-	"\x0eParquetOptions\x12;\n" +
-	"\vcompression\x18\x01 \x01(\x0e2\x19.millrace.v1.ParquetCodecR\vcompression\x12$\n" +
-	"\x0erow_group_size\x18\x02 \x01(\rR\frowGroupSize\"\x8f\x01\n" +
-	"\aWebhook\x12\x10\n" +
-	"\x03url\x18\x01 \x01(\tR\x03url\x12\x10\n" +
-	"\x03key\x18\x02 \x03(\tR\x03key\x12-\n" +
-	"\x04hold\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x04hold\x121\n" +
-	"\x06repeat\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x06repeat\"~\n" +
-	"\fPostgresSink\x12\x10\n" +
-	"\x03url\x18\x01 \x01(\tR\x03url\x12\x14\n" +
-	"\x05table\x18\x02 \x01(\tR\x05table\x12\x10\n" +
-	"\x03key\x18\x03 \x03(\tR\x03key\x12\x16\n" +
-	"\x06append\x18\x04 \x01(\bR\x06append\x12\x1c\n" +
-	"\toverwrite\x18\x05 \x01(\bR\toverwrite\"\x8b\x02\n" +
-	"\bFileSink\x12\x16\n" +
-	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x1c\n" +
-	"\toverwrite\x18\x02 \x01(\bR\toverwrite\x12\x16\n" +
-	"\x06single\x18\x03 \x01(\bR\x06single\x12\x12\n" +
-	"\x04name\x18\x04 \x01(\tR\x04name\x12/\n" +
-	"\x05every\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x05every\x12!\n" +
-	"\fpartition_by\x18\x06 \x03(\tR\vpartitionBy\x12\x16\n" +
-	"\x06append\x18\a \x01(\bR\x06append\x121\n" +
-	"\x14overwrite_partitions\x18\b \x01(\bR\x13overwritePartitions\"\x8a\x01\n" +
-	"\bBatching\x12\x18\n" +
-	"\abatches\x18\x01 \x01(\x04R\abatches\x12\x18\n" +
-	"\arecords\x18\x02 \x01(\x04R\arecords\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x14\n" +
-	"\x05files\x18\x04 \x01(\rR\x05files\x12\x1e\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe3\x02\n" +
+	"\x04Sink\x121\n" +
+	"\x05files\x18\x01 \x01(\v2\x15.millrace.v1.FileSinkB\x04\xc8\xf3\x18\x03R\x05files\x128\n" +
+	"\x06format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatB\v\xc8\xf3\x18\x03\xd2\xf3\x18\x03()*R\x06format\x123\n" +
+	"\x05kafka\x18\x03 \x01(\v2\x12.millrace.v1.KafkaB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x05kafka\x12;\n" +
+	"\bpostgres\x18\x04 \x01(\v2\x19.millrace.v1.PostgresSinkB\x04\xc8\xf3\x18\x03R\bpostgres\x129\n" +
+	"\awebhook\x18\x05 \x01(\v2\x14.millrace.v1.WebhookB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\awebhook\x12A\n" +
+	"\aparquet\x18\x06 \x01(\v2\x1b.millrace.v1.ParquetOptionsB\n" +
+	"\xc8\xf3\x18\x03\xd2\xf3\x18\x02()R\aparquet\"\x7f\n" +
+	"\x0eParquetOptions\x12A\n" +
+	"\vcompression\x18\x01 \x01(\x0e2\x19.millrace.v1.ParquetCodecB\x04\xc8\xf3\x18\x03R\vcompression\x12*\n" +
+	"\x0erow_group_size\x18\x02 \x01(\rB\x04\xc8\xf3\x18\x03R\frowGroupSize\"\xa7\x01\n" +
+	"\aWebhook\x12\x16\n" +
+	"\x03url\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x03url\x12\x16\n" +
+	"\x03key\x18\x02 \x03(\tB\x04\xc8\xf3\x18\x03R\x03key\x123\n" +
+	"\x04hold\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x03R\x04hold\x127\n" +
+	"\x06repeat\x18\x04 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x03R\x06repeat\"\x94\x01\n" +
+	"\fPostgresSink\x12\x16\n" +
+	"\x03url\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x03url\x12\x1a\n" +
+	"\x05table\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x03R\x05table\x12\x16\n" +
+	"\x03key\x18\x03 \x03(\tB\x04\xc8\xf3\x18\x03R\x03key\x128\n" +
+	"\tif_exists\x18\x04 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\"\x8a\x02\n" +
+	"\bFileSink\x12\x1c\n" +
+	"\x06folder\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x06folder\x128\n" +
+	"\tif_exists\x18\x02 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\x12!\n" +
+	"\x06single\x18\x03 \x01(\bB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x01R\x06single\x12\x1e\n" +
+	"\x04name\x18\x04 \x01(\tB\n" +
+	"\xc8\xf3\x18\x03\xd2\xf3\x18\x02\x01\x14R\x04name\x12:\n" +
+	"\x05every\x18\x05 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x05every\x12'\n" +
+	"\fpartition_by\x18\x06 \x03(\tB\x04\xc8\xf3\x18\x03R\vpartitionBy\"\xc7\x01\n" +
+	"\bBatching\x12#\n" +
+	"\abatches\x18\x01 \x01(\x04B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\abatches\x12#\n" +
+	"\arecords\x18\x02 \x01(\x04B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\arecords\x12 \n" +
+	"\x05bytes\x18\x03 \x01(\x03B\n" +
+	"\xc8\xf3\x18\x02\xd2\xf3\x18\x02\x01\x03R\x05bytes\x12!\n" +
+	"\x05files\x18\x04 \x01(\rB\v\xc8\xf3\x18\x02\xd2\xf3\x18\x03\x01\x14\x15R\x05files\x12,\n" +
 	"\n" +
-	"partitions\x18\x05 \x01(\rR\n" +
-	"partitions\"\x9b\x02\n" +
-	"\x06Limits\x12 \n" +
-	"\vconcurrency\x18\x01 \x01(\rR\vconcurrency\x125\n" +
-	"\bdeadline\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bdeadline\x12>\n" +
-	"\rbatch_timeout\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\fbatchTimeout\x12(\n" +
-	"\x10max_memory_bytes\x18\x04 \x01(\x03R\x0emaxMemoryBytes\x12\x17\n" +
-	"\amax_bad\x18\x05 \x01(\tR\x06maxBad\x12!\n" +
-	"\fretry_budget\x18\x06 \x01(\x04R\vretryBudget\x12\x12\n" +
-	"\x04rate\x18\a \x01(\tR\x04rate*6\n" +
+	"partitions\x18\x05 \x01(\rB\f\xc8\xf3\x18\x04\xd2\xf3\x18\x04\x01\n" +
+	"\f\x0fR\n" +
+	"partitions\"\xfc\x02\n" +
+	"\x06Limits\x12&\n" +
+	"\vconcurrency\x18\x01 \x01(\rB\x04\xc8\xf3\x18\x04R\vconcurrency\x12;\n" +
+	"\bdeadline\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\bdeadline\x12D\n" +
+	"\rbatch_timeout\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\fbatchTimeout\x12.\n" +
+	"\x10max_memory_bytes\x18\x04 \x01(\x03B\x04\xc8\xf3\x18\x04R\x0emaxMemoryBytes\x12:\n" +
+	"\amax_bad\x18\x05 \x01(\v2\x1b.millrace.v1.BadRecordLimitB\x04\xc8\xf3\x18\x04R\x06maxBad\x12'\n" +
+	"\fretry_budget\x18\x06 \x01(\x04B\x04\xc8\xf3\x18\x04R\vretryBudget\x122\n" +
+	"\x04rate\x18\a \x01(\v2\x11.millrace.v1.RateB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\v\r\fR\x04rate\"]\n" +
+	"\x0eBadRecordLimit\x12 \n" +
+	"\arecords\x18\x01 \x01(\x04B\x04\xc8\xf3\x18\x04H\x00R\arecords\x12 \n" +
+	"\apercent\x18\x02 \x01(\x01B\x04\xc8\xf3\x18\x04H\x00R\apercentB\a\n" +
+	"\x05limit\"U\n" +
+	"\x04Rate\x12\x1a\n" +
+	"\x05calls\x18\x01 \x01(\x01B\x04\xc8\xf3\x18\x04R\x05calls\x121\n" +
+	"\x03per\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\x03per*-\n" +
+	"\x05Until\x12\x15\n" +
+	"\x11UNTIL_UNSPECIFIED\x10\x00\x12\r\n" +
+	"\tUNTIL_NOW\x10\x01*6\n" +
 	"\x03Gap\x12\x13\n" +
 	"\x0fGAP_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bGAP_FAIL\x10\x01\x12\f\n" +
@@ -2775,7 +3111,12 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x12PARQUET_CODEC_NONE\x10\x01\x12\x18\n" +
 	"\x14PARQUET_CODEC_SNAPPY\x10\x02\x12\x16\n" +
 	"\x12PARQUET_CODEC_ZSTD\x10\x03\x12\x16\n" +
-	"\x12PARQUET_CODEC_GZIP\x10\x04B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\x12PARQUET_CODEC_GZIP\x10\x04*x\n" +
+	"\bIfExists\x12\x19\n" +
+	"\x15IF_EXISTS_UNSPECIFIED\x10\x00\x12\x14\n" +
+	"\x10IF_EXISTS_APPEND\x10\x01\x12\x17\n" +
+	"\x13IF_EXISTS_OVERWRITE\x10\x02\x12\"\n" +
+	"\x1eIF_EXISTS_OVERWRITE_PARTITIONS\x10\x03B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_job_proto_rawDescOnce sync.Once
@@ -2789,97 +3130,112 @@ func file_millrace_v1_job_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_job_proto_rawDescData
 }
 
-var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
+var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_millrace_v1_job_proto_goTypes = []any{
-	(Gap)(0),                    // 0: millrace.v1.Gap
-	(Results)(0),                // 1: millrace.v1.Results
-	(Format)(0),                 // 2: millrace.v1.Format
-	(Compression)(0),            // 3: millrace.v1.Compression
-	(PythonFormat)(0),           // 4: millrace.v1.PythonFormat
-	(Exchange)(0),               // 5: millrace.v1.Exchange
-	(Shell)(0),                  // 6: millrace.v1.Shell
-	(ParquetCodec)(0),           // 7: millrace.v1.ParquetCodec
-	(*JobSpec)(nil),             // 8: millrace.v1.JobSpec
-	(*Follow)(nil),              // 9: millrace.v1.Follow
-	(*Source)(nil),              // 10: millrace.v1.Source
-	(*ValueList)(nil),           // 11: millrace.v1.ValueList
-	(*Kafka)(nil),               // 12: millrace.v1.Kafka
-	(*IntegerRange)(nil),        // 13: millrace.v1.IntegerRange
-	(*Csv)(nil),                 // 14: millrace.v1.Csv
-	(*Stage)(nil),               // 15: millrace.v1.Stage
-	(*Repeat)(nil),              // 16: millrace.v1.Repeat
-	(*PythonOptions)(nil),       // 17: millrace.v1.PythonOptions
-	(*CommandOptions)(nil),      // 18: millrace.v1.CommandOptions
-	(*Sink)(nil),                // 19: millrace.v1.Sink
-	(*ParquetOptions)(nil),      // 20: millrace.v1.ParquetOptions
-	(*Webhook)(nil),             // 21: millrace.v1.Webhook
-	(*PostgresSink)(nil),        // 22: millrace.v1.PostgresSink
-	(*FileSink)(nil),            // 23: millrace.v1.FileSink
-	(*Batching)(nil),            // 24: millrace.v1.Batching
-	(*Limits)(nil),              // 25: millrace.v1.Limits
-	nil,                         // 26: millrace.v1.JobSpec.LabelsEntry
-	nil,                         // 27: millrace.v1.JobSpec.TablesEntry
-	nil,                         // 28: millrace.v1.JobSpec.TableOptionsEntry
-	nil,                         // 29: millrace.v1.Stage.LabelsEntry
-	nil,                         // 30: millrace.v1.PythonOptions.ArgsEntry
-	nil,                         // 31: millrace.v1.PythonOptions.EnvEntry
-	nil,                         // 32: millrace.v1.CommandOptions.EnvEntry
-	(*durationpb.Duration)(nil), // 33: google.protobuf.Duration
+	(Until)(0),                    // 0: millrace.v1.Until
+	(Gap)(0),                      // 1: millrace.v1.Gap
+	(Results)(0),                  // 2: millrace.v1.Results
+	(Format)(0),                   // 3: millrace.v1.Format
+	(Compression)(0),              // 4: millrace.v1.Compression
+	(PythonFormat)(0),             // 5: millrace.v1.PythonFormat
+	(Exchange)(0),                 // 6: millrace.v1.Exchange
+	(Shell)(0),                    // 7: millrace.v1.Shell
+	(ParquetCodec)(0),             // 8: millrace.v1.ParquetCodec
+	(IfExists)(0),                 // 9: millrace.v1.IfExists
+	(*JobSpec)(nil),               // 10: millrace.v1.JobSpec
+	(*Follow)(nil),                // 11: millrace.v1.Follow
+	(*Since)(nil),                 // 12: millrace.v1.Since
+	(*Source)(nil),                // 13: millrace.v1.Source
+	(*ValueList)(nil),             // 14: millrace.v1.ValueList
+	(*Kafka)(nil),                 // 15: millrace.v1.Kafka
+	(*IntegerRange)(nil),          // 16: millrace.v1.IntegerRange
+	(*Csv)(nil),                   // 17: millrace.v1.Csv
+	(*Stage)(nil),                 // 18: millrace.v1.Stage
+	(*Repeat)(nil),                // 19: millrace.v1.Repeat
+	(*PythonOptions)(nil),         // 20: millrace.v1.PythonOptions
+	(*CommandOptions)(nil),        // 21: millrace.v1.CommandOptions
+	(*Sink)(nil),                  // 22: millrace.v1.Sink
+	(*ParquetOptions)(nil),        // 23: millrace.v1.ParquetOptions
+	(*Webhook)(nil),               // 24: millrace.v1.Webhook
+	(*PostgresSink)(nil),          // 25: millrace.v1.PostgresSink
+	(*FileSink)(nil),              // 26: millrace.v1.FileSink
+	(*Batching)(nil),              // 27: millrace.v1.Batching
+	(*Limits)(nil),                // 28: millrace.v1.Limits
+	(*BadRecordLimit)(nil),        // 29: millrace.v1.BadRecordLimit
+	(*Rate)(nil),                  // 30: millrace.v1.Rate
+	nil,                           // 31: millrace.v1.JobSpec.LabelsEntry
+	nil,                           // 32: millrace.v1.JobSpec.TablesEntry
+	nil,                           // 33: millrace.v1.JobSpec.TableOptionsEntry
+	nil,                           // 34: millrace.v1.Stage.LabelsEntry
+	nil,                           // 35: millrace.v1.PythonOptions.ArgsEntry
+	nil,                           // 36: millrace.v1.PythonOptions.EnvEntry
+	nil,                           // 37: millrace.v1.CommandOptions.EnvEntry
+	(*durationpb.Duration)(nil),   // 38: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 39: google.protobuf.Timestamp
 }
 var file_millrace_v1_job_proto_depIdxs = []int32{
-	10, // 0: millrace.v1.JobSpec.source:type_name -> millrace.v1.Source
-	15, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
-	19, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
-	24, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
-	33, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
-	25, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
-	26, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
-	9,  // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
-	27, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
-	28, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
-	33, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
-	33, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
-	33, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
-	1,  // 13: millrace.v1.Follow.results:type_name -> millrace.v1.Results
-	0,  // 14: millrace.v1.Follow.on_gap:type_name -> millrace.v1.Gap
-	13, // 15: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
-	2,  // 16: millrace.v1.Source.format:type_name -> millrace.v1.Format
-	3,  // 17: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
-	14, // 18: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
-	12, // 19: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
-	11, // 20: millrace.v1.Source.lists:type_name -> millrace.v1.ValueList
-	16, // 21: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
-	5,  // 22: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
-	18, // 23: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
-	17, // 24: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
-	29, // 25: millrace.v1.Stage.labels:type_name -> millrace.v1.Stage.LabelsEntry
-	15, // 26: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
-	30, // 27: millrace.v1.PythonOptions.args:type_name -> millrace.v1.PythonOptions.ArgsEntry
-	4,  // 28: millrace.v1.PythonOptions.format:type_name -> millrace.v1.PythonFormat
-	31, // 29: millrace.v1.PythonOptions.env:type_name -> millrace.v1.PythonOptions.EnvEntry
-	2,  // 30: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
-	2,  // 31: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
-	6,  // 32: millrace.v1.CommandOptions.shell:type_name -> millrace.v1.Shell
-	32, // 33: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
-	23, // 34: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
-	2,  // 35: millrace.v1.Sink.format:type_name -> millrace.v1.Format
-	12, // 36: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
-	22, // 37: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
-	21, // 38: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
-	20, // 39: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
-	7,  // 40: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
-	33, // 41: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
-	33, // 42: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
-	33, // 43: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
-	33, // 44: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
-	33, // 45: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
-	10, // 46: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
-	47, // [47:47] is the sub-list for method output_type
-	47, // [47:47] is the sub-list for method input_type
-	47, // [47:47] is the sub-list for extension type_name
-	47, // [47:47] is the sub-list for extension extendee
-	0,  // [0:47] is the sub-list for field type_name
+	13, // 0: millrace.v1.JobSpec.source:type_name -> millrace.v1.Source
+	18, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
+	22, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
+	27, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
+	38, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
+	28, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
+	31, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
+	11, // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
+	32, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
+	33, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
+	38, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
+	38, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
+	38, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
+	2,  // 13: millrace.v1.Follow.results:type_name -> millrace.v1.Results
+	12, // 14: millrace.v1.Follow.since:type_name -> millrace.v1.Since
+	0,  // 15: millrace.v1.Follow.until:type_name -> millrace.v1.Until
+	1,  // 16: millrace.v1.Follow.on_gap:type_name -> millrace.v1.Gap
+	39, // 17: millrace.v1.Since.time:type_name -> google.protobuf.Timestamp
+	38, // 18: millrace.v1.Since.age:type_name -> google.protobuf.Duration
+	16, // 19: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
+	3,  // 20: millrace.v1.Source.format:type_name -> millrace.v1.Format
+	4,  // 21: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
+	17, // 22: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
+	15, // 23: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
+	14, // 24: millrace.v1.Source.lists:type_name -> millrace.v1.ValueList
+	19, // 25: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
+	6,  // 26: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
+	21, // 27: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
+	20, // 28: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
+	34, // 29: millrace.v1.Stage.labels:type_name -> millrace.v1.Stage.LabelsEntry
+	18, // 30: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
+	35, // 31: millrace.v1.PythonOptions.args:type_name -> millrace.v1.PythonOptions.ArgsEntry
+	5,  // 32: millrace.v1.PythonOptions.format:type_name -> millrace.v1.PythonFormat
+	36, // 33: millrace.v1.PythonOptions.env:type_name -> millrace.v1.PythonOptions.EnvEntry
+	3,  // 34: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
+	3,  // 35: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
+	7,  // 36: millrace.v1.CommandOptions.shell:type_name -> millrace.v1.Shell
+	37, // 37: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
+	26, // 38: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
+	3,  // 39: millrace.v1.Sink.format:type_name -> millrace.v1.Format
+	15, // 40: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
+	25, // 41: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
+	24, // 42: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
+	23, // 43: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
+	8,  // 44: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
+	38, // 45: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
+	38, // 46: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
+	9,  // 47: millrace.v1.PostgresSink.if_exists:type_name -> millrace.v1.IfExists
+	9,  // 48: millrace.v1.FileSink.if_exists:type_name -> millrace.v1.IfExists
+	38, // 49: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
+	38, // 50: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
+	38, // 51: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
+	29, // 52: millrace.v1.Limits.max_bad:type_name -> millrace.v1.BadRecordLimit
+	30, // 53: millrace.v1.Limits.rate:type_name -> millrace.v1.Rate
+	38, // 54: millrace.v1.Rate.per:type_name -> google.protobuf.Duration
+	13, // 55: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
+	56, // [56:56] is the sub-list for method output_type
+	56, // [56:56] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_proto_init() }
@@ -2887,23 +3243,32 @@ func file_millrace_v1_job_proto_init() {
 	if File_millrace_v1_job_proto != nil {
 		return
 	}
+	file_millrace_v1_options_proto_init()
 	file_millrace_v1_job_proto_msgTypes[0].OneofWrappers = []any{}
-	file_millrace_v1_job_proto_msgTypes[2].OneofWrappers = []any{}
-	file_millrace_v1_job_proto_msgTypes[6].OneofWrappers = []any{}
-	file_millrace_v1_job_proto_msgTypes[7].OneofWrappers = []any{
+	file_millrace_v1_job_proto_msgTypes[2].OneofWrappers = []any{
+		(*Since_Time)(nil),
+		(*Since_Age)(nil),
+	}
+	file_millrace_v1_job_proto_msgTypes[3].OneofWrappers = []any{}
+	file_millrace_v1_job_proto_msgTypes[7].OneofWrappers = []any{}
+	file_millrace_v1_job_proto_msgTypes[8].OneofWrappers = []any{
 		(*Stage_Sql)(nil),
 		(*Stage_Command)(nil),
 		(*Stage_Function)(nil),
 		(*Stage_Python)(nil),
 		(*Stage_Repeat)(nil),
 	}
+	file_millrace_v1_job_proto_msgTypes[19].OneofWrappers = []any{
+		(*BadRecordLimit_Records)(nil),
+		(*BadRecordLimit_Percent)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_proto_rawDesc), len(file_millrace_v1_job_proto_rawDesc)),
-			NumEnums:      8,
-			NumMessages:   25,
+			NumEnums:      10,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -60,8 +60,18 @@ func (w *world) newCluster(workers int, flags ...string) *cluster {
 // startCoordinator starts a coordinator. All coordinators of a cluster share one store.
 func (c *cluster) startCoordinator(listen, gossip string, flags ...string) *process {
 	c.Helper()
-	args := []string{"coordinator", "--log", "debug", "--listen", listen, "--gossip", gossip, "--store", c.path("store")}
-	return c.launch(millrace, slices.Concat(args, c.flags, flags)...)
+	flags = withDefaults(slices.Concat(c.flags, flags), "--log", "debug", "--listen", listen, "--gossip", gossip, "--store", c.path("store"))
+	return c.launch(millrace, append([]string{"coordinator"}, flags...)...)
+}
+
+// withDefaults puts pairs of a flag and its value before args, except the flags that args has.
+func withDefaults(args []string, pairs ...string) (all []string) {
+	for pair := range slices.Chunk(pairs, 2) {
+		if !slices.ContainsFunc(args, func(arg string) bool { return strings.HasPrefix(arg+"=", pair[0]+"=") }) {
+			all = append(all, pair...)
+		}
+	}
+	return append(all, args...)
 }
 
 func (c *cluster) server() string { return c.coordinator.printed["listen"] }
@@ -70,7 +80,7 @@ func (c *cluster) gossip() string { return c.coordinator.printed["gossip"] }
 // start starts a worker with one slot and all permissions. The flags override these defaults.
 func (c *cluster) start(name string, flags ...string) *process {
 	c.Helper()
-	return c.startProgram(c.program, name, append([]string{"--data-root", c.dir, "--allow-command", "*", "--allow-connect", "*", "--sandbox", "auto"}, flags...)...)
+	return c.startProgram(c.program, name, append([]string{"--data-root", c.dir, "--allow-command", "*", "--allow-connect", "*"}, withDefaults(flags, "--sandbox", "auto")...)...)
 }
 
 // startProgram starts a worker that has only the permissions in its flags.
@@ -80,9 +90,7 @@ func (c *cluster) startProgram(program, name string, flags ...string) *process {
 	if err := os.MkdirAll(temp, 0o755); err != nil {
 		c.Fatal(err)
 	}
-	args := append([]string{
-		"worker", "--log", "debug", "--name", name, "--join", c.gossip(), "--slots", "1", "--temp-dir", temp,
-	}, flags...)
+	args := append([]string{"worker", "--join", c.gossip()}, withDefaults(flags, "--log", "debug", "--name", name, "--slots", "1", "--temp-dir", temp)...)
 	p := c.launch(program, args...)
 	c.members[name] = p
 	return p

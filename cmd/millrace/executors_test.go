@@ -133,10 +133,10 @@ func (s *streamCluster) follow(name, laterStages, sink string) {
 	s.addWorker()
 	s.write(name+".yaml", fmt.Sprintf(`
 source: {kafka: {brokers: ['%s'], topics: [numbers]}, format: json}
-follow: {idle: 1h}
+follow: {%s}
 stages: [{python: "waiting.py:wait", columns: "id BIGINT, ts TIMESTAMP"}%s]
 sink: {%s}
-`, s.kafka.Address, laterStages, sink))
+`, s.kafka.Address, forWindows(laterStages, "idle: 1h"), laterStages, sink))
 	s.jobs[name] = s.begin(name + ".yaml")
 }
 

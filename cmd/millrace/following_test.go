@@ -83,7 +83,7 @@ func TestFollowedSurprises(t *testing.T) {
 		},
 		"columns in the names of folders": {
 			files: map[string]string{"c=1/a.csv": "a\n1\n"}, args: []string{"--until", "now", "--hive-partitioning", "--sql", "SELECT c FROM input", "c=1/a.csv"},
-			status: 2, said: []string{"--hive-partitioning can't be used with follow"},
+			status: 2, said: []string{"--hive-partitioning can only be used with jobs that are not streams"},
 		},
 		"a pipe without a format": {
 			args: []string{"--follow", "--sql", "SELECT id FROM input", "-"}, stdin: "id\n1\n",

@@ -46,7 +46,7 @@ func TestImpossibleNeedsAreRefused(t *testing.T) {
 		"--command cat --gpu-devices 0,0":        "different GPUs",
 		"--command cat --rate 100":               "such as 100/s",
 		"--command cat --rate 0/s":               "such as 100/s",
-		"--sql FROM\tinput --rate 1/s":           "only to programs and functions",
+		"--sql FROM\tinput --rate 1/s":           "can only be used with programs",
 	} {
 		w.want(w.run(strings.Split("run a.txt "+flags, " ")...), 2, "", want)
 	}

@@ -115,8 +115,8 @@ func TestStreamsAreExact(t *testing.T) {
 		"latest":  {"SELECT key, count(*) AS n, max(id) AS last FROM input GROUP BY key", "postgres: {url: '" + url + "', table: latest, key: [key]}"},
 		"copy":    {"SELECT id FROM input", "kafka: {brokers: ['" + kafka.Address + "'], topics: [copy]}"},
 	} {
-		c.write(name+".yaml", fmt.Sprintf("name: %s\nsource: {kafka: {brokers: ['%s'], topics: [numbers]}, format: json}\nfollow: {late: 15s, idle: 2s}\nstages: [{sql: \"%s\"}]\nsink: {%s}\n",
-			name, kafka.Address, job[0], job[1]))
+		c.write(name+".yaml", fmt.Sprintf("name: %s\nsource: {kafka: {brokers: ['%s'], topics: [numbers]}, format: json}\nfollow: {%s}\nstages: [{sql: \"%s\"}]\nsink: {%s}\n",
+			name, kafka.Address, forWindows(job[0], "late: 15s, idle: 2s"), job[0], job[1]))
 	}
 	ctx, stop := context.WithTimeout(t.Context(), *striking)
 	defer stop()
@@ -224,4 +224,12 @@ func copied(t *testing.T, broker string, n int) {
 			t.Errorf("%d was copied %d times", id, times)
 		}
 	}
+}
+
+// forWindows returns the options if the query has a time window. Other streams refuse them.
+func forWindows(query, options string) string {
+	if strings.Contains(query, "time_bucket") {
+		return options
+	}
+	return ""
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/needs"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -146,7 +147,7 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	if w := sj.Settings.Weight; w > 0 {
 		j.weight = max(int64(w*1000), 1)
 	}
-	j.rate.interval = needs.Interval(sj.Settings.Limits.GetRate())
+	j.rate.interval = jobspec.Interval(sj.Settings.Limits.GetRate())
 	j.share = l.shareFor(j)
 	j.user = j.share.user
 	j.user.jobs++

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/tests/scripttest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -404,7 +405,7 @@ func (h *harness) submitted(a args) ledger.Event {
 			User: a.named["user"], Once: a.has("once"), RetainBytes: a.num("retain"), Speculate: speculate(a.has("race"), a.has("no-race")), KeepFor: plan.Limit(a.time("for")),
 			Limits: &pb.Limits{
 				Deadline: plan.Limit(a.time("deadline")), BatchTimeout: plan.Limit(a.time("timeout")),
-				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")), Rate: a.named["rate"],
+				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")), Rate: rateOf(a.named["rate"]),
 			},
 			FinishBy: int64(a.time("by")), Stream: a.has("stream"), Restartable: a.has("sql"), Rereads: a.has("rereads"),
 			Replaces: uint64(a.num("replaces")), Writer: uint64(a.num("replaces")),
@@ -507,4 +508,12 @@ func speculate(on, off bool) *bool {
 		return &on
 	}
 	return nil
+}
+
+func rateOf(text string) *pb.Rate {
+	rate, err := jobspec.ParseValue[*pb.Rate](text)
+	if err != nil {
+		panic(err)
+	}
+	return rate
 }

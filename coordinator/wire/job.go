@@ -101,11 +101,15 @@ var retried = regexp.MustCompile(`-retry-[0-9]+$`)
 func RetrySpec(spec []byte, n int, whole bool) []byte {
 	again := Spec(spec)
 	if table := again.GetSink().GetPostgres(); table != nil {
-		table.Append, table.Overwrite = !whole, whole && table.GetOverwrite()
+		if !whole {
+			table.IfExists = pb.IfExists_IF_EXISTS_APPEND
+		} else if table.IfExists == pb.IfExists_IF_EXISTS_APPEND {
+			table.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED
+		}
 		return plan.Marshal(again)
 	}
 	files := again.GetSink().GetFiles()
-	if files.GetAppend() && !whole {
+	if files.GetIfExists() == pb.IfExists_IF_EXISTS_APPEND && !whole {
 		return spec
 	}
 	folder := strings.TrimRight(files.GetFolder(), "/")
@@ -116,7 +120,7 @@ func RetrySpec(spec []byte, n int, whole bool) []byte {
 		folder += "/_output"
 	}
 	files.Folder = fmt.Sprintf("%s-retry-%d", folder, n)
-	files.Overwrite, files.Append, files.OverwritePartitions = false, false, false
+	files.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED
 	return plan.Marshal(again)
 }
 
@@ -160,7 +164,7 @@ func Settings(spec *pb.JobSpec) *facts.Settings {
 		if spec.Retries == nil {
 			s.MaxAttempts = 0
 		}
-		if limits.GetMaxBad() == "" {
+		if limits.GetMaxBad() == nil {
 			s.MaxBad.Records = math.MaxInt64
 		}
 	}

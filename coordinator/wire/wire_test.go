@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store/output"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -27,7 +28,7 @@ func TestSettings(t *testing.T) {
 		Labels: map[string]string{"b": "2", "a": "1"},
 		Limits: &pb.Limits{
 			Concurrency: 3, Deadline: durationpb.New(time.Hour), BatchTimeout: durationpb.New(time.Minute),
-			MaxBad: "9", RetryBudget: 11,
+			MaxBad: jobspec.BadRecords(9), RetryBudget: 11,
 		},
 		Stages: []*pb.Stage{
 			{Processor: &pb.Stage_Function{Function: "f"}},

@@ -91,14 +91,14 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	case note.WorkerCrashed.Caused(f):
 		return note.SeeWorkerLog.New()
 	case f.GetAfterSource():
-		if spec.GetLimits().GetMaxBad() != "" && note.BatchFailed.Caused(f) {
+		if spec.GetLimits().GetMaxBad() != nil && note.BatchFailed.Caused(f) {
 			return note.BadAfterSource.New()
 		}
 	case note.NoCallSucceeded.Caused(f):
 		return note.AllBad.New()
-	case spec.GetLimits().GetMaxBad() != "" && note.NoBatchSucceeded.Caused(f):
+	case spec.GetLimits().GetMaxBad() != nil && note.NoBatchSucceeded.Caused(f):
 		return note.FirstBad.New()
-	case spec.GetLimits().GetMaxBad() != "", spec.GetFollow() != nil, note.BadRecord.Caused(f): // a stream has no limit by default
+	case spec.GetLimits().GetMaxBad() != nil, spec.GetFollow() != nil, note.BadRecord.Caused(f): // a stream has no limit by default
 	case len(f.GetBadRecords()) > 0:
 		if !note.NoBatchSucceeded.Caused(f) {
 			return note.SetAside.New()

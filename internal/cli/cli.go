@@ -84,6 +84,7 @@ type app struct {
 	drains  atomic.Bool
 	stopNow context.Context // cancelled when a draining worker must stop immediately
 
+	typed   []string         // the command line, without the arguments of a saved run
 	runArgs []string         // the arguments of `millrace run`, to be saved with an unfinished job
 	saved   *runner.SavedRun // from --continue; locked until the process exits
 
@@ -138,19 +139,39 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	// Cobra ignores write errors when it prints the help, so this writer remembers them.
 	help := output.New(a.stdout, nil)
 	root.SetOut(help)
+	a.typed = args
 	if args, err = a.withSavedArgs(root, args); err != nil {
 		return a.report(err)
 	}
-	args, err = jobflags.ProtectLists(root, jobflags.JoinShell(args))
-	if err != nil {
+	if args, err = forParser(root, args); err != nil {
 		return a.report(usage("%w", err))
 	}
-	root.SetArgs(protectComments(args))
+	root.SetArgs(args)
 	cmd, err := root.ExecuteContextC(ctx)
 	if cmd.Name() == workerName && cmd.Parent() == root {
 		err = inOneLine(err)
 	}
 	return a.report(a.endReports(ctx, cmd, cmp.Or(err, help.Err())))
+}
+
+// forParser rewrites the arguments that the parser of flags would misread.
+func forParser(root *cobra.Command, args []string) ([]string, error) {
+	args, err := jobflags.ProtectLists(root, jobflags.JoinShell(args))
+	return protectComments(args), err
+}
+
+// checkRepeats refuses a flag that takes one value and is typed twice. A flag still overrides that of a
+// saved run.
+func (a *app) checkRepeats(cmd *cobra.Command) error {
+	args, err := forParser(cmd.Root(), a.typed)
+	if err != nil {
+		return err
+	}
+	err = settings.CheckRepeats(cmd.Flags(), args)
+	if twice, ok := errors.AsType[*settings.RepeatError](err); ok && slices.Contains(jobflags.Processors, twice.Flag.Name) {
+		return fmt.Errorf("%w; to chain stages, write a job file", err)
+	}
+	return err
 }
 
 // duplicateWindow is the period after the first SIGINT or SIGTERM in which further signals are ignored.
@@ -322,6 +343,9 @@ Exit statuses:
 				return nil // tab completion is running; fetchNames loads the settings later
 			}
 			a.command = cmd.CommandPath()
+			if err := a.checkRepeats(cmd); err != nil {
+				return usage("%w", err)
+			}
 			if err := a.loadSettings(cmd); err != nil {
 				return err
 			}

@@ -82,14 +82,15 @@ type cluster struct {
 // cluster starts a coordinator on loopback.
 func (w *world) cluster(args ...string) *cluster {
 	w.Helper()
-	return &cluster{w, w.serve(append([]string{"coordinator", "--listen", "127.0.0.1:0"}, args...)...)}
+	return &cluster{w, w.serve(append([]string{"coordinator"}, withDefault(args, "--listen", "127.0.0.1:0")...)...)}
 }
 
 // worker starts a worker, and waits until it has attached.
 func (c *cluster) worker(name string, args ...string) *process {
 	c.Helper()
-	p := c.serve(append([]string{"worker", "--join", c.coordinator.facts["gossip"], "--name", name, "--slots", "2",
-		"--data-root", c.dir, "--temp-dir", c.temp, "--allow-command", "*", "--sandbox", "auto"}, args...)...)
+	args = withDefault(withDefault(args, "--slots", "2"), "--sandbox", "auto")
+	p := c.serve(append([]string{"worker", "--join", c.coordinator.facts["gossip"], "--name", name,
+		"--data-root", c.dir, "--temp-dir", c.temp, "--allow-command", "*"}, args...)...)
 	for {
 		for _, known := range c.workers() {
 			if known.Name == name && known.GetState() != pb.WorkerState_WORKER_STATE_UNATTACHED {
@@ -252,4 +253,12 @@ func (w *world) output(got outcome) string {
 		w.Fatalf("%+v", got)
 	}
 	return strings.TrimSpace(got.stdout)
+}
+
+// withDefault puts a flag and its value before args, unless args has that flag.
+func withDefault(args []string, flag, value string) []string {
+	if slices.Contains(args, flag) {
+		return args
+	}
+	return append([]string{flag, value}, args...)
 }

@@ -37,7 +37,7 @@ type ownerOptions struct {
 func (o *ownerOptions) addFlags(cmd *cobra.Command, name, valid string) {
 	flags := cmd.Flags()
 	flags.StringVar(&o.name, "name", "", name)
-	flags.Var(settings.Func("name", o.addRole), "role", "the roles to grant (repeatable): "+strings.Join(roleNames(), ", "))
+	flags.Var(settings.Repeatable(settings.Func("name", o.addRole)), "role", "the roles to grant (repeatable): "+strings.Join(roleNames(), ", "))
 	flags.StringArrayVar(&o.groups, "group", nil, "a `group` whose members share their jobs (repeatable)")
 	flags.Var(settings.Func("time", func(s string) (err error) {
 		o.valid, err = settings.Time(time.Second)(s)

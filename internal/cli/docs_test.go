@@ -239,6 +239,7 @@ func TestDocsListEveryField(t *testing.T) {
 type part struct {
 	Ref         string           `json:"$ref"`
 	Type        string           `json:"type"`
+	Title       string           `json:"title"`
 	Description string           `json:"description"`
 	Properties  map[string]*part `json:"properties"`
 	Defs        map[string]*part `json:"$defs"`
@@ -269,7 +270,7 @@ type fieldTables struct {
 // table returns the table of a message, followed by the tables of its nested messages.
 func (r fieldTables) table(title, prefix string, p *part, m protoreflect.MessageDescriptor) string {
 	var b, nested strings.Builder
-	fmt.Fprintf(&b, "### %s\n%s\n\n| field, flag | type | meaning |\n|---|---|---|\n", title, p.Description)
+	fmt.Fprintf(&b, "### %s\n%s\n\n| field, flag | type | class | only for | meaning |\n|---|---|---|---|---|\n", title, p.Description)
 	for i := range m.Fields().Len() {
 		field := m.Fields().Get(i)
 		name := string(field.Name())
@@ -288,7 +289,8 @@ func (r fieldTables) table(title, prefix string, p *part, m protoreflect.Message
 		if slices.Contains(p.Required, name) {
 			kind += ", required"
 		}
-		fmt.Fprintf(&b, "| `%s`%s | %s | %s |\n", name, flagsOfField(path), kind, strings.ReplaceAll(f.Description, "|", `\|`))
+		fmt.Fprintf(&b, "| `%s`%s | %s | %s | %s | %s |\n", name, flagsOfField(path), kind,
+			jobspec.ShortName(jobspec.ClassOf(field)), strings.Join(jobspec.AppliesTo(field), "; "), strings.ReplaceAll(f.Description, "|", `\|`))
 	}
 	return b.String() + "\n" + nested.String()
 }
@@ -318,8 +320,8 @@ func (p *part) kind() string {
 		return "list"
 	case p.Ref != "":
 		return "object"
-	case len(p.AnyOf) > 0 && strings.Contains(p.AnyOf[1].Pattern, "%"):
-		return "integer or percentage"
+	case p.Title != "":
+		return p.Title
 	case len(p.AnyOf) > 0 && p.AnyOf[0].Type == "boolean":
 		return "boolean, " + p.AnyOf[1].choices()
 	case len(p.AnyOf) > 0:

@@ -49,6 +49,9 @@ func (a *app) makeDryRun(job *newJob, o *runOptions) error {
 		CommandOptions: &pb.CommandOptions{EachLine: stage.GetCommandOptions().GetEachLine()},
 	}}
 	spec.Sink, spec.Limits, spec.Delay = nil, nil, nil
+	if spec.Batch != nil {
+		spec.Batch.Partitions = 0 // they belong to the output
+	}
 	job.report = reportOptions{quiet: true, explain: job.report.explain}
 	o.Key, o.IfChanged, o.SaveAfter = "", "", math.MaxInt64
 	return nil

@@ -85,7 +85,9 @@ stages:
 			w := newWorld(t, graphFiles)
 			w.write("job.yaml", c.job)
 			w.want(w.run("", "run", "job.yaml"), 0, c.want)
-			w.want(w.run("", "run", "job.yaml", "--partitions", "2"), 0, c.want)
+			if strings.Contains(c.job, "sql:") {
+				w.want(w.run("", "run", "job.yaml", "--partitions", "2"), 0, c.want)
+			}
 		})
 	}
 }

@@ -102,7 +102,7 @@ func TestMistakesInTables(t *testing.T) {
 	w.wantHelp("TABLE.FLAG=VALUE", "--sql", "FROM 'a.csv'", "--table-option", "a.csv.output=x")
 	w.wantHelp("there is no column di", "--sql", "FROM 'a.csv'", "--types", "di INT")
 	w.wantHelp("also an input", "--sql", "FROM 'a.csv'", "-o", "a.csv")
-	w.want(w.run("", "run", "job.yaml"), 2, "", "table_options.t names an input", "table_options.t.csv.quote")
+	w.want(w.run("", "run", "job.yaml"), 2, "", "can only be used with the job's source", "table_options.t.csv.quote")
 }
 
 func TestATableRestartsItsJob(t *testing.T) {

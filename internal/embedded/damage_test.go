@@ -86,7 +86,7 @@ func TestDamageFailsEveryReader(t *testing.T) {
 	if !duckdb.Built {
 		t.Skip("this build has no SQL")
 	}
-	const numbers = "source: {range: {to: 60000}}\nbatch: {batches: 1, partitions: 2}\nlimits: {max_bad: 1000}\n"
+	const numbers = "source: {range: {to: 60000}}\nlimits: {max_bad: 1000}\n"
 	for name, file := range map[string]string{
 		"a program's exit status is accepted": `stages: [{command: cat}, {command: "wc -l; exit 1", exchange: collect, command_options: {shell: true, ok_exit: [1]}}]`,
 		"sorted lines":                        `stages: [{command: cat}, {command: wc -l, exchange: sort}]`,
@@ -100,6 +100,11 @@ sink: {format: csv, files: {folder: FOLDER/out, partition_by: [k]}}`,
 		t.Run(name, func(t *testing.T) {
 			if name == "Python" && exec.Command("python3", "-c", "import pyarrow").Run() != nil {
 				t.Skip("SKIPPED: there is no python3 with pyarrow")
+			}
+			if strings.Contains(file, "sql:") || strings.Contains(file, "sort") {
+				file += "\nbatch: {batches: 1, partitions: 2}"
+			} else {
+				file += "\nbatch: {batches: 1}"
 			}
 			intact := &rotting{}
 			if job := intact.run(t, numbers+file); job.GetState() != pb.JobState_JOB_STATE_DONE || len(intact.stages) == 0 {

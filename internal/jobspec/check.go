@@ -5,7 +5,7 @@ import pb "github.com/millrace/millrace/api/millracev1"
 // Check returns all faults that are visible in the spec itself, without reading any input. A
 // job without faults can be submitted. Paths name fields as in a job file.
 func Check(spec *pb.JobSpec) Faults {
-	c := &checker{}
+	c := &checker{site: siteOf(spec)}
 	c.message("", spec.ProtoReflect())
 	c.rules(spec)
 	return c.faults

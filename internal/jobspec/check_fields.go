@@ -14,6 +14,7 @@ import (
 // checker collects the faults of a job.
 type checker struct {
 	faults Faults
+	site   site // of the field that is being checked
 }
 
 // maxCheckFaults limits the memory for the faults of one job.
@@ -25,21 +26,28 @@ func (c *checker) add(path, problem, hint string) {
 	}
 }
 
-// message recursively checks the fields that are set against their bounds.
+// message recursively checks the fields that are set against their scopes and bounds.
 func (c *checker) message(path string, m protoreflect.Message) {
-	fields := m.Descriptor().Fields()
+	fields, outer := m.Descriptor().Fields(), c.site
 	for i := range fields.Len() {
 		field := fields.Get(i)
 		if m.Has(field) {
+			c.site = outer.enter(m, field)
 			c.field(join(path, string(field.Name())), field, m.Get(field))
 		}
 	}
-	if unknown := m.GetUnknown(); len(unknown) > 0 {
+	c.site = outer
+	c.unknown(path, m)
+}
+
+func (c *checker) unknown(path string, m protoreflect.Message) {
+	if len(m.GetUnknown()) > 0 {
 		c.add(path, "has fields that this version does not know", "use a client of the same version")
 	}
 }
 
 func (c *checker) field(path string, field protoreflect.FieldDescriptor, value protoreflect.Value) {
+	c.applies(path, field, value)
 	limit := boundOf(field)
 	switch {
 	case isNestedRepeat(path):
@@ -48,6 +56,8 @@ func (c *checker) field(path string, field protoreflect.FieldDescriptor, value p
 		c.mapping(path, value.Map(), limit)
 	case field.IsList():
 		c.list(path, field, value.List(), limit)
+	case valueTypeOf(field) != nil:
+		c.value(path, valueTypeOf(field), value.Message())
 	case isDuration(field):
 		c.duration(path, value.Message(), limit)
 	case field.Message() != nil:

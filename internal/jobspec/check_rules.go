@@ -4,14 +4,13 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/location"
 )
 
-// rules runs the checks that the bounds of single fields can't express.
+// rules runs the checks that the scopes and bounds of single fields can't express.
 func (c *checker) rules(spec *pb.JobSpec) {
 	c.source(spec)
 	c.tables(spec)
@@ -24,13 +23,8 @@ func (c *checker) rules(spec *pb.JobSpec) {
 	c.urls(spec)
 	c.streaming(spec)
 	c.postgres(spec)
-	c.rate(spec)
+	c.ifExists(spec)
 	c.stageLabels(spec)
-	if limit := spec.GetLimits().GetMaxBad(); limit != "" {
-		if _, err := ParseMaxBad(limit); err != nil {
-			c.add("limits.max_bad", "is "+quoted(limit), maxBadHint)
-		}
-	}
 }
 
 // presence records whether a field is set.
@@ -86,7 +80,6 @@ func (c *checker) source(spec *pb.JobSpec) {
 func (c *checker) wholeFiles(spec *pb.JobSpec) {
 	s := spec.GetSource()
 	for _, option := range []presence{
-		{"source.csv", s.GetCsv() != nil}, {"source.encoding", s.GetEncoding() != ""},
 		{"source.compression", s.GetCompression() > pb.Compression_COMPRESSION_NONE}, {"follow", spec.GetFollow() != nil},
 	} {
 		if option.set {
@@ -176,17 +169,10 @@ func (c *checker) stage(at string, stage *pb.Stage) {
 		if _, _, ok := SplitPython(p.Python); !ok {
 			c.add(at+".python", "is "+quoted(p.Python), "give a file and a function, as in clean.py:parse")
 		}
-		c.python(at+".python_options", stage.GetPythonOptions())
 	}
 	c.needs(at, stage)
-	if stage.GetColumns() != "" && stage.GetPython() == "" && stage.GetCommand() == "" {
-		c.add(at+".columns", "apply only to command and python stages", "leave them out; the input's columns are declared by source.types")
-	}
-	if stage.GetPythonOptions() != nil && stage.GetPython() == "" {
-		c.add(at+".python_options", "apply only to python stages", "leave them out")
-	}
 	if options := stage.GetCommandOptions(); options != nil {
-		c.command(at, stage, options)
+		c.command(at, options)
 	}
 }
 
@@ -210,11 +196,8 @@ func (c *checker) commandLine(at, line string, options *pb.CommandOptions) {
 	}
 }
 
-func (c *checker) command(at string, stage *pb.Stage, options *pb.CommandOptions) {
+func (c *checker) command(at string, options *pb.CommandOptions) {
 	at += ".command_options"
-	if _, ok := stage.GetProcessor().(*pb.Stage_Command); !ok && stage.GetProcessor() != nil {
-		c.add(at, "can't be used without "+strings.Replace(at, "_options", "", 1), "only programs have options")
-	}
 	statuses := options.GetOkExit()
 	for i, status := range statuses[:min(len(statuses), MaxOkExits)] { // a longer list has its own fault
 		if status > MaxExitStatus {
@@ -252,47 +235,30 @@ func (c *checker) sink(s *pb.Sink) {
 	if s.GetFiles() != nil && s.GetFiles().GetFolder() == "" {
 		c.add("sink.files", "can't be used without sink.files.folder", "name the folder that files go to")
 	}
-	files := s.GetFiles()
-	c.exclusive("keep one", presence{"sink.files.overwrite", files.GetOverwrite()}, presence{"sink.files.append", files.GetAppend()},
-		presence{"sink.files.overwrite_partitions", files.GetOverwritePartitions()})
-	if files.GetOverwritePartitions() && len(files.GetPartitionBy()) == 0 {
-		c.add("sink.files.overwrite_partitions", "can't be used without sink.files.partition_by", "name the columns of the partitions")
-	}
 }
 
-// streaming checks follow, and the sources and sinks that require it.
+// streaming checks the sources and sinks of streams.
 func (c *checker) streaming(spec *pb.JobSpec) {
 	s, to := spec.GetSource(), spec.GetSink()
 	c.exclusive("keep one", presence{"sink.files", to.GetFiles() != nil}, presence{"sink.kafka", to.GetKafka() != nil}, presence{"sink.postgres", to.GetPostgres() != nil}, presence{"sink.webhook", to.GetWebhook() != nil})
 	c.topics("source.kafka", s.GetKafka(), MaxTopics)
 	c.topics("sink.kafka", to.GetKafka(), 1)
-	if len(to.GetKafka().GetPartitions()) > 0 {
-		c.add("sink.kafka.partitions", "applies only to a source", "sink.kafka.key, which decides a message's partition")
+	if to.GetKafka() != nil && !fitsTopic(to.GetFormat(), spec.GetStages()) {
+		c.add("sink.format", "is "+ShortName(to.GetFormat()), "leave it out; a topic gets rows as JSON, and a program's lines unchanged")
 	}
 	if w := to.GetWebhook(); w != nil && !strings.HasPrefix(w.GetUrl(), "http://") && !strings.HasPrefix(w.GetUrl(), "https://") {
 		c.add("sink.webhook.url", "is "+quoted(w.GetUrl()), "http:// or https://")
 	}
-	if f := spec.GetFollow(); f != nil {
-		now := time.Now()
-		if since, err := ParseSince(f.GetSince(), now); err != nil || since.After(now) {
-			c.add("follow.since", "is "+quoted(f.GetSince()), "use a past time such as 2026-01-31T07:00:00Z, a date, a duration such as 7d, or now")
-		}
-		if u := f.GetUntil(); u != "" && u != Now {
-			c.add("follow.until", "is "+quoted(u), "the only value is now")
-		}
-		if s.GetRange() != nil || len(s.GetRecords()) > 0 {
-			c.add("follow", "can't be used with records or range", "files, stdin or kafka; or leave follow out")
-		}
-		if s.GetHivePartitioning() {
-			c.add("source.hive_partitioning", "can't be used with follow", "leave it out, and extract the values from the filename column")
-		}
-		return
+}
+
+// fitsTopic reports whether the messages that some stages send to a topic can have a format.
+func fitsTopic(format pb.Format, stages []*pb.Stage) bool {
+	if format == pb.Format_FORMAT_UNSPECIFIED || format == pb.Format_FORMAT_JSON || len(stages) == 0 {
+		return true
 	}
-	for _, field := range []presence{{"source.kafka", s.GetKafka() != nil}, {"sink.kafka", to.GetKafka() != nil}, {"sink.webhook", to.GetWebhook() != nil}} {
-		if field.set {
-			c.add(field.field, "needs a job that follows its input", "add follow: {} (--follow)")
-		}
-	}
+	last := stages[len(stages)-1]
+	writesText := last.GetSql() == "" && last.GetPython() == ""
+	return writesText && (format == pb.Format_FORMAT_LINES || format == last.GetCommandOptions().GetOutputFormat())
 }
 
 func (c *checker) topics(at string, k *pb.Kafka, limit int) {
@@ -302,6 +268,8 @@ func (c *checker) topics(at string, k *pb.Kafka, limit int) {
 		c.add(at+".brokers", "are missing", "one or more, as host:port")
 	case len(k.GetTopics()) == 0 || len(k.GetTopics()) > limit:
 		c.add(at+".topics", fmt.Sprintf("are %d", len(k.GetTopics())), map[bool]string{true: "exactly one", false: "at least one"}[limit == 1])
+	case k.GetMechanism() != "" && k.GetUser() == "":
+		c.add(at+".mechanism", "can't be used without a user", "name the user, or leave it out")
 	}
 }
 

@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/formats"
 )
 
 // WhitespaceDelimiter is the CSV delimiter that stands for any run of spaces and tabs.
@@ -19,9 +18,6 @@ func (c *checker) csv(s *pb.Source) {
 	csv := s.GetCsv()
 	if csv == nil {
 		return
-	}
-	if f := s.GetFormat(); f != pb.Format_FORMAT_CSV && f != pb.Format_FORMAT_UNSPECIFIED {
-		c.add("source.csv", "can't be used with source.format "+ShortName(f), "leave one of them out")
 	}
 	delimiter := csv.GetDelimiter()
 	if delimiter == WhitespaceDelimiter {
@@ -63,12 +59,7 @@ func (c *checker) recordStart(s *pb.Source) {
 	if wrong, ok := errors.AsType[*syntax.Error](err); ok {
 		c.add(at, "is not a regular expression", fmt.Sprintf("%s in %s", wrong.Code, quoted(wrong.Expr)))
 	}
-	switch {
-	case formats.Of(s.GetFormat()).HasColumns():
-		c.add(at, "can't be used with source.format "+ShortName(s.GetFormat()), "it applies only to lines")
-	case s.GetCsv() != nil:
+	if s.GetCsv() != nil {
 		c.add(at, "can't be used with source.csv", "it applies only to lines")
-	case len(s.GetRecords()) > 0 || s.GetRange() != nil || s.GetKafka() != nil:
-		c.add(at, "can't be used with records, range or kafka", "it applies only to files and standard input")
 	}
 }

@@ -2,6 +2,7 @@ package jobspec
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/goccy/go-yaml/ast"
@@ -88,6 +89,10 @@ func keyNode(key ast.MapKeyNode) ast.Node {
 // member fills one field of m.
 func (d *decoder) member(path, name string, m protoreflect.Message, pair *ast.MappingValueNode) {
 	field := m.Descriptor().Fields().ByName(protoreflect.Name(name))
+	if field != nil && name == ifExistsField || slices.Contains(shorthands(m.Descriptor()), name) {
+		d.ifExists(path, name, m, pair)
+		return
+	}
 	if field == nil {
 		d.unknownField(path, name, m.Descriptor(), pair)
 		return
@@ -113,7 +118,7 @@ func (d *decoder) valuePosition(pair *ast.MappingValueNode) position {
 }
 
 func (d *decoder) unknownField(path, name string, m protoreflect.MessageDescriptor, pair *ast.MappingValueNode) {
-	known := fieldNames(m.Fields())
+	known := append(fieldNames(m.Fields()), shorthands(m)...)
 	hint := DidYouMean(name, known, "the fields are "+strings.Join(known, ", "))
 	if parents := parentsOf(name, m); len(parents) > 0 {
 		hint = "it belongs under " + strings.Join(parents, " or ")
@@ -146,7 +151,7 @@ func (d *decoder) value(path string, m protoreflect.Message, field protoreflect.
 		d.mapping(path, m.Mutable(field).Map(), field, node)
 	case field.IsList():
 		d.list(path, m.Mutable(field).List(), field, node)
-	case field.Message() != nil && !isDuration(field):
+	case field.Message() != nil && !isDuration(field) && valueTypeOf(field) == nil:
 		d.message(path, m.Mutable(field).Message(), node)
 	default:
 		if v, ok := d.scalar(path, field, node); ok {
@@ -244,7 +249,10 @@ func parentsOf(name string, m protoreflect.MessageDescriptor) []string {
 	for i := range m.Fields().Len() {
 		field := m.Fields().Get(i)
 		inner := field.Message()
-		if inner != nil && !field.IsMap() && inner.ParentFile() == m.ParentFile() && inner.Fields().ByName(protoreflect.Name(name)) != nil {
+		if inner == nil || field.IsMap() || isDuration(field) || valueTypeOf(field) != nil {
+			continue
+		}
+		if inner.Fields().ByName(protoreflect.Name(name)) != nil || slices.Contains(shorthands(inner), name) {
 			parents = append(parents, string(field.Name()))
 		}
 	}

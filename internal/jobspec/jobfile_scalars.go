@@ -11,11 +11,12 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 )
 
-// scalar decodes a single value. Durations count as scalars, although they are messages.
+// scalar decodes a single value. Durations and valueTypes count as scalars, although they are messages.
 func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node ast.Node) (protoreflect.Value, bool) {
 	given, isText := text(node)
 	plain, isPlain := plainText(node)
-	if isPlain && (isBytes(field) || isMaxBad(field)) { // both may be numbers
+	typed := valueTypeOf(field)
+	if isPlain && (isBytes(field) || typed != nil && typed.number) { // both may be numbers
 		given, isText = plain, true
 	}
 	if b, ok := node.(*ast.BoolNode); ok && isShell(field) {
@@ -28,6 +29,11 @@ func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node a
 	var valid bool
 	var hint string
 	switch {
+	case typed != nil && isText && given == "": // as if it were left out
+		return value, false
+	case typed != nil:
+		m, ok := typed.parse(given)
+		value, valid, hint = protoreflect.ValueOfMessage(m.ProtoReflect()), ok, typed.hint
 	case isDuration(field):
 		v, err := ParseDuration(given)
 		value, valid, hint = protoreflect.ValueOfMessage(durationpb.New(v).ProtoReflect()), err == nil, durationHint
@@ -61,11 +67,6 @@ func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node a
 func isBytes(field protoreflect.FieldDescriptor) bool {
 	name := string(field.Name())
 	return field.Kind() == protoreflect.Int64Kind && (name == "bytes" || strings.HasSuffix(name, "_bytes"))
-}
-
-// isMaxBad reports whether a field has the syntax of ParseMaxBad.
-func isMaxBad(field protoreflect.FieldDescriptor) bool {
-	return field.FullName() == "millrace.v1.Limits.max_bad"
 }
 
 // isShell reports whether a field names a shell, and so also takes true and false.

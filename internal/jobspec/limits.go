@@ -149,8 +149,6 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.PostgresSink.url":              {1, MaxPathBytes, 0},
 		"millrace.v1.PostgresSink.table":            {0, MaxKeyBytes, 0},
 		"millrace.v1.PostgresSink.key":              {0, MaxOutputColumns, MaxKeyBytes},
-		"millrace.v1.Follow.since":                  {0, 40, 0},
-		"millrace.v1.Follow.until":                  {0, 40, 0},
 		"millrace.v1.Webhook.url":                   {1, MaxPathBytes, 0},
 		"millrace.v1.Webhook.key":                   {0, MaxOutputColumns, MaxKeyBytes},
 		"millrace.v1.Webhook.hold":                  {0, day30, 0},
@@ -164,8 +162,6 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.Batching.partitions":           {0, MaxPartitions, 0},
 		"millrace.v1.Limits.deadline":               {1, inf, 0},
 		"millrace.v1.Limits.batch_timeout":          {1, inf, 0},
-		"millrace.v1.Limits.rate":                   {0, 30, 0},
-		"millrace.v1.Limits.max_bad":                {0, 30, 0},
 	}
 })
 

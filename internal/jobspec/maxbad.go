@@ -1,10 +1,11 @@
 package jobspec
 
 import (
-	"fmt"
 	"math"
 	"strconv"
 	"strings"
+
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -28,30 +29,42 @@ func (m MaxBad) Of(records float64) uint64 {
 	return m.Records
 }
 
-// ParseMaxBad parses a count such as 100, or a percentage such as 0.05%. The empty string
-// allows no bad records.
-func ParseMaxBad(s string) (MaxBad, error) {
-	if s == "" {
-		return MaxBad{}, nil
+// parseMaxBad parses a count such as 100, or a percentage such as 0.05%.
+func parseMaxBad(text string) (proto.Message, bool) {
+	if number, isShare := strings.CutSuffix(text, "%"); isShare {
+		p, err := strconv.ParseFloat(number, 64)
+		return BadPercent(p), err == nil && p <= 100 && strings.Trim(number, "0123456789.") == ""
 	}
-	if number, share := strings.CutSuffix(s, "%"); share {
-		if p, err := strconv.ParseFloat(number, 64); err == nil && p <= 100 && strings.Trim(number, "0123456789.") == "" {
-			return MaxBad{Share: p / 100}, nil
-		}
-	} else if n, err := strconv.ParseUint(s, 10, 64); err == nil {
-		return MaxBad{Records: n}, nil
-	}
-	return MaxBad{}, fmt.Errorf("%s is not %s", strconv.Quote(s), maxBadHint)
+	n, err := strconv.ParseUint(text, 10, 64)
+	return BadRecords(n), err == nil
 }
 
-const maxBadHint = "a number of records such as 100, or a percentage such as 1%"
+func formatMaxBad(m proto.Message) string {
+	switch limit := m.(*pb.BadRecordLimit).GetLimit().(type) {
+	case *pb.BadRecordLimit_Records:
+		return strconv.FormatUint(limit.Records, 10)
+	case *pb.BadRecordLimit_Percent:
+		return formatNumber(limit.Percent) + "%"
+	}
+	return ""
+}
+
+// BadRecords returns the limit of n bad records.
+func BadRecords(n uint64) *pb.BadRecordLimit {
+	return &pb.BadRecordLimit{Limit: &pb.BadRecordLimit_Records{Records: n}}
+}
+
+// BadPercent returns the limit of p percent of all records.
+func BadPercent(p float64) *pb.BadRecordLimit {
+	return &pb.BadRecordLimit{Limit: &pb.BadRecordLimit_Percent{Percent: p}}
+}
 
 // MaxBadOf returns the limit of a job that has passed Check. By default, a job that runs a program for each
 // record has no limit.
 func MaxBadOf(spec *pb.JobSpec) MaxBad {
-	if spec.GetLimits().GetMaxBad() == "" && HasRuns(spec, RunsPerRecord) {
+	limit := spec.GetLimits().GetMaxBad()
+	if limit == nil && HasRuns(spec, RunsPerRecord) {
 		return MaxBad{Records: math.MaxInt64}
 	}
-	m, _ := ParseMaxBad(spec.GetLimits().GetMaxBad()) // Check has validated it
-	return m
+	return MaxBad{Records: limit.GetRecords(), Share: limit.GetPercent() / 100}
 }

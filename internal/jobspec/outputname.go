@@ -74,7 +74,7 @@ func (c *checker) namedOutputs(spec *pb.JobSpec) {
 		return
 	}
 	c.outputName(files.GetName())
-	if source.GetStdin() || slices.Contains(source.GetFiles(), "-") || len(source.GetRecords())+len(source.GetLists()) > 0 || source.GetRange() != nil {
+	if slices.Contains(source.GetFiles(), "-") {
 		c.add("sink.files.name", "names files after their inputs, but the input is not a file", "leave it out, or name input files")
 	}
 	for _, other := range append(batchSizeFields(batch), presence{"batch.files", batch.GetFiles() > 1}, presence{"sink.files.single", files.GetSingle()}) {

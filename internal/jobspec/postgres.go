@@ -73,16 +73,11 @@ func (c *checker) postgres(spec *pb.JobSpec) {
 		c.add(at+".url", "names no database", example)
 	case to.GetTable() == "":
 		c.add(at+".url", "names no table", example)
+	case strings.Count(strings.Replace(given.GetUrl(), "?", "&", 1), "&table=") > 1:
+		c.add(at+".url", "names two tables", "keep one")
 	case slices.Contains(to.GetKey(), ""):
 		c.add(at+".key", "has an empty name", "list columns of the result")
 	}
 	c.exclusive("keep one", presence{at + ".table", given.GetTable() != ""}, presence{"the URL's table", inURL.GetTable() != ""})
 	c.exclusive("keep one", presence{at + ".key", len(given.GetKey()) > 0}, presence{"the URL's key", len(inURL.GetKey()) > 0})
-	c.exclusive("keep one", presence{at + ".append", to.GetAppend()}, presence{at + ".overwrite", to.GetOverwrite()})
-	if spec.GetFollow() != nil && to.GetOverwrite() {
-		c.add(at+".overwrite", "can't be used with a stream", "a stream adds rows, or replaces them by their key")
-	}
-	if spec.GetFollow() == nil && (spec.GetSink().GetFormat() != pb.Format_FORMAT_UNSPECIFIED || spec.GetSink().GetParquet() != nil) {
-		c.add(at+".url", "names a table, which has no file format", "leave the format options out")
-	}
 }

@@ -68,10 +68,6 @@ func (c *checker) lists(spec *pb.JobSpec) {
 		c.add(at, fmt.Sprintf("have %d bytes", size), fmt.Sprintf("at most %d in all; put the values in a file, and use each_line (--each-line)", MaxInlineBytes))
 	case Combinations(s) > MaxCombinations:
 		c.add(at, "have too many combinations", fmt.Sprintf("at most %d", MaxCombinations))
-	case spec.GetFollow() != nil:
-		c.add(at, "can't be followed", "leave follow (--follow) out")
-	case s.GetFormat() != pb.Format_FORMAT_UNSPECIFIED || s.GetCsv() != nil || s.GetRecordStart() != "":
-		c.add(at, "have no format", "leave the format options out")
 	case slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return readsSource(spec, s) && s.GetCommand() == "" }):
 		c.add(at, "are the arguments of a program", "use command (--command), or put the values in a file")
 	}

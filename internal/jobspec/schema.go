@@ -59,6 +59,9 @@ func (s *schema) message(m protoreflect.MessageDescriptor) object {
 		property["description"] = s.comments[string(field.FullName())]
 		properties[string(field.Name())] = property
 	}
+	for _, name := range shorthands(m) {
+		properties[name] = object{"type": "boolean", "description": "Short for `if_exists: " + name + "`."}
+	}
 	o := object{
 		"type": "object", "description": s.comments[string(m.FullName())],
 		"properties": properties, "additionalProperties": false,
@@ -135,11 +138,12 @@ func (s *schema) single(field protoreflect.FieldDescriptor, limit bound) object 
 			number("integer", limit),
 			{"type": "string", "pattern": bytesPattern, "examples": []string{"64MiB", "1.5GB"}},
 		}}
-	case isMaxBad(field):
-		return object{"anyOf": []object{
-			number("integer", unbounded),
-			{"type": "string", "pattern": maxBadPattern, "examples": []string{"100", "1%"}},
-		}}
+	case valueTypeOf(field) != nil:
+		o := object{"title": valueTypeOf(field).title, "type": "string"}
+		if valueTypeOf(field).number {
+			return object{"title": o["title"], "anyOf": []object{number("integer", unbounded), {"type": "string"}}}
+		}
+		return o
 	case isShell(field):
 		return object{"anyOf": []object{{"type": "boolean"}, s.enum(field.Enum())}}
 	case field.Message() != nil:
@@ -161,11 +165,10 @@ func (s *schema) single(field protoreflect.FieldDescriptor, limit bound) object 
 	return number("integer", limit)
 }
 
-// The syntax of ParseDuration, ParseBytes and ParseMaxBad.
+// The syntax of ParseDuration and ParseBytes.
 const (
 	durationPattern = `^[+-]?([0-9]*\.?[0-9]+(d|h|ms|m|s|us|µs|ns))+$|^0$`
 	bytesPattern    = `^[0-9]+((\.[0-9]+)? ?([KMGT]iB|[kKMGT]B)|(\.0+)? ?B?)$`
-	maxBadPattern   = `^[0-9]+$|^[0-9]*\.?[0-9]+%$`
 )
 
 func number(kind string, limit bound) object {

@@ -18,7 +18,7 @@ const jobProto = "../../proto/millrace/v1/job.proto"
 
 // declaration matches a line of a formatted .proto file that declares a message, oneof, enum,
 // field or enum value.
-var declaration = regexp.MustCompile(`^\s*(?:(message|enum|oneof) (\w+) \{|(?:[\w.<>, ]+ )?(\w+) = \d+;)`)
+var declaration = regexp.MustCompile(`^\s*(?:(message|enum|oneof) (\w+) \{|(?:[\w.<>, ]+ )?(\w+) = \d+(?:;| \[))`)
 
 // protoComments reads the comments of a .proto file that buf has formatted.
 func protoComments(t *testing.T, path string) string {
@@ -79,7 +79,7 @@ func TestEveryJobFieldHasAComment(t *testing.T) {
 			if comments[string(field.FullName())] == "" {
 				t.Errorf("%s has no comment", field.FullName())
 			}
-			if field.Message() != nil && !field.IsMap() && !isDuration(field) && !seen[field.Message().FullName()] {
+			if field.Message() != nil && !field.IsMap() && field.Message().ParentFile() == m.ParentFile() && !seen[field.Message().FullName()] {
 				visit(field.Message())
 			}
 		}

@@ -4,27 +4,51 @@ import (
 	"errors"
 	"fmt"
 	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Now is the value of follow.since or follow.until that means the job's start.
-const Now = "now"
+// StreamEnds reports whether a stream stops by itself.
+func StreamEnds(follow *pb.Follow) bool { return follow.GetUntil() != pb.Until_UNTIL_UNSPECIFIED }
 
-// ParseSince parses a past time: a timestamp, a date, a duration before now, or "now". The
-// empty string yields the zero time.
-func ParseSince(text string, now time.Time) (time.Time, error) {
-	switch text {
-	case "":
-		return time.Time{}, nil
-	case Now:
-		return now, nil
+// SinceTime returns the time from which a stream reads, if it starts now.
+func SinceTime(since *pb.Since, now time.Time) time.Time {
+	if t := since.GetTime(); t != nil {
+		return t.AsTime()
 	}
+	return now.Add(-since.GetAge().AsDuration())
+}
+
+// parseSince parses a past time: a timestamp, a date, an age, or "now".
+func parseSince(text string) (proto.Message, bool) {
 	for _, layout := range []string{time.RFC3339, time.DateTime, time.DateOnly} {
 		if t, err := time.Parse(layout, text); err == nil {
-			return t, nil
+			at := timestamppb.New(t)
+			return &pb.Since{Start: &pb.Since_Time{Time: at}}, at.IsValid() && !t.After(time.Now())
 		}
 	}
-	span, err := ParseDuration(text)
-	return now.Add(-span), err
+	if text == "now" {
+		text = "0s"
+	}
+	age, err := ParseDuration(text)
+	return &pb.Since{Start: &pb.Since_Age{Age: durationpb.New(age)}}, err == nil && age >= 0
+}
+
+func formatSince(m proto.Message) string {
+	switch since := m.(*pb.Since); {
+	case since.GetTime().IsValid():
+		return since.GetTime().AsTime().Format(time.RFC3339Nano)
+	case !since.GetAge().IsValid():
+		return ""
+	case since.GetAge().AsDuration() == 0:
+		return "now"
+	default:
+		return FormatDuration(since.GetAge().AsDuration())
+	}
 }
 
 // ParseUntil parses a future time: a timestamp, a date, a duration after now, or a time of day

@@ -79,7 +79,7 @@ func (c *checker) stages(spec *pb.JobSpec) {
 		c.runs(stage.at, spec, stage.Stage)
 		c.stageName(spec, all, i)
 		c.reads(spec, all, i)
-		c.repeat(spec, stage)
+		c.repeat(stage)
 	}
 	if len(all) > 0 && all[0].GetExchange() == pb.Exchange_EXCHANGE_COLLECT {
 		c.add("stages[0].exchange", "is collect", "the first stage reads the source; for one batch, set batch.batches: 1")
@@ -128,7 +128,7 @@ func (c *checker) reads(spec *pb.JobSpec, all []placedStage, i int) {
 	}
 }
 
-func (c *checker) repeat(spec *pb.JobSpec, stage placedStage) {
+func (c *checker) repeat(stage placedStage) {
 	r, at := stage.GetRepeat(), stage.at+".repeat"
 	if r == nil || isNestedRepeat(at) {
 		return
@@ -136,9 +136,6 @@ func (c *checker) repeat(spec *pb.JobSpec, stage placedStage) {
 	c.blank(at+".until", r.GetUntil())
 	if r.GetMaxRounds() == 0 {
 		c.add(at+".max_rounds", "is missing", "the most rounds to run, such as 50")
-	}
-	if spec.GetFollow() != nil {
-		c.add(at, "can't be used with follow", "a round needs all of its input")
 	}
 }
 

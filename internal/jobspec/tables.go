@@ -61,9 +61,6 @@ func (c *checker) tables(spec *pb.JobSpec) {
 }
 
 func (c *checker) tableOptions(at string, options *pb.Source) {
-	if HasInput(&pb.JobSpec{Source: options}) || options.GetFolder() != "" {
-		c.add(at, "names an input", "keep only format options here, and give the path under tables")
-	}
 	own := &checker{}
 	own.csv(options)
 	own.recordStart(options)

@@ -1,4 +1,4 @@
-// Package needs says what the programs and functions of a stage need: cores, GPUs, labels and a rate.
+// Package needs says what the programs and functions of a stage need: cores, GPUs and labels.
 // The planner, the ledger and the workers all count with it. It doesn't decide where a batch runs.
 package needs
 

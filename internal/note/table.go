@@ -127,8 +127,8 @@ var (
 	OutputNotEmpty = row("output_not_empty", Error,
 		"the output folder $folder is not empty (it holds $held): choose another $1, add to its files with $2, or use $3, which deletes them",
 		choose(setBy("sink.files.folder", "", "output", "")),
-		setBy("sink.files.append", "true", "append", "true"),
-		deleting(setBy("sink.files.overwrite", "true", "overwrite", "true")))
+		setBy("sink.files.if_exists", "append", "append", "true"),
+		deleting(setBy("sink.files.if_exists", "overwrite", "overwrite", "true")))
 )
 
 // The advice about likely mistakes.

@@ -216,10 +216,10 @@ func tableURL(spec *pb.JobSpec) string {
 // sharesOutput reports whether other jobs may write to the job's output folder or table, too.
 func sharesOutput(spec *pb.JobSpec) bool {
 	if table := spec.GetSink().GetPostgres(); table != nil {
-		return table.GetAppend() || len(jobspec.ResolvePostgres(table).GetKey()) > 0
+		return table.GetIfExists() == pb.IfExists_IF_EXISTS_APPEND || len(jobspec.ResolvePostgres(table).GetKey()) > 0
 	}
 	files := spec.GetSink().GetFiles()
-	return files.GetAppend() || files.GetOverwritePartitions()
+	return files.GetIfExists() == pb.IfExists_IF_EXISTS_APPEND || files.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
 }
 
 // overwritesStore reports whether a job overwrites a folder that holds a store.
@@ -227,5 +227,5 @@ func overwritesStore(spec *pb.JobSpec, storeURL string) bool {
 	files := spec.GetSink().GetFiles()
 	workDir, _ := os.Getwd() // without it, the paths are compared as they are
 	_, inside := location.Inside(absolute(workDir, files.GetFolder()), absolute(workDir, location.Redacted(storeURL)))
-	return files.GetOverwrite() && inside
+	return files.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE && inside
 }

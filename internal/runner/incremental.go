@@ -56,7 +56,7 @@ func checkIncremental(spec *pb.JobSpec, local Local) error {
 		return invalid("--incremental reads whole files, and doesn't work with a stream: for logs that grow, leave it out, and use --until now with --store")
 	case ReadsStdin(spec), len(pipeInputs(spec)) > 0, jobspec.HasInput(spec) && len(spec.GetSource().GetFiles()) == 0:
 		return errNeedsFiles
-	case spec.GetSink().GetFiles().GetOverwritePartitions():
+	case spec.GetSink().GetFiles().GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS:
 		return invalid("--overwrite-partitions would delete what earlier runs of --incremental have added: leave it out, or build everything again with --overwrite")
 	}
 	return nil

@@ -20,17 +20,21 @@ import (
 )
 
 func overwrites(to *pb.Sink) bool {
-	return to.GetFiles().GetOverwrite() || to.GetPostgres().GetOverwrite()
+	return jobspec.IfExistsOf(to) == pb.IfExists_IF_EXISTS_OVERWRITE
 }
 
 // withMode returns a copy of a sink that overwrites, or else appends.
 func withMode(to *pb.Sink, overwrite bool) *pb.Sink {
 	to = proto.CloneOf(to)
+	mode := pb.IfExists_IF_EXISTS_APPEND
+	if overwrite {
+		mode = pb.IfExists_IF_EXISTS_OVERWRITE
+	}
 	if files := to.GetFiles(); files != nil {
-		files.Overwrite, files.Append = overwrite, !overwrite
+		files.IfExists = mode
 	}
 	if table := to.GetPostgres(); table != nil {
-		table.Overwrite, table.Append = overwrite, !overwrite
+		table.IfExists = mode
 	}
 	return to
 }

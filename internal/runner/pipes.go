@@ -223,6 +223,8 @@ func (r *run) inlineStdin(ctx context.Context) error {
 	switch {
 	case len(s.GetFiles()) > 1:
 		return cantInline("it is combined with files")
+	case s.GetEncoding() != "":
+		return cantInline("it has an encoding")
 	case s.GetRecordStart() != "":
 		return cantInline("its records have several lines")
 	case s.GetCompression() > pb.Compression_COMPRESSION_NONE:

@@ -312,7 +312,7 @@ func (s *storedRun) hasWorkLeft(job *pb.Job) bool {
 
 // appends reports whether the job adds to a folder or a table.
 func (s *storedRun) appends() bool {
-	return s.spec.GetSink().GetFiles().GetAppend() || s.spec.GetSink().GetPostgres().GetAppend()
+	return jobspec.IfExistsOf(s.spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND
 }
 
 // isFinished reports whether the job can be removed from the store, because no later run needs it.

@@ -105,9 +105,12 @@ func (c *cluster) coordinator(args ...string) (*exec.Cmd, map[string]string, err
 	return c.launch(append([]string{"coordinator", "--log", "error", "--store", filepath.Join(c.folder, "store")}, args...)...)
 }
 
-// addWorker starts a worker with one slot.
+// addWorker starts a worker with one slot, unless the flags set --slots.
 func (c *cluster) addWorker(name string, flags ...string) error {
-	cmd, _, err := c.launch(append([]string{"worker", "--log", "error", "--name", name, "--join", c.gossip, "--slots", "1",
+	if !slices.Contains(flags, "--slots") {
+		flags = append([]string{"--slots", "1"}, flags...)
+	}
+	cmd, _, err := c.launch(append([]string{"worker", "--log", "error", "--name", name, "--join", c.gossip,
 		"--data-root", "/", "--allow-command", "*", "--allow-connect", "*", "--temp-dir", c.folder}, flags...)...)
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -40,7 +40,11 @@ func (b *bench) keeper() error {
 				return err
 			}
 			p := n % len(programs)
-			run, err := measure(exec.Command(programs[p], "run", "-q", "--until", "now", "--late", "1m", job))
+			args := []string{"run", "-q", "--until", "now", job}
+			if f.query == countPerWindow {
+				args = append(args, "--late", "1m")
+			}
+			run, err := measure(exec.Command(programs[p], args...))
 			if err != nil {
 				return err
 			}

@@ -98,9 +98,13 @@ func (b *bench) streamJob(broker string, f flow, in, out string) (string, error)
 	if err := createTopic(broker, out); err != nil {
 		return "", err
 	}
+	follow := map[string]any{"latency": f.latency}
+	if f.window > 0 {
+		follow["late"] = "0s"
+	}
 	job := map[string]any{
 		"source": map[string]any{"kafka": map[string]any{"brokers": []string{broker}, "topics": []string{in}}, "format": "json"},
-		"follow": map[string]any{"latency": f.latency, "late": "0s"},
+		"follow": follow,
 		"stages": []any{map[string]any{"sql": f.query}},
 		"sink":   map[string]any{"kafka": map[string]any{"brokers": []string{broker}, "topics": []string{out}}},
 	}

@@ -60,7 +60,7 @@ func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processo
 
 // input returns a stream's source.
 func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
-	s, ends := of.GetSource(), of.GetFollow().GetUntil() != ""
+	s, ends := of.GetSource(), jobspec.StreamEnds(of.GetFollow())
 	switch {
 	case s.GetStdin() && (a.config.Console == nil || a.config.Console.Input == nil):
 		return nil, processor.Fatal("only millrace run can follow standard input: name files or a topic")
@@ -95,12 +95,12 @@ func (a *Agent) results(job *workpb.JobContext) (streaming.Sink, error) {
 		return postgres.NewStream(a.config.Network, to.GetPostgres(), writer), nil
 	case to.GetWebhook() != nil:
 		w := &streaming.Webhook{Network: a.config.Network, To: to.GetWebhook(), Name: cmp.Or(job.GetSpec().GetName(), job.GetJobId()), Job: writer, Log: a.log}
-		if c != nil && job.GetSpec().GetFollow().GetUntil() != "" {
+		if c != nil && jobspec.StreamEnds(job.GetSpec().GetFollow()) {
 			w.Print = c.Results.To
 		}
 		return w, nil
 	case to.GetFiles() != nil:
-		return &streaming.Files{Roots: a.config.Roots, To: to.GetFiles(), Format: job.GetPlan().GetResultFormat(), Job: writer}, nil
+		return &streaming.Files{Roots: a.config.Roots, To: to.GetFiles(), Format: job.GetPlan().GetResultFormat(), Parquet: to.GetParquet(), Job: writer}, nil
 	}
 	if c == nil || c.Results == nil {
 		return nil, processor.Fatal("%v", rpc.RequireSink(job.GetSpec()))
@@ -118,10 +118,9 @@ func (a *Agent) beginning(ctx context.Context, of *pb.JobSpec) (*planner.Beginni
 	if err != nil {
 		return nil, err
 	}
-	if since := of.GetFollow().GetSince(); since != "" {
-		if b.Since, err = jobspec.ParseSince(since, time.Now()); err == nil {
-			b.Positions, err = input.Since(ctx, b.Since)
-		}
+	if since := of.GetFollow().GetSince(); since != nil {
+		b.Since = jobspec.SinceTime(since, time.Now())
+		b.Positions, err = input.Since(ctx, b.Since)
 		if len(of.GetSource().GetFiles()) > 0 && of.GetSource().GetKafka() != nil { // in a backfill, since applies only to the topics
 			b.Since = time.Time{}
 		}

@@ -59,7 +59,7 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 		b.attempt.Stream = live.setStream
 	}
 	b.attempt.LeasedGPUs = needs.Devices(lease.GetGpus())
-	if r.Permit != nil && job.GetSpec().GetLimits().GetRate() != "" {
+	if r.Permit != nil && job.GetSpec().GetLimits().GetRate() != nil {
 		b.attempt.Permit = b.permit
 	}
 }

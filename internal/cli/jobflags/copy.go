@@ -136,7 +136,16 @@ func (c *copyTarget) apply(job *Job) error {
 		if empties && !c.asksForFolder() { // DuckDB would touch no file
 			return fmt.Errorf("OVERWRITE would remove all files in the folder %s: add PER_THREAD_OUTPUT if you mean that, or name a file", c.path)
 		}
-		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy, Overwrite: empties, Append: c.appends, OverwritePartitions: c.overwritesPartitions}
+		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy}
+		for choice, given := range map[pb.IfExists]bool{
+			pb.IfExists_IF_EXISTS_OVERWRITE: empties, pb.IfExists_IF_EXISTS_APPEND: c.appends, pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS: c.overwritesPartitions,
+		} {
+			if given && sink.Files.IfExists != pb.IfExists_IF_EXISTS_UNSPECIFIED {
+				return errors.New("keep one of OVERWRITE, OVERWRITE_PARTITIONS and APPEND")
+			} else if given {
+				sink.Files.IfExists = choice
+			}
+		}
 	case c.appends || c.overwritesPartitions:
 		return errors.New("APPEND and OVERWRITE_PARTITIONS add files to a folder: name one, as in TO 'out/'")
 	case job.Spec.GetFollow() != nil:

@@ -1,6 +1,7 @@
 package jobflags
 
 import (
+	"errors"
 	"fmt"
 	"regexp"
 	"slices"
@@ -10,6 +11,8 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/durationpb"
+
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/settings"
@@ -51,6 +54,13 @@ func flag[T any](f *Flags, name, path, placeholder, usage string, parse func(str
 	return added
 }
 
+// repeatable is like flag, for a flag that may be given many times. Its parser collects the values.
+func repeatable[T any](f *Flags, name, path, placeholder, usage string, parse func(string) (T, error)) *jobFlag {
+	added := flag(f, name, path, placeholder, usage, parse)
+	settings.Repeatable(f.cmd.Flags().Lookup(name).Value)
+	return added
+}
+
 // inStages makes the flag set its field in each stage that the function pick returns. The flag's field
 // path must start with "stages[].".
 func (flag *jobFlag) inStages(pick func(*pb.JobSpec) []*pb.Stage) {
@@ -63,13 +73,15 @@ func (flag *jobFlag) inStages(pick func(*pb.JobSpec) []*pb.Stage) {
 
 // setField sets a field of m to v. A dotted path names the field, such as source.format. setField
 // creates missing parent messages. For a map field, it adds the entries of v. For a list field, it
-// replaces the whole list.
+// replaces the whole list. A nil v clears the field.
 func setField(m protoreflect.Message, path string, v any) {
 	name, rest, nested := strings.Cut(path, ".")
 	field := m.Descriptor().Fields().ByName(protoreflect.Name(name))
 	switch {
 	case nested:
 		setField(m.Mutable(field).Message(), rest, v)
+	case v == nil:
+		m.Clear(field)
 	case field.IsMap():
 		for key, entry := range v.(map[string]string) {
 			m.Mutable(field).Map().Set(protoreflect.ValueOf(key).MapKey(), protoreflect.ValueOf(entry))
@@ -163,7 +175,7 @@ func (f *Flags) enum(name, path, usage string, excluded ...string) *jobFlag {
 // entry.
 func (f *Flags) pairs(name, path, usage string) *jobFlag {
 	all := map[string]string{}
-	return flag(f, name, path, "NAME=VALUE", usage, func(s string) (map[string]string, error) {
+	return repeatable(f, name, path, "NAME=VALUE", usage, func(s string) (map[string]string, error) {
 		key, v, ok := strings.Cut(s, "=")
 		if !ok && name == "env" {
 			return nil, fmt.Errorf(`%q is not NAME=VALUE: to pass on your own value, write %[1]s="$%[1]s"`, s)
@@ -222,7 +234,7 @@ func parseStatuses(s string) ([]any, error) {
 // element.
 func (f *Flags) list(name, path, placeholder, usage string) {
 	var all []any
-	flag(f, name, path, placeholder, usage, func(s string) ([]any, error) {
+	repeatable(f, name, path, placeholder, usage, func(s string) ([]any, error) {
 		all = append(all, s)
 		return all, nil
 	})
@@ -268,9 +280,21 @@ func parseList(s string) (all []any, _ error) {
 	return all, nil
 }
 
-func parseMaxBad(s string) (string, error) {
-	_, err := jobspec.ParseMaxBad(s)
-	return s, err
+// parseValue parses a message that is written as one value, such as a rate. The empty text gives nil.
+func parseValue[M proto.Message](s string) (any, error) {
+	m, err := jobspec.ParseValue[M](s)
+	if err != nil || s == "" {
+		return nil, err
+	}
+	return m.ProtoReflect(), nil
+}
+
+func parseUntil(s string) (protoreflect.EnumNumber, error) {
+	until, ok := jobspec.ParseEnum(pb.Until(0).Descriptor(), s)
+	if !ok && s != "" {
+		return 0, errors.New("the only value is now")
+	}
+	return until, nil
 }
 
 func parseDuration(s string) (protoreflect.Message, error) {

@@ -85,6 +85,9 @@ func (f *Flags) ParseInput(paths []string) (*Job, error) {
 // finish applies the flags to a job, fills in what workers can't know, and validates the job.
 func (f *Flags) finish(job *Job) (*Job, error) {
 	spec := job.Spec
+	if err := f.checkIfExists(); err != nil {
+		return nil, err
+	}
 	f.apply(spec)
 	if f.anyGiven("each-line", "python", "function") && jobspec.LacksInput(spec) && stdinHasData() {
 		ensureSource(spec).Stdin = true

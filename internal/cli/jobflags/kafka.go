@@ -37,7 +37,10 @@ func takeTopics(spec *pb.JobSpec) (err error) {
 // resolveTopic moves a Kafka URL from a sink's folder to sink.kafka.
 func resolveTopic(sink *pb.Sink) (err error) {
 	address := sink.GetFiles().GetFolder()
-	if !proto.Equal(sink.GetFiles(), &pb.FileSink{Folder: address, Append: sink.GetFiles().GetAppend()}) {
+	if sink.Files.IfExists == pb.IfExists_IF_EXISTS_APPEND { // a topic always appends
+		sink.Files.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED
+	}
+	if !proto.Equal(sink.GetFiles(), &pb.FileSink{Folder: address}) {
 		return errors.New("a topic has no files: leave out flags such as --overwrite and --partition-by; for a message key, add ?key=COLUMN to the URL")
 	}
 	sink.Files = nil
@@ -67,6 +70,9 @@ func parseKafka(address string, parameters ...string) (*pb.Kafka, error) {
 	for _, name := range slices.Sorted(maps.Keys(values)) {
 		if !slices.Contains(parameters, name) {
 			return nil, fmt.Errorf("this Kafka URL can't have the parameter %q: use %s", name, strings.Join(parameters, ", "))
+		}
+		if len(values[name]) > 1 && name != "partitions" {
+			return nil, fmt.Errorf("this Kafka URL has the parameter %q twice: keep one", name)
 		}
 		if err := setKafkaParameter(k, name, strings.Join(values[name], ",")); err != nil {
 			return nil, err

@@ -126,8 +126,8 @@ func (f *Flags) stream() {
 	f.field("latency", "follow.latency", "the target time from a record's arrival to its result (default 200ms)")
 	f.field("late", "follow.late", "how late a record can be and still count in its window (default 1s)")
 	f.field("idle", "follow.idle", "how long windows wait for an idle file or partition (default 5s)")
-	f.text("since", "follow.since", "time", "skip input before this time: 2026-01-31, an age such as 7d, or now")
-	f.text("until", "follow.until", "now", "stop at the current end of the input, and print alerts instead of sending them")
+	flag(f, "since", "follow.since", "time", "skip input before this time: 2026-01-31, an age such as 7d, or now", parseValue[*pb.Since])
+	flag(f, "until", "follow.until", "now", "stop at the current end of the input, and print alerts instead of sending them", parseUntil)
 	f.field("results", "follow.results", "when to emit groups (default final for time windows, otherwise changes)")
 	f.field("on-gap", "follow.on_gap", "the action to take if unread messages were deleted (default fail)")
 	f.field("keep-late", "follow.keep_late", "set late records aside instead of dropping them")
@@ -135,9 +135,9 @@ func (f *Flags) stream() {
 
 func (f *Flags) sink() {
 	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/, s3://bucket/out/), to a table (postgres://user@host/db?table=name), to a topic (kafka://host:9092/topic?key=column), or to standard output (-)")
-	f.field("overwrite", "sink.files.overwrite", "replace the output file, or everything in the output folder or table, once the result is complete")
-	f.field("append", "sink.files.append", "add to the output folder or table, and delete nothing")
-	f.field("overwrite-partitions", "sink.files.overwrite_partitions", "with --partition-by, replace only the partitions that the result has rows for")
+	f.ifExists("overwrite", pb.IfExists_IF_EXISTS_OVERWRITE, "replace the output file, or everything in the output folder or table, once the result is complete")
+	f.ifExists("append", pb.IfExists_IF_EXISTS_APPEND, "add to the output folder or table, and delete nothing")
+	f.ifExists("overwrite-partitions", pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS, "with --partition-by, replace only the partitions that the result has rows for")
 	f.field("single", "sink.files.single", "in the output folder, write one file instead of one per batch")
 	f.text("output-name", "sink.files.name", "pattern", "in the output folder, write one file per input file, named with {dir}, {name}, {stem} and {ext}")
 	flag(f, "partition-by", "sink.files.partition_by", "columns", "in the output folder, write one file per value of these columns, in folders such as country=AT/year=2026", parseList)
@@ -157,7 +157,7 @@ func (f *Flags) batching() {
 func (f *Flags) limits() {
 	f.field("retries", "retries", "retry a failed call or batch this many times (default 3; a program's runs with ::: or --each-line are repeated only with this flag)")
 	f.field("timeout", "limits.batch_timeout", "stop a call, a run or a batch attempt that runs longer than this")
-	f.text("rate", "limits.rate", "N/s", "start at most this many calls or runs in the whole job, such as 100/s, 3000/m or 500/h")
+	flag(f, "rate", "limits.rate", "N/s", "start at most this many calls or runs in the whole job, such as 100/s, 3000/m or 500/h", parseValue[*pb.Rate])
 	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")
 	f.maxBad()
 	f.field("concurrency", "limits.concurrency", "run this many calls, programs or batches at once, in the whole job (default: one per slot; 32 for async def)")
@@ -165,7 +165,7 @@ func (f *Flags) limits() {
 }
 
 func (f *Flags) maxBad() {
-	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records instead of failing (default 0)", parseMaxBad)
+	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records instead of failing (default 0)", parseValue[*pb.BadRecordLimit])
 }
 
 // AddSharing adds the flags for sharing a cluster with other jobs.

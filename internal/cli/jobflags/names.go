@@ -60,8 +60,8 @@ func (f *Flags) translate(faults jobspec.Faults) jobspec.Faults {
 	return translated
 }
 
-// tableFlags has the flags of the fields that resolveTable sets.
-var tableFlags = map[string]string{"sink.postgres.url": "output", "sink.postgres.append": "append", "sink.postgres.overwrite": "overwrite"}
+// tableFields has the fields that resolveTable sets, with the fields from which it takes their values.
+var tableFields = map[string]string{"sink.postgres.url": "sink.files.folder", "sink.postgres.if_exists": ifExistsPath}
 
 // displayName returns the name that error messages use for a job field, given the field's path. The
 // choices are, in order of preference:
@@ -79,9 +79,6 @@ func (f *Flags) displayName(path string) string {
 	if path == "source.lists" && !f.fromFile {
 		return "the lists after " + listMark
 	}
-	if flag, is := tableFlags[path]; is && f.anyGiven(flag) {
-		return "--" + flag
-	}
 	var exact, related []string
 	fallback, field := path, listIndex.ReplaceAllString(path, "")
 	for _, known := range Fields() {
@@ -90,11 +87,11 @@ func (f *Flags) displayName(path string) string {
 		_, setsChild := cutPath(flagField, field)
 		flag := "--" + known.Flag + strings.ReplaceAll(mapKey, ".", " ")
 		switch given := f.anyGiven(known.Flag); {
-		case given && field == flagField:
+		case given && (field == flagField || flagField != "" && tableFields[field] == flagField):
 			exact = append(exact, flag)
 		case given && (setsField || setsChild):
 			related = append(related, flag)
-		case setsField && !f.fromFile:
+		case setsField && !f.fromFile && flagField != ifExistsPath:
 			fallback = flag
 		}
 	}

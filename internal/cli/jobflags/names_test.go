@@ -17,11 +17,15 @@ func TestFaultsNameFlagsOrFields(t *testing.T) {
 		{"--command=cat --max-record=0 a", "--max-record is 0: it must be from 1 to 1073741824"},
 		{"--command=cat --timeout=0 a", "--timeout is 0s: leave it out, or give more than 0s"},
 		{"--command=echo' a", "--command has a quote that is never closed: close it, or escape it with a backslash"},
+		{"--sql=x -o=o --overwrite --append a", "--overwrite and --append are given: keep one"},
+		{"--sql=x -o=o --overwrite-partitions a", "--overwrite-partitions can't replace partitions without --partition-by: name the columns of the partitions"},
+		{"--sql=x -o=postgres://h/d?table=t --overwrite --follow a", "--overwrite can't replace the output of a stream: leave it out; a stream keeps adding to its output"},
+		{"--sql=x --follow --batches=3 a", "--batches can only be used with jobs that are not streams: leave it out"},
 		{"--sql= a", "--sql is empty: leave it out, or give a value"},
-		{"--sql=x --command-format=json a", "--command-format can't be used without --command: only programs have options"},
-		{"--sql=x --env=A=1 --shell a", "--shell and --env can't be used without --command: only programs have options"},
+		{"--sql=x --command-format=json a", "--command-format can only be used with programs: leave it out"},
+		{"--sql=x --env=A=1 --shell a", "--shell and --env can only be used with programs: leave it out"},
 		{"--command=cat --warm --command-output=csv a", "--command-output is csv: a warm command always uses arrow; leave it out"},
-		{"--command=cat --format=json --csv-delimiter=; --csv-header a", "--csv-delimiter and --csv-header can't be used with --format json: leave one of them out"},
+		{"--command=cat --format=json --csv-delimiter=; --csv-header a", "--csv-delimiter and --csv-header can only be used with CSV: leave it out"},
 		{"--sql=x --csv-delimiter=12345678901234567 a", "--csv-delimiter has 17 bytes: at most 16"},
 		{"--sql=x --csv-delimiter=|' --csv-quote=' a", `--csv-quote is "'", which is also in --csv-delimiter: use different bytes`},
 		{`--sql=x --csv-delimiter=whitespace --csv-comment=\t a`, `--csv-comment is "\t", which is also in --csv-delimiter: use different bytes`},
@@ -32,7 +36,7 @@ func TestFaultsNameFlagsOrFields(t *testing.T) {
 		{"--sql=x" + strings.Repeat(" --csv-null=NA", 33) + " a", "--csv-null has 33 entries: at most 32"},
 		{"--sql=x --record-start=^(a a", `--record-start is not a regular expression: missing closing ) in "^(a"`},
 		{"--sql=x --record-start=" + strings.Repeat("(", 501) + " a", "--record-start has 501 bytes: at most 500"},
-		{"--sql=x --record-start=^> --format=json a", "--record-start can't be used with --format json: it applies only to lines"},
+		{"--sql=x --record-start=^> --format=json a", "--record-start can only be used with lines: leave it out"},
 		{"--sql=x --record-start=^> --csv-header a", "--record-start can't be used with --csv-header: it applies only to lines"},
 		{"--command=cat --single a", "--single can't be used without --output: name the folder that files go to"},
 		{"--command=cat --output=o --output-name={base} a", "--output-name has {base}: the placeholders are {stem}, {name}, {ext} and {dir}"},
@@ -51,7 +55,7 @@ func TestFaultsNameFlagsOrFields(t *testing.T) {
 		{"--mapper=cat --output=o --output-name={stem} a",
 			"--output-name can't be used with a reducer (exchange: sort): a reducer gets lines of all input files; leave it out"},
 		{"--mapper=cat --reducer=cat --sql=x a", "use only one of --sql, --command, --python, --function and --mapper with --reducer; to chain stages, write a job file"},
-		{written + " --format=json --csv-quote=x", "--csv-quote can't be used with --format json: leave one of them out"},
+		{written + " --format=json --csv-quote=x", "--csv-quote can only be used with CSV: leave it out"},
 		{written + " --single", "--single can't be used without sink.files.folder: name the folder that files go to"},
 	} {
 		if _, err := parse(strings.Split(test.args, " ")...); err == nil || err.Error() != test.want {
@@ -76,7 +80,7 @@ func TestEveryJobFlagSetsAField(t *testing.T) {
 			continue // they create whole stages
 		}
 		fieldAt(known.Path) // panics for a wrong path
-		if other := taken[known.Path]; other != "" {
+		if other := taken[known.Path]; other != "" && known.Path != ifExistsPath {
 			t.Errorf("--%s sets %q, and so does --%s", known.Flag, known.Path, other)
 		}
 		taken[known.Path] = known.Flag

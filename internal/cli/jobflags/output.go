@@ -37,6 +37,35 @@ func isFileName(path string) bool {
 	return uncompressed != path || source.FormatCalled(path) != pb.Format_FORMAT_UNSPECIFIED || source.Unwritable(path) != ""
 }
 
+// ifExistsPath is the field of --overwrite, --append and --overwrite-partitions.
+const ifExistsPath = "sink.files.if_exists"
+
+// ifExists adds a switch that chooses what happens to an existing output. With =false, it takes back the
+// same choice of a job file.
+func (f *Flags) ifExists(name string, choice pb.IfExists, usage string) {
+	f.boolean(name, ifExistsPath, usage).apply = func(spec *pb.JobSpec, on any) {
+		if on.(bool) {
+			setField(spec.ProtoReflect(), ifExistsPath, choice.Number())
+		} else if jobspec.IfExistsOf(spec.GetSink()) == choice {
+			setField(spec.ProtoReflect(), ifExistsPath, nil)
+		}
+	}
+}
+
+// checkIfExists refuses two choices for an existing output.
+func (f *Flags) checkIfExists() error {
+	var chosen []string
+	for _, flag := range f.all {
+		if on, _ := flag.parsed.(bool); on && flag.field == ifExistsPath {
+			chosen = append(chosen, "--"+flag.name)
+		}
+	}
+	if len(chosen) > 1 {
+		return fmt.Errorf("%s are given: keep one", strings.Join(chosen, " and "))
+	}
+	return nil
+}
+
 // resolveOutput handles an --output that names a single file or standard output. The client writes both
 // of these itself. Flags.apply has stored the path in job.Spec as the workers' output folder, so
 // resolveOutput removes that folder.
@@ -54,12 +83,14 @@ func (f *Flags) resolveOutput(job *Job) error {
 		return errors.New("--partition-by writes many files, so --output must be a folder, such as out/")
 	case f.anyGiven("append", "overwrite-partitions"):
 		return errors.New("--append and --overwrite-partitions add files to a folder, so --output must be one, such as out/")
+	case path == Stdout && f.anyGiven("overwrite") && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE:
+		return errors.New("--overwrite can't replace standard output: leave it out, or give --output a file")
 	case path == Stdout:
 		spec.Sink = &pb.Sink{Format: spec.GetSink().GetFormat(), Parquet: spec.GetSink().GetParquet()}
 	case spec.GetFollow() != nil:
 		return fmt.Errorf("a stream never ends, so it can't finish the file %s: use a folder (-o out/), or redirect standard output", path)
 	default:
-		job.OutputFile, job.Overwrite = path, f.anyGiven("overwrite") && to.GetOverwrite()
+		job.OutputFile, job.Overwrite = path, f.anyGiven("overwrite") && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
 		if spec.Sink = (&pb.Sink{Parquet: spec.GetSink().GetParquet()}); spec.Sink.Parquet == nil {
 			spec.Sink = nil
 		}
@@ -73,12 +104,12 @@ func resolveTable(sink *pb.Sink) error {
 	if files == nil {
 		return nil
 	}
-	if !proto.Equal(files, &pb.FileSink{Folder: files.GetFolder(), Append: files.GetAppend(), Overwrite: files.GetOverwrite()}) {
-		return errors.New("a table has no files: leave out --single, --output-name, --partition-by and --overwrite-partitions")
+	if !proto.Equal(files, &pb.FileSink{Folder: files.GetFolder(), IfExists: files.GetIfExists()}) {
+		return errors.New("a table has no files: leave out --single, --output-name and --partition-by")
 	}
 	if files.GetFolder() != "" {
 		sink.Postgres = &pb.PostgresSink{Url: files.GetFolder()}
 	}
-	sink.Files, sink.Postgres.Append, sink.Postgres.Overwrite = nil, files.GetAppend(), files.GetOverwrite()
+	sink.Files, sink.Postgres.IfExists = nil, files.GetIfExists()
 	return nil
 }

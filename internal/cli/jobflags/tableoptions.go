@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/settings"
 )
 
 // tableOptions adds --table-option, which applies a format flag such as --csv-header to one table.
@@ -20,9 +21,12 @@ func (f *Flags) tableOptions() {
 		if tables[name] == nil {
 			tables[name] = formatFlags()
 		}
+		if given := tables[name].cmd.Flags().Lookup(option); given.Changed && !settings.IsRepeatable(given) && given.Value.String() != value {
+			return false, fmt.Errorf("%s.%s is given twice, with different values", name, option)
+		}
 		return true, tables[name].cmd.Flags().Set(option, value)
 	}
-	added := flag(f, "table-option", "table_options", "TABLE.FLAG=VALUE", "set a format flag for one table, such as users.csv-delimiter=';' (repeatable)", parse)
+	added := repeatable(f, "table-option", "table_options", "TABLE.FLAG=VALUE", "set a format flag for one table, such as users.csv-delimiter=';' (repeatable)", parse)
 	added.apply = func(spec *pb.JobSpec, _ any) {
 		if spec.TableOptions == nil {
 			spec.TableOptions = map[string]*pb.Source{}

@@ -25,6 +25,8 @@ type value struct {
 	reset func() // empties a list or a map; nil for a single value
 	show  func() string
 	parse func(string) error
+
+	repeatable bool // see Repeatable
 }
 
 func (v *value) String() string     { return v.show() }

@@ -39,12 +39,8 @@ func timeColumns(others []*workpb.Column) (time, window *workpb.Column) {
 
 // follow plans a stream. It plans a job over the first records, and puts its steps into one StreamStep.
 func (p *planner) follow(ctx context.Context) (err error) {
-	switch files := p.spec.GetSink().GetFiles(); {
-	case p.deps.Begin == nil:
+	if p.deps.Begin == nil {
 		return processor.Unable("this worker can't follow an input")
-	case files.GetName() != "", files.GetSingle(), files.GetOverwrite(), files.GetOverwritePartitions():
-		return processor.Fatal("a job that follows its input keeps adding files and names them itself: leave out name, single and overwrite " +
-			"under sink.files (--output-name, --single, --overwrite, --overwrite-partitions)")
 	}
 	of := p.spec.GetSource()
 	if text, err := source.Decoded(strings.NewReader("\n"), of); err == nil {
@@ -62,7 +58,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	p.spec = proto.CloneOf(p.spec)
 	p.spec.Source = &pb.Source{
 		Files: []string{start.Path}, Format: of.GetFormat(), Csv: of.GetCsv(), MaxRecordBytes: of.MaxRecordBytes, Encoding: of.GetEncoding(), Types: of.GetTypes(),
-		RecordStart: of.GetRecordStart(), AllText: of.GetAllText(),
+		RecordStart: of.GetRecordStart(), AllText: of.GetAllText(), IgnoreErrors: of.GetIgnoreErrors(),
 	}
 	p.noteUnfollowed(ctx, of)
 	tell := p.source.Note
@@ -71,9 +67,9 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		tell(n)
 	}}
 	p.topics = of.GetKafka() != nil
-	p.source.AsLines = p.topics               // a topic has no header
-	if p.spec.GetLimits().GetMaxBad() == "" { // a stream has no limit by default
-		proto.Merge(p.spec, &pb.JobSpec{Limits: &pb.Limits{MaxBad: "100%"}})
+	p.source.AsLines = p.topics                // a topic has no header
+	if p.spec.GetLimits().GetMaxBad() == nil { // a stream has no limit by default
+		proto.Merge(p.spec, &pb.JobSpec{Limits: &pb.Limits{MaxBad: jobspec.BadPercent(100)}})
 	}
 	if err := p.readSource(ctx); err != nil {
 		return err
@@ -86,6 +82,9 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	}
 	b, err := p.build(ctx)
 	if err != nil {
+		return err
+	}
+	if err := b.checkFollow(); err != nil {
 		return err
 	}
 	resultFormat, err := b.results(ctx)
@@ -104,9 +103,26 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	return nil
 }
 
+// checkFollow refuses the options of a stream that its queries have no use for.
+func (b *builder) checkFollow() error {
+	const needsWindow = "the job's follow.%s can only be used with a time window: leave it out, or GROUP BY time_bucket(INTERVAL '1 minute', ts)"
+	switch follow := b.spec.GetFollow(); {
+	case b.groups == nil && follow.GetResults() != pb.Results_RESULTS_UNSPECIFIED:
+		return processor.Fatal("the job's follow.results can only be used with a query that groups records: leave it out")
+	case b.window != nil, b.distinct != nil && b.distinct.Window != nil:
+	case follow.GetLate() != nil:
+		return processor.Fatal(needsWindow, "late")
+	case follow.GetIdle() != nil:
+		return processor.Fatal(needsWindow, "idle")
+	case follow.GetKeepLate():
+		return processor.Fatal(needsWindow, "keep_late")
+	}
+	return nil
+}
+
 // needsWholeFiles applies the rule of settleCut to a stream, if its source is files that end.
 func (b *builder) needsWholeFiles(of *pb.Source) bool {
-	finite := b.spec.GetFollow().GetUntil() != "" && len(of.GetFiles()) > 0 && of.GetKafka() == nil
+	finite := jobspec.StreamEnds(b.spec.GetFollow()) && len(of.GetFiles()) > 0 && of.GetKafka() == nil
 	return finite && b.bounds == boundsMatter && b.cut().GetRule() == workpb.CutRule_CUT_RULE_LATE
 }
 
@@ -118,7 +134,7 @@ func (p *planner) noteUnfollowed(ctx context.Context, of *pb.Source) {
 		compression, _ := jobspec.CompressionOf(f.GetPath())
 		return compression == pb.Compression_COMPRESSION_UNSPECIFIED
 	})
-	if finite := p.spec.GetFollow().GetUntil() != "" || of.GetKafka() != nil; len(files) > 0 && !finite {
+	if finite := jobspec.StreamEnds(p.spec.GetFollow()) || of.GetKafka() != nil; len(files) > 0 && !finite {
 		p.source.Note(note.SkippedCompressed.New("files", plural(int64(len(files)), "compressed file"), "file", files[0].GetName()))
 	}
 }
@@ -127,10 +143,14 @@ func (p *planner) noteUnfollowed(ctx context.Context, of *pb.Source) {
 // unless the sink takes it unchanged.
 func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	python := lastOf(b.spec.GetStages()).GetPython() != ""
-	if python && (b.isOneBatch() || len(b.flow.columns) > 0) { // it returns records, not text
+	sendsMessages := b.spec.GetSink().GetKafka() != nil || b.spec.GetSink().GetWebhook() != nil
+	if python && (b.isOneBatch() || len(b.flow.columns) > 0 || sendsMessages) { // it returns records, not text
 		err = b.table(ctx, nil)
 	}
 	want = b.resultFormat(b.spec.GetSink().GetFiles() != nil)
+	if err == nil {
+		err = b.checkParquet(want)
+	}
 	asItIs := want == b.flow.format && len(b.flow.columns) == 0 || want == pb.Format_FORMAT_LINES && !python
 	partitionBy := b.spec.GetSink().GetFiles().GetPartitionBy()
 	key := b.spec.GetSink().GetKafka().GetKey()
@@ -199,7 +219,7 @@ type followed struct {
 
 // stopClocks leaves the steps so far at the time of planning, because a replay must build the same state.
 func (b *builder) stopClocks() {
-	if len(b.clocked) > 0 && b.spec.GetFollow().GetUntil() == "" {
+	if len(b.clocked) > 0 && !jobspec.StreamEnds(b.spec.GetFollow()) {
 		b.addNote(note.StoppedClock.New())
 	}
 	b.clocked = nil

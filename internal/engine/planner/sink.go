@@ -34,8 +34,8 @@ func (b *builder) sink(ctx context.Context) error {
 	if b.flow.format == pb.Format_FORMAT_PARQUET {
 		return processor.Fatal("stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON", b.name)
 	}
-	if files != nil && b.spec.GetSink().GetParquet() != nil && want != pb.Format_FORMAT_PARQUET {
-		return processor.Fatal("%s", jobspec.NotParquet)
+	if err := b.checkParquet(want); err != nil {
+		return err
 	}
 	if ext := source.Unwritable(files.GetName()); ext != "" && b.flow.format == pb.Format_FORMAT_ARROW { // a program may write any format
 		return processor.Fatal("sink.files.name: records can't be written as %s: use %s", ext, formats.Extensions(formats.WritesColumns).Or())
@@ -134,6 +134,14 @@ func commit(phase workpb.CommitPhase, output workpb.OutputKind, reason string) *
 func (b *builder) encode(out flow, header bool) {
 	step := &workpb.EncodeStep{Format: out.format, Header: header && out.format == pb.Format_FORMAT_CSV}
 	b.add(&workpb.Step{Processor: &workpb.Step_Encode{Encode: step}}, "", out)
+}
+
+// checkParquet refuses options for Parquet if the result has another format.
+func (b *builder) checkParquet(result pb.Format) error {
+	if b.spec.GetSink().GetParquet() != nil && result != pb.Format_FORMAT_PARQUET {
+		return processor.Fatal("%s", jobspec.NotParquet)
+	}
+	return nil
 }
 
 // resultFormat returns the format that the job asks for, or else the last stage's. Records that become

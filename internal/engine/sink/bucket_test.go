@@ -28,12 +28,12 @@ type commitCase struct {
 var commitCases = map[string]commitCase{
 	"new":        {&pb.FileSink{}, "out2/x", "out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out2/x=old"},
 	"new, named": {&pb.FileSink{Name: "{name}"}, "out2/x", "out/_SUCCESS= out/_SUCCESS-j= out/a=j out/b=j out2/x=old"},
-	"overwrite": {&pb.FileSink{Overwrite: true}, "out/_SUCCESS out/a+%20 out/deep/x out2/x",
+	"overwrite": {&pb.FileSink{IfExists: pb.IfExists_IF_EXISTS_OVERWRITE}, "out/_SUCCESS out/a+%20 out/deep/x out2/x",
 		"out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out2/x=old"},
-	"overwrite, named": {&pb.FileSink{Overwrite: true, Name: "{name}"}, "out/_SUCCESS out/a out/y", "out/_SUCCESS= out/_SUCCESS-j= out/a=j out/b=j"},
-	"append":           {&pb.FileSink{Append: true}, "out/_SUCCESS out/x", "out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out/x=old"},
-	"append, named":    {&pb.FileSink{Append: true, Name: "{name}"}, "out/_SUCCESS out/x", "out/_SUCCESS= out/a=j out/b=j out/x=old"},
-	"partitions": {&pb.FileSink{OverwritePartitions: true, PartitionBy: []string{"k"}}, "out/_SUCCESS out/k=1/x out/k=10/x",
+	"overwrite, named": {&pb.FileSink{IfExists: pb.IfExists_IF_EXISTS_OVERWRITE, Name: "{name}"}, "out/_SUCCESS out/a out/y", "out/_SUCCESS= out/_SUCCESS-j= out/a=j out/b=j"},
+	"append":           {&pb.FileSink{IfExists: pb.IfExists_IF_EXISTS_APPEND}, "out/_SUCCESS out/x", "out/_SUCCESS= out/part-j-00000.csv=j out/part-j-00001.csv=j out/x=old"},
+	"append, named":    {&pb.FileSink{IfExists: pb.IfExists_IF_EXISTS_APPEND, Name: "{name}"}, "out/_SUCCESS out/x", "out/_SUCCESS= out/a=j out/b=j out/x=old"},
+	"partitions": {&pb.FileSink{IfExists: pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS, PartitionBy: []string{"k"}}, "out/_SUCCESS out/k=1/x out/k=10/x",
 		"out/_SUCCESS= out/k=1/part-j-00000.csv=j out/k=10/x=old out/k=2/part-j-00001.csv=j"},
 }
 
@@ -165,7 +165,7 @@ var mishaps = map[string]func(s *site, at int) (reached bool){
 	},
 	"overwritten by another job": func(s *site, at int) (reached bool) {
 		s.pausing(at, &reached, func() error {
-			f, list := s.stage("k", &pb.FileSink{Overwrite: true, Name: "{name}"})
+			f, list := s.stage("k", &pb.FileSink{IfExists: pb.IfExists_IF_EXISTS_OVERWRITE, Name: "{name}"})
 			return f.Place(s.Context(), list)
 		}).Place(s.Context(), s.list)
 		must(s.T, s.f.Discard(s.Context()))

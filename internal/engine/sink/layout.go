@@ -26,26 +26,14 @@ const (
 )
 
 // mode says what a commit does with a folder's previous files.
-type mode int
+type mode pb.IfExists
 
 const (
-	needsEmpty mode = iota
-	overwrites
-	appends
-	overwritesPartitions
+	needsEmpty           = mode(pb.IfExists_IF_EXISTS_UNSPECIFIED)
+	overwrites           = mode(pb.IfExists_IF_EXISTS_OVERWRITE)
+	appends              = mode(pb.IfExists_IF_EXISTS_APPEND)
+	overwritesPartitions = mode(pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS)
 )
-
-func modeOf(files *pb.FileSink) mode {
-	switch {
-	case files.GetAppend():
-		return appends
-	case files.GetOverwritePartitions():
-		return overwritesPartitions
-	case files.GetOverwrite():
-		return overwrites
-	}
-	return needsEmpty
-}
 
 // shares reports whether the folder also holds the results of other jobs, which may commit at the same time.
 func (m mode) shares() bool { return m == appends || m == overwritesPartitions }
@@ -74,7 +62,7 @@ func layoutOf(job *workpb.JobContext) layout {
 	}
 	return layout{
 		path:        files.GetFolder(),
-		mode:        modeOf(files),
+		mode:        mode(files.GetIfExists()),
 		job:         name,
 		extension:   cmp.Or(formats.Of(job.GetPlan().GetResultFormat()).PartExtension, ".txt"),
 		marker:      job.GetPlan().GetSinkMarker(),

@@ -44,7 +44,7 @@ func TestOnlyTheWinnersPartitionsReplaceTheFolder(t *testing.T) {
 	if err := os.Symlink("../theirs", dir+"/out/k=b.gz"); err != nil {
 		t.Fatal(err)
 	}
-	f := planned(t, "j", &pb.FileSink{Folder: dir + "/out", Overwrite: true, PartitionBy: []string{"k"}})
+	f := planned(t, "j", &pb.FileSink{Folder: dir + "/out", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE, PartitionBy: []string{"k"}})
 	partitionFiles(t, f, "lost", "k=a", "k=x")
 	list := listed(t, f, partitionFiles(t, f, "won", "k=a", "k=b.gz")...)
 	if err := f.Place(t.Context(), list); err != nil {

@@ -209,7 +209,7 @@ func TestDiscardTouchesNothingOfTheUsers(t *testing.T) {
 	}
 	before := tree(t, dir)
 	for _, name := range []string{"file", "empty", "full", "link", "none"} {
-		files := &pb.FileSink{Folder: filepath.Join(dir, name), Overwrite: true}
+		files := &pb.FileSink{Folder: filepath.Join(dir, name), IfExists: pb.IfExists_IF_EXISTS_OVERWRITE}
 		if err := in("j", "", files).Discard(t.Context()); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -235,8 +235,8 @@ func TestCheck(t *testing.T) {
 	for folder, fine := range map[string][2]bool{ // without and with overwriting
 		"none": {true, true}, "mine": {true, true}, "full": {false, true}, "running": {false, true}, "file": {}, "link": {},
 	} {
-		for i, overwrite := range []bool{false, true} {
-			err := in("j", "", &pb.FileSink{Folder: filepath.Join(dir, folder), Overwrite: overwrite}).Check(t.Context())
+		for i, overwrite := range []pb.IfExists{pb.IfExists_IF_EXISTS_UNSPECIFIED, pb.IfExists_IF_EXISTS_OVERWRITE} {
+			err := in("j", "", &pb.FileSink{Folder: filepath.Join(dir, folder), IfExists: overwrite}).Check(t.Context())
 			if (err == nil) != fine[i] || err != nil && !isOf(err, fatal) {
 				t.Errorf("%s, overwritten %v: %v", folder, overwrite, err)
 			}
@@ -254,7 +254,7 @@ func TestInputsAreNotOverwritten(t *testing.T) {
 	for _, file := range []string{"in/a.csv", "last/a.csv"} {
 		input := []*workpb.Fragment{{Path: filepath.Join(dir, file)}}
 		for folder, fine := range map[string]bool{"in": false, "link": false, ".": false, "i": true, "in/b": true} {
-			err := in("j", "", &pb.FileSink{Folder: filepath.Join(dir, folder), Overwrite: true}).CheckInputs(input)
+			err := in("j", "", &pb.FileSink{Folder: filepath.Join(dir, folder), IfExists: pb.IfExists_IF_EXISTS_OVERWRITE}).CheckInputs(input)
 			if (err == nil) != fine {
 				t.Errorf("%s into %s: %v", file, folder, err)
 			}
@@ -264,7 +264,7 @@ func TestInputsAreNotOverwritten(t *testing.T) {
 
 // A folder that appears while the job runs is somebody else's.
 func TestTheFolderIsMadeMeanwhile(t *testing.T) {
-	f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", Overwrite: true})
+	f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
 	file := written(t, f, "1", "a\n")
 	list := listed(t, f, file)
 	fill(t, f.path, "x")
@@ -290,7 +290,7 @@ func TestTheMarkerIsNotSeen(t *testing.T) {
 		around := t.TempDir()
 		prepare(around + "/out")
 		before := tree(t, around)
-		f := in("j", "what-was-planned", &pb.FileSink{Folder: around + "/out", Overwrite: true})
+		f := in("j", "what-was-planned", &pb.FileSink{Folder: around + "/out", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
 		_, began := f.Begin(t.Context(), "w", "1", nil)
 		_, listed := f.List(t.Context(), nil)
 		for what, err := range map[string]error{"begun": began, "listed": listed, "placed": f.Place(t.Context(), &workpb.CommitList{})} {

@@ -82,7 +82,7 @@ func begin(t *testing.T, name string) *world {
 	t.Helper()
 	kind, around := worlds[name], inMemory(t)
 	fill(t, around, kind.old...)
-	w := &world{T: t, kind: name, around: around, want: kind.want, sink: &pb.FileSink{Folder: around + "/out", Overwrite: true, Name: kind.pattern}}
+	w := &world{T: t, kind: name, around: around, want: kind.want, sink: &pb.FileSink{Folder: around + "/out", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE, Name: kind.pattern}}
 	w.f, w.list = w.job("j")
 	return w
 }
@@ -267,7 +267,7 @@ func TestAnAppendIsKilledAnywhere(t *testing.T) {
 	const own, others = "part-j-00000.csv=a part-j-00001.csv=b ", "part-k-00000.csv=a part-k-00001.csv=b "
 	for _, repeated := range []bool{true, false} {
 		for at, died := 0, true; died; at++ {
-			w := &world{T: t, sink: &pb.FileSink{Folder: inMemory(t) + "/out", Append: true}}
+			w := &world{T: t, sink: &pb.FileSink{Folder: inMemory(t) + "/out", IfExists: pb.IfExists_IF_EXISTS_APPEND}}
 			w.f, w.list = w.job("j")
 			other, list := w.job("k")
 			died = w.dies(at)
@@ -284,7 +284,7 @@ func TestAnAppendIsKilledAnywhere(t *testing.T) {
 }
 
 func TestAnAppendReplacesNoFile(t *testing.T) {
-	w := &world{T: t, sink: &pb.FileSink{Folder: inMemory(t), Append: true, Name: "{name}"}}
+	w := &world{T: t, sink: &pb.FileSink{Folder: inMemory(t), IfExists: pb.IfExists_IF_EXISTS_APPEND, Name: "{name}"}}
 	f, list := w.job("j")
 	fill(t, f.path, "a", "b", SuccessMark)
 	if _, err := f.List(t.Context(), list.Files); !isOf(err, fatal) {

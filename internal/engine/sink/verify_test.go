@@ -25,7 +25,7 @@ func TestForgedCommitListsTouchNothing(t *testing.T) {
 		if err := os.Symlink("../theirs", dir+"/out/link"); err != nil {
 			t.Fatal(err)
 		}
-		f := planned(t, "job", &pb.FileSink{Folder: dir + "/out", Overwrite: true})
+		f := planned(t, "job", &pb.FileSink{Folder: dir + "/out", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
 		list := listed(t, f, written(t, f, "a", "text"))
 		if name == "remove without overwrite" {
 			f.mode = needsEmpty
@@ -44,7 +44,7 @@ func TestACommitDoesNotWriteThroughALink(t *testing.T) {
 	if err := os.Symlink("../theirs", dir+"/out/link"); err != nil {
 		t.Fatal(err)
 	}
-	f := planned(t, "job", &pb.FileSink{Folder: dir + "/out", Overwrite: true})
+	f := planned(t, "job", &pb.FileSink{Folder: dir + "/out", IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
 	list := listed(t, f, written(t, f, "a", "text"))
 	f.pattern, list.Files[0].Name, list.Remove = "{dir}/{name}", "link/new", nil
 	before := tree(t, dir+"/theirs")

@@ -62,7 +62,7 @@ func withCallRules(makeStep func(*workpb.Step) (processor.Step, error), spec *pb
 		}
 		each := planned.GetCommand().GetEach()
 		c := &callingStep{Step: made, rules: processor.CallRules{Retries: int(spec.GetRetries()), Futile: new(atomic.Int64), Endless: true}}
-		c.proven.Store(each || spec.GetLimits().GetMaxBad() != "") // see allMayFail
+		c.proven.Store(each || spec.GetLimits().GetMaxBad() != nil) // see allMayFail
 		if spec.Retries == nil && !each {
 			c.rules.Retries = jobspec.DefaultRetries
 		}
@@ -141,7 +141,7 @@ func (k *keeper) checkFirstRecords(got *answer) error {
 // allMayFail reports whether checkFirstRecords doesn't apply. All runs of a program for each record may fail.
 func (k *keeper) allMayFail() bool {
 	each := slices.ContainsFunc(k.plan.GetRows(), func(s *workpb.Step) bool { return s.GetCommand().GetEach() })
-	return each || !spreads(k.plan) || k.job.GetSpec().GetLimits().GetMaxBad() != ""
+	return each || !spreads(k.plan) || k.job.GetSpec().GetLimits().GetMaxBad() != nil
 }
 
 // stepFault is a failure for which no record is set aside.

@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/stream/keyed"
+	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -16,7 +17,7 @@ import (
 // Checkpoints record the pending groups, so that an interrupted run loses none.
 
 // defers reports whether pending groups wait for the end of the input.
-func (k *keeper) defers() bool { return k.job.GetSpec().GetFollow().GetUntil() != "" }
+func (k *keeper) defers() bool { return jobspec.StreamEnds(k.job.GetSpec().GetFollow()) }
 
 // finalizePending makes the results of the pending groups.
 func (l *lease) finalizePending() error {

@@ -25,7 +25,7 @@ func TestOneRowPerGroupAndRun(t *testing.T) {
 		"SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key",
 		"SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, len(list(key)) AS n FROM input GROUP BY t, key",
 	}
-	follow := &pb.Follow{Until: "now", Results: pb.Results_RESULTS_CHANGES, Latency: durationpb.New(time.Millisecond), Idle: durationpb.New(time.Hour)}
+	follow := &pb.Follow{Until: pb.Until_UNTIL_NOW, Results: pb.Results_RESULTS_CHANGES, Latency: durationpb.New(time.Millisecond), Idle: durationpb.New(time.Hour)}
 	for seed := range longtest.Size[uint64](1, 4) {
 		r, kind := rand.New(rand.NewPCG(seed, 9)), seed%4
 		from, to := &turns{log: random(r, 0), ends: true}, &table{random: r, fails: 0.3}

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/pace"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -94,7 +95,7 @@ func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
 	k.slices = pace.Slices{Target: k.pace.Ceiling, First: firstSliceBytes(plan)}
 	k.crew.queue.Speculate, k.crew.queue.Lanes = job.GetSpec().GetSpeculate(), lanes(plan, job)
 	k.crew.executors[k.crew.queue.Join(true)] = k.own
-	k.clock.Patient = follow.GetIdle() == nil && follow.GetUntil() == ""
+	k.clock.Patient = follow.GetIdle() == nil && !jobspec.StreamEnds(follow)
 	maps.Copy(k.Positions, plan.GetStart())
 	if plan.Since != nil {
 		k.Since = clock.Micros(plan.GetSince())

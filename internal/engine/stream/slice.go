@@ -3,7 +3,6 @@ package stream
 import (
 	"context"
 	"errors"
-	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -142,7 +141,7 @@ func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *
 // hopeless reports whether the search for bad records is of no use: the steps fail for every record,
 // or this slice alone has more bad records than the job allows.
 func (e *execution) hopeless() bool {
-	if most, err := strconv.Atoi(e.job.GetSpec().GetLimits().GetMaxBad()); err == nil && len(e.bad) > most {
+	if most, ok := e.job.GetSpec().GetLimits().GetMaxBad().GetLimit().(*pb.BadRecordLimit_Records); ok && uint64(len(e.bad)) > most.Records {
 		return true
 	}
 	return !e.proven && !e.worked.Load() && e.broken.Load() >= allAlike

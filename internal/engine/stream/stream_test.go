@@ -12,6 +12,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"slices"
 	"strings"
@@ -21,6 +22,8 @@ import (
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
+
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -206,6 +209,10 @@ func following(t testing.TB, job *workpb.JobContext, query string, follow *pb.Fo
 	source := job.GetSpec().GetSource()
 	if source == nil {
 		source = &pb.Source{Files: []string{"input"}, Format: pb.Format_FORMAT_JSON}
+	}
+	if windowed, _ := regexp.MatchString(`time_bucket|session_|DISTINCT.*ORDER BY`, query); !windowed { // other queries refuse these options
+		follow = proto.CloneOf(follow)
+		follow.Late, follow.Idle, follow.KeepLate = nil, nil, false
 	}
 	job.Spec = &pb.JobSpec{Source: source, Follow: follow, Delay: job.GetSpec().GetDelay(), Tables: job.GetSpec().GetTables()}
 	for stage := range strings.SplitSeq(query, ";") {

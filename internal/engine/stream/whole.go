@@ -22,7 +22,7 @@ func (e *execution) processFiles(pieces []sources.Piece) error {
 		failure, isData := breaks(err, e.again)
 		switch {
 		case !isData || e.ctx.Err() != nil:
-		case e.job.GetSpec().GetLimits().GetMaxBad() == "":
+		case e.job.GetSpec().GetLimits().GetMaxBad() == nil:
 			err = processor.Fatal("%s: %v", p.Name, failure)
 		default:
 			e.records++

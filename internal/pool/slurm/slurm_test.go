@@ -86,6 +86,17 @@ func TestTheAllocationSizesTheWorker(t *testing.T) {
 	}
 }
 
+func TestScriptRepeatsNoFlag(t *testing.T) {
+	l, args := newLauncher(t), []string{"--slots=2", "--gpu-devices=1", "--max-memory=1GiB"}
+	l.program, l.TokenFile = "echo", "file"
+	cmd := exec.Command("sh", "-c", l.script(pool.Worker{Name: "p-a", Args: args}))
+	cmd.Env = []string{"SLURM_CPUS_ON_NODE=4", "SLURM_MEM_PER_NODE=80", "SLURM_JOB_END_TIME=0", "PATH=" + os.Getenv("PATH")}
+	err := cmd.Run()
+	if got := l.logs.lastLine("p-a"); err != nil || got != "worker --token=file "+strings.Join(args, " ") {
+		t.Errorf("got %s, %v", got, err)
+	}
+}
+
 func TestAllocationsHaveReasons(t *testing.T) {
 	l := newLauncher(t)
 	writeLog(t, l, "p-old", "forgotten\n", 1)

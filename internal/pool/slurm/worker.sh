@@ -6,14 +6,19 @@ program=$2
 shift 2
 export PATH # after sbatch --export=NAME, only the shell has a default
 
+# The worker refuses a flag that is given twice.
+flags=" $*"
+given() { [ "${flags#*" --$1="}" != "$flags" ]; }
+
 # Without the variable, the node's GPUs belong to other jobs.
 gpus=${CUDA_VISIBLE_DEVICES#NoDevFiles}
-set -- --slots="$SLURM_CPUS_ON_NODE" --gpu-devices="${gpus:-none}" "$@"
+given gpu-devices || set -- --gpu-devices="${gpus:-none}" "$@"
+given slots || set -- --slots="$SLURM_CPUS_ON_NODE" "$@"
 
 # Slurm counts in MiB, and 0 is the whole node. Batches get 70 %, as in any worker.
 memory=$((${SLURM_MEM_PER_GPU:-0} * ${SLURM_GPUS_ON_NODE:-0}))
 [ "$memory" != 0 ] || memory=${SLURM_MEM_PER_NODE:-$((${SLURM_MEM_PER_CPU:-0} * SLURM_CPUS_ON_NODE))}
-[ "$memory" = 0 ] || set -- --max-memory=$((memory < 92 ? 64 : memory * 7 / 10))MiB "$@"
+[ "$memory" = 0 ] || given max-memory || set -- --max-memory=$((memory < 92 ? 64 : memory * 7 / 10))MiB "$@"
 
 # Slurm sets the variable from version 23.02 on.
 end=${SLURM_JOB_END_TIME:-$(SLURM_TIME_FORMAT=%s squeue --noheader --jobs="$SLURM_JOB_ID" --format=%e | tail -n 1)}

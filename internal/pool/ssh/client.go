@@ -123,9 +123,14 @@ func (c *client) commandLine(ctx context.Context, host Host, w worker) []string 
 	}
 	args := slices.Concat([]string{"worker", "--log=" + level}, c.Args, w.args, []string{"--log-format=json"})
 	if host.Slots > 0 {
-		args = append(args, fmt.Sprint("--slots=", host.Slots))
+		args = append(slices.DeleteFunc(args, isFlag("slots")), fmt.Sprint("--slots=", host.Slots))
 	}
 	return args
+}
+
+// isFlag returns a test for an argument of the form --name=VALUE.
+func isFlag(name string) func(string) bool {
+	return func(arg string) bool { return strings.HasPrefix(arg, "--"+name+"=") }
 }
 
 var (

@@ -97,7 +97,10 @@ func (l *Launcher) Start(_ context.Context, w pool.Worker) error {
 	defer l.mu.Unlock()
 	l.allocations = append(l.allocations, a)
 	// The pool's names are random, so the zone shows the host. A --zone in w.Args overrides it.
-	args := append([]string{"--zone=" + l.client.Hosts[host].ShortName(host)}, w.Args...)
+	args := w.Args
+	if !slices.ContainsFunc(args, isFlag("zone")) {
+		args = append([]string{"--zone=" + l.client.Hosts[host].ShortName(host)}, args...)
+	}
 	spec := worker{args: args, token: l.token, serve: l.forward, ready: func() { l.set(a, pool.Running, nil) }}
 	l.runs.Go(func() {
 		defer cancel()

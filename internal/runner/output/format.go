@@ -40,14 +40,14 @@ func parseFormat(name string) pb.Format {
 // before the job is submitted. If the last stage is a Go function, the registry tells Prepare whether
 // that function returns records or text.
 func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
-	if spec.GetSink().GetFiles() != nil {
-		return w.prepareFolder(spec)
-	}
-	if spec.GetSink().GetPostgres() != nil && spec.GetFollow() == nil {
+	if spec.GetSink().GetPostgres() != nil {
 		if w.Format != "" {
 			return rpc.Errorf(api.Invalid, "a table in PostgreSQL has no file format: leave out --output-format")
 		}
 		return nil
+	}
+	if !jobspec.GoesToClient(spec.GetSink()) {
+		return w.prepareSink(spec)
 	}
 	stages := jobspec.Stages(spec)
 	last := stages[len(stages)-1]
@@ -75,12 +75,15 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 		return nil // no format is needed: the last stage's output is copied unchanged
 	}
 	SetJobFormat(spec, w.formatToProduce(last))
+	if spec.Sink.Format != pb.Format_FORMAT_PARQUET {
+		spec.Sink.Parquet = nil // the client applies them
+	}
 	return nil
 }
 
-// prepareFolder is Prepare for a job whose workers write to an output folder. It copies w.Format into
+// prepareSink is Prepare for a job whose workers write the output. It copies w.Format into
 // spec.
-func (w *Writer) prepareFolder(spec *pb.JobSpec) error {
+func (w *Writer) prepareSink(spec *pb.JobSpec) error {
 	if w.Format == Table {
 		return rpc.Errorf(api.Invalid, "--output-format table is for terminals; for a folder, use one of %s", strings.Join(formats.Names(formats.Writable), ", "))
 	}

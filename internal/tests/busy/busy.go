@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/store"
 )
 
@@ -105,7 +106,7 @@ func (c *Cluster) fill(ctx context.Context) (err error) {
 func (c *Cluster) run(ctx context.Context, wordy bool) (id string, _ error) {
 	spec := &pb.JobSpec{
 		Source: &pb.Source{Records: []string{"x"}}, Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
-		Limits: &pb.Limits{MaxBad: "1000"}, Speculate: new(false),
+		Limits: &pb.Limits{MaxBad: jobspec.BadRecords(1000)}, Speculate: new(false),
 	}
 	if wordy {
 		spec.Source.Records = slices.Repeat([]string{text(200)}, 200)

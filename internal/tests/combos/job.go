@@ -200,7 +200,12 @@ func (j *Job) file(dir string) ([]byte, error) {
 		stages = append(stages, step.Stages...)
 	}
 	job["stages"] = stages
-	batch, tables := map[string]int{"partitions": j.Partitions}, map[string]string{}
+	batch, tables := map[string]int{}, map[string]string{}
+	for _, stage := range stages {
+		if stage["command"] == nil && stage["python"] == nil || stage["exchange"] == "sort" { // other jobs refuse the option
+			batch["partitions"] = j.Partitions
+		}
+	}
 	maps.Copy(batch, j.Cut)
 	for _, t := range j.Tables {
 		tables[t.Name] = t.pattern(j.reach(dir))

@@ -4,8 +4,10 @@ import (
 	"math/bits"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -19,7 +21,7 @@ var rates = map[string]time.Duration{"200/s": 5 * time.Millisecond, "5/s": 200 *
 
 // addNeeds gives some jobs a rate, and a first stage with a warm process that needs cores or GPUs.
 func (w *world) addNeeds(d *jobDef) {
-	d.settings.Limits.Rate = one(w, []string{"", "", "", "200/s", "5/s", "20/m"})
+	d.settings.Limits.Rate, _ = jobspec.ParseValue[*pb.Rate](one(w, []string{"", "", "", "200/s", "5/s", "20/m"})) // all are valid
 	if !w.chance(0.4) {
 		return
 	}
@@ -32,7 +34,7 @@ func (w *world) addNeeds(d *jobDef) {
 
 // askPermits asks for some calls of an attempt.
 func (k *worker) askPermits(a *attempt) {
-	if l := k.link; l != nil && k.machine.Attached() && a.def.settings.Limits.GetRate() != "" {
+	if l := k.link; l != nil && k.machine.Attached() && a.def.settings.Limits.GetRate() != nil {
 		e := ledger.PermitsAsked{Worker: k.id, Session: plan.SessionID(l.session), Job: a.Range.Job, Calls: k.w.pick(1, 20)}
 		l.send(func() { l.leader.step(e) })
 	}
@@ -45,7 +47,7 @@ func (b *checker) checkPermit(l *leader, p ledger.Permit) {
 	if j == nil || j.Reopened > 0 { // its rate has started again
 		return
 	}
-	interval := rates[j.Settings.Limits.Rate]
+	interval := rates[jobspec.FormatValue(j.Settings.Limits.Rate)]
 	paidUntil, known := l.paidUntil[p.Job]
 	if !known && p.Job <= l.lastInherited {
 		paidUntil = l.began.Add(interval)

@@ -113,6 +113,9 @@ func yamlValue(field protoreflect.FieldDescriptor, value protoreflect.Value, new
 		if d, ok := v.Interface().(*durationpb.Duration); ok {
 			return " " + d.AsDuration().String()
 		}
+		if text := jobspec.FormatValue(v.Interface()); text != "" {
+			return " " + strconv.Quote(text)
+		}
 		return yamlMessage(v, newline)
 	case protoreflect.EnumNumber:
 		return " " + jobspec.ShortName(dynamicpb.NewEnumType(field.Enum()).New(v))

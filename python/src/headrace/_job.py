@@ -68,6 +68,8 @@ class Job:
 
     def start(self, spec: dict[str, Any], /, *, restore: Restore | None = None, **flags: Any) -> None:
         """Starts the job of a job file. `wait` calls `restore` for each bad input."""
+        if flags.get("env") and not any("python" in stage for stage in spec.get("stages", [])):
+            raise TypeError("env= can only be used with a function: give it to map or map_batches")
         flags = {**self.target.options, **{name: value for name, value in flags.items() if value is not None}}
         if "ssh" in flags and self.target.kind == "local":  # it would trust the hosts like this machine
             raise TypeError("ssh= is not an option of a job: use mill.ssh(hosts).map, .read or .sql")

@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -74,7 +75,7 @@ func rateLimit(e *evidence) finding {
 	if waited <= limitShare {
 		return finding{}
 	}
-	return finding{scale(e.active, waited), fmt.Sprintf("Calls waited %s of their time for the rate of %s.", percent(waited), e.Limits.GetRate()),
+	return finding{scale(e.active, waited), fmt.Sprintf("Calls waited %s of their time for the rate of %s.", percent(waited), jobspec.FormatValue(e.Limits.GetRate())),
 		"Raise --rate if the service allows it; more workers won't help."}
 }
 

@@ -96,7 +96,7 @@ func (t *Table) check(ctx context.Context, s *session) error {
 		}
 		return err
 	}
-	if t.to.GetAppend() || t.to.GetOverwrite() {
+	if t.to.GetIfExists() != pb.IfExists_IF_EXISTS_UNSPECIFIED {
 		return nil
 	}
 	var hasRows bool
@@ -107,7 +107,7 @@ func (t *Table) check(ctx context.Context, s *session) error {
 		return processor.Fatal("the table %s is not empty, and this retry writes the job's whole result: empty the table and retry again, "+
 			"or run the job with &key=COLUMNS in the URL", t.to.GetTable())
 	}
-	return processor.Fatal("the table %s is not empty: add rows with --append (sink.postgres.append), replace all with --overwrite, "+
+	return processor.Fatal("the table %s is not empty: add rows with --append (sink.postgres.if_exists), replace all with --overwrite, "+
 		"or replace some with &key=COLUMNS in the URL", t.to.GetTable())
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -76,7 +77,7 @@ func (t *Table) makeRoom(ctx context.Context, s *session, columns []column) erro
 		return err
 	case !exists:
 		return s.create(ctx, columns)
-	case t.to.GetOverwrite(): // DELETE could cascade into other tables
+	case t.to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE: // DELETE could cascade into other tables
 		return s.exec(ctx, "TRUNCATE %s", s.table())
 	}
 	return t.check(ctx, s)

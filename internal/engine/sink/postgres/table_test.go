@@ -42,7 +42,7 @@ func wantError(t *testing.T, err error, text string) {
 
 // Attempts lose, freeze and come late, and commits run at the same time and after a later job.
 func racesOfJobs(t *testing.T, db *Stream) {
-	db.to.Overwrite = true
+	db.to.IfExists = pb.IfExists_IF_EXISTS_OVERWRITE
 	table := planned(t, db.to, "job-1")
 	_, err := stage(t, table, "lost")
 	check(t, err)
@@ -60,7 +60,7 @@ func racesOfJobs(t *testing.T, db *Stream) {
 	_, err = stage(t, table, "late")
 	wantError(t, err, "is gone")
 
-	db.to.Overwrite, db.to.Append = false, true
+	db.to.IfExists = pb.IfExists_IF_EXISTS_APPEND
 	next := planned(t, db.to, "job-1") // IDs can repeat between clusters
 	nextList, err := stage(t, next, "c")
 	check(t, err)

@@ -19,6 +19,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -29,9 +30,10 @@ import (
 // Files writes one file into a folder for each Commit, or one for each partition. The files are staged in a
 // hidden folder, committed by one note, and then moved into place. Every access goes through the data roots.
 type Files struct {
-	Roots  *roots.Roots
-	To     *pb.FileSink
-	Format pb.Format
+	Roots   *roots.Roots
+	To      *pb.FileSink
+	Format  pb.Format
+	Parquet *pb.ParquetOptions
 	// Job identifies the writer.
 	Job string
 
@@ -246,7 +248,7 @@ func (f *Files) stagePartitions(n int, r *Results) ([]string, error) {
 // stage writes a file into the hidden folder.
 func (f *Files) stage(stem string, r *Results) error {
 	content := bytes.NewBuffer(r.Text) // results are text or records
-	if err := encode(content, f.Format, true, r.Records...); err != nil {
+	if err := encode(content, f.Format, format.EncoderOptions{Header: true, Parquet: f.Parquet}, r.Records...); err != nil {
 		return err
 	}
 	f.files, f.bytes = f.files+1, f.bytes+int64(content.Len())

@@ -125,11 +125,11 @@ func (r *Rejects) Reject(result []byte, reason string) error {
 }
 
 // encode writes batches of one schema in a format.
-func encode(to io.Writer, as pb.Format, header bool, batches ...arrow.RecordBatch) error {
+func encode(to io.Writer, as pb.Format, options format.EncoderOptions, batches ...arrow.RecordBatch) error {
 	if len(batches) == 0 {
 		return nil
 	}
-	encoder, err := format.NewEncoder(as, to, batches[0].Schema(), format.EncoderOptions{Header: header})
+	encoder, err := format.NewEncoder(as, to, batches[0].Schema(), options)
 	if err != nil {
 		return err
 	}

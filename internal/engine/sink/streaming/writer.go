@@ -6,6 +6,7 @@ import (
 	"io"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -29,7 +30,7 @@ func (w *Writer) Commit(_ context.Context, r *Results, mark []byte) error {
 	_, err := w.To.Write(r.Text)
 	for _, batch := range r.Records {
 		if batch.NumRows() > 0 {
-			err, w.headed = errors.Join(err, encode(w.To, w.Format, !w.headed, batch)), true
+			err, w.headed = errors.Join(err, encode(w.To, w.Format, format.EncoderOptions{Header: !w.headed}, batch)), true
 		}
 	}
 	if err != nil {

@@ -1,0 +1,68 @@
+package cli
+
+import (
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/parquet/compress"
+	"github.com/apache/arrow-go/v18/parquet/file"
+	"github.com/spf13/pflag"
+
+	"github.com/millrace/millrace/internal/cli/settings"
+)
+
+func TestEveryFlagRepeatsOrIsRefused(t *testing.T) {
+	for _, cmd := range allCommands(docsApp(t).root()) {
+		if cmd.HasParent() && (cmd.PersistentPreRunE != nil || cmd.PersistentPreRun != nil) {
+			t.Errorf("%s replaces the root's check of repeated flags", cmd.CommandPath())
+		}
+		cmd.Flags().VisitAll(func(flag *pflag.Flag) {
+			err := settings.CheckRepeats(cmd.Flags(), []string{"--" + flag.Name + "=1", "--" + flag.Name + "=0"})
+			if repeats := settings.IsRepeatable(flag) || strings.Contains(flag.Usage, "repeatable"); repeats != (err == nil) {
+				t.Errorf("%s --%s: %v", cmd.CommandPath(), flag.Name, err)
+			}
+		})
+	}
+}
+
+func TestRepeatedFlags(t *testing.T) {
+	w := newWorld(t, map[string]string{"a": "1\n"})
+	for args, want := range map[string]string{
+		"run --sql x --sql x a":                                                "--sql is given twice, but takes one value: keep one; to chain stages",
+		"run --command cat -o a.csv --output=b.parquet a":                      "--output (-o) is given twice",
+		"--log info list --log debug":                                          "--log is given twice",
+		"run --sql x --table-option t.format=csv --table-option t.format=json": "t.format is given twice",
+	} {
+		w.want(w.run("", strings.Fields(args)...), 2, "", want)
+	}
+	w.want(w.run("", strings.Fields("run -q -q --env A=1 --env B=2 --command echo ::: -oa -ob")...), 0, "-oa\n-ob\n")
+}
+
+func TestOptionsOfAStreamApplyOrAreRefused(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"d.csv": "y,m\n2026,1\n2026,2\n"})
+	run := func(flags string) outcome {
+		return w.run("", append([]string{"run", "-q", "--until", "now", "FROM input", "d.csv"}, strings.Fields(flags)...)...)
+	}
+	w.want(run("--late 1m"), 1, "", "--late", "time window")
+	w.want(run("--results final"), 1, "", "--results", "groups records")
+	w.want(run("-o text/ --compression zstd"), 1, "", "for Parquet output")
+	w.want(run("-o o/ --output-format parquet --compression zstd --row-group-size 1"), 0, "")
+	paths, _ := filepath.Glob(filepath.Join(w.dir, "o", "*.parquet"))
+	if len(paths) != 1 {
+		t.Fatalf("got the files %v, want one", paths)
+	}
+	written, err := file.OpenParquetFile(paths[0], false)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer written.Close()
+	column, err := written.MetaData().RowGroup(0).ColumnChunk(0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if written.NumRowGroups() != 2 || column.Compression() != compress.Codecs.Zstd {
+		t.Errorf("got %d row groups in %v, want 2 in zstd", written.NumRowGroups(), column.Compression())
+	}
+}

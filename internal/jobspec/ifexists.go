@@ -1,0 +1,59 @@
+package jobspec
+
+import (
+	"cmp"
+
+	"github.com/goccy/go-yaml/ast"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// IfExistsOf returns what a sink does with the data in its folder or table.
+func IfExistsOf(to *pb.Sink) pb.IfExists {
+	return cmp.Or(to.GetFiles().GetIfExists(), to.GetPostgres().GetIfExists())
+}
+
+// ifExists refuses the ways to replace data that a job's output doesn't have.
+func (c *checker) ifExists(spec *pb.JobSpec) {
+	to, at := spec.GetSink(), "sink.files.if_exists"
+	if to.GetFiles() == nil {
+		at = "sink.postgres.if_exists"
+	}
+	partitions := IfExistsOf(to) == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
+	replaces := partitions || IfExistsOf(to) == pb.IfExists_IF_EXISTS_OVERWRITE
+	switch {
+	case replaces && spec.GetFollow() != nil:
+		c.add(at, "can't replace the output of a stream", "leave it out; a stream keeps adding to its output")
+	case partitions && to.GetFiles() == nil:
+		c.add(at, "can't replace partitions of a table", "give the table a key to replace some of its rows")
+	case partitions && len(to.GetFiles().GetPartitionBy()) == 0:
+		c.add(at, "can't replace partitions without sink.files.partition_by", "name the columns of the partitions")
+	}
+}
+
+const ifExistsField = "if_exists"
+
+// shorthands returns the booleans that a job file may have in place of a message's if_exists:
+// `append: true` is `if_exists: append`.
+func shorthands(m protoreflect.MessageDescriptor) []string {
+	if field := m.Fields().ByName(ifExistsField); field != nil {
+		return ShortNames(field.Enum())
+	}
+	return nil
+}
+
+// ifExists decodes if_exists or one of its shorthands.
+func (d *decoder) ifExists(path, name string, m protoreflect.Message, pair *ast.MappingValueNode) {
+	field, at := m.Descriptor().Fields().ByName(ifExistsField), join(path, name)
+	before := m.Get(field).Enum()
+	if number, isShorthand := ParseEnum(field.Enum(), name); !isShorthand {
+		d.value(at, m, field, pair.Value)
+	} else if on, ok := d.boolean(at, d.resolve(pair.Value)); ok && on.Bool() {
+		m.Set(field, protoreflect.ValueOfEnum(number))
+	}
+	d.positions[join(path, ifExistsField)] = d.valuePosition(pair)
+	if before != 0 && before != m.Get(field).Enum() {
+		d.fault(positionOf(pair.Key), at, "can't be used with "+shortName(field.Enum(), before), "keep one")
+	}
+}

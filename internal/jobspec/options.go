@@ -1,0 +1,180 @@
+package jobspec
+
+import (
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// This file reads what the fields of job.proto declare: their class and their scopes.
+
+// ClassOf returns the class that a field of a job declares.
+func ClassOf(field protoreflect.FieldDescriptor) pb.OptionClass {
+	return proto.GetExtension(field.Options(), pb.E_OptionClass).(pb.OptionClass)
+}
+
+// AppliesTo describes where a field has an effect, with one phrase for each condition.
+func AppliesTo(field protoreflect.FieldDescriptor) (phrases []string) {
+	for _, group := range scopesOf(field) {
+		phrases = append(phrases, group.String())
+	}
+	return phrases
+}
+
+// site is the part of a job that holds a field.
+type site struct {
+	spec   *pb.JobSpec
+	under  protoreflect.Name // the field of JobSpec
+	source *pb.Source        // the job's source, or a table's options
+	stages []*pb.Stage       // the field's own stage, or else all stages
+}
+
+func siteOf(spec *pb.JobSpec) site {
+	return site{spec: spec, source: spec.GetSource(), stages: Stages(spec)}
+}
+
+// enter returns the site of one of a message's fields.
+func (s site) enter(m protoreflect.Message, field protoreflect.FieldDescriptor) site {
+	switch m := m.Interface().(type) {
+	case *pb.JobSpec:
+		s.under = field.Name()
+	case *pb.Source:
+		s.source = m
+	case *pb.Stage:
+		s.stages = []*pb.Stage{m}
+	}
+	return s
+}
+
+func (s site) isStream() bool { return s.spec.GetFollow() != nil && s.under != "table_options" }
+
+// readsFiles reports whether the input is files. A source without an input stands for tables.
+func (s site) readsFiles() bool {
+	return len(s.source.GetFiles()) > 0 || !HasInput(&pb.JobSpec{Source: s.source})
+}
+
+func (s site) sorts() bool {
+	isReducer := func(stage *pb.Stage) bool { return stage.GetExchange() == pb.Exchange_EXCHANGE_SORT }
+	return slices.ContainsFunc(s.stages, isReducer) || len(s.spec.GetSink().GetFiles().GetPartitionBy()) > 0
+}
+
+// GoesToClient reports whether a sink names no output of its own.
+func GoesToClient(to *pb.Sink) bool {
+	return to.GetFiles() == nil && to.GetKafka() == nil && to.GetPostgres() == nil && to.GetWebhook() == nil
+}
+
+// hasStep reports whether a site has a stage with the processor P. A stage without a processor matches,
+// because it has a fault already.
+func hasStep[P any](s site) bool {
+	return slices.ContainsFunc(s.stages, func(stage *pb.Stage) bool {
+		_, is := stage.GetProcessor().(P)
+		return is || stage.GetProcessor() == nil
+	})
+}
+
+func (s site) takesBatches() bool {
+	return slices.ContainsFunc(s.stages, func(stage *pb.Stage) bool { return stage.GetPythonOptions().GetBatches() })
+}
+
+// mayBe reports whether the input can have a format. Only the planner knows a detected format.
+func (s site) mayBe(format pb.Format) bool {
+	return s.source.GetFormat() == format || s.source.GetFormat() == pb.Format_FORMAT_UNSPECIFIED
+}
+
+// scopes has the meaning of each scope.
+var scopes = map[pb.Scope]struct {
+	name    string // completes "can only be used with"
+	matches func(site) bool
+}{
+	pb.Scope_SCOPE_JOB_FINITE:       {"jobs that are not streams", func(s site) bool { return !s.isStream() }},
+	pb.Scope_SCOPE_JOB_STREAM:       {"streams", site.isStream},
+	pb.Scope_SCOPE_JOB_STREAM_UNTIL: {"streams with follow.until", func(s site) bool { return StreamEnds(s.spec.GetFollow()) }},
+
+	pb.Scope_SCOPE_STEP_SQL:            {"queries", hasStep[*pb.Stage_Sql]},
+	pb.Scope_SCOPE_STEP_COMMAND:        {"programs", hasStep[*pb.Stage_Command]},
+	pb.Scope_SCOPE_STEP_FUNCTION:       {"Go functions", hasStep[*pb.Stage_Function]},
+	pb.Scope_SCOPE_STEP_PYTHON:         {"Python functions", hasStep[*pb.Stage_Python]},
+	pb.Scope_SCOPE_STEP_PYTHON_BATCHES: {"a function of batches", site.takesBatches},
+	pb.Scope_SCOPE_STEP_SORTED:         {"jobs with a reducer or a partitioned output", site.sorts},
+
+	pb.Scope_SCOPE_INPUT_FILES:   {"input files", site.readsFiles},
+	pb.Scope_SCOPE_INPUT_STDIN:   {"standard input", func(s site) bool { return s.source.GetStdin() }},
+	pb.Scope_SCOPE_INPUT_RECORDS: {"inline records", func(s site) bool { return len(s.source.GetRecords()) > 0 }},
+	pb.Scope_SCOPE_INPUT_RANGE:   {"ranges", func(s site) bool { return s.source.GetRange() != nil }},
+	pb.Scope_SCOPE_INPUT_KAFKA:   {"topics", func(s site) bool { return s.source.GetKafka() != nil }},
+
+	pb.Scope_SCOPE_FORMAT_LINES: {"lines", func(s site) bool { return s.mayBe(pb.Format_FORMAT_LINES) }},
+	pb.Scope_SCOPE_FORMAT_CSV:   {"CSV", func(s site) bool { return s.mayBe(pb.Format_FORMAT_CSV) }},
+	pb.Scope_SCOPE_FORMAT_JSON:  {"JSON", func(s site) bool { return s.mayBe(pb.Format_FORMAT_JSON) }},
+
+	pb.Scope_SCOPE_OUTPUT_CLIENT: {"results for the client", func(s site) bool { return GoesToClient(s.spec.GetSink()) }},
+	pb.Scope_SCOPE_OUTPUT_FILES:  {"output files", func(s site) bool { return s.spec.GetSink().GetFiles() != nil }},
+	pb.Scope_SCOPE_OUTPUT_KAFKA:  {"output topics", func(s site) bool { return s.spec.GetSink().GetKafka() != nil }},
+
+	pb.Scope_SCOPE_UNDER_SOURCE: {"the job's source", func(s site) bool { return s.under == "source" }},
+	pb.Scope_SCOPE_UNDER_SINK:   {"the job's sink", func(s site) bool { return s.under == "sink" }},
+}
+
+// scopeHints says how a job gets into a scope, if one option does that.
+var scopeHints = map[pb.Scope]string{
+	pb.Scope_SCOPE_JOB_STREAM:          ", or add follow: {} (--follow)",
+	pb.Scope_SCOPE_STEP_PYTHON_BATCHES: ", or add batches: true (--python-batches)",
+}
+
+// scopeGroup lists scopes of which a job must match one.
+type scopeGroup []pb.Scope
+
+// scopesOf returns the scopes that a field declares, by group.
+func scopesOf(field protoreflect.FieldDescriptor) (groups []scopeGroup) {
+	for _, scope := range proto.GetExtension(field.Options(), pb.E_AppliesTo).([]pb.Scope) {
+		if i := slices.IndexFunc(groups, func(g scopeGroup) bool { return groupName(g[0]) == groupName(scope) }); i >= 0 {
+			groups[i] = append(groups[i], scope)
+		} else {
+			groups = append(groups, scopeGroup{scope})
+		}
+	}
+	return groups
+}
+
+func groupName(scope pb.Scope) string {
+	name, _, _ := strings.Cut(ShortName(scope), "_")
+	return name
+}
+
+// String lists the scopes: "lines, CSV and JSON".
+func (g scopeGroup) String() string {
+	switch first := scopes[g[0]].name; len(g) {
+	case 1:
+		return first
+	case 2:
+		return first + " and " + g[1:].String()
+	default:
+		return first + ", " + g[1:].String()
+	}
+}
+
+// applies refuses a field that is set outside its scopes.
+func (c *checker) applies(path string, field protoreflect.FieldDescriptor, value protoreflect.Value) {
+	if turnsOff(field, value) {
+		return
+	}
+	for _, group := range scopesOf(field) {
+		if !slices.ContainsFunc(group, func(scope pb.Scope) bool { return scopes[scope].matches(c.site) }) {
+			c.add(path, "can only be used with "+group.String(), "leave it out"+scopeHints[group[0]])
+			return
+		}
+	}
+}
+
+// turnsOff reports whether a value is false or none. Such a value also holds where its feature doesn't exist.
+func turnsOff(field protoreflect.FieldDescriptor, value protoreflect.Value) bool {
+	if number, ok := value.Interface().(protoreflect.EnumNumber); ok {
+		return shortName(field.Enum(), number) == "none"
+	}
+	on, isBool := value.Interface().(bool)
+	return isBool && !on
+}

@@ -10,6 +10,7 @@ import (
 	"go/ast"
 	"go/parser"
 	"go/token"
+	"go/types"
 	"io"
 	"io/fs"
 	"os"
@@ -242,6 +243,35 @@ func TestFewPackagesCanBeImported(t *testing.T) {
 	}
 }
 
+// Every name of package api is a promise. A name that the reference has no use for belongs under internal/.
+func TestTheReferenceHasEveryNameOfTheAPI(t *testing.T) {
+	code := strings.Join(regexp.MustCompile("`[^`\n]+`").FindAllString(read(t, "docs/reference/api.md"), -1), " ")
+	documented := append(regexp.MustCompile(`\w+`).FindAllString(code, -1), "String", "Read", "WriteTo", "GRPCStatus") // of standard interfaces
+	for _, path := range goFiles(t, "api", shipped) {
+		if filepath.Dir(path) != "api" {
+			continue
+		}
+		inspect(t, path, func(n ast.Node) {
+			var names []*ast.Ident
+			switch n := n.(type) {
+			case *ast.FuncDecl:
+				if n.Recv == nil || ast.IsExported(strings.TrimPrefix(types.ExprString(n.Recv.List[0].Type), "*")) {
+					names = append(names, n.Name)
+				}
+			case *ast.TypeSpec:
+				names = append(names, n.Name)
+			case *ast.ValueSpec:
+				names = n.Names
+			}
+			for _, name := range names {
+				if name.IsExported() && !slices.Contains(documented, name.Name) {
+					t.Errorf("%s exports %s: describe it in docs/reference/api.md, or make it internal", path, name)
+				}
+			}
+		})
+	}
+}
+
 // Examples show what a user's module can do.
 func TestExamplesImportOnlyPublicPackages(t *testing.T) {
 	for _, p := range list(t) {
@@ -387,13 +417,29 @@ func TestNamesAreComparedAsInDuckDB(t *testing.T) {
 	}
 }
 
-// A new format gets the next number, whatever it can do.
-func TestFormatsHaveNoOrder(t *testing.T) {
-	ordered := regexp.MustCompile(`[<>]=? pb\.Format_\w+|pb\.Format_\w+ [<>]|\b(min|max)\(.*pb\.Format_\w+`)
-	for _, path := range goFiles(t, ".", shipped) {
-		if source := read(t, path); strings.Contains(source, "pb.Format_") && ordered.MatchString(source) {
-			t.Errorf("%s has %q: ask the format's row in internal/formats", path, ordered.FindString(source))
-		}
+// A new value of a proto enum gets the next number, whatever it means.
+func TestEnumsHaveNoOrder(t *testing.T) {
+	// Package plan has short names for two enums.
+	constant := regexp.MustCompile(`^((\w+\.)?[A-Z][a-z]\w*_[A-Z]+_[A-Z0-9_]+|plan\.(Kind|Class)[A-Z]\w*)$`)
+	for _, path := range goFiles(t, ".", func(name string) bool { return !strings.HasSuffix(name, ".pb.go") }) {
+		inspect(t, path, func(n ast.Node) {
+			var ordered []ast.Expr
+			switch n := n.(type) {
+			case *ast.BinaryExpr:
+				if slices.Contains([]token.Token{token.LSS, token.LEQ, token.GTR, token.GEQ}, n.Op) {
+					ordered = []ast.Expr{n.X, n.Y}
+				}
+			case *ast.CallExpr:
+				if f, ok := n.Fun.(*ast.Ident); ok && (f.Name == "min" || f.Name == "max") {
+					ordered = n.Args
+				}
+			}
+			for _, e := range ordered {
+				if name := types.ExprString(e); constant.MatchString(name) {
+					t.Errorf("%s relies on the number of %s: name the values, or ask a table such as internal/formats", path, name)
+				}
+			}
+		})
 	}
 }
 

@@ -191,11 +191,11 @@ func TestWatchEndsWhenItsCallerStops(t *testing.T) {
 
 func resultMessages() []*pb.ReadResultResponse {
 	return []*pb.ReadResultResponse{
-		{Header: &pb.ResultHeader{Format: pb.Format_FORMAT_LINES}, Data: []byte("a1"), BeginsOutput: true},
+		{Header: &pb.ResultHeader{Format: pb.Format_FORMAT_LINES}, Data: []byte("a1")},
 		{Data: []byte("a2")},
-		{BeginsOutput: true},
+		{},
 		{Data: []byte("b1")},
-		{Data: []byte("c1"), BeginsOutput: true},
+		{Data: []byte("c1")},
 	}
 }
 
@@ -224,33 +224,6 @@ func TestResultIsAReader(t *testing.T) {
 	}
 }
 
-func TestResultYieldsEachOutput(t *testing.T) {
-	f := &fakeCoordinator{result: resultMessages()}
-	r, err := f.client(t).Result(t.Context(), "j")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer r.Close()
-	var outputs []string
-	for output, err := range r.Outputs() {
-		if err != nil {
-			t.Fatal(err)
-		}
-		if len(outputs) == 1 {
-			outputs = append(outputs, "skipped") // its bytes are not read
-			continue
-		}
-		b, err := io.ReadAll(output)
-		if err != nil {
-			t.Fatal(err)
-		}
-		outputs = append(outputs, string(b))
-	}
-	if got := strings.Join(outputs, " "); got != "a1a2 skipped c1" {
-		t.Errorf("got the outputs %q, want a1a2, skipped and c1", got)
-	}
-}
-
 // The result of a failed job ends with the job's error, not with io.EOF.
 func TestResultOfAFailedJob(t *testing.T) {
 	f := &fakeCoordinator{result: resultMessages()[:2], err: &Error{Code: Failed, Message: "a batch failed", Failure: &pb.Failure{Message: "x"}}}
@@ -276,8 +249,5 @@ func TestEmptyResult(t *testing.T) {
 	}
 	if got, err := io.ReadAll(r); err != nil || len(got) != 0 {
 		t.Errorf("got %q, %v; want an empty result", got, err)
-	}
-	for range r.Outputs() {
-		t.Error("an empty result has an output")
 	}
 }

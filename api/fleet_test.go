@@ -2,7 +2,6 @@ package api
 
 import (
 	"context"
-	"io"
 	"net"
 	"testing"
 	"time"
@@ -22,7 +21,6 @@ type fakeFleet struct {
 	drained  *pb.DrainWorkersRequest
 	cordoned *pb.WorkerSelector
 	removed  string
-	skipped  uint64
 	err      error
 }
 
@@ -50,11 +48,6 @@ func (f *fakeFleet) UncordonWorkers(_ context.Context, r *pb.UncordonWorkersRequ
 func (f *fakeFleet) RemoveJob(_ context.Context, r *pb.RemoveJobRequest) (*pb.RemoveJobResponse, error) {
 	f.removed = r.GetId()
 	return &pb.RemoveJobResponse{}, nil
-}
-
-func (f *fakeFleet) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServer[pb.ReadResultResponse]) error {
-	f.skipped = r.GetSkipOutputs()
-	return s.Send(&pb.ReadResultResponse{Data: []byte("rest")})
 }
 
 func (f *fakeFleet) client(t *testing.T) *Client {
@@ -110,18 +103,6 @@ func TestForbiddenErrors(t *testing.T) {
 	}
 	if got := (&Error{Code: Forbidden}).GRPCStatus().Code(); got != codes.PermissionDenied {
 		t.Errorf("got the gRPC code %v, want PermissionDenied", got)
-	}
-}
-
-func TestResultFromSkipsOutputs(t *testing.T) {
-	f := &fakeFleet{}
-	result, err := f.client(t).ResultFrom(t.Context(), "j", 7)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer result.Close()
-	if got, err := io.ReadAll(result); err != nil || string(got) != "rest" || f.skipped != 7 {
-		t.Errorf("got %q, %v after %d skipped outputs; want rest after 7", got, err, f.skipped)
 	}
 }
 

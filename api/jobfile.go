@@ -16,4 +16,4 @@ type Faults = jobspec.Faults
 func ParseJob(data []byte, name string) (*pb.JobSpec, error) { return jobspec.ParseJob(data, name) }
 
 // Check returns the faults that show without reading any input. A job without faults can be submitted.
-func Check(spec *pb.JobSpec) Faults { return jobspec.Check(spec) }
+func Check(spec *pb.JobSpec) Faults { return jobspec.CheckSubmitted(spec) }

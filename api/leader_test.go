@@ -3,10 +3,8 @@ package api
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"net"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -85,17 +83,10 @@ func (o *member) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServe
 	if err := o.checkLeader(); err != nil {
 		return err
 	}
-	if err := s.Send(&pb.ReadResultResponse{Header: &pb.ResultHeader{Format: pb.Format_FORMAT_LINES}}); err != nil {
+	if err := s.Send(&pb.ReadResultResponse{Header: &pb.ResultHeader{Format: pb.Format_FORMAT_LINES}, ResumeToken: r.GetResumeToken()}); err != nil {
 		return err
 	}
-	begun, sent := uint64(0), 0
-	for _, m := range o.result {
-		if m.GetBeginsOutput() {
-			begun++
-		}
-		if begun <= r.GetSkipOutputs() {
-			continue
-		}
+	for sent, m := range o.result[len(r.GetResumeToken()):] {
 		if sent == o.cut {
 			o.cut += 2 // each stream gets further
 			return status.Error(codes.Unavailable, "killed")
@@ -103,7 +94,6 @@ func (o *member) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServe
 		if err := s.Send(m); err != nil {
 			return err
 		}
-		sent++
 	}
 	return nil
 }
@@ -182,13 +172,11 @@ func TestSubmissionSurvivesFailover(t *testing.T) {
 	})
 }
 
-// The reader gets each byte and each output once, wherever the stream breaks.
+// The reader gets each byte once, wherever the stream breaks.
 func TestResultResumes(t *testing.T) {
 	var messages []*pb.ReadResultResponse
-	for _, output := range []string{"aaa bbb ccc", "", "ddd", "", "", "eee fff"} {
-		for j, piece := range strings.SplitAfter(output, " ") {
-			messages = append(messages, &pb.ReadResultResponse{Data: []byte(piece), BeginsOutput: j == 0})
-		}
+	for i, data := range []string{"aa", "b", "", "c", "", "", "dd"} {
+		messages = append(messages, &pb.ReadResultResponse{Data: []byte(data), ResumeToken: make([]byte, i+1)})
 	}
 	for cut := range len(messages) {
 		synctest.Test(t, func(t *testing.T) {
@@ -198,19 +186,8 @@ func TestResultResumes(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer r.Close()
-			var got []string
-			for output, err := range r.Outputs() {
-				if err != nil {
-					t.Fatal(err)
-				}
-				b, err := io.ReadAll(output)
-				if err != nil {
-					t.Fatal(err)
-				}
-				got = append(got, string(b))
-			}
-			if want := "[aaa bbb ccc  ddd   eee fff]"; fmt.Sprint(got) != want {
-				t.Errorf("a break after %d messages: got %q, want %s", cut, got, want)
+			if got, err := io.ReadAll(r); err != nil || string(got) != "aabcdd" {
+				t.Errorf("a break after %d messages: got %q, %v", cut, got, err)
 			}
 		})
 	}

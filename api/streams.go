@@ -47,8 +47,18 @@ func receive[M any](ctx context.Context, c *Client, whenFull int, open func(cont
 	}
 }
 
-// Ended reports whether a job in this state is done, failed or cancelled.
-func Ended(state pb.JobState) bool { return state >= pb.JobState_JOB_STATE_DONE }
+// Ended reports whether a job in this state is done, partial, failed or cancelled.
+func Ended(state pb.JobState) bool {
+	return Finished(state) || state == pb.JobState_JOB_STATE_FAILED || state == pb.JobState_JOB_STATE_CANCELLED
+}
+
+// Finished reports whether a job in this state has worked through its input: it is done or partial.
+func Finished(state pb.JobState) bool {
+	return state == pb.JobState_JOB_STATE_DONE || state == pb.JobState_JOB_STATE_PARTIAL
+}
+
+// HasResult reports whether a job has finished, now or before a retry that failed or was cancelled.
+func HasResult(job *pb.Job) bool { return Finished(job.GetState()) || job.GetHasEarlierResult() }
 
 // Watch yields a job's current state, and then each change until the job ends. After the first
 // state, it reconnects until ctx ends. Each value is a full state, so a reconnect loses

@@ -59,7 +59,8 @@ func (c *Client) Submit(ctx context.Context, spec *pb.JobSpec, key string, optio
 	return c.submit(ctx, &pb.SubmitJobRequest{Spec: spec, Key: key}, options)
 }
 
-// Plan adds a job that is done as soon as it is planned. Explain returns the plan.
+// Plan adds a job that is done as soon as it is planned. It fails as the job would, for example on a missing
+// file or an unknown column.
 func (c *Client) Plan(ctx context.Context, spec *pb.JobSpec, options ...SubmitOption) (*pb.Job, error) {
 	return c.submit(ctx, &pb.SubmitJobRequest{Spec: spec, PlanOnly: true}, options)
 }

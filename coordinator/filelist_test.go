@@ -91,7 +91,7 @@ func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
 			t.Errorf("the last batch reads %s of %v", describeSplits(last), list)
 		}
 		f.done(last, "c")
-		if got := w.read(job.GetId()); got != "abc" {
+		if got := w.read(job.GetId()); got != "a\nb\nc" {
 			t.Errorf("got the result %q, want abc", got)
 		}
 		explained, err := rpc.Explain(w.ctx, w.client, job.GetId())

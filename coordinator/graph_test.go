@@ -61,8 +61,8 @@ func TestAReplannedResultIsStreamed(t *testing.T) {
 		}
 		f.done(last, "y")
 		f.done(leases[0], "x")
-		if r := <-read; r.data != "xy" || r.err != nil {
-			t.Errorf("got the result %q, %v, want xy", r.data, r.err)
+		if r := <-read; r.data != "x\ny" || r.err != nil {
+			t.Errorf("got the result %q, %v, want x and y", r.data, r.err)
 		}
 	})
 }

@@ -190,14 +190,14 @@ func TestAPagesReadsChangeNothing(t *testing.T) {
 		w.wantError("an unknown job", err, api.NotFound)
 		result, err := page.Result(w.ctx, id)
 		w.must(err)
-		if got, err := io.ReadAll(result); err != nil || string(got) != "xx" {
+		if got, err := io.ReadAll(result); err != nil || string(got) != "x\nx" {
 			t.Errorf("got the result %q, %v", got, err)
 		}
 		if n := w.logEntries() - before; n != 0 {
 			t.Errorf("the page wrote %d log entries", n)
 		}
 		advance(2 * resumeWithin)
-		if got := w.read(id); got != "xx" {
+		if got := w.read(id); got != "x\nx" {
 			t.Errorf("the result's own reader got %q", got)
 		}
 	})

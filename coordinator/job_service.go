@@ -172,7 +172,7 @@ func checkSubmission(r *pb.SubmitJobRequest, loneWorker bool) error {
 	if r.GetSpec() == nil {
 		return rpc.Errorf(api.Invalid, "the request has no job")
 	}
-	if err := rpc.Invalid(jobspec.Check(r.GetSpec())); err != nil {
+	if err := rpc.Invalid(jobspec.CheckSubmitted(r.GetSpec())); err != nil {
 		return err
 	}
 	if err := rpc.Invalid(sqlsecret.Check(r.GetSpec())); err != nil {
@@ -327,7 +327,7 @@ func (s *jobService) ReadResult(r *pb.ReadResultRequest, stream grpc.ServerStrea
 	if err != nil {
 		return err
 	}
-	return l.read(ctx, id, r, &messages{stream: stream})
+	return l.readFile(ctx, id, r.GetResumeToken(), stream.Send)
 }
 
 // ReadDeadLetters streams the records that a job has set aside.

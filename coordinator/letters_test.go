@@ -60,7 +60,7 @@ func allowBadRecords(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadR
 // large ones in the store.
 func TestDeadLettersAreKeptWithTheirJob(t *testing.T) {
 	long := strings.Repeat("x", 600_000)
-	for _, ends := range []pb.JobState{pb.JobState_JOB_STATE_DONE, pb.JobState_JOB_STATE_FAILED, pb.JobState_JOB_STATE_CANCELLED} {
+	for _, ends := range []pb.JobState{pb.JobState_JOB_STATE_PARTIAL, pb.JobState_JOB_STATE_FAILED, pb.JobState_JOB_STATE_CANCELLED} {
 		t.Run(ends.String(), func(t *testing.T) {
 			inWorld(t, Config{}, func(w *world) {
 				f := w.attach("w1", 1)
@@ -126,7 +126,7 @@ func TestRetryHidesItsDeadLetters(t *testing.T) {
 		f.ack()
 		f.done(f.grant(), "") // the batch can't be split
 		f.setAside(f.grant(), 2, "breaks the stage")
-		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
+		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_PARTIAL)
 		if got := w.letters(w.client, job.GetId()); got != "1:can't 2:break " {
 			t.Errorf("before the retry: got the dead letters %q, want both", got)
 		}
@@ -150,8 +150,8 @@ func TestRetryHidesItsDeadLetters(t *testing.T) {
 		}
 		_, err = w.client.Cancel(w.ctx, job.GetId(), "enough")
 		w.must(err)
-		ended := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
-		if got := w.letters(w.client, job.GetId()); got != "1:can't 2:break " || ended.GetFailure().GetMessage() != "it was cancelled: enough" {
+		ended := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_CANCELLED)
+		if got := w.letters(w.client, job.GetId()); got != "1:can't 2:break " || !api.HasResult(ended) {
 			t.Errorf("after the cancelled retry: got the dead letters %q and the job %v", got, ended)
 		}
 	})

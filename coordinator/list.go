@@ -51,18 +51,14 @@ func (l *leader) passes(ctx context.Context, j *state.Job, r *pb.ListJobsRequest
 	switch {
 	case r.GetLive() && j.Phase.Over(), r.GetEnded() && !j.Phase.Over():
 		return false
-	case r.GetState() != pb.JobState_JOB_STATE_UNSPECIFIED && r.GetState() != pb.JobState(j.Phase):
+	case r.GetState() != pb.JobState_JOB_STATE_UNSPECIFIED && r.GetState() != j.PublicState():
 		return false
 	case r.GetUser() != "" && r.GetUser() != j.Settings.User:
 		return false
 	case r.GetChangeable() && !l.allows(ctx, j, toChange):
 		return false
 	}
-	return !r.GetWithBadRecords() || hasBadRecords(j) && l.allows(ctx, j, toRead)
-}
-
-func hasBadRecords(j *state.Job) bool {
-	return slices.ContainsFunc(j.Stages, func(g *state.Stage) bool { return g != nil && g.Total().Sum.GetRecordsSkipped() > 0 })
+	return !r.GetWithBadRecords() || j.HasBadRecords() && l.allows(ctx, j, toRead)
 }
 
 // mentions reports whether the caller can see a lower-case text in a job's ID, user or title.

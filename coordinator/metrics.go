@@ -3,14 +3,18 @@ package coordinator
 import (
 	"context"
 	"errors"
+	"maps"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // metricsWithin is how long a scrape waits for the owner.
@@ -63,7 +67,7 @@ func (o *owner) metrics() (s scrape) {
 }
 
 func (s *scrape) addFleet(l *leader) {
-	var states [pb.WorkerState_WORKER_STATE_UNATTACHED + 1]int
+	states := map[pb.WorkerState]int{}
 	workers, slots, used := l.ledger.Workers(l.now), 0, 0
 	for _, w := range workers {
 		states[w.State]++
@@ -71,8 +75,8 @@ func (s *scrape) addFleet(l *leader) {
 			slots, used = slots+w.Slots, used+min(w.Taken, w.Slots)
 		}
 	}
-	for state, n := range states[1:] {
-		s.add("workers", "Workers that are known, by state.", float64(n), "state", shown(pb.WorkerState(state+1)))
+	for _, state := range valuesOf[pb.WorkerState](pb.WorkerState_name) {
+		s.add("workers", "Workers that are known, by state.", float64(states[state]), "state", shown(state))
 	}
 	_, wanted := l.ledger.Wanted(nil, l.now)
 	s.add("slots", "Slots of all attached workers.", float64(slots))
@@ -81,11 +85,13 @@ func (s *scrape) addFleet(l *leader) {
 }
 
 func (s *scrape) addJobs(f ledger.Figures) {
-	for phase, n := range f.Jobs[1:] {
-		s.add("jobs", "Jobs that are known, by state.", float64(n), "state", shown(pb.JobState(phase+1)))
+	for _, state := range valuesOf[pb.JobState](pb.JobState_name) {
+		s.add("jobs", "Jobs that are known, by state.", float64(f.Jobs[state]), "state", shown(state))
 	}
-	for _, over := range []pb.JobState{pb.JobState_JOB_STATE_DONE, pb.JobState_JOB_STATE_FAILED, pb.JobState_JOB_STATE_CANCELLED} {
-		s.add("jobs_ended_total", "Jobs that have ended, by state.", float64(f.Ended[over]), "state", shown(over))
+	for _, state := range valuesOf[pb.JobState](pb.JobState_name) {
+		if api.Ended(state) {
+			s.add("jobs_ended_total", "Jobs that have ended, by state.", float64(f.Ended[state]), "state", shown(state))
+		}
 	}
 	for state, n := range map[string]float64{"ready": float64(f.Ready), "leased": float64(f.Leased)} {
 		s.add("batches", "Batches that are ready for a worker, or leased to one.", n, "state", state)
@@ -95,7 +101,7 @@ func (s *scrape) addJobs(f ledger.Figures) {
 	s.add("read_records_total", "Records read from the sources of jobs.", float64(f.Records))
 	s.add("read_bytes_total", "Bytes read from the sources of jobs.", float64(f.Bytes))
 	for class, n := range f.Failed {
-		if class := plan.Class(class); class > plan.ClassDoneWithSkips && class != plan.ClassReturned && class != plan.ClassCancelled {
+		if class := plan.Class(class); protocol.Unsuccessful(class) && class != plan.ClassReturned && class != plan.ClassCancelled {
 			s.add("batch_failures_total", "Failed attempts, by outcome.", float64(n), "outcome", shown(class))
 		}
 	}
@@ -112,4 +118,14 @@ func oneIf(is bool) float64 {
 		return 1
 	}
 	return 0
+}
+
+// valuesOf returns the values of an enum, without the unspecified one.
+func valuesOf[E ~int32](names map[int32]string) (values []E) {
+	for _, number := range slices.Sorted(maps.Keys(names)) {
+		if number != 0 {
+			values = append(values, E(number))
+		}
+	}
+	return values
 }

@@ -2,15 +2,20 @@ package coordinator
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"crypto/sha256"
+	"encoding/csv"
 	"errors"
+	"slices"
 
-	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/flight"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/rpc"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -18,72 +23,170 @@ import (
 // maxData is the most result data in one message, in bytes.
 const maxData = 1 << 20
 
-// messages writes a result to a ReadResult stream. Bytes pass unchanged, and records become one
-// Arrow IPC stream for each output.
-type messages struct {
-	stream  grpc.ServerStreamingServer[pb.ReadResultResponse]
-	records bool
-	begins  bool // the next message begins an output
-	waiting []byte
+// readFile sends a job's result as the chunks of one file.
+func (l *leader) readFile(ctx context.Context, id plan.JobID, token []byte, send func(*pb.ReadResultResponse) error) error {
+	f := &resultFile{out: chunks{send: send}}
+	var from *workpb.ResumeToken
+	if len(token) > 0 {
+		from = &f.out.at
+		if proto.Unmarshal(token, from) != nil || from.Version == nil || from.Outputs < 0 || from.Bytes < 0 {
+			return rpc.Errorf(api.Invalid, "resume_token is not valid: send that of the last chunk, unchanged")
+		}
+		f.out.skip = from.Bytes
+	}
+	if err := l.read(ctx, id, from, f); err != nil {
+		return err
+	}
+	return f.close()
 }
 
-func (m *messages) begin(h *pb.ResultHeader, kind workpb.OutputKind) error {
-	m.records, m.begins = kind == workpb.OutputKind_OUTPUT_KIND_ARROW, true
-	return m.stream.Send(&pb.ReadResultResponse{Header: h})
+// resultFile joins the outputs of a result into one file. The bytes that an output adds depend only on
+// that output and on the token before it, so a resumed read produces the same bytes.
+type resultFile struct {
+	*resultInfo
+	out    chunks
+	header []byte // a CSV header that is still to be written
+	text   *protocol.Joiner
+	schema oneSchema
 }
 
-func (m *messages) take(frame []byte) error {
+func (f *resultFile) begin(info *resultInfo) error {
+	at := &f.out.at
+	f.resultInfo, at.Version = info, &info.version
+	f.text, f.schema.sum = protocol.JoinAfter(at.Carried, &f.out), at.Carried
+	if at.Outputs == 0 {
+		f.header = csvHeader(info.ResultHeader)
+	}
+	return f.out.send(&pb.ReadResultResponse{Header: info.ResultHeader, ResumeToken: plan.Marshal(at)})
+}
+
+// csvHeader returns the first line of a CSV result. If the columns are unknown, the job writes that line.
+func csvHeader(h *pb.ResultHeader) []byte {
+	if h.GetFormat() != pb.Format_FORMAT_CSV || len(h.GetColumns()) == 0 {
+		return nil
+	}
+	var names []string
+	for _, c := range h.GetColumns() {
+		names = append(names, c.GetName())
+	}
+	var line bytes.Buffer
+	csv.NewWriter(&line).WriteAll([][]string{names}) //nolint:errcheck // a buffer takes everything
+	return line.Bytes()
+}
+
+func (f *resultFile) take(frame []byte) error {
+	if f.records {
+		return f.takeRecords(frame)
+	}
+	// The header waits for an output, so that a job that fails before its first record prints nothing.
+	if err := f.out.add(f.header); err != nil {
+		return err
+	}
+	f.header = nil
+	if frame == nil {
+		tail := f.text.Tail()
+		f.text = protocol.JoinAfter(tail, &f.out)
+		return f.out.endOutput(tail)
+	}
+	_, err := f.text.Write(frame)
+	return err
+}
+
+func (f *resultFile) takeRecords(frame []byte) error {
+	kept, err := f.schema.filter(frame)
 	switch {
 	case frame == nil:
-		return m.end()
-	case !m.records:
-		return m.write(frame)
+		return f.out.endOutput(f.schema.sum)
+	case kept == nil:
+		return err
 	}
-	head, body, err := flight.IPC(frame)
+	head, body, err := flight.IPC(kept)
 	if err != nil {
 		return rpc.Errorf(api.Internal, "%v", err)
 	}
-	if err := m.write(head); err != nil {
+	return f.out.add(head, body)
+}
+
+// close sends the bytes after the last output.
+func (f *resultFile) close() (err error) {
+	switch {
+	case f.out.at.Outputs == 0:
+		err = f.out.add(f.header, f.empty)
+	case f.records:
+		err = f.out.add(flight.EndOfStream)
+	}
+	if err != nil || len(f.out.waiting) == 0 {
 		return err
 	}
-	return m.write(body)
+	return f.out.flush()
 }
 
-func (m *messages) end() error {
-	if m.records {
-		if err := m.write(flight.EndOfStream); err != nil {
-			return err
+// chunks cuts a file into messages, each with the token that resumes after it.
+type chunks struct {
+	send    func(*pb.ReadResultResponse) error
+	at      workpb.ResumeToken // the place after waiting
+	skip    int64              // bytes that a resumed reader has already
+	waiting []byte
+}
+
+// Write adds bytes to the file.
+func (c *chunks) Write(p []byte) (int, error) { return len(p), c.add(p) }
+
+func (c *chunks) add(pieces ...[]byte) error {
+	for _, p := range pieces {
+		skipped := min(c.skip, int64(len(p)))
+		c.skip -= skipped
+		for data := range slices.Chunk(p[skipped:], maxData) {
+			if len(c.waiting)+len(data) > maxData {
+				if err := c.flush(); err != nil {
+					return err
+				}
+			}
+			c.waiting = append(c.waiting, data...)
+			c.at.Bytes += int64(len(data))
 		}
 	}
-	if len(m.waiting) > 0 || m.begins {
-		if err := m.send(m.waiting); err != nil {
-			return err
-		}
-	}
-	m.waiting, m.begins = m.waiting[:0], true
 	return nil
 }
 
-func (m *messages) write(b []byte) error {
-	if len(m.waiting) > 0 && len(m.waiting)+len(b) > maxData {
-		if err := m.send(m.waiting); err != nil {
-			return err
-		}
-		m.waiting = m.waiting[:0]
-	}
-	for ; len(b) > maxData; b = b[maxData:] {
-		if err := m.send(b[:maxData]); err != nil {
-			return err
-		}
-	}
-	m.waiting = append(m.waiting, b...)
-	return nil
+// endOutput sends a message even without data, because the output may soon be deleted behind the reader.
+func (c *chunks) endOutput(carried []byte) error {
+	c.at.Outputs++
+	c.at.Bytes, c.at.Carried = 0, carried
+	return c.flush()
 }
 
-func (m *messages) send(b []byte) error {
-	begins := m.begins
-	m.begins = false
-	return m.stream.Send(&pb.ReadResultResponse{Data: b, BeginsOutput: begins})
+func (c *chunks) flush() error {
+	data := c.waiting
+	c.waiting = c.waiting[:0]
+	return c.send(&pb.ReadResultResponse{Data: data, ResumeToken: plan.Marshal(&c.at)})
+}
+
+// oneSchema turns outputs of records into one Arrow stream. Each output starts with a schema, of which only
+// the first stays. An output's dictionaries replace those before it, as a stream allows.
+type oneSchema struct {
+	sum    []byte // the hash of the first output's columns
+	first  string // those columns, for an error; empty in a resumed read
+	inside bool   // an output has begun
+}
+
+// filter returns a frame as it belongs into the stream, or nil.
+func (s *oneSchema) filter(frame []byte) ([]byte, error) {
+	isSchema := !s.inside && frame != nil
+	if s.inside = frame != nil; !isSchema {
+		return frame, nil
+	}
+	columns, schema := flight.CutColumns(frame)
+	sum, shown := sha256.Sum256(columns), protocol.Clip(string(columns), protocol.MaxReasonBytes)
+	switch {
+	case len(s.sum) == 0:
+		s.sum, s.first = sum[:], shown
+		return schema, nil
+	case bytes.Equal(s.sum, sum[:]):
+		return nil, nil
+	}
+	return nil, rpc.Errorf(api.Conflict, "can't combine batches that have different columns: first (%s), then (%s); declare the columns with --columns",
+		cmp.Or(s.first, "…"), shown)
 }
 
 // flightService serves results by Arrow Flight.
@@ -116,40 +219,34 @@ func (s *flightService) Get(ctx context.Context, name string, pass func([]byte) 
 }
 
 func (l *leader) readRecords(ctx context.Context, id plan.JobID, to *records) error {
-	err := l.read(ctx, id, &pb.ReadResultRequest{}, to)
+	err := l.read(ctx, id, nil, to)
 	if err == nil && to.schema == nil {
 		err = rpc.Errorf(api.Conflict, "the result of job %s is empty, and its columns are not known", to.name)
 	}
 	return err
 }
 
-// records writes a result as one Arrow stream. Every output starts with the schema, but it is sent
-// only once.
+// records writes a result as the messages of Arrow Flight.
 type records struct {
 	name   string
 	pass   func(frame []byte) error
 	schema []byte
-	inside bool // an output has begun
+	joined oneSchema
 }
 
-func (r *records) begin(h *pb.ResultHeader, kind workpb.OutputKind) error {
-	if kind != workpb.OutputKind_OUTPUT_KIND_ARROW {
+func (r *records) begin(h *resultInfo) error {
+	if !h.records {
 		return rpc.Errorf(api.Invalid, "the result of job %s is text (%s), not a table: read it with millrace result %s", r.name, shown(h.GetFormat()), r.name)
 	}
 	return nil
 }
 
 func (r *records) take(frame []byte) error {
-	schema := !r.inside
-	r.inside = frame != nil
-	switch {
-	case frame == nil:
-		return nil
-	case schema && r.schema != nil && !bytes.Equal(frame, r.schema):
-		return rpc.Errorf(api.Conflict, "the parts of the result of job %s have different columns, which Arrow Flight does not allow: read it with millrace result %s", r.name, r.name)
-	case schema && r.schema != nil:
-		return nil
-	case schema:
+	frame, err := r.joined.filter(frame)
+	if frame == nil {
+		return err
+	}
+	if r.schema == nil {
 		r.schema = bytes.Clone(frame)
 	}
 	return r.pass(frame)

@@ -21,7 +21,7 @@ import (
 )
 
 // largeOutput is more than fits into a narrow connection.
-var largeOutput = strings.Repeat("x", 400_000)
+var largeOutput = strings.Repeat("x", 399_999) + "\n"
 
 const largeBatches = 4
 
@@ -51,7 +51,7 @@ func (w *world) runLargeJob(f *fakeWorker) (id string) {
 	f.ack()
 	f.done(f.grant(), "") // the batch can't be split
 	f.setAside(f.grant(), 2*largeBatches, "breaks the stage")
-	w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
+	w.waitForState(job.GetId(), pb.JobState_JOB_STATE_PARTIAL)
 	return job.GetId()
 }
 
@@ -153,13 +153,12 @@ func TestAResumedReaderLearnsOfARestart(t *testing.T) {
 		w.must(err)
 		f.plan(typedPlan("BIGINT"))
 		leases := f.grants(2)
-		r, err := w.client.Result(w.ctx, job.GetId())
+		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: job.GetId()})
 		w.must(err)
-		r.Close()
+		header, err := stream.Recv()
+		w.must(err)
 		f.requestWidening(leases[1], zipAsText)
-		resumed, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: job.GetId(), Version: &r.Header().Version})
-		w.must(err)
-		_, err = resumed.Recv()
+		_, err = w.chunks(job.GetId(), header.GetResumeToken())
 		w.wantError("the resumed read", err, api.Stale)
 	})
 }

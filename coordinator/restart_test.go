@@ -101,7 +101,7 @@ func TestRereadingClientLearnsOfARestart(t *testing.T) {
 		for _, l := range f.grants(2) {
 			f.done(l, "new")
 		}
-		if got := w.read(job.GetId()); got != "newnew" {
+		if got := w.read(job.GetId()); got != "new\nnew" {
 			t.Errorf("got the result %q, want newnew", got)
 		}
 	})

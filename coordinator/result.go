@@ -46,8 +46,16 @@ const (
 
 // resultWriter receives a result frame by frame. A nil frame ends an output.
 type resultWriter interface {
-	begin(*pb.ResultHeader, workpb.OutputKind) error
+	begin(*resultInfo) error
 	take(frame []byte) error
+}
+
+// resultInfo describes a result.
+type resultInfo struct {
+	*pb.ResultHeader
+	version uint64 // the job's Basis
+	records bool   // the frames are Arrow messages
+	empty   []byte // see Plan.empty_result
 }
 
 // reading is one client's read of a result.
@@ -82,16 +90,15 @@ type part struct {
 
 // found is the next piece of a result.
 type found struct {
-	failed func() *pb.Job   // the view of a failed or cancelled job, which has no result
-	header *pb.ResultHeader // only in the first piece
-	kind   workpb.OutputKind
+	failed func() *pb.Job // the view of a failed or cancelled job, which has no result
+	header *resultInfo    // only in the first piece
 	once   bool
 	parts  []part
 	last   bool
 }
 
-// read writes the result of a job, from the position in the request.
-func (l *leader) read(ctx context.Context, id plan.JobID, from *pb.ReadResultRequest, to resultWriter) error {
+// read writes the result of a job, after the outputs that the token counts. The token may be nil.
+func (l *leader) read(ctx context.Context, id plan.JobID, from *workpb.ResumeToken, to resultWriter) error {
 	if allowsStale(ctx) {
 		secrets, err := l.askSecrets(ctx, id)
 		if err != nil {
@@ -99,7 +106,10 @@ func (l *leader) read(ctx context.Context, id plan.JobID, from *pb.ReadResultReq
 		}
 		to = withheld{to, secrets}
 	}
-	r := &reading{l: l, id: id, to: to, peeks: allowsStale(ctx), version: from.Version, skip: int64(min(from.GetSkipOutputs(), 1<<62)), buffer: l.c.newFrameBuffer(ctx)}
+	r := &reading{l: l, id: id, to: to, peeks: allowsStale(ctx), buffer: l.c.newFrameBuffer(ctx)}
+	if from != nil {
+		r.version, r.skip = from.Version, from.Outputs
+	}
 	return l.subscribe(ctx, id, l.readers, r.run)
 }
 
@@ -198,8 +208,12 @@ func (r *reading) find() (found, error) {
 	}
 	f := found{once: sj.Settings.Once && !r.peeks}
 	if !r.headed {
-		f.header = &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: protocol.PublicColumns(sj.Plan.ResultColumns), Version: sj.Basis}
-		f.kind = sj.StagePlan(sj.ResultStage()).Output
+		f.header = &resultInfo{
+			ResultHeader: &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: protocol.PublicColumns(sj.Plan.ResultColumns)},
+			version:      sj.Basis,
+			records:      sj.StagePlan(sj.ResultStage()).Output == workpb.OutputKind_OUTPUT_KIND_ARROW,
+			empty:        sj.Plan.EmptyResult,
+		}
 	}
 	list := g.Done.List
 	for i := g.Done.After(r.at); i < len(list) && list[i].To <= g.Front && len(f.parts) < partsAtOnce; i++ {
@@ -227,7 +241,7 @@ func (r *reading) open(sj *state.Job) error {
 func (r *reading) pass(ctx context.Context, f found) error {
 	if f.header != nil {
 		r.headed = true
-		if err := r.to.begin(f.header, f.kind); err != nil {
+		if err := r.to.begin(f.header); err != nil {
 			return err
 		}
 	}

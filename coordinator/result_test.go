@@ -12,8 +12,12 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/encoding/protowire"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -55,7 +59,7 @@ func (w *world) read(id string) string {
 	return r.data
 }
 
-func TestResultKeepsOrderAndItsOutputs(t *testing.T) {
+func TestResultKeepsOrder(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		const batches = 20
 		content := func(i int64) string { return strings.Repeat(fmt.Sprintf("%d,", i), 1+int(i)*200) }
@@ -73,38 +77,95 @@ func TestResultKeepsOrderAndItsOutputs(t *testing.T) {
 			}
 			f.report(o)
 		}
-		for range 2 { // a kept result can be read twice
-			r, err := w.client.Result(w.ctx, job.GetId())
-			w.must(err)
-			var n int64
-			for out, err := range r.Outputs() {
-				w.must(err)
-				got, err := io.ReadAll(out)
-				w.must(err)
-				if string(got) != content(n) {
-					t.Fatalf("output %d is %.40q", n, got)
-				}
-				n++
-			}
-			w.must(r.Close())
-			if n != batches {
-				t.Errorf("got %d outputs, want %d", n, batches)
-			}
+		var want []string
+		for i := range int64(batches) {
+			want = append(want, content(i))
 		}
-		for skip, want := range map[uint64]string{0: content(0) + content(1), batches - 1: content(batches - 1), batches: ""} {
-			r, err := w.client.ResultFrom(w.ctx, job.GetId(), skip)
-			w.must(err)
-			got, err := io.ReadAll(r)
-			if err != nil || !strings.HasPrefix(string(got), want) || want == "" && len(got) > 0 {
-				t.Errorf("after skipping %d outputs: got %.40q, %v, want %.40q", skip, got, err, want)
-			}
-		}
-		r, err := w.client.ResultFrom(w.ctx, job.GetId(), batches+1)
-		if err == nil {
-			_, err = io.ReadAll(r)
-		}
-		w.wantError("skipping past the end", err, api.Conflict)
+		w.wantFile(job.GetId(), strings.Join(want, "\n"))
+		all, err := w.chunks(job.GetId(), nil)
+		w.must(err)
+		var past workpb.ResumeToken
+		w.must(proto.Unmarshal(all[len(all)-1].GetResumeToken(), &past))
+		past.Outputs++
+		_, err = w.chunks(job.GetId(), plan.Marshal(&past))
+		w.wantError("resuming past the end", err, api.Conflict)
+		_, err = w.chunks(job.GetId(), []byte("nonsense"))
+		w.wantError("a malformed token", err, api.Invalid)
 	})
+}
+
+// chunks makes one call of ReadResult.
+func (w *world) chunks(id string, token []byte) (all []*pb.ReadResultResponse, err error) {
+	stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: id, ResumeToken: token})
+	w.must(err)
+	for {
+		m, err := stream.Recv()
+		if err == io.EOF {
+			return all, nil
+		} else if err != nil {
+			return all, err
+		}
+		all = append(all, m)
+	}
+}
+
+func joinChunks(all []*pb.ReadResultResponse) string {
+	var file strings.Builder
+	for _, m := range all {
+		file.Write(m.GetData())
+	}
+	return file.String()
+}
+
+// wantFile checks a result when it is resumed after each of its chunks, and again after the next header.
+func (w *world) wantFile(id, want string) {
+	w.Helper()
+	all, err := w.chunks(id, nil)
+	w.must(err)
+	for i, last := range all {
+		for range 2 {
+			rest, err := w.chunks(id, last.GetResumeToken())
+			if got := joinChunks(all[:i+1]) + joinChunks(rest); err != nil || got != want {
+				w.Fatalf("resumed after chunk %d: got %d bytes, %.200q, %v; want %d, %.200q", i, len(got), got, err, len(want), want)
+			}
+			last = rest[0]
+		}
+	}
+}
+
+func TestChunksAreOneFile(t *testing.T) {
+	long := strings.Repeat("x", maxData+10)
+	for _, test := range []struct {
+		format      pb.Format
+		outputs     []string
+		empty, want string
+	}{
+		{pb.Format_FORMAT_CSV, []string{"", long + "\n", "b\n"}, "", "line\n" + long + "\nb\n"},
+		{pb.Format_FORMAT_CSV, []string{""}, "", "line\n"},
+		{pb.Format_FORMAT_JSON, []string{"{}", "", "{}\n", "{}"}, "", "{}\n{}\n{}"},
+		{pb.Format_FORMAT_LINES, []string{"a", long, "b"}, "", "a\n" + long + "\nb"},
+		{pb.Format_FORMAT_LINES, []string{"\xff", "a", "b"}, "", "\xffab"},
+		{pb.Format_FORMAT_PARQUET, []string{"rows"}, "no rows", "rows"},
+		{pb.Format_FORMAT_PARQUET, []string{""}, "no rows", "no rows"},
+	} {
+		inWorld(t, Config{}, func(w *world) {
+			f := w.attach("w1", 1)
+			job, err := w.client.Submit(w.ctx, spec(), "")
+			w.must(err)
+			p := planOf(int64(len(test.outputs)))
+			p.ResultFormat, p.EmptyResult = test.format, []byte(test.empty)
+			f.credit(10)
+			f.plan(p)
+			for i, l := range f.grants(len(test.outputs)) {
+				if test.outputs[i] == "" {
+					f.done(l, "")
+				} else {
+					f.report(f.stored(l, test.outputs[i]))
+				}
+			}
+			w.wantFile(job.GetId(), test.want)
+		})
+	}
 }
 
 func TestAnEmptyResult(t *testing.T) {
@@ -138,7 +199,7 @@ func TestReaderOfAKeptResultWaitsForTheJob(t *testing.T) {
 			t.Error("the read ended before the job was done")
 		}
 		f.done(leases[1], "b")
-		if r := <-read; r.err != nil || r.data != "ab" {
+		if r := <-read; r.err != nil || r.data != "a\nb" {
 			t.Errorf("got the result %q, %v, want ab", r.data, r.err)
 		}
 		id = submit()
@@ -165,11 +226,11 @@ func TestReadOnceResultStreamsWhileTheJobRuns(t *testing.T) {
 			t.Errorf("got the first output %q, %v, want a", first, err)
 		}
 		f.done(leases[1], "b")
-		if rest, err := io.ReadAll(r); err != nil || string(rest) != "b" {
+		if rest, err := io.ReadAll(r); err != nil || string(rest) != "\nb" {
 			t.Errorf("got the rest %q, %v, want b", rest, err)
 		}
 		// The end of the result stays for a while, so that a client can resume.
-		if got := w.read(job.GetId()); got != "ab" {
+		if got := w.read(job.GetId()); got != "a\nb" {
 			t.Errorf("an immediate second read: got %q, want ab", got)
 		}
 		advance(2 * resumeWithin)
@@ -187,7 +248,7 @@ func TestManySmallOutputsAreRead(t *testing.T) {
 		f.plan(planOf(batches))
 		for range batches {
 			f.credit(1)
-			f.done(f.grants(1)[0], "x")
+			f.done(f.grants(1)[0], "\n")
 		}
 		if r := <-read; r.err != nil || len(r.data) != batches {
 			t.Errorf("%d of %d outputs were read, %v", len(r.data), batches, r.err)
@@ -204,7 +265,7 @@ func TestReadOnceResultIsDeletedBehindItsReader(t *testing.T) {
 		f.credit(batches + 1)
 		f.plan(planOf(batches))
 		for i, l := range f.grants(batches) {
-			f.report(f.stored(l, strings.Repeat(string('a'+rune(i)), size)))
+			f.report(f.stored(l, strings.Repeat(string('a'+rune(i)), size-1)+"\n"))
 		}
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: job.GetId()})
@@ -213,18 +274,19 @@ func TestReadOnceResultIsDeletedBehindItsReader(t *testing.T) {
 		if n := len(w.objects()); n != batches {
 			t.Errorf("before the read: %d outputs remain, want %d", n, batches)
 		}
+		var token []byte
 		for got := 0; got < 8*size; {
 			m, err := stream.Recv()
 			w.must(err)
+			token = m.GetResumeToken()
 			got += len(m.GetData())
 		}
 		synctest.Wait()
 		if n := len(w.objects()); n > batches-1 || n < batches-4 {
 			t.Errorf("after reading 8 outputs: %d remain, want %d to %d", n, batches-4, batches-1)
 		}
-		rest, err := w.client.ResultFrom(w.ctx, job.GetId(), 8)
-		w.must(err)
-		if got, err := io.ReadAll(rest); err != nil || len(got) != 4*size || got[0] != 'i' || got[len(got)-1] != 'l' {
+		rest, err := w.chunks(job.GetId(), token)
+		if got := joinChunks(rest); err != nil || len(got) != 4*size || got[0] != 'i' || got[len(got)-2] != 'l' {
 			t.Errorf("the resumed read got %d bytes, %v, want the last 4 outputs", len(got), err)
 		}
 		w.wantError("a read from the start", (<-w.readAll(job.GetId())).err, api.Conflict)
@@ -289,7 +351,7 @@ func TestReadResultErrors(t *testing.T) {
 func TestStalledReaderBlocksNoOtherCall(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
-		job := w.runJob(f, 8, func(int64) string { return strings.Repeat("x", 60_000) })
+		job := w.runJob(f, 8, func(int64) string { return strings.Repeat("x\n", 30_000) })
 		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: job.GetId()})
 		w.must(err)
 		synctest.Wait()
@@ -328,7 +390,7 @@ func (w *world) recordsJob(f *fakeWorker, schemas ...string) *pb.Job {
 	for i, l := range f.grants(len(schemas)) {
 		o := outcome(l, "x")
 		o.Output.Kind = workpb.OutputKind_OUTPUT_KIND_ARROW
-		o.Output.Data = output.Append(output.Append(output.Append(nil, flightData(schemas[i], "")), flightData(fmt.Sprint("batch ", i), "12345678")))
+		o.Output.Data = output.Append(output.Append(output.Append(nil, append(raw.Append(nil, 3, []byte(schemas[i])), flightData(schemas[i], "")...)), flightData(fmt.Sprint("batch ", i), "12345678")))
 		f.report(o)
 	}
 	return w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
@@ -342,13 +404,19 @@ func ipc(header, body string) string {
 
 const ipcEnd = "\xff\xff\xff\xff\x00\x00\x00\x00"
 
-func TestRecordsAreSentAsIPCStreams(t *testing.T) {
+func TestRecordsAreSentAsOneIPCStream(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
-		job := w.recordsJob(w.attach("w1", 1), "the schema", "the schema")
-		want := ipc("the schema", "") + ipc("batch 0", "12345678") + ipcEnd + ipc("the schema", "") + ipc("batch 1", "12345678") + ipcEnd
-		if got := w.read(job.GetId()); got != want {
-			t.Errorf("got the result %q, want %q", got, want)
+		f := w.attach("w1", 1)
+		job := w.recordsJob(f, "the schema", "the schema")
+		w.wantFile(job.GetId(), ipc("the schema", "")+ipc("batch 0", "12345678")+ipc("batch 1", "12345678")+ipcEnd)
+
+		id := w.recordsJob(f, "a int64", "b utf8").GetId()
+		got, err := w.chunks(id, nil)
+		if e := w.wantError("different columns", err, api.Conflict); !strings.Contains(e.Message, "first (a int64), then (b utf8)") {
+			t.Errorf("got %q, want it to name the columns", e.Message)
 		}
+		_, err = w.chunks(id, got[len(got)-1].GetResumeToken())
+		w.wantError("different columns in a resumed read", err, api.Conflict)
 	})
 }
 

@@ -81,7 +81,7 @@ func TestOnlyTheHolderOfALeaseReportsIt(t *testing.T) {
 			t.Errorf("the thief got %v, and the holder %v", thief.received.Attached, honest.received.Attached)
 		}
 		honest.done(leases[1], "b")
-		if got := w.read(job.GetId()); got != "ab" {
+		if got := w.read(job.GetId()); got != "a\nb" {
 			t.Errorf("got the result %q, want ab", got)
 		}
 	})

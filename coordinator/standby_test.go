@@ -77,7 +77,7 @@ func TestJobsOutliveTheirCoordinator(t *testing.T) {
 		}
 		back.done(leases[2], "c")
 		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
-		if got := w.read(job.GetId()); got != "abc" {
+		if got := w.read(job.GetId()); got != "a\nb\nc" {
 			t.Errorf("got the result %q, want abc", got)
 		}
 	})
@@ -143,8 +143,8 @@ func TestStandbyTakesOver(t *testing.T) {
 			t.Errorf("got %v, want one lease kept", back.received.Attached)
 		}
 		back.done(leases[1], "b")
-		if r := <-read; r.err != nil || r.data != "ab" {
-			t.Errorf("got the result %q, %v, want ab", r.data, r.err)
+		if r := <-read; r.err != nil || r.data != "a\nb" {
+			t.Errorf("got the result %q, %v, want a and b", r.data, r.err)
 		}
 		var last *pb.Job
 		for view := range states {

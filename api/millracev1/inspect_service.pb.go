@@ -25,7 +25,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// SpanOutcome is the end of an attempt; a worse one has a higher number.
+// SpanOutcome is the end of an attempt.
 type SpanOutcome int32
 
 const (

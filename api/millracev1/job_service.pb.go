@@ -25,7 +25,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// JobState is a job's phase; a later phase has a higher number. A job that restarts with wider
+// JobState says whether a job runs, and how it has ended. A job that restarts with wider
 // column types returns to PLANNING.
 type JobState int32
 
@@ -38,11 +38,13 @@ const (
 	JobState_JOB_STATE_RUNNING JobState = 2
 	// The output files are being moved into the sink's folder.
 	JobState_JOB_STATE_COMMITTING JobState = 3
-	// The job succeeded.
+	// The job has ended, and its result is complete.
 	JobState_JOB_STATE_DONE JobState = 4
-	// The job failed.
+	// The job has ended, and its result lacks the bad records that it has set aside.
+	JobState_JOB_STATE_PARTIAL JobState = 7
+	// The job, or its latest retry, failed.
 	JobState_JOB_STATE_FAILED JobState = 5
-	// The job was cancelled.
+	// The job, or its latest retry, was cancelled.
 	JobState_JOB_STATE_CANCELLED JobState = 6
 )
 
@@ -54,6 +56,7 @@ var (
 		2: "JOB_STATE_RUNNING",
 		3: "JOB_STATE_COMMITTING",
 		4: "JOB_STATE_DONE",
+		7: "JOB_STATE_PARTIAL",
 		5: "JOB_STATE_FAILED",
 		6: "JOB_STATE_CANCELLED",
 	}
@@ -63,6 +66,7 @@ var (
 		"JOB_STATE_RUNNING":     2,
 		"JOB_STATE_COMMITTING":  3,
 		"JOB_STATE_DONE":        4,
+		"JOB_STATE_PARTIAL":     7,
 		"JOB_STATE_FAILED":      5,
 		"JOB_STATE_CANCELLED":   6,
 	}
@@ -106,8 +110,7 @@ type Job struct {
 	State JobState `protobuf:"varint,3,opt,name=state,proto3,enum=millrace.v1.JobState" json:"state,omitempty"`
 	// The job gets no new leases until it is resumed.
 	Paused bool `protobuf:"varint,4,opt,name=paused,proto3" json:"paused,omitempty"`
-	// In state FAILED, the cause. In state DONE, the cause of a failed retry of the job's dead
-	// letters, if there was one.
+	// In state FAILED, the cause; absent in every other state.
 	Failure *Failure `protobuf:"bytes,5,opt,name=failure,proto3" json:"failure,omitempty"`
 	// The class of the failure.
 	FailureClass OutcomeClass `protobuf:"varint,6,opt,name=failure_class,json=failureClass,proto3,enum=millrace.v1.OutcomeClass" json:"failure_class,omitempty"`
@@ -125,7 +128,7 @@ type Job struct {
 	Kept bool `protobuf:"varint,12,opt,name=kept,proto3" json:"kept,omitempty"`
 	// When the ended job and its result are deleted.
 	Expires *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=expires,proto3" json:"expires,omitempty"`
-	// The size of the kept result, in state DONE.
+	// The size of the kept result.
 	ResultBytes int64 `protobuf:"varint,14,opt,name=result_bytes,json=resultBytes,proto3" json:"result_bytes,omitempty"`
 	// The job waits for its uploads and for StartJob.
 	Uploading bool `protobuf:"varint,15,opt,name=uploading,proto3" json:"uploading,omitempty"`
@@ -138,9 +141,12 @@ type Job struct {
 	// The name, or else the start of the job's query, program or function; at most 100 bytes.
 	Title string `protobuf:"bytes,19,opt,name=title,proto3" json:"title,omitempty"`
 	// The job is a stream.
-	Follows       bool `protobuf:"varint,20,opt,name=follows,proto3" json:"follows,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Follows bool `protobuf:"varint,20,opt,name=follows,proto3" json:"follows,omitempty"`
+	// In state FAILED or CANCELLED: the job was PARTIAL before a retry, and still has that result and
+	// those dead letters.
+	HasEarlierResult bool `protobuf:"varint,30,opt,name=has_earlier_result,json=hasEarlierResult,proto3" json:"has_earlier_result,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Job) Reset() {
@@ -309,6 +315,13 @@ func (x *Job) GetTitle() string {
 func (x *Job) GetFollows() bool {
 	if x != nil {
 		return x.Follows
+	}
+	return false
+}
+
+func (x *Job) GetHasEarlierResult() bool {
+	if x != nil {
+		return x.HasEarlierResult
 	}
 	return false
 }
@@ -795,7 +808,7 @@ type SubmitJobRequest struct {
 	// stream can be replaced as long as it is kept.
 	Replaces string `protobuf:"bytes,7,opt,name=replaces,proto3" json:"replaces,omitempty"`
 	// The target time of completion, from which ListWorkers computes wanted_workers. The job keeps
-	// running after this time. Default: within 10 minutes.
+	// running after this time. Without it, the job wants a slot for every 5 s of its work.
 	FinishBy *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=finish_by,json=finishBy,proto3" json:"finish_by,omitempty"`
 	// With keep_for 0: the client can discard the rows that it has read, for example because
 	// they go to a temporary file. The job may then start again with wider column types after
@@ -2086,15 +2099,13 @@ type ReadResultRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The number of outputs to skip. A reader uses it to resume after a broken connection.
-	SkipOutputs uint64 `protobuf:"varint,2,opt,name=skip_outputs,json=skipOutputs,proto3" json:"skip_outputs,omitempty"`
-	// When a reader resumes: the version in the header that it got first. The call fails if the result
-	// has changed since: with FAILED_PRECONDITION after RetryJob, and with ABORTED after a restart
-	// (see SubmitJobRequest.rereads).
-	Version *uint64 `protobuf:"varint,3,opt,name=version,proto3,oneof" json:"version,omitempty"`
+	// To resume after a broken connection: the token of the last chunk that arrived. The call sends the
+	// bytes after that chunk. It fails if the result has changed since: with FAILED_PRECONDITION after
+	// RetryJob, and with ABORTED after a restart (see SubmitJobRequest.rereads).
+	ResumeToken []byte `protobuf:"bytes,2,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	// See GetJobRequest.allow_stale. Such a read is for display, and fails if the result has a secret of
 	// the job near its start.
-	AllowStale    bool `protobuf:"varint,4,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
+	AllowStale    bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2136,18 +2147,11 @@ func (x *ReadResultRequest) GetId() string {
 	return ""
 }
 
-func (x *ReadResultRequest) GetSkipOutputs() uint64 {
+func (x *ReadResultRequest) GetResumeToken() []byte {
 	if x != nil {
-		return x.SkipOutputs
+		return x.ResumeToken
 	}
-	return 0
-}
-
-func (x *ReadResultRequest) GetVersion() uint64 {
-	if x != nil && x.Version != nil {
-		return *x.Version
-	}
-	return 0
+	return nil
 }
 
 func (x *ReadResultRequest) GetAllowStale() bool {
@@ -2162,10 +2166,10 @@ type ReadResultResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The result's format and columns; in the first message.
 	Header *ResultHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
-	// Bytes of the result, at most 1 MiB.
+	// The next bytes of the result; from none to 1 MiB.
 	Data []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
-	// The data begins a new output: for Arrow, a new IPC stream.
-	BeginsOutput  bool `protobuf:"varint,3,opt,name=begins_output,json=beginsOutput,proto3" json:"begins_output,omitempty"`
+	// An opaque value for ReadResultRequest.resume_token.
+	ResumeToken   []byte `protobuf:"bytes,3,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2214,11 +2218,11 @@ func (x *ReadResultResponse) GetData() []byte {
 	return nil
 }
 
-func (x *ReadResultResponse) GetBeginsOutput() bool {
+func (x *ReadResultResponse) GetResumeToken() []byte {
 	if x != nil {
-		return x.BeginsOutput
+		return x.ResumeToken
 	}
-	return false
+	return nil
 }
 
 // ResultHeader describes a result.
@@ -2227,9 +2231,7 @@ type ResultHeader struct {
 	// The format.
 	Format Format `protobuf:"varint,1,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
 	// The columns, if known.
-	Columns []*Column `protobuf:"bytes,2,rep,name=columns,proto3" json:"columns,omitempty"`
-	// Identifies this result of the job. It changes when the job is retried or starts again.
-	Version       uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
+	Columns       []*Column `protobuf:"bytes,2,rep,name=columns,proto3" json:"columns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2276,13 +2278,6 @@ func (x *ResultHeader) GetColumns() []*Column {
 		return x.Columns
 	}
 	return nil
-}
-
-func (x *ResultHeader) GetVersion() uint64 {
-	if x != nil {
-		return x.Version
-	}
-	return 0
 }
 
 // RemoveJobRequest names a job.
@@ -3192,7 +3187,7 @@ var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xf8\x05\n" +
+	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xa6\x06\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12+\n" +
@@ -3214,7 +3209,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\tretriable\x18\x11 \x01(\bR\tretriable\x120\n" +
 	"\x14dead_letters_dropped\x18\x12 \x01(\bR\x12deadLettersDropped\x12\x14\n" +
 	"\x05title\x18\x13 \x01(\tR\x05title\x12\x18\n" +
-	"\afollows\x18\x14 \x01(\bR\afollows\"\xb1\a\n" +
+	"\afollows\x18\x14 \x01(\bR\afollows\x12,\n" +
+	"\x12has_earlier_result\x18\x1e \x01(\bR\x10hasEarlierResult\"\xb1\a\n" +
 	"\bJobStats\x12!\n" +
 	"\fbatches_done\x18\x01 \x01(\x03R\vbatchesDone\x12'\n" +
 	"\x0fbatches_running\x18\x02 \x01(\x03R\x0ebatchesRunning\x12%\n" +
@@ -3344,23 +3340,19 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04left\x18\v \x01(\v2\x19.google.protobuf.DurationR\x04left\x12\x18\n" +
 	"\arecords\x18\f \x01(\x03R\arecords\x12\x1f\n" +
 	"\vslow_record\x18\r \x01(\tR\n" +
-	"slowRecord\"\x92\x01\n" +
+	"slowRecord\"g\n" +
 	"\x11ReadResultRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12!\n" +
-	"\fskip_outputs\x18\x02 \x01(\x04R\vskipOutputs\x12\x1d\n" +
-	"\aversion\x18\x03 \x01(\x04H\x00R\aversion\x88\x01\x01\x12\x1f\n" +
-	"\vallow_stale\x18\x04 \x01(\bR\n" +
-	"allowStaleB\n" +
-	"\n" +
-	"\b_version\"\x80\x01\n" +
+	"\fresume_token\x18\x02 \x01(\fR\vresumeToken\x12\x1f\n" +
+	"\vallow_stale\x18\x03 \x01(\bR\n" +
+	"allowStale\"~\n" +
 	"\x12ReadResultResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.millrace.v1.ResultHeaderR\x06header\x12\x12\n" +
-	"\x04data\x18\x02 \x01(\fR\x04data\x12#\n" +
-	"\rbegins_output\x18\x03 \x01(\bR\fbeginsOutput\"\x84\x01\n" +
+	"\x04data\x18\x02 \x01(\fR\x04data\x12!\n" +
+	"\fresume_token\x18\x03 \x01(\fR\vresumeToken\"j\n" +
 	"\fResultHeader\x12+\n" +
 	"\x06format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12-\n" +
-	"\acolumns\x18\x02 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\x04R\aversion\"\"\n" +
+	"\acolumns\x18\x02 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\"\"\n" +
 	"\x10RemoveJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x13\n" +
 	"\x11RemoveJobResponse\"t\n" +
@@ -3419,13 +3411,14 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"table_name\x18\t \x01(\tR\ttableName\"0\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04type\x18\x02 \x01(\tR\x04type*\xb1\x01\n" +
+	"\x04type\x18\x02 \x01(\tR\x04type*\xc8\x01\n" +
 	"\bJobState\x12\x19\n" +
 	"\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12JOB_STATE_PLANNING\x10\x01\x12\x15\n" +
 	"\x11JOB_STATE_RUNNING\x10\x02\x12\x18\n" +
 	"\x14JOB_STATE_COMMITTING\x10\x03\x12\x12\n" +
-	"\x0eJOB_STATE_DONE\x10\x04\x12\x14\n" +
+	"\x0eJOB_STATE_DONE\x10\x04\x12\x15\n" +
+	"\x11JOB_STATE_PARTIAL\x10\a\x12\x14\n" +
 	"\x10JOB_STATE_FAILED\x10\x05\x12\x17\n" +
 	"\x13JOB_STATE_CANCELLED\x10\x062\xf6\t\n" +
 	"\n" +
@@ -3623,7 +3616,6 @@ func file_millrace_v1_job_service_proto_init() {
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_note_proto_init()
 	file_millrace_v1_status_proto_init()
-	file_millrace_v1_job_service_proto_msgTypes[26].OneofWrappers = []any{}
 	file_millrace_v1_job_service_proto_msgTypes[31].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -73,8 +73,10 @@ type JobServiceClient interface {
 	PauseJob(ctx context.Context, in *PauseJobRequest, opts ...grpc.CallOption) (*PauseJobResponse, error)
 	// ResumeJob continues a paused job.
 	ResumeJob(ctx context.Context, in *ResumeJobRequest, opts ...grpc.CallOption) (*ResumeJobResponse, error)
-	// ReadResult streams the result of a job without a file sink, in source order. It fails if the
-	// job fails.
+	// ReadResult streams the result of a job without a file sink, in source order. The chunks,
+	// joined, are one file in the header's format: for Arrow, one IPC stream. The call fails if the job
+	// ends without a result, possibly after some chunks. FAILED_PRECONDITION: a program has written
+	// different Arrow columns for different batches.
 	//
 	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times after the job is
 	// done. Arrow Flight serves it too, with the job's ID as the ticket. Any other result can be read
@@ -92,8 +94,8 @@ type JobServiceClient interface {
 	// DropDeadLetters deletes a job's dead letters.
 	DropDeadLetters(ctx context.Context, in *DropDeadLettersRequest, opts ...grpc.CallOption) (*DropDeadLettersResponse, error)
 	// RetryJob continues a job that has ended. Finished batches stay finished; failed,
-	// set-aside and unfinished ones run. If the retry of a job that was done fails, the job
-	// keeps its earlier result. FAILED_PRECONDITION: the job is not retriable.
+	// set-aside and unfinished ones run. If the retry of a PARTIAL job fails, the job is FAILED,
+	// and keeps its earlier result. FAILED_PRECONDITION: the job is not retriable.
 	RetryJob(ctx context.Context, in *RetryJobRequest, opts ...grpc.CallOption) (*RetryJobResponse, error)
 	// ReadLogs streams the standard error of a job's programs, roughly in time order. Logs are kept
 	// as long as the job.
@@ -344,8 +346,10 @@ type JobServiceServer interface {
 	PauseJob(context.Context, *PauseJobRequest) (*PauseJobResponse, error)
 	// ResumeJob continues a paused job.
 	ResumeJob(context.Context, *ResumeJobRequest) (*ResumeJobResponse, error)
-	// ReadResult streams the result of a job without a file sink, in source order. It fails if the
-	// job fails.
+	// ReadResult streams the result of a job without a file sink, in source order. The chunks,
+	// joined, are one file in the header's format: for Arrow, one IPC stream. The call fails if the job
+	// ends without a result, possibly after some chunks. FAILED_PRECONDITION: a program has written
+	// different Arrow columns for different batches.
 	//
 	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times after the job is
 	// done. Arrow Flight serves it too, with the job's ID as the ticket. Any other result can be read
@@ -363,8 +367,8 @@ type JobServiceServer interface {
 	// DropDeadLetters deletes a job's dead letters.
 	DropDeadLetters(context.Context, *DropDeadLettersRequest) (*DropDeadLettersResponse, error)
 	// RetryJob continues a job that has ended. Finished batches stay finished; failed,
-	// set-aside and unfinished ones run. If the retry of a job that was done fails, the job
-	// keeps its earlier result. FAILED_PRECONDITION: the job is not retriable.
+	// set-aside and unfinished ones run. If the retry of a PARTIAL job fails, the job is FAILED,
+	// and keeps its earlier result. FAILED_PRECONDITION: the job is not retriable.
 	RetryJob(context.Context, *RetryJobRequest) (*RetryJobResponse, error)
 	// ReadLogs streams the standard error of a job's programs, roughly in time order. Logs are kept
 	// as long as the job.

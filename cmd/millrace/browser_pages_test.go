@@ -114,7 +114,7 @@ func (s *visit) hostileJobs() {
 	s.writeHostile()
 	failed, bad := s.c.begin(hostileJob("--max-bad", "0")...), s.c.begin(hostileJob("--max-bad", "1")...)
 	s.c.ends(failed, "failed")
-	s.c.ends(bad, "done")
+	s.c.ends(bad, "partial")
 	for _, id := range []string{failed, bad} {
 		s.c.eventually("the output is stored", func() bool { return strings.Contains(s.run("logs", id).stdout, "said") })
 	}

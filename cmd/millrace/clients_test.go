@@ -3,6 +3,7 @@
 package main_test
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
 	"os/exec"
@@ -80,6 +81,37 @@ func TestPythonReadsResults(t *testing.T) {
 	failed := c.begin("--sql", "SELECT error('no ' || n) AS e FROM input", "--retries", "0", "*.csv")
 	if got := c.python("", "result.py", c.server(), failed); got.status != 1 || !strings.Contains(got.stderr, "no 0") {
 		t.Errorf("a failed job: %+v", got)
+	}
+}
+
+func TestOtherClientsReadWholeResults(t *testing.T) {
+	needSQL(t)
+	needPython(t, "grpc_tools, pyarrow, polars")
+	rows := []byte("n\n")
+	for i := range 4000 {
+		rows = fmt.Appendln(rows, i)
+	}
+	c := parallel(t, map[string]string{"rows.csv": string(rows), "empty.txt": ""}).newCluster(1)
+	c.done(c.python(c.stubs(), "../../cmd/millrace/testdata/stubs_client.py", c.server()), "")
+
+	protos, err := filepath.Abs("../../proto")
+	if err != nil {
+		t.Fatal(err)
+	}
+	id := fmt.Sprintf(`{"id": %q}`, c.begin("--sql", "SELECT n FROM input", "--batches", "4", "rows.csv"))
+	got := c.curl("-plaintext", "-import-path", protos, "-proto", "millrace/v1/job_service.proto", "-d", id, c.server(), "millrace.v1.JobService/ReadResult")
+	var file bytes.Buffer
+	for chunks := json.NewDecoder(strings.NewReader(got.stdout)); chunks.More(); {
+		var chunk struct{ Data []byte }
+		if err := chunks.Decode(&chunk); err != nil {
+			t.Fatal(err)
+		}
+		file.Write(chunk.Data)
+	}
+	count := exec.Command("python3", "-c", "import sys, pyarrow; print(pyarrow.ipc.open_stream(sys.stdin.buffer.read()).read_all().num_rows)")
+	count.Stdin = &file
+	if out, err := count.CombinedOutput(); string(out) != "4000\n" {
+		t.Errorf("grpcurl got %s rows, want 4000: %v %s", out, err, got.stderr)
 	}
 }
 

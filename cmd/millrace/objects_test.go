@@ -89,12 +89,12 @@ func TestObjectsOnACluster(t *testing.T) {
 
 	s3.put("in/b.csv", "n\n1\nbad\n")
 	id := c.begin("--max-bad", "1", "--types", "n BIGINT", "--sql", "SELECT sum(n) FROM input", "s3://lake/in/b.csv")
-	c.ends(id, "done")
+	c.ends(id, "partial")
 	w.fails(w.run("replay", id, "letter", "1"), "s3://lake/in/b.csv", "bad")
 
 	w.write("check.sh", `read line; [ "$line" != bad ] && echo "$line"`)
 	id = c.begin("--max-bad", "1", "--retries", "0", "--batch-records", "1", "--command", "sh "+strconv.Quote(w.path("check.sh")), "s3://lake/in/a.txt")
-	c.ends(id, "done")
+	c.ends(id, "partial")
 	w.write("check.sh", "cat")
 	w.done(w.run("replay", id, "letter", "1"), "bad\n")
 	w.run("retry", id)

@@ -44,10 +44,10 @@ replace github.com/millrace/millrace => %q
 func TestUserModuleBuildsItsOwnWorkerAndClient(t *testing.T) {
 	w := parallel(t, map[string]string{"words.txt": "the old mill\nby the race\n"})
 	programs := buildUserModule(t)
-	const counts = "2,1\n3,3\n4,2\n"
+	const counts = "key,value\n2,1\n3,3\n4,2\n"
 
 	w.program = filepath.Join(programs, "lengths")
-	w.done(w.run("run", "-q", "--function", "lengths", "words.txt"), "key,value\n"+counts)
+	w.done(w.run("run", "-q", "--function", "lengths", "words.txt"), counts)
 
 	// The user's worker joins a coordinator of the standard build.
 	if got := w.run("certs", "pki"); got.status != 0 {

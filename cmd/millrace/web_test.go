@@ -154,7 +154,7 @@ func TestReportOfARun(t *testing.T) {
 	w.writeHostile()
 	w.want(w.run(hostileJob("run", "--report", "mine.html")...), 2, "", "is not a report")
 	w.want(w.run(hostileJob("run", "--report", "job.html", "--max-bad", "1")...), 1, hostile+"\n")
-	w.pageHas(w.read("job.html"), `data-state="done"`, "said &lt;/title", "&gt; bad", `id="result"`)
+	w.pageHas(w.read("job.html"), `data-state="partial"`, "said &lt;/title", "&gt; bad", `id="result"`)
 	w.fails(w.run(hostileJob("run", "--report", "job.html", "--max-bad", "0", "-o", "out.txt")...))
 	w.pageHas(w.read("job.html"), `data-state="failed"`, "status 3")
 

@@ -4,13 +4,16 @@ import (
 	"encoding/binary"
 	"errors"
 
+	"google.golang.org/protobuf/encoding/protowire"
+
 	"github.com/millrace/millrace/coordinator/raw"
 )
 
 // Fields of FlightData.
 const (
-	headerField = 2
-	bodyField   = 1000
+	headerField  = 2
+	columnsField = 3 // app_metadata
+	bodyField    = 1000
 )
 
 // continuation begins every message of an IPC stream.
@@ -36,4 +39,14 @@ func IPC(frame []byte) (head, body []byte, err error) {
 	copy(head[8:], header)
 	body, _ = raw.Field(frame, bodyField)
 	return head, body, nil
+}
+
+// CutColumns splits the first frame of a result's output into the names and types of its columns, as text,
+// and the schema's own frame.
+func CutColumns(frame []byte) (columns, schema []byte) {
+	if field, _, size := protowire.ConsumeField(frame); field == columnsField {
+		columns, _ = raw.Field(frame[:size], columnsField)
+		return columns, frame[size:]
+	}
+	return nil, frame
 }

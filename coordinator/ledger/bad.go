@@ -60,7 +60,7 @@ func (j *job) allowsBad() bool { return !j.MaxBad().None() }
 // cutsAnywhere reports whether the source may be cut at any record.
 func (k *work) cutsAnywhere() bool {
 	c := k.plan.Cut
-	return c.GetRule() <= workpb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles() && !c.GetSeen()
+	return c.GetRule().IsLate() && !c.GetWholeFiles() && !c.GetSeen()
 }
 
 // changeKind makes the task ready as another kind of lease, with new attempts.

@@ -30,7 +30,7 @@ func (k *work) calls() *workpb.Calls {
 // sizedByCalls reports whether callPace sizes the stage's batches.
 func (k *work) sizedByCalls() bool {
 	c := k.plan.GetCut()
-	bySpeed := c.GetRule() <= workpb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles()
+	bySpeed := c.GetRule().IsLate() && !c.GetWholeFiles()
 	return bySpeed && k.calls() != nil && k.hasRecords()
 }
 

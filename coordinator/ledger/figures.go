@@ -1,21 +1,20 @@
 package ledger
 
 import (
+	"maps"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
-// phases is the number of job phases.
-const phases = state.PhaseCancelled + 1
-
 // Figures are the metrics of all jobs together.
 type Figures struct {
 	Totals
-	// Jobs counts the known jobs by phase.
-	Jobs [phases]int
+	// Jobs counts the known jobs by state.
+	Jobs map[pb.JobState]int
 	// Ready batches are cut and wait for a worker. Leased batches have one.
 	Ready, Leased int
 	// Hungry is the longest time that a queued job has waited for a lease.
@@ -24,8 +23,8 @@ type Figures struct {
 
 // Totals are counters since this leader started. They never decrease.
 type Totals struct {
-	// Ended jobs, by phase.
-	Ended [phases]int64
+	// Ended jobs, by state.
+	Ended map[pb.JobState]int64
 	// Done batches; planning, merges and commits are not counted.
 	Done int64
 	// Failed attempts, by class.
@@ -36,12 +35,20 @@ type Totals struct {
 	Time plan.SlotTime
 }
 
+func (t *Totals) countEnd(s pb.JobState) {
+	if t.Ended == nil {
+		t.Ended = map[pb.JobState]int64{}
+	}
+	t.Ended[s]++
+}
+
 // Figures returns the metrics at a time.
 func (l *Ledger) Figures(at plan.Time) Figures {
-	f := Figures{Totals: l.totals}
+	f := Figures{Totals: l.totals, Jobs: map[pb.JobState]int{}}
+	f.Ended = maps.Clone(f.Ended)
 	f.Time.Idle = l.idle + max(at.Sub(l.now), 0)*time.Duration(l.fleet.Free) // the jobs' idle times overlap
 	for _, j := range l.state.Jobs {
-		f.Jobs[j.Phase]++
+		f.Jobs[j.PublicState()]++
 	}
 	for _, j := range l.jobs {
 		f.Leased += j.leases

@@ -324,7 +324,7 @@ func (l *Ledger) closeJob(j *job) {
 	l.cancelAll(j, "the job has ended")
 	delete(l.jobs, j.ID)
 	l.keepChronicle(j)
-	l.totals.Ended[j.Phase]++
+	l.totals.countEnd(j.PublicState())
 	l.requeue(j)
 	for _, k := range j.works {
 		l.endWork(k)

@@ -90,7 +90,7 @@ func sentence(clause string) string {
 // Shared returns a plan without its fragments, and with the given stages.
 func Shared(p *workpb.Plan, stages []*workpb.StagePlan) *workpb.Plan {
 	p = plan.Copy(p)
-	p.Fragments, p.FileList, p.Stages, p.Original = nil, nil, stages, nil
+	p.Fragments, p.FileList, p.Stages, p.Original, p.EmptyResult = nil, nil, stages, nil, nil
 	return p
 }
 

@@ -42,7 +42,7 @@ func Job(v why.Job, id string) *pb.Job {
 		Name:      string(name),
 		Title:     Title(v.Job),
 		Follows:   v.Settings.Stream,
-		State:     pb.JobState(v.Phase),
+		State:     v.PublicState(),
 		Paused:    v.Paused,
 		Uploading: v.Uploading,
 		Stats:     stats(v),
@@ -53,6 +53,7 @@ func Job(v why.Job, id string) *pb.Job {
 		Kept:      !v.Settings.Once && !v.PlanOnly && !HasCommit(v.Spec),
 
 		DeadLettersDropped: v.LettersDropped(),
+		HasEarlierResult:   v.HasEarlierResult(),
 	}
 	if len(j.Stats.Counters.GetNotes()) > 0 { // they are in j.Notes
 		j.Stats.Counters = plan.Copy(j.Stats.Counters)
@@ -67,7 +68,7 @@ func Job(v why.Job, id string) *pb.Job {
 	if v.Phase == state.PhaseDone && v.Result() != nil {
 		j.ResultBytes = v.Result().Bytes
 	}
-	if v.Fault != nil && v.Phase != state.PhaseCancelled { // a done job's fault comes from a failed retry
+	if v.Fault != nil && j.State == pb.JobState_JOB_STATE_FAILED {
 		j.Failure, j.FailureClass = failure(v.Fault), outcomeClass(v.Fault.Class)
 	}
 	return j

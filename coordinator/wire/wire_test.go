@@ -147,6 +147,28 @@ func view(change func(*state.Job)) why.Job {
 	return why.Job{Job: j}
 }
 
+func TestOnlyAFailedJobHasAFailure(t *testing.T) {
+	for _, test := range []struct {
+		bad   int64
+		retry *facts.Fault
+		want  pb.JobState
+	}{
+		{0, nil, pb.JobState_JOB_STATE_DONE},
+		{1, nil, pb.JobState_JOB_STATE_PARTIAL},
+		{1, &facts.Fault{Class: plan.ClassFatal}, pb.JobState_JOB_STATE_FAILED},
+		{1, &facts.Fault{Class: plan.ClassCancelled}, pb.JobState_JOB_STATE_CANCELLED},
+	} {
+		j := Job(view(func(j *state.Job) {
+			stage := &state.Stage{}
+			stage.Sum = &pb.Counters{RecordsSkipped: test.bad}
+			j.Phase, j.Fault, j.Stages = state.PhaseDone, test.retry, []*state.Stage{stage}
+		}), "id")
+		if j.State != test.want || j.HasEarlierResult != (test.retry != nil) || (j.Failure != nil) != (test.want == pb.JobState_JOB_STATE_FAILED) {
+			t.Errorf("got %v, want the state %v", j, test.want)
+		}
+	}
+}
+
 func TestJobView(t *testing.T) {
 	skips := &pb.Failure{BadRecords: make([]*pb.BadRecord, 15)}
 	v := view(func(j *state.Job) {

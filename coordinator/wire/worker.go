@@ -106,7 +106,8 @@ const maxNameBytes = 500
 // the ledger keeps, except in a plan. An invalid plan or output turns a success into a failure.
 func checkOutcome(o *workpb.Outcome) {
 	o.Kind, o.Failure = known(o.Kind), protocol.ClipFailure(o.Failure)
-	if o.Class <= plan.ClassUnspecified || o.Class >= plan.ClassExpired && o.Class != plan.ClassUnavailable { // from a newer worker
+	switch known(o.Class) {
+	case plan.ClassUnspecified, plan.ClassExpired, plan.ClassCrashed: // from a newer worker, or only for the ledger to decide
 		o.Class = plan.ClassRetryable
 	}
 	if r := o.Range; r != nil {

@@ -25,6 +25,6 @@ with grpc.insecure_channel(server) as channel:
         done, total = job.stats.positions_done, job.stats.positions_total
         print(f"{job.id}: {done} of {total}", file=sys.stderr)
     if job.state != job_service_pb2.JOB_STATE_DONE:
-        sys.exit(f"{job.id}: {job.failure.message}")
+        sys.exit(f"{job.id}: {job_service_pb2.JobState.Name(job.state)} {job.failure.message}")
     for part in jobs.ReadResult(job_service_pb2.ReadResultRequest(id=job.id)):
         sys.stdout.buffer.write(part.data)

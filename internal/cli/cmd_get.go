@@ -80,7 +80,7 @@ func jobReport(job *pb.Job, waiting []string) string {
 	var b strings.Builder
 	b.WriteString(view.Job(job, waiting))
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
-		view.WriteFailure(&b, "the job", job.GetFailure(), jobflags.WithFlagNames)
+		view.WriteFailure(&b, view.Subject(job), job.GetFailure(), jobflags.WithFlagNames)
 		hints := note.Add(note.Select(job.GetFailure().GetNotes(), note.Hint), advice.Retry(job, ""))
 		view.WriteHints(&b, note.Texts(hints)...)
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/runner"
@@ -78,12 +79,14 @@ func (a *app) printRetried(r *reporter) error {
 		// No bad records were retried: the retry continued a failed or cancelled job. Print the same
 		// summary as for a new job.
 		err := r.printOutcome()
-		if job.GetState() == pb.JobState_JOB_STATE_DONE && job.GetKept() && !r.options.quiet {
+		if api.Finished(job.GetState()) && job.GetKept() && !r.options.quiet {
 			fmt.Fprintf(a.stderr, "for the result, run: millrace result %s [-o FILE]\n", job.GetId())
 		}
 		return err
-	case job.GetFailure() != nil:
-		view.WriteFailure(a.stderr, "the retry", job.GetFailure(), jobflags.WithFlagNames)
+	case job.GetHasEarlierResult():
+		if job.GetFailure() != nil {
+			view.WriteFailure(a.stderr, "the retry", job.GetFailure(), jobflags.WithFlagNames)
+		}
 		fmt.Fprintf(a.stderr, "millrace: job %s is unchanged and still has its bad records\n", job.GetId())
 		return nil
 	}

@@ -13,7 +13,6 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -68,8 +67,8 @@ func (a *app) addCompletions(cmd *cobra.Command) {
 		switch {
 		case source != nil && (len(args) == 0 || repeats):
 			return a.completeNames(cmd, source, args, typed)
-		case cmd.Name() == submitName && strings.HasPrefix(typed, runner.ResultPrefix):
-			return a.completeNames(cmd, jobIDs(runner.ResultPrefix, (*pb.Job).GetKept), args, typed)
+		case cmd.Name() == submitName && strings.HasPrefix(typed, jobspec.ResultPrefix):
+			return a.completeNames(cmd, jobIDs(jobspec.ResultPrefix, (*pb.Job).GetKept), args, typed)
 		case arguments == "", source != nil && !takesFiles:
 			return nil, cobra.ShellCompDirectiveNoFileComp
 		}

@@ -185,7 +185,7 @@ func (s *barStatus) headline() string {
 		return "paused"
 	case s.waiting != "":
 		return "waiting"
-	case s.job.GetState() <= pb.JobState_JOB_STATE_PLANNING:
+	case s.job.GetState() == pb.JobState_JOB_STATE_UNSPECIFIED, s.job.GetState() == pb.JobState_JOB_STATE_PLANNING:
 		return "planning"
 	case s.job.GetState() == pb.JobState_JOB_STATE_COMMITTING:
 		return "moving files into place"

@@ -430,7 +430,7 @@ func (r *reporter) printProblems() {
 	job, stderr := r.summary.GetJob(), r.app.stderr
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		reword := func(message string) string { return r.options.query.WithPlace(jobflags.WithFlagNames(message)) }
-		view.WriteFailure(stderr, "the job", r.live.withoutShown(job.GetFailure()), reword)
+		view.WriteFailure(stderr, view.Subject(job), r.live.withoutShown(job.GetFailure()), reword)
 		for _, hint := range r.failureHints(job) {
 			view.WriteHints(stderr, hint.GetText())
 			r.app.events.write(noteEvent(hint))
@@ -443,7 +443,7 @@ func (r *reporter) printProblems() {
 	default:
 		view.WriteSetAside(stderr, job.GetStats(), r.lettersHint())
 	}
-	if r.hasBadRecords() && job.GetState() == pb.JobState_JOB_STATE_DONE {
+	if r.hasBadRecords() && api.Finished(job.GetState()) {
 		view.WriteHints(stderr, "the exit status is 1; --allow-bad makes it 0")
 	}
 }

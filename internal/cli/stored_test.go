@@ -101,3 +101,11 @@ func TestRunLeavesAStreamAlone(t *testing.T) {
 	w.want(w.outcomeOf(stream, stream.Wait(), &bytes.Buffer{}, stderr), 130, "", "run the same command again")
 	refused()
 }
+
+func TestAStoredRetryThatCannotStartSaysWhy(t *testing.T) {
+	w := newWorld(t, map[string]string{"l.txt": "a\nb\nc\n"})
+	args := []string{"run", "--store", "st", "--each-line", "--shell", "--command", "test {} != b", "l.txt"}
+	w.want(w.run("", args...), 1, "", "status 1")
+	w.write("l.txt", "a\nb\nc\nd\n")
+	w.want(w.run("", append(args, "--if-changed", "keep")...), 1, "", "the retry failed", "l.txt")
+}

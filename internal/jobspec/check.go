@@ -2,8 +2,8 @@ package jobspec
 
 import pb "github.com/millrace/millrace/api/millracev1"
 
-// Check returns all faults that are visible in the spec itself, without reading any input. A
-// job without faults can be submitted. Paths name fields as in a job file.
+// Check returns all faults that are visible in the spec itself, without reading any input.
+// Paths name fields as in a job file.
 func Check(spec *pb.JobSpec) Faults {
 	c := &checker{site: siteOf(spec)}
 	c.message("", spec.ProtoReflect())

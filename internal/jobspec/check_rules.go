@@ -80,7 +80,7 @@ func (c *checker) source(spec *pb.JobSpec) {
 func (c *checker) wholeFiles(spec *pb.JobSpec) {
 	s := spec.GetSource()
 	for _, option := range []presence{
-		{"source.compression", s.GetCompression() > pb.Compression_COMPRESSION_NONE}, {"follow", spec.GetFollow() != nil},
+		{"source.compression", Compresses(s.GetCompression())}, {"follow", spec.GetFollow() != nil},
 	} {
 		if option.set {
 			c.add(option.field, "can't be used with source.format files", "each file is read once, as it is")

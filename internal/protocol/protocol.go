@@ -1,5 +1,5 @@
 // Package protocol has the versions and limits on which Millrace's processes agree. It decides how a message that is
-// too large is shortened. It sends nothing.
+// too large is shortened, and how outputs of text are joined. It sends nothing.
 package protocol
 
 import (
@@ -71,3 +71,8 @@ const (
 	// CommandLabel precedes the quoted command in a program's failure.
 	CommandLabel = "the command "
 )
+
+// Unsuccessful reports whether an attempt has ended without finishing its batch.
+func Unsuccessful(c pb.OutcomeClass) bool {
+	return c != pb.OutcomeClass_OUTCOME_CLASS_UNSPECIFIED && c != pb.OutcomeClass_OUTCOME_CLASS_DONE && c != pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
+}

@@ -22,17 +22,11 @@ import (
 // it with the new job. So the usual access rules for results apply, and the new job still works after
 // the earlier result has expired.
 
-// ResultPrefix marks an input path that refers to the result of an earlier job, such as job:k3x9a-7.
-const ResultPrefix = "job:"
-
-// IsResult reports whether an input path stands for the result of an earlier job.
-func IsResult(path string) bool { return strings.HasPrefix(path, ResultPrefix) }
-
 // resultInputs returns the job's input paths and table paths that refer to results of earlier jobs,
 // sorted and without duplicates.
 func resultInputs(spec *pb.JobSpec) []string {
 	paths := slices.AppendSeq(slices.Clone(spec.GetSource().GetFiles()), maps.Values(spec.GetTables()))
-	paths = slices.DeleteFunc(paths, func(path string) bool { return !IsResult(path) })
+	paths = slices.DeleteFunc(paths, func(path string) bool { return !jobspec.IsResult(path) })
 	slices.Sort(paths)
 	return slices.Compact(paths)
 }
@@ -65,13 +59,13 @@ func (r *run) copyResults(ctx context.Context, folder string) (*pb.JobSpec, erro
 // copyResult downloads the result that an input of the form job:ID names. It waits for that job to end,
 // writes the result to a new file in the given folder, and returns the file's path.
 func (r *run) copyResult(ctx context.Context, name, folder string) (path string, err error) {
-	id := strings.TrimPrefix(name, ResultPrefix)
+	id := strings.TrimPrefix(name, jobspec.ResultPrefix)
 	var job *pb.Job
 	for job, err = range r.client.Watch(ctx, id) {
 		switch {
 		case err != nil:
 			return "", err
-		case api.Ended(job.GetState()) && !isDone(job):
+		case api.Ended(job.GetState()) && !api.HasResult(job):
 			return "", fmt.Errorf("the job has no result, because its state is %s", jobspec.ShortName(job.GetState()))
 		case !job.GetKept():
 			return "", errors.New("the job keeps no result: if it writes files, give their folder as the input")

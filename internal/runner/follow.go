@@ -46,7 +46,7 @@ func (r *run) follow(ctx, calls context.Context) error {
 		return err
 	}
 	job = r.latest.Load()
-	if r.readsResult() && isDone(job) {
+	if r.readsResult() && api.HasResult(job) {
 		if job.GetKept() {
 			readErr = r.readResult(calls, job)
 		}
@@ -54,7 +54,7 @@ func (r *run) follow(ctx, calls context.Context) error {
 			readErr = r.Output.Commit()
 		}
 	}
-	r.undelivered = isDone(job) && readErr != nil
+	r.undelivered = api.HasResult(job) && readErr != nil
 	r.summarize(job)
 	return cmp.Or(r.outcome(ctx, job, readErr), r.report(calls, job))
 }
@@ -140,7 +140,7 @@ func (r *run) outcome(ctx context.Context, job *pb.Job, readErr error) error {
 	case job.GetState() == pb.JobState_JOB_STATE_CANCELLED:
 		return orInterrupted(ctx, cancelledError(job))
 	case job.GetState() == pb.JobState_JOB_STATE_FAILED:
-		return failureError("the job", job)
+		return failureError(job)
 	case readErr != nil:
 		return fmt.Errorf("read the result: %w", readErr)
 	case r.spec.GetFollow() != nil: // an interrupted stream ends in the state done, so check ctx
@@ -149,10 +149,9 @@ func (r *run) outcome(ctx context.Context, job *pb.Job, readErr error) error {
 	return nil
 }
 
-// failureError returns the error of a failed job. The message starts with the given subject, such as "the
-// job" or "the retry".
-func failureError(subject string, job *pb.Job) error {
-	return &api.Error{Code: api.Failed, Message: subject + " failed: " + job.GetFailure().GetMessage(), Failure: job.GetFailure()}
+// failureError returns the error of a failed job.
+func failureError(job *pb.Job) error {
+	return &api.Error{Code: api.Failed, Message: view.Subject(job) + " failed: " + job.GetFailure().GetMessage(), Failure: job.GetFailure()}
 }
 
 // cancelledError returns the error of a cancelled job, with the reason from its notes.
@@ -168,12 +167,12 @@ func cancelledError(job *pb.Job) error {
 // r.Explained. Otherwise it emits a note about any dropped late records. It also emits the dead letters if
 // the caller wants them.
 func (r *run) report(calls context.Context, job *pb.Job) (err error) {
-	if r.Explain && isDone(job) {
+	if r.Explain && api.HasResult(job) {
 		explained, err := rpc.Explain(calls, r.client, job.GetId())
 		r.Explained(explained)
 		return err
 	}
-	if r.Analyzed != nil && isDone(job) {
+	if r.Analyzed != nil && api.HasResult(job) {
 		seen, err := r.client.Inspect(calls, &pb.InspectRequest{Jobs: []string{job.GetId()}})
 		if err != nil {
 			return fmt.Errorf("read the times of the stages: %w", err)

@@ -61,9 +61,9 @@ func (n *incrementalRun) runJob(ctx context.Context, in *jobInput) error {
 	switch {
 	case ctx.Err() != nil, errors.Is(err, embedded.ErrTakenOver):
 		return cmp.Or(err, context.Cause(ctx))
-	case err == nil && job.GetFailure() == nil:
+	case err == nil:
 		return j.commit(ctx, in, job)
-	case err == nil: // a job is done again after its retry has failed
+	case job.GetHasEarlierResult() && api.CodeOf(err) == api.Failed:
 		reason := job.GetFailure().GetMessage()
 		if changed := note.InputChanged.In(job.GetFailure().GetNotes()); changed != nil {
 			reason = changed.Values["file"] + " " + changed.Values["change"] +
@@ -156,7 +156,7 @@ func (j *incrementalJob) begin(ctx context.Context) error {
 	}
 	job := stored[0]
 	j.latest.Store(job)
-	reopens := job.GetRetriable() && !isDone(job)
+	reopens := job.GetRetriable() && !api.HasResult(job)
 	if j.continued = j.Retries == ""; j.continued {
 		j.notef("continuing an earlier run: %s done", view.Count(job.GetStats().GetBatchesDone(), "batch is", "batches are"))
 	} else if _, err := j.savedOutput(ctx); errors.Is(err, store.ErrMissing) {

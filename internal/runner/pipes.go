@@ -227,7 +227,7 @@ func (r *run) inlineStdin(ctx context.Context) error {
 		return cantInline("it has an encoding")
 	case s.GetRecordStart() != "":
 		return cantInline("its records have several lines")
-	case s.GetCompression() > pb.Compression_COMPRESSION_NONE:
+	case jobspec.Compresses(s.GetCompression()):
 		return cantInline("it is compressed")
 	case !slices.Contains([]pb.Format{pb.Format_FORMAT_UNSPECIFIED, pb.Format_FORMAT_LINES, pb.Format_FORMAT_JSON}, s.GetFormat()):
 		return cantInline("it is " + jobspec.ShortName(s.GetFormat()) + ", not lines")

@@ -117,30 +117,26 @@ func Retry(ctx context.Context, client *api.Client, id string, wait bool, o Opti
 	if !wait {
 		return r.end(ctx, nil)
 	}
-	return r.end(ctx, r.summarizeRetry(retry, r.followOnCluster(ctx, retry.GetJob(), false)))
+	err = r.followOnCluster(ctx, retry.GetJob(), false)
+	r.summarizeRetry(retry)
+	return r.end(ctx, err)
 }
 
 func outcomeOf(retry *pb.RetryJobResponse) *pb.RetryOutcome {
 	return &pb.RetryOutcome{Records: retry.GetRecords(), Folder: retry.GetFolder(), Whole: retry.GetWhole()}
 }
 
-// summarizeRetry adds a retry's outcome to r.summary. It returns the error of following the job, or else the retry's.
-func (r *run) summarizeRetry(retry *pb.RetryJobResponse, err error) error {
+// summarizeRetry adds a retry's outcome to r.summary.
+func (r *run) summarizeRetry(retry *pb.RetryJobResponse) {
 	outcome := outcomeOf(retry)
 	r.summary.Retry = outcome
 	switch last := r.latest.Load(); {
-	case last.GetFailure() != nil:
-		outcome.Folder, outcome.Whole = "", false
-		// When a retry of dead letters fails, the job's state is still DONE, and following it returns nil.
-		// So the failure is reported here.
-		if err == nil {
-			err = failureError("the retry", last)
-		}
-	case isDone(last):
+	case api.Finished(last.GetState()):
 		setAsideAgain := recordsSetAside(last) - recordsSetAside(retry.GetJob())
 		outcome.Succeeded = max(outcome.Records-setAsideAgain, 0)
+	case api.Ended(last.GetState()):
+		outcome.Folder, outcome.Whole = "", false
 	}
-	return err
 }
 
 // emit passes an event to Options.Emit. It drops events that arrive after the end event.
@@ -258,7 +254,5 @@ func (e *interruptedError) Unwrap() error { return e.cause }
 
 // invalid returns an error with the code api.Invalid, which means that the request is wrong.
 func invalid(format string, args ...any) error { return rpc.Errorf(api.Invalid, format, args...) }
-
-func isDone(job *pb.Job) bool { return job.GetState() == pb.JobState_JOB_STATE_DONE }
 
 func recordsSetAside(job *pb.Job) int64 { return job.GetStats().GetCounters().GetRecordsSkipped() }

@@ -41,7 +41,7 @@ func runScript(ctx context.Context, t *testing.T, script string, observe func(*p
 func TestRunWritesTheResultAndEmitsProgramOutput(t *testing.T) {
 	var printed string
 	result, end, err := runScript(t.Context(), t, `printf 'not \377 UTF-8\n' >&2; cat`, func(e *pb.Event) { printed += e.GetProgramOutput().GetText() })
-	if err != nil || result != "a\n" || printed != "not \uFFFD UTF-8\n" || !isDone(end.GetJob()) || end.GetError() != "" {
+	if err != nil || result != "a\n" || printed != "not \uFFFD UTF-8\n" || !api.HasResult(end.GetJob()) || end.GetError() != "" {
 		t.Errorf("result %q, program output %q, end %v, error %v", result, printed, end, err)
 	}
 }

@@ -169,22 +169,17 @@ func (s *savingRun) resume(ctx, calls context.Context) error {
 	}
 	s.notef("%s", note)
 	defer context.AfterFunc(ctx, func() { s.cancelAfter(ctx, calls, 0) })()
-	err = s.follow(ctx, calls)
-	if job = s.latest.Load(); isDone(job) && job.GetFailure() != nil { // see Retry
-		s.summary.Output = nil
-		return orInterrupted(ctx, errors.New("the retry failed: "+job.GetFailure().GetMessage()))
-	}
-	return err
+	return s.follow(ctx, calls)
 }
 
 // close stops the cluster. It saves the job if that is worthwhile, and removes a finished earlier run.
 func (s *savingRun) close(cluster *embedded.Cluster, interrupted bool) error {
 	job := s.latest.Load()
-	if isDone(job) && s.earlier == nil && s.manifest.Output != "" {
+	if api.HasResult(job) && s.earlier == nil && s.manifest.Output != "" {
 		s.prune(func() bool { return true })
 	}
 	worked := job.GetStats().GetBatchesDone() > 0 && time.Since(s.started) > cmp.Or(s.local.SaveAfter, DefaultSaveAfter)
-	switch finished := isDone(job) && !s.undelivered && (!job.GetRetriable() || s.local.AllowBad); {
+	switch finished := api.HasResult(job) && !s.undelivered && (!job.GetRetriable() || s.local.AllowBad); {
 	case finished && s.earlier != nil:
 		return cmp.Or(cluster.Close(), s.earlier.remove())
 	case finished || !api.Ended(job.GetState()):
@@ -210,7 +205,7 @@ func (s *savingRun) save(cluster *embedded.Cluster, job *pb.Job) error {
 		m.Written = s.local.Continues.Written
 	}
 	id, _, _ := strings.Cut(job.GetId(), "-")
-	remains, err := cluster.Save(!isDone(job))
+	remains, err := cluster.Save(!api.HasResult(job))
 	if err == nil {
 		err = writeSaved(id, m, remains)
 	}

@@ -190,7 +190,8 @@ func (s *storedRun) follow(ctx context.Context, cluster *embedded.Cluster) error
 			s.summary.Output = nil // it counts the earlier run's files
 		}
 		if s.appended && s.retry != nil {
-			if err = s.summarizeRetry(s.retry, err); err == nil {
+			s.summarizeRetry(s.retry)
+			if err == nil {
 				s.notef("%s", view.RetrySummary(s.summary))
 			}
 		}
@@ -230,7 +231,7 @@ func (s *storedRun) resume(ctx context.Context) error {
 	if err := s.claim.hold(ctx, job.GetId()); err != nil {
 		return err
 	}
-	if s.appended = s.appends() && isDone(job); s.appended {
+	if s.appended = s.appends() && api.HasResult(job); s.appended {
 		s.notef("an earlier run has appended the good records, so they are not added again")
 	}
 	if s.hasWorkLeft(job) {
@@ -279,7 +280,7 @@ func (s *storedRun) resumeStream(ctx context.Context) error {
 	// Continue from the newest job that has a checkpoint. A job that failed early may have none.
 	hasCheckpoint := func(j *pb.Job) bool { return j.GetStats().GetBatchesDone() > 0 }
 	replaced := earlier[max(0, slices.IndexFunc(earlier, hasCheckpoint))]
-	if !isDone(replaced) {
+	if !api.HasResult(replaced) {
 		s.notef("continuing from the last checkpoint of job %s", replaced.GetId())
 	}
 	err = s.submit(ctx, keyAfter(earlier), keep, api.Replacing(replaced.GetId()))
@@ -307,7 +308,7 @@ func keyAfter(earlier []*pb.Job) string {
 // already written an output that the job doesn't append to.
 func (s *storedRun) hasWorkLeft(job *pb.Job) bool {
 	retriesBad := (s.readsResult() || s.appends()) && !s.local.AllowBad
-	return job.GetRetriable() && (!isDone(job) || retriesBad)
+	return job.GetRetriable() && (!api.HasResult(job) || retriesBad)
 }
 
 // appends reports whether the job adds to a folder or a table.
@@ -320,7 +321,7 @@ func (s *storedRun) isFinished(job *pb.Job) bool {
 	if s.spec.GetFollow() != nil || !api.Ended(job.GetState()) { // the next run of a stream needs its checkpoint
 		return false
 	}
-	if isDone(job) && s.appends() { // bad records fail the command, and its repetition must not add the good ones again
+	if api.HasResult(job) && s.appends() { // bad records fail the command, and its repetition must not add the good ones again
 		return s.local.AllowBad || recordsSetAside(job) == 0
 	}
 	hopeless := s.retry != nil && isHopeless(job) // removing the job lets the next run start over

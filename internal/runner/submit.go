@@ -136,7 +136,7 @@ func checkClusterInputs(spec *pb.JobSpec, upload bool) error {
 	}
 	files := spec.GetSource().GetFiles()
 	for _, file := range files {
-		if !upload && IsResult(file) != IsResult(files[0]) {
+		if !upload && jobspec.IsResult(file) != jobspec.IsResult(files[0]) {
 			return invalid("the input has both files and the result of a job: add --upload to upload the files too, or make the result a table")
 		}
 	}

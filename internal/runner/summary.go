@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
@@ -17,7 +18,8 @@ import (
 func (r *run) summarize(job *pb.Job) {
 	r.summary.WallTime = durationpb.New(time.Since(r.started))
 	switch folder := r.spec.GetSink().GetFiles().GetFolder(); {
-	case !isDone(job) || r.Explain:
+	case !api.HasResult(job) || r.Explain:
+	case job.GetHasEarlierResult() && !r.readsResult(): // an earlier run wrote the output
 	case r.spec.GetSink().GetPostgres() != nil:
 		r.summary.Output = &pb.SavedOutput{Path: jobspec.TableName(r.spec.GetSink().GetPostgres()), Bytes: job.GetStats().GetCounters().GetBytesOut()}
 	case folder != "":
@@ -31,7 +33,7 @@ func (r *run) summarize(job *pb.Job) {
 // noteChanges emits the notes about what the output's format has changed. CSV on standard output gets none,
 // because it is the default in a pipe.
 func (r *run) noteChanges(job *pb.Job) {
-	if !isDone(job) || r.summary.GetOutput() == nil && r.Output != nil && r.Output.Format == output.CSV {
+	if !api.HasResult(job) || r.summary.GetOutput() == nil && r.Output != nil && r.Output.Format == output.CSV {
 		return
 	}
 	notes := slices.Clone(job.GetNotes())

@@ -27,6 +27,14 @@ func JobState(job *pb.Job) string {
 	return jobspec.ShortName(job.GetState())
 }
 
+// Subject names the part of a job that has failed: "the job" or "the retry".
+func Subject(job *pb.Job) string {
+	if job.GetHasEarlierResult() {
+		return "the retry"
+	}
+	return "the job"
+}
+
 // JobTable returns a table with one row for each job. Submission times are shown relative to now, such
 // as "3h ago".
 func JobTable(jobs []*pb.Job, now time.Time) *Table {
@@ -155,7 +163,7 @@ func batchLine(stats *pb.JobStats) string {
 // keptLine gives the expiry time and the size of a finished job's result. It returns "" if the cluster
 // keeps no result for the job.
 func keptLine(job *pb.Job) string {
-	if !job.GetKept() || job.GetState() != pb.JobState_JOB_STATE_DONE {
+	if !job.GetKept() || !api.HasResult(job) {
 		return ""
 	}
 	text := "kept"

@@ -34,7 +34,7 @@ func wholeTables(stage *workpb.StagePlan) (tables []*workpb.Table) {
 }
 
 func scans(stage *workpb.StagePlan) bool {
-	return stage.GetInput() <= workpb.StageInput_STAGE_INPUT_SOURCE
+	return stage.GetInput().IsSource()
 }
 
 func isOneBatch(stage *workpb.StagePlan) bool {

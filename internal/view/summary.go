@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
@@ -31,7 +32,11 @@ func Summary(summary *pb.Summary) string {
 	} else if saved != nil {
 		fmt.Fprintf(&b, "wrote %s to %s\n", Size(saved.GetBytes()), Plain(saved.GetPath()))
 	}
-	fmt.Fprintf(&b, "%s in %s", jobspec.ShortName(job.GetState()), Duration(summary.GetWallTime().AsDuration().Round(time.Millisecond)))
+	word := jobspec.ShortName(job.GetState())
+	if api.Finished(job.GetState()) { // bad records have lines of their own
+		word = "done"
+	}
+	fmt.Fprintf(&b, "%s in %s", word, Duration(summary.GetWallTime().AsDuration().Round(time.Millisecond)))
 	if stats.GetBatchesDone() > 0 || stats.GetRetries() > 0 {
 		fmt.Fprintf(&b, ": %s", inputDone(stats))
 		if stats.GetRetries() > 0 || repeated(stats) == "" { // a repeated call is no retry of a batch

@@ -124,7 +124,7 @@ func (c *Cluster) job(ctx context.Context, detail *pb.JobDetail) page.Job {
 // readResult returns the start of a result, and whether another read would return the same.
 func (c *Cluster) readResult(ctx context.Context, detail *pb.JobDetail) (_ *page.Result, final bool) {
 	job := detail.GetJob()
-	if elsewhere := resultElsewhere(detail); elsewhere != nil || job.GetState() != pb.JobState_JOB_STATE_DONE {
+	if elsewhere := resultElsewhere(detail); elsewhere != nil || !api.HasResult(job) {
 		return elsewhere, true
 	}
 	if !job.GetKept() { // such a result can be read only once

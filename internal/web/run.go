@@ -140,7 +140,7 @@ func (r *Run) job(ctx context.Context, detail *pb.JobDetail) page.Job {
 		r.letters.update(ctx, r.client, job)
 	}
 	v := page.Job{Detail: detail, Result: resultElsewhere(detail), Output: r.entries(), Letters: r.letters.first}
-	complete := r.client == nil && job.GetState() == pb.JobState_JOB_STATE_DONE
+	complete := r.client == nil && api.Finished(job.GetState())
 	if result := resultOf(&r.Preview, r.Secrets); v.Result == nil && (complete || len(result.Rows) > 0) {
 		if v.Result = result; !complete {
 			result.Note = "The result is not complete."

@@ -532,6 +532,8 @@ type Plan struct {
 	ResultColumns []*Column `protobuf:"bytes,6,rep,name=result_columns,json=resultColumns,proto3" json:"result_columns,omitempty"`
 	// The format of the result as it reaches the sink.
 	ResultFormat millracev1.Format `protobuf:"varint,7,opt,name=result_format,json=resultFormat,proto3,enum=millrace.v1.Format" json:"result_format,omitempty"`
+	// The file that a client gets if no batch has an output. It is empty for text.
+	EmptyResult []byte `protobuf:"bytes,60,opt,name=empty_result,json=emptyResult,proto3" json:"empty_result,omitempty"`
 	// The planner's notes for the user.
 	Notes []*millracev1.Note `protobuf:"bytes,8,rep,name=notes,proto3" json:"notes,omitempty"`
 	// The content of a marker file that the planner left in the sink's staging folder; empty if there
@@ -646,6 +648,13 @@ func (x *Plan) GetResultFormat() millracev1.Format {
 		return x.ResultFormat
 	}
 	return millracev1.Format(0)
+}
+
+func (x *Plan) GetEmptyResult() []byte {
+	if x != nil {
+		return x.EmptyResult
+	}
+	return nil
 }
 
 func (x *Plan) GetNotes() []*millracev1.Note {
@@ -3522,7 +3531,7 @@ var File_millrace_work_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\x93\a\n" +
+	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xb6\a\n" +
 	"\x04Plan\x128\n" +
 	"\tfragments\x18\x01 \x03(\v2\x1a.millrace.work.v1.FragmentR\tfragments\x123\n" +
 	"\x06stages\x18\x02 \x03(\v2\x1b.millrace.work.v1.StagePlanR\x06stages\x12+\n" +
@@ -3530,7 +3539,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x03csv\x18\x04 \x01(\v2\x10.millrace.v1.CsvR\x03csv\x122\n" +
 	"\acolumns\x18\x05 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x12?\n" +
 	"\x0eresult_columns\x18\x06 \x03(\v2\x18.millrace.work.v1.ColumnR\rresultColumns\x128\n" +
-	"\rresult_format\x18\a \x01(\x0e2\x13.millrace.v1.FormatR\fresultFormat\x12'\n" +
+	"\rresult_format\x18\a \x01(\x0e2\x13.millrace.v1.FormatR\fresultFormat\x12!\n" +
+	"\fempty_result\x18< \x01(\fR\vemptyResult\x12'\n" +
 	"\x05notes\x18\b \x03(\v2\x11.millrace.v1.NoteR\x05notes\x12\x1f\n" +
 	"\vsink_marker\x18\t \x01(\tR\n" +
 	"sinkMarker\x12\x1c\n" +

@@ -291,6 +291,81 @@ func (x *GetBatchResponse) GetLease() *Lease {
 	return nil
 }
 
+// ResumeToken is a reader's place in a result. It has all that joining the later outputs needs, because
+// the earlier ones may be deleted.
+type ResumeToken struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Identifies the result. It changes when the job is retried or starts again. It is always set, so
+	// that no token is empty.
+	Version *uint64 `protobuf:"varint,1,opt,name=version,proto3,oneof" json:"version,omitempty"`
+	// The number of outputs that the reader has in full.
+	Outputs int64 `protobuf:"varint,2,opt,name=outputs,proto3" json:"outputs,omitempty"`
+	// The number of bytes that the reader has after those outputs.
+	Bytes int64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// For records, a hash of the columns. For text, the end of those outputs.
+	Carried       []byte `protobuf:"bytes,4,opt,name=carried,proto3" json:"carried,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResumeToken) Reset() {
+	*x = ResumeToken{}
+	mi := &file_millrace_work_v1_plan_service_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResumeToken) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResumeToken) ProtoMessage() {}
+
+func (x *ResumeToken) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_service_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResumeToken.ProtoReflect.Descriptor instead.
+func (*ResumeToken) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_service_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *ResumeToken) GetVersion() uint64 {
+	if x != nil && x.Version != nil {
+		return *x.Version
+	}
+	return 0
+}
+
+func (x *ResumeToken) GetOutputs() int64 {
+	if x != nil {
+		return x.Outputs
+	}
+	return 0
+}
+
+func (x *ResumeToken) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *ResumeToken) GetCarried() []byte {
+	if x != nil {
+		return x.Carried
+	}
+	return nil
+}
+
 var File_millrace_work_v1_plan_service_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_service_proto_rawDesc = "" +
@@ -313,7 +388,14 @@ const file_millrace_work_v1_plan_service_proto_rawDesc = "" +
 	"\x05place\x18\x03 \x01(\v2\x12.millrace.v1.PlaceR\x05place\"y\n" +
 	"\x10GetBatchResponse\x126\n" +
 	"\acontext\x18\x01 \x01(\v2\x1c.millrace.work.v1.JobContextR\acontext\x12-\n" +
-	"\x05lease\x18\x02 \x01(\v2\x17.millrace.work.v1.LeaseR\x05lease2\xb9\x01\n" +
+	"\x05lease\x18\x02 \x01(\v2\x17.millrace.work.v1.LeaseR\x05lease\"\x82\x01\n" +
+	"\vResumeToken\x12\x1d\n" +
+	"\aversion\x18\x01 \x01(\x04H\x00R\aversion\x88\x01\x01\x12\x18\n" +
+	"\aoutputs\x18\x02 \x01(\x03R\aoutputs\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x18\n" +
+	"\acarried\x18\x04 \x01(\fR\acarriedB\n" +
+	"\n" +
+	"\b_version2\xb9\x01\n" +
 	"\vPlanService\x12W\n" +
 	"\n" +
 	"ExplainJob\x12#.millrace.work.v1.ExplainJobRequest\x1a$.millrace.work.v1.ExplainJobResponse\x12Q\n" +
@@ -331,35 +413,36 @@ func file_millrace_work_v1_plan_service_proto_rawDescGZIP() []byte {
 	return file_millrace_work_v1_plan_service_proto_rawDescData
 }
 
-var file_millrace_work_v1_plan_service_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_millrace_work_v1_plan_service_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_millrace_work_v1_plan_service_proto_goTypes = []any{
 	(*ExplainJobRequest)(nil),       // 0: millrace.work.v1.ExplainJobRequest
 	(*ExplainJobResponse)(nil),      // 1: millrace.work.v1.ExplainJobResponse
 	(*GetBatchRequest)(nil),         // 2: millrace.work.v1.GetBatchRequest
 	(*GetBatchResponse)(nil),        // 3: millrace.work.v1.GetBatchResponse
-	(*Plan)(nil),                    // 4: millrace.work.v1.Plan
-	(*millracev1.RunningBatch)(nil), // 5: millrace.v1.RunningBatch
-	(*millracev1.Range)(nil),        // 6: millrace.v1.Range
-	(*millracev1.Place)(nil),        // 7: millrace.v1.Place
-	(*JobContext)(nil),              // 8: millrace.work.v1.JobContext
-	(*Lease)(nil),                   // 9: millrace.work.v1.Lease
+	(*ResumeToken)(nil),             // 4: millrace.work.v1.ResumeToken
+	(*Plan)(nil),                    // 5: millrace.work.v1.Plan
+	(*millracev1.RunningBatch)(nil), // 6: millrace.v1.RunningBatch
+	(*millracev1.Range)(nil),        // 7: millrace.v1.Range
+	(*millracev1.Place)(nil),        // 8: millrace.v1.Place
+	(*JobContext)(nil),              // 9: millrace.work.v1.JobContext
+	(*Lease)(nil),                   // 10: millrace.work.v1.Lease
 }
 var file_millrace_work_v1_plan_service_proto_depIdxs = []int32{
-	4, // 0: millrace.work.v1.ExplainJobResponse.plan:type_name -> millrace.work.v1.Plan
-	5, // 1: millrace.work.v1.ExplainJobResponse.running:type_name -> millrace.v1.RunningBatch
-	6, // 2: millrace.work.v1.GetBatchRequest.range:type_name -> millrace.v1.Range
-	7, // 3: millrace.work.v1.GetBatchRequest.place:type_name -> millrace.v1.Place
-	8, // 4: millrace.work.v1.GetBatchResponse.context:type_name -> millrace.work.v1.JobContext
-	9, // 5: millrace.work.v1.GetBatchResponse.lease:type_name -> millrace.work.v1.Lease
-	0, // 6: millrace.work.v1.PlanService.ExplainJob:input_type -> millrace.work.v1.ExplainJobRequest
-	2, // 7: millrace.work.v1.PlanService.GetBatch:input_type -> millrace.work.v1.GetBatchRequest
-	1, // 8: millrace.work.v1.PlanService.ExplainJob:output_type -> millrace.work.v1.ExplainJobResponse
-	3, // 9: millrace.work.v1.PlanService.GetBatch:output_type -> millrace.work.v1.GetBatchResponse
-	8, // [8:10] is the sub-list for method output_type
-	6, // [6:8] is the sub-list for method input_type
-	6, // [6:6] is the sub-list for extension type_name
-	6, // [6:6] is the sub-list for extension extendee
-	0, // [0:6] is the sub-list for field type_name
+	5,  // 0: millrace.work.v1.ExplainJobResponse.plan:type_name -> millrace.work.v1.Plan
+	6,  // 1: millrace.work.v1.ExplainJobResponse.running:type_name -> millrace.v1.RunningBatch
+	7,  // 2: millrace.work.v1.GetBatchRequest.range:type_name -> millrace.v1.Range
+	8,  // 3: millrace.work.v1.GetBatchRequest.place:type_name -> millrace.v1.Place
+	9,  // 4: millrace.work.v1.GetBatchResponse.context:type_name -> millrace.work.v1.JobContext
+	10, // 5: millrace.work.v1.GetBatchResponse.lease:type_name -> millrace.work.v1.Lease
+	0,  // 6: millrace.work.v1.PlanService.ExplainJob:input_type -> millrace.work.v1.ExplainJobRequest
+	2,  // 7: millrace.work.v1.PlanService.GetBatch:input_type -> millrace.work.v1.GetBatchRequest
+	1,  // 8: millrace.work.v1.PlanService.ExplainJob:output_type -> millrace.work.v1.ExplainJobResponse
+	3,  // 9: millrace.work.v1.PlanService.GetBatch:output_type -> millrace.work.v1.GetBatchResponse
+	8,  // [8:10] is the sub-list for method output_type
+	6,  // [6:8] is the sub-list for method input_type
+	6,  // [6:6] is the sub-list for extension type_name
+	6,  // [6:6] is the sub-list for extension extendee
+	0,  // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_service_proto_init() }
@@ -369,13 +452,14 @@ func file_millrace_work_v1_plan_service_proto_init() {
 	}
 	file_millrace_work_v1_plan_proto_init()
 	file_millrace_work_v1_session_proto_init()
+	file_millrace_work_v1_plan_service_proto_msgTypes[4].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_service_proto_rawDesc), len(file_millrace_work_v1_plan_service_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

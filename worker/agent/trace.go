@@ -7,8 +7,8 @@ import (
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/codes"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/telemetry"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -39,7 +39,7 @@ func (a *Agent) trace(ctx context.Context, r *running) (context.Context, func(*w
 	return ctx, func(o *workpb.Outcome) {
 		span.SetAttributes(attribute.String("millrace.outcome", jobspec.ShortName(o.GetClass())),
 			attribute.Int64("millrace.records", o.GetCounters().GetRecordsIn()), attribute.Int64("millrace.bytes", o.GetCounters().GetBytesIn()))
-		if o.GetClass() > pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS {
+		if protocol.Unsuccessful(o.GetClass()) {
 			span.SetStatus(codes.Error, o.GetFailure().GetMessage())
 		}
 		span.End()

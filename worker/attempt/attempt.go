@@ -388,7 +388,9 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 
 func (r *Runner) output(ctx context.Context, name string, lease *workpb.Lease, job *workpb.JobContext) (writer, error) {
 	if kind := job.GetStage().GetOutput(); kind != workpb.OutputKind_OUTPUT_KIND_FILES {
-		return exchange.Create(ctx, r.Store, name, kind), nil
+		w := exchange.Create(ctx, r.Store, name, kind)
+		w.IsResult = job.GetStage().GetExports()
+		return w, nil
 	}
 	to := target.Of(r.Roots, r.Network, job)
 	if to == nil {

@@ -31,7 +31,22 @@ type cell struct {
 }
 
 func (c cell) plus(other cell) cell {
-	return cell{c.starts + other.starts, max(c.stage, other.stage), max(c.outcome, other.outcome)}
+	return cell{c.starts + other.starts, max(c.stage, other.stage), worse(c.outcome, other.outcome)}
+}
+
+// severity ranks the outcomes of attempts.
+var severity = [...]int{
+	pb.SpanOutcome_SPAN_OUTCOME_DONE:      1,
+	pb.SpanOutcome_SPAN_OUTCOME_RUNNING:   2,
+	pb.SpanOutcome_SPAN_OUTCOME_DISCARDED: 3,
+	pb.SpanOutcome_SPAN_OUTCOME_FAILED:    4,
+}
+
+func worse(a, b uint8) uint8 {
+	if severity[b] > severity[a] {
+		return b
+	}
+	return a
 }
 
 // then merges a cell with the next one. The end of an attempt yields to the start of another.

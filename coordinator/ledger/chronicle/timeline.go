@@ -135,7 +135,7 @@ func (t *timeline) paint(r *row, a *Attempt, how pb.SpanOutcome) {
 	r.extend(to)
 	for i := from; i < to; i++ {
 		c := &r.cells[i]
-		c.stage, c.outcome = uint16(a.stage), max(c.outcome, uint8(how))
+		c.stage, c.outcome = uint16(a.stage), worse(c.outcome, uint8(how))
 	}
 	r.cells[from].starts++
 }

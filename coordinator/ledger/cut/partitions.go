@@ -22,7 +22,7 @@ func (x Exchange) End(from, end plan.Position, s *Sizes, small int64, a Ask) pla
 	n := min(x.batches(s, small, x.usefulSlots(s, a)), width)
 	next := (int64(from+1)*n + width - 1) / width // the first batch that starts after from
 	end = min(end, plan.Position(next*width/n))
-	if a.Most > 0 && x.Cut.GetRule() <= workpb.CutRule_CUT_RULE_LATE {
+	if a.Most > 0 && x.Cut.GetRule().IsLate() {
 		end = min(end, from+a.Most)
 	}
 	return end

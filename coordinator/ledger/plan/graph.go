@@ -10,7 +10,7 @@ import (
 )
 
 // Divided reports whether each record of a read goes to only one batch.
-func Divided(r *workpb.Read) bool { return r.Mode > workpb.ReadMode_READ_MODE_ALL }
+func Divided(r *workpb.Read) bool { return !r.Mode.IsAll() }
 
 // ByKey reports whether a read divides its records by their keys.
 func ByKey(r *workpb.Read) bool {
@@ -22,7 +22,7 @@ func Keyed(s *workpb.StagePlan) bool { return s.GetOutput() == workpb.OutputKind
 
 // Scans reports whether a stage reads fragments. It is false for nil, the planning stage.
 func Scans(s *workpb.StagePlan) bool {
-	return s != nil && s.Input <= workpb.StageInput_STAGE_INPUT_SOURCE
+	return s != nil && s.Input.IsSource()
 }
 
 // OverRecords reports whether a stage's positions are the records of earlier stages. It is false for nil.

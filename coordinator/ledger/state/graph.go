@@ -78,7 +78,7 @@ func fragmentSums(p *workpb.Plan) []fragmentSum {
 	sums := make([]fragmentSum, plan.Count(p)+1)
 	for i, f := range plan.Fragments(p) {
 		bytes := min(f.SizeBytes, maxWeight)
-		if f.Unit <= workpb.Unit_UNIT_BYTES {
+		if f.Unit.IsBytes() {
 			bytes = max(bytes, f.Extent)
 		}
 		sums[i+1] = fragmentSum{sums[i].positions + f.Extent, min(sums[i].bytes+bytes, 1<<62)}

@@ -162,6 +162,27 @@ func (j *Job) restore() {
 	j.Gone.Add(b.Width, j.Letters.Width) // the retry set these aside again
 }
 
+// HasEarlierResult reports whether the job is done only because its latest retry was undone.
+func (j *Job) HasEarlierResult() bool { return j.Phase == PhaseDone && j.Fault != nil }
+
+// HasBadRecords reports whether any stage has set records aside.
+func (j *Job) HasBadRecords() bool {
+	return slices.ContainsFunc(j.Stages, func(g *Stage) bool { return g != nil && g.Total().Sum.GetRecordsSkipped() > 0 })
+}
+
+// PublicState returns the state that clients see. PhaseDone only says that the job has a result.
+func (j *Job) PublicState() pb.JobState {
+	switch {
+	case j.HasEarlierResult() && j.Fault.Class == plan.ClassCancelled:
+		return pb.JobState_JOB_STATE_CANCELLED
+	case j.HasEarlierResult():
+		return pb.JobState_JOB_STATE_FAILED
+	case j.Phase == PhaseDone && j.HasBadRecords():
+		return pb.JobState_JOB_STATE_PARTIAL
+	}
+	return pb.JobState(j.Phase)
+}
+
 // Began is when a job was submitted, or last reopened.
 func (j *Job) Began() plan.Time { return max(j.Submitted, j.Reopened) }
 

@@ -92,7 +92,7 @@ func (w *Worker) State() pb.WorkerState {
 		return pb.WorkerState_WORKER_STATE_DRAINING
 	case w.Cordoned:
 		return pb.WorkerState_WORKER_STATE_CORDONED
-	case w.silent || w.opinion >= pb.GossipOpinion_GOSSIP_OPINION_SUSPECT:
+	case w.silent || w.doubted():
 		return pb.WorkerState_WORKER_STATE_SUSPECTED
 	case w.health.quarantined:
 		return pb.WorkerState_WORKER_STATE_QUARANTINED
@@ -213,7 +213,7 @@ func (w *Worker) Free() int { return max(w.Slots-w.Taken, 0) }
 
 // LivenessReason explains why a worker is suspected or away.
 func (w *Worker) LivenessReason(at plan.Time) string {
-	doubts := w.opinion >= pb.GossipOpinion_GOSSIP_OPINION_SUSPECT
+	doubts := w.doubted()
 	switch {
 	case w.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT && doubts:
 		return "it is silent, and " + opinions[w.opinion]
@@ -332,4 +332,9 @@ func (w *Worker) QuarantineReason(at plan.Time) string {
 		return fmt.Sprintf("it failed %d batches that succeeded on other workers: next trial in %v", w.health.streak, w.health.until.Sub(at).Round(time.Millisecond))
 	}
 	return fmt.Sprintf("it failed %d batches that succeeded on other workers: on trial with one batch at a time", w.health.streak)
+}
+
+// doubted reports whether gossip has an opinion of the worker, other than that it is alive.
+func (w *Worker) doubted() bool {
+	return w.opinion != pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED && w.opinion != pb.GossipOpinion_GOSSIP_OPINION_ALIVE
 }

@@ -75,7 +75,7 @@ func New(explained *workpb.ExplainJobResponse, bytes int64) *Input {
 		Compression: []string{}, Notes: note.Texts(plan.GetNotes()),
 	}
 	for _, f := range plan.GetFragments() {
-		if name := jobspec.ShortName(f.GetCompression()); f.GetCompression() > pb.Compression_COMPRESSION_NONE && !slices.Contains(in.Compression, name) {
+		if name := jobspec.ShortName(f.GetCompression()); jobspec.Compresses(f.GetCompression()) && !slices.Contains(in.Compression, name) {
 			in.Compression = append(in.Compression, name)
 		}
 	}

@@ -47,7 +47,7 @@ func localFaults(spec *pb.JobSpec) jobspec.Faults {
 	for name, options := range spec.GetTableOptions() {
 		faults = append(faults, checkEncoding("table_options."+name, options)...)
 	}
-	return slices.Concat(faults, checkModules("stages", spec.GetStages()), checkOperators("stages", spec.GetStages()), checkQueries(spec))
+	return slices.Concat(faults, checkModules("stages", spec.GetStages()), jobspec.CheckOperators("stages", spec.GetStages()), checkQueries(spec))
 }
 
 // checkQueries returns the faults of a job's queries, and of a COPY around the last one.

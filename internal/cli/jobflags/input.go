@@ -18,12 +18,12 @@ func checkQueryInputs(ctx context.Context, spec *pb.JobSpec) error {
 		return catalog.ErrNoInput
 	}
 	isPipe := func(path string) bool { return path == runner.StdinName || strings.HasPrefix(path, "/dev/fd/") }
-	if !catalog.Mentions(spec, func(text string) bool { return runner.IsResult(text) || isPipe(text) }) {
+	if !catalog.Mentions(spec, func(text string) bool { return jobspec.IsResult(text) || isPipe(text) }) {
 		return nil
 	}
 	for _, t := range catalog.Tables(ctx, spec)[len(spec.GetTables()):] {
 		for _, path := range t.GetSource().GetFiles() {
-			if runner.IsResult(path) {
+			if jobspec.IsResult(path) {
 				return fmt.Errorf("a query can't name the result %s: give it to millrace submit as the input and write FROM input, "+
 					"or add --table NAME=%[1]s and write FROM NAME", path)
 			}

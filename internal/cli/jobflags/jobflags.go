@@ -111,7 +111,7 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if spec.GetTimeZone() == "" {
 		spec.TimeZone = LocalTimeZone()
 	}
-	faults := slices.Concat(jobspec.Check(spec), sqlsecret.Check(spec), checkTimeZone(spec.GetTimeZone()), checkOperators("stages", spec.GetStages()))
+	faults := slices.Concat(jobspec.Check(spec), sqlsecret.Check(spec), checkTimeZone(spec.GetTimeZone()), jobspec.CheckOperators("stages", spec.GetStages()))
 	if len(faults) > 0 {
 		return nil, f.translate(job.Query.placed(faults))
 	}

@@ -1,23 +1,27 @@
 package exchange
 
 import (
+	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"google.golang.org/protobuf/encoding/protowire"
 
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/store/output"
 )
 
 // The fields of FlightData (arrow.flight.protocol) in a frame of records.
 const (
-	headerField = 2
-	bodyField   = 1000
+	headerField  = 2
+	columnsField = 3 // app_metadata
+	bodyField    = 1000
 )
 
 // messages is an ipc.PayloadWriter that writes each Arrow message as one frame.
 type messages struct {
-	w     *Writer
-	began bool
-	parts [][]byte // reused for each frame
+	w      *Writer
+	schema *arrow.Schema
+	began  bool
+	parts  [][]byte // reused for each frame
 }
 
 // Start has nothing to write.
@@ -52,6 +56,9 @@ func (m *messages) head(metadata []byte, body int) []byte {
 	head := make([]byte, 0, len(metadata)+4*aligned)
 	if !m.began {
 		m.began = true
+		if m.w.IsResult {
+			head = protowire.AppendString(protowire.AppendTag(head, columnsField, protowire.BytesType), format.DescribeColumns(m.schema))
+		}
 		return protowire.AppendBytes(protowire.AppendTag(head, headerField, protowire.BytesType), metadata)
 	}
 	before := func(n int) int {

@@ -73,7 +73,7 @@ func (in Input) whole(from store.Store) processor.Read {
 	if opened.Table = in.Read.GetTable(); opened.Table != "" && len(in.Outputs) > 0 && !slices.ContainsFunc(in.Outputs, notArrow) {
 		opened.Parts = []processor.Part{joinedPart(from, in.Outputs)}
 	}
-	if in.Read.GetMode() <= workpb.ReadMode_READ_MODE_ALL {
+	if in.Read.GetMode().IsAll() {
 		opened.Broadcast = digest(in.Outputs)
 	}
 	return opened

@@ -27,6 +27,10 @@ const maxInline = 64 << 10
 // Writer writes the output of one attempt, and streams it to the store once it is too large to be inline. It
 // is a processor.Output.
 type Writer struct {
+	// IsResult puts the columns as text before a schema. The coordinator, which can't read Arrow, compares
+	// these texts when it joins the outputs.
+	IsResult bool
+
 	ctx    context.Context
 	store  store.Store
 	name   string
@@ -60,7 +64,7 @@ func (w *Writer) Write(p []byte) (int, error) {
 // WriteRecords writes records.
 func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
 	if w.stream == nil {
-		w.stream = ipc.NewWriterWithPayloadWriter(&messages{w: w}, ipc.WithSchema(batch.Schema()))
+		w.stream = ipc.NewWriterWithPayloadWriter(&messages{w: w, schema: batch.Schema()}, ipc.WithSchema(batch.Schema()))
 	}
 	if w.index != nil {
 		return w.writeInFrames(batch)

@@ -1,13 +1,17 @@
 package format
 
 import (
+	"bytes"
 	"context"
+	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Export returns an output that converts records to the types of an Arrow file, for a client. Notes and
@@ -34,4 +38,28 @@ func (e *exporter) WriteRecords(batch arrow.RecordBatch) (err error) {
 	converted := array.NewRecordBatch(e.to, columns, batch.NumRows())
 	defer converted.Release()
 	return e.Output.WriteRecords(converted)
+}
+
+// DescribeColumns returns the names and types of a schema's columns. Records with the same description fit
+// into one file.
+func DescribeColumns(schema *arrow.Schema) string {
+	columns := make([]string, schema.NumFields())
+	for i, field := range schema.Fields() {
+		columns[i] = field.Name + " " + field.Type.String()
+	}
+	return strings.Join(columns, ", ")
+}
+
+// EmptyResult returns a file without records. For text, it has no bytes: the coordinator writes a CSV header.
+func EmptyResult(f pb.Format, columns []*workpb.Column) ([]byte, error) {
+	var file bytes.Buffer
+	var encoder Encoder
+	var err error
+	if f == pb.Format_FORMAT_ARROW && len(columns) == 0 { // NewEncoder would make up a column
+		encoder = ipc.NewWriter(&file, ipc.WithSchema(SchemaOf(nil)))
+	} else if encoder, err = NewEncoder(f, &file, SchemaOf(columns), EncoderOptions{}); err != nil {
+		return nil, err
+	}
+	err = encoder.Close()
+	return file.Bytes(), err
 }

@@ -104,7 +104,7 @@ func (b *builder) mayStoreInput(how caller) bool {
 	switch {
 	case b.flow.kind() != workpb.OutputKind_OUTPUT_KIND_ARROW, len(b.current.GetSteps()) == 0 && !duckdb.Built:
 		return false
-	case b.last.stage.GetExchange() > pb.Exchange_EXCHANGE_FORWARD: // the user has chosen the batches
+	case !jobspec.Forwards(b.last.stage.GetExchange()): // the user has chosen the batches
 		return false
 	case b.spec.GetSink().GetFiles().GetName() != "":
 		return false

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -14,7 +15,7 @@ import (
 )
 
 // sink adds the steps that convert and commit the results, and settles the source's cut.
-func (b *builder) sink(ctx context.Context) error {
+func (b *builder) sink(ctx context.Context) (err error) {
 	if b.spec.GetSink().GetPostgres() != nil {
 		return b.tableSink(ctx)
 	}
@@ -55,7 +56,7 @@ func (b *builder) sink(ctx context.Context) error {
 			return err
 		}
 	}
-	// The client can't write the header of columns that are unknown until the job runs.
+	// The coordinator can't write the header of columns that are unknown until the job runs.
 	unnamed := want == pb.Format_FORMAT_CSV && b.flow.format == pb.Format_FORMAT_ARROW && len(b.flow.columns) == 0 && b.spec.GetFollow() == nil
 	whole := unnamed || !formats.Of(want).Piped || want == pb.Format_FORMAT_ARROW && b.flow.format != want
 	if (files.GetSingle() || files == nil && whole) && !b.isOneBatch() {
@@ -70,7 +71,7 @@ func (b *builder) sink(ctx context.Context) error {
 	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, want
 	asItIs := want == b.flow.format && (files == nil || want != pb.Format_FORMAT_ARROW && b.current != nil && len(b.current.GetSteps()) > 0)
 	if !asItIs {
-		b.encode(flow{format: want}, files != nil || len(b.flow.columns) == 0) // a client writes the header of known columns
+		b.encode(flow{format: want}, files != nil || len(b.flow.columns) == 0) // the coordinator writes the header of known columns
 		step := lastOf(b.current.GetSteps()).GetEncode()
 		step.PartitionBy, step.Parquet = files.GetPartitionBy(), b.spec.GetSink().GetParquet()
 	}
@@ -80,7 +81,10 @@ func (b *builder) sink(ctx context.Context) error {
 		last.Output, last.Exports = workpb.OutputKind_OUTPUT_KIND_ARROW, true
 	}
 	b.settleStages()
-	return nil
+	if files == nil && b.spec.GetFollow() == nil {
+		b.plan.EmptyResult, err = format.EmptyResult(want, b.plan.GetResultColumns())
+	}
+	return err
 }
 
 // tableSink is sink for a table, which takes records with one schema.

@@ -8,7 +8,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/formats"
@@ -37,7 +36,7 @@ func estimate(fragments []*workpb.Fragment) (bytes int64) {
 		switch {
 		case f.GetPath() == "":
 			bytes += 8 * min(f.GetExtent(), 1<<40)
-		case f.GetUnit() == workpb.Unit_UNIT_ROWS || f.GetCompression() > pb.Compression_COMPRESSION_NONE:
+		case f.GetUnit() == workpb.Unit_UNIT_ROWS || jobspec.Compresses(f.GetCompression()):
 			bytes += sql.Expansion * f.GetSizeBytes()
 		default:
 			bytes += f.GetSizeBytes()

@@ -111,7 +111,7 @@ func (r *Reader) MayLocate(splits []*workpb.Split) bool {
 	for _, s := range splits {
 		f := s.GetSource()
 		onlyRest := r.numbered(f) && f.GetWhole() && s.GetFrom() > 0 && s.GetFrom() == f.GetExtent()-1
-		if onlyRest || seen[f.GetPath()] && f.GetUnit() <= workpb.Unit_UNIT_BYTES {
+		if onlyRest || seen[f.GetPath()] && f.GetUnit().IsBytes() {
 			return false
 		}
 		seen[f.GetPath()] = true
@@ -124,7 +124,7 @@ func (r *Reader) Locate(ctx context.Context, splits []*workpb.Split, mark proces
 	var before Located
 	for i, s := range splits {
 		f, from, to := s.GetSource(), int64(0), int64(0)
-		if f.GetUnit() > workpb.Unit_UNIT_BYTES {
+		if !f.GetUnit().IsBytes() {
 			records := min(s.GetTo(), f.GetRecords()) - s.GetFrom()
 			if mark.Index < records {
 				from, to = s.GetFrom()+mark.Index, s.GetFrom()+mark.Index+1

@@ -124,7 +124,7 @@ func (r *Reader) undivided(ctx context.Context, s *workpb.Split) (bool, error) {
 	if r.files || r.input.Documents {
 		return true, nil
 	}
-	if r.input.Format != pb.Format_FORMAT_LINES || s.GetSource().GetUnit() > workpb.Unit_UNIT_BYTES {
+	if r.input.Format != pb.Format_FORMAT_LINES || !s.GetSource().GetUnit().IsBytes() {
 		return false, nil
 	}
 	in, err := r.withHead(s)(ctx)

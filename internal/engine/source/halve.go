@@ -98,7 +98,7 @@ func (r *Reader) spans(ctx context.Context, s *workpb.Split, part processor.Part
 		return err
 	case undivided:
 		return f(0, math.MaxInt64)
-	case s.GetSource().GetUnit() > workpb.Unit_UNIT_BYTES:
+	case !s.GetSource().GetUnit().IsBytes():
 	case part.Open != nil:
 		return r.eachText(ctx, s, 0, func(record Record) error { return f(record.Offset, record.Size) })
 	default: // a binary file without blocks

@@ -253,6 +253,9 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	if entry == "" {
 		return nil, false, Problemf(`"": the path is empty`)
 	}
+	if jobspec.IsResult(entry) {
+		return nil, false, Problemf("%s: only the command line fetches an earlier job's result, as the input or a table", entry)
+	}
 	if err := w.roots.Check(place); err != nil {
 		return nil, false, outside(place, err)
 	}

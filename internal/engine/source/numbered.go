@@ -7,9 +7,9 @@ import (
 	"io"
 	"math"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -18,8 +18,8 @@ import (
 // file has as many positions as bytes unless Number has counted them, and the last one stands for all
 // further records.
 func (r *Reader) numbered(f *workpb.Fragment) bool {
-	return f.GetNumbered() || f.GetUnit() <= workpb.Unit_UNIT_BYTES &&
-		(f.GetCompression() > pb.Compression_COMPRESSION_NONE || r.hasCodec() || encoded(r.source))
+	return f.GetNumbered() || f.GetUnit().IsBytes() &&
+		(jobspec.Compresses(f.GetCompression()) || r.hasCodec() || encoded(r.source))
 }
 
 // hasCodec reports whether a format.Codec reads the files.

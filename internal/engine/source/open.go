@@ -235,7 +235,7 @@ func (d *decompressor) failed(err error) error {
 		hint = "; if the file is not compressed, rename it or use --input-compression none"
 	}
 	kind := "plain"
-	if c := d.fragment.GetCompression(); c > pb.Compression_COMPRESSION_NONE {
+	if c := d.fragment.GetCompression(); jobspec.Compresses(c) {
 		kind = jobspec.ShortName(c)
 	}
 	return processor.Fatal("%s: its %s data %s after %d bytes of content: %v%s", d.fragment.GetPath(), kind, what, d.offset, err, hint)

@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -45,7 +46,7 @@ func (s *sniffer) isParquetObject(f *workpb.Fragment) bool {
 		return false
 	}
 	kind := s.kindOf(f)
-	return kind.format == pb.Format_FORMAT_PARQUET && max(kind.compression, s.source.GetCompression()) <= pb.Compression_COMPRESSION_NONE
+	return kind.format == pb.Format_FORMAT_PARQUET && !jobspec.Compresses(kind.compression) && !jobspec.Compresses(s.source.GetCompression())
 }
 
 // footerOf returns the footer of a remote Parquet file; nil for any other file.

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -104,7 +105,7 @@ func (r *Reader) part(s *workpb.Split) processor.Part {
 	case formats.Of(r.input.Format).Decoded(): // has records only
 	default:
 		p.Open = func(ctx context.Context) (io.ReadCloser, error) { return r.open(ctx, s) }
-		p.Compressed = f.GetCompression() > pb.Compression_COMPRESSION_NONE
+		p.Compressed = jobspec.Compresses(f.GetCompression())
 		if n := int(f.GetHeader()); n > 0 && n <= len(r.headers) {
 			p.Fields = r.headers[n-1].GetNames()
 		}

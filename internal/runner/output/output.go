@@ -102,8 +102,7 @@ func (w *Writer) WriteResult(job *pb.Job, result *api.Result) error {
 		return err
 	case produced == pb.Format_FORMAT_ARROW:
 		return w.writeArrow(result, format)
-	case format == CSV:
-		return w.writeCSV(result)
 	}
-	return concatenate(result.Outputs(), w)
+	_, err = result.WriteTo(w)
+	return err
 }

@@ -2,20 +2,16 @@ package output
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"io"
 	"math"
 	"runtime"
-	"strings"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/protocol"
 )
 
 // terminalRows is the maximum number of table rows on a terminal. A longer table shows only its first and
@@ -36,33 +32,33 @@ func (w *Writer) Records() *RecordWriter {
 	return &RecordWriter{format: cmp.Or(w.Format, w.defaultRecordFormat()), to: w}
 }
 
-// writeArrow writes a result that consists of Arrow streams.
-func (w *Writer) writeArrow(result *api.Result, as string) error {
-	records := &RecordWriter{format: as, to: w}
-	for stream, err := range result.Outputs() {
-		if err != nil {
-			return err
-		}
-		// EOF means that this Arrow stream is empty
-		if err := records.Write(format.ArrowRecords(stream)); err != nil && !errors.Is(err, io.EOF) {
-			return err
-		}
-		if err := records.flush(); err != nil {
-			return err
-		}
-	}
-	if records.encoder == nil { // the result has no records, but its column names are still written
-		if err := records.start(format.SchemaOf(protocol.ColumnsOf(result.Header()))); err != nil {
-			return err
-		}
+// writeArrow writes a result that is an Arrow stream.
+func (w *Writer) writeArrow(result io.Reader, as string) error {
+	records, from := &RecordWriter{format: as, to: w}, &errorKeeper{Reader: result}
+	if err := records.Write(format.ArrowRecords(from)); err != nil {
+		return cmp.Or(from.err, err)
 	}
 	return records.Close()
+}
+
+// errorKeeper keeps a reader's error, which Arrow's reader would reword.
+type errorKeeper struct {
+	io.Reader
+	err error
+}
+
+func (k *errorKeeper) Read(p []byte) (int, error) {
+	n, err := k.Reader.Read(p)
+	if err != io.EOF {
+		k.err = err
+	}
+	return n, err
 }
 
 // tableDelay is how long a table gathers rows before it draws any, so that its columns fit them.
 const tableDelay = 2 * time.Second
 
-// flush writes the rows of a finished batch, unless they go to a file that appears only at the end.
+// flush writes the rows so far, unless they go to a file that appears only at the end.
 func (w *RecordWriter) flush() error {
 	if w.to.file != nil || w.firstRow.IsZero() || w.format == Table && time.Since(w.firstRow) < tableDelay {
 		return nil
@@ -84,6 +80,9 @@ func (w *RecordWriter) Write(records processor.Records) error {
 			w.firstRow = cmp.Or(w.firstRow, time.Now())
 			w.to.preview.addRecords(batch)
 			err = w.encoder.Write(batch)
+		}
+		if err == nil {
+			err = w.flush()
 		}
 		if err != nil {
 			return err
@@ -124,17 +123,9 @@ func (w *RecordWriter) start(schema *arrow.Schema) (err error) {
 // checkSameColumns fails if two schemas have different column names or types. That happens when a program
 // returns different columns for different batches.
 func checkSameColumns(first, next *arrow.Schema) error {
-	one, other := describeColumns(first), describeColumns(next)
+	one, other := format.DescribeColumns(first), format.DescribeColumns(next)
 	if one == other {
 		return nil
 	}
 	return fmt.Errorf("can't combine batches that have different columns: first (%s), then (%s); declare the columns with --columns", one, other)
-}
-
-func describeColumns(schema *arrow.Schema) string {
-	columns := make([]string, schema.NumFields())
-	for i, field := range schema.Fields() {
-		columns[i] = field.Name + " " + field.Type.String()
-	}
-	return strings.Join(columns, ", ")
 }

@@ -65,7 +65,7 @@ func (t exchangeTrial) check(query, batch string, slots int) (merges, read int64
 	t.must(t.exec("COPY (WITH t AS (FROM input) %s) TO '%s'", query, answer))
 	want, err := os.ReadFile(answer)
 	t.must(err)
-	if got := bytes.Join(out.parts, nil); !bytes.Equal(got, want) {
+	if got := out.data; !bytes.Equal(got, want) {
 		t.Errorf("got %.1000s, want %.1000s", got, want)
 	}
 	return merges, counted.bytes.Load()

@@ -114,7 +114,7 @@ func (l *lake) compare(query string) (requests, bytes int64) {
 	if err != nil {
 		l.Fatalf("%s: %v", file, err)
 	}
-	if got, want := strings.Trim(fmt.Sprintf("%s", out.parts), "[ \n]"), l.value("%s", query); got != want {
+	if got, want := strings.Trim(string(out.data), "[ \n]"), l.value("%s", query); got != want {
 		l.Errorf("%s with the batch %v: got %s, want %s", query, l.batch, got, want)
 	}
 	defer l.proxy.Reset()

@@ -30,20 +30,17 @@ type parts struct {
 	sparse bool
 }
 
-// save puts what came to the client into files.
+// save puts what came to the client into a file.
 func (o *output) save(dir string) (parts, error) {
 	p := parts{format: jobspec.ShortName(o.format)}
 	for _, c := range o.columns {
 		p.names = append(p.names, c.GetName())
 	}
-	for i, data := range o.parts {
-		path := filepath.Join(dir, "got", fmt.Sprintf("%05d.%s", i, p.format))
-		if err := put(path, data); err != nil {
-			return p, err
-		}
-		p.paths = append(p.paths, path)
+	if len(o.data) == 0 {
+		return p, nil
 	}
-	return p, nil
+	p.paths = []string{filepath.Join(dir, "got", "result."+p.format)}
+	return p, put(p.paths[0], o.data)
 }
 
 // found are the files of a folder that a job wrote.
@@ -101,12 +98,9 @@ func names(columns []column) []string {
 
 func (o *oracle) takeCSV(p parts, want []column) error {
 	for _, path := range p.paths {
-		header := p.names
-		if header == nil {
-			var err error
-			if header, err = headerOf(path); err != nil {
-				return err
-			}
+		header, err := headerOf(path)
+		if err != nil {
+			return err
 		}
 		if !slices.Equal(header, names(want)) {
 			return fault("columns", "%q, want %q", header, names(want))
@@ -117,8 +111,8 @@ func (o *oracle) takeCSV(p parts, want []column) error {
 		columns[i] = fmt.Sprintf("'c%d': 'VARCHAR'", i)
 		casts[i] = fmt.Sprintf("CAST(c%d AS %s) AS %s", i, flat(c.typ), duckdb.QuoteName(c.name))
 	}
-	return o.got(`SELECT %s FROM read_csv(%s, auto_detect = false, strict_mode = false, header = %t, delim = ',', quote = '"', escape = '"', max_line_size = 20000000, columns = {%s})`,
-		strings.Join(casts, ", "), pathList(p.paths), p.names == nil, strings.Join(columns, ", "))
+	return o.got(`SELECT %s FROM read_csv(%s, auto_detect = false, strict_mode = false, header = true, delim = ',', quote = '"', escape = '"', max_line_size = 20000000, columns = {%s})`,
+		strings.Join(casts, ", "), pathList(p.paths), strings.Join(columns, ", "))
 }
 
 // flat is the type of a value that CSV has as text.

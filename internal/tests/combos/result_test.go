@@ -28,7 +28,7 @@ func TestArrowResultHasExtensionTypes(t *testing.T) {
 			t.Fatal(err)
 		}
 		var got []string
-		for batch, err := range format.ArrowRecords(bytes.NewReader(out.parts[0])) {
+		for batch, err := range format.ArrowRecords(bytes.NewReader(out.data)) {
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -70,11 +70,11 @@ func (m *mill) Close() error {
 	return errors.Join(faults...)
 }
 
-// output is what a job gave to its client: for Arrow, each part is a stream.
+// output is what a job gave to its client.
 type output struct {
 	format  pb.Format
 	columns []*workpb.Column
-	parts   [][]byte
+	data    []byte
 }
 
 // errFailed is a job that failed.
@@ -111,7 +111,7 @@ func run(ctx context.Context, client *api.Client, file []byte, tell func(*pb.Job
 	if job.GetStats().GetCounters().GetCustom()[queries.AllColumnsCounter] > 0 {
 		return nil, errors.Join(errors.New("the plan selects too few columns of remote Parquet files"), <-read)
 	}
-	if err := <-read; job.GetState() == pb.JobState_JOB_STATE_DONE {
+	if err := <-read; api.Finished(job.GetState()) {
 		return out, err
 	}
 	return nil, fmt.Errorf("%w: %s %s", errFailed, job.GetFailure().GetMessage(), job.GetFailure().GetDetail())
@@ -124,15 +124,6 @@ func (o *output) read(ctx context.Context, client *api.Client, id string) error 
 	}
 	defer result.Close()
 	o.format, o.columns = result.Header().GetFormat(), protocol.ColumnsOf(result.Header())
-	for part, err := range result.Outputs() {
-		if err != nil {
-			return err
-		}
-		data, err := io.ReadAll(part)
-		if err != nil {
-			return err
-		}
-		o.parts = append(o.parts, data)
-	}
-	return nil
+	o.data, err = io.ReadAll(result)
+	return err
 }

@@ -354,7 +354,7 @@ func (j *jobModel) mayCut(stage int, at plan.Position) bool {
 		return true
 	}
 	cut := j.plan.Stages[stage-1].Cut
-	anywhere := len(f.Cuts) == 0 || f.Unit == workpb.Unit_UNIT_ROWS && cut.GetRule() <= workpb.CutRule_CUT_RULE_LATE
+	anywhere := len(f.Cuts) == 0 || f.Unit == workpb.Unit_UNIT_ROWS && cut.GetRule().IsLate()
 	return !f.Whole && !cut.GetWholeFiles() && (anywhere || slices.Contains(f.Cuts, offset))
 }
 

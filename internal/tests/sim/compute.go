@@ -85,7 +85,7 @@ func (k *worker) compute(a *attempt) *workpb.Outcome {
 	switch {
 	case a.Kind == plan.KindExecute:
 		return k.execute()
-	case a.Kind >= plan.KindHalve && k.w.fails(0.2):
+	case (a.Kind == plan.KindHalve || a.Kind == plan.KindSetAside) && k.w.fails(0.2):
 		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassUnavailable}), "by chance")
 	case a.Kind == plan.KindHalve:
 		return k.halve(a)

@@ -117,7 +117,7 @@ func (w *world) drawTail(a *attempt) *workpb.Plan {
 
 // scans reports whether a stage of a plan reads files. Stage 0 is planning.
 func scans(p *workpb.Plan, stage int) bool {
-	return stage > 0 && p.Stages[stage-1].Input <= workpb.StageInput_STAGE_INPUT_SOURCE
+	return stage > 0 && p.Stages[stage-1].Input.IsSource()
 }
 
 // readsOf returns a stage's reads, or the default one.

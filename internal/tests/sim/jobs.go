@@ -270,7 +270,7 @@ func (w *world) drawScan(d *jobDef) *workpb.StagePlan {
 	s := &workpb.StagePlan{Name: "scan", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_ARROW, Combine: combiner(w.chance(0.5))}
 	s.Cut = &workpb.Cut{Rule: workpb.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
 	s.Cut.LeastBytes = int64(w.maybeNumber(0.1, 1, 50)) * w.params.recordWidth
-	if s.Cut.GetRule() >= workpb.CutRule_CUT_RULE_RECORDS {
+	if s.Cut.GetRule().IsSize() {
 		s.Cut.Size *= w.params.recordWidth
 	}
 	if w.chance(0.2) {

@@ -124,7 +124,7 @@ func stageName(s *pb.StageStats) string {
 }
 
 func spanClass(s *pb.Span) string {
-	if s.GetOutcome() > pb.SpanOutcome_SPAN_OUTCOME_DONE {
+	if s.GetOutcome() != pb.SpanOutcome_SPAN_OUTCOME_UNSPECIFIED && s.GetOutcome() != pb.SpanOutcome_SPAN_OUTCOME_DONE {
 		return jobspec.ShortName(s.GetOutcome())
 	}
 	return stageClass(s.GetStage())

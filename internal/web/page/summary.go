@@ -16,7 +16,7 @@ func title(job *pb.Job) string { return cmp.Or(job.GetTitle(), job.GetName(), jo
 
 // percent returns a job's progress. Only a job that is done has 100.
 func percent(job *pb.Job) int {
-	if job.GetState() == pb.JobState_JOB_STATE_DONE {
+	if api.Finished(job.GetState()) {
 		return 100
 	}
 	stats := job.GetStats()
@@ -35,7 +35,7 @@ func sentence(d *pb.JobDetail) string {
 	switch {
 	case stats == nil:
 		return word + "."
-	case job.GetState() == pb.JobState_JOB_STATE_DONE:
+	case api.Finished(job.GetState()):
 		if bad := stats.GetCounters().GetRecordsSkipped(); bad > 0 {
 			return "Done in " + elapsed + ", with " + count(bad, "bad record", "bad records") + " set aside."
 		}

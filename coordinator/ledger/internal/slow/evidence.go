@@ -59,7 +59,7 @@ func (e *evidence) readsFiles() bool {
 }
 
 // fixedSize reports whether the user has set the size of the stage's batches.
-func (e *evidence) fixedSize() bool { return e.stage.Cut.GetRule() > workpb.CutRule_CUT_RULE_ONE }
+func (e *evidence) fixedSize() bool { return e.stage.Cut.GetRule().IsFixed() }
 
 // file returns a split's file, or nil if the plan keeps its files in the store.
 func (e *evidence) file(s *workpb.Split) *workpb.Fragment {

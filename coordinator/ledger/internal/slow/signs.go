@@ -112,7 +112,7 @@ func concurrencyLimit(e *evidence) finding {
 
 func skew(e *evidence) finding {
 	b := e.longest
-	keyed := slices.IndexFunc(e.stage.Reads, func(r *workpb.Read) bool { return r.Mode >= workpb.ReadMode_READ_MODE_HASH })
+	keyed := slices.IndexFunc(e.stage.Reads, func(r *workpb.Read) bool { return r.Mode.IsKeyed() })
 	if keyed < 0 || e.others.batches == 0 || b.Records < manyRecords {
 		return finding{}
 	}
@@ -158,7 +158,7 @@ func largeFile(e *evidence) finding {
 	}
 	cause, advice := "can't be split", "Divide it into several files."
 	switch {
-	case f.GetCompression() > pb.Compression_COMPRESSION_NONE:
+	case jobspec.Compresses(f.GetCompression()):
 		cause, advice = "is compressed and can't be split", "Decompress it, divide it into several files, or convert it to Parquet."
 	case e.stage.Cut.GetWholeFiles() && !f.GetWhole():
 		cause, advice = "is processed as a whole", "Divide it into several files, or set --batch-bytes if its records are independent."

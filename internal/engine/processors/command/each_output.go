@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // heldBytes is how much of a run's output stays in memory. The rest goes to a temporary file.
@@ -18,7 +19,7 @@ type runOutput struct {
 	program *program
 	attempt *processor.Attempt
 	out     processor.Output
-	text    format.Joiner
+	text    protocol.Joiner
 	passed  bool // an earlier run had output
 
 	start     []byte
@@ -27,7 +28,7 @@ type runOutput struct {
 }
 
 func newRunOutput(p *program, a *processor.Attempt, out processor.Output) *runOutput {
-	return &runOutput{program: p, attempt: a, out: out, text: format.Joiner{To: out}}
+	return &runOutput{program: p, attempt: a, out: out, text: protocol.Joiner{To: out}}
 }
 
 // Write adds to the current run's output.

@@ -1,12 +1,14 @@
 package tpc
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
+	"io"
 	"log/slog"
 	"maps"
 	"slices"
@@ -16,6 +18,8 @@ import (
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow/ipc"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -234,34 +238,40 @@ func (r *trial) run(ctx context.Context, client *api.Client, query string, parti
 }
 
 func read(ctx context.Context, client *api.Client, id string) (*result, error) {
-	stream, err := client.Result(ctx, id)
+	stream, err := pb.NewJobServiceClient(client.Conn()).ReadResult(ctx, &pb.ReadResultRequest{Id: id})
 	if err != nil {
 		return nil, err
 	}
-	defer stream.Close()
-	got := &result{}
-	for _, c := range stream.Header().GetColumns() {
-		got.columns = append(got.columns, c.GetName()+" "+c.GetType())
-	}
-	for part, err := range stream.Outputs() {
-		if err != nil {
+	got, file := &result{}, &bytes.Buffer{}
+	var ends []int // where each batch's output ends in the file
+	for {
+		chunk, err := stream.Recv()
+		if err == io.EOF {
+			break
+		}
+		var at workpb.ResumeToken
+		if err = errors.Join(err, proto.Unmarshal(chunk.GetResumeToken(), &at)); err != nil {
 			return nil, err
 		}
-		batches, err := ipc.NewReader(part)
-		if err != nil {
-			return nil, err
+		for _, c := range chunk.GetHeader().GetColumns() {
+			got.columns = append(got.columns, c.GetName()+" "+c.GetType())
 		}
-		before := len(got.rows)
-		for batches.Next() {
-			got.rows = append(got.rows, rowsOf(batches.RecordBatch())...)
-		}
-		got.sizes = append(got.sizes, len(got.rows)-before)
-		batches.Release()
-		if err := batches.Err(); err != nil {
-			return nil, err
+		if file.Write(chunk.GetData()); int(at.Outputs) > len(ends) {
+			ends = append(ends, file.Len())
 		}
 	}
-	return got, nil
+	size := file.Len()
+	batches, err := ipc.NewReader(file)
+	if err != nil {
+		return nil, err
+	}
+	defer batches.Release()
+	for got.sizes = make([]int, len(ends)); batches.Next(); {
+		output, _ := slices.BinarySearch(ends, size-file.Len())
+		got.sizes[output] += int(batches.RecordBatch().NumRows())
+		got.rows = append(got.rows, rowsOf(batches.RecordBatch())...)
+	}
+	return got, batches.Err()
 }
 
 func openDuckDB(t *testing.T) *duckdb.DB {

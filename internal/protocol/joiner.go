@@ -1,4 +1,4 @@
-package format
+package protocol
 
 import (
 	"bytes"
@@ -21,6 +21,19 @@ type Joiner struct {
 // Next begins a new output.
 func (s *Joiner) Next() { s.atStart = true }
 
+// Tail returns as much of the written bytes as decides about later newlines.
+func (s *Joiner) Tail() []byte {
+	if _, size := utf8.DecodeLastRune(s.tail); isText(s.tail) {
+		return bytes.Clone(s.tail[len(s.tail)-size:])
+	}
+	return bytes.Clone(s.tail)
+}
+
+// JoinAfter returns a Joiner that begins a new output after another Joiner's Tail.
+func JoinAfter(tail []byte, to io.Writer) *Joiner {
+	return &Joiner{To: to, atStart: true, tail: bytes.Clone(tail)}
+}
+
 // Write adds to the current output.
 func (s *Joiner) Write(p []byte) (int, error) {
 	if s.atStart && lacksNewline(s.tail) {
@@ -35,9 +48,11 @@ func (s *Joiner) Write(p []byte) (int, error) {
 
 // lacksNewline reports whether tail is UTF-8 text that doesn't end with a line break.
 func lacksNewline(tail []byte) bool {
-	if n := len(tail); n == 0 || tail[n-1] == '\n' || tail[n-1] == '\r' {
-		return false
-	}
+	n := len(tail)
+	return n > 0 && tail[n-1] != '\n' && tail[n-1] != '\r' && isText(tail)
+}
+
+func isText(tail []byte) bool {
 	for len(tail) > tailBytes-utf8.UTFMax && !utf8.RuneStart(tail[0]) {
 		tail = tail[1:] // skip the remains of a UTF-8 character that was cut in two
 	}

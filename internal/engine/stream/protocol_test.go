@@ -32,7 +32,7 @@ func sampleMessages(t testing.TB) (*request, *reply) {
 	tables := map[string]*snapshot{"t": {Rows: 1, TooLarge: true, content: []byte("c")}}
 	made := streaming.Results{Records: []arrow.RecordBatch{batch.NewSlice(1, 3)}, Text: []byte("t")}
 	bad := []*processor.BadRecord{{File: "f", Offset: -1, Record: []byte("r"), Reason: "\xfe", Trace: "t"}}
-	got := answer{made, map[string]clock.Micros{"\xff": clock.Never}, bad, map[string]int64{"c": -1}, true, 1, 2, 3, 4}
+	got := answer{made, map[string]clock.Micros{"\xff": clock.Never}, bad, map[string]int64{"c": -1}, nil, true, 1, 2, 3, 4}
 	return &request{queue.Name{Number: 7}, pieces, 5, clock.Never, tables, true, true, true}, &reply{true, 7, got, processor.Fatal("no")}
 }
 

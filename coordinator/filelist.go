@@ -8,6 +8,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/advice"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -16,6 +18,24 @@ import (
 
 // namesWithin is the timeout for reading the names in one message.
 const namesWithin = 5 * time.Second
+
+// advisedView is namedView with the advice for a failure. Advice searches the job's queries, which may be
+// long or in the store, so it too is made outside the owner.
+func (l *leader) advisedView(id plan.JobID) (func() *pb.Job, error) {
+	named, err := l.namedView(id)
+	if err != nil {
+		return nil, err
+	}
+	ref := specRefOf(l.ledger.State().Job(id))
+	return func() *pb.Job {
+		view := named()
+		if f := view.Failure; f != nil {
+			spec, _ := l.readSpec(l.ctx, ref) // a job that fails without a plan loses its large fields; the others remain
+			f.Notes = note.Add(f.Notes, advice.ForFailure(f, spec)...)
+		}
+		return view
+	}, nil
+}
 
 // namedView returns a function that yields the current view of a job. That function names the input
 // of a failed or slow batch, so it must run outside the owner.

@@ -93,7 +93,7 @@ func (in *inspection) detail(name string) *pb.JobDetail {
 		return shown
 	}
 	shown.Changeable = in.allows(in.call, v.Job, toChange)
-	view, _ := in.namedView(id) // the job is known
+	view, _ := in.advisedView(id) // the job is known
 	work, leases := in.ledger.Detail(id, in.now), in.ledger.Leases(id, maxRunningShown, in.now)
 	batches := &pb.JobDetail{Running: wire.Running(v.Plan, leases), Waiting: wire.Waiting(in.ledger.Explain(id))}
 	ref, files := specRefOf(v.Job), wire.FileList(v.Plan)

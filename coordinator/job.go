@@ -16,7 +16,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/internal/advice"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/rpc"
@@ -80,9 +79,6 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 		return nil, l.unknown(id)
 	}
 	view := wire.Job(v, l.names.name(id))
-	if f := view.Failure; f != nil {
-		f.Notes = append(f.Notes, advice.ForFailure(f, wire.Spec(v.Spec))...)
-	}
 	if reasons := l.ledger.Hopeless(id); reasons != nil {
 		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+why.Sentence(reasons)+"."))
 	}

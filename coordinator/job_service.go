@@ -224,7 +224,7 @@ func (s *jobService) GetJob(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJo
 	if err != nil {
 		return nil, err
 	}
-	view, err := ask(ctx, l, func() (func() *pb.Job, error) { return l.namedView(id) })
+	view, err := ask(ctx, l, func() (func() *pb.Job, error) { return l.advisedView(id) })
 	if err != nil {
 		return nil, err
 	}

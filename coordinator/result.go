@@ -193,7 +193,7 @@ func (r *reading) find() (found, error) {
 	l := r.l
 	sj := l.ledger.State().Job(r.id)
 	if sj.Phase == state.PhaseFailed || sj.Phase == state.PhaseCancelled {
-		view, err := l.namedView(r.id)
+		view, err := l.advisedView(r.id)
 		return found{failed: view}, err
 	}
 	g, done := sj.Result(), sj.Phase == state.PhaseDone

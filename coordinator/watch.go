@@ -93,7 +93,7 @@ func (w *watchers) add(stream chan update, now plan.Time) {
 
 // update returns the current view of a job.
 func (l *leader) update(id plan.JobID) update {
-	view, err := l.namedView(id)
+	view, err := l.advisedView(id)
 	if err != nil {
 		return update{encode: func() ([]byte, error) { return nil, err }}
 	}

@@ -271,3 +271,9 @@ func TestDocsListEveryNote(t *testing.T) {
 	}
 	generated(t, docs+"reference/notes.md", "<!-- kinds: begin; go test ./internal/cli -run TestDocs -update -->\n", table, "<!-- kinds: end -->")
 }
+
+// The ledger doesn't hold the stages of a large job.
+func TestALargeJobGetsAdvice(t *testing.T) {
+	w := newWorld(t, map[string]string{"job.yaml": "source: {records: [" + strings.Repeat("a", 100_000) + "]}\nstages: [{command: grep b}]\nretries: 0\n"})
+	w.want(w.run("", "run", "job.yaml"), 1, "", "--ok-exit")
+}

@@ -146,6 +146,7 @@ func TestARetryThatFailsChangesNothing(t *testing.T) {
 	}
 	c.want(c.ask("retry", id), 1, "", "the retry failed", "a.txt", "is unchanged")
 	c.want(c.ask("result", id), 1, before.stdout, "2 bad records were set aside")
+	c.want(c.ask("result", "--allow-bad", id), 0, before.stdout, "the retry failed")
 	if got := c.ask("get", id); !strings.Contains(got.stdout, "state     failed") || !strings.Contains(got.stdout, "the result is unchanged") {
 		t.Errorf("get prints %+v", got)
 	}

@@ -109,3 +109,13 @@ func TestAStoredRetryThatCannotStartSaysWhy(t *testing.T) {
 	w.write("l.txt", "a\nb\nc\nd\n")
 	w.want(w.run("", append(args, "--if-changed", "keep")...), 1, "", "the retry failed", "l.txt")
 }
+
+// The last command removes the job from the store. If it failed, its repetition would append the records again.
+func TestAllowBadFinishesAStoredJobWhoseRetryFailed(t *testing.T) {
+	w := newWorld(t, map[string]string{"l.txt": "a\nb\nc\n"})
+	args := []string{"run", "--store", "st", "--if-changed", "keep", "--each-line", "--shell", "--command", "test {} != b && echo {}", "l.txt", "-o", "out/", "--append"}
+	w.want(w.run("", args...), 1, "", "status 1")
+	w.write("l.txt", "a\nb\nc\nd\n")
+	w.want(w.run("", args...), 1, "", "the retry failed")
+	w.want(w.run("", append(args, "--allow-bad")...), 0, "", "not added again")
+}

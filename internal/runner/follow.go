@@ -137,9 +137,9 @@ func (r *run) outcome(ctx context.Context, job *pb.Job, readErr error) error {
 	switch {
 	case r.Output != nil && r.Output.Err() != nil:
 		return orInterrupted(ctx, fmt.Errorf("write the result: %w", r.Output.Err()))
-	case job.GetState() == pb.JobState_JOB_STATE_CANCELLED:
+	case job.GetState() == pb.JobState_JOB_STATE_CANCELLED && !r.takesEarlierResult:
 		return orInterrupted(ctx, cancelledError(job))
-	case job.GetState() == pb.JobState_JOB_STATE_FAILED:
+	case job.GetState() == pb.JobState_JOB_STATE_FAILED && !r.takesEarlierResult:
 		return failureError(job)
 	case readErr != nil:
 		return fmt.Errorf("read the result: %w", readErr)

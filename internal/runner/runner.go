@@ -74,6 +74,10 @@ type run struct {
 	// earlierOutput is the programs' output from before a retry, which is not emitted again.
 	earlierOutput map[logKey]bool
 
+	// takesEarlierResult means that the command only wants the result that a job has kept through an
+	// unsuccessful retry. That retry was another command's, so it doesn't fail this one.
+	takesEarlierResult bool
+
 	observing      sync.Mutex // held during Observe, so that an interruption can't miss its result
 	endObservation func()     // the latest result of Observe
 
@@ -92,6 +96,7 @@ func Follow(ctx context.Context, client *api.Client, id string, o Options) error
 	if err != nil {
 		return r.end(ctx, orInterrupted(ctx, err))
 	}
+	r.takesEarlierResult = job.GetHasEarlierResult() && r.readsResult()
 	r.started = job.GetSubmitted().AsTime()
 	// Shift the start, so that the wall time stops at the job's end.
 	if job.GetEnded() != nil {

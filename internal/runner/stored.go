@@ -234,6 +234,7 @@ func (s *storedRun) resume(ctx context.Context) error {
 	if s.appended = s.appends() && api.HasResult(job); s.appended {
 		s.notef("an earlier run has appended the good records, so they are not added again")
 	}
+	s.takesEarlierResult = job.GetHasEarlierResult() && !s.hasWorkLeft(job)
 	if s.hasWorkLeft(job) {
 		retry, err := s.client.Retry(ctx, job.GetId())
 		if err != nil {

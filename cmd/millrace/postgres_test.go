@@ -146,7 +146,7 @@ func tableModes(s *schema) {
 	s.done(s.load("t", "FROM input WHERE n > 9", "a.csv"), "", "wrote 0 rows")
 	s.is("SELECT k, n FROM t", "")
 	s.done(s.load("t", "FROM input", "a.csv"), "", "wrote 2 rows to the table modes.t")
-	s.fails(s.load("t", "FROM input", "b.csv"), "is not empty", "--append")
+	s.fails(s.load("t", "FROM input", "b.csv"), "is not empty", "--append", "--overwrite, which deletes")
 	s.done(s.load("t", "-q", "SELECT n, k FROM input", "b.csv", "--append"), "")
 	s.is("TABLE t ORDER BY n", "a|1 b|2 a|3 a|4")
 	s.done(s.load("t", "-q", "FROM input", "b.csv", "--overwrite"), "")

@@ -168,11 +168,17 @@ func (a *app) checkRepeats(cmd *cobra.Command) error {
 		return err
 	}
 	err = settings.CheckRepeats(cmd.Flags(), args)
-	if twice, ok := errors.AsType[*settings.RepeatError](err); ok && slices.Contains(jobflags.Processors, twice.Flag.Name) {
+	switch twice, ok := errors.AsType[*settings.RepeatError](err); {
+	case ok && slices.Contains(jobflags.Processors, twice.Flag.Name):
 		return fmt.Errorf("%w; to chain stages, write a job file", err)
+	case ok && slices.Contains(commaLists, twice.Flag.Name):
+		return fmt.Errorf("--%s is given twice, but takes one list: join the values with commas", twice.Flag.Name)
 	}
 	return err
 }
+
+// commaLists names the flags whose one value is a list with commas.
+var commaLists = []string{"types", "columns", "partition-by", "ok-exit", "ssh", "gpu-devices"}
 
 // duplicateWindow is the period after the first SIGINT or SIGTERM in which further signals are ignored.
 // The timeout(1) command sends its signal twice: to the process, and then to the process group.

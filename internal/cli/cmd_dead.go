@@ -198,7 +198,7 @@ Parquet rows are exported as JSON.`,
 		}
 		// Refuse to replace an existing file unless --overwrite is set. The file may be an earlier export that
 		// the user has corrected by hand.
-		rule := contentRule{func(io.Reader) bool { return overwrite }, ": add --overwrite to replace it"}
+		rule := contentRule{func(io.Reader) bool { return overwrite }, ": choose another name, or add --overwrite, which deletes the old file"}
 		file, err := a.openFlagFile(ctx, commandFiles{outputs: map[string]string{outputFlag: path}}, outputFlag, rule)
 		if err != nil {
 			return failed(err) // exit status 1, as in other commands that can't write --output

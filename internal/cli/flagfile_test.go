@@ -86,7 +86,7 @@ func TestDeadExportKeepsAnExistingFile(t *testing.T) {
 	c := breaking(t)
 	id := c.submitPicky()
 	c.write("fixed.txt", "corrected by hand, and longer than the export\n")
-	c.want(c.ask("dead", "export", id, "-o", "fixed.txt"), 1, "", "add --overwrite")
+	c.want(c.ask("dead", "export", id, "-o", "fixed.txt"), 1, "", "another name, or add --overwrite, which deletes")
 	c.wantContent("fixed.txt", "corrected by hand, and longer than the export\n")
 	c.want(c.ask("dead", "export", id, "-o", "fixed.txt", "--overwrite"), 0, "")
 	c.wantContent("fixed.txt", c.ask("dead", "export", id).stdout)

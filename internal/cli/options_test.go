@@ -31,12 +31,27 @@ func TestRepeatedFlags(t *testing.T) {
 	for args, want := range map[string]string{
 		"run --sql x --sql x a":                                                "--sql is given twice, but takes one value: keep one; to chain stages",
 		"run --command cat -o a.csv --output=b.parquet a":                      "--output (-o) is given twice",
+		"run --sql x --partition-by a --partition-by b":                        "join the values with commas",
 		"--log info list --log debug":                                          "--log is given twice",
 		"run --sql x --table-option t.format=csv --table-option t.format=json": "t.format is given twice",
 	} {
 		w.want(w.run("", strings.Fields(args)...), 2, "", want)
 	}
 	w.want(w.run("", strings.Fields("run -q -q --env A=1 --env B=2 --command echo ::: -oa -ob")...), 0, "-oa\n-ob\n")
+}
+
+func TestTextOptionsAreRefusedForDetectedParquet(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{
+		"d.csv":     "n,m\n1,2\n",
+		"job.yaml":  "source: {files: [p.parquet], ignore_errors: true}\nstages: [{sql: FROM input}]\n",
+		"join.yaml": "source: {ignore_errors: true}\nstages: [{sql: FROM 'p.parquet' NATURAL JOIN 'd.csv'}]\n",
+	})
+	w.want(w.run("", "run", "FROM input", "d.csv", "-o", "p.parquet"), 0, "")
+	w.want(w.run("", "run", "FROM input", "p.parquet", "--encoding", "latin-1"), 1, "", "--encoding", "is Parquet")
+	w.want(w.run("", "run", "job.yaml"), 1, "", "ignore_errors", "is Parquet")
+	w.want(w.run("", "run", "join.yaml", "--encoding", "latin-1"), 0, "n,m\n1,2\n")
+	w.want(w.run("", "run", "FROM input NATURAL JOIN 'p.parquet'", "d.csv", "--encoding", "latin-1"), 0, "n,m\n1,2\n")
 }
 
 func TestOptionsOfAStreamApplyOrAreRefused(t *testing.T) {
@@ -46,6 +61,8 @@ func TestOptionsOfAStreamApplyOrAreRefused(t *testing.T) {
 		return w.run("", append([]string{"run", "-q", "--until", "now", "FROM input", "d.csv"}, strings.Fields(flags)...)...)
 	}
 	w.want(run("--late 1m"), 1, "", "--late", "time window")
+	w.want(w.run("", "run", "--until", "now", "--late", "1m", "SELECT DISTINCT ON (y) * FROM input", "d.csv"), 1, "", "ORDER BY ts")
+	w.want(run("--batch-bytes 1MB"), 1, "", "--batch-bytes", "no effect")
 	w.want(run("--results final"), 1, "", "--results", "groups records")
 	w.want(run("-o text/ --compression zstd"), 1, "", "for Parquet output")
 	w.want(run("-o o/ --output-format parquet --compression zstd --row-group-size 1"), 0, "")

@@ -105,17 +105,23 @@ func (p *planner) follow(ctx context.Context) (err error) {
 
 // checkFollow refuses the options of a stream that its queries have no use for.
 func (b *builder) checkFollow() error {
-	const needsWindow = "the job's follow.%s can only be used with a time window: leave it out, or GROUP BY time_bucket(INTERVAL '1 minute', ts)"
+	const needsWindow = "the job's follow.%s can only be used with a time window: leave it out, or %s"
+	remedy := "GROUP BY time_bucket(INTERVAL '1 minute', ts)"
+	if b.distinct != nil && b.groups == nil {
+		remedy = "name the records' time for DISTINCT, as in ORDER BY ts"
+	}
 	switch follow := b.spec.GetFollow(); {
 	case b.groups == nil && follow.GetResults() != pb.Results_RESULTS_UNSPECIFIED:
 		return processor.Fatal("the job's follow.results can only be used with a query that groups records: leave it out")
+	case b.spec.GetBatch().GetBytes() > 0 && b.bounds != boundsMatter:
+		return processor.Fatal("the job's batch.bytes has no effect on this stream, which sizes its own batches: leave it out")
 	case b.window != nil, b.distinct != nil && b.distinct.Window != nil:
 	case follow.GetLate() != nil:
-		return processor.Fatal(needsWindow, "late")
+		return processor.Fatal(needsWindow, "late", remedy)
 	case follow.GetIdle() != nil:
-		return processor.Fatal(needsWindow, "idle")
+		return processor.Fatal(needsWindow, "idle", remedy)
 	case follow.GetKeepLate():
-		return processor.Fatal(needsWindow, "keep_late")
+		return processor.Fatal(needsWindow, "keep_late", remedy)
 	}
 	return nil
 }

@@ -201,7 +201,7 @@ func (p *planner) useOptions(ctx context.Context, t *workpb.Table, own *pb.Sourc
 		src.Csv, src.RecordStart = own.GetCsv(), own.GetRecordStart()
 		if formats.Of(f).Binary() {
 			src.Types, src.Encoding, src.Compression = own.GetTypes(), own.GetEncoding(), own.GetCompression()
-			src.AllText = own.GetAllText()
+			src.AllText, src.IgnoreErrors = own.GetAllText(), own.GetIgnoreErrors()
 		}
 	}
 	p.spec.Source = src

@@ -137,10 +137,14 @@ def with_option_names(advice: str) -> str:
 
     >>> with_option_names("use --max-bad N or --overwrite; workers need --data-root")
     'use max_bad=N or overwrite=True; workers need --data-root'
+    >>> with_option_names("choose another --output, or use --overwrite")
+    'choose another output, or use overwrite=True'
     """
 
     def spell(flag: re.Match[str]) -> str:
         name = flag[1].replace("-", "_")
+        if name == "output" and not flag[2]:  # the first argument of `write`
+            return name
         if not (kind := Options.__annotations__.get(name)):
             return flag[0]
         is_switch = "bool" in str(kind) and not flag[2]

@@ -107,8 +107,8 @@ func (t *Table) check(ctx context.Context, s *session) error {
 		return processor.Fatal("the table %s is not empty, and this retry writes the job's whole result: empty the table and retry again, "+
 			"or run the job with &key=COLUMNS in the URL", t.to.GetTable())
 	}
-	return processor.Fatal("the table %s is not empty: add rows with --append (sink.postgres.if_exists), replace all with --overwrite, "+
-		"or replace some with &key=COLUMNS in the URL", t.to.GetTable())
+	return processor.Fatal("the table %s is not empty: add rows with --append (sink.postgres.if_exists), "+
+		"replace some with &key=COLUMNS in the URL, or use --overwrite, which deletes all its rows", t.to.GetTable())
 }
 
 // Mark creates the staging table and returns its marker, a random text that the table has as its comment. If a job

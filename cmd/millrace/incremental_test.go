@@ -101,12 +101,12 @@ func TestIncrementalRefusals(t *testing.T) {
 		"in -o in/":                "lies in the output folder",
 		". -o in/ --overwrite":     "holds files of the input",
 		"in -o ./":                 "--store lies in the output folder",
-		"in --store=":              "add --store",
 		"none -o out/ --overwrite": "would only delete",
 		"in -o out/ --partition-by a --overwrite-partitions": "would delete what earlier runs",
 	} {
 		w.want(w.run(incrementally(strings.Fields("--command cat "+args)...)...), 2, "", said)
 	}
+	w.want(w.run("run", "--incremental", "--command", "cat", "in"), 2, "", "add --store")
 	w.want(w.run("submit", "--incremental", "--command", "cat", "in"), 2, "", "use millrace run --incremental")
 }
 
@@ -152,7 +152,7 @@ func TestIncrementalCSVKeepsItsHeaderAndColumns(t *testing.T) {
 	w.fails(w.run(count...), "2.csv seems to begin with a header")
 	w.done(w.run(append(count, "--csv-header=false")...), "n\n1\n")
 
-	united := incrementally("FROM input", "named", "--union-by-name", "--store", "other")
+	united := []string{"run", "--incremental", "FROM input", "named", "--union-by-name", "--store", "other"}
 	w.write("named/1.csv", "a,b,c\nx,7,1\n")
 	w.done(w.run(united...), "a,b,c\nx,7,1\n")
 	w.write("named/2.csv", "c,a\n2,y\n")

@@ -152,7 +152,7 @@ func TestSlurmGuideAsWritten(t *testing.T) {
 	s.want(s.try("millrace up slurm -- --exclusive job.sh"), 2, "", "check the arguments after --")
 	for _, step := range readGuide(t, guides+"slurm.md") {
 		if command, background := strings.CutSuffix(step.command, " &"); background {
-			command = strings.Replace(command, " -- ", " --max 1 --idle-exit 1h -- ", 1) // one worker stays for the checks below
+			command = strings.Replace(command, "--max 20", "--max 1 --idle-exit 1h", 1) // one worker stays for the checks below
 			s.up("env SLURM_JOB_END_TIME=1 CUDA_VISIBLE_DEVICES=0 SBATCH_ARRAY_INX=1-2 " + command)
 		} else if err := step.check(func() outcome { return s.try(step.command) }); err != nil {
 			t.Fatalf("%v\n%s", err, s.logs())

@@ -44,7 +44,6 @@ func TestUpKubernetesPrintsManifests(t *testing.T) {
 func TestUpKubernetesRefuses(t *testing.T) {
 	w := newWorld(t, nil)
 	for flag, message := range map[string]string{
-		"--image=":                 "--image is missing",
 		"--resources=memory=512m":  "write resources like",
 		"--server=millrace":        "give the pool a --name",
 		"--data-root=s3://a:key@b": "--data-root s3://",
@@ -53,4 +52,5 @@ func TestUpKubernetesRefuses(t *testing.T) {
 	} {
 		w.want(w.run("", "up", "kubernetes", "--image=i", flag), 2, "", message)
 	}
+	w.want(w.run("", "up", "kubernetes"), 2, "", "--image is missing")
 }

@@ -76,7 +76,7 @@ func (in *inspection) overview() *pb.Overview {
 	var failed, waiting, behind []*state.Job
 	for _, j := range in.ledger.State().Jobs {
 		switch {
-		case j.Phase == state.PhaseFailed && in.now.Sub(j.Ended) < failureShownFor:
+		case j.PublicState() == pb.JobState_JOB_STATE_FAILED && in.now.Sub(j.Ended) < failureShownFor:
 			failed = append(failed, j)
 		case j.Phase.Over():
 		case in.ledger.HasLeases(j.ID):

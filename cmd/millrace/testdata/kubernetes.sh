@@ -23,8 +23,8 @@ await() {
 }
 running() { kubectl get pods -l $workers --field-selector status.phase=Running -o name | wc -l; }
 up() {
-  millrace up kubernetes --image $image --max 3 --idle-exit 8s --resources cpu=400m,memory=1Gi \
-    --data-root s3://lake --env-from lake-keys --data-claim data "$@" 2>steps | tee -a manifests
+  millrace up kubernetes --max 3 --resources cpu=400m,memory=1Gi \
+    --data-root s3://lake --env-from lake-keys "$@" 2>steps | tee -a manifests
 }
 apply() { kubectl apply --validate=strict --warnings-as-errors -f - >/dev/null; }
 # printed PATTERN runs one of the commands that `up` has printed.
@@ -63,7 +63,8 @@ for n in 1 2 3; do
 done
 
 step "apply"
-up | apply
+first=(--image "$image" --idle-exit 8s --data-claim data)
+up "${first[@]}" | apply
 forward
 printed login
 await NAME kubectl exec millrace-0 -- millrace workers
@@ -122,7 +123,7 @@ millrace cancel "$job" >/dev/null
 
 step "a second pool, with an image on a base"
 BASE=$image IMAGE=$image-2 PROGRAM=$(command -v millrace) "$1/scripts/image" >seen 2>&1
-second=(--image "$image-2" --server millrace --name big --owner "$(id -un)" --min 1 --idle-exit 1h --data-claim '')
+second=(--image "$image-2" --server millrace --name big --owner "$(id -un)" --min 1 --idle-exit 1h)
 up "${second[@]}" | apply
 printed secret >/dev/null
 await '^big-' millrace workers
@@ -135,6 +136,6 @@ keep_logs
 kubectl get pods,jobs,podtemplates,statefulsets,events -o yaml >objects
 ! grep -El "mr1-|PRIVATE KEY|$AWS_SECRET_ACCESS_KEY" manifests objects logs/* || fail "a key is visible"
 ! grep 'not a setting' logs/* || fail "stray variables"
-{ up && echo --- && up "${second[@]}"; } | kubectl delete -f - >/dev/null
+{ up "${first[@]}" && echo --- && up "${second[@]}"; } | kubectl delete -f - >/dev/null
 await 'No resources' kubectl get pods,jobs
 step "nothing is left, after $(($(cat /sys/fs/cgroup/cpuacct/cpuacct.usage) / 1000000000)) CPU seconds"

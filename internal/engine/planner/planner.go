@@ -237,7 +237,7 @@ func failure(err error) error {
 	case !ok:
 		return err
 	case problem.Elsewhere() && !isUnservedURL(problem):
-		return processor.InputGone("%v", problem).As(note.InputNotFound)
+		return processor.InputGone("%v", problem).WithKind(note.InputNotFound)
 	case problem.Elsewhere():
 		return processor.InputGone("%v", problem)
 	default:

@@ -326,8 +326,8 @@ func (f *Failure) OfTable() *Failure {
 	return f
 }
 
-// As gives the failure a kind whose only value is the reason, and returns the failure.
-func (f *Failure) As(kind *note.Kind) *Failure {
+// WithKind gives the failure a kind whose only value is the reason, and returns the failure.
+func (f *Failure) WithKind(kind *note.Kind) *Failure {
 	f.Detail.Notes = []*pb.Note{kind.New("reason", f.Error())}
 	return f
 }

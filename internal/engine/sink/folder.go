@@ -78,14 +78,14 @@ func (f *Folder) unusable(what string, err error) error {
 	switch {
 	case errors.As(err, &outside) && filepath.IsAbs(f.path):
 		outside.Path = f.path
-		return processor.InputGone("the output folder: %v", outside).As(note.OutputUnreachable)
+		return processor.InputGone("the output folder: %v", outside).WithKind(note.OutputUnreachable)
 	case errors.Is(err, syscall.ENOSPC):
 		return fmt.Errorf("the output folder: %w", err)
 	}
 	if at, is := errors.AsType[*fs.PathError](err); is {
 		err = at.Err
 	}
-	return processor.Fatal("the output folder %s %s: %v", f.path, what, err).As(note.OutputUnreachable)
+	return processor.Fatal("the output folder %s %s: %v", f.path, what, err).WithKind(note.OutputUnreachable)
 }
 
 // CheckInputs fails if overwriting the folder would remove an input file.

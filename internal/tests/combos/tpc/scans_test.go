@@ -17,11 +17,7 @@ func TestScansOfQueriesOverABucket(t *testing.T) {
 		t.Skip(duckdb.ErrNotBuilt)
 	}
 	for name, generator := range map[string]string{"tpch": "CALL dbgen(sf = 0)", "tpcds": "CALL dsdgen(sf = 0)"} {
-		planner, err := sql.OpenPlanner()
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer planner.Close()
+		planner := &sql.Planner{DB: openDuckDB(t)} // a locked instance can't load the generator
 		queries, step := fromExtension(t, planner.DB, name, generator), &workpb.SqlStep{Columns: []*workpb.Column{{Name: "n", Type: "INTEGER"}}}
 		tables, _ := planner.Rows(t.Context(), "SHOW TABLES")
 		for _, row := range tables {

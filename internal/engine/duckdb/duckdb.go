@@ -38,8 +38,8 @@ type Options struct {
 	// TempDir is where queries spill; they can't if it is empty. DuckDB creates it on first use. Queries may read
 	// all files in it, so each instance needs its own.
 	TempDir string
-	// Plans means that the instance only parses and binds queries. Its statements have Limits, and it may
-	// change its Settings.
+	// Plans means that the instance only parses and binds queries. Its statements have Limits, and it gets
+	// its Settings only from DB.EndPlanning.
 	Plans bool
 	Settings
 }

@@ -25,11 +25,13 @@ func Open(o Options) (*DB, error) {
 	statements := fmt.Sprintf("SET temp_directory = %s; SET allowed_directories = %s; ", QuoteString(o.TempDir), QuoteStrings(o.AllowedFolders))
 	if o.Plans {
 		statements += "SET allowed_configs = " + QuoteStrings(plannerSettings) + "; "
+	} else {
+		statements += o.statements()
 	}
 	if !SkipLock.Load() {
 		statements += "SET enable_external_access = false; "
 	}
-	if err := d.exec(context.Background(), statements+o.statements()+"SET lock_configuration = true"); err != nil {
+	if err := d.exec(context.Background(), statements+"SET lock_configuration = true"); err != nil {
 		return nil, errors.Join(err, d.Close())
 	}
 	return d, nil

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/function"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/jobspec"
@@ -217,7 +217,7 @@ func (r *run) runRevised(ctx, calls context.Context, revise func(*workpb.Explain
 // console connects a streaming job to standard input and to r.Output. The parameter resumable says
 // whether a later run can continue the stream from a store.
 func (r *run) console(ctx context.Context, resumable bool) *agent.Console {
-	c := &agent.Console{Results: &streaming.Writer{To: r.Output, Format: r.spec.GetSink().GetFormat()}, Resumable: resumable}
+	c := &agent.Console{Results: &sink.Console{To: r.Output, Format: r.spec.GetSink().GetFormat()}, Resumable: resumable}
 	if r.spec.GetSource().GetStdin() {
 		c.Input = sources.NewPipe(r.Stdin)
 	}

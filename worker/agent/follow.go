@@ -12,8 +12,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/postgres"
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink/topic"
+	"github.com/millrace/millrace/internal/engine/sink/webhook"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
@@ -25,7 +28,7 @@ import (
 // Console is the standard input and output of the process that runs a job.
 type Console struct {
 	Input   *sources.Pipe
-	Results *streaming.Writer
+	Results *sink.Console
 	// Stop is closed to end a stream at its current position; may be nil.
 	Stop <-chan struct{}
 	// Resumable means that a later run continues where this one ends.
@@ -52,7 +55,7 @@ func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processo
 			return (&withTables{agent: a, job: job, planned: step}).snapshot(ctx, attempt, t, to)
 		},
 		Source: func() (sources.Source, error) { return a.input(job.GetSpec()) },
-		Sink:   func() (streaming.Sink, error) { return a.results(job) },
+		Sink:   func() (sink.Sink, error) { return a.results(job) },
 		Accept: func(ctx context.Context) (io.ReadWriteCloser, error) { return a.acceptExecutor(ctx, job.GetJob()) },
 		Dial:   func(ctx context.Context) (io.ReadWriteCloser, error) { return a.dialKeeper(ctx, job.GetJob()) },
 	})
@@ -86,15 +89,15 @@ func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
 }
 
 // results returns a stream's sink.
-func (a *Agent) results(job *workpb.JobContext) (streaming.Sink, error) {
+func (a *Agent) results(job *workpb.JobContext) (sink.Sink, error) {
 	c, writer := a.config.Console, cmp.Or(job.GetWriter(), job.GetJobId())
 	switch to := job.GetSpec().GetSink(); {
 	case to.GetKafka() != nil:
-		return &streaming.Kafka{Network: a.config.Network, To: to.GetKafka(), Job: writer}, nil
+		return &topic.Kafka{Network: a.config.Network, To: to.GetKafka(), Job: writer}, nil
 	case to.GetPostgres() != nil:
 		return postgres.NewStream(a.config.Network, to.GetPostgres(), writer), nil
 	case to.GetWebhook() != nil:
-		w := &streaming.Webhook{Network: a.config.Network, To: to.GetWebhook(), Name: cmp.Or(job.GetSpec().GetName(), job.GetJobId()), Job: writer, Log: a.log}
+		w := &webhook.Webhook{Network: a.config.Network, To: to.GetWebhook(), Name: cmp.Or(job.GetSpec().GetName(), job.GetJobId()), Job: writer, Log: a.log}
 		if c != nil && jobspec.StreamEnds(job.GetSpec().GetFollow()) {
 			w.Print = c.Results.To
 		}

@@ -17,7 +17,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -72,7 +72,7 @@ func (c *crewedRun) player(t *testing.T) *player {
 	plain := following(t, &workpb.JobContext{JobId: "job"}, c.query, follow, c.from, stream.Deps{
 		Every:  c.every,
 		Source: func() (sources.Source, error) { return c.from, nil },
-		Sink:   func() (streaming.Sink, error) { return &writer{table: &c.to}, nil },
+		Sink:   func() (sink.Sink, error) { return &writer{table: &c.to}, nil },
 	})
 	stream.Speculate(plain(), c.speculate)
 	p := &player{t: t, random: c.to.random, fails: c.to.fails, again: func() processor.Step { return stream.WithCrew(plain(), &c.slow, c.fates...) }}

@@ -9,7 +9,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream/keyed"
 )
 
@@ -22,7 +22,7 @@ func (l *lease) admit(rows []arrow.RecordBatch) error {
 	if l.kept.seen == nil {
 		return l.kept.add(l.ctx, rows)
 	}
-	var made streaming.Results
+	var made sink.Results
 	defer made.Release()
 	first, err := l.firstRows(rows)
 	defer first.Release()
@@ -44,7 +44,7 @@ func (l *lease) admit(rows []arrow.RecordBatch) error {
 }
 
 // firstRows returns the rows whose keys are new, and remembers these keys.
-func (k *keeper) firstRows(batches []arrow.RecordBatch) (first streaming.Results, _ error) {
+func (k *keeper) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ error) {
 	k.kept.seen.Drop(int64(k.Ended)) // later rows of closed windows are late
 	// With ORDER BY, a key's windows are this long. Otherwise the key includes its window, and is in no other.
 	distance := k.clock.Late.Microseconds()
@@ -121,7 +121,7 @@ func pickRows(batch arrow.RecordBatch, runs [][2]int64) (arrow.RecordBatch, erro
 
 // afterDistinct runs the steps that follow a DISTINCT. It finds a row that breaks them by bisection, and sets
 // it aside.
-func (l *lease) afterDistinct(rows []arrow.RecordBatch, to *streaming.Results) error {
+func (l *lease) afterDistinct(rows []arrow.RecordBatch, to *sink.Results) error {
 	if len(l.distinct) == 0 {
 		for _, batch := range rows {
 			batch.Retain()
@@ -129,7 +129,7 @@ func (l *lease) afterDistinct(rows []arrow.RecordBatch, to *streaming.Results) e
 		to.Records = append(to.Records, rows...)
 		return nil
 	}
-	var made streaming.Results
+	var made sink.Results
 	defer made.Release()
 	err := l.through(l.ctx, l.a, l.distinct, records(rows), &made)
 	if err == nil {

@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
@@ -159,7 +159,7 @@ func (e *execution) run(pieces []sources.Piece) (err error) {
 	}
 	rows := e.made
 	defer rows.Release()
-	e.made = streaming.Results{}
+	e.made = sink.Results{}
 	if err = e.through(e.ctx, e.a, e.partial, records(rows.Records), &e.made); err == nil && hops(e.plan) {
 		e.made.Records = openHops(e.made.Records, max(e.bound, e.since))
 	}
@@ -179,7 +179,7 @@ func (e *execution) timed(pieces []sources.Piece) error {
 		attempt.Read, attempt.Skip = func(int64, int64) {}, func(*processor.BadRecord) error { return nil }
 	}
 	for _, pieces := range fragments {
-		var made streaming.Results
+		var made sink.Results
 		if err := chain.Run(e.ctx, &attempt, e.rows, e.input(pieces), e.bounded(&made)); err != nil {
 			made.Release()
 			return err
@@ -205,7 +205,7 @@ func (e *execution) timedTogether(fragments [][]sources.Piece) (divided bool, er
 		}
 		total += counts[i]
 	}
-	var made streaming.Results
+	var made sink.Results
 	defer made.Release()
 	if err := chain.Run(e.ctx, e.a, e.rows, e.input(slices.Concat(fragments...)), &made); err != nil || made.Count() != total {
 		return false, err

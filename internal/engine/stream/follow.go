@@ -5,7 +5,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream/pace"
 )
 
@@ -142,8 +142,8 @@ func (l *lease) advance() error {
 
 // epoch is consecutive answers that are applied and committed together.
 type epoch struct {
-	made      streaming.Results // not yet in the state or the results
-	came, cut time.Time         // of its first slice
+	made      sink.Results // not yet in the state or the results
+	came, cut time.Time    // of its first slice
 
 	records, bytes, late int64
 }

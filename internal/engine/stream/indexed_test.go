@@ -15,7 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -52,7 +52,7 @@ func (s sums) must(err error) {
 	}
 }
 
-func (s sums) collect(rows processor.Records) (all streaming.Results) {
+func (s sums) collect(rows processor.Records) (all sink.Results) {
 	for batch, err := range rows {
 		s.must(err)
 		s.must(all.WriteRecords(batch))

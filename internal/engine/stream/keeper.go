@@ -14,7 +14,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink/webhook"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/pace"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
@@ -42,17 +44,17 @@ type keeper struct {
 	merge   []chain.Link
 	kept    *kept // nil if the stream has no state
 	tables  *tables
-	sink    streaming.Sink
-	webhook *streaming.Webhook // the sink, if it is one
+	sink    sink.Sink
+	webhook *webhook.Webhook // the sink, if it is one
 	clock   *clock.Clock
 	pace    pace.Pace
 	delay   time.Duration // the minimum age of records
 
-	statusAt time.Time         // when it last set its status
-	came     int64             // records since then
-	rate     float64           // records a second
-	age      time.Duration     // of the oldest record of the last epoch
-	waiting  streaming.Results // for the next checkpoint, if the sink gathers results
+	statusAt time.Time     // when it last set its status
+	came     int64         // records since then
+	rate     float64       // records a second
+	age      time.Duration // of the oldest record of the last epoch
+	waiting  sink.Results  // for the next checkpoint, if the sink gathers results
 
 	recent     recent
 	stallNoted bool // see noteStall
@@ -155,12 +157,12 @@ type lease struct {
 	a       *processor.Attempt
 	until   time.Time
 	started time.Time
-	applied time.Time         // when the last epoch began, or else the lease
-	went    bool              // it has applied a slice
-	work    time.Duration     // of the steps, for these slices
-	dropped int64             // late records
-	results streaming.Results // not yet committed
-	saving  bool              // its checkpoint is being written
+	applied time.Time     // when the last epoch began, or else the lease
+	went    bool          // it has applied a slice
+	work    time.Duration // of the steps, for these slices
+	dropped int64         // late records
+	results sink.Results  // not yet committed
+	saving  bool          // its checkpoint is being written
 }
 
 // newLease returns a lease that ends soon after it has set a record aside, unless that would make
@@ -175,7 +177,7 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 		}
 		return a.Skip(bad)
 	}
-	if r, is := k.sink.(streaming.Rejecter); is {
+	if r, is := k.sink.(sink.Rejecter); is {
 		r.OnReject(l.a.Skip)
 	}
 	return l
@@ -342,7 +344,7 @@ func (l *lease) commit() (err error) {
 	return err
 }
 
-func (k *keeper) write(ctx context.Context, results *streaming.Results) error {
+func (k *keeper) write(ctx context.Context, results *sink.Results) error {
 	mark, err := k.marked()
 	if err != nil {
 		return err

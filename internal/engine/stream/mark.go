@@ -9,7 +9,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
@@ -52,7 +52,7 @@ func addChecksum(head []byte, baseSum uint32) []byte {
 
 // verifyChecksum verifies a mark's checksum, and returns its parts.
 func verifyChecksum(data []byte) (head, base []byte, _ error) {
-	head, base = streaming.SplitMark(data)
+	head, base = sink.SplitMark(data)
 	var s struct{ Head json.RawMessage }
 	if json.Unmarshal(head, &s) != nil || !bytes.Equal(head, addChecksum(s.Head, crc32.ChecksumIEEE(base))) {
 		return nil, nil, errors.New("it is damaged: it doesn't match its checksum")
@@ -76,8 +76,8 @@ type markEncoder struct {
 // encode starts a new base when the heads have cost as much as the base did.
 func (e *markEncoder) encode(m mark) ([]byte, error) {
 	if e.written < len(e.base) {
-		if head, err := e.head(m); err != nil || len(head) <= streaming.MaxHeadBytes {
-			return streaming.JoinMark(head, e.base), err
+		if head, err := e.head(m); err != nil || len(head) <= sink.MaxHeadBytes {
+			return sink.JoinMark(head, e.base), err
 		}
 	}
 	whole, err := json.Marshal(m)
@@ -87,7 +87,7 @@ func (e *markEncoder) encode(m mark) ([]byte, error) {
 	}
 	*e = markEncoder{base: whole, sum: crc32.ChecksumIEEE(whole), epoch: m.Epoch, positions: maps.Clone(m.Positions)}
 	head, err := e.head(m)
-	return streaming.JoinMark(head, e.base), err
+	return sink.JoinMark(head, e.base), err
 }
 
 func (e *markEncoder) head(m mark) ([]byte, error) {

@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -38,7 +39,7 @@ func TestMarksDoNotGrowWithIdleFiles(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		head, base := streaming.SplitMark(data)
+		head, base := sink.SplitMark(data)
 		if len(head) > 1000 || moved <= 2 && !bytes.Equal(base, before) {
 			t.Errorf("epoch %d: the head has %d bytes, or the base has changed", k.Epoch, len(head))
 		}
@@ -67,13 +68,13 @@ func TestAChangedByteNeverChangesAMark(t *testing.T) {
 		return decodeMark(data)
 	}
 	for i, files := range []int{1, 400} { // the second mark has a base
-		k, sink := bareKeeper(), open()
+		k, to := bareKeeper(), open()
 		for file := range files {
 			k.Positions[fmt.Sprintf("%040d", file)] = 1234
 		}
-		k.sink = sink
-		_, err := sink.Begin(t.Context())
-		if err = cmp.Or(err, k.write(t.Context(), &streaming.Results{Text: []byte("a\n")})); err != nil {
+		k.to = to
+		_, err := to.Fence(t.Context())
+		if err = cmp.Or(err, k.write(t.Context(), &sink.Results{Text: []byte("a\n")})); err != nil {
 			t.Fatal(err)
 		}
 		path := filepath.Join(folder, "_progress-j", "notes", fmt.Sprintf("%08d", i+1))

@@ -19,7 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -49,11 +49,11 @@ func withTopic(t *testing.T, test func(*testing.T, *pb.Kafka, *kgo.Client)) {
 }
 
 // followLines plans a query over a topic of text.
-func followLines(t *testing.T, query string, from *sources.Kafka, to streaming.Sink) func() processor.Step {
+func followLines(t *testing.T, query string, from *sources.Kafka, to sink.Sink) func() processor.Step {
 	job := &workpb.JobContext{JobId: "job", Spec: &pb.JobSpec{Source: &pb.Source{Kafka: from.Of, Format: pb.Format_FORMAT_LINES}}}
 	return following(t, job, query, &pb.Follow{}, from, stream.Deps{
 		Source: func() (sources.Source, error) { return from, nil },
-		Sink:   func() (streaming.Sink, error) { return to, nil },
+		Sink:   func() (sink.Sink, error) { return to, nil },
 	})
 }
 
@@ -97,7 +97,7 @@ func TestMessagesOfSeveralLines(t *testing.T) {
 // deadly is a sink that ends its keeper after each commit.
 type deadly struct{ *writer }
 
-func (d deadly) Commit(ctx context.Context, r *streaming.Results, mark []byte) error {
+func (d deadly) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
 	return cmp.Or(d.writer.Commit(ctx, r, mark), errBroken)
 }
 

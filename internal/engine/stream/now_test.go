@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -31,7 +31,7 @@ func TestProcessingTime(t *testing.T) {
 			to := &table{random: rand.New(rand.NewPCG(1, 1))}
 			step := following(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{}, from, stream.Deps{
 				Source: func() (sources.Source, error) { return from, nil },
-				Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },
+				Sink:   func() (sink.Sink, error) { return &writer{table: to}, nil },
 			})()
 			defer step.Close()
 			a := attempt(0, 1)

@@ -11,7 +11,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/peer"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
@@ -30,7 +30,7 @@ func sampleMessages(t testing.TB) (*request, *reply) {
 		{Ends: []sources.End{}}, {},
 	}
 	tables := map[string]*snapshot{"t": {Rows: 1, TooLarge: true, content: []byte("c")}}
-	made := streaming.Results{Records: []arrow.RecordBatch{batch.NewSlice(1, 3)}, Text: []byte("t")}
+	made := sink.Results{Records: []arrow.RecordBatch{batch.NewSlice(1, 3)}, Text: []byte("t")}
 	bad := []*processor.BadRecord{{File: "f", Offset: -1, Record: []byte("r"), Reason: "\xfe", Trace: "t"}}
 	got := answer{made, map[string]clock.Micros{"\xff": clock.Never}, bad, map[string]int64{"c": -1}, nil, true, 1, 2, 3, 4}
 	return &request{queue.Name{Number: 7}, pieces, 5, clock.Never, tables, true, true, true}, &reply{true, 7, got, processor.Fatal("no")}

@@ -16,7 +16,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -53,7 +53,7 @@ func (r *runs) next(query string, from sources.Source) string {
 	step := following(r.t, job, query, r.follow, from, stream.Deps{
 		Resumable: r.resumable,
 		Source:    func() (sources.Source, error) { return from, nil },
-		Sink:      func() (streaming.Sink, error) { return &writer{table: &r.to}, nil },
+		Sink:      func() (sink.Sink, error) { return &writer{table: &r.to}, nil },
 	})()
 	ended := false
 	for lease := int64(0); !ended; lease++ {

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -43,7 +43,7 @@ func TestResultsGoOnDuringACheckpoint(t *testing.T) {
 			step := following(t, &workpb.JobContext{JobId: "job"}, "SELECT key, count(*) AS n FROM input GROUP BY key", &pb.Follow{}, from, stream.Deps{
 				Every:  2500 * time.Millisecond,
 				Source: func() (sources.Source, error) { return from, nil },
-				Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },
+				Sink:   func() (sink.Sink, error) { return &writer{table: to}, nil },
 			})()
 			defer step.Close()
 			a, first, read, ended := attempt(0, 1), &slowStore{}, int64(0), false

@@ -14,7 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -72,15 +72,15 @@ func (*service) Close() error { return nil }
 
 // ageSink notes the highest age of the stamps from some time on. A commit takes 5 ms.
 type ageSink struct {
-	streaming.Sink
+	sink.Sink
 	from   time.Time
 	oldest time.Duration
 }
 
-func (*ageSink) Begin(context.Context) ([]byte, error) { return nil, nil }
+func (*ageSink) Fence(context.Context) ([]byte, error) { return nil, nil }
 func (*ageSink) Close() error                          { return nil }
 
-func (s *ageSink) Commit(_ context.Context, r *streaming.Results, _ []byte) error {
+func (s *ageSink) Commit(_ context.Context, r *sink.Results, _ []byte) error {
 	<-time.After(5 * time.Millisecond)
 	first, _, _ := strings.Cut(string(r.Text), "\n")
 	stamp, err := strconv.ParseInt(first, 10, 64)
@@ -111,7 +111,7 @@ func scaled(t *testing.T, from *stamps, through *service, to *ageSink) (wanted [
 		deps: Deps{
 			Make:   func(*workpb.Step) (processor.Step, error) { return through, nil },
 			Source: func() (sources.Source, error) { return from, nil },
-			Sink:   func() (streaming.Sink, error) { return to, nil },
+			Sink:   func() (sink.Sink, error) { return to, nil },
 		},
 	}
 	a := &processor.Attempt{Number: 1, Read: func(int64, int64) {}, Delivered: func(*pb.Counters) {}, Status: func(string) {}}

@@ -21,7 +21,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/function"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream/peer"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -30,7 +30,7 @@ import (
 // rig runs a stream of the numbers below rigRecords in virtual time. Its function copies one in a second.
 type rig struct {
 	sources.Source
-	streaming.Sink
+	sink.Sink
 
 	planned   *workpb.Step
 	spec      *pb.JobSpec
@@ -66,10 +66,10 @@ func (r *rig) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *
 	return nil
 }
 
-func (r *rig) Begin(context.Context) ([]byte, error) { return nil, nil }
+func (r *rig) Fence(context.Context) ([]byte, error) { return nil, nil }
 func (r *rig) Close() error                          { return nil }
 
-func (r *rig) Commit(_ context.Context, results *streaming.Results, _ []byte) error {
+func (r *rig) Commit(_ context.Context, results *sink.Results, _ []byte) error {
 	r.written += string(results.Text)
 	return nil
 }
@@ -115,7 +115,7 @@ func (r *rig) deps() Deps {
 	dialed := make(chan net.Conn)
 	return Deps{
 		Make: r.makeStep, Every: time.Hour, Draining: r.draining,
-		Source: func() (sources.Source, error) { return r, nil }, Sink: func() (streaming.Sink, error) { return r, nil },
+		Source: func() (sources.Source, error) { return r, nil }, Sink: func() (sink.Sink, error) { return r, nil },
 		Accept: func(ctx context.Context) (io.ReadWriteCloser, error) {
 			select {
 			case conn := <-dialed:
@@ -169,7 +169,7 @@ func (r *rig) follow(t *testing.T) (err error) {
 		a, ended := r.attempt(false), false
 		a.Last = func() { ended = true }
 		for in := (processor.Input{}); err == nil && !ended; { // a bad record shortens the lease
-			out := &streaming.Results{}
+			out := &sink.Results{}
 			err = s.Run(ctx, a, in, out)
 			in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(out.Text)), nil }}}
 		}

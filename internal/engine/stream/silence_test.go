@@ -22,7 +22,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/kafka"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -116,7 +116,7 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 	step := following(t, &workpb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, count(*) AS n FROM input GROUP BY t", follow, from, stream.Deps{
 		Every:  40 * time.Second,
 		Source: func() (sources.Source, error) { return from, nil },
-		Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },
+		Sink:   func() (sink.Sink, error) { return &writer{table: to}, nil },
 	})()
 	defer step.Close()
 	if err := step.Run(t.Context(), attempt(0, 1), checkpointOf(nil), &bytesOf{}); err != nil {
@@ -186,7 +186,7 @@ func TestAReplayThatStallsDropsNothing(t *testing.T) {
 			step := following(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{Latency: durationpb.New(2 * time.Second)}, from, stream.Deps{
 				Every:  time.Hour,
 				Source: func() (sources.Source, error) { return from, nil },
-				Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },
+				Sink:   func() (sink.Sink, error) { return &writer{table: to}, nil },
 			})()
 			defer step.Close()
 			a, notes := attempt(0, 1), 0

@@ -25,7 +25,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/sink/topic"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -89,7 +90,7 @@ func (s *simulation) run() {
 	again := following(s, &workpb.JobContext{JobId: "job"}, s.query, follow, from, stream.Deps{
 		Every:  2 * time.Second,
 		Source: func() (sources.Source, error) { return from, nil },
-		Sink:   func() (streaming.Sink, error) { return &streaming.Kafka{To: at("copy"), Job: "job"}, nil },
+		Sink:   func() (sink.Sink, error) { return &topic.Kafka{To: at("copy"), Job: "job"}, nil },
 	})
 	s.breakConnections()
 	ctx, stop := context.WithCancel(s.Context())

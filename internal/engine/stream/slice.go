@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/reader"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
@@ -36,7 +36,7 @@ type slice struct {
 
 // answer is the output of the stateless steps for one slice.
 type answer struct {
-	made     streaming.Results       // rows or partials; the results, if the stream has no state
+	made     sink.Results            // rows or partials; the results, if the stream has no state
 	high     map[string]clock.Micros // the highest time in each fragment
 	bad      []*processor.BadRecord
 	counters map[string]int64 // custom ones

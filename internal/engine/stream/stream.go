@@ -19,7 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/sink/webhook"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -58,7 +59,7 @@ type Deps struct {
 	// Source opens the input.
 	Source func() (sources.Source, error)
 	// Sink opens the destination of the results.
-	Sink func() (streaming.Sink, error)
+	Sink func() (sink.Sink, error)
 	// Accept waits for the connection of the keeper's next executor; it may be nil.
 	Accept func(context.Context) (io.ReadWriteCloser, error)
 	// Dial waits for an executor's connection to its keeper.
@@ -242,12 +243,12 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	if k.sink, err = s.deps.Sink(); err != nil {
 		return nil, err
 	}
-	if k.webhook, _ = k.sink.(*streaming.Webhook); k.webhook != nil && len(k.Sink) > 0 {
+	if k.webhook, _ = k.sink.(*webhook.Webhook); k.webhook != nil && len(k.Sink) > 0 {
 		if err = k.webhook.Recall(k.Sink); err != nil {
 			return nil, err
 		}
 	}
-	lastMark := k.sink.Begin
+	lastMark := k.sink.Fence
 	if k.prepares() {
 		lastMark = k.sink.Last
 	}

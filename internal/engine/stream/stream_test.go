@@ -30,7 +30,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/sink/webhook"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -121,7 +122,7 @@ var errBroken = errors.New("the connection broke")
 
 func (w *writer) Last(context.Context) ([]byte, error) { return w.mark, nil }
 
-func (w *writer) Begin(context.Context) ([]byte, error) {
+func (w *writer) Fence(context.Context) ([]byte, error) {
 	w.lock.Lock()
 	defer w.lock.Unlock()
 	w.owner++
@@ -129,7 +130,7 @@ func (w *writer) Begin(context.Context) ([]byte, error) {
 	return w.mark, nil
 }
 
-func (w *writer) Commit(_ context.Context, r *streaming.Results, mark []byte) error {
+func (w *writer) Commit(_ context.Context, r *sink.Results, mark []byte) error {
 	w.lock.Lock()
 	defer w.lock.Unlock()
 	if w.number != w.owner || w.random.Float64() < w.fails/2 {
@@ -196,7 +197,7 @@ func newPlayer(t testing.TB, job *workpb.JobContext, query string, follow *pb.Fo
 	p := &player{t: t, random: to.random, fails: to.fails, again: following(t, job, query, follow, from, stream.Deps{
 		Every:  time.Duration(to.random.IntN(30)) * time.Millisecond,
 		Source: func() (sources.Source, error) { return input, nil },
-		Sink:   func() (streaming.Sink, error) { return &writer{table: to}, nil },
+		Sink:   func() (sink.Sink, error) { return &writer{table: to}, nil },
 	})}
 	p.step = p.again()
 	return p
@@ -528,7 +529,7 @@ func TestAlertsOfWindows(t *testing.T) {
 			"SELECT time_bucket(INTERVAL '1 minute', ts) AS t, count(*) AS n FROM input "+of, &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, stream.Deps{
 				Every:  time.Minute,
 				Source: func() (sources.Source, error) { return from, nil },
-				Sink:   func() (streaming.Sink, error) { return &streaming.Webhook{To: &pb.Webhook{}, Print: &told}, nil },
+				Sink:   func() (sink.Sink, error) { return &webhook.Webhook{To: &pb.Webhook{}, Print: &told}, nil },
 			})}
 		for p.step = p.again(); !p.ended; {
 			p.lease()

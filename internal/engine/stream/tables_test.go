@@ -17,7 +17,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -70,7 +70,7 @@ func (s *teams) plan() {
 	s.again = following(s, job, "SELECT team AS key, count(*) AS n FROM input JOIN teams ON key = k GROUP BY team", &pb.Follow{}, &s.from, stream.Deps{
 		Every:  3 * time.Second,
 		Source: func() (sources.Source, error) { return &s.from, nil },
-		Sink:   func() (streaming.Sink, error) { return &writer{table: &s.to}, nil },
+		Sink:   func() (sink.Sink, error) { return &writer{table: &s.to}, nil },
 	})
 	s.step, s.leases = s.again(), 0
 }

@@ -17,7 +17,8 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/sink/webhook"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -209,7 +210,7 @@ func TestAlertsOfHoppingWindows(t *testing.T) {
 	var alerts bytes.Buffer
 	p := &player{t: t, random: rand.New(rand.NewPCG(1, 1)), again: following(t, &workpb.JobContext{JobId: "job"}, hoppingCounts, lateBy(0), from, stream.Deps{
 		Source: func() (sources.Source, error) { return from, nil },
-		Sink:   func() (streaming.Sink, error) { return &streaming.Webhook{To: &pb.Webhook{}, Print: &alerts}, nil },
+		Sink:   func() (sink.Sink, error) { return &webhook.Webhook{To: &pb.Webhook{}, Print: &alerts}, nil },
 	})}
 	for p.step = p.again(); !p.ended; {
 		p.lease()

@@ -9,7 +9,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
@@ -60,7 +60,7 @@ func (e *execution) filePart(p sources.Piece) processor.Part {
 }
 
 // bounded limits the output of a whole file to the slot's memory, where it waits for its commit.
-func (e *execution) bounded(to *streaming.Results) processor.Output {
+func (e *execution) bounded(to *sink.Results) processor.Output {
 	if !e.plan.GetWholeFiles() {
 		return to
 	}
@@ -75,7 +75,7 @@ type boundedOutput struct {
 
 // Write passes text on.
 func (b *boundedOutput) Write(p []byte) (int, error) {
-	if err := b.count(streaming.Results{Text: p}); err != nil {
+	if err := b.count(sink.Results{Text: p}); err != nil {
 		return 0, err
 	}
 	return b.to.Write(p)
@@ -83,13 +83,13 @@ func (b *boundedOutput) Write(p []byte) (int, error) {
 
 // WriteRecords passes records on.
 func (b *boundedOutput) WriteRecords(batch arrow.RecordBatch) error {
-	if err := b.count(streaming.Results{Records: []arrow.RecordBatch{batch}}); err != nil {
+	if err := b.count(sink.Results{Records: []arrow.RecordBatch{batch}}); err != nil {
 		return err
 	}
 	return b.to.WriteRecords(batch)
 }
 
-func (b *boundedOutput) count(more streaming.Results) error {
+func (b *boundedOutput) count(more sink.Results) error {
 	if b.size += more.Size(); b.size <= b.limit {
 		return nil
 	}

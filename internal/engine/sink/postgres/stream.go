@@ -11,14 +11,14 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// Stream is the streaming.Sink for a table. It writes the rows of an epoch and its mark in one transaction.
+// Stream is the sink.Sink for a table. It writes the rows of an epoch and its mark in one transaction.
 type Stream struct {
 	session
-	streaming.Rejects
+	sink.Rejects
 	job    string
 	owner  string // the job's only permitted writer
 	proven bool   // the database has accepted a row or a commit of this job
@@ -55,11 +55,11 @@ func (s *Stream) readMark(ctx context.Context) ([]byte, error) {
 		return nil, describe("read the sink's progress", err)
 	}
 	s.base, s.proven = []byte(base), head != ""
-	return streaming.JoinMark([]byte(head), s.base), nil
+	return sink.JoinMark([]byte(head), s.base), nil
 }
 
-// Begin fences the job's earlier writers, and returns the last mark.
-func (s *Stream) Begin(ctx context.Context) ([]byte, error) {
+// Fence fences the job's earlier writers, and returns the last mark.
+func (s *Stream) Fence(ctx context.Context) ([]byte, error) {
 	if err := s.connect(ctx); err != nil {
 		return nil, err
 	}
@@ -77,7 +77,7 @@ func (s *Stream) Begin(ctx context.Context) ([]byte, error) {
 }
 
 // Commit writes an epoch.
-func (s *Stream) Commit(ctx context.Context, r *streaming.Results, mark []byte) error {
+func (s *Stream) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
 	if len(r.Text) > 0 {
 		return processor.Fatal(needsColumns)
 	}
@@ -87,7 +87,7 @@ func (s *Stream) Commit(ctx context.Context, r *streaming.Results, mark []byte) 
 		return describe("write to PostgreSQL", err)
 	}
 	defer tx.Rollback(context.WithoutCancel(ctx)) //nolint:errcheck // the transaction or the connection has ended
-	head, base := streaming.SplitMark(mark)
+	head, base := sink.SplitMark(mark)
 	owned, err := tx.Exec(ctx, `UPDATE millrace_progress SET mark = $3, at = now() WHERE job = $1 AND owner = $2`, s.job, s.owner, string(head))
 	switch {
 	case err != nil:

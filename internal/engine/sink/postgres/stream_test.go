@@ -14,7 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
@@ -35,7 +35,7 @@ func TestPostgres(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			to := NewStream(nil, &pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, name)
 			defer to.Close()
-			_, err := to.Begin(t.Context())
+			_, err := to.Fence(t.Context())
 			check(t, err)
 			query(t, to, "DROP TABLE IF EXISTS t")
 			test(t, to)
@@ -84,20 +84,20 @@ func wrongTable(t *testing.T, to *Stream) {
 	if _, fatal := errors.AsType[*processor.Failure](err); !fatal {
 		t.Errorf("got %v, want the job to fail", err)
 	}
-	if _, err := NewStream(nil, &pb.PostgresSink{Table: "public.millrace_progress"}, "").Begin(t.Context()); !strings.Contains(fmt.Sprint(err), "progress of all jobs") {
+	if _, err := NewStream(nil, &pb.PostgresSink{Table: "public.millrace_progress"}, "").Fence(t.Context()); !strings.Contains(fmt.Sprint(err), "progress of all jobs") {
 		t.Errorf("writing to the progress table: %v", err)
 	}
 }
 
 // texts returns results with the one column v.
-func texts(values ...string) *streaming.Results {
+func texts(values ...string) *sink.Results {
 	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "v", Type: arrow.BinaryTypes.String}}, nil))
 	b.Field(0).(*array.StringBuilder).AppendValues(values, nil)
-	return &streaming.Results{Records: []arrow.RecordBatch{b.NewRecordBatch()}}
+	return &sink.Results{Records: []arrow.RecordBatch{b.NewRecordBatch()}}
 }
 
 // collectRejects returns the list to which a sink adds its refused results.
-func collectRejects(sink streaming.Rejecter) *[]string {
+func collectRejects(sink sink.Rejecter) *[]string {
 	var rejected []string
 	sink.OnReject(func(bad *processor.BadRecord) error {
 		rejected = append(rejected, string(bad.Record))
@@ -109,7 +109,7 @@ func collectRejects(sink streaming.Rejecter) *[]string {
 // The last mark comes back while its base appears, stays, shrinks and disappears.
 func largePostgresMarks(t *testing.T, to *Stream) {
 	for i, size := range []int{1_200_000, 1_200_000, 300_000, 0} {
-		want := streaming.JoinMark(fmt.Append(nil, i), []byte(strings.Repeat("1", size)))
+		want := sink.JoinMark(fmt.Append(nil, i), []byte(strings.Repeat("1", size)))
 		check(t, to.Commit(t.Context(), texts("a"), want))
 		reader := NewStream(nil, to.to, to.job)
 		got, err := reader.Last(t.Context())
@@ -132,7 +132,7 @@ func nestedValues(t *testing.T, to *Stream) {
 		t.Fatal(err)
 	}
 	defer batch.Release()
-	if err := to.Commit(t.Context(), &streaming.Results{Records: []arrow.RecordBatch{batch}}, nil); err != nil {
+	if err := to.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{batch}}, nil); err != nil {
 		t.Fatal(err)
 	}
 	var quote string

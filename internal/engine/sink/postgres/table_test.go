@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
+	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -98,7 +98,7 @@ func nullKeys(t *testing.T, db *Stream) {
 
 	rejected := collectRejects(db)
 	for range 2 {
-		check(t, db.Commit(t.Context(), &streaming.Results{Records: append(texts("a").Records, null)}, nil))
+		check(t, db.Commit(t.Context(), &sink.Results{Records: append(texts("a").Records, null)}, nil))
 	}
 	if got := fmt.Sprint(query(t, db, "SELECT coalesce(v, 'null') FROM t"), len(*rejected)); got != "[a] 2" {
 		t.Errorf("the stream's rows and dead letters: %s", got)
@@ -127,7 +127,7 @@ func arrays(t *testing.T, db *Stream) {
 		list.Files = []*workpb.OutputFile{{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, 2)}}
 	}
 	check(t, table.Place(t.Context(), list))
-	check(t, db.Commit(t.Context(), &streaming.Results{Records: []arrow.RecordBatch{batch}}, nil))
+	check(t, db.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{batch}}, nil))
 	if got := strings.Join(query(t, db, "SELECT to_json(t)::text FROM t ORDER BY ctid"), ","); got != rows+","+rows {
 		t.Errorf("got %s", got)
 	}

@@ -1,3 +1,4 @@
+// Package streaming writes a stream's results into a folder.
 package streaming
 
 import (
@@ -80,9 +81,9 @@ func (f *Files) makeHidden(path string) error {
 
 func (f *Files) notePath(n int) string { return f.hidden(fmt.Sprintf("notes/%08d", n)) }
 
-// Begin fences earlier writers by removing their scratch folders, through which they write
+// Fence fences earlier writers by removing their scratch folders, through which they write
 // every file. Then it moves the last commit's files into place, and removes uncommitted ones.
-func (f *Files) Begin(ctx context.Context) ([]byte, error) {
+func (f *Files) Fence(ctx context.Context) ([]byte, error) {
 	all, own := f.hidden(".aside"), rand.Text()
 	f.scratch = filepath.Join(all, own)
 	if err := f.makeHidden(f.scratch); err != nil {
@@ -148,7 +149,7 @@ func (f *Files) Last(context.Context) ([]byte, error) {
 		return nil, fmt.Errorf("%s is damaged: it names a folder outside the output", f.notePath(f.last))
 	}
 	f.noted = last
-	return JoinMark(last.Mark, last.Base), nil
+	return sink.JoinMark(last.Mark, last.Base), nil
 }
 
 // stem returns the name of file n, without its extension.
@@ -191,10 +192,10 @@ func (f *Files) move(stem, subfolder string) error {
 }
 
 // Commit writes the files.
-func (f *Files) Commit(_ context.Context, r *Results, mark []byte) (err error) {
+func (f *Files) Commit(_ context.Context, r *sink.Results, mark []byte) (err error) {
 	n := f.last + 1
 	next := note{File: f.stem(n) + formats.Of(f.Format).StreamExtension()}
-	next.Mark, next.Base = SplitMark(mark)
+	next.Mark, next.Base = sink.SplitMark(mark)
 	if len(f.To.GetPartitionBy()) == 0 {
 		err = f.stage(f.stem(n), r)
 	} else {
@@ -218,14 +219,14 @@ func (f *Files) Commit(_ context.Context, r *Results, mark []byte) (err error) {
 const maxPartitions = 10_000
 
 // stagePartitions stages a file for each partition of commit n, and returns their folders.
-func (f *Files) stagePartitions(n int, r *Results) ([]string, error) {
+func (f *Files) stagePartitions(n int, r *sink.Results) ([]string, error) {
 	if len(r.Text) > 0 {
 		return nil, processor.Fatal("the job's sink.files.partition_by needs columns, but the last stage writes text: declare its columns")
 	}
 	partitions := map[string][]arrow.RecordBatch{}
 	defer func() {
 		for _, batches := range partitions {
-			(&Results{Records: batches}).Release()
+			(&sink.Results{Records: batches}).Release()
 		}
 	}()
 	for _, batch := range r.Records {
@@ -238,7 +239,7 @@ func (f *Files) stagePartitions(n int, r *Results) ([]string, error) {
 	}
 	folders := slices.Sorted(maps.Keys(partitions))
 	for i, folder := range folders {
-		if err := f.stage(f.partitionStem(n, i), &Results{Records: partitions[folder]}); err != nil {
+		if err := f.stage(f.partitionStem(n, i), &sink.Results{Records: partitions[folder]}); err != nil {
 			return nil, err
 		}
 	}
@@ -246,9 +247,9 @@ func (f *Files) stagePartitions(n int, r *Results) ([]string, error) {
 }
 
 // stage writes a file into the hidden folder.
-func (f *Files) stage(stem string, r *Results) error {
+func (f *Files) stage(stem string, r *sink.Results) error {
 	content := bytes.NewBuffer(r.Text) // results are text or records
-	if err := encode(content, f.Format, format.EncoderOptions{Header: true, Parquet: f.Parquet}, r.Records...); err != nil {
+	if err := sink.Encode(content, f.Format, format.EncoderOptions{Header: true, Parquet: f.Parquet}, r.Records...); err != nil {
 		return err
 	}
 	f.files, f.bytes = f.files+1, f.bytes+int64(content.Len())

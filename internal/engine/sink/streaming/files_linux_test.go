@@ -15,20 +15,22 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/tests/otheruser"
+	"github.com/millrace/millrace/internal/tests/sinktest"
 )
 
 // filesIn returns a function that makes sinks for one job in a data root.
-func filesIn(t *testing.T, root string) func() Sink {
+func filesIn(t *testing.T, root string) func() sink.Sink {
 	allowed, err := roots.Open([]string{root})
 	check(t, err)
 	t.Cleanup(func() { allowed.Close() })
-	return func() Sink {
+	return func() sink.Sink {
 		return &Files{Roots: allowed, To: &pb.FileSink{Folder: allowed.Folders()[0]}, Format: pb.Format_FORMAT_CSV, Job: "job"}
 	}
 }
 
-func TestFilesKeepLargeMarks(t *testing.T) { largeMarks(t, filesIn(t, t.TempDir())) }
+func TestFilesKeepLargeMarks(t *testing.T) { sinktest.LargeMarks(t, filesIn(t, t.TempDir())) }
 
 // The hidden folder is swapped with a link to the outside, again and again.
 func TestFilesStayBelowTheRoots(t *testing.T) {
@@ -44,9 +46,9 @@ func TestFilesStayBelowTheRoots(t *testing.T) {
 		}
 	})
 	for range 3000 {
-		sink := open()
-		sink.Last(ctx) //nolint:errcheck // it fails whenever it meets the link
-		sink.Close()
+		to := open()
+		to.Last(ctx) //nolint:errcheck // it fails whenever it meets the link
+		to.Close()
 	}
 	stop()
 	swapper.Wait()
@@ -57,7 +59,7 @@ func TestFilesStayBelowTheRoots(t *testing.T) {
 
 func TestFilesRespectReadOnlyRoots(t *testing.T) {
 	root := t.TempDir()
-	_, err := filesIn(t, root+":ro")().Begin(t.Context())
+	_, err := filesIn(t, root+":ro")().Fence(t.Context())
 	if made, _ := os.ReadDir(root); err == nil || !strings.Contains(err.Error(), "read-only") || len(made) > 0 {
 		t.Errorf("made %v: %v", made, err)
 	}
@@ -69,7 +71,7 @@ func TestFilesRefuseNamedPipes(t *testing.T) {
 		path := filepath.Join(root, "_progress-job", name)
 		check(t, os.MkdirAll(filepath.Dir(path), 0o755))
 		check(t, unix.Mkfifo(path, 0o644))
-		if _, err := filesIn(t, root)().Begin(t.Context()); err == nil {
+		if _, err := filesIn(t, root)().Fence(t.Context()); err == nil {
 			t.Errorf("the pipe %s was accepted", name)
 		}
 	}
@@ -79,13 +81,13 @@ func TestFilesRefuseNamedPipes(t *testing.T) {
 func TestFilesFenceOldWriters(t *testing.T) {
 	open := filesIn(t, t.TempDir())
 	old, next := open(), open()
-	for _, sink := range []Sink{old, next} {
-		_, err := sink.Begin(t.Context())
+	for _, to := range []sink.Sink{old, next} {
+		_, err := to.Fence(t.Context())
 		check(t, err)
 	}
-	check(t, next.Commit(t.Context(), texts("a"), []byte("1")))
-	check(t, next.Commit(t.Context(), texts("b"), []byte("2")))
-	if old.Commit(t.Context(), texts("stale"), []byte("1")) == nil {
+	check(t, next.Commit(t.Context(), sinktest.Texts("a"), []byte("1")))
+	check(t, next.Commit(t.Context(), sinktest.Texts("b"), []byte("2")))
+	if old.Commit(t.Context(), sinktest.Texts("stale"), []byte("1")) == nil {
 		t.Error("the old writer could commit")
 	}
 }
@@ -96,12 +98,12 @@ func TestPartitionsAreWrittenOnce(t *testing.T) {
 	schema := arrow.NewSchema([]arrow.Field{{Name: "k", Type: arrow.BinaryTypes.String}, {Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil)
 	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"k":"a","n":1},{"k":"b/","n":2},{"k":"a","n":3},{"k":"c","n":4}]`))
 	check(t, err)
-	results := &Results{Records: []arrow.RecordBatch{batch}}
+	results := &sink.Results{Records: []arrow.RecordBatch{batch}}
 	for _, obstacle := range []string{"_progress-j/part-j-00000001-1/x", "_progress-j/notes/00000001/x", "k=a", "k=b%2F", "k=c"} {
 		out := t.TempDir()
 		begin := func() (*Files, []byte) {
 			f := &Files{To: &pb.FileSink{Folder: out, PartitionBy: []string{"k"}}, Format: pb.Format_FORMAT_CSV, Job: "j"}
-			mark, err := f.Begin(t.Context())
+			mark, err := f.Fence(t.Context())
 			check(t, err)
 			return f, mark
 		}
@@ -138,9 +140,16 @@ func TestFilesRefuseAPlantedHiddenFolder(t *testing.T) {
 	check(t, os.Mkdir(root+"/_progress-job", 0o777))
 	check(t, os.Symlink("../data", root+"/_progress-job/.aside"))
 	otheruser.Give(t, root+"/_progress-job")
-	if _, err := filesIn(t, root)().Begin(t.Context()); err == nil {
+	if _, err := filesIn(t, root)().Fence(t.Context()); err == nil {
 		t.Error("the folder is used")
 	}
 	_, err := os.Stat(root + "/data/precious")
 	check(t, err)
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
 }

@@ -1,4 +1,5 @@
-package streaming
+// Package webhook is the sink for a receiver of alerts.
+package webhook
 
 import (
 	"bytes"
@@ -21,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
 )
 
 // Webhook sends a request when an alert begins and when it ends, and retries failed requests. It can't
@@ -41,7 +43,7 @@ type Webhook struct {
 	now    time.Time // of the last window
 	failed time.Time // of the last failed request; zero if there is none
 	client http.Client
-	Rejects
+	sink.Rejects
 }
 
 // alert is firing, or its end is not yet sent. Checkpoints store its fields by name.
@@ -77,8 +79,8 @@ const (
 	retryAfter = 10 * time.Second
 )
 
-// Begin prepares the client. All state comes from the checkpoint.
-func (w *Webhook) Begin(ctx context.Context) ([]byte, error) {
+// Fence prepares the client. All state comes from the checkpoint.
+func (w *Webhook) Fence(ctx context.Context) ([]byte, error) {
 	if w.alerts == nil {
 		w.alerts = map[string]*alert{}
 	}
@@ -107,7 +109,7 @@ func (w *Webhook) Remember() ([]byte, error) { return json.Marshal(w.alerts) }
 func (w *Webhook) Recall(what []byte) error { return json.Unmarshal(what, &w.alerts) }
 
 // Commit takes the current rows. An alert whose row is gone has ended.
-func (w *Webhook) Commit(ctx context.Context, r *Results, _ []byte) error {
+func (w *Webhook) Commit(ctx context.Context, r *sink.Results, _ []byte) error {
 	now := r.Ended
 	if now.IsZero() {
 		now = time.Now()
@@ -237,7 +239,7 @@ func (w *Webhook) send(ctx context.Context, a *alert, status string) error {
 }
 
 // rows returns the rows as JSON, by their keys.
-func (w *Webhook) rows(r *Results) (map[string]json.RawMessage, error) {
+func (w *Webhook) rows(r *sink.Results) (map[string]json.RawMessage, error) {
 	rows := map[string]json.RawMessage{}
 	text := slices.Clip(r.Text)
 	for _, batch := range r.Records {

@@ -1,4 +1,4 @@
-package streaming
+package webhook
 
 import (
 	"bytes"
@@ -15,6 +15,8 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/tests/sinktest"
 )
 
 // Whoever is called hears of each alert once, however often it is true, and does not
@@ -37,7 +39,7 @@ func TestAlertsAreToldOnce(t *testing.T) {
 	defer server.Close()
 	to := &pb.Webhook{Url: server.URL, Key: []string{"service"}, Hold: durationpb.New(time.Minute), Repeat: durationpb.New(time.Hour)}
 	w := &Webhook{To: to, Name: "errors", Job: "job-1", Log: slog.New(slog.DiscardHandler)}
-	if _, err := w.Begin(t.Context()); err != nil {
+	if _, err := w.Fence(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	start := time.Date(2026, 1, 1, 8, 0, 0, 0, time.UTC)
@@ -63,7 +65,7 @@ func TestAlertsAreToldOnce(t *testing.T) {
 		{72, false, "", []string{`resolved {"service":"b"} 09:06`, `firing {"service":"d"} 09:09`, `resolved {"service":"d"} 09:09`}},
 	} {
 		told, down = nil, s.down
-		r := &Results{Ended: start.Add(time.Duration(s.minute) * time.Minute)}
+		r := &sink.Results{Ended: start.Add(time.Duration(s.minute) * time.Minute)}
 		for _, service := range s.true {
 			r.Text = fmt.Appendf(r.Text, "{\"service\":\"%c\",\"failed\":%d}\n", service, s.minute)
 		}
@@ -78,7 +80,7 @@ func TestAlertsAreToldOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 		w = &Webhook{To: to, Name: "errors", Job: "job-1", Log: slog.New(slog.DiscardHandler)} // on another machine
-		if _, err := w.Begin(t.Context()); err != nil {
+		if _, err := w.Fence(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		if err := w.Recall(memory); err != nil {
@@ -111,11 +113,11 @@ func TestSomeAlertsAreRefused(t *testing.T) {
 	defer server.Close()
 	var log bytes.Buffer
 	w := &Webhook{To: &pb.Webhook{Url: server.URL + "/secret", Key: []string{"service"}}, Log: slog.New(slog.NewTextHandler(&log, nil))}
-	if _, err := w.Begin(t.Context()); err != nil {
+	if _, err := w.Fence(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	rejected := collectRejects(w)
-	r := &Results{Ended: time.Unix(1_700_000_000, 0), Text: []byte("{\"service\":\"a\"}\n{\"service\":\"b\"}\n{\"service\":\"c\"}\n")}
+	rejected := sinktest.CollectRejects(w)
+	r := &sink.Results{Ended: time.Unix(1_700_000_000, 0), Text: []byte("{\"service\":\"a\"}\n{\"service\":\"b\"}\n{\"service\":\"c\"}\n")}
 	if err := w.Commit(t.Context(), r, nil); err != nil {
 		t.Fatal(err)
 	}

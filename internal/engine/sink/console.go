@@ -1,4 +1,4 @@
-package streaming
+package sink
 
 import (
 	"context"
@@ -10,8 +10,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// Writer writes results to a pipe or a terminal.
-type Writer struct {
+// Console writes results to a pipe or a terminal.
+type Console struct {
 	To     io.Writer
 	Format pb.Format
 
@@ -19,18 +19,18 @@ type Writer struct {
 	mark   []byte // it lasts as long as the process
 }
 
-// Begin returns the last mark.
-func (w *Writer) Begin(context.Context) ([]byte, error) { return w.mark, nil }
+// Fence returns the last mark.
+func (w *Console) Fence(context.Context) ([]byte, error) { return w.mark, nil }
 
 // Last returns the last mark.
-func (w *Writer) Last(context.Context) ([]byte, error) { return w.mark, nil }
+func (w *Console) Last(context.Context) ([]byte, error) { return w.mark, nil }
 
 // Commit writes the results. A closed pipe ends the job.
-func (w *Writer) Commit(_ context.Context, r *Results, mark []byte) error {
+func (w *Console) Commit(_ context.Context, r *Results, mark []byte) error {
 	_, err := w.To.Write(r.Text)
 	for _, batch := range r.Records {
 		if batch.NumRows() > 0 {
-			err, w.headed = errors.Join(err, encode(w.To, w.Format, format.EncoderOptions{Header: !w.headed}, batch)), true
+			err, w.headed = errors.Join(err, Encode(w.To, w.Format, format.EncoderOptions{Header: !w.headed}, batch)), true
 		}
 	}
 	if err != nil {
@@ -41,4 +41,4 @@ func (w *Writer) Commit(_ context.Context, r *Results, mark []byte) error {
 }
 
 // Close leaves To open.
-func (w *Writer) Close() error { return nil }
+func (w *Console) Close() error { return nil }

@@ -1,4 +1,4 @@
-package streaming
+package topic
 
 import (
 	"bytes"
@@ -14,6 +14,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
 )
 
 // marks is the compacted topic that holds each job's mark. The head has the key JOB. The base
@@ -48,7 +49,7 @@ func (partitioner) ForTopic(topic string) kgo.TopicPartitioner {
 // markMessages returns the chunks of the base if it has changed, and then the head.
 func (k *Kafka) markMessages(head, base []byte) (messages []*kgo.Record) {
 	last, changed := &kgo.Record{Topic: marks, Key: []byte(k.Job), Value: head}, !bytes.Equal(base, k.base)
-	for chunk := range slices.Chunk(base, MaxHeadBytes) {
+	for chunk := range slices.Chunk(base, sink.MaxHeadBytes) {
 		key := fmt.Sprintf("%s/%d", k.Job, len(last.Headers))
 		last.Headers = append(last.Headers, kgo.RecordHeader{Key: key})
 		if changed {
@@ -82,7 +83,7 @@ func (k *Kafka) Last(ctx context.Context) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read the topic %s: %w", marks, err)
 	}
-	return JoinMark(head, slices.Concat(base...)), nil
+	return sink.JoinMark(head, slices.Concat(base...)), nil
 }
 
 // scanMarks visits the job's committed messages. It reads uncommitted ones too and follows their transactions itself.

@@ -1,4 +1,4 @@
-package streaming
+package topic
 
 import (
 	"strings"
@@ -12,6 +12,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/kafka"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/tests/sinktest"
 )
 
 // withKafka runs a test in virtual time, with a sink whose topic accepts 2,000 bytes.
@@ -30,7 +32,7 @@ func withKafka(t *testing.T, test func(*testing.T, *Kafka)) {
 		defer client.Close()
 		_, err = kadm.NewClient(client).CreateTopic(t.Context(), 1, 1, map[string]*string{"max.message.bytes": new("2000")}, "t")
 		check(t, err)
-		_, err = to.Begin(t.Context())
+		_, err = to.Fence(t.Context())
 		check(t, err)
 		test(t, to)
 	})
@@ -38,8 +40,8 @@ func withKafka(t *testing.T, test func(*testing.T, *Kafka)) {
 
 func TestKafkaSetsLargeMessagesAside(t *testing.T) {
 	withKafka(t, func(t *testing.T, to *Kafka) {
-		rejected, largest := collectRejects(to), strings.Repeat("x", 2000-batchOverhead)+"\n"
-		check(t, to.Commit(t.Context(), &Results{Text: []byte(largest + "x" + largest + largest)}, []byte("1")))
+		rejected, largest := sinktest.CollectRejects(to), strings.Repeat("x", 2000-batchOverhead)+"\n"
+		check(t, to.Commit(t.Context(), &sink.Results{Text: []byte(largest + "x" + largest + largest)}, []byte("1")))
 		ends, err := kadm.NewClient(to.clients[0]).ListEndOffsets(t.Context(), "t")
 		if end, _ := ends.Lookup("t", 0); err != nil || end.Offset != 3 || len(*rejected) != 1 {
 			t.Errorf("%d set aside, offset %d, want 1 and 3 (two messages and a commit): %v", len(*rejected), end.Offset, err)
@@ -49,7 +51,7 @@ func TestKafkaSetsLargeMessagesAside(t *testing.T) {
 
 func TestKafkaKeepsLargeMarks(t *testing.T) {
 	withKafka(t, func(t *testing.T, to *Kafka) {
-		largeMarks(t, func() Sink { return &Kafka{To: to.To, Job: "large"} })
+		sinktest.LargeMarks(t, func() sink.Sink { return &Kafka{To: to.To, Job: "large"} })
 	})
 }
 
@@ -57,7 +59,7 @@ func TestKafkaFindsMarksInATopicOfSeveralPartitions(t *testing.T) {
 	withKafka(t, func(t *testing.T, to *Kafka) {
 		_, err := kadm.NewClient(to.clients[0]).CreatePartitions(t.Context(), 10, marks)
 		check(t, err)
-		check(t, to.Commit(t.Context(), texts("a"), []byte("1")))
+		check(t, to.Commit(t.Context(), sinktest.Texts("a"), []byte("1")))
 		if mark, err := to.Last(t.Context()); string(mark) != "1" {
 			t.Errorf("got the mark %q, want 1: %v", mark, err)
 		}
@@ -71,7 +73,7 @@ func TestKafkaFindsMarksBehindOpenTransactions(t *testing.T) {
 		defer other.Close()
 		check(t, other.BeginTransaction())
 		check(t, other.ProduceSync(t.Context(), &kgo.Record{Topic: marks, Key: []byte("other")}).FirstErr())
-		check(t, to.Commit(t.Context(), texts("a"), []byte("1")))
+		check(t, to.Commit(t.Context(), sinktest.Texts("a"), []byte("1")))
 		start := time.Now()
 		if mark, err := to.Last(t.Context()); string(mark) != "1" || time.Since(start) > 5*time.Second {
 			t.Errorf("got the mark %q after %s, want 1 at once: %v", mark, time.Since(start), err)
@@ -82,14 +84,14 @@ func TestKafkaFindsMarksBehindOpenTransactions(t *testing.T) {
 func TestKafkaWaitsForTheOutcomeOfItsOwnMark(t *testing.T) {
 	for outcome, want := range map[kgo.TransactionEndTry]string{kgo.TryAbort: "1", kgo.TryCommit: "2"} {
 		withKafka(t, func(t *testing.T, to *Kafka) {
-			check(t, to.Commit(t.Context(), texts("a"), []byte("1")))
+			check(t, to.Commit(t.Context(), sinktest.Texts("a"), []byte("1")))
 			client, other := to.clients[1], &Kafka{To: to.To, Job: "job2"}
 			defer other.Close()
 			check(t, client.BeginTransaction())
 			check(t, client.ProduceSync(t.Context(), to.markMessages([]byte("2"), nil)...).FirstErr())
-			_, err := other.Begin(t.Context())
+			_, err := other.Fence(t.Context())
 			check(t, err)
-			check(t, other.Commit(t.Context(), texts("b"), []byte("3")))
+			check(t, other.Commit(t.Context(), sinktest.Texts("b"), []byte("3")))
 			ended := make(chan error, 1)
 			time.AfterFunc(10*time.Second, func() { ended <- client.EndTransaction(t.Context(), outcome) })
 			if mark, err := to.Last(t.Context()); string(mark) != want {
@@ -97,5 +99,12 @@ func TestKafkaWaitsForTheOutcomeOfItsOwnMark(t *testing.T) {
 			}
 			check(t, <-ended)
 		})
+	}
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
 	}
 }

@@ -1,4 +1,4 @@
-package streaming
+package webhook
 
 import (
 	"strings"
@@ -21,7 +21,7 @@ func TestWebhooksMustBeAllowed(t *testing.T) {
 	for url, allowed := range map[string]bool{
 		"https://hooks/secret": true, "https://hooks:443": true, "http://hooks/secret": false, "https://hooks:443@evil/secret": false, "https://%/secret": false,
 	} {
-		_, err := (&Webhook{To: &pb.Webhook{Url: url}, Network: rules}).Begin(t.Context())
+		_, err := (&Webhook{To: &pb.Webhook{Url: url}, Network: rules}).Fence(t.Context())
 		if (err == nil) != allowed || err != nil && strings.Contains(err.Error(), "secret") {
 			t.Errorf("%s: %v", url, err)
 		}

@@ -1,4 +1,5 @@
-package streaming
+// Package topic is the sink for a Kafka topic.
+package topic
 
 import (
 	"bytes"
@@ -18,6 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
@@ -43,12 +45,12 @@ type Kafka struct {
 	turn    int
 	limit   int    // bytes in a batch for the topic
 	base    []byte // of the last committed mark
-	Rejects
+	sink.Rejects
 }
 
-// Begin aborts the transactions of the job's earlier writers, and only then reads the last mark, since
+// Fence aborts the transactions of the job's earlier writers, and only then reads the last mark, since
 // one of theirs could still commit.
-func (k *Kafka) Begin(ctx context.Context) ([]byte, error) {
+func (k *Kafka) Fence(ctx context.Context) ([]byte, error) {
 	if err := k.readLimit(ctx); err != nil {
 		return nil, err
 	}
@@ -111,7 +113,7 @@ func (k *Kafka) rejectLarge(messages []*kgo.Record) ([]*kgo.Record, error) {
 }
 
 // Commit writes an epoch.
-func (k *Kafka) Commit(ctx context.Context, r *Results, mark []byte) error {
+func (k *Kafka) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
 	messages, err := k.messages(r)
 	if err == nil {
 		messages, err = k.rejectLarge(messages)
@@ -119,7 +121,7 @@ func (k *Kafka) Commit(ctx context.Context, r *Results, mark []byte) error {
 	if err != nil {
 		return err
 	}
-	head, base := SplitMark(mark)
+	head, base := sink.SplitMark(mark)
 	messages = append(messages, k.markMessages(head, base)...)
 	client := k.clients[k.turn%len(k.clients)]
 	k.turn++
@@ -140,7 +142,7 @@ func (k *Kafka) Commit(ctx context.Context, r *Results, mark []byte) error {
 }
 
 // messages returns one message for each line of text, or for each row as JSON.
-func (k *Kafka) messages(r *Results) (messages []*kgo.Record, err error) {
+func (k *Kafka) messages(r *sink.Results) (messages []*kgo.Record, err error) {
 	topic := k.To.GetTopics()[0]
 	for line := range bytes.Lines(r.Text) {
 		messages = append(messages, &kgo.Record{Topic: topic, Value: bytes.TrimRight(line, "\n")})

@@ -1,6 +1,4 @@
-// Package streaming writes a stream's results, epoch by epoch. Package stream decides what the results
-// are, and when they are written. The sink for tables is in package postgres.
-package streaming
+package sink
 
 import (
 	"bytes"
@@ -77,8 +75,8 @@ func (r *Results) Empty() bool { return len(r.Text) == 0 && r.Count() == 0 }
 // A mark is one line of JSON, the head, of at most MaxHeadBytes. A newline and a base may
 // follow. The base is JSON of any size and seldom changes, so a sink can skip rewriting it.
 type Sink interface {
-	// Begin fences all earlier writers, and returns the last mark; nil if there is none.
-	Begin(ctx context.Context) (mark []byte, err error)
+	// Fence fences all earlier writers, and returns the last mark; nil if there is none.
+	Fence(ctx context.Context) (mark []byte, err error)
 	// Last returns the last mark, without fencing the current writer.
 	Last(ctx context.Context) (mark []byte, err error)
 	// Commit writes the results and the mark atomically.
@@ -124,8 +122,8 @@ func (r *Rejects) Reject(result []byte, reason string) error {
 	return r.skip(&processor.BadRecord{Offset: -1, Record: result, Reason: reason})
 }
 
-// encode writes batches of one schema in a format.
-func encode(to io.Writer, as pb.Format, options format.EncoderOptions, batches ...arrow.RecordBatch) error {
+// Encode writes batches of one schema in a format.
+func Encode(to io.Writer, as pb.Format, options format.EncoderOptions, batches ...arrow.RecordBatch) error {
 	if len(batches) == 0 {
 		return nil
 	}

@@ -1,0 +1,59 @@
+// Package sinktest has the tests and fixtures that all sinks share.
+package sinktest
+
+import (
+	"bytes"
+	"fmt"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+)
+
+// Texts returns results with the one column v.
+// Texts returns results with one column of text.
+func Texts(values ...string) *sink.Results {
+	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "v", Type: arrow.BinaryTypes.String}}, nil))
+	b.Field(0).(*array.StringBuilder).AppendValues(values, nil)
+	return &sink.Results{Records: []arrow.RecordBatch{b.NewRecordBatch()}}
+}
+
+// CollectRejects returns a list that grows with each result that a sink refuses.
+func CollectRejects(to sink.Rejecter) *[]string {
+	var rejected []string
+	to.OnReject(func(bad *processor.BadRecord) error {
+		rejected = append(rejected, string(bad.Record))
+		return nil
+	})
+	return &rejected
+}
+
+// LargeMarks checks that a sink returns its last mark while the base appears, stays, shrinks
+// and disappears.
+func LargeMarks(t *testing.T, open func() sink.Sink) {
+	writer := open()
+	defer writer.Close()
+	_, err := writer.Fence(t.Context())
+	check(t, err)
+	for i, size := range []int{1_200_000, 1_200_000, 300_000, 0} {
+		want := sink.JoinMark(fmt.Append(nil, i), bytes.Repeat([]byte("1234567890"), size/10))
+		check(t, writer.Commit(t.Context(), Texts("a"), want))
+		reader := open()
+		got, err := reader.Last(t.Context())
+		check(t, reader.Close())
+		if err != nil || !bytes.Equal(got, want) {
+			t.Fatalf("mark %d has %d bytes, want %d: %v", i, len(got), len(want), err)
+		}
+	}
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}

@@ -799,7 +799,8 @@ type Follow struct {
 	Since *Since `protobuf:"bytes,5,opt,name=since,proto3" json:"since,omitempty"`
 	// With `now`, stop after the existing data, and print alerts instead of sending them.
 	Until Until `protobuf:"varint,6,opt,name=until,proto3,enum=millrace.v1.Until" json:"until,omitempty"`
-	// What to do if Kafka has deleted unread messages. Default: fail.
+	// What to do if input is gone that the stream still needs, such as messages that Kafka has
+	// deleted. Default: fail.
 	OnGap Gap `protobuf:"varint,7,opt,name=on_gap,json=onGap,proto3,enum=millrace.v1.Gap" json:"on_gap,omitempty"`
 	// Set late records aside. By default they are only counted.
 	KeepLate      bool `protobuf:"varint,8,opt,name=keep_late,json=keepLate,proto3" json:"keep_late,omitempty"`
@@ -2404,7 +2405,7 @@ type FileSink struct {
 	// The folder: a path, or a URL with s3://, gs:// or az://. By default it must be empty or missing.
 	Folder string `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
 	// What happens to the folder's files. A stream always appends.
-	IfExists IfExists `protobuf:"varint,2,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
+	IfExists IfExists `protobuf:"varint,7,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
 	// Write one file instead of one per batch.
 	Single bool `protobuf:"varint,3,opt,name=single,proto3" json:"single,omitempty"`
 	// Write one file per input file, with a name such as `{stem}.txt`.
@@ -2412,7 +2413,10 @@ type FileSink struct {
 	// How often a stream finishes a file; 1s to 10m. Default: 20s.
 	Every *durationpb.Duration `protobuf:"bytes,5,opt,name=every,proto3" json:"every,omitempty"`
 	// Write one file for each value of these columns, in folders such as `country=AT/year=2026`.
-	PartitionBy   []string `protobuf:"bytes,6,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
+	PartitionBy []string `protobuf:"bytes,6,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
+	// How files of text are compressed: gzip, zstd or none. Default: as the files that the job adds
+	// to, and otherwise none.
+	Compression   Compression `protobuf:"varint,8,opt,name=compression,proto3,enum=millrace.v1.Compression" json:"compression,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2487,6 +2491,13 @@ func (x *FileSink) GetPartitionBy() []string {
 		return x.PartitionBy
 	}
 	return nil
+}
+
+func (x *FileSink) GetCompression() Compression {
+	if x != nil {
+		return x.Compression
+	}
+	return Compression_COMPRESSION_UNSPECIFIED
 }
 
 // The batch size: at most one of batches, records and bytes.
@@ -3009,13 +3020,13 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03env\x18\x06 \x03(\v2$.millrace.v1.CommandOptions.EnvEntryB\x04\xc8\xf3\x18\x02R\x03env\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe3\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd9\x02\n" +
 	"\x04Sink\x121\n" +
 	"\x05files\x18\x01 \x01(\v2\x15.millrace.v1.FileSinkB\x04\xc8\xf3\x18\x03R\x05files\x128\n" +
-	"\x06format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatB\v\xc8\xf3\x18\x03\xd2\xf3\x18\x03()*R\x06format\x123\n" +
-	"\x05kafka\x18\x03 \x01(\v2\x12.millrace.v1.KafkaB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x05kafka\x12;\n" +
-	"\bpostgres\x18\x04 \x01(\v2\x19.millrace.v1.PostgresSinkB\x04\xc8\xf3\x18\x03R\bpostgres\x129\n" +
-	"\awebhook\x18\x05 \x01(\v2\x14.millrace.v1.WebhookB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\awebhook\x12A\n" +
+	"\x06format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatB\v\xc8\xf3\x18\x03\xd2\xf3\x18\x03()*R\x06format\x12.\n" +
+	"\x05kafka\x18\x03 \x01(\v2\x12.millrace.v1.KafkaB\x04\xc8\xf3\x18\x03R\x05kafka\x12;\n" +
+	"\bpostgres\x18\x04 \x01(\v2\x19.millrace.v1.PostgresSinkB\x04\xc8\xf3\x18\x03R\bpostgres\x124\n" +
+	"\awebhook\x18\x05 \x01(\v2\x14.millrace.v1.WebhookB\x04\xc8\xf3\x18\x03R\awebhook\x12A\n" +
 	"\aparquet\x18\x06 \x01(\v2\x1b.millrace.v1.ParquetOptionsB\n" +
 	"\xc8\xf3\x18\x03\xd2\xf3\x18\x02()R\aparquet\"\x7f\n" +
 	"\x0eParquetOptions\x12A\n" +
@@ -3030,15 +3041,16 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03url\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x03url\x12\x1a\n" +
 	"\x05table\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x03R\x05table\x12\x16\n" +
 	"\x03key\x18\x03 \x03(\tB\x04\xc8\xf3\x18\x03R\x03key\x128\n" +
-	"\tif_exists\x18\x04 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\"\x8a\x02\n" +
+	"\tif_exists\x18\x04 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\"\xcc\x02\n" +
 	"\bFileSink\x12\x1c\n" +
 	"\x06folder\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x06folder\x128\n" +
-	"\tif_exists\x18\x02 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\x12!\n" +
+	"\tif_exists\x18\a \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\x12!\n" +
 	"\x06single\x18\x03 \x01(\bB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x01R\x06single\x12\x1e\n" +
 	"\x04name\x18\x04 \x01(\tB\n" +
 	"\xc8\xf3\x18\x03\xd2\xf3\x18\x02\x01\x14R\x04name\x12:\n" +
 	"\x05every\x18\x05 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x05every\x12'\n" +
-	"\fpartition_by\x18\x06 \x03(\tB\x04\xc8\xf3\x18\x03R\vpartitionBy\"\xc7\x01\n" +
+	"\fpartition_by\x18\x06 \x03(\tB\x04\xc8\xf3\x18\x03R\vpartitionBy\x12@\n" +
+	"\vcompression\x18\b \x01(\x0e2\x18.millrace.v1.CompressionB\x04\xc8\xf3\x18\x03R\vcompression\"\xc7\x01\n" +
 	"\bBatching\x12#\n" +
 	"\abatches\x18\x01 \x01(\x04B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\abatches\x12#\n" +
 	"\arecords\x18\x02 \x01(\x04B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\arecords\x12 \n" +
@@ -3225,17 +3237,18 @@ var file_millrace_v1_job_proto_depIdxs = []int32{
 	9,  // 47: millrace.v1.PostgresSink.if_exists:type_name -> millrace.v1.IfExists
 	9,  // 48: millrace.v1.FileSink.if_exists:type_name -> millrace.v1.IfExists
 	38, // 49: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
-	38, // 50: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
-	38, // 51: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
-	29, // 52: millrace.v1.Limits.max_bad:type_name -> millrace.v1.BadRecordLimit
-	30, // 53: millrace.v1.Limits.rate:type_name -> millrace.v1.Rate
-	38, // 54: millrace.v1.Rate.per:type_name -> google.protobuf.Duration
-	13, // 55: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
-	56, // [56:56] is the sub-list for method output_type
-	56, // [56:56] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	4,  // 50: millrace.v1.FileSink.compression:type_name -> millrace.v1.Compression
+	38, // 51: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
+	38, // 52: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
+	29, // 53: millrace.v1.Limits.max_bad:type_name -> millrace.v1.BadRecordLimit
+	30, // 54: millrace.v1.Limits.rate:type_name -> millrace.v1.Rate
+	38, // 55: millrace.v1.Rate.per:type_name -> google.protobuf.Duration
+	13, // 56: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
+	57, // [57:57] is the sub-list for method output_type
+	57, // [57:57] is the sub-list for method input_type
+	57, // [57:57] is the sub-list for extension type_name
+	57, // [57:57] is the sub-list for extension extendee
+	0,  // [0:57] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_proto_init() }

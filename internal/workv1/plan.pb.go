@@ -404,6 +404,9 @@ const (
 	CommitPhase_COMMIT_PHASE_LIST CommitPhase = 1
 	// Apply the list, write the success marker, and remove the staging folder.
 	CommitPhase_COMMIT_PHASE_PLACE CommitPhase = 2
+	// The only phase for a sink without a staging area: read the result from the store, and commit
+	// it in order, in epochs that each carry a mark.
+	CommitPhase_COMMIT_PHASE_SEND CommitPhase = 3
 )
 
 // Enum value maps for CommitPhase.
@@ -412,11 +415,13 @@ var (
 		0: "COMMIT_PHASE_UNSPECIFIED",
 		1: "COMMIT_PHASE_LIST",
 		2: "COMMIT_PHASE_PLACE",
+		3: "COMMIT_PHASE_SEND",
 	}
 	CommitPhase_value = map[string]int32{
 		"COMMIT_PHASE_UNSPECIFIED": 0,
 		"COMMIT_PHASE_LIST":        1,
 		"COMMIT_PHASE_PLACE":       2,
+		"COMMIT_PHASE_SEND":        3,
 	}
 )
 
@@ -567,6 +572,11 @@ type Plan struct {
 	Original []*StagePlan `protobuf:"bytes,32,rep,name=original,proto3" json:"original,omitempty"`
 	// The CSV header that the assumed fragments must have; absent if there are none.
 	AssumedHeader *Header `protobuf:"bytes,50,opt,name=assumed_header,json=assumedHeader,proto3" json:"assumed_header,omitempty"`
+	// The job's sink, completed with the options that its folder's files imply. Absent if the job
+	// takes nothing from its folder.
+	Sink *millracev1.Sink `protobuf:"bytes,61,opt,name=sink,proto3" json:"sink,omitempty"`
+	// The extension of the output folder's numbered files, such as `.csv.gz`.
+	PartExtension string `protobuf:"bytes,62,opt,name=part_extension,json=partExtension,proto3" json:"part_extension,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -746,6 +756,20 @@ func (x *Plan) GetAssumedHeader() *Header {
 		return x.AssumedHeader
 	}
 	return nil
+}
+
+func (x *Plan) GetSink() *millracev1.Sink {
+	if x != nil {
+		return x.Sink
+	}
+	return nil
+}
+
+func (x *Plan) GetPartExtension() string {
+	if x != nil {
+		return x.PartExtension
+	}
+	return ""
 }
 
 // FileList names the store object that holds a plan's fragments. The planning worker writes it, and
@@ -3531,7 +3555,7 @@ var File_millrace_work_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xb6\a\n" +
+	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\x84\b\n" +
 	"\x04Plan\x128\n" +
 	"\tfragments\x18\x01 \x03(\v2\x1a.millrace.work.v1.FragmentR\tfragments\x123\n" +
 	"\x06stages\x18\x02 \x03(\v2\x1b.millrace.work.v1.StagePlanR\x06stages\x12+\n" +
@@ -3555,7 +3579,9 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05table\x18\x1e \x01(\v2\x17.millrace.work.v1.TableR\x05table\x12,\n" +
 	"\x05scans\x18\x1f \x03(\v2\x16.millrace.work.v1.ScanR\x05scans\x127\n" +
 	"\boriginal\x18  \x03(\v2\x1b.millrace.work.v1.StagePlanR\boriginal\x12?\n" +
-	"\x0eassumed_header\x182 \x01(\v2\x18.millrace.work.v1.HeaderR\rassumedHeader\"\xb7\x01\n" +
+	"\x0eassumed_header\x182 \x01(\v2\x18.millrace.work.v1.HeaderR\rassumedHeader\x12%\n" +
+	"\x04sink\x18= \x01(\v2\x11.millrace.v1.SinkR\x04sink\x12%\n" +
+	"\x0epart_extension\x18> \x01(\tR\rpartExtension\"\xb7\x01\n" +
 	"\bFileList\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
@@ -3832,11 +3858,12 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"WindowKind\x12\x1b\n" +
 	"\x17WINDOW_KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13WINDOW_KIND_HOPPING\x10\x01\x12\x17\n" +
-	"\x13WINDOW_KIND_SESSION\x10\x02*Z\n" +
+	"\x13WINDOW_KIND_SESSION\x10\x02*q\n" +
 	"\vCommitPhase\x12\x1c\n" +
 	"\x18COMMIT_PHASE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11COMMIT_PHASE_LIST\x10\x01\x12\x16\n" +
-	"\x12COMMIT_PHASE_PLACE\x10\x02*\xb5\x01\n" +
+	"\x12COMMIT_PHASE_PLACE\x10\x02\x12\x15\n" +
+	"\x11COMMIT_PHASE_SEND\x10\x03*\xb5\x01\n" +
 	"\rFunctionPhase\x12\x1e\n" +
 	"\x1aFUNCTION_PHASE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12FUNCTION_PHASE_MAP\x10\x01\x12\x1a\n" +
@@ -3904,11 +3931,12 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(millracev1.Format)(0),            // 41: millrace.v1.Format
 	(*millracev1.Csv)(nil),            // 42: millrace.v1.Csv
 	(*millracev1.Note)(nil),           // 43: millrace.v1.Note
-	(millracev1.Compression)(0),       // 44: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 45: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 46: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 47: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 48: millrace.v1.ParquetOptions
+	(*millracev1.Sink)(nil),           // 44: millrace.v1.Sink
+	(millracev1.Compression)(0),       // 45: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 46: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 47: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 48: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 49: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	12, // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
@@ -3925,70 +3953,71 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	15, // 11: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
 	13, // 12: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
 	10, // 13: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	0,  // 14: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
-	0,  // 15: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	44, // 16: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	18, // 17: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
-	2,  // 18: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	17, // 19: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
-	18, // 20: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
-	3,  // 21: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	41, // 22: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	16, // 23: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
-	15, // 24: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	14, // 25: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
-	31, // 26: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,  // 27: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
-	4,  // 28: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
-	28, // 29: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	32, // 30: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	33, // 31: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	38, // 32: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	34, // 33: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	25, // 34: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	22, // 35: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	35, // 36: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	36, // 37: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	37, // 38: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	20, // 39: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	21, // 40: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	31, // 41: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	19, // 42: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	39, // 43: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	18, // 44: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	18, // 45: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	18, // 46: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	18, // 47: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	11, // 48: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	24, // 49: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	40, // 50: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	23, // 51: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	18, // 52: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,  // 53: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,  // 54: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	26, // 55: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	11, // 56: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	11, // 57: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	31, // 58: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	29, // 59: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	30, // 60: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	30, // 61: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	11, // 62: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	45, // 63: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	8,  // 64: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	11, // 65: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	46, // 66: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	7,  // 67: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	47, // 68: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	11, // 69: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	11, // 70: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	41, // 71: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	48, // 72: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	73, // [73:73] is the sub-list for method output_type
-	73, // [73:73] is the sub-list for method input_type
-	73, // [73:73] is the sub-list for extension type_name
-	73, // [73:73] is the sub-list for extension extendee
-	0,  // [0:73] is the sub-list for field type_name
+	44, // 14: millrace.work.v1.Plan.sink:type_name -> millrace.v1.Sink
+	0,  // 15: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
+	0,  // 16: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
+	45, // 17: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	18, // 18: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	2,  // 19: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
+	17, // 20: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
+	18, // 21: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	3,  // 22: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
+	41, // 23: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	16, // 24: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
+	15, // 25: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	14, // 26: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
+	31, // 27: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	1,  // 28: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
+	4,  // 29: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
+	28, // 30: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	32, // 31: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	33, // 32: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	38, // 33: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	34, // 34: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	25, // 35: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	22, // 36: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	35, // 37: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	36, // 38: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	37, // 39: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	20, // 40: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	21, // 41: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	31, // 42: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	19, // 43: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	39, // 44: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	18, // 45: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	18, // 46: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	18, // 47: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	18, // 48: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	11, // 49: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	24, // 50: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	40, // 51: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	23, // 52: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	18, // 53: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,  // 54: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,  // 55: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	26, // 56: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	11, // 57: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	11, // 58: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	31, // 59: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	29, // 60: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	30, // 61: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	30, // 62: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	11, // 63: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	46, // 64: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	8,  // 65: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	11, // 66: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	47, // 67: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	7,  // 68: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	48, // 69: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	11, // 70: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	11, // 71: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	41, // 72: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	49, // 73: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	74, // [74:74] is the sub-list for method output_type
+	74, // [74:74] is the sub-list for method input_type
+	74, // [74:74] is the sub-list for extension type_name
+	74, // [74:74] is the sub-list for extension extendee
+	0,  // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }

@@ -25,6 +25,59 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// How a retry completes the output that its job has committed before.
+type Repair int32
+
+const (
+	// The job has committed nothing yet.
+	Repair_REPAIR_UNSPECIFIED Repair = 0
+	// The retry's result is what was missing. It is added.
+	Repair_REPAIR_ADD Repair = 1
+	// The retry's result is whole. It replaces the job's earlier results, and no others.
+	Repair_REPAIR_REPLACE Repair = 2
+)
+
+// Enum value maps for Repair.
+var (
+	Repair_name = map[int32]string{
+		0: "REPAIR_UNSPECIFIED",
+		1: "REPAIR_ADD",
+		2: "REPAIR_REPLACE",
+	}
+	Repair_value = map[string]int32{
+		"REPAIR_UNSPECIFIED": 0,
+		"REPAIR_ADD":         1,
+		"REPAIR_REPLACE":     2,
+	}
+)
+
+func (x Repair) Enum() *Repair {
+	p := new(Repair)
+	*p = x
+	return p
+}
+
+func (x Repair) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Repair) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_work_v1_session_proto_enumTypes[0].Descriptor()
+}
+
+func (Repair) Type() protoreflect.EnumType {
+	return &file_millrace_work_v1_session_proto_enumTypes[0]
+}
+
+func (x Repair) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Repair.Descriptor instead.
+func (Repair) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{0}
+}
+
 // SessionRequest is a message from the worker. Its fields are independent, so one message can carry
 // everything that has accumulated since the previous one.
 type SessionRequest struct {
@@ -1608,7 +1661,9 @@ type JobContext struct {
 	// of `spec` one by one. It may have an overflow itself.
 	Overflow *Overflow `protobuf:"bytes,15,opt,name=overflow,proto3" json:"overflow,omitempty"`
 	// The job's owner. Programs of the same user share a cache folder.
-	User          string `protobuf:"bytes,16,opt,name=user,proto3" json:"user,omitempty"`
+	User string `protobuf:"bytes,16,opt,name=user,proto3" json:"user,omitempty"`
+	// What the commit does with the results of the job's earlier commits.
+	Repair        Repair `protobuf:"varint,17,opt,name=repair,proto3,enum=millrace.work.v1.Repair" json:"repair,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1753,6 +1808,13 @@ func (x *JobContext) GetUser() string {
 		return x.User
 	}
 	return ""
+}
+
+func (x *JobContext) GetRepair() Repair {
+	if x != nil {
+		return x.Repair
+	}
+	return Repair_REPAIR_UNSPECIFIED
 }
 
 // Overflow names a store object that holds an encoded message. The fields that are set in the
@@ -2467,7 +2529,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
 	"storeProbe\x12#\n" +
 	"\rstore_private\x18\n" +
-	" \x01(\bR\fstorePrivate\"\xc6\x04\n" +
+	" \x01(\bR\fstorePrivate\"\xf8\x04\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -2486,7 +2548,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\tfile_list\x18\r \x01(\v2\x1a.millrace.work.v1.FileListR\bfileList\x12$\n" +
 	"\x0emay_list_files\x18\x0e \x01(\bR\fmayListFiles\x126\n" +
 	"\boverflow\x18\x0f \x01(\v2\x1a.millrace.work.v1.OverflowR\boverflow\x12\x12\n" +
-	"\x04user\x18\x10 \x01(\tR\x04user\"]\n" +
+	"\x04user\x18\x10 \x01(\tR\x04user\x120\n" +
+	"\x06repair\x18\x11 \x01(\x0e2\x18.millrace.work.v1.RepairR\x06repair\"]\n" +
 	"\bOverflow\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
@@ -2536,7 +2599,12 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12\x1d\n" +
 	"\n" +
 	"if_waiting\x18\x02 \x01(\bR\tifWaiting\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason2c\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason*D\n" +
+	"\x06Repair\x12\x16\n" +
+	"\x12REPAIR_UNSPECIFIED\x10\x00\x12\x0e\n" +
+	"\n" +
+	"REPAIR_ADD\x10\x01\x12\x12\n" +
+	"\x0eREPAIR_REPLACE\x10\x022c\n" +
 	"\rWorkerService\x12R\n" +
 	"\aSession\x12 .millrace.work.v1.SessionRequest\x1a!.millrace.work.v1.SessionResponse(\x010\x01B5Z3github.com/millrace/millrace/internal/workv1;workv1b\x06proto3"
 
@@ -2552,122 +2620,125 @@ func file_millrace_work_v1_session_proto_rawDescGZIP() []byte {
 	return file_millrace_work_v1_session_proto_rawDescData
 }
 
+var file_millrace_work_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_millrace_work_v1_session_proto_goTypes = []any{
-	(*SessionRequest)(nil),          // 0: millrace.work.v1.SessionRequest
-	(*Permits)(nil),                 // 1: millrace.work.v1.Permits
-	(*Attach)(nil),                  // 2: millrace.work.v1.Attach
-	(*Crash)(nil),                   // 3: millrace.work.v1.Crash
-	(*Fence)(nil),                   // 4: millrace.work.v1.Fence
-	(*HeldLease)(nil),               // 5: millrace.work.v1.HeldLease
-	(*Credit)(nil),                  // 6: millrace.work.v1.Credit
-	(*Heartbeat)(nil),               // 7: millrace.work.v1.Heartbeat
-	(*Progress)(nil),                // 8: millrace.work.v1.Progress
-	(*Outcome)(nil),                 // 9: millrace.work.v1.Outcome
-	(*Stop)(nil),                    // 10: millrace.work.v1.Stop
-	(*Output)(nil),                  // 11: millrace.work.v1.Output
-	(*SessionResponse)(nil),         // 12: millrace.work.v1.SessionResponse
-	(*Attached)(nil),                // 13: millrace.work.v1.Attached
-	(*JobContext)(nil),              // 14: millrace.work.v1.JobContext
-	(*Overflow)(nil),                // 15: millrace.work.v1.Overflow
-	(*Lease)(nil),                   // 16: millrace.work.v1.Lease
-	(*Outputs)(nil),                 // 17: millrace.work.v1.Outputs
-	(*Split)(nil),                   // 18: millrace.work.v1.Split
-	(*OutcomeAck)(nil),              // 19: millrace.work.v1.OutcomeAck
-	(*Revoke)(nil),                  // 20: millrace.work.v1.Revoke
-	nil,                             // 21: millrace.work.v1.Attach.LabelsEntry
-	(*durationpb.Duration)(nil),     // 22: google.protobuf.Duration
-	(millracev1.LeaseKind)(0),       // 23: millrace.v1.LeaseKind
-	(*millracev1.Range)(nil),        // 24: millrace.v1.Range
-	(*millracev1.StreamStatus)(nil), // 25: millrace.v1.StreamStatus
-	(millracev1.OutcomeClass)(0),    // 26: millrace.v1.OutcomeClass
-	(*millracev1.Counters)(nil),     // 27: millrace.v1.Counters
-	(*millracev1.Failure)(nil),      // 28: millrace.v1.Failure
-	(*Plan)(nil),                    // 29: millrace.work.v1.Plan
-	(OutputKind)(0),                 // 30: millrace.work.v1.OutputKind
-	(*millracev1.JobSpec)(nil),      // 31: millrace.v1.JobSpec
-	(*StagePlan)(nil),               // 32: millrace.work.v1.StagePlan
-	(*millracev1.Upload)(nil),       // 33: millrace.v1.Upload
-	(*millracev1.Widening)(nil),     // 34: millrace.v1.Widening
-	(*FileList)(nil),                // 35: millrace.work.v1.FileList
-	(*Fragment)(nil),                // 36: millrace.work.v1.Fragment
+	(Repair)(0),                     // 0: millrace.work.v1.Repair
+	(*SessionRequest)(nil),          // 1: millrace.work.v1.SessionRequest
+	(*Permits)(nil),                 // 2: millrace.work.v1.Permits
+	(*Attach)(nil),                  // 3: millrace.work.v1.Attach
+	(*Crash)(nil),                   // 4: millrace.work.v1.Crash
+	(*Fence)(nil),                   // 5: millrace.work.v1.Fence
+	(*HeldLease)(nil),               // 6: millrace.work.v1.HeldLease
+	(*Credit)(nil),                  // 7: millrace.work.v1.Credit
+	(*Heartbeat)(nil),               // 8: millrace.work.v1.Heartbeat
+	(*Progress)(nil),                // 9: millrace.work.v1.Progress
+	(*Outcome)(nil),                 // 10: millrace.work.v1.Outcome
+	(*Stop)(nil),                    // 11: millrace.work.v1.Stop
+	(*Output)(nil),                  // 12: millrace.work.v1.Output
+	(*SessionResponse)(nil),         // 13: millrace.work.v1.SessionResponse
+	(*Attached)(nil),                // 14: millrace.work.v1.Attached
+	(*JobContext)(nil),              // 15: millrace.work.v1.JobContext
+	(*Overflow)(nil),                // 16: millrace.work.v1.Overflow
+	(*Lease)(nil),                   // 17: millrace.work.v1.Lease
+	(*Outputs)(nil),                 // 18: millrace.work.v1.Outputs
+	(*Split)(nil),                   // 19: millrace.work.v1.Split
+	(*OutcomeAck)(nil),              // 20: millrace.work.v1.OutcomeAck
+	(*Revoke)(nil),                  // 21: millrace.work.v1.Revoke
+	nil,                             // 22: millrace.work.v1.Attach.LabelsEntry
+	(*durationpb.Duration)(nil),     // 23: google.protobuf.Duration
+	(millracev1.LeaseKind)(0),       // 24: millrace.v1.LeaseKind
+	(*millracev1.Range)(nil),        // 25: millrace.v1.Range
+	(*millracev1.StreamStatus)(nil), // 26: millrace.v1.StreamStatus
+	(millracev1.OutcomeClass)(0),    // 27: millrace.v1.OutcomeClass
+	(*millracev1.Counters)(nil),     // 28: millrace.v1.Counters
+	(*millracev1.Failure)(nil),      // 29: millrace.v1.Failure
+	(*Plan)(nil),                    // 30: millrace.work.v1.Plan
+	(OutputKind)(0),                 // 31: millrace.work.v1.OutputKind
+	(*millracev1.JobSpec)(nil),      // 32: millrace.v1.JobSpec
+	(*StagePlan)(nil),               // 33: millrace.work.v1.StagePlan
+	(*millracev1.Upload)(nil),       // 34: millrace.v1.Upload
+	(*millracev1.Widening)(nil),     // 35: millrace.v1.Widening
+	(*FileList)(nil),                // 36: millrace.work.v1.FileList
+	(*Fragment)(nil),                // 37: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
-	2,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
-	6,  // 1: millrace.work.v1.SessionRequest.credit:type_name -> millrace.work.v1.Credit
-	9,  // 2: millrace.work.v1.SessionRequest.outcomes:type_name -> millrace.work.v1.Outcome
-	7,  // 3: millrace.work.v1.SessionRequest.heartbeat:type_name -> millrace.work.v1.Heartbeat
-	1,  // 4: millrace.work.v1.SessionRequest.permits:type_name -> millrace.work.v1.Permits
-	21, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
-	5,  // 6: millrace.work.v1.Attach.leases:type_name -> millrace.work.v1.HeldLease
-	9,  // 7: millrace.work.v1.Attach.outcomes:type_name -> millrace.work.v1.Outcome
-	3,  // 8: millrace.work.v1.Attach.crash:type_name -> millrace.work.v1.Crash
-	22, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
-	4,  // 10: millrace.work.v1.HeldLease.fence:type_name -> millrace.work.v1.Fence
-	23, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
-	24, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
-	22, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
-	8,  // 14: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
-	4,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
-	25, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
-	4,  // 17: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
-	23, // 18: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	24, // 19: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
-	26, // 20: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	11, // 21: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
-	27, // 22: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	28, // 23: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	22, // 24: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	29, // 25: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
-	11, // 26: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
-	10, // 27: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
-	22, // 28: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	22, // 29: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
-	22, // 30: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
-	22, // 31: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
-	22, // 32: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
-	28, // 33: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
-	30, // 34: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
-	13, // 35: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
-	14, // 36: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
-	16, // 37: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
-	19, // 38: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
-	20, // 39: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
-	22, // 40: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	1,  // 41: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
-	24, // 42: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	22, // 43: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
-	22, // 44: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	4,  // 45: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
-	4,  // 46: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
-	31, // 47: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	32, // 48: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
-	29, // 49: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
-	33, // 50: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	34, // 51: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	35, // 52: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
-	15, // 53: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
-	4,  // 54: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	23, // 55: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	24, // 56: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	18, // 57: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	11, // 58: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	22, // 59: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	28, // 60: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	17, // 61: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
-	15, // 62: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
-	22, // 63: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	11, // 64: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
-	36, // 65: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	4,  // 66: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	4,  // 67: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	0,  // 68: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	12, // 69: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	69, // [69:70] is the sub-list for method output_type
-	68, // [68:69] is the sub-list for method input_type
-	68, // [68:68] is the sub-list for extension type_name
-	68, // [68:68] is the sub-list for extension extendee
-	0,  // [0:68] is the sub-list for field type_name
+	3,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
+	7,  // 1: millrace.work.v1.SessionRequest.credit:type_name -> millrace.work.v1.Credit
+	10, // 2: millrace.work.v1.SessionRequest.outcomes:type_name -> millrace.work.v1.Outcome
+	8,  // 3: millrace.work.v1.SessionRequest.heartbeat:type_name -> millrace.work.v1.Heartbeat
+	2,  // 4: millrace.work.v1.SessionRequest.permits:type_name -> millrace.work.v1.Permits
+	22, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
+	6,  // 6: millrace.work.v1.Attach.leases:type_name -> millrace.work.v1.HeldLease
+	10, // 7: millrace.work.v1.Attach.outcomes:type_name -> millrace.work.v1.Outcome
+	4,  // 8: millrace.work.v1.Attach.crash:type_name -> millrace.work.v1.Crash
+	23, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
+	5,  // 10: millrace.work.v1.HeldLease.fence:type_name -> millrace.work.v1.Fence
+	24, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
+	25, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
+	23, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	9,  // 14: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
+	5,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
+	26, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
+	5,  // 17: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
+	24, // 18: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	25, // 19: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
+	27, // 20: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	12, // 21: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
+	28, // 22: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	29, // 23: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	23, // 24: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	30, // 25: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
+	12, // 26: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
+	11, // 27: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
+	23, // 28: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	23, // 29: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	23, // 30: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
+	23, // 31: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
+	23, // 32: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
+	29, // 33: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
+	31, // 34: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
+	14, // 35: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
+	15, // 36: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
+	17, // 37: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
+	20, // 38: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
+	21, // 39: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
+	23, // 40: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	2,  // 41: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
+	25, // 42: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	23, // 43: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
+	23, // 44: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	5,  // 45: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
+	5,  // 46: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
+	32, // 47: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	33, // 48: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
+	30, // 49: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
+	34, // 50: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	35, // 51: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	36, // 52: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
+	16, // 53: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
+	0,  // 54: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
+	5,  // 55: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	24, // 56: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	25, // 57: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	19, // 58: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	12, // 59: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	23, // 60: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	29, // 61: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	18, // 62: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
+	16, // 63: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
+	23, // 64: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	12, // 65: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
+	37, // 66: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	5,  // 67: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	5,  // 68: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	1,  // 69: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	13, // 70: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	70, // [70:71] is the sub-list for method output_type
+	69, // [69:70] is the sub-list for method input_type
+	69, // [69:69] is the sub-list for extension type_name
+	69, // [69:69] is the sub-list for extension extendee
+	0,  // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }
@@ -2681,13 +2752,14 @@ func file_millrace_work_v1_session_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_session_proto_rawDesc), len(file_millrace_work_v1_session_proto_rawDesc)),
-			NumEnums:      0,
+			NumEnums:      1,
 			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_millrace_work_v1_session_proto_goTypes,
 		DependencyIndexes: file_millrace_work_v1_session_proto_depIdxs,
+		EnumInfos:         file_millrace_work_v1_session_proto_enumTypes,
 		MessageInfos:      file_millrace_work_v1_session_proto_msgTypes,
 	}.Build()
 	File_millrace_work_v1_session_proto = out.File

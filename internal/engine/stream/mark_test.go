@@ -72,7 +72,7 @@ func TestAChangedByteNeverChangesAMark(t *testing.T) {
 		for file := range files {
 			k.Positions[fmt.Sprintf("%040d", file)] = 1234
 		}
-		k.to = to
+		k.sink = to
 		_, err := to.Fence(t.Context())
 		if err = cmp.Or(err, k.write(t.Context(), &sink.Results{Text: []byte("a\n")})); err != nil {
 			t.Fatal(err)

@@ -100,9 +100,9 @@ func (s *scrape) addJobs(f ledger.Figures) {
 	s.add("batches_done_total", "Batches that are done.", float64(f.Done))
 	s.add("read_records_total", "Records read from the sources of jobs.", float64(f.Records))
 	s.add("read_bytes_total", "Bytes read from the sources of jobs.", float64(f.Bytes))
-	for class, n := range f.Failed {
-		if class := plan.Class(class); protocol.Unsuccessful(class) && class != plan.ClassReturned && class != plan.ClassCancelled {
-			s.add("batch_failures_total", "Failed attempts, by outcome.", float64(n), "outcome", shown(class))
+	for number := range pb.OutcomeClass_name {
+		if class := plan.Class(number); protocol.Unsuccessful(class) && class != plan.ClassReturned && class != plan.ClassCancelled {
+			s.add("batch_failures_total", "Failed attempts, by outcome.", float64(f.Failed[class]), "outcome", shown(class))
 		}
 	}
 	for use, spent := range map[string]time.Duration{

@@ -62,7 +62,7 @@ func (l *Ledger) allowanceOf(t *task) allowance {
 
 // exhausted reports whether a batch has no attempt left, or a retry would be useless.
 func (l *Ledger) exhausted(t *task) bool {
-	may, last := l.allowanceOf(t), &failures[t.lastErr.class]
+	may, last := l.allowanceOf(t), failures[t.lastErr.class]
 	useless := last.certain && !may.insists
 	crashesWorkers := last.free && t.lost > may.losses
 	return t.spent >= may.attempts || useless || crashesWorkers

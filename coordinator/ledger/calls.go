@@ -177,7 +177,7 @@ func (l *Ledger) callFailed(t *task, w *workers.Worker, e attemptError) {
 	}
 	l.remember(t, e)
 	t.lastErr = e
-	l.totals.Failed[e.class]++
+	l.totals.countFailure(e.class)
 	l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: true, Call: true})
 	if t.ran || t.work.job.overBudget() {
 		l.giveUpCall(t)

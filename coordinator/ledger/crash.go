@@ -25,7 +25,7 @@ const isolateAfter = 2
 // isolate handles a batch that was running when its worker crashed. It spends no attempt.
 func (l *Ledger) isolate(x *lease, took time.Duration) {
 	t, j := x.task, x.task.work.job
-	l.totals.Failed[plan.ClassCrashed]++
+	l.totals.countFailure(plan.ClassCrashed)
 	j.time.Retried += took
 	t.work.meter.Failed(took / time.Duration(max(x.slots, 1)))
 	l.record(&facts.RangeCrashed{Kind: t.kind, Range: t.rangeOf().Proto(), Alone: x.alone})

@@ -54,7 +54,7 @@
 //   - May this batch run on this worker? fit in fit.go.
 //   - Why is this job waiting? Explain in explain.go.
 //   - Why is this job slow? signs in internal/slow/signs.go, waitOf in reasons.go.
-//   - When does a lease start and end? grant in grant.go, adopt in workers.go, end in grant.go.
+//   - When does a lease start and end? grant in grant.go, adopt in workers.go, end in endings.go.
 //   - How large is the next batch? End in cut/late.go.
 //   - How large is a batch of calls, and when does it hand records back? CallPace in cut/calls.go.
 //   - What follows a batch that ends early, or a failed call? batchStopped, callFailed in calls.go.

@@ -98,10 +98,10 @@ func (l *Ledger) executorReported(x *lease, o *workpb.Outcome) {
 	case o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled:
 		how = returned
 	case plan.OfWorker(o.Class):
-		l.totals.Failed[o.Class]++
+		l.totals.countFailure(o.Class)
 		pause = exclusion{class: plan.ClassUnable, until: plan.Never, reason: reasonOf(o.Failure), pool: l.poolOf(x.worker)}
 	default:
-		l.totals.Failed[o.Class]++
+		l.totals.countFailure(o.Class)
 		pause.until = l.now.Add(l.cfg.Fleet.Lease)
 	}
 	l.excludeExecutors(x, pause)

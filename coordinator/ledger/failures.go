@@ -37,7 +37,7 @@ const (
 )
 
 // failures has the policy for each class of failure.
-var failures = [plan.Classes]struct {
+var failures = map[plan.Class]struct {
 	ends     bool     // the job fails at once
 	spends   bool     // the batch spends an attempt
 	certain  bool     // a retry would fail too, so the batch spends all attempts
@@ -84,11 +84,11 @@ func reasonOf(f *pb.Failure) string {
 
 // fail records a failed attempt and its slot time, and decides what happens to its batch.
 func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
-	t, k, row := x.task, x.task.work, &failures[e.class]
+	t, k, row := x.task, x.task.work, failures[e.class]
 	if l.jobs[k.job.ID] != k.job || x.duplicate {
 		return
 	}
-	l.totals.Failed[e.class]++
+	l.totals.countFailure(e.class)
 	k.meter.Failed(took / time.Duration(max(x.slots, 1)))
 	if !plan.OfWorker(e.class) && !t.runsOnce() {
 		x.noteCalled()
@@ -138,7 +138,7 @@ func (l *Ledger) blameWorker(w *workers.Worker, t *task) {
 
 // remember adds a failed attempt to the task's history.
 func (l *Ledger) remember(t *task, e attemptError) {
-	row := &failures[e.class]
+	row := failures[e.class]
 	t.ran = t.ran || t.runsOnce() && !plan.OfWorker(e.class) // that worker could not start the program
 	if row.free {
 		t.lost++
@@ -170,7 +170,7 @@ func (l *Ledger) endsJob(class plan.Class) bool {
 
 // decide chooses whether a failed batch ends its job, is halved, or is retried.
 func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
-	switch row := &failures[class]; {
+	switch row := failures[class]; {
 	case l.endsJob(class):
 		l.failJobBy(t, FailedForGood)
 	case spends && t.work.job.overBudget():
@@ -254,7 +254,7 @@ func (l *Ledger) recallWaiting(w *workers.Worker, reason string) {
 
 // exclude excludes a worker from the batch or the stage that it has failed.
 func (l *Ledger) exclude(t *task, w *workers.Worker, e attemptError) {
-	row := &failures[e.class]
+	row := failures[e.class]
 	x := exclusion{worker: w.Worker, pool: l.poolOf(w), incarnation: w.Incarnation, until: plan.Never, fence: e.fence, class: e.class, reason: e.reason,
 		causes: e.failure.GetNotes()}
 	switch row.excludes {

@@ -28,7 +28,7 @@ type Totals struct {
 	// Done batches; planning, merges and commits are not counted.
 	Done int64
 	// Failed attempts, by class.
-	Failed [plan.Classes]int64
+	Failed map[plan.Class]int64
 	// Records and Bytes are the source input of the winning attempts.
 	Records, Bytes int64
 	// Time is the slot time spent. A job's time is added when it is logged.
@@ -42,10 +42,17 @@ func (t *Totals) countEnd(s pb.JobState) {
 	t.Ended[s]++
 }
 
+func (t *Totals) countFailure(c plan.Class) {
+	if t.Failed == nil {
+		t.Failed = map[plan.Class]int64{}
+	}
+	t.Failed[c]++
+}
+
 // Figures returns the metrics at a time.
 func (l *Ledger) Figures(at plan.Time) Figures {
 	f := Figures{Totals: l.totals, Jobs: map[pb.JobState]int{}}
-	f.Ended = maps.Clone(f.Ended)
+	f.Ended, f.Failed = maps.Clone(f.Ended), maps.Clone(f.Failed)
 	f.Time.Idle = l.idle + max(at.Sub(l.now), 0)*time.Duration(l.fleet.Free) // the jobs' idle times overlap
 	for _, j := range l.state.Jobs {
 		f.Jobs[j.PublicState()]++

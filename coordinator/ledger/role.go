@@ -5,7 +5,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
-// role is what an open stage does for its job. It is fixed when the stage's work begins.
+// role is the purpose of an open stage, such as planning or committing. The ledger sets it when it opens
+// the stage, and schedules the stage's batches by it.
 type role uint8
 
 const (
@@ -18,7 +19,7 @@ const (
 	rolePlace                  // the commit's last step, which moves the files into the output folder
 )
 
-// roles has the properties that several roles share. The methods of the same names explain them.
+// roles has the properties of each role. See work.kind, work.endless and work.commits.
 var roles = [...]struct {
 	kind             plan.Kind
 	endless, commits bool

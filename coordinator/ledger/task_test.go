@@ -4,6 +4,8 @@ import (
 	"slices"
 	"testing"
 
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
@@ -44,6 +46,14 @@ func TestTransitionsKeepTheListsInStep(t *testing.T) {
 			if task.lease != nil || task.retryAt != 0 {
 				t.Errorf("%v to %v: the old phase's fields remain", taskPhase(from), to)
 			}
+		}
+	}
+}
+
+func TestEveryFailureHasAPolicy(t *testing.T) {
+	for number, name := range pb.OutcomeClass_name {
+		if _, has := failures[plan.Class(number)]; !has && !plan.Succeeded(plan.Class(number)) {
+			t.Errorf("%s has no row in failures", name)
 		}
 	}
 }

@@ -26,7 +26,7 @@ func SearchesBadRecord(k Kind) bool { return k == KindHalve || k == KindSetAside
 // Class is how an attempt ended.
 type Class = pb.OutcomeClass
 
-// Short names for the classes. Classes is their number.
+// Short names for the classes.
 const (
 	ClassUnspecified   = pb.OutcomeClass_OUTCOME_CLASS_UNSPECIFIED
 	ClassDone          = pb.OutcomeClass_OUTCOME_CLASS_DONE
@@ -45,7 +45,6 @@ const (
 	ClassExpired       = pb.OutcomeClass_OUTCOME_CLASS_EXPIRED
 	ClassCrashed       = pb.OutcomeClass_OUTCOME_CLASS_CRASHED
 	ClassUnavailable   = pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE
-	Classes            = ClassUnavailable + 1
 )
 
 // Succeeded reports whether an attempt of a class has an output that may count.

@@ -1,0 +1,189 @@
+package ledger
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+)
+
+// ending is why a lease ends.
+type ending uint8
+
+const (
+	reported   ending = iota // the worker reported an outcome
+	returned                 // the worker never started it
+	stopped                  // the worker started it, and stopped on request or because of another lease
+	preempted                // another user gets its slot
+	lost                     // the worker is dead, or doesn't have it
+	crashed                  // the worker's process crashed, and was restarted
+	expired                  // the worker was silent for too long
+	stuck                    // it did not stop at its time limit
+	superseded               // its range is done, or no longer needed
+)
+
+// endings says for each ending whether the worker gets a Revoke, and which failure it counts as.
+var endings = [...]struct {
+	revokes bool
+	class   plan.Class
+}{
+	lost: {class: plan.ClassExpired}, expired: {true, plan.ClassExpired}, stuck: {true, plan.ClassKilledTime}, superseded: {revokes: true}, preempted: {revokes: true},
+}
+
+// end is the one place where a lease ends. It also decides what happens to the batch, except after
+// a reported outcome, which the caller handles.
+func (l *Ledger) end(x *lease, how ending, reason string) {
+	t, w, j := x.task, x.worker, x.task.work.job
+	waited := x.waits()
+	l.chronicleEnd(x, how, reason)
+	delete(l.leases, x.fence)
+	l.loads[w].remove(x)
+	l.removeAnchor(x)
+	l.fillSlots(w)
+	if x.duplicate {
+		t.work.duplicates = without(t.work.duplicates, x)
+	} else {
+		t.enter(taskUndecided)
+	}
+	l.fleet.Return(w, x.slots)
+	l.updateCrowded(w)
+	l.wake(w)
+	l.settle(x)
+	if !waited && !x.duplicate {
+		l.noteCutOff(x, how)
+	}
+
+	class, took := endings[how].class, x.slotTime(l.now.Sub(x.granted))
+	if how == expired {
+		l.fleet.Silence(w)
+	}
+	if endings[how].revokes {
+		l.revoke(x, reason)
+	}
+	switch {
+	case x.executes():
+		l.removeExecutor(x, how)
+	case how == reported:
+	case how == superseded && waited:
+	case how == superseded && x.duplicate:
+		j.time.Raced += took
+	case how == superseded:
+		j.time.Refused += took
+	case x.duplicate:
+	case t.runsOnce() && how == crashed:
+		l.interrupt(x, crashOf(w))
+	case t.runsOnce() && how != returned && how != stuck:
+		l.interrupt(x, cmp.Or(reason, "worker "+string(w.Worker)+" was stopped or lost"))
+	case how == crashed && !waited:
+		x.noteCalled()
+		l.isolate(x, took)
+	case class != plan.ClassUnspecified && !waited:
+		l.fail(x, attemptError{class: class, reason: reason}, took)
+	default:
+		if how != returned && !waited {
+			x.noteCalled()
+		}
+		l.makeReady(t)
+	}
+	l.requeue(j)
+	l.notifyJob(j.ID)
+}
+
+// endAll ends the leases of a worker that match. The waiting ones end first, because the end of a
+// running one would give them its slot.
+func (l *Ledger) endAll(w *workers.Worker, match func(*lease) bool, end func(*lease)) {
+	for _, waiting := range []bool{true, false} {
+		for _, x := range slices.Clone(l.loads[w].leases) {
+			if x.waits() == waiting && l.leases[x.fence] == x && match(x) { // an earlier end may have ended its job
+				end(x)
+			}
+		}
+	}
+}
+
+// waits reports whether a lease probably waits for a slot. Workers start leases in grant order.
+func (x *lease) waits() bool { return !x.running && !x.started }
+
+// slotTime returns an attempt's elapsed time, multiplied by its slots.
+func (x *lease) slotTime(elapsed time.Duration) time.Duration {
+	return elapsed * time.Duration(x.slots)
+}
+
+// takeSlotTime returns the job's slot time that is not logged yet, and resets it.
+func (l *Ledger) takeSlotTime(j *job) *pb.SlotTime {
+	t := j.time
+	t.Idle = l.idle - j.idle
+	j.time, j.idle, j.timeLogged = plan.SlotTime{}, l.idle, l.now
+	return t.Proto()
+}
+
+// remove takes a lease out of the list. Leases end roughly in grant order, so it moves the few
+// before the lease and not the thousands after it.
+func (h *workerLoad) remove(x *lease) {
+	i := slices.Index(h.leases, x)
+	copy(h.leases[1:], h.leases[:i])
+	h.leases[0] = nil
+	h.leases = h.leases[1:]
+	if x.keeps() {
+		h.keepers--
+	}
+}
+
+// settle frees an ended lease's slots, and replaces its estimated cost by the real one.
+func (l *Ledger) settle(x *lease) {
+	j := x.task.work.job
+	if j.user.full() {
+		l.newWork = true
+		for _, s := range j.user.shares { // time at the quota doesn't count as waiting
+			l.startWait(s)
+		}
+	}
+	x.task.work.leases--
+	j.leases, j.user.slots = j.leases-1, j.user.slots-x.slots
+	if x.running {
+		j.running -= x.slots
+		j.user.run(-x.slots, l.now)
+	}
+	j.pendingCost -= x.cost
+	j.charge(int64(l.now.Sub(x.granted))*int64(x.slots) - x.cost)
+}
+
+func (l *Ledger) revoke(x *lease, reason string) {
+	if x.worker.Attached {
+		l.order(Revoke{x.worker.Worker, x.worker.Session, x.fence, false, reason})
+	}
+}
+
+// endOfInput is greater than every position.
+const endOfInput = plan.Position(1 << 62)
+
+// cancelRange ends the leases and drops the tasks that overlap a range. Their unfinished positions
+// become free. Executors end with the whole stage.
+func (l *Ledger) cancelRange(k *work, from, to plan.Position, reason string) {
+	if to == endOfInput {
+		l.endExecutors(k, reason)
+	}
+	for _, x := range slices.Clone(k.duplicates) {
+		if x.task.from < to && from < x.task.to {
+			l.end(x, superseded, reason)
+		}
+	}
+	for i := k.tasks.After(from); i < len(k.tasks.List) && k.tasks.List[i].From < to; i = k.tasks.After(from) {
+		t := k.tasks.List[i].Value
+		if t.phase == taskLeased {
+			l.end(t.lease, superseded, reason)
+		}
+		t.enter(taskDropped)
+		if k.role == roleMerge {
+			continue
+		}
+		k.free.Add(t.from, t.to)
+		done := &k.durable.Done
+		for i := done.After(t.from); i < len(done.List) && done.List[i].From < t.to; i++ {
+			k.free.Cut(done.List[i].From, done.List[i].To)
+		}
+	}
+}

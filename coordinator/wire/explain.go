@@ -23,7 +23,7 @@ func Explained(v why.Job, waits []why.Reason) *workpb.ExplainJobResponse {
 		m.Fragments = int64(v.Fragments)
 		m.Plan = shown(v.Plan)
 		if stages := v.Plan.Stages; len(stages) > 0 && stages[0].Cut.GetSerial() { // its only fragment stands for the checkpoints
-			inputs := followed(Spec(v.Spec).GetSource())
+			inputs := streamInputs(Spec(v.Spec).GetSource())
 			m.Fragments, m.Plan.Fragments, m.Cutting = int64(len(inputs)), inputs[:min(len(inputs), MaxShown)], nil
 		}
 	}
@@ -38,9 +38,9 @@ func Waiting(waits []why.Reason) (sentences []string) {
 	return sentences
 }
 
-// followed returns a fragment with only a name for each input of a stream. A shortened spec has no
-// source, and gives none.
-func followed(s *pb.Source) (inputs []*workpb.Fragment) {
+// streamInputs lists a stream's patterns and topics, as fragments that have only a name. The list is
+// empty if the spec was shortened, because such a spec has no source.
+func streamInputs(s *pb.Source) (inputs []*workpb.Fragment) {
 	for _, pattern := range s.GetFiles() {
 		inputs = append(inputs, &workpb.Fragment{Name: pattern})
 	}

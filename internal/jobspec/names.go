@@ -90,7 +90,8 @@ func isOtherWord(typed, known string) bool {
 	return len(typed) <= shortWord && (known == "" || !strings.HasPrefix(typed, known[:1]))
 }
 
-// normalized makes maxRecordBytes, max-record-bytes and max_record_bytes equal.
+// normalized returns a name in lower case and without separators, so that maxRecordBytes matches
+// max_record_bytes.
 func normalized(name string) string {
 	return strings.NewReplacer("_", "", "-", "", " ", "").Replace(strings.ToLower(name))
 }

@@ -355,22 +355,34 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 		b.letters.abandon()
 		return err
 	}
+	if err := b.finishOutput(ctx, out, name); err != nil {
+		return err
+	}
+	b.countOutput(out, links[len(links)-1].Headed)
+	return ctx.Err()
+}
+
+// finishOutput stores the batch's dead letters and its output, and adds both to the outcome.
+func (b *batch) finishOutput(ctx context.Context, out writer, name string) (err error) {
 	_, writing := telemetry.StartChildSpan(ctx, "write")
 	defer writing.End()
-	if outcome.Letters, err = b.letters.finish(); err != nil {
+	if b.outcome.Letters, err = b.letters.finish(); err != nil {
 		out.Abandon()
 		return err
 	}
-	if job.GetStage().GetReplans() {
+	if b.job.GetStage().GetReplans() {
 		out.Abandon()
-	} else if outcome.Output, err = out.Finish(); err != nil {
+	} else if b.outcome.Output, err = out.Finish(); err != nil {
 		return err
 	}
-	if err := exchange.Spill(ctx, r.Store, name, outcome.GetOutput()); err != nil {
-		return err
-	}
+	return exchange.Spill(ctx, b.runner.Store, name, b.outcome.GetOutput())
+}
+
+// countOutput sets the outcome's counters. Headed means that the output's first line is a header.
+func (b *batch) countOutput(out writer, headed bool) {
+	outcome, live := b.outcome, b.live
 	records := b.tap.total()
-	if records > 0 && links[len(links)-1].Headed {
+	if records > 0 && headed {
 		records--
 	}
 	if outcome.Output != nil {
@@ -380,10 +392,9 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	if staged, ok := out.(interface{ Files() int }); ok {
 		outcome.Counters.FilesOut = int64(staged.Files())
 	}
-	if job.GetStage().GetCut().GetSerial() {
+	if b.job.GetStage().GetCut().GetSerial() {
 		outcome.Counters = &pb.Counters{RecordsOut: live.sinkRecords.Load(), BytesOut: live.sinkBytes.Load(), FilesOut: live.sinkFiles.Load()}
 	}
-	return ctx.Err()
 }
 
 func (r *Runner) output(ctx context.Context, name string, lease *workpb.Lease, job *workpb.JobContext) (writer, error) {

@@ -74,7 +74,8 @@ func isIgnored(n, reparsed node, key string) bool {
 // isNewerType reports whether a type is in the format of serializeNewer, which holds its syntax.
 func isNewerType(typ node) bool { return child(typ, "type_info")["expr"] != nil }
 
-// normalized returns a node in the one form of those that the parser may give it.
+// normalized returns a node in a canonical form, for comparisons. For example, it flattens chains of AND,
+// and sorts the lists that DuckDB keeps in no fixed order.
 func normalized(n node) node {
 	switch {
 	case class(n) == "CONJUNCTION":

@@ -219,11 +219,13 @@ func (s *flightService) Get(ctx context.Context, name string, pass func([]byte) 
 }
 
 func (l *leader) readRecords(ctx context.Context, id plan.JobID, to *records) error {
-	err := l.read(ctx, id, nil, to)
-	if err == nil && to.schema == nil {
-		err = rpc.Errorf(api.Conflict, "the result of job %s is empty, and its columns are not known", to.name)
+	if err := l.read(ctx, id, nil, to); err != nil || to.schema != nil {
+		return err
 	}
-	return err
+	if to.schema = flight.SchemaFrame(to.empty); to.schema == nil {
+		return rpc.Errorf(api.Conflict, "the result of job %s is empty, and its columns are not known", to.name)
+	}
+	return to.pass(to.schema)
 }
 
 // records writes a result as the messages of Arrow Flight.
@@ -231,6 +233,7 @@ type records struct {
 	name   string
 	pass   func(frame []byte) error
 	schema []byte
+	empty  []byte // see Plan.empty_result
 	joined oneSchema
 }
 
@@ -238,6 +241,7 @@ func (r *records) begin(h *resultInfo) error {
 	if !h.records {
 		return rpc.Errorf(api.Invalid, "the result of job %s is text (%s), not a table: read it with millrace result %s", r.name, shown(h.GetFormat()), r.name)
 	}
+	r.empty = h.empty
 	return nil
 }
 

@@ -517,3 +517,21 @@ func TestResultsByArrowFlight(t *testing.T) {
 		w.wantError("an unknown job", err, api.NotFound)
 	})
 }
+
+func TestFlightSendsTheSchemaOfAResultWithoutOutputs(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		f := w.attach("w1", 1)
+		job, err := w.client.Submit(w.ctx, spec(), "")
+		w.must(err)
+		p := planOf(1)
+		p.Stages[0].Output, p.ResultFormat = workpb.OutputKind_OUTPUT_KIND_ARROW, pb.Format_FORMAT_ARROW
+		p.EmptyResult = []byte(ipc("a schema", "") + ipcEnd)
+		f.credit(2)
+		f.plan(p)
+		f.report(outcome(f.grants(1)[0], ""))
+		got, err := w.flightGet(job.GetId())
+		if want := string(raw.Append(nil, 2, []byte("a schema"))); err != nil || len(got) != 1 || got[0] != want {
+			t.Errorf("got %q, %v, want %q", got, err, want)
+		}
+	})
+}

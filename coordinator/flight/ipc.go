@@ -1,6 +1,7 @@
 package flight
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 
@@ -49,4 +50,17 @@ func CutColumns(frame []byte) (columns, schema []byte) {
 		return columns, frame[size:]
 	}
 	return nil, frame
+}
+
+// SchemaFrame returns the first message of an IPC stream as a frame, or nil if the stream has none.
+func SchemaFrame(stream []byte) []byte {
+	rest, ok := bytes.CutPrefix(stream, continuation)
+	if !ok || len(rest) < 4 {
+		return nil
+	}
+	size, header := int64(binary.LittleEndian.Uint32(rest)), rest[4:]
+	if size == 0 || size > int64(len(header)) {
+		return nil
+	}
+	return raw.Append(nil, headerField, header[:size])
 }

@@ -57,7 +57,7 @@ func checkIncremental(spec *pb.JobSpec, local Local) error {
 	case ReadsStdin(spec), len(pipeInputs(spec)) > 0, jobspec.HasInput(spec) && len(spec.GetSource().GetFiles()) == 0:
 		return errNeedsFiles
 	case spec.GetSink().GetFiles().GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS:
-		return invalid("--overwrite-partitions would delete what earlier runs of --incremental have added: leave it out, or build everything again with --overwrite")
+		return invalid("--overwrite-partitions would delete what earlier runs of --incremental have added: leave it out, or " + history.Rebuild)
 	}
 	return nil
 }
@@ -154,9 +154,9 @@ func (n *incrementalRun) checkDefinition(context.Context) error {
 	switch changed := n.journal.Changes(n.input.definition); {
 	case n.overwrites:
 	case n.journal.Incomplete:
-		return invalid("the output lacks the result of an earlier run: build everything again with --overwrite")
+		return invalid("the output lacks the result of an earlier run: " + startOver)
 	case len(changed) > 0 && n.local.IfChanged != Keep:
-		return invalid("%s since the earlier runs with this --store: add --if-changed keep once to go on with the new files, or --overwrite to build everything again; another job needs another --store", haveChanged(changed))
+		return invalid("%s since the earlier runs with this --store: add --if-changed keep once to go on with the new files, give another job another --store, or "+history.Rebuild, haveChanged(changed))
 	}
 	return nil
 }
@@ -254,7 +254,7 @@ func (n *incrementalRun) selectNew() (files []*workpb.Fragment, err error) {
 		return nil, invalid("%v", err)
 	}
 	if skipped := selection.Skipped; len(skipped) > 0 {
-		n.notef("skipped %s changed since an earlier run, such as %s: --overwrite builds everything again, and --until now reads logs that grow",
+		n.notef("skipped %s changed since an earlier run, such as %s: read logs that grow with --until now, or "+history.Rebuild,
 			view.Count(int64(len(skipped)), "file that has", "files that have"), all[skipped[0]].GetName())
 	}
 	switch {
@@ -275,3 +275,6 @@ func (n *incrementalRun) selectNew() (files []*workpb.Fragment, err error) {
 	}
 	return files, nil
 }
+
+// startOver is the advice for an output that later runs can't complete.
+const startOver = "start over with another --store and --output, or " + history.Rebuild

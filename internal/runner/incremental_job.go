@@ -67,7 +67,7 @@ func (n *incrementalRun) runJob(ctx context.Context, in *jobInput) error {
 		reason := job.GetFailure().GetMessage()
 		if changed := note.InputChanged.In(job.GetFailure().GetNotes()); changed != nil {
 			reason = changed.Values["file"] + " " + changed.Values["change"] +
-				": put it back as it was, or build everything again with --overwrite, which deletes the earlier output"
+				": put it back as it was, or " + history.Rebuild
 		}
 		n.notef("the retry of the run %s failed: %s", j.Retries, reason)
 		n.summary.WallTime, n.leftBad = nil, true
@@ -152,7 +152,7 @@ func (j *incrementalJob) begin(ctx context.Context) error {
 	if j.Retries == "" && (len(stored) == 0 || stored[0].GetUploading()) {
 		return j.submit(ctx, storedKey, api.KeepFor(storedKeepFor))
 	} else if len(stored) == 0 {
-		return invalid("the store has lost the run %s: build everything again with --overwrite", j.Retries)
+		return invalid("the store has lost the run %s: "+startOver, j.Retries)
 	}
 	job := stored[0]
 	j.latest.Store(job)

@@ -84,7 +84,7 @@ func (j *incrementalJob) savedOutput(ctx context.Context) (out history.Output, e
 // earlierFiles returns the output files of the job and of its earlier retries. It fails unless all of that
 // output can be replaced.
 func (j *incrementalJob) earlierFiles(ctx context.Context, to *pb.Sink) ([]string, error) {
-	const refusal = "it computes the run's whole result again, but %s: build everything again with --overwrite"
+	const refusal = "it computes the run's whole result again, but %s: " + startOver
 	if table := to.GetPostgres(); table != nil && len(jobspec.ResolvePostgres(table).GetKey()) > 0 {
 		return nil, nil
 	} else if table != nil {
@@ -139,7 +139,7 @@ type unplacedError struct {
 
 func (e *unplacedError) Error() string {
 	return fmt.Sprintf("the run %s is committed, but its output is not in place yet: %v\n"+
-		"Fix the cause, and run again. If the staged output was deleted, build everything again with --overwrite", e.job, e.cause)
+		"Fix the cause, and run again. If the staged output was deleted, "+startOver, e.job, e.cause)
 }
 
 // removeStaging removes the staging area of a job that has ended.

@@ -35,7 +35,7 @@ func (h *History) Select(listed []File, nameOf func(path string) string) (s Sele
 	for earlier := range h.versions {
 		if path, taken := added[nameOf(earlier)]; taken {
 			return s, fmt.Errorf("the output file of %s would be %s, which an earlier run has written for %s: "+
-				"rename the new file, or build everything again with --overwrite and an --output-name such as {dir}/{name}", path, nameOf(path), earlier)
+				"rename the new file, or choose an --output-name such as {dir}/{name} and "+Rebuild, path, nameOf(path), earlier)
 		}
 	}
 	return s, nil
@@ -74,3 +74,6 @@ func (h *History) Changes(now Definition) (changed []string) {
 	}
 	return changed
 }
+
+// Rebuild is the advice to discard the history. It deletes data, so it must follow a harmless alternative.
+const Rebuild = "build everything again with --overwrite, which deletes the earlier output"

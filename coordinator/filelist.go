@@ -32,6 +32,9 @@ func (l *leader) advisedView(id plan.JobID) (func() *pb.Job, error) {
 		if f := view.Failure; f != nil {
 			spec, _ := l.readSpec(l.ctx, ref) // a job that fails without a plan loses its large fields; the others remain
 			f.Notes = note.Add(f.Notes, advice.ForFailure(f, spec)...)
+			if !l.c.config.LoneWorker && view.State == pb.JobState_JOB_STATE_FAILED {
+				f.Notes = note.Add(f.Notes, advice.ForCluster(view, spec)...)
+			}
 		}
 		return view
 	}, nil

@@ -3,7 +3,6 @@
 package advice
 
 import (
-	"fmt"
 	"regexp"
 	"slices"
 	"strconv"
@@ -127,9 +126,14 @@ func formatHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 // missingFile matches the errors of programs and Python libraries that don't find a file.
 var missingFile = regexp.MustCompile(`FileNotFoundError|No such file or directory|NO_SUCHFILE`)
 
-// ForCluster suggests an upload if the workers of a cluster lack a file. Otherwise it returns nil. The spec
+// ForCluster returns the hints for a job that has failed on a cluster. The spec may be nil.
+func ForCluster(job *pb.Job, spec *pb.JobSpec) []*pb.Note {
+	return note.Add(nil, uploadHint(job.GetFailure(), spec), retryHint(job))
+}
+
+// uploadHint suggests an upload if the workers of a cluster lack a file. Otherwise it returns nil. The spec
 // may be nil.
-func ForCluster(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+func uploadHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	if missingFile.MatchString(f.GetMessage() + f.GetDetail()) {
 		return note.UploadFile.New()
 	}
@@ -139,7 +143,7 @@ func ForCluster(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	return nil
 }
 
-// ForHosts is ForCluster for the hosts of --ssh.
+// ForHosts is uploadHint for the hosts of --ssh.
 func ForHosts(f *pb.Failure) *pb.Note {
 	if missingFile.MatchString(f.GetMessage() + f.GetDetail()) {
 		return note.HostLacksFile.New()
@@ -147,17 +151,11 @@ func ForHosts(f *pb.Failure) *pb.Note {
 	return nil
 }
 
-// Retry suggests the `millrace retry` command for a failed job. It returns nil if a retry wouldn't
-// help. If outputFile is not empty, the hint adds a `millrace result` command to write that file,
-// because `millrace retry` doesn't know the file's path.
-func Retry(job *pb.Job, outputFile string) *pb.Note {
+// retryHint suggests `millrace retry` for a failed job. It returns nil if a retry wouldn't help.
+func retryHint(job *pb.Job) *pb.Note {
 	// A retry can't fix a fatal error, such as a mistake in a query. The user must change the job.
 	if !job.GetRetriable() || job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL {
 		return nil
 	}
-	then := ""
-	if outputFile != "" {
-		then = fmt.Sprintf(" && millrace result %s -o %q", job.GetId(), outputFile)
-	}
-	return note.Retry.New("job", job.GetId(), "then", then)
+	return note.Retry.New("job", job.GetId())
 }

@@ -34,12 +34,15 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/supervisor"
@@ -297,7 +300,7 @@ func (a *app) report(err error) int {
 	case errors.As(f.err, &faults):
 		a.printFaults(faults)
 	default:
-		fmt.Fprintf(a.stderr, "millrace: %s\n", view.PlainLines(f.err.Error()))
+		fmt.Fprintln(a.stderr, protocol.ErrorLabel+view.PlainLines(f.err.Error()))
 	}
 	return f.status
 }
@@ -363,7 +366,7 @@ Exit statuses:
 	root.SetErr(a.stderr)
 	a.addRootFlags(root)
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
-		return usage("%w%s%w", err, suggestFlag(cmd, err), seeHelp{cmd})
+		return usage("%w%s%w", withFlagNote(err), suggestFlag(cmd, err), seeHelp{cmd})
 	})
 	version := root.Flags().BoolP("version", "v", false, "print the version")
 	root.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -420,6 +423,15 @@ var flagsOfOtherTools = []habit{
 	{"recursive", "format", "leave it out; a folder is read with its subfolders"},
 	{"dry-run", "explain", ""},
 	{"incremental", "upload", "use millrace run --incremental --store FOLDER; on a cluster, name the new files and add --append, or use --follow"},
+}
+
+// withFlagNote gives the error for an unknown flag a note, whose value "flag" is the flag's name.
+func withFlagNote(err error) error {
+	unknown, ok := errors.AsType[*pflag.NotExistError](err)
+	if !ok {
+		return err
+	}
+	return &api.Error{Code: api.Invalid, Message: err.Error(), Note: note.UnknownFlag.New("reason", err.Error(), "flag", unknown.GetSpecifiedName())}
 }
 
 // suggestFlag returns a "did you mean" suffix for an error about an unknown flag. It returns "" if err

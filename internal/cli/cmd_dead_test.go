@@ -206,7 +206,7 @@ func TestDeadLettersAreFixedAndRerun(t *testing.T) {
 		return append([]string{"submit", "--csv-delimiter", ";", "--csv-skip", "2", "--encoding", "latin-1", "--max-bad", "1%", "--command", c.script("no.sh"), file}, more...)
 	}
 	id := c.submit(job("a.csv")[1:]...)
-	c.want(c.ask("watch", id), 1, "", "1 bad record was set aside", "it is negative", "dead list "+id, "done in")
+	c.want(c.ask("watch", id), 1, "", "1 bad record was set aside", "it is negative", "dead list "+id, "partly done in")
 	if got := c.ask("dead", "list", id).stdout; !strings.Contains(got, "a.csv  2025") || !strings.Contains(got, "it is negative") {
 		t.Errorf("it lists %s", got)
 	}

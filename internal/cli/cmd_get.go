@@ -8,7 +8,6 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/advice"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/rpc"
@@ -81,7 +80,7 @@ func jobReport(job *pb.Job, waiting []string) string {
 	b.WriteString(view.Job(job, waiting))
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		view.WriteFailure(&b, view.Subject(job), job.GetFailure(), jobflags.WithFlagNames)
-		hints := note.Add(note.Select(job.GetFailure().GetNotes(), note.Hint), advice.Retry(job, ""))
+		hints := note.Select(job.GetFailure().GetNotes(), note.Hint)
 		view.WriteHints(&b, note.Texts(hints)...)
 	}
 	view.WriteSetAside(&b, job.GetStats(), view.LettersHint(job))

@@ -253,6 +253,12 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 	if o.Args, o.Continues = a.runArgs, a.saved; o.Continues != nil && o.Store != "" {
 		return usage("a saved run can't move to a store: leave out --store or --continue")
 	}
+	if o.Store == "" && o.Key != "" {
+		return usage("--key identifies a job in a store: add --store FOLDER, or leave it out")
+	}
+	if o.Store == "" && o.Continues == nil && o.IfChanged != "" {
+		return usage("--if-changed needs an earlier run to compare with: add --store FOLDER or --continue ID, or leave it out")
+	}
 	if o.Incremental && job.OutputFile != "" && job.OutputFile != os.DevNull {
 		return usage("--incremental adds files to its output, so it can't write the one file %s: name a folder, such as -o out/", job.OutputFile)
 	}

@@ -30,7 +30,7 @@ var noteFiles = map[string]string{
 	"t.json": `{"ts":"2020-01-01 00:00:01"}` + "\n", "f.py": "def f(x): return x\ndef fail(x): raise ValueError\n",
 }
 
-// followed is what a command does with a remedy.
+// followed is the expected outcome of a command that follows a remedy.
 type followed struct {
 	choice string // the value, if the remedy leaves it to the user
 	stdout string
@@ -76,6 +76,10 @@ var noteCases = []struct {
 	{note.ChangedOnWrite, `"SELECT 'nan'::DOUBLE x FROM input" a.csv -o new/ --output-format json`, nil},
 	{note.ChangedOnRead, "'FROM input' zone.arrow -o b.parquet", nil},
 	{note.DroppedMetadata, "'FROM input' zone.arrow -o b.parquet", nil},
+	{note.UnusedTable, "'FROM input' a.csv --table t=names.csv", nil},
+	{note.UnknownFlag, "--events=events --nope", nil},
+	{note.UndeclaredCSV, "--command cat --command-output csv code.csv version.csv",
+		[]followed{{choice: "v TEXT", stdout: "v\n900\n12e3\n1.9\n1.10\n"}, {stdout: "v\n900\n12e3\nv\n1.9\n1.10\n"}}},
 	{note.PlanDetail, "'SELECT random() FROM input' a.csv", nil},
 	{note.ClientNotice, "--command cat in --incremental --store s -o new/", nil},
 	{note.ClientHint, "--command cat '*.new' --incremental --store s -o new/", nil},
@@ -251,9 +255,10 @@ func TestNotesOnACluster(t *testing.T) {
 
 	c.write("s.sh", "exit 1")
 	retry := c.provoke(submit("a.txt --command", c.script("s.sh")), note.Retry)
-	if f := c.job(retry.GetValues()["job"]).GetFailure(); note.StatusOne.In(f.GetNotes()) == nil {
+	if f := c.job(retry.GetValues()["job"]).GetFailure(); !note.StatusOne.Caused(f) || !note.Retry.Caused(f) {
 		t.Errorf("another client gets no advice: %v", f)
 	}
+	c.provoke(c.client("retry", retry.GetValues()["job"]).Args[1:], note.RetryKeepsOptions)
 	c.write("s.sh", "cat")
 	c.output(c.ask(retry.GetRemedies()[0].GetCommand()[1:]...))
 	c.want(c.ask("result", retry.GetValues()["job"]), 0, "a\nb\n")

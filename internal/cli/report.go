@@ -412,14 +412,14 @@ func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
 		if r.readsStdin && hint.Values["input"] != "" {
 			hints[i] = note.With(hint, "input", "standard input")
 		}
+		if note.Retry.Is(hint) && r.options.file != "" { // a retry doesn't know the file's path
+			hints[i] = note.With(hint, "then", fmt.Sprintf(" && millrace result %s -o %q", job.GetId(), r.options.file))
+		}
 	}
 	if missing := advice.ForHosts(f); r.options.onHosts && missing != nil {
 		hints = []*pb.Note{missing}
 	}
-	switch {
-	case r.conn != nil:
-		return note.Add(hints, advice.ForCluster(f, r.spec), advice.Retry(job, r.options.file))
-	case r.summary.GetLocal().GetResumable() && job.GetRetriable():
+	if r.summary.GetLocal().GetResumable() && job.GetRetriable() {
 		return append(hints, note.ClientHint.New("message", "fix the cause, then run the same command again to continue; with other flags, the job starts over"))
 	}
 	return hints

@@ -29,7 +29,7 @@ func TestProgramOutputIsDeclaredOrText(t *testing.T) {
 			"  - {command: cat, command_options: {output_format: csv}, columns: 't VARCHAR, name VARCHAR'}\n  - sql: FROM input\n",
 	})
 	cat := []string{"run", "-q", "--command", "cat", "--command-output", "csv", "in"}
-	w.want(w.run("", cat...), 0, "name,t\nname,t\nx,007\nname,t\ny,true\n")
+	w.want(w.run("", append(cat, "--output-format", "lines")...), 0, "name,t\nname,t\nx,007\nname,t\ny,true\n")
 	w.want(w.run("", append(cat, "--output-format", "json")...), 1, "", "CSV output is text", "--columns 'id BIGINT")
 	needSQL(t)
 	w.want(w.run("", "run", "-q", "job.yaml"), 0, "t,name\n007,x\ntrue,y\n")

@@ -87,6 +87,7 @@ var (
 	PlanDetail     = row("plan_detail", Remark, "$detail")
 	LargeBroadcast = row("large_broadcast", Warning,
 		"each batch reads all of $name, which may not fit in memory; a join by = divides it")
+	UnusedTable       = row("unused_table", Warning, "no stage reads the table $name: name it in a query, or leave it out")
 	UnboundedDistinct = row("unbounded_distinct", Warning,
 		"in this stream, DISTINCT remembers every key, in about 40 bytes each: to forget old keys, name the records' time and a "+
 			"limit, as in ORDER BY ts with --late 1h")
@@ -115,8 +116,13 @@ var (
 	ProgramExited = row("program_exited", Error, "$program exited with status $status")
 	BadRecord     = row("bad_record", Error,
 		"a bad record$place: $reason; $1 sets up to N bad records aside and finishes the rest", maxBad)
-	InputNotFound   = row("input_not_found", Error, "$reason")
-	InputChanged    = row("input_changed", Error, "$file $change: run the job again to read it as it is now")
+	InputNotFound = row("input_not_found", Error, "$reason")
+	InputChanged  = row("input_changed", Error, "$file $change: run the job again to read it as it is now")
+	UnknownFlag   = row("unknown_flag", Error, "$reason")
+	UndeclaredCSV = row("undeclared_csv", Error,
+		"the program's CSV can't be joined into one file, because each batch may or may not begin with a header: declare the "+
+			"columns' names and types with $1, or take the text as it is with $2",
+		choose(set("stages[].columns", "")), setBy("sink.format", "lines", "output-format", "lines"))
 	NeedsWholeInput = row("needs_whole_input", Error,
 		"the query needs the complete input ($reason), but a stream never ends: each GROUP BY and PARTITION BY needs the same "+
 			"window, such as time_bucket(INTERVAL '1 minute', ts), and there can be no LIMIT; a DISTINCT before them needs a stage of its own")
@@ -169,6 +175,8 @@ var (
 var (
 	UploadInput = row("upload_input", Hint,
 		"if the files are only on this machine, $1 sends them to the workers", option("upload", "true"))
+	RetryKeepsOptions = row("retry_keeps_options", Hint,
+		"a retry can't change the job's options: to add or change a flag, start a new job with millrace submit")
 	UploadFile = row("upload_file", Hint,
 		"if the code needs a file from this machine, such as a model, $1 sends it to the workers",
 		choose(option("upload-file", "PATH")))

@@ -68,6 +68,8 @@ func ColumnsOf(header *pb.ResultHeader) (columns []*workpb.Column) {
 const (
 	// OneBatchLabel precedes the reason why a stage is one batch.
 	OneBatchLabel = "one batch: "
+	// ErrorLabel precedes the error with which the program exits. Later lines only add details.
+	ErrorLabel = "millrace: "
 	// CommandLabel precedes the quoted command in a program's failure.
 	CommandLabel = "the command "
 )

@@ -6,7 +6,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
@@ -33,8 +32,8 @@ func Summary(summary *pb.Summary) string {
 		fmt.Fprintf(&b, "wrote %s to %s\n", Size(saved.GetBytes()), Plain(saved.GetPath()))
 	}
 	word := jobspec.ShortName(job.GetState())
-	if api.Finished(job.GetState()) { // bad records have lines of their own
-		word = "done"
+	if job.GetState() == pb.JobState_JOB_STATE_PARTIAL {
+		word = "partly done"
 	}
 	fmt.Fprintf(&b, "%s in %s", word, Duration(summary.GetWallTime().AsDuration().Round(time.Millisecond)))
 	if stats.GetBatchesDone() > 0 || stats.GetRetries() > 0 {

@@ -108,6 +108,7 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if err := embedModules(spec); err != nil {
 		return nil, err
 	}
+	job.Warning = cmp.Or(job.Warning, timeZoneWarning(spec))
 	if spec.GetTimeZone() == "" {
 		spec.TimeZone = LocalTimeZone()
 	}

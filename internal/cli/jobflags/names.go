@@ -38,23 +38,32 @@ var Fields = sync.OnceValue(func() []Field {
 const workerFieldPrefix = "the job's "
 
 var (
-	// fieldPath matches the path of a nested field, such as stages[0].sql.
-	fieldPath = regexp.MustCompile(`\b[a-z_]+(\[\d*\])?(\.[a-z_]+(\[\d*\])?)+`)
-	// workerField matches workerFieldPrefix and a job field's path in a worker's error message. Without the
-	// prefix, it would also match table.column in a quoted query.
-	workerField = regexp.MustCompile(`\b` + workerFieldPrefix + fieldPath.String())
+	// fieldOrData matches the path of a nested field, such as stages[0].sql, with its optional prefix. Its
+	// other alternatives consume the user's data: quoted text, an excerpt of a query, and a file's path.
+	fieldOrData = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|\B'[^']*'|\nLINE .*|[\w.-]*[/-][\w./-]*|` +
+		`\b(` + workerFieldPrefix + `)?([a-z_]+(?:\[\d*\])?(?:\.[a-z_]+(?:\[\d*\])?)+)`)
 	// listIndex matches an index in a path, such as [0].
 	listIndex = regexp.MustCompile(`\[\d*\]`)
 )
+
+// respell replaces each field's path in a message, with its prefix. The result is only for display.
+func respell(message string, name func(prefix, path string) string) string {
+	return fieldOrData.ReplaceAllStringFunc(message, func(match string) string {
+		if parts := fieldOrData.FindStringSubmatch(match); parts[2] != "" {
+			return name(parts[1], parts[2])
+		}
+		return match
+	})
+}
 
 // translate returns a copy of faults with flag names in place of field paths. For example, source.format
 // becomes --format. See displayName for the rules.
 func (f *Flags) translate(faults jobspec.Faults) jobspec.Faults {
 	translated := make(jobspec.Faults, len(faults))
+	name := func(prefix, path string) string { return prefix + f.displayName(path) }
 	for i, fault := range faults {
 		fault.Path = f.displayName(fault.Path)
-		fault.Problem = fieldPath.ReplaceAllStringFunc(fault.Problem, f.displayName)
-		fault.Meant = fieldPath.ReplaceAllStringFunc(fault.Meant, f.displayName)
+		fault.Problem, fault.Meant = respell(fault.Problem, name), respell(fault.Meant, name)
 		translated[i] = fault
 	}
 	return translated
@@ -111,13 +120,12 @@ func cutPath(path, parent string) (string, bool) {
 // WithFlagNames adds flag names to a worker's error message: "the job's source.format" becomes "--format
 // (source.format)". The field's path is kept for users who wrote a job file.
 func WithFlagNames(text string) string {
-	return workerField.ReplaceAllStringFunc(text, func(match string) string {
-		path := strings.TrimPrefix(match, workerFieldPrefix)
+	return respell(text, func(prefix, path string) string {
 		for _, known := range Fields() {
-			if known.Path == path {
+			if known.Path == path && prefix != "" { // without the prefix, it may be a table's column
 				return "--" + known.Flag + " (" + path + ")"
 			}
 		}
-		return match
+		return prefix + path
 	})
 }

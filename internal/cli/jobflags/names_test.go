@@ -36,6 +36,7 @@ func TestFaultsNameFlagsOrFields(t *testing.T) {
 		{"--sql=x" + strings.Repeat(" --csv-null=NA", 33) + " a", "--csv-null has 33 entries: at most 32"},
 		{"--sql=x --record-start=^(a a", `--record-start is not a regular expression: missing closing ) in "^(a"`},
 		{"--sql=x --record-start=" + strings.Repeat("(", 501) + " a", "--record-start has 501 bytes: at most 500"},
+		{"--sql=x --record-start=(source.format a", `--record-start is not a regular expression: missing closing ) in "(source.format"`},
 		{"--sql=x --record-start=^> --format=json a", "--record-start can only be used with lines: leave it out"},
 		{"--sql=x --record-start=^> --csv-header a", "--record-start can't be used with --csv-header: it applies only to lines"},
 		{"--command=cat --single a", "--single can't be used without --output: name the folder that files go to"},
@@ -70,6 +71,13 @@ func TestWorkersNameFieldsThatHaveFlags(t *testing.T) {
 	want := "raise --max-record (source.max_record_bytes), or the job's limits.max_spool_bytes: SELECT batch.bytes FROM batch"
 	if got := WithFlagNames(err.Error()); got != want {
 		t.Errorf("%s, want %s", got, want)
+	}
+}
+
+func TestRespellLeavesDataAlone(t *testing.T) {
+	const data = `"a \" batch.bytes", 'batch.bytes', in/source.csv, my-source.csv` + "\nLINE 1: SELECT batch.bytes"
+	if got := respell("it's batch.bytes, isn't it: "+data, func(_, _ string) string { return "X" }); got != "it's X, isn't it: "+data {
+		t.Error(got)
 	}
 }
 

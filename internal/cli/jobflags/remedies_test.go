@@ -53,7 +53,7 @@ func TestARemedyMakesTheSameJobAsFlagsAndAsFields(t *testing.T) {
 			if len(r.GetChanges()) == 0 {
 				continue
 			}
-			if field := r.Changes[0].GetField(); r.GetNeedsValue() {
+			if field := r.Changes[0].GetField(); r.GetNeedsValue() || field == "sink.format" { // package cli defines that flag
 				if flag, _, _ := strings.Cut(r.Flags[0][2:], "="); !slices.Contains(Fields(), Field{flag, field}) {
 					t.Errorf("%s: --%s doesn't set %s", k.Name, flag, field)
 				}

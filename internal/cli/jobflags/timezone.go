@@ -3,10 +3,12 @@ package jobflags
 import (
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/jobspec"
 )
@@ -46,4 +48,16 @@ func checkTimeZone(name string) jobspec.Faults {
 		return nil
 	}
 	return jobspec.Faults{{Path: "time_zone", Problem: "is " + strconv.Quote(name), Meant: "a known time zone, such as Europe/Vienna or UTC"}}
+}
+
+// timeZoneWarning returns a warning if the user has given a time zone to a job that only passes text between
+// programs. It is no refusal, because the zone still applies if the input turns out to need a conversion.
+func timeZoneWarning(spec *pb.JobSpec) string {
+	usesZone := func(s *pb.Stage) bool {
+		return s.GetCommand() == "" || s.GetColumns() != "" || s.GetCommandOptions().GetEnv()["TZ"] != ""
+	}
+	if spec.GetTimeZone() == "" || spec.GetSink().GetPostgres() != nil || slices.ContainsFunc(spec.GetStages(), usesZone) {
+		return ""
+	}
+	return "--time-zone applies to queries and typed columns: to set a program's time zone, use --env TZ=" + spec.GetTimeZone()
 }

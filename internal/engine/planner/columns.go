@@ -38,7 +38,7 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 	}
 	if err == nil {
 		p.inheritColumns()
-		err = cmp.Or(p.checkTextOptions(), p.retype(ctx), p.keepText())
+		err = cmp.Or(p.retype(ctx), p.keepText())
 	}
 	switch {
 	case err != nil:
@@ -261,19 +261,6 @@ func (p *planner) retype(ctx context.Context) error {
 		}
 	}
 	return err
-}
-
-// checkTextOptions refuses the options for text if the input's detected format stores typed values.
-func (p *planner) checkTextOptions() error {
-	const needsText = "the job's source.%s can only be used with text, and the input is %s: leave it out"
-	switch src, f := p.spec.GetSource(), formats.Of(p.plan.GetFormat()); {
-	case f.Types != formats.Stored:
-	case src.GetEncoding() != "":
-		return processor.Fatal(needsText, "encoding", f.Title)
-	case src.GetIgnoreErrors():
-		return processor.Fatal(needsText, "ignore_errors", f.Title)
-	}
-	return nil
 }
 
 // keepText declares the columns that are still guessed as text, if the job has all_text.

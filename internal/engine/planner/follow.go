@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -84,7 +85,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := b.checkFollow(); err != nil {
+	if err := cmp.Or(b.checkFollow(), p.checkOptions()); err != nil {
 		return err
 	}
 	resultFormat, err := b.results(ctx)
@@ -211,7 +212,7 @@ func (b *builder) streamStage() *workpb.StagePlan {
 	return stage
 }
 
-// followed is a builder's state for a stream's query.
+// followed holds the groups, the window and the DISTINCT that the builder has found in a stream's queries.
 type followed struct {
 	groups *derive.Groups
 	window *workpb.Window

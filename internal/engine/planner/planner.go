@@ -289,6 +289,9 @@ func (p *planner) make(ctx context.Context) (err error) {
 		err = errHeldBack
 	}
 	if err == nil {
+		err = cmp.Or(p.checkOptions(), b.checkJoinedCSV())
+	}
+	if err == nil {
 		err = b.sink(ctx)
 	}
 	if err == nil {

@@ -135,7 +135,11 @@ func (s *sniffer) peek(i int) error {
 		t.blocks = hasBlocks(head)
 	}
 	if binary != pb.Format_FORMAT_UNSPECIFIED && s.Format != pb.Format_FORMAT_UNSPECIFIED && s.Format != binary {
-		t.packed = Problemf("%s: is %s, and not %s: leave out --format, which is for the input; --output-format is for the result", f.GetPath(), formats.Of(binary).Title, formats.Of(s.Format).Title)
+		option := "--format, which is for the input; --output-format is for the result"
+		if s.source.GetRecordStart() != "" {
+			option = "--record-start, which is for lines"
+		}
+		t.packed = Problemf("%s: is %s, and not %s: leave out %s", f.GetPath(), formats.Of(binary).Title, formats.Of(s.Format).Title, option)
 	}
 	if encoded(s.source) {
 		if head, err = s.start(f, buffer[:], peekSize, false); err != nil {

@@ -117,7 +117,7 @@ func durationOr(given *durationpb.Duration, otherwise time.Duration) time.Durati
 
 // read begins to read the input.
 func (k *keeper) read(input sources.Source) {
-	if spreads(k.plan) {
+	if spreads(k.plan) || k.job.GetSpec().GetBatch().GetBytes() > 0 {
 		k.buffer.Dialect = k.dialect
 	}
 	text := sources.Text{Dialect: *k.dialect, WholeFiles: k.plan.GetWholeFiles(), Envelope: envelopeColumns(k.plan)}

@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"time"
 	"unicode"
+
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // options override the parts of the user's configuration that are meant for a person at a terminal. In batch
@@ -122,9 +124,6 @@ type stderr struct {
 	last    string
 }
 
-// errorPrefix begins an error of the worker or of start.sh. The lines after it only add details.
-const errorPrefix = "millrace: "
-
 func (s *stderr) Write(b []byte) (int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -151,7 +150,7 @@ func (s *stderr) endLine() {
 	s.logger.Info("ssh says", "line", line)
 	// When a jump host or a proxy has said why it fails, ssh adds that the connection is closed.
 	isSequel := strings.HasPrefix(line, "kex_exchange_identification:") || strings.Contains(line, "by UNKNOWN port") || line == "stdio forwarding failed"
-	if s.last == "" || !isSequel && !strings.HasPrefix(s.last, errorPrefix) {
+	if s.last == "" || !isSequel && !strings.HasPrefix(s.last, protocol.ErrorLabel) {
 		s.last = line
 	}
 }
@@ -189,5 +188,5 @@ func (s *stderr) lastWords() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.endLine()
-	return strings.TrimPrefix(s.last, errorPrefix)
+	return strings.TrimPrefix(s.last, protocol.ErrorLabel)
 }

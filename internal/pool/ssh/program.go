@@ -13,6 +13,7 @@ import (
 	"sync"
 
 	"github.com/millrace/millrace/internal/private"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // program is an executable to copy to the hosts. Its file stays open, because an upgrade may replace it.
@@ -99,8 +100,8 @@ var startScript string
 // script returns the input for a host's /bin/sh that runs the program with these arguments. The braces make
 // the shell read all of it before it runs any.
 func (p *program) script(args []string) string {
-	return fmt.Sprintf("{\nset -- %s\nsystem=%s sum=%s size=%d marker=%s\n%s}\n",
-		quote(args...), quote(p.system), quote(p.sum), p.bytes, quote(marker), startScript)
+	return fmt.Sprintf("{\nset -- %s\nsystem=%s sum=%s size=%d marker=%s error_label=%s\n%s}\n",
+		quote(args...), quote(p.system), quote(p.sum), p.bytes, quote(marker), quote(protocol.ErrorLabel), startScript)
 }
 
 // quote quotes words for /bin/sh.

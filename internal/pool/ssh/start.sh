@@ -1,8 +1,8 @@
 # This script starts the worker on a host, after receiving the program if that is missing. The lines before it
-# set "$@", $system, $sum, $size and $marker. It never gets input before it asks for it, so a command that
-# reads ahead takes nothing from the next one.
+# set "$@", $system, $sum, $size, $marker and $error_label. It never gets input before it asks for it, so a
+# command that reads ahead takes nothing from the next one.
 say() { printf '\n%s%s\n' "$marker" "$1"; }
-fail() { printf '\nmillrace: %s\n' "$1" >&2; exit 1; }
+fail() { printf '\n%s%s\n' "$error_label" "$1" >&2; exit 1; }
 installed() { [ -f "$program" ] && [ $(wc -c <"$program") = "$size" ]; }
 checksum() { if command -v sha256sum >/dev/null; then sha256sum; else shasum -a 256; fi; }
 foreign_link() { [ -L "$1" ] && [ -z "$(find "$1" -prune -user "$(id -u)")" ]; }

@@ -56,13 +56,11 @@ def no_attribute(owner: str, name: str, table: dict[str, str]) -> AttributeError
     return AttributeError(f"{owner} has no attribute {name!r}" + (f": {advice}" if advice else ""))
 
 
-def for_unknown_flag(message: str) -> str:
-    """Rewords the program's refusal of a flag. Other messages stay as they are."""
+def for_unknown_flag(flag: str) -> str:
+    """Returns the message for a flag that the program doesn't know."""
     from difflib import get_close_matches
 
-    if not (flag := re.match(r"unknown flag: --([\w-]+)", message)):
-        return message
-    name = flag[1].replace("-", "_")
+    name = flag.replace("-", "_")
     if name in Options.__annotations__:
         return f"the option {name} doesn't apply where this job runs"
     advice = _find(_OPTIONS, name)

@@ -143,7 +143,9 @@ def error_of(run: Run, message: str, hints: list[str], restore: Restore | None) 
     for note in failure.get("notes", []):
         if note["remedies"]:  # a cause is part of the message
             message = message.replace(note["text"], note_text(note))
-    parts = [for_unknown_flag(message), failure.get("detail", "").rstrip()]
+    if (refusal := run.stats.get("refusal")) and refusal["kind"] == "unknown_flag":
+        message = for_unknown_flag(refusal["values"]["flag"])
+    parts = [message, failure.get("detail", "").rstrip()]
     if failure.get("bad_records") or failure.get("call"):
         record = (failure["bad_records"] or [{}])[0]
         culprit = BadInput({**record, "failure": failure}, restore)

@@ -132,25 +132,31 @@ def _texts(name: str, value: Any) -> Iterator[str]:
         yield str(value)
 
 
-def with_option_names(advice: str) -> str:
+def with_option_names(advice: str, data: Sequence[str] = ()) -> str:
     """Spells the flags in a text as options. Unlike a remedy, such a flag comes without its value.
+
+    Quoted text, paths and the given data stay as they are. The result is only for display.
 
     >>> with_option_names("use --max-bad N or --overwrite; workers need --data-root")
     'use max_bad=N or overwrite=True; workers need --data-root'
     >>> with_option_names("choose another --output, or use --overwrite")
     'choose another output, or use overwrite=True'
+    >>> with_option_names("'cp --key', in/--key, --key.csv, a --key: use --types 'a --key'", ["a --key"])
+    "'cp --key', in/--key, --key.csv, a --key: use types='a --key'"
     """
 
     def spell(flag: re.Match[str]) -> str:
-        name = flag[1].replace("-", "_")
+        name = (flag[1] or "").replace("-", "_")
         if name == "output" and not flag[2]:  # the first argument of `write`
             return name
         if not (kind := Options.__annotations__.get(name)):
             return flag[0]
         is_switch = "bool" in str(kind) and not flag[2]
-        return f"{name}={'True' if is_switch else (flag[2] or '')[1:]}"
+        return f"{name}={'True' if is_switch else ''}"
 
-    return re.sub(r"(?<![\w-])--([a-z][a-z-]+)(=| [A-Z\d'])?", spell, advice)
+    kept = [*map(re.escape, data), r'"(?:[^"\\]|\\.)*"', r"\B'[^']*'"]
+    pattern = r"(?<![\w./-])--([a-z][a-z-]+)(?![\w/-]|\.\w)(=| (?=[A-Z\d']))?"
+    return re.sub("|".join([*kept, pattern]), spell, advice)
 
 
 def to_options(flags: Sequence[str]) -> dict[str, Any]:
@@ -179,10 +185,12 @@ def to_options(flags: Sequence[str]) -> dict[str, Any]:
 def note_text(note: Mapping[str, Any]) -> str:
     """Returns the text of a note, with its remedies as keyword arguments."""
     done, rest = "", note["text"]
+    prose = ("advice", "change", "detail", "message", "reason", "reasons")
+    data = [value for name, value in note["values"].items() if "--" in value and name not in prose]
     for remedy in note["remedies"]:
         before, found, after = rest.partition(remedy["text"])
         if found and (options := to_options(remedy["flags"])):
             shown = {k: (v or "...") if remedy["needs_value"] else repr(v) for k, v in options.items()}
-            done += with_option_names(before) + ", ".join(f"{k}={v}" for k, v in shown.items())
+            done += with_option_names(before, data) + ", ".join(f"{k}={v}" for k, v in shown.items())
             rest = after
-    return done + with_option_names(rest)
+    return done + with_option_names(rest, data)

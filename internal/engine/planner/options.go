@@ -1,0 +1,93 @@
+package planner
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// This file finds the options without effect that jobspec.Check can't see, because that takes the parsed
+// queries or the detected formats.
+
+// checkOptions refuses the format options that suit none of their files, and notes the unused tables. All
+// stages must have been added.
+func (p *planner) checkOptions() error {
+	given := p.job.GetSpec()
+	var shared []pb.Format // of the files that get the source's options
+	if !p.readsNothing() {
+		shared = append(shared, p.plan.GetFormat())
+	}
+	for _, t := range p.catalog.Tables {
+		f, isRead := p.formatOfTable(t)
+		if !isRead {
+			p.noteUnused(t)
+			continue
+		}
+		if err := p.checkFormatOptions(given.GetTableOptions()[t.GetName()], f); err != nil {
+			return ofTable(t, err)
+		}
+		if !jobspec.HasInput(given) {
+			shared = append(shared, f)
+		}
+	}
+	return p.checkFormatOptions(given.GetSource(), shared...)
+}
+
+// formatOfTable returns a table's format, which is unspecified if the table is only passed to programs.
+func (p *planner) formatOfTable(t *workpb.Table) (f pb.Format, isRead bool) {
+	if t.GetName() == p.plan.GetTable().GetName() {
+		return p.plan.GetFormat(), true
+	}
+	return t.GetFiles().GetFormat(), t.GetFiles() != nil
+}
+
+// noteUnused warns of a table, unless a call such as read_csv reads its files under another name.
+func (p *planner) noteUnused(t *workpb.Table) {
+	hasItsFiles := func(other *workpb.Table) bool {
+		return slices.Contains(other.GetSource().GetFiles(), t.GetSource().GetFiles()[0])
+	}
+	if !slices.ContainsFunc(p.catalog.Tables[len(p.named):], hasItsFiles) {
+		p.addNote(note.UnusedTable.New("name", t.GetName()))
+	}
+}
+
+// checkFormatOptions refuses an option that applies to none of some formats.
+func (p *planner) checkFormatOptions(options *pb.Source, read ...pb.Format) error {
+	hasText := slices.ContainsFunc(read, func(f pb.Format) bool { return formats.Of(f).Types != formats.Stored })
+	hasLines := slices.ContainsFunc(read, func(f pb.Format) bool { return !formats.Of(f).HasColumns() })
+	runsCode := slices.ContainsFunc(jobspec.Stages(p.spec), func(s *pb.Stage) bool { return s.GetSql() == "" && s.GetRepeat() == nil })
+	for _, o := range []struct {
+		field, needs string
+		set, applies bool
+	}{
+		{"encoding", "text", options.GetEncoding() != "", hasText},
+		{"ignore_errors", "text", options.GetIgnoreErrors(), hasText},
+		{"all_text", "text", options.GetAllText(), hasText},
+		{"max_record_bytes", "text", options.GetMaxRecordBytes() > 0, hasText || runsCode}, // it also limits the code's output
+		{"record_start", "lines", options.GetRecordStart() != "", hasLines},
+		{"csv", "CSV", options.GetCsv() != nil, hasLines || slices.Contains(read, pb.Format_FORMAT_CSV)},
+	} {
+		if o.set && !o.applies {
+			return processor.Fatal("the job's source.%s can only be used with %s, and the input has none: leave it out", o.field, o.needs)
+		}
+	}
+	return nil
+}
+
+// checkJoinedCSV refuses to make one CSV file of a program's outputs, unless declared columns tell a header
+// from a record. Dropping equal first lines could lose records.
+func (b *builder) checkJoinedCSV() error {
+	to, last := b.spec.GetSink(), lastOf(b.spec.GetStages())
+	undeclared := last.GetCommandOptions().GetOutputFormat() == pb.Format_FORMAT_CSV && last.GetColumns() == ""
+	staysCSV := to.GetFormat() == pb.Format_FORMAT_CSV || to.GetFormat() == pb.Format_FORMAT_UNSPECIFIED
+	joined := (jobspec.GoesToClient(to) || to.GetFiles().GetSingle()) && !b.isOneBatch()
+	if undeclared && staysCSV && joined {
+		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.UndeclaredCSV.New())
+	}
+	return nil
+}

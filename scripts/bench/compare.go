@@ -53,6 +53,9 @@ func (b *bench) compare(c comparison) error {
 				return err
 			}
 			run, err := measure(p.command(b, location.Join(folder, "*")))
+			if result, missing := os.Stat(b.resultFile()); missing == nil {
+				run.written = result.Size()
+			}
 			switch {
 			case err != nil:
 			case turn > 0:
@@ -92,6 +95,9 @@ func (p contender) report(runs, ours []measured) string {
 	if ratio < p.wanted {
 		line += "  missed"
 	}
+	if written := runs[0].written; written > 0 {
+		line += fmt.Sprintf("  wrote %.1f MB", float64(written)/1e6)
+	}
 	return line
 }
 
@@ -100,6 +106,7 @@ type measured struct {
 	wall, cpu time.Duration
 	memory    int64 // peak resident set, in bytes
 	output    string
+	written   int64 // the size of the result's file in bytes; 0 if there is none
 }
 
 func measure(cmd *exec.Cmd) (measured, error) {
@@ -110,7 +117,7 @@ func measure(cmd *exec.Cmd) (measured, error) {
 		return measured{}, fmt.Errorf("%s: %w\n%s", strings.Join(cmd.Args, " "), err, errs.String())
 	}
 	state := cmd.ProcessState
-	return measured{time.Since(start), state.UserTime() + state.SystemTime(), state.SysUsage().(*syscall.Rusage).Maxrss << 10, out.String()}, nil
+	return measured{time.Since(start), state.UserTime() + state.SystemTime(), state.SysUsage().(*syscall.Rusage).Maxrss << 10, out.String(), 0}, nil
 }
 
 // median returns the median wall time.

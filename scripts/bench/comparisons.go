@@ -40,6 +40,8 @@ var textComparisons = []comparison{
 
 var otherComparisons = []comparison{
 	{"parquet", "GROUP BY over 16 Parquet files", (*bench).parquetFiles, query{sql: groupBy, reader: "parquet"}.by(0.8, 0)},
+	{"rewrite", "5 million rows from Parquet to Parquet (wanted: 1.3 of DuckDB's CPU time, 1.1 of its size)", (*bench).orders,
+		query{sql: "SELECT *, amount * quantity AS total FROM input", reader: "parquet", parquet: true}.by(0, 0)},
 	{"start", "a job over one record, whole process", (*bench).oneLine, query{sql: sumOfA, reader: "csv"}.by(0.5, 0)},
 	{"sha256", "a CPU-bound Go function over 2 million lines", (*bench).lineFiles, []contender{
 		{name: "Millrace", command: checksummed("functions", "run --quiet --function sha")},

@@ -116,6 +116,18 @@ func (b *bench) parquetFiles() (string, error) {
 	})
 }
 
+// orders generates 5 million rows of Parquet, with columns of the common types that have few, many and unique values.
+func (b *bench) orders() (string, error) {
+	const columns = `i AS id, (hash(i) % 100000)::INTEGER AS customer, 'shop-' || hash(i, 1) % 200 AS shop,
+		'user' || hash(i, 2) % 15000 || '@example.com' AS email, hash(i, 3) % 100000 / 100 AS amount,
+		(hash(i, 4) % 5000 / 100)::DECIMAL(12, 2) AS postage, (hash(i, 5) % 10)::BIGINT AS quantity,
+		TIMESTAMP '2026-01-01' + to_seconds(i) AS ordered, CASE WHEN hash(i, 6) % 4 = 0 THEN md5(i::VARCHAR) END AS voucher`
+	return b.sized("orders", func(folder string) error {
+		_, err := b.parquetTable(folder, "orders", columns, b.scaled(5_000_000))
+		return err
+	})
+}
+
 // copy runs a query in DuckDB, and writes its result to a file.
 func (b *bench) copy(query, to, options string) error {
 	out, err := exec.Command(b.program("baseline"), "duckdb", fmt.Sprintf("COPY (%s) TO '%s' %s", query, to, options)).CombinedOutput()

@@ -11,7 +11,6 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
-	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/arrow-go/v18/parquet"
 	"github.com/apache/arrow-go/v18/parquet/compress"
 	"github.com/apache/arrow-go/v18/parquet/file"
@@ -43,14 +42,6 @@ var codecs = map[pb.ParquetCodec]compress.Compression{
 	pb.ParquetCodec_PARQUET_CODEC_ZSTD:        compress.Codecs.Zstd,
 	pb.ParquetCodec_PARQUET_CODEC_GZIP:        compress.Codecs.Gzip,
 }
-
-// dictionaryBytes limits a column's dictionary in a row group. Hashing pays only where few values
-// repeat: with 64 KiB, mixed columns are written twice as fast as with the usual 1 MiB.
-const dictionaryBytes = 64 << 10
-
-// dictionaryWords limits the dictionary of a text column, so that a row group's indices fit one
-// page. Arrow's writer counts the NULLs of all such indices in the first page's statistics.
-const dictionaryWords = 1 << 13
 
 // pageBytes is the size of a data page. It is small enough to stay in the processor's cache.
 const pageBytes = 256 << 10
@@ -183,14 +174,16 @@ func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*bytes.Buf
 	properties := []parquet.WriterProperty{
 		parquet.WithCompression(e.codec), parquet.WithDictionaryPageSizeLimit(dictionaryBytes),
 		parquet.WithDataPageSize(pageBytes), parquet.WithCreatedBy("millrace"),
+		parquet.WithStoreDecimalAsInteger(true), // as DuckDB and Spark do; bytes take four times as long
 	}
 	columns := make([]*arrow.Chunked, e.schema.NumFields())
 	for k, field := range e.schema.Fields() {
-		if columns[k] = table.Column(k).Data(); field.Type.ID() == arrow.STRING {
-			var ok bool
-			columns[k], ok = withDictionary(columns[k])
-			properties = append(properties, parquet.WithDictionaryFor(field.Name, ok))
+		columns[k] = table.Column(k).Data()
+		useDictionary := mayRepeat(columns[k])
+		if useDictionary && field.Type.ID() == arrow.STRING {
+			columns[k], useDictionary = withDictionary(columns[k])
 		}
+		properties = append(properties, parquet.WithDictionaryFor(field.Name, useDictionary))
 		if !hasOrder(field, columns[k]) {
 			for _, leaf := range e.leaves[k] {
 				properties = append(properties, parquet.WithStatsFor(leaf.Path(), false))
@@ -244,38 +237,6 @@ func (e *parquetEncoder) annotateIntervals() {
 
 // setEnum sets a field whose type is internal to Arrow's library.
 func setEnum[T ~int64](field **T, value schema.ConvertedType) { *field = new(T(value)) }
-
-// withDictionary encodes a text column with a dictionary. It returns the column and false if that is
-// empty or too large. Arrow's writer could find the dictionary, but allocates memory for each row.
-func withDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
-	known, words := map[string]int32{}, array.NewStringBuilder(memory.DefaultAllocator)
-	indices := array.NewInt32Builder(memory.DefaultAllocator)
-	indices.Reserve(column.Len())
-	for _, chunk := range column.Chunks() {
-		texts := chunk.(*array.String)
-		for i := range texts.Len() {
-			if texts.IsNull(i) {
-				indices.AppendNull()
-				continue
-			}
-			text := texts.Value(i)
-			index, ok := known[text]
-			if !ok {
-				if len(known) == dictionaryWords || words.DataLen()+len(text) > dictionaryBytes {
-					return column, false
-				}
-				index, known[text] = int32(len(known)), int32(len(known))
-				words.Append(text)
-			}
-			indices.UnsafeAppend(index)
-		}
-	}
-	if len(known) == 0 {
-		return column, false
-	}
-	typ := &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int32, ValueType: arrow.BinaryTypes.String}
-	return arrow.NewChunked(typ, []arrow.Array{array.NewDictionaryArray(typ, indices.NewArray(), words.NewArray())}), true
-}
 
 // appendFile writes the row groups of a Parquet file, and adds them to the footer.
 func (e *parquetEncoder) appendFile(file []byte) error {

@@ -70,6 +70,28 @@ func TestParquetDictionaries(t *testing.T) {
 	}
 }
 
+// The sample finds repeats whether they are neighbours or far apart.
+func TestMayRepeat(t *testing.T) {
+	for name, c := range map[string]struct {
+		value func(row int) int
+		want  bool
+	}{
+		"unique":    {func(row int) int { return row }, false},
+		"in runs":   {func(row int) int { return row / 10 }, true},
+		"far apart": {func(row int) int { return row % 15_000 }, true},
+	} {
+		b := array.NewInt64Builder(memory.DefaultAllocator)
+		for row := range rowGroupRows {
+			b.AppendValues([]int64{int64(c.value(row))}, []bool{row%11 > 0})
+		}
+		all := b.NewArray()
+		halves := []arrow.Array{array.NewSlice(all, 0, rowGroupRows/2), array.NewSlice(all, rowGroupRows/2, rowGroupRows)}
+		if got := mayRepeat(arrow.NewChunked(all.DataType(), halves)); got != c.want {
+			t.Errorf("%s: got %t", name, got)
+		}
+	}
+}
+
 // A text column has the right values and statistics, with or without a dictionary.
 func TestParquetTextWithNulls(t *testing.T) {
 	for _, distinct := range []int{0, 1, dictionaryWords, dictionaryWords + 1} {
@@ -79,7 +101,7 @@ func TestParquetTextWithNulls(t *testing.T) {
 				b.AppendNull()
 				nulls++
 			} else {
-				b.Append(fmt.Sprintf("%04d", i%distinct))
+				b.Append(fmt.Sprintf("%05d", i/3%distinct))
 			}
 		}
 		column, out := b.NewArray(), new(bytes.Buffer)
@@ -94,7 +116,7 @@ func TestParquetTextWithNulls(t *testing.T) {
 			t.Fatal(err)
 		}
 		stats := reader.MetaData().RowGroups[0].Columns[0].MetaData.Statistics
-		if stats.GetNullCount() != nulls || distinct > 0 && (string(stats.MinValue) != "0000" || string(stats.MaxValue) != fmt.Sprintf("%04d", distinct-1)) {
+		if stats.GetNullCount() != nulls || distinct > 0 && (string(stats.MinValue) != "00000" || string(stats.MaxValue) != fmt.Sprintf("%05d", distinct-1)) {
 			t.Errorf("%d values and %d NULLs: the statistics are %v", distinct, nulls, stats)
 		}
 		if pages := pageEncodings(t, reader, 0); distinct == dictionaryWords && !slices.Equal(pages, []parquet.Encoding{parquet.Encodings.RLEDict}) {

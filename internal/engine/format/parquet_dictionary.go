@@ -1,0 +1,97 @@
+package format
+
+import (
+	"hash/maphash"
+	"math/rand/v2"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+)
+
+// The limits of a column's dictionary in one row group. A column that exceeds them is written plainly.
+const (
+	// dictionaryBytes limits the dictionaries that Arrow's writer finds.
+	dictionaryBytes = 256 << 10
+	// textDictionaryBytes limits those of withDictionary.
+	textDictionaryBytes = 1 << 20
+	// dictionaryWords is so small that a row group's indices fit one page. Arrow's writer counts the
+	// NULLs of all such indices in the first page's statistics.
+	dictionaryWords = 1 << 15
+)
+
+// sampleStep is the mean distance, in rows, between the values that mayRepeat looks at.
+const sampleStep = 64
+
+// mayRepeat reports whether a dictionary is worth trying. It is false if a sample shows that the column's
+// values occur less than about three times each.
+//
+// If each value occurs m times, a random sample of n values has about n(m-1)/(2*sampleStep) repeats.
+func mayRepeat(column *arrow.Chunked) bool {
+	if column.Len()-column.NullN() < sampleStep*sampleStep {
+		return true // the sample would be too small
+	}
+	steps := rand.NewPCG(1, 1) // the same rows give the same file
+	seen, seed := make(map[uint64]bool, column.Len()/sampleStep), maphash.MakeSeed()
+	sampled, row := 0, 0
+	for _, chunk := range column.Chunks() {
+		for ; row < chunk.Len(); row += 1 + int(steps.Uint64()%(2*sampleStep)) {
+			if chunk.IsNull(row) {
+				continue
+			}
+			hash, ok := hashValue(seed, chunk, row)
+			if !ok {
+				return true
+			}
+			seen[hash] = true
+			sampled++
+		}
+		row -= chunk.Len()
+	}
+	return (sampled-len(seen))*sampleStep >= sampled
+}
+
+// hashValue hashes a text, or a value with a fixed number of bytes. It returns false for other types.
+func hashValue(seed maphash.Seed, values arrow.Array, row int) (uint64, bool) {
+	if texts, ok := values.(*array.String); ok {
+		return maphash.String(seed, texts.Value(row)), true
+	}
+	typ, ok := values.DataType().(arrow.FixedWidthDataType)
+	if !ok || typ.ID() == arrow.BOOL || typ.ID() == arrow.DICTIONARY {
+		return 0, false
+	}
+	data, size := values.Data(), typ.BitWidth()/8
+	return maphash.Bytes(seed, data.Buffers()[1].Bytes()[(data.Offset()+row)*size:][:size]), true
+}
+
+// withDictionary encodes a text column with a dictionary. It returns the column and false if that is
+// empty or too large. Arrow's writer could find the dictionary, but allocates memory for each row.
+func withDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
+	known, words := map[string]int32{}, array.NewStringBuilder(memory.DefaultAllocator)
+	indices := array.NewInt32Builder(memory.DefaultAllocator)
+	indices.Reserve(column.Len())
+	for _, chunk := range column.Chunks() {
+		texts := chunk.(*array.String)
+		for i := range texts.Len() {
+			if texts.IsNull(i) {
+				indices.AppendNull()
+				continue
+			}
+			text := texts.Value(i)
+			index, ok := known[text]
+			if !ok {
+				if len(known) == dictionaryWords || words.DataLen()+len(text) > textDictionaryBytes {
+					return column, false
+				}
+				index, known[text] = int32(len(known)), int32(len(known))
+				words.Append(text)
+			}
+			indices.UnsafeAppend(index)
+		}
+	}
+	if len(known) == 0 {
+		return column, false
+	}
+	typ := &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int32, ValueType: arrow.BinaryTypes.String}
+	return arrow.NewChunked(typ, []arrow.Array{array.NewDictionaryArray(typ, indices.NewArray(), words.NewArray())}), true
+}

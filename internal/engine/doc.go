@@ -81,6 +81,7 @@
 //   - What does a stream replay? catchUp in stream/replay.go.
 //   - When does a stream take a changed table? tablesReady in stream/tables.go.
 //   - How does a slice reach another slot? employ in stream/remote.go, and serve in stream/serve.go.
+//   - When is an epoch committed to a folder or a bucket? commitManifest in sink/epochs.go.
 //   - How is a mark written? markEncoder in stream/mark.go.
 //   - Which addresses may a job reach? Rules in network/network.go.
 package engine

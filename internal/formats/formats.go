@@ -45,8 +45,6 @@ type Row struct {
 	Metadata bool
 	// PartExtension ends the names of the files in an output folder. Add sets the first extension by default.
 	PartExtension string
-	// streamExtension replaces PartExtension for a stream, if it is set.
-	streamExtension string
 }
 
 // Types says where a format's columns and their types come from.
@@ -72,7 +70,7 @@ var rows = []*Row{
 	},
 	{
 		ID: pb.Format_FORMAT_JSON, Title: "JSON", Extensions: []string{".json", ".jsonl", ".ndjson"},
-		Functions: []string{"read_json", "read_json_auto", "read_ndjson", "read_ndjson_auto"}, PartExtension: ".jsonl", streamExtension: ".json",
+		Functions: []string{"read_json", "read_json_auto", "read_ndjson", "read_ndjson_auto"}, PartExtension: ".jsonl",
 		Text: true, Types: Guessed, ReadsCompressed: true, WritesCompressed: true, Piped: true,
 	},
 	{
@@ -82,7 +80,7 @@ var rows = []*Row{
 	},
 	{
 		ID: pb.Format_FORMAT_ARROW, Title: "Arrow", Extensions: []string{".arrow", ".arrows", ".feather", ".ipc"},
-		Magic: "ARROW1", Begins: isArrowStream, PartExtension: ".arrows", streamExtension: ".arrow",
+		Magic: "ARROW1", Begins: isArrowStream, PartExtension: ".arrows",
 		Types: Stored, ReadsCompressed: true, Piped: true, Metadata: true,
 	},
 	{ID: pb.Format_FORMAT_FILES, Title: "whole files", Types: Fixed, InputOnly: true},
@@ -146,6 +144,3 @@ func (r *Row) Binary() bool { return !r.Text && r != unspecified }
 
 // Decoded reports whether the source converts the files to Arrow records for the first step.
 func (r *Row) Decoded() bool { return r.Binary() && !r.Scanned }
-
-// StreamExtension is PartExtension for the files of a stream.
-func (r *Row) StreamExtension() string { return cmp.Or(r.streamExtension, r.PartExtension) }

@@ -101,7 +101,7 @@ func (c *checker) urls(spec *pb.JobSpec) {
 	isStream := spec.GetFollow() != nil
 	check := func(field, path string) bool {
 		if isStream && location.IsURL(path) {
-			c.add(field, "is a URL", "a stream's files must be local; to process only the new objects of a bucket, use millrace run --incremental")
+			c.add(field, "is a URL", "a stream reads only local files; to process only the new objects of a bucket, use millrace run --incremental")
 			return false
 		}
 		return c.url(field, path)
@@ -115,7 +115,7 @@ func (c *checker) urls(spec *pb.JobSpec) {
 	if folder := spec.GetSink().GetFiles().GetFolder(); location.Of(folder).IsWeb() {
 		c.add("sink.files.folder", "is on a web server, which can only be read", "a folder, s3://, gs:// or az://")
 	} else {
-		check("sink.files.folder", folder)
+		c.url("sink.files.folder", folder)
 	}
 }
 

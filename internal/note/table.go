@@ -124,7 +124,7 @@ var (
 			"columns' names and types with $1, or take the text as it is with $2",
 		choose(set("stages[].columns", "")), setBy("sink.format", "lines", "output-format", "lines"))
 	NeedsWholeInput = row("needs_whole_input", Error,
-		"the query needs the complete input ($reason), but a stream never ends: each GROUP BY and PARTITION BY needs the same "+
+		"the query needs the complete input ($reason), but a stream processes records as they come: each GROUP BY and PARTITION BY needs the same "+
 			"window, such as time_bucket(INTERVAL '1 minute', ts), and there can be no LIMIT; a DISTINCT before them needs a stage of its own")
 	OutputUnreachable = row("output_unreachable", Error, "$reason")
 	OutputExists      = row("output_exists", Error,

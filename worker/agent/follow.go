@@ -14,7 +14,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/postgres"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/sink/topic"
 	"github.com/millrace/millrace/internal/engine/sink/webhook"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -103,7 +102,7 @@ func (a *Agent) results(job *workpb.JobContext) (sink.Sink, error) {
 		}
 		return w, nil
 	case to.GetFiles() != nil:
-		return &streaming.Files{Roots: a.config.Roots, To: to.GetFiles(), Format: job.GetPlan().GetResultFormat(), Parquet: to.GetParquet(), Job: writer}, nil
+		return sink.In(a.config.Roots, job), nil
 	}
 	if c == nil || c.Results == nil {
 		return nil, processor.Fatal("%v", rpc.RequireSink(job.GetSpec()))

@@ -149,7 +149,7 @@ func (c *copyTarget) apply(job *Job) error {
 	case c.appends || c.overwritesPartitions:
 		return errors.New("APPEND and OVERWRITE_PARTITIONS add files to a folder: name one, as in TO 'out/'")
 	case job.Spec.GetFollow() != nil:
-		return errors.New("a stream never ends, so it can't finish one file: write to a folder, as in TO 'out/'")
+		return errors.New("a stream adds a file at each checkpoint, so it can't write just one: write to a folder, as in TO 'out/'")
 	case c.path != "/dev/stdout":
 		job.OutputFile, job.Overwrite = c.path, c.overwrite == nil || *c.overwrite
 	}

@@ -52,7 +52,7 @@ func TestFaultsNameFlagsOrFields(t *testing.T) {
 		{"--sql=x --output=o --partition-by=k,K a", `--partition-by has "K" twice: list each column once`},
 		{"--sql=x --output=o --partition-by=a/b a", `--partition-by has "a/b": readers don't find that name in a folder's name; ` +
 			`rename the column with AS, without / \ = % ?, without _ or . at the start, and not to filename`},
-		{"--reducer=cat --follow a", "--follow can't be used with a reducer (exchange: sort): a stream never ends, so its lines can't be sorted"},
+		{"--reducer=cat --follow a", "--follow can't be used with a reducer (exchange: sort): a stream processes lines as they come, so it can't sort them"},
 		{"--mapper=cat --output=o --output-name={stem} a",
 			"--output-name can't be used with a reducer (exchange: sort): a reducer gets lines of all input files; leave it out"},
 		{"--mapper=cat --reducer=cat --sql=x a", "use only one of --sql, --command, --python, --function and --mapper with --reducer; to chain stages, write a job file"},

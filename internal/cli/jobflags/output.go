@@ -88,7 +88,7 @@ func (f *Flags) resolveOutput(job *Job) error {
 	case path == Stdout:
 		spec.Sink = &pb.Sink{Format: spec.GetSink().GetFormat(), Parquet: spec.GetSink().GetParquet()}
 	case spec.GetFollow() != nil:
-		return fmt.Errorf("a stream never ends, so it can't finish the file %s: use a folder (-o out/), or redirect standard output", path)
+		return fmt.Errorf("a stream adds a file at each checkpoint, so it can't write just the file %s: use a folder (-o out/), or redirect standard output", path)
 	default:
 		job.OutputFile, job.Overwrite = path, f.anyGiven("overwrite") && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
 		if spec.Sink = (&pb.Sink{Parquet: spec.GetSink().GetParquet()}); spec.Sink.Parquet == nil {

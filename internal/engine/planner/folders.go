@@ -132,6 +132,9 @@ func (p *planner) addFolders(ctx context.Context) {
 // leaveOut drops the files whose name or folders fail a query's condition. One file stays, for
 // the columns.
 func (p *planner) leaveOut(ctx context.Context, d *derive.Derivation) error {
+	if p.spec.GetFollow() != nil {
+		return nil // a stream lists its files while it runs
+	}
 	if p.listed() != nil && format.Find(p.plan.GetColumns(), source.Content) == nil {
 		return nil // no file is opened anyway
 	}

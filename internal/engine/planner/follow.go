@@ -60,8 +60,13 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	p.spec.Source = &pb.Source{
 		Files: []string{start.Path}, Format: of.GetFormat(), Csv: of.GetCsv(), MaxRecordBytes: of.MaxRecordBytes, Encoding: of.GetEncoding(), Types: of.GetTypes(),
 		RecordStart: of.GetRecordStart(), AllText: of.GetAllText(), IgnoreErrors: of.GetIgnoreErrors(),
+		HivePartitioning: of.HivePartitioning, Filename: of.GetFilename(),
 	}
-	p.noteUnfollowed(ctx, of)
+	files := p.existingFiles(ctx, of)
+	p.noteUnfollowed(of, slices.Clone(files))
+	if of.GetKafka() == nil || of.GetHivePartitioning() { // messages have no folders, so their values would be NULL
+		p.followedFiles = files
+	}
 	tell := p.source.Note
 	p.source = source.Options{Threads: p.deps.Threads, Note: func(n *pb.Note) {
 		note.Rename(rename, n)
@@ -79,7 +84,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		return processor.Fatal("only JSON with one record per line can be followed: pipe it through jq -c")
 	}
 	if f := p.plan.GetFormat(); formats.Of(f).Binary() {
-		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s", jobspec.ShortName(f))
+		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s: remove `follow` (--follow, --until)", jobspec.ShortName(f))
 	}
 	b, err := p.build(ctx)
 	if err != nil {
@@ -133,10 +138,20 @@ func (b *builder) needsWholeFiles(of *pb.Source) bool {
 	return finite && b.bounds == boundsMatter && b.cut().GetRule() == workpb.CutRule_CUT_RULE_LATE
 }
 
+// existingFiles lists the files that a stream has at its start.
+func (p *planner) existingFiles(ctx context.Context, of *pb.Source) (all []*workpb.Fragment) {
+	one := proto.CloneOf(of)
+	for _, entry := range of.GetFiles() {
+		one.Files = []string{entry}
+		files, _ := source.ListNames(ctx, one, p.source) // a pattern may match nothing yet
+		all = append(all, files...)
+	}
+	return all
+}
+
 // noteUnfollowed counts the existing files that a stream skips. It skips the same files as any job, and
 // also compressed files, which only a finite input can have.
-func (p *planner) noteUnfollowed(ctx context.Context, of *pb.Source) {
-	files, _ := source.ListNames(ctx, of, p.source) // a pattern may match nothing yet
+func (p *planner) noteUnfollowed(of *pb.Source, files []*workpb.Fragment) {
 	files = slices.DeleteFunc(files, func(f *workpb.Fragment) bool {
 		compression, _ := jobspec.CompressionOf(f.GetPath())
 		return compression == pb.Compression_COMPRESSION_UNSPECIFIED

@@ -52,8 +52,12 @@ func (p *planner) onlyQuery() string {
 	return p.graph.stages[0].stage.GetSql()
 }
 
-// allFiles returns the plan's fragments, and those that are held back.
+// allFiles returns the plan's fragments, and those that are held back. For a stream, it returns the files that
+// its sample stands for.
 func (p *planner) allFiles() []*workpb.Fragment {
+	if len(p.followedFiles) > 0 {
+		return p.followedFiles
+	}
 	return append(slices.Clip(p.plan.GetFragments()), p.heldBack...)
 }
 

@@ -171,7 +171,8 @@ type planner struct {
 	seen      bool                              // the sample is all of the source
 	textFault error                             // why only programs can read the source's CSV
 
-	declaredFolders []*workpb.Column // the folders' columns in source.types
+	declaredFolders []*workpb.Column   // the folders' columns in source.types
+	followedFiles   []*workpb.Fragment // a stream's files at its start; the plan has only a sample
 
 	heldBack    []*workpb.Fragment // see holdBack; nil once leaveOut has agreed
 	opensAll    bool               // nothing is held back

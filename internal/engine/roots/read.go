@@ -78,7 +78,7 @@ func (r *Roots) OpenForProgram(path string) (*os.File, error) {
 
 // open opens a regular file or a folder. It refuses a named pipe, which would block for ever.
 func open(openFile func(string, int, fs.FileMode) (*os.File, error), name string, flags int) (*os.File, error) {
-	file, err := openFile(name, flags|syscall.O_NONBLOCK, 0o644)
+	file, err := openFile(name, flags|syscall.O_NONBLOCK, 0o666)
 	if err != nil {
 		return nil, err
 	}

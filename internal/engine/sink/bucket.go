@@ -37,6 +37,7 @@ const emptyName = "empty"
 // of deletes, and is the first object that the cleanup removes.
 type bucketFolder struct {
 	layout
+	*epochs
 	bucket  bucket.Bucket
 	refused error  // why bucket is nil
 	prefix  string // of all keys: empty, or with a slash at its end
@@ -44,6 +45,7 @@ type bucketFolder struct {
 
 func inBucket(r *roots.Roots, l layout) *bucketFolder {
 	f := &bucketFolder{layout: l}
+	f.epochs = &epochs{output: &f.layout, progress: bucketProgress{f}}
 	f.path = location.Clean(f.path)
 	if f.bucket, f.prefix, f.refused = r.WritableBucket(f.path); f.refused != nil {
 		f.refused = processor.Unable("the output folder: %v", f.refused)
@@ -227,7 +229,7 @@ func (f *bucketFolder) others(ctx context.Context, folders []string, isFile map[
 			switch name := strings.TrimPrefix(o.Key, f.prefix); {
 			case err != nil:
 				return fmt.Errorf("list the output folder: %w", err)
-			case isFile[name], name == SuccessMark, isStaging(name):
+			case isFile[name], name == SuccessMark, isStaging(name), isProgress(name):
 			case hasDots(name):
 				return f.taken(name)
 			default:

@@ -2,7 +2,6 @@ package sink
 
 import (
 	"context"
-	"errors"
 	"io"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -26,16 +25,11 @@ func (w *Console) Fence(context.Context) ([]byte, error) { return w.mark, nil }
 func (w *Console) Last(context.Context) ([]byte, error) { return w.mark, nil }
 
 // Commit writes the results. A closed pipe ends the job.
-func (w *Console) Commit(_ context.Context, r *Results, mark []byte) error {
-	_, err := w.To.Write(r.Text)
-	for _, batch := range r.Records {
-		if batch.NumRows() > 0 {
-			err, w.headed = errors.Join(err, Encode(w.To, w.Format, format.EncoderOptions{Header: !w.headed}, batch)), true
-		}
-	}
-	if err != nil {
+func (w *Console) Commit(ctx context.Context, r *Results, mark []byte) error {
+	if err := r.encode(context.WithoutCancel(ctx), w.Format, format.EncoderOptions{Header: !w.headed}, w.To); err != nil {
 		return processor.Fatal("write the results: %v", err)
 	}
+	w.headed = w.headed || !r.Empty()
 	w.mark = mark
 	return nil
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"io"
+	"slices"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -19,6 +20,8 @@ type Results struct {
 	Text    []byte
 	// Ended is the start of the window that these results close and complete; zero for other results.
 	Ended time.Time
+	// Note gets a note for each column whose values the sink changes; may be nil.
+	Note func(*pb.Note)
 }
 
 // Write appends text. With WriteRecords, it makes Results the output of a step.
@@ -122,19 +125,33 @@ func (r *Rejects) Reject(result []byte, reason string) error {
 	return r.skip(&processor.BadRecord{Offset: -1, Record: result, Reason: reason})
 }
 
-// Encode writes batches of one schema in a format.
-func Encode(to io.Writer, as pb.Format, options format.EncoderOptions, batches ...arrow.RecordBatch) error {
-	if len(batches) == 0 {
-		return nil
-	}
-	encoder, err := format.NewEncoder(as, to, batches[0].Schema(), options)
-	if err != nil {
+// encode writes the text unchanged, and the records as a job's last step does.
+func (r *Results) encode(ctx context.Context, as pb.Format, options format.EncoderOptions, to io.Writer) error {
+	if _, err := to.Write(r.Text); err != nil || len(r.Records) == 0 {
 		return err
 	}
-	for _, batch := range batches {
-		if err := encoder.Write(batch); err != nil {
+	together := len(r.Records)
+	if as == pb.Format_FORMAT_JSON { // each batch may have its own columns
+		together = 1
+	}
+	options.Note = r.Note
+	uncounted := &processor.Attempt{Read: func(int64, int64) {}}
+	for batches := range slices.Chunk(r.Records, together) {
+		if err := format.Encode(ctx, uncounted, inputOfBatches(batches), as, options, to); err != nil {
 			return err
 		}
 	}
-	return encoder.Close()
+	return nil
+}
+
+func inputOfBatches(batches []arrow.RecordBatch) processor.Input {
+	records := func(yield func(arrow.RecordBatch, error) bool) {
+		for _, batch := range batches {
+			if batch.NumRows() > 0 && !yield(batch, nil) {
+				return
+			}
+		}
+	}
+	part := processor.Part{Records: func(context.Context) processor.Records { return records }}
+	return processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{part}}
 }

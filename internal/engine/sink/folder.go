@@ -39,6 +39,7 @@ type files interface {
 // removing that, so a late worker can change nothing.
 type Folder struct {
 	layout
+	*epochs
 	roots    files
 	origin   roots.Origin // has the folder, unless it is nil; only Begin works then
 	delivers bool         // see Deliver

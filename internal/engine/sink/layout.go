@@ -48,6 +48,8 @@ type layout struct {
 	mode        mode
 	job         string // the job's ID and its retry number
 	extension   string
+	format      pb.Format
+	parquet     *pb.ParquetOptions
 	marker      string                 // see Target.Mark
 	partitionBy []string               // the columns that name subfolders
 	pattern     string                 // names files after their inputs; empty for numbered files
@@ -60,9 +62,15 @@ func layoutOf(job *workpb.JobContext) layout {
 	if n := job.GetRetry(); n > 0 { // a retry's cleanup must not touch the next retry's files
 		name += fmt.Sprint(retryInfix, n)
 	}
+	ifExists := mode(files.GetIfExists())
+	if job.GetSpec().GetFollow() != nil { // a job that replaces a stream continues under its name
+		name, ifExists = cmp.Or(job.GetWriter(), job.GetJobId()), appends
+	}
 	return layout{
 		path:        files.GetFolder(),
-		mode:        mode(files.GetIfExists()),
+		mode:        ifExists,
+		format:      job.GetPlan().GetResultFormat(),
+		parquet:     job.GetSpec().GetSink().GetParquet(),
 		job:         name,
 		extension:   cmp.Or(formats.Of(job.GetPlan().GetResultFormat()).PartExtension, ".txt"),
 		marker:      job.GetPlan().GetSinkMarker(),

@@ -125,7 +125,7 @@ func (f *Folder) others(names map[string]bool, below string) ([]string, error) {
 		name := filepath.Join(below, entry.Name())
 		file, ours := names[name]
 		switch {
-		case name == f.hidden():
+		case name == f.hidden(), isProgress(name):
 		case !ours, file == entry.IsDir():
 			others = append(others, name)
 		case !file:

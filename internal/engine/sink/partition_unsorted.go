@@ -6,10 +6,10 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 )
 
-// Partition divides an unsorted batch among the folders that a partition step would name, and keeps the order of
+// partitionUnsorted divides an unsorted batch among the folders that a partition step would name, and keeps the order of
 // rows within each. It appends each folder's rows to folders, without the partition columns. The caller releases
 // them. The folders' names end in a slash.
-func Partition(batch arrow.RecordBatch, partitionBy []string, folders map[string][]arrow.RecordBatch) error {
+func partitionUnsorted(batch arrow.RecordBatch, partitionBy []string, folders map[string][]arrow.RecordBatch) error {
 	runs := map[string][]arrow.RecordBatch{}
 	err := eachRun(batch, partitionBy, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
 		runs[string(folder)] = append(runs[string(folder)], stored.NewSlice(int64(from), int64(to)))

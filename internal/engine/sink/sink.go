@@ -6,6 +6,7 @@ package sink
 import (
 	"context"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/location"
@@ -43,6 +44,9 @@ type Writer interface {
 // FileTarget is a folder, on a file system or in a bucket.
 type FileTarget interface {
 	Target
+	Sink
+	// Written returns the number and size of the files that epochs have added since the last call.
+	Written() *pb.Counters
 	// NameAfter checks that the job's pattern gives each input a valid name of its own. It returns the inputs'
 	// common folder, which attempts need to derive the names. It also holds any given folders.
 	NameAfter(inputs []*workpb.Fragment, folders ...string) (string, error)
@@ -59,5 +63,7 @@ func In(r *roots.Roots, job *workpb.JobContext) FileTarget {
 	if location.IsURL(job.GetSpec().GetSink().GetFiles().GetFolder()) {
 		return inBucket(r, layoutOf(job))
 	}
-	return &Folder{layout: layoutOf(job), roots: r, origin: r.Origin()}
+	f := &Folder{layout: layoutOf(job), roots: r, origin: r.Origin()}
+	f.epochs = &epochs{output: &f.layout, progress: diskProgress{f}}
+	return f
 }

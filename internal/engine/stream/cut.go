@@ -96,7 +96,7 @@ func (l *lease) cut(pieces []sources.Piece, now time.Time) bool {
 	entry := l.crew.queue.Cut(t, t.bytes, l.usual.expect(t.bytes))
 	t.slice = &slice{
 		name: entry.Name, pieces: pieces, bound: max(entry.Bound, l.Ended), since: l.Since, snapshots: maps.Clone(l.tables.snapshots),
-		maySkip: l.a.MaySkip, again: l.a.Number > 1, proven: l.worked.Load(),
+		maySkip: l.a.MaySkip, again: l.blamesRecords(), proven: l.worked.Load(),
 	}
 	return true
 }
@@ -137,4 +137,11 @@ func (u *usualSlice) expect(bytes int64) time.Duration {
 		return unknown
 	}
 	return transport + time.Duration(u.seconds*max(float64(bytes)/u.bytes, 1)*float64(time.Second))
+}
+
+// blamesRecords reports whether a step's crash counts as a record's fault: the lease is a retry, or none can follow.
+func (l *lease) blamesRecords() bool {
+	spec := l.job.GetSpec()
+	noRetries := spec.GetRetries() == 0 && spec.Retries != nil
+	return l.a.Number > 1 || noRetries || spec.GetSource().GetStdin()
 }

@@ -23,6 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // consume processes the slice.
@@ -68,7 +69,7 @@ func (e *execution) try(pieces []sources.Piece) error {
 // aside.
 func (e *execution) process(pieces []sources.Piece) error {
 	err := e.try(pieces)
-	failure, isData := breaks(err, e.again || e.job.GetSpec().GetSource().GetStdin())
+	failure, isData := breaks(err, e.again)
 	if !isData || !e.maySkip || e.ctx.Err() != nil {
 		return err
 	}
@@ -258,7 +259,7 @@ func (e *execution) input(pieces []sources.Piece) processor.Input {
 			continue
 		}
 		in.Parts = append(in.Parts, processor.Part{
-			Name: p.Name, Given: p.Name, Offset: p.From, Bytes: int64(len(p.Text)), Fields: p.Columns,
+			Name: p.Name, Given: p.Name, Folders: e.foldersOf(p), Offset: p.From, Bytes: int64(len(p.Text)), Fields: p.Columns,
 			Open: func(context.Context) (io.ReadCloser, error) {
 				text, err := source.Decoded(bytes.NewReader(p.Text), e.job.GetSpec().GetSource())
 				return io.NopCloser(text), err
@@ -266,6 +267,11 @@ func (e *execution) input(pieces []sources.Piece) processor.Input {
 		})
 	}
 	return in
+}
+
+// foldersOf returns the folders whose names give columns to a piece of a file.
+func (e *execution) foldersOf(p sources.Piece) string {
+	return source.Folders(e.job.GetSpec().GetSource(), &workpb.Fragment{Name: p.Name})
 }
 
 // through runs steps over records.

@@ -15,7 +15,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/sink/webhook"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/pace"
@@ -45,6 +44,7 @@ type keeper struct {
 	kept    *kept // nil if the stream has no state
 	tables  *tables
 	sink    sink.Sink
+	note    func(*pb.Note)   // of the current lease
 	webhook *webhook.Webhook // the sink, if it is one
 	clock   *clock.Clock
 	pace    pace.Pace
@@ -171,6 +171,7 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 	l := &lease{keeper: k, ctx: ctx, a: new(*a), started: time.Now(), until: time.Now().Add(length)}
 	l.applied = l.started
 	k.own.renew(a)
+	k.note = a.Note
 	l.a.Skip = func(bad *processor.BadRecord) error {
 		if soon := time.Now().Add(asideWithin); !k.gathers() && soon.Before(l.until) {
 			l.until = soon
@@ -201,7 +202,7 @@ func (l *lease) run(out io.Writer) (ended bool, err error) {
 		return false, l.saveWhileFollowing(out)
 	}
 	err = l.save(l.ctx, out)
-	if files, is := l.sink.(*streaming.Files); is {
+	if files, is := l.sink.(sink.FileTarget); is {
 		l.a.Delivered(files.Written())
 	}
 	return ended, err
@@ -209,7 +210,7 @@ func (l *lease) run(out io.Writer) (ended bool, err error) {
 
 // gathers reports whether results wait for the next checkpoint, because each commit makes a file.
 func (k *keeper) gathers() bool {
-	_, is := k.sink.(*streaming.Files)
+	_, is := k.sink.(sink.FileTarget)
 	return is
 }
 
@@ -349,6 +350,7 @@ func (k *keeper) write(ctx context.Context, results *sink.Results) error {
 	if err != nil {
 		return err
 	}
+	results.Note = k.note
 	return k.sink.Commit(ctx, results, mark)
 }
 

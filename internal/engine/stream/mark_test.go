@@ -2,7 +2,6 @@ package stream
 
 import (
 	"bytes"
-	"cmp"
 	"fmt"
 	"io"
 	"maps"
@@ -14,9 +13,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/engine/sink/streaming"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -50,51 +47,23 @@ func TestMarksDoNotGrowWithIdleFiles(t *testing.T) {
 	}
 }
 
-// A changed byte in the note of a file sink would lose or repeat records.
+// A changed byte in a mark would lose or repeat records.
 func TestAChangedByteNeverChangesAMark(t *testing.T) {
-	folder := t.TempDir()
-	all, err := roots.Open([]string{folder})
-	if err != nil {
-		t.Fatal(err)
-	}
-	open := func() *streaming.Files {
-		return &streaming.Files{Roots: all, To: &pb.FileSink{Folder: folder}, Format: pb.Format_FORMAT_CSV, Job: "j"}
-	}
-	last := func() (*mark, error) {
-		data, err := open().Last(t.Context())
-		if err != nil || len(data) == 0 {
-			return nil, err
-		}
-		return decodeMark(data)
-	}
-	for i, files := range []int{1, 400} { // the second mark has a base
-		k, to := bareKeeper(), open()
+	for _, files := range []int{1, 400} { // the second mark has a base
+		k := bareKeeper()
 		for file := range files {
 			k.Positions[fmt.Sprintf("%040d", file)] = 1234
 		}
-		k.sink = to
-		_, err := to.Fence(t.Context())
-		if err = cmp.Or(err, k.write(t.Context(), &sink.Results{Text: []byte("a\n")})); err != nil {
-			t.Fatal(err)
+		data, err := k.marked()
+		if _, errDecode := decodeMark(data); err != nil || errDecode != nil {
+			t.Fatal(err, errDecode)
 		}
-		path := filepath.Join(folder, "_progress-j", "notes", fmt.Sprintf("%08d", i+1))
-		note, errNote := os.ReadFile(path)
-		want, err := last()
-		if err != nil || errNote != nil {
-			t.Fatal(err, errNote)
-		}
-		for at := range min(len(note), 500) {
-			changed := bytes.Clone(note)
+		for at := range min(len(data), 500) {
+			changed := bytes.Clone(data)
 			changed[at] ^= 1
-			if err := os.WriteFile(path, changed, 0o600); err != nil {
-				t.Fatal(err)
+			if _, err := decodeMark(changed); err == nil {
+				t.Fatalf("the change of byte %d is not noticed: %.500s", at, changed)
 			}
-			if got, err := last(); err == nil {
-				t.Fatalf("the change of byte %d is not noticed (the mark is the same: %v): %.500s", at, reflect.DeepEqual(got, want), changed)
-			}
-		}
-		if err := os.WriteFile(path, note, 0o600); err != nil {
-			t.Fatal(err)
 		}
 	}
 }

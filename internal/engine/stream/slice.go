@@ -30,7 +30,7 @@ type slice struct {
 	snapshots    map[string]*snapshot // of the tables, if the stream has state
 
 	maySkip bool // the job may set bad records aside
-	again   bool // the stream has just failed, so a crash is blamed on a record
+	again   bool // a crash is blamed on a record; see blamesRecords
 	proven  bool // a record has passed the steps, on any executor
 }
 

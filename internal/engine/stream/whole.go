@@ -51,7 +51,7 @@ func (e *execution) filePart(p sources.Piece) processor.Part {
 		}
 	}
 	first := max(p.From, int64(len(p.File.Head)))
-	part := processor.Part{Name: p.Name, Given: p.Name, Offset: first, Bytes: p.To - p.From, Fields: p.Columns, Open: openAt(nil, first)}
+	part := processor.Part{Name: p.Name, Given: p.Name, Folders: e.foldersOf(p), Offset: first, Bytes: p.To - p.From, Fields: p.Columns, Open: openAt(nil, first)}
 	part.All = openAt(nil, p.From)
 	if e.dialect.Header { // the file's own header may differ from the job's columns
 		part.All = openAt(p.File.Head, first)

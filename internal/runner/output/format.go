@@ -106,7 +106,7 @@ func (w *Writer) prepareStream(spec *pb.JobSpec, last *pb.Stage, records bool) e
 		w.Format = JSON
 	}
 	if w.Format == Table || formats.Of(parseFormat(w.Format)).Binary() {
-		return rpc.Errorf(api.Invalid, "--output-format %s needs a complete result, but a stream never ends: use %s", w.Format, formats.Names(formats.Text).Or())
+		return rpc.Errorf(api.Invalid, "--output-format %s needs a complete result, but a stream prints records as they come: use %s, or write files with -o FOLDER/", w.Format, formats.Names(formats.Text).Or())
 	}
 	SetJobFormat(spec, parseFormat(w.Format))
 	return nil

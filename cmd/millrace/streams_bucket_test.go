@@ -1,0 +1,78 @@
+//go:build unix
+
+package main_test
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"os/exec"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/millrace/millrace/internal/tests/storetest"
+	"github.com/millrace/millrace/internal/tests/testservers"
+)
+
+// readNumbers prints the numbers of rows, IDs and keys in a folder, as DuckDB, pyarrow and Polars read it.
+const readNumbers = `
+import sys, duckdb, polars as pl, pyarrow.parquet as pq
+folder = sys.argv[1]
+for rows in duckdb.sql(f"FROM '{folder}/**/*.parquet'").pl(), pl.from_arrow(pq.read_table(folder)), pl.read_parquet(folder):
+    print(len(rows), rows["id"].n_unique(), rows["key"].n_unique())
+`
+
+// One worker dies when it has staged a file, and the next when it has placed one of an epoch's files. Then the
+// coordinator dies during a commit.
+func TestKafkaToParquetInABucket(t *testing.T) {
+	needSQL(t)
+	w, b := parallel(t, nil), storetest.NewBucket(t, "s3")
+	if exec.Command("python3", "-c", "import duckdb, polars, pyarrow").Run() != nil {
+		t.Skip("SKIPPED: Python lacks duckdb, polars or pyarrow")
+	}
+	kafka := serve(t, testservers.Kafka)
+	w.env = append(w.env, b.Env()...)
+	c := w.newCluster(0)
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	produced := make(chan int, 1)
+	go func() { produced <- numbers(ctx, t, kafka.Address) }()
+	args := []string{"kafka://" + kafka.Address + "/numbers", "--output-format", "parquet", "--partition-by", "key", "-o"}
+	w.write("job.yaml", "stages: [{sql: FROM input}]\nsink: {files: {every: 1s}}\n")
+	id := c.begin(append(append([]string{"job.yaml"}, args...), b.URL("lake/clicks"))...)
+
+	for i, at := range []string{"-2-staged-", "/key=k3/", "-staged-"} {
+		own, name := storetest.NewProxy(t, b.Server.Endpoint()), fmt.Sprint("w", i)
+		victim := c.startProgram(millrace, name, "--allow-connect", "*", "--data-root", b.URL("lake")+"?endpoint="+own.Endpoint)
+		if i == 2 {
+			victim = c.coordinator
+		}
+		var struck, dead atomic.Bool
+		own.Hook(func(r storetest.Request) storetest.Fault {
+			if r.HTTP.Method != http.MethodPut || !strings.Contains(r.HTTP.URL.Path, at) || struck.Swap(true) {
+				return storetest.Fault{}
+			}
+			return storetest.Fault{Answered: func(*http.Response) { victim.kill(); dead.Store(true) }, Lose: true}
+		})
+		c.eventually("a process is killed at "+at, dead.Load)
+	}
+	c.coordinator = c.startCoordinator(c.server(), c.gossip())
+	stop()
+	n := <-produced
+	c.eventually("all records are written", func() bool {
+		return w.run("run", "-q", "SELECT count(DISTINCT id) AS n FROM input", b.URL("lake/clicks")).stdout == fmt.Sprintf("n\n%d\n", n)
+	})
+	c.run("cancel", id)
+	w.done(w.run(append(append([]string{"run", "-q", "--until=now", "FROM input"}, args...), b.URL("lake/alone"))...), "")
+
+	for _, folder := range []string{"lake/clicks", "lake/alone"} {
+		for _, key := range b.Keys(folder) {
+			w.write(key, b.Get(key))
+		}
+		got, err := exec.Command("python3", "-c", readNumbers, w.path(folder)).CombinedOutput()
+		if want := strings.Repeat(fmt.Sprintln(n, n, 7), 3); string(got) != want {
+			t.Errorf("%s: got\n%swant\n%s%v", folder, got, want, err)
+		}
+	}
+}

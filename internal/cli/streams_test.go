@@ -1,0 +1,44 @@
+package cli
+
+import (
+	"path/filepath"
+	"testing"
+)
+
+// Each case runs as a job and as a stream.
+func TestStreamsReadAndWriteAsJobsDo(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{
+		"l/y=2025/a.csv": "v\n1\n", "l/y=2026/a.csv": "v\n2\n", "j/c=a%20b/a.json": `{"v":1}` + "\n", "own/v=7/a.csv": "v,w\n1,2\n",
+	})
+	const nan = "SELECT 'nan'::DOUBLE AS x, c FROM input"
+	for _, mode := range []string{"--slots=1", "--until=now"} {
+		out := t.TempDir()
+		for _, c := range []struct {
+			args       []string
+			want, said string
+		}{
+			{args: []string{"FROM input", "l"}, want: "v,y\n1,2025\n2,2026\n"},
+			{args: []string{"SELECT y + 1 AS next, sum(v) AS s FROM input WHERE y > 2025 GROUP BY y", "l"}, want: "next,s\n2027,2\n"},
+			{args: []string{"FROM input", "l", "--types", "y DOUBLE"}, want: "v,y\n1,2025.0\n2,2026.0\n"},
+			{args: []string{"FROM input", "l", "--hive-partitioning=false"}, want: "v\n1\n2\n"},
+			{args: []string{"FROM batch", "j"}, want: "v,c\n1,a b\n"},
+			{args: []string{"FROM input", "own"}, want: "v,w\n1,2\n", said: "skipped the folder names"},
+			{args: []string{"FROM input", "own", "--hive-partitioning"}, want: "v,w\n7,2\n"},
+			{args: []string{nan, "j", "--output-format=json"}, want: `{"x":null,"c":"a b"}` + "\n", said: "NaN"},
+			{args: []string{nan, "j", "-o", out + "/plain/"}, said: "NaN"},
+			{args: []string{nan, "j", "-o", out + "/divided/", "--partition-by=c"}, said: "NaN"},
+		} {
+			w.want(w.run("", append([]string{"run", mode}, c.args...)...), 0, c.want, c.said)
+		}
+		if parts, _ := filepath.Glob(out + "/plain/part-*.jsonl"); len(parts) != 1 {
+			t.Errorf("%s: the parts are %q", mode, parts)
+		}
+	}
+}
+
+func TestAStreamWithoutRetriesSetsRecordsAside(t *testing.T) {
+	w := newWorld(t, map[string]string{"a.txt": "1\n2\n3\n"})
+	got := w.run("", "run", "--until=now", "--batch-bytes=1MiB", "--retries=0", "--max-bad=2", "--command", "awk '/2/ { exit 1 } 1'", "a.txt")
+	w.want(got, 3, "1\n3\n")
+}

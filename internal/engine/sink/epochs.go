@@ -1,0 +1,212 @@
+package sink
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"maps"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// commitGrace is how long a commit continues after its job was stopped, so that its epoch appears whole.
+const commitGrace = 5 * time.Second
+
+// epochs is the Sink of folders and buckets.
+//
+// Each writer announces itself in the progress folder, under a name that sorts after all earlier ones. It stages an
+// epoch's files there, and writes a manifest with their names and the mark. The epoch is committed if no later writer
+// has announced itself by then, because every later writer will find the manifest. Only then do the files move into
+// place. A new writer commits the last manifest again under its own name, which overrules any manifest that a
+// frozen writer adds later.
+//
+// No name is written twice, and a writer deletes only names that sort before its own. So a late request does no
+// harm, and no request needs a condition.
+type epochs struct {
+	output   *layout
+	progress progressFolder
+	current  epochID // this writer, and the last epoch that it has committed
+
+	filesOut, bytesOut int64 // see Written
+}
+
+// Fence implements Sink. It also places the last epoch's remaining files, and removes uncommitted ones.
+func (e *epochs) Fence(ctx context.Context) ([]byte, error) {
+	if err := e.announce(ctx); err != nil {
+		return nil, err
+	}
+	found, err := e.entriesUnlessFenced(ctx)
+	if err != nil {
+		return nil, err
+	}
+	last := &manifest{}
+	if all := found.manifests(); len(all) > 0 {
+		newest := all[len(all)-1]
+		if last, err = e.readManifest(ctx, newest); err != nil {
+			return nil, err
+		}
+		e.current.number = newest[0].number
+	}
+	staged := found.names()
+	last.files = slices.DeleteFunc(last.files, func(file *workpb.OutputFile) bool { return !staged[file.GetAside()] })
+	return last.mark, e.commitManifest(ctx, last, false)
+}
+
+// announce gives this writer a name after all others.
+func (e *epochs) announce(ctx context.Context) error {
+	if err := e.progress.open(ctx); err != nil {
+		return err
+	}
+	found, err := e.listEntries(ctx)
+	if err != nil {
+		return err
+	}
+	e.current = epochID{writerID: writerID{term: 1, tag: strings.ToLower(rand.Text()[:tagBytes])}}
+	if len(found) > 0 {
+		e.current.term = found[len(found)-1].term + 1
+	}
+	return e.createEntries(ctx, nil, e.current.entryName(writerEntry, 0, ""))
+}
+
+// entriesUnlessFenced lists the progress folder. It fails unless this writer is the latest.
+func (e *epochs) entriesUnlessFenced(ctx context.Context) (progressEntries, error) {
+	found, err := e.listEntries(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if writers := found.writers(); len(writers) == 0 || writers[len(writers)-1] != e.current.writerID {
+		return nil, e.fenced()
+	}
+	return found, nil
+}
+
+func (e *epochs) fenced() error {
+	return fmt.Errorf("another worker has taken over the stream's output, or %s was removed from %s", e.output.progressName(), e.output.path)
+}
+
+// Last implements Sink. If the latest writer has two manifests, only the first is sure to be committed.
+func (e *epochs) Last(ctx context.Context) ([]byte, error) {
+	if err := e.progress.open(ctx); err != nil {
+		return nil, err
+	}
+	found, err := e.listEntries(ctx)
+	all := found.manifests()
+	if err != nil || len(all) == 0 {
+		return nil, err
+	}
+	latest := all[len(all)-1][0].writerID
+	first := slices.IndexFunc(all, func(pieces progressEntries) bool { return pieces[0].writerID == latest })
+	m, err := e.readManifest(ctx, all[first])
+	if err != nil {
+		return nil, err
+	}
+	return m.mark, nil
+}
+
+// Commit implements Sink. It writes one file, or one for each partition. After an error, only Fence tells
+// whether the epoch is committed.
+func (e *epochs) Commit(ctx context.Context, r *Results, mark []byte) error {
+	e.current.number++
+	files, err := e.stageEpoch(ctx, r)
+	if err != nil {
+		return err
+	}
+	patient, stop := context.WithCancel(context.WithoutCancel(ctx))
+	defer stop()
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(commitGrace, stop) })()
+	return e.commitManifest(patient, &manifest{files: files, mark: mark}, true)
+}
+
+// commitManifest commits the current epoch, places its files, and removes all earlier entries. Unless the files
+// are new, an earlier writer may be placing them too.
+func (e *epochs) commitManifest(ctx context.Context, m *manifest, newFiles bool) error {
+	if err := e.writeManifest(ctx, m); err != nil {
+		return err
+	}
+	found, err := e.entriesUnlessFenced(ctx)
+	if err != nil {
+		return err
+	}
+	staged := found.names()
+	if newFiles && slices.ContainsFunc(m.files, func(file *workpb.OutputFile) bool { return !staged[file.GetAside()] }) {
+		return e.fenced()
+	}
+	if err := e.progress.place(ctx, m.files); err != nil {
+		return fmt.Errorf("put the output files in place: %w", err)
+	}
+	for _, file := range m.files {
+		e.filesOut, e.bytesOut = e.filesOut+1, e.bytesOut+file.GetBytes()
+	}
+	return e.progress.remove(ctx, found.obsoleteAt(e.current))
+}
+
+// stageEpoch writes the current epoch's files into the progress folder, and names them. The names have the writer's
+// tag, so that a stream that has lost its progress folder replaces no file.
+func (e *epochs) stageEpoch(ctx context.Context, r *Results) ([]*workpb.OutputFile, error) {
+	name := e.current.entryName(stagedEntry, 0, "")
+	w := &fileWriter{folder: e.output, staging: e.progress.stager(ctx), attempt: name, info: &workpb.OutputFile{Aside: name}}
+	if err := e.encodeEpoch(ctx, r, w); err != nil {
+		w.Abandon()
+		return nil, err
+	}
+	if _, err := w.Finish(); err != nil {
+		return nil, err
+	}
+	for i, file := range w.files {
+		file.Name = filepath.Join(file.GetName(), fmt.Sprintf("part-%s-%08d-%s-%d%s", e.output.job, e.current.number, e.current.tag, i, e.output.extension))
+	}
+	return w.files, nil
+}
+
+// encodeEpoch writes results as one file, or as one for each partition.
+func (e *epochs) encodeEpoch(ctx context.Context, r *Results, w *fileWriter) error {
+	options := format.EncoderOptions{Header: true, Parquet: e.output.parquet}
+	if len(e.output.partitionBy) == 0 {
+		return r.encode(ctx, e.output.format, options, w)
+	}
+	if len(r.Text) > 0 {
+		return processor.Fatal("the job's sink.files.partition_by needs columns, but the last stage writes text: declare its columns")
+	}
+	partitions := map[string][]arrow.RecordBatch{}
+	defer func() {
+		for _, batches := range partitions {
+			(&Results{Records: batches}).Release()
+		}
+	}()
+	for _, batch := range r.Records {
+		if err := partitionUnsorted(batch, e.output.partitionBy, partitions); err != nil {
+			return err
+		}
+		if len(partitions) > maxPartitions {
+			return e.output.tooManyPartitions()
+		}
+	}
+	for _, folder := range slices.Sorted(maps.Keys(partitions)) {
+		if err := w.beginPartition(filepath.Clean(folder)); err != nil {
+			return err
+		}
+		if err := (&Results{Records: partitions[folder], Note: r.Note}).encode(ctx, e.output.format, options, w); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Written implements FileTarget.
+func (e *epochs) Written() *pb.Counters {
+	written := &pb.Counters{FilesOut: e.filesOut, BytesOut: e.bytesOut}
+	e.filesOut, e.bytesOut = 0, 0
+	return written
+}
+
+// Close implements Sink. The progress folder stays, for a job that continues the stream.
+func (e *epochs) Close() error { return nil }

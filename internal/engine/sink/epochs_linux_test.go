@@ -1,0 +1,83 @@
+package sink
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/tests/otheruser"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// filesIn returns a function that makes sinks for one job in a data root.
+func filesIn(t *testing.T, root string) func() Sink {
+	allowed, err := roots.Open([]string{root})
+	must(t, err)
+	t.Cleanup(func() { allowed.Close() })
+	return func() Sink {
+		spec := &pb.JobSpec{Follow: &pb.Follow{}, Sink: &pb.Sink{Files: &pb.FileSink{Folder: allowed.Folders()[0]}}}
+		return In(allowed, &workpb.JobContext{JobId: "job", Spec: spec})
+	}
+}
+
+// The hidden folder is swapped with a link to the outside, again and again.
+func TestEpochsStayBelowTheRoots(t *testing.T) {
+	root, outside := inMemory(t), t.TempDir()
+	hidden, link, open := filepath.Join(root, "_progress-job"), filepath.Join(root, "link"), filesIn(t, root)
+	must(t, os.Mkdir(hidden, 0o755))
+	must(t, os.Symlink(outside, link))
+	ctx, stop := context.WithCancel(t.Context())
+	var swapper sync.WaitGroup
+	swapper.Go(func() {
+		for err := error(nil); err == nil && ctx.Err() == nil; {
+			err = unix.Renameat2(unix.AT_FDCWD, hidden, unix.AT_FDCWD, link, unix.RENAME_EXCHANGE)
+		}
+	})
+	for range 1000 {
+		to := open()
+		to.Fence(ctx) //nolint:errcheck // it fails whenever it meets the link
+		to.Close()
+	}
+	stop()
+	swapper.Wait()
+	if made, err := os.ReadDir(outside); err != nil || len(made) > 0 {
+		t.Errorf("written outside the root: %v, %v", made, err)
+	}
+}
+
+func TestEpochsRespectReadOnlyRoots(t *testing.T) {
+	root := t.TempDir()
+	_, err := filesIn(t, root+":ro")().Fence(t.Context())
+	if made, _ := os.ReadDir(root); err == nil || !strings.Contains(err.Error(), "read-only") || len(made) > 0 {
+		t.Errorf("made %v: %v", made, err)
+	}
+}
+
+func TestOutputFollowsTheUmask(t *testing.T) {
+	defer unix.Umask(unix.Umask(0o002))
+	w := begin(t, "new, named")
+	w.complete()
+	must(t, (&streamOutput{T: t, path: w.f.path}).writeUpTo(1, undisturbed))
+	must(t, filepath.Walk(w.f.path, func(path string, info os.FileInfo, err error) error {
+		if err == nil && info.Mode()&0o022 != 0o020 {
+			t.Errorf("%s has the mode %v", path, info.Mode())
+		}
+		return err
+	}))
+}
+
+func TestEpochsRefuseAPlantedHiddenFolder(t *testing.T) {
+	root := t.TempDir()
+	must(t, os.Mkdir(root+"/_progress-job", 0o777))
+	otheruser.Give(t, root+"/_progress-job")
+	if _, err := filesIn(t, root)().Fence(t.Context()); err == nil {
+		t.Error("the folder is used")
+	}
+}

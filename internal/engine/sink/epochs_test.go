@@ -1,0 +1,271 @@
+package sink
+
+import (
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// hookedFiles calls a function before each change and each listing, which it may fail.
+type hookedFiles struct {
+	files
+	before func() error
+}
+
+func (h hookedFiles) Create(path string) (*os.File, error) {
+	if err := h.before(); err != nil {
+		return nil, err
+	}
+	return h.files.Create(path)
+}
+
+func (h hookedFiles) ReadDir(path string) ([]fs.DirEntry, error) {
+	if err := h.before(); err != nil {
+		return nil, err
+	}
+	return h.files.ReadDir(path)
+}
+
+func (h hookedFiles) Rename(from, to string) error {
+	if err := h.before(); err != nil {
+		return err
+	}
+	return h.files.Rename(from, to)
+}
+
+func (h hookedFiles) RemoveAll(path string) error {
+	if err := h.before(); err != nil {
+		return err
+	}
+	return h.files.RemoveAll(path)
+}
+
+// streamOutput is a stream's folder. Epoch n has the number n in each of two partitions.
+type streamOutput struct {
+	*testing.T
+	path    string
+	objects *mapBucket // nil on a disk
+}
+
+// onBothKinds runs a test on disks and in buckets. Each call of empty empties the folder.
+func onBothKinds(t *testing.T, test func(empty func() *streamOutput)) {
+	t.Run("disk", func(t *testing.T) {
+		path := inMemory(t) + "/out"
+		test(func() *streamOutput {
+			must(t, os.RemoveAll(path))
+			return &streamOutput{T: t, path: path}
+		})
+	})
+	t.Run("bucket", func(t *testing.T) {
+		test(func() *streamOutput {
+			return &streamOutput{T: t, path: "s3://lake", objects: &mapBucket{objects: map[string]string{}}}
+		})
+	})
+}
+
+func undisturbed() error { return nil }
+
+// open returns the folder as a job sees it. It calls before ahead of each operation.
+func (s *streamOutput) open(job *workpb.JobContext, before func() error) FileTarget {
+	to := In(nil, job)
+	switch f := to.(type) {
+	case *Folder:
+		f.roots = hookedFiles{f.roots, before}
+	case *bucketFolder:
+		f.bucket, f.refused = hooked{s.objects, before}, nil
+	}
+	return to
+}
+
+func (s *streamOutput) writer(before func() error) FileTarget {
+	spec := &pb.JobSpec{Follow: &pb.Follow{}, Sink: &pb.Sink{Files: &pb.FileSink{Folder: s.path, PartitionBy: []string{"k"}}}}
+	return s.open(&workpb.JobContext{JobId: "j", Spec: spec, Plan: &workpb.Plan{ResultFormat: pb.Format_FORMAT_CSV, PartExtension: ".csv"}}, before)
+}
+
+func (s *streamOutput) epoch(n int) *Results {
+	schema := arrow.NewSchema([]arrow.Field{{Name: "k", Type: arrow.BinaryTypes.String}, {Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil)
+	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(fmt.Sprintf(`[{"k":"b","n":%d},{"k":"a","n":%[1]d}]`, n)))
+	must(s.T, err)
+	return &Results{Records: []arrow.RecordBatch{batch}}
+}
+
+// paddedMark returns the mark of an epoch, with about that many bytes that can't be compressed.
+func paddedMark(n, bytes int) []byte {
+	padding := make([]byte, bytes)
+	rand.Read(padding)
+	return JoinMark([]byte(strconv.Itoa(n)), padding)
+}
+
+func epochOf(mark []byte) int {
+	head, _ := SplitMark(mark)
+	n, _ := strconv.Atoi(string(head))
+	return n
+}
+
+// writeUpTo is a new writer that continues after the last mark. Each manifest has several pieces.
+func (s *streamOutput) writeUpTo(last int, before func() error) error {
+	to := s.writer(before)
+	mark, err := to.Fence(s.Context())
+	for n := epochOf(mark) + 1; n <= last && err == nil; n++ {
+		err = to.Commit(s.Context(), s.epoch(n), paddedMark(n, pieceBytes))
+	}
+	return err
+}
+
+func (s *streamOutput) contents() map[string]string {
+	if s.objects != nil {
+		return s.objects.snapshot()
+	}
+	all := map[string]string{}
+	paths, _ := filepath.Glob(s.path + "/*/*")
+	for _, path := range paths {
+		text, err := os.ReadFile(path)
+		must(s.T, err)
+		all[strings.TrimPrefix(path, s.path+"/")] = string(text)
+	}
+	return all
+}
+
+// wantEpochs checks that the folder holds some epochs once, and beside them only a few empty files.
+func (s *streamOutput) wantEpochs(first, last int, when ...any) {
+	s.Helper()
+	var got, want, empty []string
+	for name, text := range s.contents() {
+		if text != "" {
+			got = append(got, filepath.Dir(name)+filepath.Ext(name)+text)
+		} else if isProgress(name) {
+			empty = append(empty, name)
+		}
+	}
+	for n := first; n <= last; n++ {
+		want = append(want, fmt.Sprintf("k=a.csvn\n%d\n", n), fmt.Sprintf("k=b.csvn\n%d\n", n))
+	}
+	slices.Sort(got)
+	if slices.Sort(want); !slices.Equal(got, want) || len(empty) > 4 {
+		s.Fatalf("%v: got %q, want %q; the empty files are %q", when, got, want, empty)
+	}
+}
+
+// atOperation returns a hook that calls do before one operation. If do fails, so do all later operations.
+func atOperation(at int, do func() error) func() error {
+	var lock sync.Mutex
+	var err error
+	return func() error {
+		lock.Lock()
+		defer lock.Unlock()
+		if at--; at == -1 {
+			err = do()
+		}
+		return err
+	}
+}
+
+func killWriter() error { return errors.New("killed") }
+
+// One writer dies or freezes at each operation, while the next one runs up to one of its own.
+func TestEpochsStopAnywhere(t *testing.T) {
+	onBothKinds(t, func(empty func() *streamOutput) {
+		for _, fate := range []func() error{killWriter, undisturbed} {
+			for first, reached := 0, true; reached; first++ {
+				for second, killed := first%4, true; killed; second += 4 { // all would take seconds
+					s := empty()
+					reached, killed = false, false
+					err := s.writeUpTo(2, atOperation(first, func() error {
+						reached, killed = true, s.writeUpTo(2, atOperation(second, killWriter)) != nil
+						return fate()
+					}))
+					if !reached && (err != nil || first < 15) {
+						s.Fatalf("an undisturbed writer made %d operations: %v", first, err)
+					}
+					seen, err := s.writer(undisturbed).Last(s.Context())
+					must(s.T, err)
+					mark, err := s.writer(undisturbed).Fence(s.Context())
+					if err != nil || epochOf(seen) > epochOf(mark) {
+						s.Fatalf("%d, %d: Last gave epoch %d, and then Fence %d: %v", first, second, epochOf(seen), epochOf(mark), err)
+					}
+					s.wantEpochs(1, epochOf(mark), first, second)
+				}
+			}
+		}
+	})
+}
+
+// The old writer commits at each operation of the new writer.
+func TestEpochsFenceARunningWriter(t *testing.T) {
+	onBothKinds(t, func(empty func() *streamOutput) {
+		for at, reached := 0, true; reached; at++ {
+			s := empty()
+			old := s.writer(undisturbed)
+			_, err := old.Fence(s.Context())
+			must(s.T, err)
+			reached = false
+			must(s.T, s.writeUpTo(2, atOperation(at, func() error {
+				reached, err = true, old.Commit(s.Context(), s.epoch(1), []byte("1"))
+				return nil
+			})))
+			if reached && at > 2 && err == nil {
+				s.Errorf("the old writer could commit at operation %d", at)
+			}
+			must(s.T, s.writeUpTo(3, undisturbed))
+			s.wantEpochs(1, 3, at)
+		}
+	})
+}
+
+func TestEpochsKeepMarksOfAnySize(t *testing.T) {
+	onBothKinds(t, func(empty func() *streamOutput) {
+		s := empty()
+		for i, size := range []int{maxPieces * pieceBytes * 9 / 10, 2 * streamAfter, 0} {
+			to, want := s.writer(undisturbed), paddedMark(i+1, size)
+			_, err := to.Fence(s.Context())
+			must(s.T, errors.Join(err, to.Commit(s.Context(), s.epoch(i+1), want)))
+			if got, err := s.writer(undisturbed).Last(s.Context()); err != nil || !slices.Equal(got, want) {
+				s.Fatalf("a mark of %d bytes came back with %d: %v", len(want), len(got), err)
+			}
+		}
+		s.wantEpochs(1, 3)
+	})
+}
+
+func TestAStreamContinuesAfterAnOverwrite(t *testing.T) {
+	onBothKinds(t, func(empty func() *streamOutput) {
+		s := empty()
+		must(s.T, s.writeUpTo(2, undisturbed))
+		files := &pb.FileSink{Folder: s.path, IfExists: pb.IfExists_IF_EXISTS_OVERWRITE}
+		job := &workpb.JobContext{JobId: "other", Spec: &pb.JobSpec{Sink: &pb.Sink{Files: files}}}
+		marker, err := s.open(job, undisturbed).Mark(s.Context())
+		must(s.T, err)
+		job.Plan = &workpb.Plan{SinkMarker: marker}
+		list, err := s.open(job, undisturbed).List(s.Context(), nil)
+		must(s.T, errors.Join(err, s.open(job, undisturbed).Place(s.Context(), list)))
+		must(s.T, s.writeUpTo(3, undisturbed))
+		s.wantEpochs(3, 3)
+	})
+}
+
+func TestAManifestNamesOnlyTheStreamsFiles(t *testing.T) {
+	for _, name := range []string{"../part-j-1.csv", "/part-j-1.csv", "precious.csv"} {
+		s := &streamOutput{T: t, path: inMemory(t)}
+		forger := s.writer(undisturbed).(*Folder)
+		must(t, forger.announce(t.Context()))
+		must(t, forger.writeManifest(t.Context(), &manifest{files: []*workpb.OutputFile{{Name: name}}}))
+		if _, err := s.writer(undisturbed).Fence(t.Context()); !isOf(err, fatal) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}

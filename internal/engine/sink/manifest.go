@@ -1,0 +1,245 @@
+package sink
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"io"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/klauspost/compress/zlib"
+	"google.golang.org/protobuf/encoding/protodelim"
+
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+const (
+	// pieceBytes is how much of a manifest one name holds. A name may have 255 bytes.
+	pieceBytes = 150
+	// maxPieces is the most names of one manifest. A larger one is the content of a file.
+	maxPieces = 128
+	// maxManifestBytes limits what is read of a manifest, which other jobs' programs could have replaced.
+	maxManifestBytes = 256 << 20
+	// tagBytes is the length of a writer's tag.
+	tagBytes = 6
+)
+
+// manifest commits an epoch. It is stored in the names of empty files, because Polars refuses a folder that holds
+// any other file beside the data, even a hidden one.
+type manifest struct {
+	files []*workpb.OutputFile
+	mark  []byte // nil before the first epoch
+}
+
+// writerID names one writer of a stream. The tag is random, because two writers may choose the same term.
+type writerID struct {
+	term uint64
+	tag  string
+}
+
+// epochID names an epoch of one writer. The numbers continue from writer to writer.
+type epochID struct {
+	writerID
+	number uint64
+}
+
+func (a epochID) compare(b epochID) int {
+	return cmp.Or(cmp.Compare(a.term, b.term), cmp.Compare(a.tag, b.tag), cmp.Compare(a.number, b.number))
+}
+
+// entryKind says what a file in the progress folder is.
+type entryKind string
+
+const (
+	writerEntry  entryKind = "writer" // announces a writer
+	stagedEntry  entryKind = "staged" // an output file
+	pieceEntry   entryKind = "piece"  // a piece of a manifest
+	lastEntry    entryKind = "last"   // its last piece; the only one of a large manifest, and then without text
+	contentEntry entryKind = "large"  // holds a large manifest
+)
+
+// progressEntry is a file in the progress folder.
+type progressEntry struct {
+	epochID
+	name  string
+	kind  entryKind
+	index int    // of a piece
+	text  string // of a piece, in base64
+}
+
+func (a epochID) entryName(kind entryKind, index int, text string) string {
+	return fmt.Sprintf("%d-%s-%d-%s-%d-%s", a.term, a.tag, a.number, kind, index, text)
+}
+
+// parseEntry reverses entryName. It returns false for another program's file.
+func parseEntry(name string) (progressEntry, bool) {
+	fields := strings.SplitN(name, "-", 6)
+	if len(fields) < 6 || !isPlainName(name) {
+		return progressEntry{}, false
+	}
+	e := progressEntry{name: name, text: fields[5]}
+	_, err := fmt.Sscan(strings.Join(fields[:5], " "), &e.term, &e.tag, &e.number, &e.kind, &e.index)
+	return e, err == nil
+}
+
+// progressEntries are sorted by writer, epoch and index.
+type progressEntries []progressEntry
+
+func (e *epochs) listEntries(ctx context.Context) (found progressEntries, _ error) {
+	names, err := e.progress.list(ctx)
+	for _, name := range names {
+		if entry, ok := parseEntry(name); ok {
+			found = append(found, entry)
+		}
+	}
+	slices.SortFunc(found, func(a, b progressEntry) int { return cmp.Or(a.compare(b.epochID), cmp.Compare(a.index, b.index)) })
+	return found, err
+}
+
+func (all progressEntries) names() map[string]bool {
+	names := make(map[string]bool, len(all))
+	for _, entry := range all {
+		names[entry.name] = true
+	}
+	return names
+}
+
+// writers returns the announced writers, in order.
+func (all progressEntries) writers() (writers []writerID) {
+	for _, entry := range all {
+		if entry.kind == writerEntry {
+			writers = append(writers, entry.writerID)
+		}
+	}
+	return writers
+}
+
+// manifests returns the pieces of each complete manifest of an announced writer, in order.
+func (all progressEntries) manifests() (complete []progressEntries) {
+	writers, pieces := all.writers(), map[epochID]progressEntries{}
+	for _, entry := range all {
+		switch before := pieces[entry.epochID]; {
+		case entry.kind == pieceEntry:
+			pieces[entry.epochID] = append(before, entry)
+		case entry.kind == lastEntry && entry.index == len(before) && slices.Contains(writers, entry.writerID):
+			complete = append(complete, append(before, entry))
+		}
+	}
+	return complete
+}
+
+// obsoleteAt returns the names that are of no use once an epoch's files are in place.
+func (all progressEntries) obsoleteAt(placed epochID) (names []string) {
+	for _, entry := range all {
+		announcesWriter := entry.kind == writerEntry && entry.writerID == placed.writerID
+		if order := entry.compare(placed); order < 0 && !announcesWriter || order == 0 && entry.kind == stagedEntry {
+			names = append(names, entry.name)
+		}
+	}
+	return names
+}
+
+// createEntries makes durable files with the same content.
+func (e *epochs) createEntries(ctx context.Context, content []byte, names ...string) error {
+	to := e.progress.stager(ctx)
+	for _, name := range names {
+		err := to.create(name)
+		if err == nil {
+			_, err = to.Write(content)
+		}
+		if err == nil {
+			_, err = to.end()
+		}
+		if err != nil {
+			to.abandon(nil)
+			return fmt.Errorf("record the stream's progress: %w", err)
+		}
+	}
+	return to.wait()
+}
+
+// writeManifest stores the current epoch's manifest.
+func (e *epochs) writeManifest(ctx context.Context, m *manifest) error {
+	data, err := m.encode()
+	if err != nil {
+		return err
+	}
+	if len(data) > maxPieces*pieceBytes {
+		if err := e.createEntries(ctx, data, e.current.entryName(contentEntry, 0, "")); err != nil {
+			return err
+		}
+		data = nil
+	}
+	var names []string
+	for ; len(data) > pieceBytes; data = data[pieceBytes:] {
+		names = append(names, e.current.entryName(pieceEntry, len(names), base64.RawURLEncoding.EncodeToString(data[:pieceBytes])))
+	}
+	names = append(names, e.current.entryName(lastEntry, len(names), base64.RawURLEncoding.EncodeToString(data)))
+	return e.createEntries(ctx, nil, names...)
+}
+
+// readManifest reverses writeManifest. It refuses a manifest that names other files than this stream's.
+func (e *epochs) readManifest(ctx context.Context, pieces progressEntries) (*manifest, error) {
+	var text bytes.Buffer
+	for _, piece := range pieces {
+		text.WriteString(piece.text) // pieceBytes is a multiple of 3, so the texts can be joined
+	}
+	from := base64.NewDecoder(base64.RawURLEncoding, &text)
+	if text.Len() == 0 {
+		content, err := e.progress.read(ctx, pieces[0].entryName(contentEntry, 0, ""))
+		if err != nil {
+			return nil, err
+		}
+		defer content.Close()
+		from = content
+	}
+	m, err := decodeManifest(from)
+	if err != nil {
+		return nil, fmt.Errorf("read the stream's progress from %s in %s: %w", e.output.progressName(), e.output.path, err)
+	}
+	for _, file := range m.files {
+		name := file.GetName()
+		if !isBelow(name) || hasDots(name) || !strings.HasPrefix(filepath.Base(name), "part-"+e.output.job+"-") {
+			return nil, e.output.forged(name)
+		}
+	}
+	return m, nil
+}
+
+// manifestCompressors are reused, because each takes a megabyte.
+var manifestCompressors = sync.Pool{New: func() any { return zlib.NewWriter(nil) }}
+
+// encode returns the files and then the mark, compressed and with a checksum.
+func (m *manifest) encode() ([]byte, error) {
+	var data bytes.Buffer
+	to := manifestCompressors.Get().(*zlib.Writer)
+	defer manifestCompressors.Put(to)
+	to.Reset(&data)
+	_, errFiles := protodelim.MarshalTo(to, &workpb.CommitList{Files: m.files})
+	_, errMark := to.Write(m.mark)
+	err := errors.Join(errFiles, errMark, to.Close())
+	return data.Bytes(), err
+}
+
+func decodeManifest(data io.Reader) (*manifest, error) {
+	unpacked, err := zlib.NewReader(data)
+	if err != nil {
+		return nil, err
+	}
+	from, list := bufio.NewReader(io.LimitReader(unpacked, maxManifestBytes)), &workpb.CommitList{}
+	if err := (protodelim.UnmarshalOptions{MaxSize: maxManifestBytes}).UnmarshalFrom(from, list); err != nil {
+		return nil, err
+	}
+	mark, err := io.ReadAll(from)
+	if len(mark) == 0 {
+		mark = nil
+	}
+	return &manifest{files: list.GetFiles(), mark: mark}, err
+}

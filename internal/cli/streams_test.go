@@ -40,5 +40,5 @@ func TestStreamsReadAndWriteAsJobsDo(t *testing.T) {
 func TestAStreamWithoutRetriesSetsRecordsAside(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.txt": "1\n2\n3\n"})
 	got := w.run("", "run", "--until=now", "--batch-bytes=1MiB", "--retries=0", "--max-bad=2", "--command", "awk '/2/ { exit 1 } 1'", "a.txt")
-	w.want(got, 3, "1\n3\n")
+	w.want(got, 1, "1\n3\n", "1 bad record was set aside")
 }

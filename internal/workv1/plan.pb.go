@@ -2334,7 +2334,9 @@ type StreamStep struct {
 	// The steps of `rows` run once for each file, over all of its new bytes.
 	WholeFiles bool `protobuf:"varint,11,opt,name=whole_files,json=wholeFiles,proto3" json:"whole_files,omitempty"`
 	// If set, the keeper drops repeated rows.
-	Distinct      *Distinct `protobuf:"bytes,12,opt,name=distinct,proto3" json:"distinct,omitempty"`
+	Distinct *Distinct `protobuf:"bytes,12,opt,name=distinct,proto3" json:"distinct,omitempty"`
+	// The columns that folders give. Their types must also fit the folders that appear later.
+	Folders       []*Column `protobuf:"bytes,60,rep,name=folders,proto3" json:"folders,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2449,6 +2451,13 @@ func (x *StreamStep) GetWholeFiles() bool {
 func (x *StreamStep) GetDistinct() *Distinct {
 	if x != nil {
 		return x.Distinct
+	}
+	return nil
+}
+
+func (x *StreamStep) GetFolders() []*Column {
+	if x != nil {
+		return x.Folders
 	}
 	return nil
 }
@@ -3718,7 +3727,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05round\x18\x05 \x01(\rR\x05round\x12\x1d\n" +
 	"\n" +
 	"max_rounds\x18\x06 \x01(\rR\tmaxRounds\x12\x14\n" +
-	"\x05until\x18\a \x01(\bR\x05until\"\xcf\x04\n" +
+	"\x05until\x18\a \x01(\bR\x05until\"\x83\x05\n" +
 	"\n" +
 	"StreamStep\x12*\n" +
 	"\x04rows\x18\x01 \x03(\v2\x16.millrace.work.v1.StepR\x04rows\x120\n" +
@@ -3734,7 +3743,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	" \x01(\x03H\x00R\x05since\x88\x01\x01\x12\x1f\n" +
 	"\vwhole_files\x18\v \x01(\bR\n" +
 	"wholeFiles\x126\n" +
-	"\bdistinct\x18\f \x01(\v2\x1a.millrace.work.v1.DistinctR\bdistinct\x1a8\n" +
+	"\bdistinct\x18\f \x01(\v2\x1a.millrace.work.v1.DistinctR\bdistinct\x122\n" +
+	"\afolders\x18< \x03(\v2\x18.millrace.work.v1.ColumnR\afolders\x1a8\n" +
 	"\n" +
 	"StartEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -3992,32 +4002,33 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	24, // 50: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
 	40, // 51: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
 	23, // 52: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	18, // 53: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,  // 54: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,  // 55: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	26, // 56: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	11, // 57: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	11, // 58: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	31, // 59: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	29, // 60: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	30, // 61: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	30, // 62: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	11, // 63: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	46, // 64: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	8,  // 65: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	11, // 66: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	47, // 67: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	7,  // 68: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	48, // 69: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	11, // 70: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	11, // 71: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	41, // 72: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	49, // 73: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	74, // [74:74] is the sub-list for method output_type
-	74, // [74:74] is the sub-list for method input_type
-	74, // [74:74] is the sub-list for extension type_name
-	74, // [74:74] is the sub-list for extension extendee
-	0,  // [0:74] is the sub-list for field type_name
+	11, // 53: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	18, // 54: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,  // 55: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,  // 56: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	26, // 57: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	11, // 58: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	11, // 59: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	31, // 60: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	29, // 61: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	30, // 62: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	30, // 63: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	11, // 64: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	46, // 65: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	8,  // 66: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	11, // 67: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	47, // 68: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	7,  // 69: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	48, // 70: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	11, // 71: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	11, // 72: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	41, // 73: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	49, // 74: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	75, // [75:75] is the sub-list for method output_type
+	75, // [75:75] is the sub-list for method input_type
+	75, // [75:75] is the sub-list for extension type_name
+	75, // [75:75] is the sub-list for extension extendee
+	0,  // [0:75] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }

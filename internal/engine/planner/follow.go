@@ -98,6 +98,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		return err
 	}
 	stage := b.streamStage()
+	stage.Steps[0].GetStream().Folders = p.followedFolders()
 	stage.Steps[0].GetStream().Start = start.Positions
 	stage.Steps[0].GetStream().WholeFiles = b.needsWholeFiles(of)
 	if !start.Since.IsZero() {
@@ -147,6 +148,14 @@ func (p *planner) existingFiles(ctx context.Context, of *pb.Source) (all []*work
 		all = append(all, files...)
 	}
 	return all
+}
+
+// followedFolders returns the columns of a stream's folders, and says which of their types are guessed.
+func (p *planner) followedFolders() (columns []*workpb.Column) {
+	for _, c := range p.folders {
+		columns = append(columns, &workpb.Column{Name: c.GetName(), Type: c.GetType(), Guessed: format.Find(p.declaredFolders, c.GetName()) == nil})
+	}
+	return columns
 }
 
 // noteUnfollowed counts the existing files that a stream skips. It skips the same files as any job, and

@@ -163,6 +163,14 @@ func FolderType(values []string) string {
 	return typ
 }
 
+// FitsFolder reports whether a column can hold the value in a folder's name.
+func FitsFolder(c Column, value string) bool {
+	if c.Type == "VARCHAR" || c.Type == FolderType([]string{value}) {
+		return true
+	}
+	return newBuilder(c.Name, c.Type, &c, &Options{}).appendValue([]byte(value))
+}
+
 // folderDigits is the precision of a folder's DECIMAL.
 const folderDigits = 18
 

@@ -28,6 +28,9 @@ import (
 
 // consume processes the slice.
 func (e *execution) consume() error {
+	if err := e.checkFolders(); err != nil {
+		return err
+	}
 	if e.plan.GetWholeFiles() {
 		return e.processFiles(e.pieces)
 	}
@@ -272,6 +275,22 @@ func (e *execution) input(pieces []sources.Piece) processor.Input {
 // foldersOf returns the folders whose names give columns to a piece of a file.
 func (e *execution) foldersOf(p sources.Piece) string {
 	return source.Folders(e.job.GetSpec().GetSource(), &workpb.Fragment{Name: p.Name})
+}
+
+// checkFolders fails if a new folder's value doesn't fit its column. All records of the folder would be bad, so
+// the stream stops, and an update loses none of them.
+func (e *execution) checkFolders() error {
+	for _, c := range e.plan.GetFolders() {
+		column := reader.Column{Name: c.GetName(), Type: c.GetType(), Guessed: c.GetGuessed()}
+		for _, p := range e.pieces {
+			value, found := format.PlaceValue(processor.Part{Folders: e.foldersOf(p)}, column.Name)
+			if found && !reader.FitsFolder(column, value) {
+				return processor.Fatal("%s: the folder's value %.60q doesn't fit the type %s of the column %s: declare another, as in --types '%[4]s VARCHAR' (source.types)",
+					p.Name, value, column.Type, column.Name)
+			}
+		}
+	}
+	return nil
 }
 
 // through runs steps over records.

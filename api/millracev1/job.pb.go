@@ -2414,9 +2414,13 @@ type FileSink struct {
 	Every *durationpb.Duration `protobuf:"bytes,5,opt,name=every,proto3" json:"every,omitempty"`
 	// Write one file for each value of these columns, in folders such as `country=AT/year=2026`.
 	PartitionBy []string `protobuf:"bytes,6,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
-	// How files of text are compressed: gzip, zstd or none. Default: as the files that the job adds
-	// to, and otherwise none.
-	Compression   Compression `protobuf:"varint,8,opt,name=compression,proto3,enum=millrace.v1.Compression" json:"compression,omitempty"`
+	// How the files are compressed: gzip, zstd or none. Default: as the files that the job adds to,
+	// and otherwise none, or snappy for Parquet.
+	Compression Compression `protobuf:"varint,8,opt,name=compression,proto3,enum=millrace.v1.Compression" json:"compression,omitempty"`
+	// The end of the files' names, such as `.csv.gz`. It implies their format and compression.
+	Extension string `protobuf:"bytes,9,opt,name=extension,proto3" json:"extension,omitempty"`
+	// The format of records if neither the job nor the folder's files give one. Default: the input's.
+	DefaultFormat Format `protobuf:"varint,10,opt,name=default_format,json=defaultFormat,proto3,enum=millrace.v1.Format" json:"default_format,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2498,6 +2502,20 @@ func (x *FileSink) GetCompression() Compression {
 		return x.Compression
 	}
 	return Compression_COMPRESSION_UNSPECIFIED
+}
+
+func (x *FileSink) GetExtension() string {
+	if x != nil {
+		return x.Extension
+	}
+	return ""
+}
+
+func (x *FileSink) GetDefaultFormat() Format {
+	if x != nil {
+		return x.DefaultFormat
+	}
+	return Format_FORMAT_UNSPECIFIED
 }
 
 // The batch size: at most one of batches, records and bytes.
@@ -3041,7 +3059,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03url\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x03url\x12\x1a\n" +
 	"\x05table\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x03R\x05table\x12\x16\n" +
 	"\x03key\x18\x03 \x03(\tB\x04\xc8\xf3\x18\x03R\x03key\x128\n" +
-	"\tif_exists\x18\x04 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\"\xcc\x02\n" +
+	"\tif_exists\x18\x04 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\"\xb2\x03\n" +
 	"\bFileSink\x12\x1c\n" +
 	"\x06folder\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x06folder\x128\n" +
 	"\tif_exists\x18\a \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\x12!\n" +
@@ -3050,7 +3068,10 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\xc8\xf3\x18\x03\xd2\xf3\x18\x02\x01\x14R\x04name\x12:\n" +
 	"\x05every\x18\x05 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x05every\x12'\n" +
 	"\fpartition_by\x18\x06 \x03(\tB\x04\xc8\xf3\x18\x03R\vpartitionBy\x12@\n" +
-	"\vcompression\x18\b \x01(\x0e2\x18.millrace.v1.CompressionB\x04\xc8\xf3\x18\x03R\vcompression\"\xc7\x01\n" +
+	"\vcompression\x18\b \x01(\x0e2\x18.millrace.v1.CompressionB\x04\xc8\xf3\x18\x03R\vcompression\x12\"\n" +
+	"\textension\x18\t \x01(\tB\x04\xc8\xf3\x18\x03R\textension\x12@\n" +
+	"\x0edefault_format\x18\n" +
+	" \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x03R\rdefaultFormat\"\xc7\x01\n" +
 	"\bBatching\x12#\n" +
 	"\abatches\x18\x01 \x01(\x04B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\abatches\x12#\n" +
 	"\arecords\x18\x02 \x01(\x04B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\arecords\x12 \n" +
@@ -3238,17 +3259,18 @@ var file_millrace_v1_job_proto_depIdxs = []int32{
 	9,  // 48: millrace.v1.FileSink.if_exists:type_name -> millrace.v1.IfExists
 	38, // 49: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
 	4,  // 50: millrace.v1.FileSink.compression:type_name -> millrace.v1.Compression
-	38, // 51: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
-	38, // 52: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
-	29, // 53: millrace.v1.Limits.max_bad:type_name -> millrace.v1.BadRecordLimit
-	30, // 54: millrace.v1.Limits.rate:type_name -> millrace.v1.Rate
-	38, // 55: millrace.v1.Rate.per:type_name -> google.protobuf.Duration
-	13, // 56: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
-	57, // [57:57] is the sub-list for method output_type
-	57, // [57:57] is the sub-list for method input_type
-	57, // [57:57] is the sub-list for extension type_name
-	57, // [57:57] is the sub-list for extension extendee
-	0,  // [0:57] is the sub-list for field type_name
+	3,  // 51: millrace.v1.FileSink.default_format:type_name -> millrace.v1.Format
+	38, // 52: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
+	38, // 53: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
+	29, // 54: millrace.v1.Limits.max_bad:type_name -> millrace.v1.BadRecordLimit
+	30, // 55: millrace.v1.Limits.rate:type_name -> millrace.v1.Rate
+	38, // 56: millrace.v1.Rate.per:type_name -> google.protobuf.Duration
+	13, // 57: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
+	58, // [58:58] is the sub-list for method output_type
+	58, // [58:58] is the sub-list for method input_type
+	58, // [58:58] is the sub-list for extension type_name
+	58, // [58:58] is the sub-list for extension extendee
+	0,  // [0:58] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_proto_init() }

@@ -145,8 +145,11 @@ type Job struct {
 	// In state FAILED or CANCELLED: the job was PARTIAL before a retry, and still has that result and
 	// those dead letters.
 	HasEarlierResult bool `protobuf:"varint,30,opt,name=has_earlier_result,json=hasEarlierResult,proto3" json:"has_earlier_result,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The format of the files in the output folder, such as `parquet` or `csv.gz`. It is empty before
+	// the job is planned, and for a program's own text.
+	FileFormat    string `protobuf:"bytes,40,opt,name=file_format,json=fileFormat,proto3" json:"file_format,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Job) Reset() {
@@ -324,6 +327,13 @@ func (x *Job) GetHasEarlierResult() bool {
 		return x.HasEarlierResult
 	}
 	return false
+}
+
+func (x *Job) GetFileFormat() string {
+	if x != nil {
+		return x.FileFormat
+	}
+	return ""
 }
 
 // JobStats is a job's progress in numbers.
@@ -3187,7 +3197,7 @@ var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xa6\x06\n" +
+	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xc7\x06\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12+\n" +
@@ -3210,7 +3220,9 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x14dead_letters_dropped\x18\x12 \x01(\bR\x12deadLettersDropped\x12\x14\n" +
 	"\x05title\x18\x13 \x01(\tR\x05title\x12\x18\n" +
 	"\afollows\x18\x14 \x01(\bR\afollows\x12,\n" +
-	"\x12has_earlier_result\x18\x1e \x01(\bR\x10hasEarlierResult\"\xb1\a\n" +
+	"\x12has_earlier_result\x18\x1e \x01(\bR\x10hasEarlierResult\x12\x1f\n" +
+	"\vfile_format\x18( \x01(\tR\n" +
+	"fileFormat\"\xb1\a\n" +
 	"\bJobStats\x12!\n" +
 	"\fbatches_done\x18\x01 \x01(\x03R\vbatchesDone\x12'\n" +
 	"\x0fbatches_running\x18\x02 \x01(\x03R\x0ebatchesRunning\x12%\n" +

@@ -52,6 +52,7 @@ func Job(v why.Job, id string) *pb.Job {
 		Retriable: v.CanReopen(),
 		Kept:      !v.Settings.Once && !v.PlanOnly && !HasCommit(v.Spec),
 
+		FileFormat:         fileFormat(v),
 		DeadLettersDropped: v.LettersDropped(),
 		HasEarlierResult:   v.HasEarlierResult(),
 	}
@@ -203,4 +204,14 @@ func skipped(skips []*pb.Failure) []*pb.BadRecord {
 // Timestamp converts a time.
 func Timestamp(t plan.Time) *timestamppb.Timestamp {
 	return timestamppb.New(time.Unix(0, int64(t)))
+}
+
+// fileFormat returns the value of Job.file_format.
+func fileFormat(v why.Job) string {
+	f := v.Plan.GetFileEncoding().GetFormat()
+	if f == pb.Format_FORMAT_UNSPECIFIED || f == pb.Format_FORMAT_LINES {
+		return ""
+	}
+	compression, _ := jobspec.CompressionOf(v.Plan.GetPartExtension())
+	return jobspec.ShortName(f) + jobspec.CompressionSuffix(compression)
 }

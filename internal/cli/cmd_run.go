@@ -23,6 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/runner"
+	"github.com/millrace/millrace/internal/runner/output"
 )
 
 const runName = "run"
@@ -208,7 +209,7 @@ type newJob struct {
 // returned job.
 func (a *app) addJobFlags(cmd *cobra.Command) *newJob {
 	job := &newJob{flags: jobflags.Add(cmd)}
-	addFormatFlag(cmd, &job.report.format)
+	addFormatFlag(cmd, &job.report.format, output.CompressedFormats()...)
 	cmd.Flags().BoolVar(&job.report.explain, "explain", false, "show the plan without running the job")
 	a.addReportFlags(cmd, &job.report)
 	complete(cmd, "function", a.functions.Names()...)

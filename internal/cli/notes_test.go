@@ -27,7 +27,8 @@ var noteFiles = map[string]string{
 	"day.csv": "d,n\n01/02/2026,1\n", "old.csv": "d,n\n7/25/62,1\n", "title.csv": "Report\nk,v\n1,7\n2,8\n3,9\n",
 	"comment.csv": "k,v\n1,7\n# more\n2,8\n3,9\n", "short.csv": "k,v\n1,7\n2,8,9\n3,9\n4,1\n",
 	"hive/k=5/a.csv": "k,v\n1,7\n", "in/a.txt": "a\n", "in/_b.txt": "b\n", "out/old.txt": "old\n",
-	"t.json": `{"ts":"2020-01-01 00:00:01"}` + "\n", "f.py": "def f(x): return x\ndef fail(x): raise ValueError\n",
+	"delta/_delta_log/0.json": "{}",
+	"t.json":                  `{"ts":"2020-01-01 00:00:01"}` + "\n", "f.py": "def f(x): return x\ndef fail(x): raise ValueError\n",
 }
 
 // followed is the expected outcome of a command that follows a remedy.
@@ -94,6 +95,10 @@ var noteCases = []struct {
 	{note.OtherDialect, "--until now 'SELECT lag(k) OVER () FROM input' a.csv", nil},
 	{note.OutputExists, "--command cat a.txt --output=out/old.txt", []followed{{choice: "out/new.txt", files: 2}, {files: 2}}},
 	{note.OutputNotEmpty, "--command cat a.txt --output=out/", []followed{{choice: "new/", files: 1}, {files: 2}, {files: 1}}},
+	{note.OutputDiffers, "'FROM input' a.csv --append --output-format json --output=out/", []followed{{choice: "new/", files: 1}}},
+	{note.OutputManaged, "'FROM input' a.csv --output=delta/a.parquet", []followed{{choice: "a.parquet"}}},
+	{note.Misnamed, "--command cat t.json -o results.csv", nil},
+	{note.Misnamed, "--command gzip a.csv -o new/", nil},
 	{note.NeedsShell, "--command 'test $MILLRACE_ATTEMPT -gt 0' a.txt --retries 0", prints("")},
 	{note.GrepInStream, "--until now --command 'grep a' a.txt", prints("a\n")},
 	{note.StatusOne, "--command 'grep c' a.txt --retries 0", prints("")},

@@ -64,7 +64,7 @@ func TestOptionsOfAStreamApplyOrAreRefused(t *testing.T) {
 	w.want(w.run("", "run", "--until", "now", "--late", "1m", "SELECT DISTINCT ON (y) * FROM input", "d.csv"), 1, "", "ORDER BY ts")
 	w.want(run("--batch-bytes 1MB"), 1, "", "--batch-bytes", "no effect")
 	w.want(run("--results final"), 1, "", "--results", "groups records")
-	w.want(run("-o text/ --compression zstd"), 1, "", "for Parquet output")
+	w.want(run("-o text/ --compression snappy"), 1, "", "for Parquet output")
 	w.want(run("-o o/ --output-format parquet --compression zstd --row-group-size 1"), 0, "")
 	paths, _ := filepath.Glob(filepath.Join(w.dir, "o", "*.parquet"))
 	if len(paths) != 1 {

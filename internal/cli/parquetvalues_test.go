@@ -40,7 +40,7 @@ func TestParquetHasTheWantedCompressionAndRowGroups(t *testing.T) {
 			t.Errorf("%s has %s, want %s", path, got, want)
 		}
 	}
-	w.want(w.run("", "run", "--sql", "FROM input", "a.csv", "-o", "b.csv", "--compression=gzip"), 2, "", "end the output's name in .gz", "--input-compression")
+	w.want(w.run("", "run", "--sql", "FROM input", "a.csv", "-o", "b.csv", "--compression=gzip"), 2, "", "-o out.csv.gz", "--input-compression")
 }
 
 func TestStatisticsHideNoNaN(t *testing.T) {

@@ -86,10 +86,13 @@ func reportPath(path *string) pflag.Value {
 	})
 }
 
-// addFormatFlag adds --output-format to a command.
-func addFormatFlag(cmd *cobra.Command, format *string) {
+// addFormatFlag adds --output-format to a command. It also accepts the compressed formats.
+func addFormatFlag(cmd *cobra.Command, format *string, compressed ...string) {
 	formats := output.Formats()
 	names := strings.Join(formats, ", ")
+	if formats = append(formats, compressed...); len(compressed) > 0 {
+		names += ", or compressed text such as csv.gz and json.zst"
+	}
 	cmd.Flags().Var(settings.Func("format", func(s string) error {
 		if *format = s; s != "" && !slices.Contains(formats, s) {
 			return fmt.Errorf("%q is not one of %s", s, names)

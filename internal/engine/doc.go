@@ -72,7 +72,10 @@
 //   - In which type does a value leave DuckDB, and in which does a file store it? ExportedType in
 //     format/marks.go, storage in format/stored.go.
 //   - Which type does a folder's column have? folderType in planner/folders.go.
-//   - Which folder does a partition's value get? appendFolder in sink/partition.go.
+//   - Which folder does a partition's value get? AppendFolder in format/folders.go, matchPartitions in
+//     sink/partition_match.go.
+//   - What does a job take from the folder that it adds to? Look in source/survey.go, planFiles in planner/output.go.
+//   - Which columns and types fit a folder's files? newFitting in format/fit.go, mayConvert in format/exact.go.
 //   - Which type does a column get in a restart? typeFor in source/widen.go.
 //   - When does a window close? Watermark in stream/clock/clock.go.
 //   - How long is an epoch? adjust in stream/pace/pace.go.

@@ -27,8 +27,8 @@ func (c *checker) ifExists(spec *pb.JobSpec) {
 		c.add(at, "can't replace the output of a stream", "leave it out; a stream keeps adding to its output")
 	case partitions && to.GetFiles() == nil:
 		c.add(at, "can't replace partitions of a table", "give the table a key to replace some of its rows")
-	case partitions && len(to.GetFiles().GetPartitionBy()) == 0:
-		c.add(at, "can't replace partitions without sink.files.partition_by", "name the columns of the partitions")
+	case partitions && (to.GetFiles().GetSingle() || to.GetFiles().GetName() != ""):
+		c.add(at, "can't replace partitions with files that are not partitioned", "leave out sink.files.single and sink.files.name")
 	}
 }
 

@@ -6,8 +6,10 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"unicode"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/formats"
 )
 
 // placeholders may appear in sink.files.name.
@@ -70,6 +72,7 @@ func (c *checker) outputName(name string) {
 // output file.
 func (c *checker) namedOutputs(spec *pb.JobSpec) {
 	files, source, batch := spec.GetSink().GetFiles(), spec.GetSource(), spec.GetBatch()
+	c.fileTypes(files)
 	if files.GetName() == "" {
 		return
 	}
@@ -84,4 +87,33 @@ func (c *checker) namedOutputs(spec *pb.JobSpec) {
 
 // NotParquet is the error of a job that has options for Parquet, but writes another format.
 const NotParquet = "--compression and --row-group-size are for Parquet output (-o out.parquet, or --output-format parquet). " +
-	"To compress text, end the output's name in .gz or .zst. The input's compression is detected, or set with --input-compression"
+	"To compress text, use a name such as -o out.csv.gz or -o 'out/*.csv.zst'. The input's compression is detected, or set with --input-compression"
+
+// CompressionSuffix returns the extension of files that Millrace compresses; "" if it can't or doesn't.
+func CompressionSuffix(c pb.Compression) string {
+	return map[pb.Compression]string{pb.Compression_COMPRESSION_GZIP: ".gz", pb.Compression_COMPRESSION_ZSTD: ".zst"}[c]
+}
+
+// IsExtension reports whether a text, such as .csv.gz, can end the names of numbered files.
+func IsExtension(text string) bool {
+	const maxBytes = 32
+	isOdd := func(c rune) bool { return c != '.' && !unicode.IsLetter(c) && !unicode.IsDigit(c) }
+	return strings.HasPrefix(text, ".") && !strings.HasSuffix(text, ".") && len(text) <= maxBytes && !strings.ContainsFunc(text, isOdd)
+}
+
+// fileTypes checks the options that choose the format and the compression of a folder's files.
+func (c *checker) fileTypes(files *pb.FileSink) {
+	ext, compression := files.GetExtension(), files.GetCompression()
+	if ext != "" && !IsExtension(ext) {
+		c.add("sink.files.extension", "is "+quoted(ext), "an extension with its dot, such as .csv.gz")
+	}
+	if compression == pb.Compression_COMPRESSION_BZIP2 {
+		c.add("sink.files.compression", "is bzip2, which is only for input", "gzip, zstd or none")
+	}
+	if f := files.GetDefaultFormat(); formats.Of(f).InputOnly {
+		c.add("sink.files.default_format", "is "+ShortName(f)+", which is only for input", formats.Names(formats.Writable).Or())
+	}
+	for _, other := range []presence{{"sink.files.extension", ext != ""}, {"sink.files.compression", compression != 0}} {
+		c.exclusive("keep one; a name such as {stem}.csv.gz sets the format and the compression", other, presence{"sink.files.name", files.GetName() != ""})
+	}
+}

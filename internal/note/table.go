@@ -18,6 +18,9 @@ var (
 	otherDelimiter = setBy("source.csv.delimiter", "$other", "csv-delimiter", "$other_name")
 	timeFormat     = set("source.csv.${unit}_format", "$format")
 	maxBad         = choose(set("limits.max_bad", "N"))
+	otherFolder    = choose(setBy("sink.files.folder", "", "output", ""))
+	appendFiles    = setBy("sink.files.if_exists", "append", "append", "true")
+	overwriteFiles = setBy("sink.files.if_exists", "overwrite", "overwrite", "true")
 	okExit         = setBy("stages[].command_options.ok_exit", "[0, 1]", "ok-exit", "0,1")
 )
 
@@ -78,6 +81,7 @@ var (
 	UnitedFiles     = row("united_files", Warning, "united files that differ by column name: $difference")
 	ChangedOnRead   = row("changed_on_read", Warning, "the column \"$column\" $change")
 	ChangedOnWrite  = row("changed_on_write", Notice, "the column \"$column\" $change")
+	Misnamed        = row("misnamed", Notice, "the output is named *$extension, but its content is $content: give it a name that fits, as in -o FILE.EXT or -o 'FOLDER/*.EXT'")
 	MoreColumns     = row("more_columns", Notice, "the types or values of more columns change than these notes name")
 	DroppedMetadata = row("dropped_metadata", Remark, "the input's metadata is not copied: $keys")
 )
@@ -131,10 +135,21 @@ var (
 		"$file already exists: choose another name ($1), or add $2, which deletes the old file",
 		choose(option("output", "")), deleting(option("overwrite", "true")))
 	OutputNotEmpty = row("output_not_empty", Error,
-		"the output folder $folder is not empty (it holds $held): choose another $1, add to its files with $2, or use $3, which deletes them",
-		choose(setBy("sink.files.folder", "", "output", "")),
-		setBy("sink.files.if_exists", "append", "append", "true"),
-		deleting(setBy("sink.files.if_exists", "overwrite", "overwrite", "true")))
+		"the output folder $folder is not empty (it holds $held): choose another $1, add the whole result to its files with $2, "+
+			"or use $3, which deletes them", otherFolder, appendFiles, deleting(overwriteFiles))
+	OutputHasPartitions = row("output_has_partitions", Error,
+		"the output folder $folder is not empty (it holds $held): choose another $1, use $2, which deletes only the partitions that "+
+			"the result has rows for, or add rows that are new with $3",
+		otherFolder, deleting(setBy("sink.files.if_exists", "overwrite_partitions", "overwrite-partitions", "true")), appendFiles)
+	OutputOfEarlierRun = row("output_of_earlier_run", Error,
+		"$output is not empty: choose another $1, or run once with $2, which deletes its rows and builds it again; "+
+			"from then on, --incremental alone adds the input files that are new",
+		otherFolder, deleting(both(option("incremental", "true"), option("overwrite", "true"))))
+	OutputDiffers = row("output_differs", Error,
+		"the result doesn't fit the files in the output folder: $reason, or choose another $1", otherFolder)
+	OutputManaged = row("output_managed", Error,
+		"$folder is $table, whose readers would miss new files and fail on deleted ones: choose another $1, "+
+			"and load the result with that table's own tools", otherFolder)
 )
 
 // The advice about likely mistakes.

@@ -50,7 +50,9 @@ func (r *run) noteChanges(job *pb.Job) {
 	}
 }
 
-func isAboutWriting(n *pb.Note) bool { return note.ChangedOnWrite.Is(n) || note.MoreColumns.Is(n) }
+func isAboutWriting(n *pb.Note) bool {
+	return note.ChangedOnWrite.Is(n) || note.MoreColumns.Is(n) || note.Misnamed.Is(n)
+}
 
 // emitNotices emits the job's other notices, unless the planner has raised the same doubt.
 func (r *run) emitNotices(job *pb.Job) {

@@ -25,7 +25,11 @@ func Summary(summary *pb.Summary) string {
 	}
 	b.WriteString(slowSummary(job))
 	if saved := summary.GetOutput(); saved.GetFiles() > 0 {
-		fmt.Fprintf(&b, "wrote %s (%s) to %s\n", Count(saved.GetFiles(), "file", "files"), Size(saved.GetBytes()), Plain(saved.GetPath()))
+		fmt.Fprintf(&b, "wrote %s (%s) to %s", Count(saved.GetFiles(), "file", "files"), Size(saved.GetBytes()), Plain(saved.GetPath()))
+		if format := job.GetFileFormat(); format != "" {
+			fmt.Fprintf(&b, " (--output-format %s)", Plain(format))
+		}
+		b.WriteByte('\n')
 	} else if strings.HasPrefix(saved.GetPath(), jobspec.TablePrefix) {
 		fmt.Fprintf(&b, "wrote %s to %s\n", Count(stats.GetCounters().GetRecordsOut(), "row", "rows"), Plain(saved.GetPath()))
 	} else if saved != nil {

@@ -572,9 +572,9 @@ type Plan struct {
 	Original []*StagePlan `protobuf:"bytes,32,rep,name=original,proto3" json:"original,omitempty"`
 	// The CSV header that the assumed fragments must have; absent if there are none.
 	AssumedHeader *Header `protobuf:"bytes,50,opt,name=assumed_header,json=assumedHeader,proto3" json:"assumed_header,omitempty"`
-	// The job's sink, completed with the options that its folder's files imply. Absent if the job
-	// takes nothing from its folder.
-	Sink *millracev1.Sink `protobuf:"bytes,61,opt,name=sink,proto3" json:"sink,omitempty"`
+	// How records become the output folder's files: the job's options, completed from the files that
+	// the folder holds. Absent if the job has no output folder.
+	FileEncoding *EncodeStep `protobuf:"bytes,61,opt,name=file_encoding,json=fileEncoding,proto3" json:"file_encoding,omitempty"`
 	// The extension of the output folder's numbered files, such as `.csv.gz`.
 	PartExtension string `protobuf:"bytes,62,opt,name=part_extension,json=partExtension,proto3" json:"part_extension,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -758,9 +758,9 @@ func (x *Plan) GetAssumedHeader() *Header {
 	return nil
 }
 
-func (x *Plan) GetSink() *millracev1.Sink {
+func (x *Plan) GetFileEncoding() *EncodeStep {
 	if x != nil {
-		return x.Sink
+		return x.FileEncoding
 	}
 	return nil
 }
@@ -3497,7 +3497,15 @@ type EncodeStep struct {
 	// Start a new file whenever the value of one of these columns changes, and leave the columns out.
 	PartitionBy []string `protobuf:"bytes,3,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
 	// How Parquet is written.
-	Parquet       *millracev1.ParquetOptions `protobuf:"bytes,4,opt,name=parquet,proto3" json:"parquet,omitempty"`
+	Parquet *millracev1.ParquetOptions `protobuf:"bytes,4,opt,name=parquet,proto3" json:"parquet,omitempty"`
+	// The byte between the fields of CSV; 0 for a comma.
+	Delimiter uint32 `protobuf:"varint,5,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
+	// The byte before a quote inside a field of CSV; 0 for another quote.
+	Escape uint32 `protobuf:"varint,6,opt,name=escape,proto3" json:"escape,omitempty"`
+	// Write Arrow's file format instead of its stream format.
+	ArrowFile bool `protobuf:"varint,7,opt,name=arrow_file,json=arrowFile,proto3" json:"arrow_file,omitempty"`
+	// The files that the records must fit. Absent if the job adds to none, or passes text on unchanged.
+	Existing      *ExistingFiles `protobuf:"bytes,8,opt,name=existing,proto3" json:"existing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3560,11 +3568,121 @@ func (x *EncodeStep) GetParquet() *millracev1.ParquetOptions {
 	return nil
 }
 
+func (x *EncodeStep) GetDelimiter() uint32 {
+	if x != nil {
+		return x.Delimiter
+	}
+	return 0
+}
+
+func (x *EncodeStep) GetEscape() uint32 {
+	if x != nil {
+		return x.Escape
+	}
+	return 0
+}
+
+func (x *EncodeStep) GetArrowFile() bool {
+	if x != nil {
+		return x.ArrowFile
+	}
+	return false
+}
+
+func (x *EncodeStep) GetExisting() *ExistingFiles {
+	if x != nil {
+		return x.Existing
+	}
+	return nil
+}
+
+// The columns of the files in a folder that a job adds to.
+type ExistingFiles struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The columns inside the files. The type "NULL" takes any values.
+	Columns []*Column `protobuf:"bytes,1,rep,name=columns,proto3" json:"columns,omitempty"`
+	// The columns that name the subfolders. A type is guessed unless the files record it.
+	Partitions []*Column `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty"`
+	// One folder's value for each of `partitions`; empty if only NULL was seen.
+	Examples []string `protobuf:"bytes,3,rep,name=examples,proto3" json:"examples,omitempty"`
+	// The files are CSV, and their first line, which gave the names of `columns`, seems to be a record.
+	Headerless bool `protobuf:"varint,4,opt,name=headerless,proto3" json:"headerless,omitempty"`
+	// A hash of the columns and the dialect. It shows the commit whether they have changed.
+	Digest        []byte `protobuf:"bytes,5,opt,name=digest,proto3" json:"digest,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExistingFiles) Reset() {
+	*x = ExistingFiles{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExistingFiles) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExistingFiles) ProtoMessage() {}
+
+func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
+func (*ExistingFiles) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *ExistingFiles) GetColumns() []*Column {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
+func (x *ExistingFiles) GetPartitions() []*Column {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
+}
+
+func (x *ExistingFiles) GetExamples() []string {
+	if x != nil {
+		return x.Examples
+	}
+	return nil
+}
+
+func (x *ExistingFiles) GetHeaderless() bool {
+	if x != nil {
+		return x.Headerless
+	}
+	return false
+}
+
+func (x *ExistingFiles) GetDigest() []byte {
+	if x != nil {
+		return x.Digest
+	}
+	return nil
+}
+
 var File_millrace_work_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\x84\b\n" +
+	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xa0\b\n" +
 	"\x04Plan\x128\n" +
 	"\tfragments\x18\x01 \x03(\v2\x1a.millrace.work.v1.FragmentR\tfragments\x123\n" +
 	"\x06stages\x18\x02 \x03(\v2\x1b.millrace.work.v1.StagePlanR\x06stages\x12+\n" +
@@ -3588,8 +3706,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05table\x18\x1e \x01(\v2\x17.millrace.work.v1.TableR\x05table\x12,\n" +
 	"\x05scans\x18\x1f \x03(\v2\x16.millrace.work.v1.ScanR\x05scans\x127\n" +
 	"\boriginal\x18  \x03(\v2\x1b.millrace.work.v1.StagePlanR\boriginal\x12?\n" +
-	"\x0eassumed_header\x182 \x01(\v2\x18.millrace.work.v1.HeaderR\rassumedHeader\x12%\n" +
-	"\x04sink\x18= \x01(\v2\x11.millrace.v1.SinkR\x04sink\x12%\n" +
+	"\x0eassumed_header\x182 \x01(\v2\x18.millrace.work.v1.HeaderR\rassumedHeader\x12A\n" +
+	"\rfile_encoding\x18= \x01(\v2\x1c.millrace.work.v1.EncodeStepR\ffileEncoding\x12%\n" +
 	"\x0epart_extension\x18> \x01(\tR\rpartExtension\"\xb7\x01\n" +
 	"\bFileList\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
@@ -3823,13 +3941,28 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\aprogram\x18\x02 \x01(\bR\aprogram\x12\x18\n" +
 	"\amembers\x18\x03 \x03(\tR\amembers\"\x1e\n" +
 	"\bPairStep\x12\x12\n" +
-	"\x04join\x18\x01 \x01(\bR\x04join\"\xab\x01\n" +
+	"\x04join\x18\x01 \x01(\bR\x04join\"\xbd\x02\n" +
 	"\n" +
 	"EncodeStep\x12+\n" +
 	"\x06format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12\x16\n" +
 	"\x06header\x18\x02 \x01(\bR\x06header\x12!\n" +
 	"\fpartition_by\x18\x03 \x03(\tR\vpartitionBy\x125\n" +
-	"\aparquet\x18\x04 \x01(\v2\x1b.millrace.v1.ParquetOptionsR\aparquet*M\n" +
+	"\aparquet\x18\x04 \x01(\v2\x1b.millrace.v1.ParquetOptionsR\aparquet\x12\x1c\n" +
+	"\tdelimiter\x18\x05 \x01(\rR\tdelimiter\x12\x16\n" +
+	"\x06escape\x18\x06 \x01(\rR\x06escape\x12\x1d\n" +
+	"\n" +
+	"arrow_file\x18\a \x01(\bR\tarrowFile\x12;\n" +
+	"\bexisting\x18\b \x01(\v2\x1f.millrace.work.v1.ExistingFilesR\bexisting\"\xd1\x01\n" +
+	"\rExistingFiles\x122\n" +
+	"\acolumns\x18\x01 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x128\n" +
+	"\n" +
+	"partitions\x18\x02 \x03(\v2\x18.millrace.work.v1.ColumnR\n" +
+	"partitions\x12\x1a\n" +
+	"\bexamples\x18\x03 \x03(\tR\bexamples\x12\x1e\n" +
+	"\n" +
+	"headerless\x18\x04 \x01(\bR\n" +
+	"headerless\x12\x16\n" +
+	"\x06digest\x18\x05 \x01(\fR\x06digest*M\n" +
 	"\x04Unit\x12\x14\n" +
 	"\x10UNIT_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -3895,7 +4028,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -3936,12 +4069,12 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*ReadStep)(nil),                  // 36: millrace.work.v1.ReadStep
 	(*PairStep)(nil),                  // 37: millrace.work.v1.PairStep
 	(*EncodeStep)(nil),                // 38: millrace.work.v1.EncodeStep
-	nil,                               // 39: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 40: millrace.work.v1.StreamStep.StartEntry
-	(millracev1.Format)(0),            // 41: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 42: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 43: millrace.v1.Note
-	(*millracev1.Sink)(nil),           // 44: millrace.v1.Sink
+	(*ExistingFiles)(nil),             // 39: millrace.work.v1.ExistingFiles
+	nil,                               // 40: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 41: millrace.work.v1.StreamStep.StartEntry
+	(millracev1.Format)(0),            // 42: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 43: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 44: millrace.v1.Note
 	(millracev1.Compression)(0),       // 45: millrace.v1.Compression
 	(*millracev1.Source)(nil),         // 46: millrace.v1.Source
 	(*millracev1.CommandOptions)(nil), // 47: millrace.v1.CommandOptions
@@ -3951,19 +4084,19 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	12, // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
 	13, // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	41, // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	42, // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	42, // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	43, // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
 	11, // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
 	11, // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	41, // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	43, // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	42, // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	44, // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
 	10, // 8: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
 	9,  // 9: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
 	31, // 10: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
 	15, // 11: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
 	13, // 12: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
 	10, // 13: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	44, // 14: millrace.work.v1.Plan.sink:type_name -> millrace.v1.Sink
+	38, // 14: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
 	0,  // 15: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
 	0,  // 16: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
 	45, // 17: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
@@ -3972,7 +4105,7 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	17, // 20: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
 	18, // 21: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
 	3,  // 22: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	41, // 23: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	42, // 23: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
 	16, // 24: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
 	15, // 25: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
 	14, // 26: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
@@ -3993,14 +4126,14 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	21, // 41: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
 	31, // 42: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
 	19, // 43: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	39, // 44: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	40, // 44: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
 	18, // 45: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
 	18, // 46: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
 	18, // 47: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
 	18, // 48: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
 	11, // 49: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
 	24, // 50: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	40, // 51: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	41, // 51: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
 	23, // 52: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
 	11, // 53: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
 	18, // 54: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
@@ -4022,13 +4155,16 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	48, // 70: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
 	11, // 71: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
 	11, // 72: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	41, // 73: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	42, // 73: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
 	49, // 74: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	75, // [75:75] is the sub-list for method output_type
-	75, // [75:75] is the sub-list for method input_type
-	75, // [75:75] is the sub-list for extension type_name
-	75, // [75:75] is the sub-list for extension extendee
-	0,  // [0:75] is the sub-list for field type_name
+	39, // 75: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	11, // 76: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	11, // 77: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	78, // [78:78] is the sub-list for method output_type
+	78, // [78:78] is the sub-list for method input_type
+	78, // [78:78] is the sub-list for extension type_name
+	78, // [78:78] is the sub-list for extension extendee
+	0,  // [0:78] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -4059,7 +4195,7 @@ func file_millrace_work_v1_plan_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   33,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -230,3 +230,12 @@ def test_index_with_data_is_kept():
 def test_infinite_times():
     data = mill.sql("SELECT 'infinity'::DATE AS a, '-infinity'::TIMESTAMP AS b")
     assert list(data) == [{"a": dt.date.max, "b": dt.datetime.min}]
+
+
+def test_a_folder_keeps_its_format(tmp_path):
+    old, new = tmp_path / "old", tmp_path / "new"
+    old.mkdir()
+    (old / "a.csv").write_text("n\n1\n")
+    for folder, suffix in ((new, ".parquet"), (old, ".csv")):
+        mill.read(old / "a.csv").write(folder, append=True)
+        assert [part.suffix for part in folder.glob("part-*")] == [suffix]

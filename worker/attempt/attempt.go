@@ -389,12 +389,21 @@ func (b *batch) countOutput(out writer, headed bool) {
 		outcome.Output.Records = records
 	}
 	outcome.Counters = &pb.Counters{RecordsOut: records, BytesOut: outcome.GetOutput().GetBytes(), RecordsRepeated: b.repeated}
-	if staged, ok := out.(interface{ Files() int }); ok {
+	if staged, ok := out.(stagedFiles); ok {
 		outcome.Counters.FilesOut = int64(staged.Files())
+		if n := staged.Misnamed(); n != nil {
+			live.note(n)
+		}
 	}
 	if b.job.GetStage().GetCut().GetSerial() {
 		outcome.Counters = &pb.Counters{RecordsOut: live.sinkRecords.Load(), BytesOut: live.sinkBytes.Load(), FilesOut: live.sinkFiles.Load()}
 	}
+}
+
+// stagedFiles is an output that goes to a folder.
+type stagedFiles interface {
+	Files() int
+	Misnamed() *pb.Note
 }
 
 func (r *Runner) output(ctx context.Context, name string, lease *workpb.Lease, job *workpb.JobContext) (writer, error) {

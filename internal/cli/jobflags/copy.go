@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -48,7 +49,8 @@ type copyTarget struct {
 	path        string
 	format      pb.Format
 	csv         output.Dialect
-	compression string // in lower case; empty for the default
+	compression string         // in lower case; empty for the default
+	ofParts     pb.Compression // the compression of text in a folder
 	groupRows   uint64
 	partitionBy []string
 	perThread   bool
@@ -130,13 +132,16 @@ func (c *copyTarget) apply(job *Job) error {
 	}
 	switch {
 	case c.isFolder() && (job.CSV.NoHeader || cmp.Or(job.CSV.Delimiter, ',') != ','):
-		return errors.New("the CSV files in a folder always have a header and commas: remove HEADER and DELIMITER, or write one file")
+		return errors.New("the CSV files in a new folder always have a header and commas, and later ones are like the first: remove HEADER and DELIMITER, or write one file")
 	case c.isFolder():
 		empties := c.overwrite != nil && *c.overwrite
 		if empties && !c.asksForFolder() { // DuckDB would touch no file
 			return fmt.Errorf("OVERWRITE would remove all files in the folder %s: add PER_THREAD_OUTPUT if you mean that, or name a file", c.path)
 		}
-		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy}
+		sink.Files = &pb.FileSink{Folder: c.path, PartitionBy: c.partitionBy, Compression: c.ofParts}
+		if adds := c.appends || c.overwritesPartitions; adds && c.format == pb.Format_FORMAT_UNSPECIFIED {
+			sink.Files.DefaultFormat, sink.Format, job.Format = sink.Format, c.format, ""
+		}
 		for choice, given := range map[pb.IfExists]bool{
 			pb.IfExists_IF_EXISTS_OVERWRITE: empties, pb.IfExists_IF_EXISTS_APPEND: c.appends, pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS: c.overwritesPartitions,
 		} {
@@ -160,10 +165,10 @@ func (c *copyTarget) apply(job *Job) error {
 func (c *copyTarget) asksForFolder() bool { return c.perThread || len(c.partitionBy) > 0 }
 
 func (c *copyTarget) isFolder() bool {
-	return c.asksForFolder() || endsAsFolder(c.path)
+	return c.asksForFolder() || endsAsFolder(c.path) || strings.HasPrefix(filepath.Base(c.path), "*.")
 }
 
-// compress gives a Parquet sink its options. The name of any other file decides its compression.
+// compress gives a Parquet sink its options. The name of any other single file decides its compression.
 func (c *copyTarget) compress(sink *pb.Sink) error {
 	if sink.GetFormat() == pb.Format_FORMAT_PARQUET {
 		codecs := pb.ParquetCodec(0).Descriptor()
@@ -178,6 +183,11 @@ func (c *copyTarget) compress(sink *pb.Sink) error {
 	switch {
 	case c.groupRows > 0:
 		return errors.New("ROW_GROUP_SIZE is for Parquet, and the format is " + jobspec.ShortName(sink.GetFormat()))
+	case c.isFolder() && c.compression != "":
+		n, known := jobspec.ParseEnum(named.Descriptor(), c.compression)
+		if c.ofParts = pb.Compression(n); !known {
+			return fmt.Errorf("COMPRESSION is %q: write gzip, zstd or none", c.compression)
+		}
 	case !slices.Contains([]string{"", cmp.Or(jobspec.ShortName(named), "none")}, c.compression):
 		return fmt.Errorf("COMPRESSION is %s, but only a single file's name sets the compression of text: end it with .gz for gzip, or with .zst for zstd", c.compression)
 	}

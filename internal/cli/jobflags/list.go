@@ -134,14 +134,14 @@ func (f *Flags) stream() {
 }
 
 func (f *Flags) sink() {
-	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/, s3://bucket/out/), to a table (postgres://user@host/db?table=name), to a topic (kafka://host:9092/topic?key=column), or to standard output (-)")
+	f.text("output", "sink.files.folder", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/, 'out/*.csv.gz', s3://bucket/out/), to a table (postgres://user@host/db?table=name), to a topic (kafka://host:9092/topic?key=column), or to standard output (-)")
 	f.ifExists("overwrite", pb.IfExists_IF_EXISTS_OVERWRITE, "replace the output file, or everything in the output folder or table, once the result is complete")
 	f.ifExists("append", pb.IfExists_IF_EXISTS_APPEND, "add to the output folder or table, and delete nothing")
-	f.ifExists("overwrite-partitions", pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS, "with --partition-by, replace only the partitions that the result has rows for")
+	f.ifExists("overwrite-partitions", pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS, "in a partitioned folder, replace only the partitions that the result has rows for")
 	f.field("single", "sink.files.single", "in the output folder, write one file instead of one per batch")
 	f.text("output-name", "sink.files.name", "pattern", "in the output folder, write one file per input file, named with {dir}, {name}, {stem} and {ext}")
 	flag(f, "partition-by", "sink.files.partition_by", "columns", "in the output folder, write one file per value of these columns, in folders such as country=AT/year=2026", parseList)
-	f.field("compression", "sink.parquet.compression", "the compression of Parquet output (default snappy)")
+	f.field("compression", "sink.parquet.compression", "the compression of Parquet output (default snappy), or of the text files in a folder")
 	f.field("row-group-size", "sink.parquet.row_group_size", "the most rows in a row group of Parquet output (default 122880)")
 }
 

@@ -76,7 +76,8 @@ func (f *Flags) resolveOutput(job *Job) error {
 		return resolveTopic(spec.GetSink())
 	case jobspec.IsPostgres(path), path == "" && spec.GetSink().GetPostgres() != nil:
 		return resolveTable(spec.GetSink())
-	case !f.anyGiven("output") || path != Stdout && !isFileName(path):
+	case !f.anyGiven("output") || path != Stdout && !isFileName(path), strings.Contains(location.Base(path), "*"):
+		return f.resolveFolder(spec.GetSink())
 	case f.anyGiven("output-name"):
 		return errors.New("--output-name writes many files, so --output must be a folder, such as out/")
 	case len(to.GetPartitionBy()) > 0:
@@ -93,6 +94,26 @@ func (f *Flags) resolveOutput(job *Job) error {
 		job.OutputFile, job.Overwrite = path, f.anyGiven("overwrite") && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
 		if spec.Sink = (&pb.Sink{Parquet: spec.GetSink().GetParquet()}); spec.Sink.Parquet == nil {
 			spec.Sink = nil
+		}
+	}
+	return nil
+}
+
+// resolveFolder divides an output such as out/*.csv.gz into the folder and the extension. It also lets
+// --compression apply to any format, because the folder's files may decide which that is.
+func (f *Flags) resolveFolder(sink *pb.Sink) error {
+	files := sink.GetFiles()
+	if name := location.Base(files.GetFolder()); strings.Contains(name, "*") && !endsAsFolder(files.GetFolder()) {
+		if name[0] != '*' || !jobspec.IsExtension(name[1:]) {
+			return fmt.Errorf("the output %s can have a * only before an extension, as in 'out/*.csv.gz': for other names, use --output-name", files.GetFolder())
+		}
+		files.Folder, files.Extension = location.Dir(files.GetFolder()), name[1:]
+	}
+	number, suitsText := jobspec.ParseEnum(pb.Compression(0).Descriptor(), jobspec.ShortName(sink.GetParquet().GetCompression()))
+	if isNumbered := files != nil && files.GetName() == ""; isNumbered && f.anyGiven("compression") && suitsText {
+		files.Compression, sink.Parquet.Compression = pb.Compression(number), pb.ParquetCodec_PARQUET_CODEC_UNSPECIFIED
+		if proto.Size(sink.GetParquet()) == 0 {
+			sink.Parquet = nil
 		}
 	}
 	return nil

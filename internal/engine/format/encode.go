@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"cmp"
 	"io"
+	"path"
 	"slices"
+	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
@@ -13,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -32,6 +35,10 @@ type EncoderOptions struct {
 	Header bool
 	// Delimiter of CSV; a comma when 0.
 	Delimiter byte
+	// Escape stands before a quote inside a field of CSV; another quote when 0.
+	Escape byte
+	// Existing has the columns that the records are converted to; nil to keep their own.
+	Existing *workpb.ExistingFiles
 	// ArrowFile selects the Arrow IPC file format instead of the stream format.
 	ArrowFile bool
 	// Threads is how many row groups of Parquet are encoded in the background at a time.
@@ -43,9 +50,19 @@ type EncoderOptions struct {
 	Note func(*pb.Note)
 }
 
-// OptionsOf returns the options of a step.
-func OptionsOf(step *workpb.EncodeStep, a *processor.Attempt) EncoderOptions {
-	return EncoderOptions{Header: step.GetHeader(), Parquet: step.GetParquet(), Note: a.Note}
+// OptionsOf returns the options of a step. Tell becomes their Note.
+func OptionsOf(step *workpb.EncodeStep, tell func(*pb.Note)) EncoderOptions {
+	return EncoderOptions{
+		Header: step.GetHeader(), Delimiter: byte(step.GetDelimiter()), Escape: byte(step.GetEscape()), ArrowFile: step.GetArrowFile(),
+		Parquet: step.GetParquet(), Existing: step.GetExisting(), Note: tell,
+	}
+}
+
+// OptionsCalled returns the options that a file's name implies, such as tabs for a.tsv.gz.
+func OptionsCalled(name string) EncoderOptions {
+	_, plain := jobspec.CompressionOf(strings.ToLower(name))
+	ext := path.Ext(plain)
+	return EncoderOptions{Delimiter: map[string]byte{".tsv": '\t', ".tab": '\t', ".psv": '|'}[ext], ArrowFile: ext != ".arrows"}
 }
 
 func (o EncoderOptions) note(column, change string) {
@@ -61,6 +78,9 @@ func (o EncoderOptions) note(column, change string) {
 // storage decides the types. An empty schema gives empty CSV, and one column in Parquet and Arrow,
 // because DuckDB reads no file without any.
 func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
+	if len(o.Existing.GetColumns()) > 0 {
+		return &fittingEncoder{file: f, to: w, options: o}, nil
+	}
 	if schema.NumFields() == 0 && formats.Of(f).Types == formats.Stored {
 		e, err := NewEncoder(f, w, SchemaOf([]*workpb.Column{{Name: "json", Type: "JSON"}}), o)
 		return noRecords{e}, err
@@ -200,20 +220,20 @@ func lineRow(b []byte, columns []column, i int) []byte {
 }
 
 func newCSVEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) *rowEncoder {
-	d := csvWriter{cmp.Or(o.Delimiter, ',')}
+	d := csvWriter{cmp.Or(o.Delimiter, ','), cmp.Or(o.Escape, '"')}
 	e := &rowEncoder{w: w, row: d.row}
 	if o.Header && schema.NumFields() > 0 {
 		var names []string
 		for _, f := range schema.Fields() {
 			names = append(names, f.Name)
 		}
-		e.buf = (&reader.Dialect{Format: reader.CSV, Delimiter: string([]byte{d.delimiter}), Quote: '"'}).AppendRecord(e.buf, names)
+		e.buf = (&reader.Dialect{Format: reader.CSV, Delimiter: string([]byte{d.delimiter}), Quote: '"', Escape: o.Escape}).AppendRecord(e.buf, names)
 	}
 	return e
 }
 
 // csvWriter writes CSV by the rules of RFC 4180, with any delimiter.
-type csvWriter struct{ delimiter byte }
+type csvWriter struct{ delimiter, escape byte }
 
 // row writes a row as a record of CSV.
 func (d csvWriter) row(b []byte, columns []column, i int) []byte {
@@ -244,8 +264,11 @@ func (d csvWriter) quoteFrom(b []byte, start int) []byte {
 	if len(b) > start && !slices.ContainsFunc(b[start:], func(c byte) bool { return special[c] || c == d.delimiter }) {
 		return b
 	}
+	if d.escape != '"' {
+		b = append(b[:start], bytes.ReplaceAll(b[start:], []byte{d.escape}, []byte{d.escape, d.escape})...)
+	}
 	if bytes.IndexByte(b[start:], '"') >= 0 {
-		b = append(b[:start], bytes.ReplaceAll(b[start:], []byte(`"`), []byte(`""`))...)
+		b = append(b[:start], bytes.ReplaceAll(b[start:], []byte(`"`), []byte{d.escape, '"'})...)
 	}
 	return append(slices.Insert(b, start, '"'), '"')
 }

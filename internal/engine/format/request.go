@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"iter"
-	"net/url"
 	"regexp"
 	"slices"
 	"strconv"
@@ -131,21 +129,6 @@ func (r Request) file(part processor.Part) *reader.File {
 	return file
 }
 
-// FolderValues yields the name and the escaped value of each folder such as country=AT in a path of
-// folders, from the innermost one.
-func FolderValues(folders string) iter.Seq2[string, string] {
-	return func(yield func(name, value string) bool) {
-		for rest := folders; strings.Contains(rest, "="); {
-			slash := strings.LastIndexByte(rest, '/')
-			name, value, found := strings.Cut(rest[slash+1:], "=")
-			if found && name != "" && !strings.Contains(value, "=") && !yield(name, value) {
-				return
-			}
-			rest = rest[:max(slash, 0)]
-		}
-	}
-}
-
 // folderValue returns the escaped value of a part's innermost folder that is named after a column.
 func folderValue(part processor.Part, column string) (string, bool) {
 	for name, value := range FolderValues(part.Folders) {
@@ -163,20 +146,11 @@ func PlaceValue(part processor.Part, column string) (string, bool) {
 	switch {
 	case !found && sqlname.Equal(column, "filename"):
 		return part.Given, true
-	case !found || IsNullFolder(value):
+	case !found:
 		return "", false
 	}
-	if text, err := url.PathUnescape(value); err == nil {
-		value = text
-	}
-	return value, true
+	return FolderText(value)
 }
-
-// NullFolder is the value in the name of a folder that stands for NULL.
-const NullFolder = "__HIVE_DEFAULT_PARTITION__"
-
-// IsNullFolder reports whether the value in a folder's name, still escaped, stands for NULL.
-func IsNullFolder(value string) bool { return value == NullFolder || sqlname.Equal(value, "NULL") }
 
 func inFolder(column string) func(processor.Part) bool {
 	return func(part processor.Part) bool {

@@ -18,7 +18,7 @@ import (
 func NewEncodeStep(step *workpb.EncodeStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		if !passesAsText(in, step.GetFormat()) || in.Format == step.GetFormat() {
-			return Encode(ctx, a, in, step.GetFormat(), OptionsOf(step, a), out)
+			return Encode(ctx, a, in, step.GetFormat(), OptionsOf(step, a.Note), out)
 		}
 		unfinished, err := copyText(ctx, a, in, step.GetFormat(), false, out)
 		if unfinished && err == nil { // the lines of another batch may follow

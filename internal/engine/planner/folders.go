@@ -56,6 +56,14 @@ func (p *planner) folderType(ctx context.Context, name string) string {
 	if p.spec.GetSource().GetAllText() {
 		return "VARCHAR"
 	}
+	if typ := p.recordedFolderType(ctx, name); typ != "" {
+		return typ
+	}
+	return p.inheritFolderType(name, reader.FolderType(p.folderValues(name)))
+}
+
+// recordedFolderType returns the type that the files record for a column of their folders; "" if there is none.
+func (p *planner) recordedFolderType(ctx context.Context, name string) string {
 	if typ := p.recorded(func(s *source.Shape) string { return s.Folders[name] }); typ != "" && derive.IsTypeName(typ) {
 		columns, err := p.queries.Describe(ctx, duckdb.SelectNulls([]*workpb.Column{{Name: name, Type: typ}}))
 		// Other programs keep the record when they write the rows into other folders.
@@ -63,7 +71,7 @@ func (p *planner) folderType(ctx context.Context, name string) string {
 			return columns[0].GetType()
 		}
 	}
-	return p.inheritFolderType(name, reader.FolderType(p.folderValues(name)))
+	return ""
 }
 
 // folderValues returns the values of a column in the names of folders, without NULLs.

@@ -86,6 +86,9 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if f := p.plan.GetFormat(); formats.Of(f).Binary() {
 		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s: remove `follow` (--follow, --until)", jobspec.ShortName(f))
 	}
+	if err := p.look(ctx); err != nil {
+		return err
+	}
 	b, err := p.build(ctx)
 	if err != nil {
 		return err
@@ -178,9 +181,8 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	if python && (b.isOneBatch() || len(b.flow.columns) > 0 || sendsMessages) { // it returns records, not text
 		err = b.table(ctx, nil)
 	}
-	want = b.resultFormat(b.spec.GetSink().GetFiles() != nil)
 	if err == nil {
-		err = b.checkParquet(want)
+		want, err = b.resultFormat(ctx)
 	}
 	asItIs := want == b.flow.format && len(b.flow.columns) == 0 || want == pb.Format_FORMAT_LINES && !python
 	partitionBy := b.spec.GetSink().GetFiles().GetPartitionBy()

@@ -149,6 +149,7 @@ type planner struct {
 	source  source.Options
 	target  sink.Target     // nil if the job has no commit
 	folder  sink.FileTarget // the target, if it is a folder
+	held    *source.Held    // the files that the job adds to; nil if there are none
 	queries *sql.Planner    // nil before the first query
 	tables  []*workpb.Table // that the job reads; openSQL finds their columns
 
@@ -279,8 +280,11 @@ func (p *planner) make(ctx context.Context) (err error) {
 	}
 	if p.target != nil {
 		if err := p.target.Check(ctx); err != nil {
-			return err
+			return p.adviseOnOutput(ctx, err)
 		}
+	}
+	if err := p.look(ctx); err != nil {
+		return err
 	}
 	if err := p.readSource(ctx); err != nil {
 		return err

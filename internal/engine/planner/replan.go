@@ -87,6 +87,9 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 	if err != nil || done >= min(len(plan.GetStages()), len(old.GetStages())) || !sameColumns(plan.GetColumns(), old.GetColumns()) {
 		return context.Cause(ctx)
 	}
+	if !proto.Equal(plan.GetFileEncoding(), old.GetFileEncoding()) { // the output folder has changed
+		return nil
+	}
 	for _, stage := range plan.GetStages() {
 		stage.Requires = append(stage.Requires, protocol.PlanVersion)
 	}

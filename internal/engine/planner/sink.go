@@ -7,9 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/formats"
-	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -19,45 +17,72 @@ func (b *builder) sink(ctx context.Context) (err error) {
 	if b.spec.GetSink().GetPostgres() != nil {
 		return b.tableSink(ctx)
 	}
+	want, err := b.prepareResult(ctx)
+	if err != nil {
+		return err
+	}
+	if err := b.partitionBy(ctx, b.spec.GetSink().GetFiles().GetPartitionBy()); err != nil {
+		return err
+	}
+	b.noteLosses(want)
+	if err := b.convertResult(ctx, want); err != nil {
+		return err
+	}
+	if err := b.divideIntoFiles(want); err != nil {
+		return err
+	}
+	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, want
+	if b.spec.GetSink().GetFiles() != nil {
+		b.writeToFolder(want)
+	} else {
+		err = b.writeToClient(want)
+	}
+	b.settleStages()
+	return err
+}
+
+// prepareResult returns the result's format, and gives Python's records the one schema that the format may need.
+func (b *builder) prepareResult(ctx context.Context) (pb.Format, error) {
 	files := b.spec.GetSink().GetFiles()
+	if b.flow.format == pb.Format_FORMAT_PARQUET {
+		return 0, processor.Fatal("stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON", b.name)
+	}
 	if lastOf(b.spec.GetStages()).GetPython() != "" { // it returns records, not text
 		if err := b.table(ctx, nil); err != nil {
-			return err
+			return 0, err
 		}
 	}
 	if files != nil && !files.GetSingle() && b.flow.format == pb.Format_FORMAT_ARROW {
 		b.leaveCrowdedStage()
 	}
-	want := b.resultFormat(files != nil)
+	want, err := b.resultFormat(ctx)
 	if b.flow.varies && want != pb.Format_FORMAT_JSON && files.GetName() == "" {
 		b.uniteAll()
 	}
-	if b.flow.format == pb.Format_FORMAT_PARQUET {
-		return processor.Fatal("stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON", b.name)
-	}
-	if err := b.checkParquet(want); err != nil {
-		return err
-	}
-	if ext := source.Unwritable(files.GetName()); ext != "" && b.flow.format == pb.Format_FORMAT_ARROW { // a program may write any format
-		return processor.Fatal("sink.files.name: records can't be written as %s: use %s", ext, formats.Extensions(formats.WritesColumns).Or())
-	}
-	if err := b.partitionBy(ctx, files.GetPartitionBy()); err != nil {
-		return err
-	}
-	b.noteLosses(want)
+	return want, err
+}
+
+// convertResult makes the flow ready for the encoder of a format.
+func (b *builder) convertResult(ctx context.Context, want pb.Format) error {
 	if steps := b.current.GetSteps(); len(steps) > 0 && lastOf(steps).GetSql() != nil && formats.Of(want).Text {
 		query := lastOf(steps).GetSql()
 		query.Query, query.Result = derive.ForText(query.GetQuery(), query.GetResult())
 	}
+	files := b.spec.GetSink().GetFiles()
+	joinsBatches := (files == nil || files.GetSingle()) && !b.isOneBatch()
 	// A program may write a CSV header for each batch, and a result with declared columns has it once.
-	headers := (files == nil || files.GetSingle()) && !b.isOneBatch() && want == pb.Format_FORMAT_CSV && b.flow.format == want
-	if want != b.flow.format && want != pb.Format_FORMAT_LINES || headers && len(b.flow.columns) > 0 {
-		if err := b.table(ctx, nil); err != nil {
-			return err
-		}
+	repeatsHeader := joinsBatches && b.flow.format == pb.Format_FORMAT_CSV && len(b.flow.columns) > 0
+	if want != pb.Format_FORMAT_LINES && (want != b.flow.format || repeatsHeader) {
+		return b.table(ctx, nil)
 	}
+	return nil
+}
+
+// divideIntoFiles collects a result that needs one writer, and checks that each input can get its own file.
+func (b *builder) divideIntoFiles(want pb.Format) error {
+	files := b.spec.GetSink().GetFiles()
 	// The coordinator can't write the header of columns that are unknown until the job runs.
-	unnamed := want == pb.Format_FORMAT_CSV && b.flow.format == pb.Format_FORMAT_ARROW && len(b.flow.columns) == 0 && b.spec.GetFollow() == nil
+	unnamed := want == pb.Format_FORMAT_CSV && b.flow.format == pb.Format_FORMAT_ARROW && len(b.flow.columns) == 0
 	whole := unnamed || !formats.Of(want).Piped || want == pb.Format_FORMAT_ARROW && b.flow.format != want
 	if (files.GetSingle() || files == nil && whole) && !b.isOneBatch() {
 		b.end()
@@ -68,22 +93,27 @@ func (b *builder) sink(ctx context.Context) (err error) {
 		return processor.Fatal("there can't be a file for each input, because stage %s combines all inputs (%s): write FROM batch to query "+
 			"each file separately, or leave out the job's sink.files.name", b.name, lastOf(b.stages).GetReason())
 	}
-	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, want
-	asItIs := want == b.flow.format && (files == nil || want != pb.Format_FORMAT_ARROW && b.current != nil && len(b.current.GetSteps()) > 0)
-	if !asItIs {
-		b.encode(flow{format: want}, files != nil || len(b.flow.columns) == 0) // the coordinator writes the header of known columns
-		step := lastOf(b.current.GetSteps()).GetEncode()
-		step.PartitionBy, step.Parquet = files.GetPartitionBy(), b.spec.GetSink().GetParquet()
+	return nil
+}
+
+// writeToFolder adds the step that encodes the files, unless the last step writes their text, and the commit.
+func (b *builder) writeToFolder(want pb.Format) {
+	if isWritten := want == b.flow.format && b.flow.isText() && len(b.current.GetSteps()) > 0; !isWritten {
+		b.add(&workpb.Step{Processor: &workpb.Step_Encode{Encode: b.plan.GetFileEncoding()}}, "", flow{format: want})
 	}
-	if last := lastOf(b.stages); files != nil {
-		b.addCommit()
-	} else if want == pb.Format_FORMAT_ARROW {
+	b.addCommit()
+}
+
+// writeToClient encodes a result that a client reads.
+func (b *builder) writeToClient(want pb.Format) (err error) {
+	if want != b.flow.format {
+		b.encode(flow{format: want}, len(b.flow.columns) == 0) // the coordinator writes the header of known columns
+		lastOf(b.current.GetSteps()).GetEncode().Parquet = b.spec.GetSink().GetParquet()
+	}
+	if last := lastOf(b.stages); want == pb.Format_FORMAT_ARROW {
 		last.Output, last.Exports = workpb.OutputKind_OUTPUT_KIND_ARROW, true
 	}
-	b.settleStages()
-	if files == nil && b.spec.GetFollow() == nil {
-		b.plan.EmptyResult, err = format.EmptyResult(want, b.plan.GetResultColumns())
-	}
+	b.plan.EmptyResult, err = format.EmptyResult(want, b.plan.GetResultColumns())
 	return err
 }
 
@@ -138,33 +168,4 @@ func commit(phase workpb.CommitPhase, output workpb.OutputKind, reason string) *
 func (b *builder) encode(out flow, header bool) {
 	step := &workpb.EncodeStep{Format: out.format, Header: header && out.format == pb.Format_FORMAT_CSV}
 	b.add(&workpb.Step{Processor: &workpb.Step_Encode{Encode: step}}, "", out)
-}
-
-// checkParquet refuses options for Parquet if the result has another format.
-func (b *builder) checkParquet(result pb.Format) error {
-	if b.spec.GetSink().GetParquet() != nil && result != pb.Format_FORMAT_PARQUET {
-		return processor.Fatal("%s", jobspec.NotParquet)
-	}
-	return nil
-}
-
-// resultFormat returns the format that the job asks for, or else the last stage's. Records that become
-// files have the format of their name, or else one that suits the source.
-func (b *builder) resultFormat(files bool) pb.Format {
-	if want := b.spec.GetSink().GetFormat(); want != pb.Format_FORMAT_UNSPECIFIED {
-		return want
-	}
-	if !files || b.flow.format != pb.Format_FORMAT_ARROW {
-		return b.flow.format
-	}
-	if f := source.FormatCalled(b.spec.GetSink().GetFiles().GetName()); formats.Of(f).HasColumns() {
-		return f
-	}
-	switch f := b.plan.GetFormat(); {
-	case f == pb.Format_FORMAT_LINES:
-		return pb.Format_FORMAT_CSV
-	case formats.Of(f).InputOnly:
-		return pb.Format_FORMAT_PARQUET
-	}
-	return b.plan.GetFormat()
 }

@@ -177,6 +177,10 @@ func (f *bucketFolder) List(ctx context.Context, files []*workpb.OutputFile) (*w
 	if err := f.checkFolders(files); err != nil {
 		return nil, err
 	}
+	aliases, err := f.settleFolders(ctx, location.Join(f.path, f.hidden()), files)
+	if err != nil {
+		return nil, err
+	}
 	names, err := f.names(files)
 	if err != nil {
 		return nil, err
@@ -187,7 +191,7 @@ func (f *bucketFolder) List(ctx context.Context, files []*workpb.OutputFile) (*w
 	list := &workpb.CommitList{Files: files}
 	switch {
 	case f.mode.removes():
-		list.Remove, err = f.others(ctx, f.cleared(files), names)
+		list.Remove, err = f.others(ctx, f.cleared(files, aliases), names)
 	case f.mode == needsEmpty: // another job may have written there since this one was planned
 		err = f.Check(ctx)
 	case f.pattern != "":

@@ -15,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/location"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -35,6 +36,7 @@ type epochs struct {
 	output   *layout
 	progress progressFolder
 	current  epochID // this writer, and the last epoch that it has committed
+	fits     bool    // the stream has committed before, or checkFirstFiles has passed
 
 	filesOut, bytesOut int64 // see Written
 }
@@ -56,6 +58,7 @@ func (e *epochs) Fence(ctx context.Context) ([]byte, error) {
 		}
 		e.current.number = newest[0].number
 	}
+	e.fits = len(last.mark) > 0
 	staged := found.names()
 	last.files = slices.DeleteFunc(last.files, func(file *workpb.OutputFile) bool { return !staged[file.GetAside()] })
 	return last.mark, e.commitManifest(ctx, last, false)
@@ -161,17 +164,34 @@ func (e *epochs) stageEpoch(ctx context.Context, r *Results) ([]*workpb.OutputFi
 	if _, err := w.Finish(); err != nil {
 		return nil, err
 	}
+	if err := e.checkFirstFiles(ctx, w.files); err != nil {
+		w.Abandon()
+		return nil, err
+	}
+	if n := w.Misnamed(); n != nil && r.Note != nil {
+		r.Note(n)
+	}
 	for i, file := range w.files {
 		file.Name = filepath.Join(file.GetName(), fmt.Sprintf("part-%s-%08d-%s-%d%s", e.output.job, e.current.number, e.current.tag, i, e.output.extension))
 	}
 	return w.files, nil
 }
 
+// checkFirstFiles compares a new stream's first files with the folder's, as a job's commit does.
+func (e *epochs) checkFirstFiles(ctx context.Context, files []*workpb.OutputFile) error {
+	if e.fits || len(files) == 0 {
+		return nil
+	}
+	err := e.output.lookAgain(ctx, location.Join(e.output.path, e.output.progressName()), files)
+	e.fits = err == nil
+	return err
+}
+
 // encodeEpoch writes results as one file, or as one for each partition.
 func (e *epochs) encodeEpoch(ctx context.Context, r *Results, w *fileWriter) error {
-	options := format.EncoderOptions{Header: true, Parquet: e.output.parquet}
+	options := format.OptionsOf(e.output.encoding, r.Note)
 	if len(e.output.partitionBy) == 0 {
-		return r.encode(ctx, e.output.format, options, w)
+		return r.encode(ctx, e.output.encoding.GetFormat(), options, w)
 	}
 	if len(r.Text) > 0 {
 		return processor.Fatal("the job's sink.files.partition_by needs columns, but the last stage writes text: declare its columns")
@@ -183,7 +203,7 @@ func (e *epochs) encodeEpoch(ctx context.Context, r *Results, w *fileWriter) err
 		}
 	}()
 	for _, batch := range r.Records {
-		if err := partitionUnsorted(batch, e.output.partitionBy, partitions); err != nil {
+		if err := partitionUnsorted(batch, e.output.partitionBy, options, partitions); err != nil {
 			return err
 		}
 		if len(partitions) > maxPartitions {
@@ -191,10 +211,11 @@ func (e *epochs) encodeEpoch(ctx context.Context, r *Results, w *fileWriter) err
 		}
 	}
 	for _, folder := range slices.Sorted(maps.Keys(partitions)) {
+		options.NoteFolder(folder)
 		if err := w.beginPartition(filepath.Clean(folder)); err != nil {
 			return err
 		}
-		if err := (&Results{Records: partitions[folder], Note: r.Note}).encode(ctx, e.output.format, options, w); err != nil {
+		if err := (&Results{Records: partitions[folder], Note: r.Note}).encode(ctx, e.output.encoding.GetFormat(), options, w); err != nil {
 			return err
 		}
 	}

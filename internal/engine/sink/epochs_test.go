@@ -94,7 +94,7 @@ func (s *streamOutput) open(job *workpb.JobContext, before func() error) FileTar
 
 func (s *streamOutput) writer(before func() error) FileTarget {
 	spec := &pb.JobSpec{Follow: &pb.Follow{}, Sink: &pb.Sink{Files: &pb.FileSink{Folder: s.path, PartitionBy: []string{"k"}}}}
-	return s.open(&workpb.JobContext{JobId: "j", Spec: spec, Plan: &workpb.Plan{ResultFormat: pb.Format_FORMAT_CSV, PartExtension: ".csv"}}, before)
+	return s.open(&workpb.JobContext{JobId: "j", Spec: spec, Plan: &workpb.Plan{FileEncoding: &workpb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true}, PartExtension: ".csv"}}, before)
 }
 
 func (s *streamOutput) epoch(n int) *Results {

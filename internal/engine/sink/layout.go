@@ -10,7 +10,9 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -48,8 +50,10 @@ type layout struct {
 	mode        mode
 	job         string // the job's ID and its retry number
 	extension   string
-	format      pb.Format
-	parquet     *pb.ParquetOptions
+	encoding    *workpb.EncodeStep // nil before the job is planned
+	columns     []*workpb.Column   // of the result; nil if they are unknown
+	timeZone    string
+	readable    *roots.Roots           // for looking at the folder
 	marker      string                 // see Target.Mark
 	partitionBy []string               // the columns that name subfolders
 	pattern     string                 // names files after their inputs; empty for numbered files
@@ -57,7 +61,7 @@ type layout struct {
 	replaceable func(name string) bool // may be nil
 }
 
-func layoutOf(job *workpb.JobContext) layout {
+func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
 	files, name := job.GetSpec().GetSink().GetFiles(), job.GetJobId()
 	if n := job.GetRetry(); n > 0 { // a retry's cleanup must not touch the next retry's files
 		name += fmt.Sprint(retryInfix, n)
@@ -69,15 +73,33 @@ func layoutOf(job *workpb.JobContext) layout {
 	return layout{
 		path:        files.GetFolder(),
 		mode:        ifExists,
-		format:      job.GetPlan().GetResultFormat(),
-		parquet:     job.GetSpec().GetSink().GetParquet(),
+		encoding:    job.GetPlan().GetFileEncoding(),
+		columns:     job.GetPlan().GetResultColumns(),
+		timeZone:    job.GetSpec().GetTimeZone(),
+		readable:    r,
 		job:         name,
-		extension:   cmp.Or(formats.Of(job.GetPlan().GetResultFormat()).PartExtension, ".txt"),
+		extension:   extensionOf(job.GetPlan()),
 		marker:      job.GetPlan().GetSinkMarker(),
 		pattern:     files.GetName(),
-		partitionBy: files.GetPartitionBy(),
+		partitionBy: partitionsOf(job),
 		inputs:      job.GetPlan().GetInputFolder(),
 	}
+}
+
+// extensionOf returns the end of the names of numbered files. The plan is another worker's, so it is checked.
+func extensionOf(plan *workpb.Plan) string {
+	if jobspec.IsExtension(plan.GetPartExtension()) {
+		return plan.GetPartExtension()
+	}
+	return cmp.Or(formats.Of(plan.GetResultFormat()).PartExtension, ".txt")
+}
+
+// partitionsOf returns the job's partition columns, or else those that the planner has found in the folder.
+func partitionsOf(job *workpb.JobContext) []string {
+	if own := job.GetSpec().GetSink().GetFiles().GetPartitionBy(); len(own) > 0 {
+		return own
+	}
+	return job.GetPlan().GetFileEncoding().GetPartitionBy()
 }
 
 // AllowReplacing implements FileTarget.
@@ -151,7 +173,9 @@ func (f *layout) partName(i, n int) string {
 }
 
 // cleared returns the subfolders whose previous files the commit removes, in order. "" is the whole folder.
-func (f *layout) cleared(files []*workpb.OutputFile) (folders []string) {
+// Aliases come from settleFolders.
+func (f *layout) cleared(files []*workpb.OutputFile, aliases []string) []string {
+	folders := slices.Clone(aliases)
 	if !f.mode.shares() {
 		return []string{""}
 	}

@@ -23,6 +23,10 @@ func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.
 	if err := f.checkPartitions(staging, files); err != nil {
 		return nil, err
 	}
+	aliases, err := f.settleFolders(ctx, staging, files)
+	if err != nil {
+		return nil, err
+	}
 	names, err := f.names(files)
 	if err != nil {
 		return nil, err
@@ -37,7 +41,7 @@ func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.
 	if err := f.checkFree(staging, files); err != nil {
 		return nil, err
 	}
-	for _, folder := range f.cleared(files) {
+	for _, folder := range f.cleared(files, aliases) {
 		others, err := f.others(names, folder)
 		if missingIsNil(err) != nil {
 			return nil, fmt.Errorf("list the output folder: %w", err)

@@ -3,12 +3,9 @@ package sink
 import (
 	"bytes"
 	"context"
-	"net/url"
 	"path/filepath"
 	"slices"
 	"strings"
-	"unicode"
-	"unicode/utf8"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
@@ -41,7 +38,7 @@ func PartitionColumns(columns, partitionBy []string) (indexes []int, err error) 
 // NewPartitionStep makes the step that writes one file for each value of the partition columns.
 func NewPartitionStep(step *workpb.EncodeStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-		p := &partitioner{step: step, options: format.OptionsOf(step, a), out: out}
+		p := &partitioner{step: step, options: format.OptionsOf(step, a.Note), out: out}
 		for batch, err := range format.InputRecords(ctx, a, in) {
 			if err == nil && batch.NumRows() > 0 {
 				err = p.write(ctx, batch)
@@ -65,7 +62,7 @@ type partitioner struct {
 
 // write divides a record batch among files.
 func (p *partitioner) write(ctx context.Context, batch arrow.RecordBatch) error {
-	return eachRun(batch, p.step.GetPartitionBy(), func(folder []byte, stored arrow.RecordBatch, from, to int) error {
+	return eachRun(batch, p.step.GetPartitionBy(), p.options, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
 		if !bytes.Equal(folder, p.folder) {
 			if err := p.beginFile(ctx, folder, stored.Schema()); err != nil {
 				return err
@@ -78,14 +75,20 @@ func (p *partitioner) write(ctx context.Context, batch arrow.RecordBatch) error 
 }
 
 // eachRun calls take for each run [from, to) of rows that belong in one folder. Stored is the batch without its
-// partition columns. The folder ends in a slash, and is valid only during the call.
-func eachRun(batch arrow.RecordBatch, partitionBy []string, take func(folder []byte, stored arrow.RecordBatch, from, to int) error) error {
+// partition columns, unless the existing files have them too. The folder ends in a slash, and is valid only during the call.
+func eachRun(batch arrow.RecordBatch, partitionBy []string, o format.EncoderOptions, take func(folder []byte, stored arrow.RecordBatch, from, to int) error) error {
+	batch, err := o.FitPartitions(batch)
+	if err != nil {
+		return err
+	}
+	defer batch.Release()
 	names := format.Distinct(batch.Schema())
 	keys, err := PartitionColumns(names, partitionBy)
 	if err != nil || batch.NumRows() == 0 {
 		return err
 	}
-	stored, texts := without(batch, keys), format.ValueTexts(batch)
+	dropped := slices.DeleteFunc(slices.Clone(keys), func(k int) bool { return format.Find(o.Existing.GetColumns(), names[k]) != nil })
+	stored, texts := without(batch, dropped), format.ValueTexts(batch)
 	defer stored.Release()
 	var current, folder, value []byte
 	from := 0
@@ -94,7 +97,7 @@ func eachRun(batch arrow.RecordBatch, partitionBy []string, take func(folder []b
 		for _, k := range keys {
 			var null bool
 			value, null = texts(value[:0], row, k)
-			folder = append(appendFolder(folder, names[k], value, null), '/')
+			folder = append(format.AppendFolder(folder, names[k], value, null), '/')
 		}
 		if bytes.Equal(folder, current) {
 			continue
@@ -148,6 +151,7 @@ func (p *partitioner) beginFile(ctx context.Context, folder []byte, schema *arro
 			return err
 		}
 	}
+	p.options.NoteFolder(string(folder))
 	p.folder = append(p.folder[:0], folder...)
 	p.encoder, err = format.NewEncoder(p.step.GetFormat(), p.out, schema, p.options)
 	return err
@@ -160,49 +164,23 @@ func (p *partitioner) endFile() error {
 	return p.encoder.Close()
 }
 
-// appendFolder appends the name of a value's folder. It escapes the value as in a URL, like DuckDB, but keeps
-// printable characters beyond ASCII, because Spark decodes each escaped byte as a character. Of a text that
-// readers would take for NULL, it also escapes the first byte.
-func appendFolder(to []byte, column string, value []byte, null bool) []byte {
-	to = append(append(to, column...), '=')
-	if null {
-		return append(to, format.NullFolder...)
-	}
-	spellsNull := format.IsNullFolder(string(value))
-	for i := 0; i < len(value); {
-		c := value[i]
-		r, size := utf8.DecodeRune(value[i:])
-		if isUnreserved(c) && (i > 0 || !spellsNull) || size > 1 && unicode.IsGraphic(r) {
-			to, i = append(to, value[i:i+size]...), i+size
-			continue
-		}
-		const hex = "0123456789ABCDEF"
-		to, i = append(to, '%', hex[c>>4], hex[c&15]), i+1
-	}
-	return to
-}
-
-func isUnreserved(c byte) bool {
-	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || c == '-' || c == '_' || c == '.' || c == '~'
-}
-
 // isPartition reports whether a partition step of this job could have named a folder. A job without partition
-// columns has only the folder ".".
-func (f *layout) isPartition(folder string) bool {
+// columns has only the folder ".". A folder that exists already may have any spelling.
+func (f *layout) isPartition(folder string, anySpelling bool) bool {
 	if len(f.partitionBy) == 0 {
 		return folder == "."
 	}
 	return slices.EqualFunc(strings.Split(folder, "/"), f.partitionBy, func(name, wanted string) bool {
-		column, escaped, _ := strings.Cut(name, "=")
-		value, err := url.PathUnescape(escaped)
-		return err == nil && sqlname.Equal(column, wanted) && name == string(appendFolder(nil, column, []byte(value), escaped == format.NullFolder))
+		column, escaped, hasValue := strings.Cut(name, "=")
+		value, ok := format.FolderText(escaped)
+		return hasValue && sqlname.Equal(column, wanted) && (anySpelling || name == string(format.AppendFolder(nil, column, []byte(value), !ok)))
 	})
 }
 
 // checkFolders checks that each numbered file is in a valid folder, and that the partitions are not too many.
 func (f *layout) checkFolders(files []*workpb.OutputFile) error {
 	for _, file := range files {
-		if f.pattern == "" && !f.isPartition(filepath.Clean(file.GetName())) {
+		if f.pattern == "" && !f.isPartition(filepath.Clean(file.GetName()), false) {
 			return f.forged(file.GetName())
 		}
 	}

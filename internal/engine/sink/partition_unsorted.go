@@ -4,14 +4,16 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/format"
 )
 
 // partitionUnsorted divides an unsorted batch among the folders that a partition step would name, and keeps the order of
 // rows within each. It appends each folder's rows to folders, without the partition columns. The caller releases
 // them. The folders' names end in a slash.
-func partitionUnsorted(batch arrow.RecordBatch, partitionBy []string, folders map[string][]arrow.RecordBatch) error {
+func partitionUnsorted(batch arrow.RecordBatch, partitionBy []string, o format.EncoderOptions, folders map[string][]arrow.RecordBatch) error {
 	runs := map[string][]arrow.RecordBatch{}
-	err := eachRun(batch, partitionBy, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
+	err := eachRun(batch, partitionBy, o, func(folder []byte, stored arrow.RecordBatch, from, to int) error {
 		runs[string(folder)] = append(runs[string(folder)], stored.NewSlice(int64(from), int64(to)))
 		return nil
 	})

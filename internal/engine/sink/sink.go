@@ -9,6 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/location"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -47,6 +48,9 @@ type FileTarget interface {
 	Sink
 	// Written returns the number and size of the files that epochs have added since the last call.
 	Written() *pb.Counters
+	// Look refuses a folder that another system manages. If the job adds numbered files to others, it describes
+	// those; otherwise it returns nil. Wanted is the format that the job names, if any.
+	Look(ctx context.Context, wanted pb.Format) (*source.Held, error)
 	// NameAfter checks that the job's pattern gives each input a valid name of its own. It returns the inputs'
 	// common folder, which attempts need to derive the names. It also holds any given folders.
 	NameAfter(inputs []*workpb.Fragment, folders ...string) (string, error)
@@ -58,12 +62,12 @@ type FileTarget interface {
 }
 
 // In returns a job's output folder, below a worker's roots. It touches no file. It uses the job's ID, retry
-// number and sink, and the plan's result format, marker and input folder.
+// number and sink, and the plan's file encoding, extension, marker and input folder.
 func In(r *roots.Roots, job *workpb.JobContext) FileTarget {
 	if location.IsURL(job.GetSpec().GetSink().GetFiles().GetFolder()) {
-		return inBucket(r, layoutOf(job))
+		return inBucket(r, layoutOf(r, job))
 	}
-	f := &Folder{layout: layoutOf(job), roots: r, origin: r.Origin()}
+	f := &Folder{layout: layoutOf(r, job), roots: r, origin: r.Origin()}
 	f.epochs = &epochs{output: &f.layout, progress: diskProgress{f}}
 	return f
 }

@@ -3,7 +3,6 @@ package sink
 import (
 	"io/fs"
 	"path/filepath"
-	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -18,12 +17,12 @@ func (f *layout) verifyList(list *workpb.CommitList) error {
 			return f.forged(staged)
 		}
 		name := file.GetName()
-		numbered := filepath.Base(name) == f.partName(i, len(list.GetFiles())) && f.isPartition(filepath.Dir(name))
+		numbered := filepath.Base(name) == f.partName(i, len(list.GetFiles())) && f.isPartition(filepath.Dir(name), f.mode.shares())
 		if !isBelow(name) || checkName(name, "") != nil || f.pattern == "" && !numbered {
 			return f.forged(name)
 		}
 	}
-	cleared := f.cleared(list.GetFiles())
+	cleared := f.inPartitionsOf(list.GetFiles())
 	for _, raw := range list.GetRemove() {
 		if !f.mayRemove(string(raw), cleared) {
 			return f.forged(string(raw))
@@ -32,13 +31,12 @@ func (f *layout) verifyList(list *workpb.CommitList) error {
 	return nil
 }
 
-func (f *layout) mayRemove(name string, cleared []string) bool {
+func (f *layout) mayRemove(name string, cleared func(name string) bool) bool {
 	switch f.mode {
 	case needsEmpty:
 		return name == SuccessMark || strings.HasPrefix(name, f.hidden()+".")
 	case overwritesPartitions:
-		after, _ := slices.BinarySearch(cleared, name)
-		return name == SuccessMark || after > 0 && strings.HasPrefix(name, cleared[after-1])
+		return name == SuccessMark || cleared(name)
 	}
 	return f.mode == overwrites
 }

@@ -18,6 +18,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/store/output"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -45,6 +46,7 @@ type fileWriter struct {
 	info    *workpb.OutputFile   // of the current file
 	to      io.WriteCloser       // the stager, or a compressor in front of it; nil unless the current file is open
 	files   []*workpb.OutputFile // all that were created
+	start   source.Start         // of the first file
 }
 
 // newWriter starts an attempt's output. Staged files have no extension, so that a pattern such as
@@ -78,6 +80,9 @@ func (w *fileWriter) Write(p []byte) (int, error) {
 	if err := w.open(p); err != nil {
 		return 0, err
 	}
+	if len(w.files) == 1 {
+		w.start.Add(p)
+	}
 	return w.to.Write(p)
 }
 
@@ -95,12 +100,21 @@ func (w *fileWriter) open(start []byte) error {
 	if err != nil {
 		return fmt.Errorf("make an output file: %w", err)
 	}
-	w.to, w.files = plain{w.staging}, append(w.files, w.info)
-	if w.folder.pattern != "" { // a partition's value may end in .gz too
-		w.to, err = Compressed(w.staging, w.info.GetName(), start)
-	}
+	w.files = append(w.files, w.info)
+	w.to, err = Compressed(w.staging, w.name(), start)
 	return err
 }
+
+// name returns as much of the current file's name as is known. It has the extension.
+func (w *fileWriter) name() string {
+	if w.folder.pattern != "" {
+		return w.info.GetName()
+	}
+	return w.folder.extension
+}
+
+// Misnamed returns a note if the first file's content contradicts its name, and otherwise nil.
+func (w *fileWriter) Misnamed() *pb.Note { return source.Misnamed(w.name(), w.start) }
 
 // close ends the current file, if it is open.
 func (w *fileWriter) close() error {

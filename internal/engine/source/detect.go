@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // FormatCalled returns the format that a file's extension names; unspecified if there is none.
@@ -71,3 +72,33 @@ func beginsJSON(b []byte) bool {
 		}
 	}
 }
+
+// Misnamed returns a note if the first bytes of an output file, before Millrace compresses them, contradict its
+// name. Otherwise it returns nil.
+func Misnamed(name string, start Start) *pb.Note {
+	named, plain := jobspec.CompressionOf(name)
+	called, content := FormatCalled(name), ""
+	switch compression, binary := compressionOf(start), binaryFormat(start); {
+	case called == pb.Format_FORMAT_UNSPECIFIED, len(bytes.TrimSpace(start)) == 0, compression == named, binary == called:
+	case compression != pb.Compression_COMPRESSION_NONE:
+		content = "compressed by " + jobspec.ShortName(compression)
+	case binary != pb.Format_FORMAT_UNSPECIFIED:
+		content = formats.Of(binary).Title
+	case foreignOf(start) != nil:
+		content = foreignOf(start).name
+	case called == pb.Format_FORMAT_CSV && isObject(start):
+		content = "JSON"
+	case called == pb.Format_FORMAT_JSON && !beginsJSON(bytes.TrimPrefix(start, bom)), formats.Of(called).Binary():
+		content = "not " + formats.Of(called).Title
+	}
+	if content == "" {
+		return nil
+	}
+	return note.Misnamed.New("extension", filepath.Ext(plain)+name[len(plain):], "content", content)
+}
+
+// Start keeps the first bytes that are written to a file, for Misnamed.
+type Start []byte
+
+// Add appends as much of p as is needed.
+func (s *Start) Add(p []byte) { *s = append(*s, p[:min(len(p), peekSize-len(*s))]...) }

@@ -12,8 +12,10 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -31,6 +33,51 @@ var lakeFormats = []lakeFormat{
 	{name: "a Delta table", log: "_delta_log", reader: "DuckDB's delta_scan"},
 	{name: "a Hudi table", log: ".hoodie", reader: "Spark"},
 	{name: "an Iceberg table", log: "metadata", data: "data", entry: `^v?[0-9].*\.metadata\.json`, reader: "DuckDB's iceberg_scan"},
+}
+
+// managedFormats are the folders that no job may write into. The reader can take the files of the later ones.
+var managedFormats = slices.Concat(lakeFormats, []lakeFormat{
+	{name: "the output of a Spark stream", log: "_spark_metadata"},
+	{name: "a Paimon table", log: "snapshot", entry: `^snapshot-[0-9]+$`},
+	{name: "a Lance dataset", log: "_versions", entry: `\.manifest$`},
+})
+
+// CheckUnmanaged refuses an output folder that is another system's table, or lies in one.
+func CheckUnmanaged(ctx context.Context, in *roots.Roots, folder string) error {
+	folder, err := location.Abs(location.Clean(folder))
+	if err != nil {
+		return err
+	}
+	seen := map[string]bool{}
+	folders := foldersAbove(&workpb.Fragment{Path: location.Join(folder, "file")}, seen)
+	for _, above := range folders {
+		if location.IsURL(above) {
+			break
+		}
+		if real, err := in.Real(above); err == nil { // a link may lead into a table
+			folders = append(folders, foldersAbove(&workpb.Fragment{Path: filepath.Join(real, "file")}, seen)...)
+		}
+	}
+	n := len(managedFormats)
+	return Options{Threads: bucket.Requests}.each(ctx, len(folders)*n, func(i int) error { return managedFormats[i%n].refuseOutput(ctx, in, folders[i/n]) })
+}
+
+// refuseOutput fails if a folder is a table of the format. A folder outside the roots is not looked at.
+func (l lakeFormat) refuseOutput(ctx context.Context, in *roots.Roots, folder string) error {
+	if !location.IsURL(folder) {
+		if !l.isIn(folder, in) {
+			return nil
+		}
+	} else if b, _, refused := in.Bucket(location.Join(folder, l.log)); refused != nil {
+		return nil
+	} else if err := l.checkIn(ctx, b, folder); !errors.As(err, new(*Problem)) {
+		return err
+	}
+	return managed(folder, l.name)
+}
+
+func managed(folder, table string) error {
+	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OutputManaged.New("folder", folder, "table", table))
 }
 
 // isIn reports whether a folder is a table of the format.

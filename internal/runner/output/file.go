@@ -9,6 +9,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/formats"
@@ -22,7 +24,8 @@ import (
 type file struct {
 	path       string // as the user typed it
 	draft      draft
-	compressor io.WriteCloser  // writes to draft; nil before the first write
+	compressor io.WriteCloser // writes to draft; nil before the first write
+	start      source.Start
 	saved      *pb.SavedOutput // nil until commit
 }
 
@@ -52,6 +55,9 @@ func Create(ctx context.Context, path string, overwrite bool) (_ *Writer, err er
 		compressible := formats.Extensions(func(r *formats.Row) bool { return r.WritesCompressed })
 		return nil, rpc.Errorf(api.Invalid, "can't write %s: only %s can be compressed this way; remove %s", path, compressible.Or(), ext)
 	}
+	if err := checkUnmanaged(ctx, path); err != nil {
+		return nil, err
+	}
 	if location.IsURL(path) {
 		f.draft, err = createObject(ctx, path, overwrite)
 	} else {
@@ -61,6 +67,18 @@ func Create(ctx context.Context, path string, overwrite bool) (_ *Writer, err er
 		return nil, err
 	}
 	return &Writer{to: f, file: f}, nil
+}
+
+// checkUnmanaged refuses a file in another system's table.
+func checkUnmanaged(ctx context.Context, path string) error {
+	if location.Of(path).IsWeb() {
+		return nil // createObject refuses it
+	}
+	err := source.CheckUnmanaged(ctx, nil, location.Dir(path))
+	if failed, ok := errors.AsType[*processor.Failure](err); ok {
+		return &api.Error{Code: api.Conflict, Message: failed.Error(), Note: note.OutputManaged.In(failed.Detail.GetNotes())}
+	}
+	return err
 }
 
 // CanReset reports whether Reset can discard the data written so far. It reports true for a Writer from
@@ -80,6 +98,7 @@ func (w *Writer) Reset() error {
 func (w *Writer) Commit() error {
 	if w.file != nil && w.err == nil {
 		w.err = w.file.commit()
+		w.note(source.Misnamed(w.file.path, w.file.start))
 	}
 	return w.err
 }
@@ -115,10 +134,12 @@ func (f *file) extension() string {
 	return filepath.Ext(name)
 }
 
-// delimiter returns the CSV delimiter that the file's extension implies, such as a tab for .tsv. A result
-// of 0 means the default, a comma.
-func (f *file) delimiter() byte {
-	return map[string]byte{".tsv": '\t', ".tab": '\t', ".psv": '|'}[f.extension()]
+// options returns the options that the file's name implies, such as tabs for .tsv. A nil file has the defaults.
+func (f *file) options() format.EncoderOptions {
+	if f == nil {
+		return format.EncoderOptions{}
+	}
+	return format.OptionsCalled(f.path)
 }
 
 // formatFor returns the format in which to write the file, given the format that the job produces. It
@@ -141,6 +162,7 @@ func (f *file) Write(p []byte) (n int, err error) {
 			return 0, err
 		}
 	}
+	f.start.Add(p)
 	return f.compressor.Write(p)
 }
 
@@ -160,7 +182,7 @@ func (f *file) commit() error {
 
 func (f *file) truncate() (err error) {
 	if f.compressor != nil {
-		err, f.compressor = f.compressor.Close(), nil
+		err, f.compressor, f.start = f.compressor.Close(), nil, nil
 	}
 	return errors.Join(err, f.draft.truncate())
 }

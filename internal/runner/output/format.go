@@ -26,6 +26,14 @@ const (
 // Formats lists all values of Writer.Format.
 func Formats() []string { return append(formats.Names(formats.Writable), Table) }
 
+// CompressedFormats lists the further values that Prepare accepts, such as csv.gz.
+func CompressedFormats() (names []string) {
+	for _, name := range formats.Names(func(r *formats.Row) bool { return r.WritesCompressed }) {
+		names = append(names, name+".gz", name+".zst")
+	}
+	return names
+}
+
 // HoldsMetadata reports whether the writer's format can hold metadata beside the records.
 func (w *Writer) HoldsMetadata() bool { return formats.Of(parseFormat(w.Format)).Metadata }
 
@@ -40,6 +48,9 @@ func parseFormat(name string) pb.Format {
 // before the job is submitted. If the last stage is a Go function, the registry tells Prepare whether
 // that function returns records or text.
 func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
+	if err := w.takeCompression(spec.GetSink().GetFiles()); err != nil {
+		return err
+	}
 	if spec.GetSink().GetPostgres() != nil {
 		if w.Format != "" {
 			return rpc.Errorf(api.Invalid, "a table in PostgreSQL has no file format: leave out --output-format")
@@ -78,6 +89,26 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 	if spec.Sink.Format != pb.Format_FORMAT_PARQUET {
 		spec.Sink.Parquet = nil // the client applies them
 	}
+	return nil
+}
+
+// takeCompression moves the suffix of a format such as csv.gz to the job's folder, which may be nil.
+func (w *Writer) takeCompression(files *pb.FileSink) error {
+	compression, plain := jobspec.CompressionOf(w.Format)
+	name := files.GetName()
+	if w.file != nil {
+		name = w.file.path
+	}
+	switch named, _ := jobspec.CompressionOf(name); {
+	case plain == w.Format, named == compression:
+	case files == nil || name != "":
+		return rpc.Errorf(api.Invalid, "--output-format %s is for a folder of numbered files, such as -o out/: for other files, end the name in .%[1]s", w.Format)
+	case cmp.Or(files.GetCompression(), compression) != compression:
+		return rpc.Errorf(api.Invalid, "--output-format %s and --compression differ: keep one", w.Format)
+	default:
+		files.Compression = compression
+	}
+	w.Format = plain
 	return nil
 }
 
@@ -126,7 +157,7 @@ func (w *Writer) formatToProduce(last *pb.Stage) pb.Format {
 	// The client writes the CSV if the columns aren't known in advance, or if the dialect isn't the
 	// default. Workers can't handle these two cases.
 	unknownColumns := programWrites(last, pb.Format_FORMAT_ARROW) || programWrites(last, pb.Format_FORMAT_JSON)
-	clientCSV := w.Format == CSV && (unknownColumns || w.file.delimiter() != 0 || w.CSV != Dialect{})
+	clientCSV := w.Format == CSV && (unknownColumns || w.file.options().Delimiter != 0 || w.CSV != Dialect{})
 	if w.Format == Table || !formats.Of(parseFormat(w.Format)).Piped || clientCSV {
 		return pb.Format_FORMAT_ARROW
 	}
@@ -145,7 +176,7 @@ func (w *Writer) formatOfResult(produced pb.Format) (string, error) {
 	switch {
 	case produced == pb.Format_FORMAT_ARROW:
 		return cmp.Or(format, w.defaultRecordFormat()), nil
-	case isCSV && w.file.delimiter() != 0:
+	case isCSV && w.file.options().Delimiter != 0:
 		return "", fmt.Errorf("the job's result is comma-separated: use .csv instead of %s", w.file.extension())
 	// A table needs Arrow records, so a CSV result stays CSV.
 	case isCSV && (format == "" || format == Table):

@@ -111,9 +111,9 @@ func (w *RecordWriter) start(schema *arrow.Schema) (err error) {
 		w.encoder = format.NewTable(w.to, schema, options)
 		return nil
 	}
-	file := w.to.file
+	called := w.to.file.options()
 	options := format.EncoderOptions{
-		Header: !w.to.CSV.NoHeader, Delimiter: cmp.Or(w.to.CSV.Delimiter, file.delimiter()), ArrowFile: file != nil && file.extension() != ".arrows",
+		Header: !w.to.CSV.NoHeader, Delimiter: cmp.Or(w.to.CSV.Delimiter, called.Delimiter), ArrowFile: called.ArrowFile,
 		Threads: min(runtime.GOMAXPROCS(0), 8), Parquet: w.to.parquet, Note: w.to.note,
 	}
 	w.encoder, err = format.NewEncoder(parseFormat(w.format), w.to, schema, options)

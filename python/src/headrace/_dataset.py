@@ -172,16 +172,17 @@ class Dataset:
 
         Args:
             output: A file such as `out.parquet`, a folder such as `out/` or `s3://bucket/out/`, or a
-                PostgreSQL table. A folder gets Parquet files, unless you set `output_format`.
+                PostgreSQL table. A new folder gets Parquet files, unless you set `output_format`.
             **options: The job's options. With `store`, the same line continues after a crash.
         """
         path = os.path.expanduser(output)
         if path in ("", "-"):
             raise ValueError("write needs a file or a folder: to get the records, iterate over them")
         is_folder = not os.path.splitext(path)[1] and not path.startswith(("postgres:", "postgresql:"))
+        sink = None
         if is_folder and not {"output_format", "output_name"} & {*self._pipeline.options, *options}:
-            options["output_format"] = "parquet"  # text would lose vectors and types
-        with self._pipeline.started(output=path, **options) as job:
+            sink = {"files": {"folder": path, "default_format": "parquet"}}  # text would lose types
+        with self._pipeline.started(sink, output=path, **options) as job:
             self.run = job.wait()
         return self.run
 

@@ -93,7 +93,7 @@ class Pipeline:
         return replace(self, stages=(*self.stages, stage), options={**self.options, **options})
 
     @contextlib.contextmanager
-    def started(self, **flags: Any) -> Iterator[Job]:
+    def started(self, sink: Mapping[str, Any] | None = None, /, **flags: Any) -> Iterator[Job]:
         """Starts the job, and stops it at the end of the block."""
         with Job(self.target) as job:
             stages, calls = [], {}
@@ -101,7 +101,7 @@ class Pipeline:
                 stages.append({"sql": stage} if isinstance(stage, str) else stage.stage(job))
                 if isinstance(stage, Call):
                     calls[stages[-1]["python"]] = stage
-            spec: dict[str, Any] = {"stages": stages}
+            spec: dict[str, Any] = _given({"stages": stages, "sink": sink})
             if self.sources:
                 spec["source"] = {"files": [_path(s, job.folder / "input.arrows") for s in self.sources]}
             for i, (name, table) in enumerate(self.tables.items()):

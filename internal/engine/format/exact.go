@@ -1,0 +1,225 @@
+package format
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/compute"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+)
+
+// This file converts a column to the type that a folder's files have. It fails for a value that would change.
+
+func isNumberType(t arrow.DataType) bool {
+	return arrow.IsInteger(t.ID()) || arrow.IsFloating(t.ID()) || arrow.IsDecimal(t.ID())
+}
+
+// isLocalTime reports whether a type has dates, or timestamps without a zone.
+func isLocalTime(t arrow.DataType) bool {
+	stamp, ok := t.(*arrow.TimestampType)
+	return t.ID() == arrow.DATE32 || ok && stamp.TimeZone == ""
+}
+
+// nestingOf returns LIST, MAP or STRUCT, and "" for other types.
+func nestingOf(t arrow.DataType) string {
+	switch t.ID() {
+	case arrow.LIST, arrow.LARGE_LIST, arrow.FIXED_SIZE_LIST:
+		return "LIST"
+	case arrow.MAP, arrow.STRUCT:
+		return t.ID().String()
+	}
+	return ""
+}
+
+// jsonKindOf returns what a field's values are in JSON; "" if they can be anything.
+func jsonKindOf(f arrow.Field) string {
+	switch name, nesting := FieldType(f), nestingOf(f.Type); {
+	case name == "JSON":
+		return ""
+	case isNumberType(f.Type), name == "UHUGEINT", name == "BIGNUM":
+		return "number"
+	case name == "BOOLEAN":
+		return "boolean"
+	case nesting == "LIST":
+		return "array"
+	case nesting != "":
+		return "object"
+	}
+	return "string"
+}
+
+// fittedField returns the field in which values are written, given that of the folder's files. A struct keeps
+// its new fields, after those of the files.
+func fittedField(own, theirs arrow.Field) arrow.Field {
+	own.Name, own.Nullable = theirs.Name, true
+	switch nesting := nestingOf(own.Type); {
+	case theirs.Type.ID() == arrow.NULL, FieldType(own) == FieldType(theirs):
+		return own
+	case kindOf(FieldType(theirs)) == "ENUM": // the files store its texts, and a new one may not be among its values
+		return arrow.Field{Name: theirs.Name, Type: arrow.BinaryTypes.String, Nullable: true}
+	case nesting == "" || nesting != nestingOf(theirs.Type):
+		return theirs
+	}
+	children := childrenOf(theirs.Type)
+	for i, child := range childrenOf(own.Type) {
+		if at := counterpart(theirs.Type, child, i); at < 0 {
+			children = append(children, child)
+		} else {
+			nullable := children[at].Nullable // a map's keys are not
+			children[at] = fittedField(child, children[at])
+			children[at].Nullable = nullable
+		}
+	}
+	own.Type = withChildren(own.Type, children)
+	return own
+}
+
+// counterpart returns the index in a nested type for child i of another one; -1 if a struct lacks it.
+func counterpart(in arrow.DataType, child arrow.Field, i int) int {
+	if in.ID() != arrow.STRUCT {
+		return i
+	}
+	return slices.IndexFunc(childrenOf(in), func(f arrow.Field) bool { return sameName(f, child) })
+}
+
+// mayConvert reports whether any value but NULL can convert between two fields without a change.
+func mayConvert(from, to arrow.Field) bool {
+	own, theirs := FieldType(from), FieldType(to)
+	switch {
+	case own == theirs:
+		return true
+	case nestingOf(to.Type) != "":
+		return nestingOf(from.Type) == nestingOf(to.Type)
+	case theirs == "VARCHAR": // the text of other types may not be the input's, as 1.1 for 1.10
+		return arrow.IsInteger(from.Type.ID()) || slices.Contains([]string{"HUGEINT", "UUID", "ENUM"}, kindOf(own))
+	case theirs == "UUID":
+		return own == "VARCHAR"
+	}
+	return isNumberType(from.Type) && isNumberType(to.Type) || isLocalTime(from.Type) && isLocalTime(to.Type)
+}
+
+// convertExactly converts values to the result of fittedField. Its error describes a value that doesn't fit. The
+// caller releases the result.
+func convertExactly(col arrow.Array, from, to arrow.Field) (arrow.Array, error) {
+	ctx := context.Background()
+	switch {
+	case FieldType(from) == FieldType(to):
+		return Cast(ctx, col, to.Type)
+	case col.NullN() == col.Len():
+		return nullsOf(to.Type, col.Len()), nil
+	case !mayConvert(from, to):
+		row := 0
+		for col.IsNull(row) {
+			row++
+		}
+		return nil, changedValue(col, row)
+	case nestingOf(to.Type) != "":
+		return convertChildren(col, to.Type)
+	case isNumberType(to.Type):
+		return convertNumbers(col, to.Type)
+	}
+	converted, err := Cast(ctx, col, to.Type)
+	if err != nil || !isLocalTime(to.Type) {
+		return converted, err
+	}
+	before, after := Times(col), Times(converted)
+	return unlessChanged(col, converted, func(row int) bool { return before(row).Equal(after(row)) })
+}
+
+func nullsOf(t arrow.DataType, rows int) arrow.Array {
+	b := array.NewBuilder(memory.DefaultAllocator, t)
+	defer b.Release()
+	b.AppendNulls(rows)
+	return b.NewArray()
+}
+
+func changedValue(col arrow.Array, row int) error {
+	return fmt.Errorf("it has the value %.60q", Texts(col)(nil, row))
+}
+
+// unlessChanged returns the converted column, or releases it and fails for its first row that is not the same.
+func unlessChanged(col, converted arrow.Array, same func(row int) bool) (arrow.Array, error) {
+	for row := range col.Len() {
+		if col.IsValid(row) && !same(row) {
+			converted.Release()
+			return nil, changedValue(col, row)
+		}
+	}
+	return converted, nil
+}
+
+// convertNumbers takes a number for unchanged if its digits are, so that the DOUBLE 0.1 fits a DECIMAL.
+func convertNumbers(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
+	from := col.DataType().ID()
+	isChecked := arrow.IsInteger(from) && !arrow.IsDecimal(to.ID()) // by Arrow, which is faster
+	if isChecked || from == arrow.FLOAT32 && to.ID() == arrow.FLOAT64 {
+		if converted, err := compute.CastToType(context.Background(), col, to); err == nil {
+			return converted, nil
+		}
+	}
+	b, before := array.NewBuilder(memory.DefaultAllocator, to), Texts(col)
+	defer b.Release()
+	var one, other []byte
+	for row := range col.Len() {
+		if col.IsNull(row) {
+			b.AppendNull()
+		} else if one = withoutFinalZeros(before(one[:0], row)); !appendNumberText(b, string(one)) {
+			return nil, changedValue(col, row)
+		}
+	}
+	converted := b.NewArray()
+	after := Texts(converted)
+	return unlessChanged(col, converted, func(row int) bool {
+		one, other = withoutFinalZeros(before(one[:0], row)), withoutFinalZeros(after(other[:0], row))
+		return bytes.Equal(one, other) || valueOfText(string(one), time.UTC) == valueOfText(string(other), time.UTC)
+	})
+}
+
+// appendNumberText returns false for a number that a builder's type can't hold. It may round.
+func appendNumberText(b array.Builder, text string) bool {
+	if t, ok := b.Type().(arrow.DecimalType); ok { // Arrow panics for a number that is much too large
+		if f, _ := strconv.ParseFloat(text, 64); !(math.Abs(f) <= math.Pow10(int(t.GetPrecision()-t.GetScale()))) {
+			return false
+		}
+	}
+	return b.AppendValueFromString(text) == nil
+}
+
+// withoutFinalZeros shortens 1.50 to 1.5, and 1.0 to 1.
+func withoutFinalZeros(number []byte) []byte {
+	if !bytes.ContainsRune(number, '.') || bytes.ContainsRune(number, 'e') {
+		return number
+	}
+	return bytes.TrimSuffix(bytes.TrimRight(number, "0"), []byte("."))
+}
+
+// convertChildren converts the values inside lists, maps or structs. A field that the structs lack is NULL.
+func convertChildren(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
+	from, own, wanted := col.Data(), col.DataType().(arrow.NestedType).Fields(), to.(arrow.NestedType).Fields()
+	children := make([]arrow.ArrayData, len(wanted))
+	for i, field := range wanted {
+		at := counterpart(col.DataType(), field, i)
+		if at < 0 {
+			children[i] = nullsOf(field.Type, from.Offset()+from.Len()).Data()
+			continue
+		}
+		values := array.MakeFromData(from.Children()[at])
+		defer values.Release()
+		converted, err := convertExactly(values, own[at], field)
+		if err != nil {
+			return nil, err
+		}
+		defer converted.Release()
+		children[i] = converted.Data()
+	}
+	data := array.NewData(to, from.Len(), from.Buffers(), children, from.NullN(), from.Offset())
+	defer data.Release()
+	return array.MakeFromData(data), nil
+}

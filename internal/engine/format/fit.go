@@ -1,0 +1,238 @@
+package format
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Misfit returns the refusal of a result that doesn't fit its folder's files. The reason ends with advice.
+func Misfit(reason string, args ...any) error {
+	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OutputDiffers.New("reason", fmt.Sprintf(reason, args...)))
+}
+
+// typeMisfit refuses a column's type. Cause describes a value that doesn't convert, and may be nil.
+func typeMisfit(own, theirs arrow.Field, cause error) error {
+	detail := ""
+	if cause != nil {
+		detail = " (" + cause.Error() + ")"
+	}
+	return Misfit("the column %.60q is %.200s in the folder, but %.200s in the result%s; give it the folder's type with CAST or --types",
+		theirs.Name, FieldType(theirs), FieldType(own), detail)
+}
+
+// fitting says how records of one schema get the columns of a folder's files: their names, order and types.
+type fitting struct {
+	own, fitted *arrow.Schema
+	from        []int // for each fitted column, its index in own; -1 if the records lack it
+	headerless  bool  // the files are CSV without a header, so columns are matched by position
+}
+
+// newFitting matches columns by name. A column may be missing or new, but both together look like a mistake.
+func newFitting(file pb.Format, own *arrow.Schema, o EncoderOptions) (*fitting, error) {
+	fields, theirs := own.Fields(), SchemaOf(o.Existing.GetColumns()).Fields()
+	unmatched := map[string]int{}
+	for i, name := range Distinct(own) {
+		fields[i].Name, unmatched[columnKey(name)] = name, i
+	}
+	f := &fitting{own: own}
+	var fitted []arrow.Field
+	var missing, added []string
+	for _, field := range theirs {
+		if at, ok := unmatched[columnKey(field.Name)]; ok {
+			f.from, fitted = append(f.from, at), append(fitted, fittedColumn(file, fields[at], field))
+			delete(unmatched, columnKey(field.Name))
+		} else if needsColumn(file, field) {
+			f.from, fitted, missing = append(f.from, -1), append(fitted, field), append(missing, field.Name)
+		}
+	}
+	disjoint := len(missing) == len(fitted)
+	if f.headerless = disjoint && o.Existing.GetHeaderless() && len(fields) == len(theirs); f.headerless {
+		f.from, fitted = nil, nil
+	}
+	for at, field := range fields {
+		if !slices.Contains(f.from, at) {
+			f.from, fitted, added = append(f.from, at), append(fitted, field), append(added, field.Name)
+		}
+	}
+	f.fitted = arrow.NewSchema(fitted, new(own.Metadata()))
+	switch {
+	case f.headerless:
+		return f, nil
+	case disjoint:
+		return nil, Misfit("they have the columns %.300s, and the result has %.300s; select the same columns",
+			strings.Join(NamesOf(o.Existing.GetColumns()), ", "), strings.Join(added, ", "))
+	case len(added) > 0 && len(missing) > 0:
+		return nil, Misfit("the result lacks their column %.60q, and has the new column %.60q; rename it with AS, or select NULL AS %.60q",
+			missing[0], added[0], missing[0])
+	case len(added) > 0 && file == pb.Format_FORMAT_CSV:
+		return nil, Misfit("the column %.60q is new, and readers of CSV need the same header in all files; leave it out", added[0])
+	}
+	for _, name := range missing {
+		o.note(name, "is in the output folder, but not in the result, so it is NULL in the new rows")
+	}
+	for _, name := range added {
+		o.note(name, "is new in the output folder: it is NULL in the earlier rows, and DuckDB needs union_by_name to see it")
+	}
+	return f, nil
+}
+
+// needsColumn reports whether new files must have a column of the existing ones. JSON may leave out any, and a
+// format with types can't store a column without one.
+func needsColumn(file pb.Format, f arrow.Field) bool {
+	return file == pb.Format_FORMAT_CSV || file != pb.Format_FORMAT_JSON && f.Type.ID() != arrow.NULL
+}
+
+// columnKey is equal for names that readers take for one column.
+func columnKey(name string) string { return sqlname.Fold(strings.TrimSpace(name)) }
+
+// fittedColumn is fittedField for a format. JSON has only kinds of values.
+func fittedColumn(file pb.Format, own, theirs arrow.Field) arrow.Field {
+	if file != pb.Format_FORMAT_JSON || theirs.Type.ID() == arrow.NULL {
+		return fittedField(own, theirs)
+	}
+	if one, other := jsonKindOf(own), jsonKindOf(theirs); one == other || one == "" || other == "" {
+		own.Name = theirs.Name
+		return own
+	}
+	return theirs
+}
+
+// SameInFiles reports whether two files of a format can have these types for one column.
+func SameInFiles(file pb.Format, a, b *workpb.Column) bool {
+	both := SchemaOf([]*workpb.Column{a, b})
+	return both.Field(1).Type.ID() == arrow.NULL || FieldType(fittedColumn(file, both.Field(1), both.Field(0))) == FieldType(both.Field(1))
+}
+
+// apply converts a batch. The caller releases the result.
+func (f *fitting) apply(batch arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
+	columns := make([]arrow.Array, len(f.from))
+	for i, at := range f.from {
+		if field := f.fitted.Field(i); at < 0 {
+			columns[i] = nullsOf(field.Type, int(batch.NumRows()))
+		} else if columns[i], err = convertExactly(batch.Column(at), f.own.Field(at), field); err != nil {
+			return nil, typeMisfit(f.own.Field(at), field, err)
+		}
+		defer columns[i].Release()
+	}
+	return array.NewRecordBatch(f.fitted, columns, batch.NumRows()), nil
+}
+
+// partitionFitting gives the partition columns the names that a folder has, and the types that it records.
+func partitionFitting(own *arrow.Schema, existing *workpb.ExistingFiles) *fitting {
+	f, fields := &fitting{own: own}, own.Fields()
+	for i, field := range fields {
+		f.from = append(f.from, i)
+		if c := Find(existing.GetPartitions(), field.Name); c.GetGuessed() {
+			fields[i].Name = c.GetName()
+		} else if c != nil {
+			fields[i] = fittedField(field, SchemaOf([]*workpb.Column{c}).Field(0))
+		}
+	}
+	f.fitted = arrow.NewSchema(fields, nil)
+	return f
+}
+
+// FitPartitions converts a batch's partition columns to those of the existing files. The caller releases the result.
+func (o EncoderOptions) FitPartitions(batch arrow.RecordBatch) (arrow.RecordBatch, error) {
+	if o.Existing == nil {
+		batch.Retain()
+		return batch, nil
+	}
+	return partitionFitting(batch.Schema(), o.Existing).apply(batch)
+}
+
+// NoteFolder notes a value in a path of new folders that makes readers take a column for text.
+func (o EncoderOptions) NoteFolder(folders string) {
+	for i, example := range o.Existing.GetExamples()[:min(len(o.Existing.GetExamples()), len(o.Existing.GetPartitions()))] {
+		c := o.Existing.GetPartitions()[i]
+		if !c.GetGuessed() || c.GetType() == "VARCHAR" {
+			continue
+		}
+		value, ok := PlaceValue(processor.Part{Folders: folders}, c.GetName())
+		sameKind := valueOfText(value, time.UTC).Kind == valueOfText(example, time.UTC).Kind
+		if ok && (!sameKind || reader.FolderType([]string{example, value}) == "VARCHAR") {
+			o.note(c.GetName(), "was "+c.GetType()+" in the names of the output's folders, but readers may take it for text with the new values")
+		}
+	}
+}
+
+// CheckFit refuses columns that can't fit a step's existing files, whatever their values. MayBeNull reports
+// whether a column of a type may have only NULLs, which fit any type.
+func CheckFit(step *workpb.EncodeStep, columns []*workpb.Column, mayBeNull func(typ string) bool) error {
+	existing := step.GetExisting()
+	fittings := []*fitting{partitionFitting(SchemaOf(columns), existing)}
+	if len(existing.GetColumns()) > 0 {
+		stored := slices.DeleteFunc(slices.Clone(columns), func(c *workpb.Column) bool {
+			return Find(existing.GetPartitions(), c.GetName()) != nil && Find(existing.GetColumns(), c.GetName()) == nil
+		})
+		f, err := newFitting(step.GetFormat(), SchemaOf(stored), OptionsOf(step, nil))
+		if err != nil {
+			return err
+		}
+		fittings = append(fittings, f)
+	}
+	for _, f := range fittings {
+		for i, at := range f.from {
+			if at >= 0 && !mayConvert(f.own.Field(at), f.fitted.Field(i)) && !mayBeNull(FieldType(f.own.Field(at))) {
+				return typeMisfit(f.own.Field(at), f.fitted.Field(i), nil)
+			}
+		}
+	}
+	return nil
+}
+
+// fittingEncoder writes records with the columns of a folder's files. Without a record it writes nothing, since
+// the columns of an empty result may be made up.
+type fittingEncoder struct {
+	file    pb.Format
+	to      io.Writer
+	options EncoderOptions
+	fitting *fitting // of the last batch
+	encoder Encoder  // nil before the first record
+}
+
+// Write converts the rows of batch, and writes them.
+func (e *fittingEncoder) Write(batch arrow.RecordBatch) (err error) {
+	if batch.NumRows() == 0 {
+		return nil
+	}
+	if e.fitting == nil || !e.fitting.own.Equal(batch.Schema()) {
+		if e.fitting, err = newFitting(e.file, batch.Schema(), e.options); err != nil {
+			return err
+		}
+	}
+	fitted, err := e.fitting.apply(batch)
+	if err != nil {
+		return err
+	}
+	defer fitted.Release()
+	if e.encoder == nil {
+		o := e.options
+		o.Existing, o.Header = nil, o.Header && !e.fitting.headerless
+		if e.encoder, err = NewEncoder(e.file, e.to, fitted.Schema(), o); err != nil {
+			return err
+		}
+	}
+	return e.encoder.Write(fitted)
+}
+
+// Close ends the file.
+func (e *fittingEncoder) Close() error {
+	if e.encoder == nil {
+		return nil
+	}
+	return e.encoder.Close()
+}

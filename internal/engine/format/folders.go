@@ -1,0 +1,134 @@
+package format
+
+import (
+	"iter"
+	"math/big"
+	"net/url"
+	"regexp"
+	"strings"
+	"sync"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// This file turns values into the names of folders, and back, for writers and readers.
+
+// nullFolder is the value in the name of a folder that stands for NULL.
+const nullFolder = "__HIVE_DEFAULT_PARTITION__"
+
+// isNullFolder reports whether the value in a folder's name, still escaped, stands for NULL.
+func isNullFolder(value string) bool { return value == nullFolder || sqlname.Equal(value, "NULL") }
+
+// AppendFolder appends the name of a value's folder. It escapes the value as in a URL, like DuckDB, but keeps
+// printable characters beyond ASCII, because Spark decodes each escaped byte as a character. Of a text that
+// readers would take for NULL, it also escapes the first byte.
+func AppendFolder(to []byte, column string, value []byte, null bool) []byte {
+	to = append(append(to, column...), '=')
+	if null {
+		return append(to, nullFolder...)
+	}
+	spellsNull := isNullFolder(string(value))
+	for i := 0; i < len(value); {
+		c := value[i]
+		r, size := utf8.DecodeRune(value[i:])
+		if isUnreserved(c) && (i > 0 || !spellsNull) || size > 1 && unicode.IsGraphic(r) {
+			to, i = append(to, value[i:i+size]...), i+size
+			continue
+		}
+		const hex = "0123456789ABCDEF"
+		to, i = append(to, '%', hex[c>>4], hex[c&15]), i+1
+	}
+	return to
+}
+
+func isUnreserved(c byte) bool {
+	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || c == '-' || c == '_' || c == '.' || c == '~'
+}
+
+// FolderValues yields the name and the escaped value of each folder such as country=AT in a path of
+// folders, from the innermost one.
+func FolderValues(folders string) iter.Seq2[string, string] {
+	return func(yield func(name, value string) bool) {
+		for rest := folders; strings.Contains(rest, "="); {
+			slash := strings.LastIndexByte(rest, '/')
+			name, value, found := strings.Cut(rest[slash+1:], "=")
+			if found && name != "" && !strings.Contains(value, "=") && !yield(name, value) {
+				return
+			}
+			rest = rest[:max(slash, 0)]
+		}
+	}
+}
+
+// FolderText returns the text of the escaped value in a folder's name. It returns false for NULL.
+func FolderText(escaped string) (string, bool) {
+	if isNullFolder(escaped) {
+		return "", false
+	}
+	if text, err := url.PathUnescape(escaped); err == nil {
+		return text, true
+	}
+	return escaped, true
+}
+
+// ValueKind says what a text spells.
+type ValueKind int
+
+// The kinds of values.
+const (
+	NullValue ValueKind = iota
+	TextValue
+	NumberValue
+	TimeValue
+	BoolValue
+)
+
+// Value is a value without its spelling: 1 equals 1.0, and a date equals its midnight. A number with a
+// leading zero is a text.
+type Value struct {
+	Kind      ValueKind
+	canonical string
+}
+
+// FolderValue returns the value in a folder's name. A time without an offset is in the zone.
+func FolderValue(escaped string, zone *time.Location) Value {
+	if text, ok := FolderText(escaped); ok {
+		return valueOfText(text, zone)
+	}
+	return Value{}
+}
+
+var numberSyntax = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^-?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d{1,3})?$`) })
+
+func valueOfText(text string, zone *time.Location) Value {
+	switch lower := strings.ToLower(text); lower {
+	case "true", "false":
+		return Value{BoolValue, lower}
+	case "nan", "inf", "-inf", "infinity", "-infinity":
+		return Value{NumberValue, strings.TrimSuffix(lower, "inity")}
+	}
+	if numberSyntax().MatchString(text) {
+		number, _ := new(big.Rat).SetString(text) // the syntax is right
+		return Value{NumberValue, number.RatString()}
+	}
+	spaced := strings.Replace(text, "T", " ", 1)
+	for _, offset := range []string{"Z07:00", "Z07", "Z0700"} {
+		if t, err := time.Parse(time.DateTime+offset, spaced); err == nil {
+			return Value{TimeValue, t.UTC().String()}
+		}
+	}
+	for _, layout := range []string{time.DateOnly, time.DateTime, "2006-01-02 15:04", time.TimeOnly} {
+		clock, err := time.Parse(layout, spaced)
+		if err != nil {
+			continue
+		}
+		if t, _ := time.ParseInLocation(layout, spaced, zone); t.Format(time.DateTime) == clock.Format(time.DateTime) {
+			return Value{TimeValue, t.UTC().String()}
+		}
+		return Value{TimeValue, "skipped by the zone: " + clock.String()}
+	}
+	return Value{TextValue, text}
+}

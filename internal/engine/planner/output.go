@@ -1,0 +1,270 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"path"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// look looks at the output folder, and gives the job the partition columns of the files that it adds to.
+func (p *planner) look(ctx context.Context) (err error) {
+	files := p.spec.GetSink().GetFiles()
+	if files == nil {
+		return nil
+	}
+	wanted := cmp.Or(p.spec.GetSink().GetFormat(), source.FormatCalled(files.GetExtension()))
+	if p.held, err = sink.In(p.deps.Roots, p.job).Look(ctx, wanted); err != nil {
+		return err
+	}
+	if p.held != nil {
+		if err := p.takePartitions(); err != nil {
+			return err
+		}
+	}
+	if files.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS && len(p.spec.GetSink().GetFiles().GetPartitionBy()) == 0 {
+		return processor.Fatal("the output folder %s has no partitions to replace: name their columns with the job's sink.files.partition_by", files.GetFolder())
+	}
+	return nil
+}
+
+func (p *planner) takePartitions() error {
+	files, theirs := p.spec.GetSink().GetFiles(), p.held.PartitionBy
+	how := "not partitioned"
+	if len(theirs) > 0 {
+		how = "partitioned by " + strings.Join(theirs, ", ")
+	}
+	switch own := files.GetPartitionBy(); {
+	case len(own) > 0 && !slices.EqualFunc(own, theirs, sqlname.Equal):
+		return format.Misfit("they are %s; leave out --partition-by", how)
+	case len(theirs) > 0 && files.GetSingle():
+		return format.Misfit("they are %s; leave out --single", how)
+	}
+	p.spec = proto.CloneOf(p.spec)
+	p.spec.Sink.Files.PartitionBy = theirs
+	return nil
+}
+
+// adviseOnOutput fits the advice for an output that is not empty to the job, and to what the output holds. If a
+// run with --store is repeated, appending would add the earlier records again.
+func (p *planner) adviseOnOutput(ctx context.Context, err error) error {
+	failed, ok := errors.AsType[*processor.Failure](err)
+	if !ok {
+		return err
+	}
+	mayRepeat := p.deps.Resumable && len(p.spec.GetSource().GetFiles()) > 0
+	n := note.OutputNotEmpty.In(failed.Detail.GetNotes())
+	if n == nil {
+		return err
+	}
+	folder := n.GetValues()["folder"]
+	held, refused := source.Survey{Roots: p.deps.Roots, Folder: folder, Adds: true}.Look(ctx)
+	switch other, ok := errors.AsType[*processor.Failure](refused); {
+	case ok && note.OutputManaged.Caused(other.Detail):
+		return refused
+	case held != nil && len(held.PartitionBy) > 0 && p.spec.GetSink().GetFiles().GetName() == "":
+		n = note.OutputHasPartitions.New("folder", folder, "held", n.GetValues()["held"])
+	case held != nil && mayRepeat:
+		n = note.OutputOfEarlierRun.New("output", "the output folder "+folder)
+	}
+	return processor.FailWith(failed.Class, n)
+}
+
+// resultFormat returns the format of the result. For a folder, it also puts the files' encoding and extension
+// into the plan.
+func (b *builder) resultFormat(ctx context.Context) (pb.Format, error) {
+	to := b.spec.GetSink()
+	want := cmp.Or(to.GetFormat(), b.flow.format)
+	if b.held != nil && want == pb.Format_FORMAT_LINES && !b.held.ConcernsText() {
+		b.held = nil
+	}
+	if to.GetFiles() != nil {
+		want = cmp.Or(to.GetFormat(), b.impliedFormat())
+	}
+	if to.GetParquet() != nil && want != pb.Format_FORMAT_PARQUET {
+		return 0, processor.Fatal("%s", jobspec.NotParquet)
+	}
+	if to.GetFiles() == nil {
+		return want, nil
+	}
+	if err := b.checkFormat(want); err != nil {
+		return 0, err
+	}
+	return want, b.planFiles(ctx, want)
+}
+
+// impliedFormat returns the format of a folder's new files, if the job names none. A program's lines stay
+// unchanged in any text format.
+func (b *builder) impliedFormat() pb.Format {
+	files := b.spec.GetSink().GetFiles()
+	called := source.FormatCalled(files.GetExtension())
+	if b.held != nil {
+		called = cmp.Or(called, b.held.Format)
+	}
+	switch {
+	case b.flow.format == pb.Format_FORMAT_LINES && formats.Of(called).Text:
+		return b.flow.format
+	case called != pb.Format_FORMAT_UNSPECIFIED:
+		return called
+	case b.flow.format != pb.Format_FORMAT_ARROW:
+		return cmp.Or(files.GetDefaultFormat(), b.flow.format)
+	}
+	if f := source.FormatCalled(cmp.Or(files.GetName(), location.Clean(files.GetFolder()))); formats.Of(f).HasColumns() {
+		return f
+	}
+	switch f := cmp.Or(files.GetDefaultFormat(), b.plan.GetFormat()); {
+	case f == pb.Format_FORMAT_LINES:
+		return cmp.Or(files.GetDefaultFormat(), pb.Format_FORMAT_CSV)
+	case formats.Of(f).InputOnly:
+		return pb.Format_FORMAT_PARQUET
+	default:
+		return f
+	}
+}
+
+// passesText reports whether the files get the last stage's text unchanged.
+func (b *builder) passesText(want pb.Format) bool {
+	unchanged := want == b.flow.format || want == pb.Format_FORMAT_LINES
+	return b.flow.isText() && unchanged && len(b.spec.GetSink().GetFiles().GetPartitionBy()) == 0
+}
+
+// suits reports whether files of a format can hold a result. A program's lines may be any text.
+func (b *builder) suits(file, result pb.Format) bool {
+	return file == result || result == pb.Format_FORMAT_LINES && b.passesText(result) && formats.Of(file).Text
+}
+
+// checkFormat refuses a format that contradicts the names of the new files, or the folder's files.
+func (b *builder) checkFormat(want pb.Format) error {
+	files := b.spec.GetSink().GetFiles()
+	called := cmp.Or(source.FormatCalled(files.GetExtension()), want)
+	switch unwritable := source.Unwritable(files.GetName() + files.GetExtension()); {
+	case unwritable != "" && b.flow.format == pb.Format_FORMAT_ARROW: // a program may write any format
+		return processor.Fatal("records can't be written as %s: end the files' names in %s", unwritable, formats.Extensions(formats.WritesColumns).Or())
+	case !b.suits(called, want):
+		return processor.Fatal("files that are named *%s can't be %s: leave out the job's sink.format", files.GetExtension(), formats.Of(want).Title)
+	case b.held == nil:
+	case b.held.Packed != nil && !b.passesText(want):
+		return format.Misfit("Millrace can't write such files (%v); convert them", b.held.Packed)
+	case !b.suits(b.held.Format, called):
+		return format.Misfit("they are %s, such as %s, and the job asks for %s; name no format",
+			formats.Of(b.held.Format).Title, b.held.Files[0].GetName(), formats.Of(called).Title)
+	}
+	return nil
+}
+
+// planFiles decides how the folder's new files are written and named.
+func (b *builder) planFiles(ctx context.Context, want pb.Format) (err error) {
+	to := b.spec.GetSink()
+	step := &workpb.EncodeStep{Format: want, Header: want == pb.Format_FORMAT_CSV, PartitionBy: to.GetFiles().GetPartitionBy(), Parquet: to.GetParquet()}
+	b.plan.FileEncoding = step
+	name := to.GetFiles().GetName()
+	if name == "" {
+		if name, err = b.compress(step, b.extension(want)); err != nil {
+			return err
+		}
+		b.plan.PartExtension = name
+	}
+	called := format.OptionsCalled(name)
+	step.Delimiter, step.ArrowFile = uint32(called.Delimiter), called.ArrowFile && want == pb.Format_FORMAT_ARROW
+	if b.passesText(want) && b.convertsText(step) {
+		err = b.table(ctx, nil)
+	}
+	if err != nil || b.held == nil || b.passesText(want) {
+		return err
+	}
+	return b.fitTo(ctx, step)
+}
+
+// convertsText reports whether a program's CSV or JSON becomes records, to get the files' columns or delimiter.
+// The commit checks other text.
+func (b *builder) convertsText(step *workpb.EncodeStep) bool {
+	isHeld := func(c *workpb.Column) bool { return b.held != nil && format.Find(b.held.Columns, c.GetName()) != nil }
+	isDeclared := b.flow.isProgramTable() && len(b.flow.columns) > 0 && step.GetFormat() == b.flow.format
+	return isDeclared && (b.spec.GetFollow() != nil || step.GetDelimiter() != 0 || slices.ContainsFunc(b.flow.columns, isHeld))
+}
+
+// extension returns the job's extension for numbered files, or that of the folder's files, of the folder's own
+// name, or of the format. So a pattern that finds the old files also finds the new ones.
+func (b *builder) extension(want pb.Format) string {
+	files := b.spec.GetSink().GetFiles()
+	model := location.Clean(files.GetFolder())
+	if b.held != nil {
+		model = b.held.Files[0].GetName()
+	}
+	_, plain := jobspec.CompressionOf(model)
+	ext, suffix := path.Ext(plain), model[len(plain):]
+	switch codec := path.Ext(strings.TrimSuffix(plain, ext)); {
+	case files.GetExtension() != "":
+		return files.GetExtension()
+	case !b.suits(source.FormatCalled(model), want):
+		ext = cmp.Or(formats.Of(want).PartExtension, ".txt")
+	case b.held != nil && want == pb.Format_FORMAT_PARQUET && slices.Contains([]string{".snappy", ".zstd", ".gz"}, codec): // Spark's names
+		ext = codec + ext
+	}
+	return ext + suffix
+}
+
+// compress settles the compression, which must be that of the folder's files. It returns the extension for it.
+func (b *builder) compress(step *workpb.EncodeStep, ext string) (string, error) {
+	files, row := b.spec.GetSink().GetFiles(), formats.Of(step.GetFormat())
+	named, plain := jobspec.CompressionOf(ext)
+	own := files.GetCompression()
+	if row.ID == pb.Format_FORMAT_PARQUET && named == pb.Compression_COMPRESSION_UNSPECIFIED {
+		return ext, b.chooseCodec(step)
+	}
+	if files.GetExtension() != "" {
+		if own = cmp.Or(named, pb.Compression_COMPRESSION_NONE); cmp.Or(files.GetCompression(), own) != own {
+			return "", processor.Fatal("the name *%s and the job's compression, %s, differ: keep one", ext, jobspec.ShortName(files.GetCompression()))
+		}
+	}
+	own = cmp.Or(own, named)
+	has := func(f *workpb.Fragment) bool { return f.GetCompression() == own }
+	switch {
+	case own == pb.Compression_COMPRESSION_UNSPECIFIED:
+	case b.held != nil && !slices.ContainsFunc(b.held.Files, has):
+		return "", otherCompression(jobspec.ShortName(b.held.Files[0].GetCompression()), jobspec.ShortName(own))
+	case own == pb.Compression_COMPRESSION_BZIP2 && !b.passesText(row.ID), jobspec.Compresses(own) && !row.WritesCompressed:
+		return "", processor.Fatal("Millrace can't compress files of %s by %s: choose another compression, name or folder", row.Title, jobspec.ShortName(own))
+	case own != named:
+		return plain + jobspec.CompressionSuffix(own), nil
+	}
+	return ext, nil
+}
+
+// chooseCodec is compress for Parquet.
+func (b *builder) chooseCodec(step *workpb.EncodeStep) error {
+	number, _ := jobspec.ParseEnum(pb.ParquetCodec(0).Descriptor(), jobspec.ShortName(b.spec.GetSink().GetFiles().GetCompression()))
+	own := cmp.Or(pb.ParquetCodec(number), step.GetParquet().GetCompression())
+	if cmp.Or(step.GetParquet().GetCompression(), own) != own {
+		return processor.Fatal("sink.files.compression and sink.parquet.compression differ: keep one")
+	}
+	if b.held != nil {
+		if own = cmp.Or(own, b.held.Codec); cmp.Or(b.held.Codec, own) != own {
+			return otherCompression(jobspec.ShortName(b.held.Codec), jobspec.ShortName(own))
+		}
+	}
+	if own != step.GetParquet().GetCompression() {
+		step.Parquet = &pb.ParquetOptions{Compression: own, RowGroupSize: step.GetParquet().GetRowGroupSize()}
+	}
+	return nil
+}
+
+func otherCompression(theirs, own string) error {
+	return format.Misfit("their compression is %s, and the job asks for %s; name no compression", theirs, own)
+}

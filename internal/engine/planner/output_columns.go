@@ -1,0 +1,113 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// fitTo tells a step the dialect and the columns of the folder's files. It refuses known columns that can't fit
+// them. The step checks the others, and the values.
+func (b *builder) fitTo(ctx context.Context, step *workpb.EncodeStep) (err error) {
+	step.Existing = &workpb.ExistingFiles{Digest: b.held.Digest()}
+	if err := b.takeDialect(step); err != nil {
+		return err
+	}
+	files := &planner{
+		spec: &pb.JobSpec{}, plan: &workpb.Plan{Fragments: b.held.Files, Columns: b.held.Columns, Mixed: b.held.Mixed},
+		deps: b.deps, sniffed: &b.held.Sniffed,
+	}
+	if duckdb.Built && len(b.held.Shapes) > 0 {
+		if err := b.startSQL(ctx); err != nil {
+			return err
+		}
+		files.queries = b.queries
+		if err := files.uniteShapes(ctx); err != nil {
+			return format.Misfit("they can't be read together (%v); move some away", err)
+		}
+	}
+	files.describeExisting(ctx, step)
+	noLines := b.plan.GetFormat() == pb.Format_FORMAT_CSV && len(b.detected) == 0 // the columns are made up
+	if len(b.flow.columns) == 0 || noLines {
+		return nil
+	}
+	for _, name := range step.GetPartitionBy() {
+		if format.Find(b.flow.columns, name) == nil {
+			return format.Misfit("they are partitioned by %s, which the result lacks; select that column", name)
+		}
+		b.notePadding(format.Find(b.flow.columns, name), files.folderValues(name))
+	}
+	return format.CheckFit(step, b.flow.columns, b.mayBeNull)
+}
+
+// notePadding notes a column of integers whose folders have names such as month=01, which no integer matches.
+func (b *builder) notePadding(c *workpb.Column, names []string) {
+	isPadded := func(name string) bool {
+		return len(name) > 1 && name[0] == '0' && strings.Trim(name, "0123456789") == ""
+	}
+	if at := slices.IndexFunc(names, isPadded); at >= 0 && arrow.IsInteger(reader.TypeOf(c.GetType()).ID()) {
+		b.addNote(note.ChangedOnWrite.New("column", c.GetName(),
+			"change", "has numbers, which never match a folder with leading zeros such as "+names[at]+": to write there, make it a text with lpad()"))
+	}
+}
+
+// takeDialect makes a step write text as the folder's files have it.
+func (b *builder) takeDialect(step *workpb.EncodeStep) error {
+	switch csv := b.held.CSV; {
+	case b.held.Documents:
+		return format.Misfit("they are JSON documents, and Millrace writes one record on each line; convert them")
+	case csv == nil:
+	case len(csv.Delimiter) != 1, csv.Quoted && csv.Quote != '"', csv.CarriageReturn:
+		return format.Misfit("Millrace writes CSV only with a delimiter of one byte, double quotes and newlines; convert them")
+	default:
+		step.Delimiter, step.Escape, step.Existing.Headerless = uint32(csv.Delimiter[0]), uint32(csv.Escape), !csv.Header
+	}
+	return nil
+}
+
+// describeExisting gives a step the columns of the output's files, which are this planner's source.
+func (p *planner) describeExisting(ctx context.Context, step *workpb.EncodeStep) {
+	existing := step.GetExisting()
+	for _, c := range p.sniffed.Columns {
+		typ := c.GetType()
+		if !p.isUntyped(c) {
+			typ = cmp.Or(format.Find(p.plan.GetColumns(), c.GetName()).GetType(), typ)
+		}
+		existing.Columns = append(existing.Columns, &workpb.Column{Name: c.GetName(), Type: typ})
+	}
+	for _, name := range step.GetPartitionBy() {
+		values, typ := p.folderValues(name), ""
+		if p.queries != nil { // the files have types
+			typ = cmp.Or(format.Find(existing.GetColumns(), name).GetType(), p.recordedFolderType(ctx, name))
+		}
+		existing.Partitions = append(existing.Partitions, &workpb.Column{Name: name, Type: cmp.Or(typ, reader.FolderType(values)), Guessed: typ == ""})
+		existing.Examples = append(existing.Examples, strings.ToValidUTF8(cmp.Or(values...), "\ufffd"))
+	}
+}
+
+// mayBeNull reports whether a type may be that of a column without values: the type of NULL in a query, or the
+// guess for an empty column of text.
+func (p *planner) mayBeNull(typ string) bool {
+	for _, c := range p.detected {
+		if c.Empty && c.Type == typ {
+			return true
+		}
+	}
+	for _, table := range p.described {
+		if table.mayBeNull(typ) {
+			return true
+		}
+	}
+	return typ == "INTEGER" || typ == sql.NoType
+}

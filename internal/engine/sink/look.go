@@ -1,0 +1,74 @@
+package sink
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Look implements FileTarget.
+func (f *layout) Look(ctx context.Context, wanted pb.Format) (*source.Held, error) {
+	held, err := source.Survey{Roots: f.readable, Folder: f.path, Adds: f.mode.shares() && f.pattern == "", Format: wanted}.Look(ctx)
+	if errors.As(err, new(*roots.Outside)) { // the first write says so, with advice
+		return nil, nil
+	}
+	return held, err
+}
+
+// settleFolders checks staged files against the folder's, and gives them their subfolders. It returns the further
+// subfolders whose files the commit removes.
+func (f *layout) settleFolders(ctx context.Context, staging string, files []*workpb.OutputFile) ([]string, error) {
+	if err := f.lookAgain(ctx, staging, files); err != nil {
+		return nil, err
+	}
+	aliases, err := f.matchPartitions(ctx, files)
+	if f.mode != overwritesPartitions {
+		return nil, err
+	}
+	return aliases, err
+}
+
+// lookAgain refuses staged files that don't fit the folder as it is now. Another job may have changed it since
+// the planner has looked, and a program's text shows its columns only once it is written. Staging is the path
+// of the staging folder.
+func (f *layout) lookAgain(ctx context.Context, staging string, files []*workpb.OutputFile) error {
+	if f.encoding == nil || f.mode == needsEmpty {
+		return nil
+	}
+	called := cmp.Or(source.FormatCalled(f.extension), f.encoding.GetFormat())
+	held, err := f.Look(ctx, called)
+	const changed = "the folder has changed while the job ran, and now holds %s; run the job again"
+	switch {
+	case err != nil || held == nil || len(files) == 0:
+		return err
+	case f.encoding.GetFormat() == pb.Format_FORMAT_LINES && !held.ConcernsText():
+		return nil
+	case held.Format != called, !slices.EqualFunc(held.PartitionBy, f.partitionBy, sqlname.Equal):
+		return format.Misfit(changed, held.Files[0].GetName())
+	case len(held.Columns) == 0, bytes.Equal(held.Digest(), f.encoding.GetExisting().GetDigest()):
+		return nil
+	}
+	var names []string
+	for _, file := range files {
+		if names = append(names, file.GetAside()); !isPlainName(file.GetAside()) {
+			return f.forged(file.GetAside())
+		}
+	}
+	staged, err := source.Survey{Roots: f.readable, Folder: staging}.Describe(ctx, called, names)
+	if err != nil || staged == nil {
+		return err
+	}
+	if conflict := held.Conflict(staged); conflict != "" {
+		return format.Misfit("%s; make the result like them, or run the job again if they are newer than its start", conflict)
+	}
+	return nil
+}

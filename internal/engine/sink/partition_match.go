@@ -1,0 +1,167 @@
+package sink
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"path"
+	"slices"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// maxSiblings limits the subfolders of one folder that a commit compares with its partitions.
+const maxSiblings = 1_000_000
+
+// matchPartitions moves files to the existing folders of their values, however those are spelled. It returns the
+// further folders with the same values, each with a final slash.
+func (f *layout) matchPartitions(ctx context.Context, files []*workpb.OutputFile) (aliases []string, _ error) {
+	if len(f.partitionBy) == 0 || !f.mode.shares() {
+		return nil, nil
+	}
+	m := &matcher{layout: f, zone: f.location(), listed: map[string]*siblings{}}
+	for _, file := range files {
+		chosen, existing := "", []string{""}
+		for level, name := range strings.Split(path.Clean(file.GetName()), "/") {
+			var err error
+			if existing, err = m.below(ctx, existing, level, name); err != nil {
+				return nil, err
+			}
+			chosen = path.Join(chosen, name)
+			if len(existing) > 0 && !slices.Contains(existing, chosen) && utf8.ValidString(existing[0]) {
+				chosen = existing[0]
+			}
+		}
+		file.Name = chosen
+		for _, folder := range existing {
+			if folder != chosen {
+				aliases = append(aliases, folder+"/")
+			}
+		}
+	}
+	return aliases, nil
+}
+
+// location returns the job's time zone.
+func (f *layout) location() *time.Location {
+	zone, _ := time.LoadLocation(f.timeZone) // the planner has checked it
+	return cmp.Or(zone, time.UTC)
+}
+
+// matcher finds existing partitions by their values. It lists only the folders on the way to them.
+type matcher struct {
+	*layout
+	zone   *time.Location
+	listed map[string]*siblings // by their parent
+}
+
+// siblings are the partitions in one folder.
+type siblings struct {
+	names  map[format.Value][]string
+	isText bool // readers take the names for text
+}
+
+// below returns the subfolders of some parents that have the value in a new folder's name.
+func (m *matcher) below(ctx context.Context, parents []string, level int, name string) (found []string, err error) {
+	for _, parent := range parents {
+		if m.listed[parent] == nil {
+			if m.listed[parent], err = m.list(ctx, parent, m.partitionBy[level]); err != nil {
+				return nil, err
+			}
+		}
+		for _, old := range m.listed[parent].names[format.FolderValue(escapedIn(name), m.zone)] {
+			if same, err := m.isSame(m.partitionBy[level], m.listed[parent], old, name); err != nil {
+				return nil, err
+			} else if same {
+				found = append(found, path.Join(parent, old))
+			}
+		}
+	}
+	slices.Sort(found)
+	return found, nil
+}
+
+// escapedIn returns the part of a folder's name after the column.
+func escapedIn(name string) string {
+	_, escaped, _ := strings.Cut(name, "=")
+	return escaped
+}
+
+func (m *matcher) list(ctx context.Context, parent, column string) (*siblings, error) {
+	s := &siblings{names: map[format.Value][]string{}}
+	var texts []string
+	for e, err := range source.Entries(ctx, m.readable, location.Join(m.path, parent)) {
+		if err != nil {
+			return nil, fmt.Errorf("list the output folder: %w", err)
+		}
+		if key, escaped, ok := strings.Cut(e.Name, "="); ok && e.IsFolder && sqlname.Equal(key, column) {
+			value := format.FolderValue(escaped, m.zone)
+			s.names[value] = append(s.names[value], e.Name)
+			if text, ok := format.FolderText(escaped); ok {
+				texts = append(texts, text)
+			}
+		}
+		if len(texts) > maxSiblings {
+			return nil, processor.Fatal("%s has more than %d partitions: choose another folder", location.Join(m.path, parent), maxSiblings)
+		}
+	}
+	s.isText = reader.FolderType(texts) == "VARCHAR"
+	return s, nil
+}
+
+// isSame decides whether two names with the same format.Value are one partition. In a column of text, 1.1 and
+// 1.10 are not. If it is open whether the column is text, a job that would delete the old folder is refused.
+func (m *matcher) isSame(column string, among *siblings, old, name string) (bool, error) {
+	oldText, _ := format.FolderText(escapedIn(old))
+	text, _ := format.FolderText(escapedIn(name))
+	typed, isRecorded := format.Find(m.columns, column), false
+	if c := format.Find(m.encoding.GetExisting().GetPartitions(), column); c != nil && !c.GetGuessed() {
+		typed, isRecorded = c, true
+	}
+	isNumber := format.FolderValue(escapedIn(name), m.zone).Kind == format.NumberValue
+	mayBeText := among.isText || typed == nil && reader.FolderType([]string{oldText, text}) == "VARCHAR"
+	switch {
+	case oldText == text:
+		return true, nil
+	case typed != nil && reader.TypeOf(typed.GetType()).ID() == arrow.STRING:
+		return false, nil
+	case isRecorded, !isNumber, !mayBeText:
+		return true, nil
+	case m.mode == overwritesPartitions:
+		return false, format.Misfit("%s and the result's %s are equal as numbers, but not as text; read the column as VARCHAR with --types, and spell it as the folder does", old, name)
+	}
+	return false, nil
+}
+
+// valuesOf returns a key for the partition that a file lies in. All spellings of its values have the same key.
+func (f *layout) valuesOf(name string, zone *time.Location) (key string) {
+	folders := strings.Split(path.Dir(name), "/")
+	for _, folder := range folders[:min(len(folders), len(f.partitionBy))] {
+		column, escaped, hasValue := strings.Cut(folder, "=")
+		key += fmt.Sprintf("%q %t %#v/", sqlname.Fold(column), hasValue, format.FolderValue(escaped, zone))
+	}
+	return key
+}
+
+// inPartitionsOf returns the test for the names that may lie in a partition of some files.
+func (f *layout) inPartitionsOf(files []*workpb.OutputFile) func(name string) bool {
+	if f.mode != overwritesPartitions || len(f.partitionBy) == 0 {
+		return func(string) bool { return false }
+	}
+	zone, keys := f.location(), map[string]bool{}
+	for _, file := range files {
+		keys[f.valuesOf(file.GetName(), zone)] = true
+	}
+	return func(name string) bool { return keys[f.valuesOf(name, zone)] }
+}

@@ -118,7 +118,8 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 		j.spec = wire.Spec(sj.Spec)
 	}
 	j.learnUploads(sj)
-	c = &workpb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: uint32(sj.Again + sj.Replanned)}
+	c = &workpb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: sj.RetryNumber()}
+	c.Repair, c.Commits = sj.Repair(), sj.Commits
 	c.Overflow, c.User = sj.StoredSpec(), sj.Settings.User
 	if first := sj.Settings.Writer; first != 0 {
 		c.Writer = j.names.name(plan.JobID(first))
@@ -134,6 +135,7 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 		c.MayListFiles = sj.Plan == nil || sj.Plan.FileList != nil // a retry must be comparable with the first plan
 	} else {
 		c.Plan, c.Stage = wire.Shared(sj.Plan, nil), sj.StagePlan(stage)
+		c.Retriable = c.Stage.GetCommits() && sj.Retriable()
 	}
 	if step := plan.RepeatOf(c.Stage); step != nil {
 		c.Stage = proto.CloneOf(c.Stage)

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // RetryJob continues a job that has ended.
@@ -56,11 +57,10 @@ func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
 
 // retry has the ledger reopen a job. Asking again while the retry runs changes nothing.
 func (l *leader) retry(sj *state.Job) (*pb.RetryJobResponse, error) {
-	var spec []byte
-	if sj.Phase == state.PhaseDone && wire.HasCommit(sj.Spec) {
-		spec = wire.RetrySpec(sj.Spec, sj.Again+1, sj.Retriable() && sj.Combines())
+	if err := checkRepair(sj); err != nil {
+		return nil, err
 	}
-	switch a := l.step(ledger.JobRetried{Job: sj.ID, Spec: spec}); {
+	switch a := l.step(ledger.JobRetried{Job: sj.ID}); {
 	case a.Code == ledger.AnswerNothing:
 		return nil, l.nothingToRetry(sj)
 	case a.Code == ledger.AnswerRunning && sj.Reopened == 0:
@@ -81,6 +81,27 @@ func (l *leader) retry(sj *state.Job) (*pb.RetryJobResponse, error) {
 		}
 	}
 	return response, err
+}
+
+// checkRepair refuses a retry that would have to replace results which its destination can't take back. The
+// planner checks whatever needs a look at the destination.
+func checkRepair(sj *state.Job) error {
+	if !sj.CanReopen() || sj.Repair() != workpb.Repair_REPAIR_REPLACE {
+		return nil
+	}
+	var obstacle string
+	switch to := wire.Spec(sj.Spec).GetSink(); {
+	case to.GetKafka() != nil:
+		obstacle = "a topic can't take messages back"
+	case to.GetWebhook() != nil:
+		obstacle = "a webhook can't take requests back"
+	case to.GetPostgres().GetIfExists() == pb.IfExists_IF_EXISTS_APPEND && len(jobspec.ResolvePostgres(to.GetPostgres()).GetKey()) == 0:
+		obstacle = "its rows can't be found in a shared table without a key"
+	default:
+		return nil
+	}
+	return rpc.Errorf(api.Conflict, "a retry would write the job's whole result again, because the job combines batches, but %s: "+
+		"run the records that were set aside as a new job", obstacle)
 }
 
 // keepsFiles says whether an ended job has uncommitted output files that a retry needs.

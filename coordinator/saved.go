@@ -40,14 +40,12 @@ func (c *Coordinator) Save() (saved Saved, objects []*workpb.Output, err error) 
 
 // Continued is a saved state whose job is ready to run again.
 type Continued struct {
-	// Sink is the job's sink. A retry of dead letters has a new output folder.
-	Sink *pb.Sink
-
 	log   consensus.Name
 	state *state.State
 }
 
-// Continue reopens the saved job, with the limits, the retries and the speculation of a new spec.
+// Continue reopens the saved job, with the limits, the retries and the speculation of a new spec. If the
+// job's output can't be repaired, the error has the code api.Conflict.
 func (saved Saved) Continue(spec *pb.JobSpec) (*Continued, error) {
 	s, err := state.Restore(saved.Snapshot)
 	if err != nil {
@@ -60,7 +58,7 @@ func (saved Saved) Continue(spec *pb.JobSpec) (*Continued, error) {
 	s.Workers, s.Skew = nil, 0 // the worker has ended with its coordinator
 	setLimits(j, spec)
 	err = reopen(s, j, max(plan.Time(time.Now().UnixNano()), j.Ended))
-	return &Continued{wire.Spec(j.Spec).GetSink(), saved.Log, s}, err
+	return &Continued{saved.Log, s}, err
 }
 
 // setLimits copies the settings that finished batches don't depend on into a job.
@@ -83,8 +81,10 @@ func reopen(s *state.State, j *state.Job, now plan.Time) error {
 	case !j.CanReopen(): // only its result is still to be read, so it must not expire
 		j.Rested, j.Ended = j.Rested+now.Sub(j.Ended), now
 		return nil
-	case j.Phase == state.PhaseDone && wire.HasCommit(j.Spec):
-		f.Spec = wire.RetrySpec(j.Spec, j.Again+1, j.Combines())
+	case j.Repair() != workpb.Repair_REPAIR_UNSPECIFIED:
+		if err := checkRepair(j); err != nil {
+			return err
+		}
 		return s.Apply(f)
 	}
 	err := s.Apply(f)

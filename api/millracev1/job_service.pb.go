@@ -2627,8 +2627,8 @@ type RetryJobResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job. The retried records no longer count as bad.
 	Job *Job `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
-	// For a job that writes files: the folder that gets the results of the retried records. The
-	// earlier output files stay unchanged.
+	// For a job that writes files: the folder that gets the results of the retried records. It is
+	// the job's own output folder.
 	Folder string `protobuf:"bytes,2,opt,name=folder,proto3" json:"folder,omitempty"`
 	// The number of dead letters that are retried. For a failed or cancelled job it is 0, and
 	// `folder` is empty.

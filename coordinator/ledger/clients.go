@@ -167,7 +167,7 @@ func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
 	case !l.roomForLive(j.Settings.User):
 		return AnswerFull
 	default:
-		l.record(&facts.JobReopened{At: int64(l.now), Job: uint64(e.Job), Spec: e.Spec})
+		l.record(&facts.JobReopened{At: int64(l.now), Job: uint64(e.Job)})
 		l.countEnded(j, -1)
 		delete(l.findings, j.ID)
 		l.startJob(j)

@@ -48,12 +48,8 @@ type (
 	JobRemoved struct{ Job plan.JobID }
 	// LettersDropped: a client asked to delete a job's dead letters.
 	LettersDropped struct{ Job plan.JobID }
-	// JobRetried: a client wants an ended job to continue. Spec names another output
-	// folder for a job whose files were committed.
-	JobRetried struct {
-		Job  plan.JobID
-		Spec []byte
-	}
+	// JobRetried: a client wants an ended job to continue.
+	JobRetried struct{ Job plan.JobID }
 	// ReaderOpened: a client began to read a job's result, dead letters or logs.
 	ReaderOpened struct{ Job plan.JobID }
 	// ReaderClosed: such a read has ended or broken off.

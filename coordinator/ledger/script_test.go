@@ -310,7 +310,7 @@ func (h *harness) event(a args) ledger.Event {
 	case "remove":
 		return ledger.JobRemoved{Job: h.job(a)}
 	case "again":
-		return ledger.JobRetried{Job: h.job(a), Spec: []byte(a.named["spec"])}
+		return ledger.JobRetried{Job: h.job(a)}
 	case "open":
 		return ledger.ReaderOpened{Job: h.job(a)}
 	case "close":

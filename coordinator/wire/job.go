@@ -4,9 +4,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"math"
-	"regexp"
 	"slices"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -17,7 +15,6 @@ import (
 	"github.com/millrace/millrace/coordinator/raw"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -90,38 +87,6 @@ func unmarshal[M any, P interface {
 		panic(fmt.Sprintf("wire: decode %T: %v", m, err))
 	}
 	return m
-}
-
-// retried matches the suffix of a retry's output folder.
-var retried = regexp.MustCompile(`-retry-[0-9]+$`)
-
-// RetrySpec returns the encoded spec for the nth retry of a done job, which never overwrites files. If the job
-// appends, and the retry writes only the missing records, they are appended too. Other files go to FOLDER-retry-n.
-// Rows are added to a table. If they are the whole result, the table needs a key or overwrite, or must be empty.
-func RetrySpec(spec []byte, n int, whole bool) []byte {
-	again := Spec(spec)
-	if table := again.GetSink().GetPostgres(); table != nil {
-		if !whole {
-			table.IfExists = pb.IfExists_IF_EXISTS_APPEND
-		} else if table.IfExists == pb.IfExists_IF_EXISTS_APPEND {
-			table.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED
-		}
-		return plan.Marshal(again)
-	}
-	files := again.GetSink().GetFiles()
-	if files.GetIfExists() == pb.IfExists_IF_EXISTS_APPEND && !whole {
-		return spec
-	}
-	folder := strings.TrimRight(files.GetFolder(), "/")
-	if n > 1 { // the folder may have the previous retry's suffix
-		folder = retried.ReplaceAllString(folder, "")
-	}
-	if location.IsURL(folder) && location.Of(folder).Key == "" { // the suffix would name another bucket
-		folder += "/_output"
-	}
-	files.Folder = fmt.Sprintf("%s-retry-%d", folder, n)
-	files.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED
-	return plan.Marshal(again)
 }
 
 // Fields that are read without decoding the spec, because views are frequent and specs may be

@@ -21,11 +21,11 @@ retry it as long as it is kept (submit --keep).
 The retry uses the original queries, Python modules and uploaded files, but the
 programs that are on the workers now. Unread input files must be unchanged.
 
-If the job already wrote its output folder, retried records go to a new folder:
-FOLDER-retry-1, then FOLDER-retry-2. If the job combines batches, as a group or
-a sort does, that folder gets the whole result. If the job was submitted with
--o FILE, save the new result with millrace result ID -o FILE. A table in
-PostgreSQL gets the rows of the retried records added.
+If the job already wrote its output, the results of the retried records are
+added to it. If the job combines batches, as a group or a sort does, its own
+files or rows are replaced, and those of other jobs stay. Where that is
+impossible, the retry is refused. If the job was submitted with -o FILE, save
+the new result with millrace result ID -o FILE --overwrite.
 
 The command waits for the job. The exit status is 1 if the job fails or sets
 records aside again.`

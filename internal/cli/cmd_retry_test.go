@@ -95,25 +95,18 @@ func (c *cluster) restart(args ...string) {
 	c.coordinator = c.serve(append([]string{"coordinator", "--listen", at, "--gossip", gossip}, args...)...)
 }
 
-// A retry leaves committed files unchanged. Each retry writes to a new folder beside them.
-func TestRetriedRecordsGetAFolderOfTheirOwn(t *testing.T) {
+func TestRetriedRecordsAreAddedToTheFolder(t *testing.T) {
 	longtest.Skip(t)
 	c := breaking(t)
 	id := c.submitPicky("--output", "out")
 	c.write("broken", "n0321\n")
 	c.write("0.txt", "it has come since\n")
-	first, second := filepath.Join(c.dir, "out-retry-1"), filepath.Join(c.dir, "out-retry-2")
-	c.want(c.ask("retry", id), 1, "2 records were retried: 1 succeeded, 1 set aside again; their output is in "+first+"\n")
+	out := filepath.Join(c.dir, "out")
+	c.want(c.ask("retry", id), 1, "2 records were retried: 1 succeeded, 1 set aside again; their output is in "+out+"\n")
 	c.write("broken", "none\n")
-	c.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 set aside again; their output is in "+second+"\n")
-	for folder, want := range map[string]string{
-		filepath.Join(c.dir, "out"): strings.NewReplacer("n0123\n", "", "n0321\n", "").Replace(numbers(400)),
-		first:                       "n0123\n",
-		second:                      "n0321\n",
-	} {
-		if got := c.parts(folder); got != want {
-			t.Errorf("%s has %q", folder, got)
-		}
+	c.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 set aside again; their output is in "+out+"\n")
+	if got := c.parts(out); got != strings.NewReplacer("n0123\n", "", "n0321\n", "").Replace(numbers(400))+"n0123\nn0321\n" {
+		t.Errorf("the folder has %q", got)
 	}
 }
 

@@ -264,7 +264,7 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 		return usage("--incremental adds files to its output, so it can't write the one file %s: name a folder, such as -o out/", job.OutputFile)
 	}
 	job.report.onHosts = len(o.Hosts) > 0
-	job.report.overwrite = job.report.overwrite || a.saved.Wrote(job.report.file)
+	job.report.overwrite = job.report.overwrite || o.Wrote(ctx, job.report.file)
 	ctx, stop := untilHangup(ctx)
 	defer stop()
 	r, err := a.reporterFor(ctx, nil, job)

@@ -59,9 +59,9 @@ func TestManyFilesAreRetried(t *testing.T) {
 	c.write("broken", "none\n")
 	c.write("in/0500a.txt", "added\n")
 	c.want(c.ask("replay", id, "letter", "1"), 0, "n1050\n")
-	folder := filepath.Join(c.dir, "out-retry-1")
+	folder := filepath.Join(c.dir, "out")
 	c.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 set aside again; their output is in "+folder+"\n")
-	if got := c.parts(folder); got != "n1050\n" {
+	if got := c.parts(folder); got != strings.Replace(numbers(manyFiles), "n1050\n", "", 1)+"n1050\n" {
 		t.Errorf("the retry's output is %q", got)
 	}
 	c.write("in/0700.txt", "changed\n")

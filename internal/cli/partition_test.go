@@ -168,8 +168,7 @@ func TestARetryWritesAllPartitions(t *testing.T) {
 	id := c.submit("job.yaml")
 	c.want(c.ask("watch", id), 1, "", "2 bad records were set aside")
 	c.write("broken", "none\n")
-	c.want(c.ask("retry", id), 0, "2 records were retried: 2 succeeded, 0 set aside again; the whole result is in "+filepath.Join(c.dir, "out-retry-1")+
-		": use it in place of the earlier output\n")
 	c.wantPartitions("out", first)
-	c.wantPartitions("out-retry-1", whole)
+	c.want(c.ask("retry", id), 0, "2 records were retried: 2 succeeded, 0 set aside again; the job's earlier output in "+filepath.Join(c.dir, "out")+" was replaced\n")
+	c.wantPartitions("out", whole)
 }

@@ -1972,11 +1972,9 @@ func (x *Fault) GetCauses() []*millracev1.Note {
 
 // JobReopened: an ended job is retried.
 type JobReopened struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	At    int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
-	Job   uint64                 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
-	// If the job's files were committed: an encoded JobSpec that names another output folder.
-	Spec          []byte `protobuf:"bytes,3,opt,name=spec" json:"spec,omitempty"`
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	At            int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
+	Job           uint64                 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2023,13 +2021,6 @@ func (x *JobReopened) GetJob() uint64 {
 		return x.Job
 	}
 	return 0
-}
-
-func (x *JobReopened) GetSpec() []byte {
-	if x != nil {
-		return x.Spec
-	}
-	return nil
 }
 
 // JobRestarted: a job starts again with wider column types. Its plan and outputs are discarded.
@@ -2523,11 +2514,10 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\aattempt\x18\b \x01(\rR\aattempt\x12/\n" +
 	"\x06inputs\x18\t \x03(\v2\x17.millrace.work.v1.SplitR\x06inputs\x12)\n" +
 	"\x06causes\x18\n" +
-	" \x03(\v2\x11.millrace.v1.NoteR\x06causes\"C\n" +
+	" \x03(\v2\x11.millrace.v1.NoteR\x06causes\"/\n" +
 	"\vJobReopened\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
-	"\x03job\x18\x02 \x01(\x04R\x03job\x12\x12\n" +
-	"\x04spec\x18\x03 \x01(\fR\x04spec\"\x93\x01\n" +
+	"\x03job\x18\x02 \x01(\x04R\x03job\"\x93\x01\n" +
 	"\fJobRestarted\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12*\n" +
 	"\x05cause\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\x05cause\x12)\n" +

@@ -387,6 +387,7 @@ type Job struct {
 	Rested         int64               `protobuf:"varint,33,opt,name=rested" json:"rested,omitempty"`
 	Basis          uint64              `protobuf:"varint,34,opt,name=basis" json:"basis,omitempty"`
 	Before         *Before             `protobuf:"bytes,35,opt,name=before" json:"before,omitempty"`
+	Commits        []*workv1.Commit    `protobuf:"bytes,45,rep,name=commits" json:"commits,omitempty"`
 	// Readers.
 	Reading       bool  `protobuf:"varint,36,opt,name=reading" json:"reading,omitempty"`
 	LastRead      int64 `protobuf:"varint,37,opt,name=last_read,json=lastRead" json:"last_read,omitempty"`
@@ -676,6 +677,13 @@ func (x *Job) GetBefore() *Before {
 	return nil
 }
 
+func (x *Job) GetCommits() []*workv1.Commit {
+	if x != nil {
+		return x.Commits
+	}
+	return nil
+}
+
 func (x *Job) GetReading() bool {
 	if x != nil {
 		return x.Reading
@@ -746,7 +754,6 @@ func (x *Pauses) GetSince() int64 {
 // Before is a done job's state before a retry of its dead letters.
 type Before struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Spec          []byte                 `protobuf:"bytes,1,opt,name=spec" json:"spec,omitempty"`
 	Plan          *workv1.Plan           `protobuf:"bytes,2,opt,name=plan" json:"plan,omitempty"`
 	Stages        []*Stage               `protobuf:"bytes,3,rep,name=stages" json:"stages,omitempty"`
 	GoneBounds    []int64                `protobuf:"varint,4,rep,packed,name=gone_bounds,json=goneBounds" json:"gone_bounds,omitempty"`
@@ -787,13 +794,6 @@ func (x *Before) ProtoReflect() protoreflect.Message {
 // Deprecated: Use Before.ProtoReflect.Descriptor instead.
 func (*Before) Descriptor() ([]byte, []int) {
 	return file_millrace_facts_v1_snapshot_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *Before) GetSpec() []byte {
-	if x != nil {
-		return x.Spec
-	}
-	return nil
 }
 
 func (x *Before) GetPlan() *workv1.Plan {
@@ -1252,7 +1252,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\ttemporary\x18\x06 \x01(\bR\ttemporary\"E\n" +
 	"\tCertified\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\x8f\n" +
+	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xc3\n" +
 	"\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
@@ -1292,14 +1292,14 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x0fearlier_retries\x18  \x01(\x03R\x0eearlierRetries\x12\x16\n" +
 	"\x06rested\x18! \x01(\x03R\x06rested\x12\x14\n" +
 	"\x05basis\x18\" \x01(\x04R\x05basis\x121\n" +
-	"\x06before\x18# \x01(\v2\x19.millrace.facts.v1.BeforeR\x06before\x12\x18\n" +
+	"\x06before\x18# \x01(\v2\x19.millrace.facts.v1.BeforeR\x06before\x122\n" +
+	"\acommits\x18- \x03(\v2\x18.millrace.work.v1.CommitR\acommits\x12\x18\n" +
 	"\areading\x18$ \x01(\bR\areading\x12\x1b\n" +
 	"\tlast_read\x18% \x01(\x03R\blastRead\"2\n" +
 	"\x06Pauses\x12\x12\n" +
 	"\x04past\x18\x01 \x01(\x03R\x04past\x12\x14\n" +
-	"\x05since\x18\x02 \x01(\x03R\x05since\"\xc0\x02\n" +
-	"\x06Before\x12\x12\n" +
-	"\x04spec\x18\x01 \x01(\fR\x04spec\x12*\n" +
+	"\x05since\x18\x02 \x01(\x03R\x05since\"\xac\x02\n" +
+	"\x06Before\x12*\n" +
 	"\x04plan\x18\x02 \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x120\n" +
 	"\x06stages\x18\x03 \x03(\v2\x18.millrace.facts.v1.StageR\x06stages\x12\x1f\n" +
 	"\vgone_bounds\x18\x04 \x03(\x03R\n" +
@@ -1380,10 +1380,11 @@ var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*workv1.Plan)(nil),          // 13: millrace.work.v1.Plan
 	(*millracev1.SlotTime)(nil),  // 14: millrace.v1.SlotTime
 	(*millracev1.Failure)(nil),   // 15: millrace.v1.Failure
-	(*millracev1.Counters)(nil),  // 16: millrace.v1.Counters
-	(*workv1.Output)(nil),        // 17: millrace.work.v1.Output
-	(*workv1.Fence)(nil),         // 18: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0), // 19: millrace.v1.OutcomeClass
+	(*workv1.Commit)(nil),        // 16: millrace.work.v1.Commit
+	(*millracev1.Counters)(nil),  // 17: millrace.v1.Counters
+	(*workv1.Output)(nil),        // 18: millrace.work.v1.Output
+	(*workv1.Fence)(nil),         // 19: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0), // 20: millrace.v1.OutcomeClass
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Snapshot.terms:type_name -> millrace.facts.v1.Term
@@ -1402,24 +1403,25 @@ var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	7,  // 13: millrace.facts.v1.Job.letters:type_name -> millrace.facts.v1.Stage
 	15, // 14: millrace.facts.v1.Job.restarted_by:type_name -> millrace.v1.Failure
 	6,  // 15: millrace.facts.v1.Job.before:type_name -> millrace.facts.v1.Before
-	13, // 16: millrace.facts.v1.Before.plan:type_name -> millrace.work.v1.Plan
-	7,  // 17: millrace.facts.v1.Before.stages:type_name -> millrace.facts.v1.Stage
-	15, // 18: millrace.facts.v1.Before.breaks:type_name -> millrace.v1.Failure
-	5,  // 19: millrace.facts.v1.Before.pauses:type_name -> millrace.facts.v1.Pauses
-	8,  // 20: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
-	9,  // 21: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
-	16, // 22: millrace.facts.v1.Stage.aside_sum:type_name -> millrace.v1.Counters
-	16, // 23: millrace.facts.v1.Stage.sum:type_name -> millrace.v1.Counters
-	7,  // 24: millrace.facts.v1.Stage.past_rounds:type_name -> millrace.facts.v1.Stage
-	17, // 25: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
-	18, // 26: millrace.facts.v1.FailedRange.reported:type_name -> millrace.work.v1.Fence
-	19, // 27: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
-	15, // 28: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	29, // [29:29] is the sub-list for method output_type
-	29, // [29:29] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	16, // 16: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
+	13, // 17: millrace.facts.v1.Before.plan:type_name -> millrace.work.v1.Plan
+	7,  // 18: millrace.facts.v1.Before.stages:type_name -> millrace.facts.v1.Stage
+	15, // 19: millrace.facts.v1.Before.breaks:type_name -> millrace.v1.Failure
+	5,  // 20: millrace.facts.v1.Before.pauses:type_name -> millrace.facts.v1.Pauses
+	8,  // 21: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
+	9,  // 22: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
+	17, // 23: millrace.facts.v1.Stage.aside_sum:type_name -> millrace.v1.Counters
+	17, // 24: millrace.facts.v1.Stage.sum:type_name -> millrace.v1.Counters
+	7,  // 25: millrace.facts.v1.Stage.past_rounds:type_name -> millrace.facts.v1.Stage
+	18, // 26: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
+	19, // 27: millrace.facts.v1.FailedRange.reported:type_name -> millrace.work.v1.Fence
+	20, // 28: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
+	15, // 29: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
+	30, // [30:30] is the sub-list for method output_type
+	30, // [30:30] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_snapshot_proto_init() }

@@ -53,6 +53,9 @@ var (
 		"started again: $reasons; $1 avoids the second run", both(set("source.types", "$types"), timeFormat))
 )
 
+// FinishedCommit warns a user who repeats a killed job that its first run counts too.
+var FinishedCommit = row("finished_commit", Notice, "first finished the commit of job $job, so $folder has that job's whole result too")
+
 // The input that a job leaves out.
 var (
 	SkippedPreamble = row("skipped_preamble", Warning,

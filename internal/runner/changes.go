@@ -65,14 +65,14 @@ func fingerprintWith(spec *pb.JobSpec, files []*workpb.Fragment) fingerprint {
 // inputFiles lists the files of a job's input and tables. It ignores errors, which the job reports.
 func inputFiles(ctx context.Context, spec *pb.JobSpec) (files []*workpb.Fragment) {
 	if len(spec.GetSource().GetFiles()) > 0 {
-		files, _ = source.List(ctx, spec.GetSource(), source.Options{})
+		files, _ = source.List(ctx, spec.GetSource(), source.Options{Uncommitted: true})
 	}
 	return append(files, tableFiles(ctx, catalog.Tables(ctx, spec))...)
 }
 
 func tableFiles(ctx context.Context, tables []*workpb.Table) (files []*workpb.Fragment) {
 	for _, table := range tables {
-		more, _ := source.List(ctx, table.GetSource(), source.Options{})
+		more, _ := source.List(ctx, table.GetSource(), source.Options{Uncommitted: true})
 		files = append(files, more...)
 	}
 	return files

@@ -44,10 +44,8 @@ type incrementalJob struct {
 	*incrementalRun
 	history.Job
 	folder string // in the store
-	// begun is closed once the job runs and whole is set.
-	begun chan struct{}
-	// whole means that a retry writes the job's whole result again.
-	whole bool
+	// outputs is the number of outputs that the job and its earlier retries have committed.
+	outputs int
 	// continued means that an earlier run has submitted the job.
 	continued bool
 }
@@ -55,7 +53,7 @@ type incrementalJob struct {
 // runJob runs the journal's current job. If the job gets done, runJob commits it and puts its output in place.
 func (n *incrementalRun) runJob(ctx context.Context, in *jobInput) error {
 	n.closeSummary()
-	j := &incrementalJob{incrementalRun: n, Job: n.journal.Job, folder: jobPrefix + n.journal.Job.Original(), begun: make(chan struct{})}
+	j := &incrementalJob{incrementalRun: n, Job: n.journal.Job, folder: jobPrefix + n.journal.Job.Original()}
 	err := j.execute(ctx, in)
 	job := n.latest.Load()
 	switch {
@@ -69,9 +67,9 @@ func (n *incrementalRun) runJob(ctx context.Context, in *jobInput) error {
 			reason = changed.Values["file"] + " " + changed.Values["change"] +
 				": put it back as it was, or " + history.Rebuild
 		}
-		n.notef("the retry of the run %s failed: %s", j.Retries, reason)
-		n.summary.WallTime, n.leftBad = nil, true
-		return j.endRetry(ctx)
+		return j.endRetry(ctx, reason)
+	case j.Retries != "" && api.CodeOf(err) == api.Conflict:
+		return j.endRetry(ctx, err.Error())
 	case n.journal.IsOvertaken(ctx): // the other run has removed the staged output
 		n.summary.WallTime = nil
 		return journal.ErrOvertaken
@@ -111,12 +109,18 @@ func (j *incrementalJob) canContinue(job *pb.Job, err error) bool {
 }
 
 // execute runs the job on a new embedded cluster, until it ends or the user interrupts it.
-func (j *incrementalJob) execute(ctx context.Context, in *jobInput) error {
+func (j *incrementalJob) execute(ctx context.Context, in *jobInput) (err error) {
 	config := j.config
 	config.Store, config.Modules = store.Under(j.store, j.folder), modulesOf(j.spec)
 	config.Increment = &agent.Increment{Input: in.increment(), Name: j.Name, Sink: decode[pb.Sink](j.Sink), Replaceable: j.replaceable(in), Staged: j.saveOutput}
 	config.Increment.Input.Guessed = func(ctx context.Context, guesses *workpb.Plan) error {
 		return j.replace(ctx, j.folder+columnsSuffix, encode(guesses))
+	}
+	if j.Retries != "" {
+		config.Increment.Original = j.Retries
+		if config.Increment.Commits, j.outputs, err = j.earlierCommits(ctx); err != nil {
+			return err
+		}
 	}
 	cluster, err := embedded.Start(config)
 	if err != nil {
@@ -128,7 +132,6 @@ func (j *incrementalJob) execute(ctx context.Context, in *jobInput) error {
 		err = j.begin(cluster.Alive())
 	}
 	if err == nil {
-		close(j.begun)
 		err = j.follow(ctx, cluster.Alive())
 	}
 	return cmp.Or(orInterrupted(cluster.Alive(), err), cluster.Close())
@@ -174,7 +177,6 @@ func (j *incrementalJob) begin(ctx context.Context) error {
 	if j.Retries != "" {
 		j.hintf("retrying %s of the run %s", view.Count(retry.GetRecords(), "record", "records"), j.Retries)
 	}
-	j.whole = retry.GetWhole()
 	j.latest.Store(retry.GetJob())
 	return nil
 }
@@ -208,7 +210,9 @@ func (j *incrementalJob) commit(ctx context.Context, in *jobInput, job *pb.Job) 
 }
 
 // endRetry ends a retry that has failed. Its job stays as it was.
-func (j *incrementalJob) endRetry(ctx context.Context) error {
+func (j *incrementalJob) endRetry(ctx context.Context, reason string) error {
+	j.notef("the retry of the run %s failed: %s", j.Retries, reason)
+	j.summary.WallTime, j.leftBad = nil, true
 	if err := j.journal.Append(ctx, j.journal.End()); err != nil {
 		return err
 	}

@@ -3,17 +3,14 @@ package runner
 import (
 	"context"
 	"fmt"
-	"maps"
-	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/runner/history"
 	"github.com/millrace/millrace/internal/runner/journal"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -39,10 +36,12 @@ func withMode(to *pb.Sink, overwrite bool) *pb.Sink {
 	return to
 }
 
-// targetOf returns the destination of a job's output, or nil for standard output. The plan may be nil.
-func targetOf(job history.Job, plan *workpb.Plan) sink.Target {
+// targetOf returns the destination of a job's output, or nil for standard output. The output may be empty.
+func targetOf(job history.Job, out history.Output) sink.Target {
 	spec := &pb.JobSpec{Sink: decode[pb.Sink](job.Sink)}
-	return target.Of(nil, nil, &workpb.JobContext{JobId: job.Name, Spec: spec, Plan: plan})
+	return target.Of(nil, nil, &workpb.JobContext{
+		JobId: job.Name, Writer: job.Original(), Spec: spec, Plan: decode[workpb.Plan](out.Plan), Repair: workpb.Repair(out.Repair),
+	})
 }
 
 // replaceable returns the test for the output files that the job may replace: those of its changed inputs.
@@ -58,21 +57,11 @@ func (j *incrementalJob) replaceable(in *jobInput) func(name string) bool {
 
 // saveOutput is the job's last step. It keeps the commit list for the journal's entry, which can follow only
 // when the job is done.
-func (j *incrementalJob) saveOutput(ctx context.Context, job *workpb.JobContext, list *workpb.CommitList) (err error) {
-	select {
-	case <-j.begun:
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
+func (j *incrementalJob) saveOutput(ctx context.Context, job *workpb.JobContext, list *workpb.CommitList) error {
 	if _, err := j.savedOutput(ctx); err == nil { // the step is repeated
 		return nil
 	}
-	out := history.Output{Plan: encode(job.GetPlan()), List: encode(list)}
-	if j.whole {
-		if out.Replaces, err = j.earlierFiles(ctx, job.GetSpec().GetSink()); err != nil {
-			return err
-		}
-	}
+	out := history.Output{Plan: encode(job.GetPlan()), List: encode(list), Repair: int32(job.GetRepair()), Number: j.outputs}
 	return journal.Put(ctx, j.store, j.folder+outputSuffix+j.Name, out)
 }
 
@@ -81,49 +70,35 @@ func (j *incrementalJob) savedOutput(ctx context.Context) (out history.Output, e
 	return out, err
 }
 
-// earlierFiles returns the output files of the job and of its earlier retries. It fails unless all of that
-// output can be replaced.
-func (j *incrementalJob) earlierFiles(ctx context.Context, to *pb.Sink) ([]string, error) {
-	const refusal = "it computes the run's whole result again, but %s: " + startOver
-	if table := to.GetPostgres(); table != nil && len(jobspec.ResolvePostgres(table).GetKey()) > 0 {
-		return nil, nil
-	} else if table != nil {
-		return nil, processor.Fatal(refusal, "rows can't be replaced in a table without a key")
-	}
-	files, replaced := map[string]bool{}, []string{}
+// earlierCommits returns the commits of the job and of its earlier retries whose files the output should hold,
+// and the number of all.
+func (j *incrementalJob) earlierCommits(ctx context.Context) (commits []*workpb.Commit, all int, _ error) {
+	outputs, lastWhole := map[string]history.Output{}, 0
 	for object, err := range j.store.List(ctx, j.folder+outputSuffix, "") {
 		var out history.Output
 		if err == nil {
 			err = journal.Get(ctx, j.store, object.Name, &out)
 		}
 		if err != nil {
-			return nil, err
+			return nil, 0, err
 		}
-		for _, file := range decode[workpb.CommitList](out.List).GetFiles() {
-			files[location.Join(to.GetFiles().GetFolder(), file.GetName())] = true
-		}
-		replaced = append(replaced, out.Replaces...)
-	}
-	for _, path := range replaced {
-		delete(files, path)
-	}
-	for path := range files {
-		if has, err := sink.Has(ctx, nil, path); err != nil {
-			return nil, err
-		} else if !has {
-			return nil, processor.Fatal(refusal, path+" is gone, so its records would come twice")
+		outputs[strings.TrimPrefix(object.Name, j.folder+outputSuffix)] = out
+		if workpb.Repair(out.Repair) == workpb.Repair_REPAIR_REPLACE {
+			lastWhole = max(lastWhole, out.Number)
 		}
 	}
-	return slices.Sorted(maps.Keys(files)), nil
+	for name, out := range outputs {
+		if files := decode[workpb.CommitList](out.List).GetFiles(); out.Number >= lastWhole && len(files) > 0 {
+			commits = append(commits, &workpb.Commit{JobId: name, Files: int64(len(files))})
+		}
+	}
+	return commits, len(outputs), nil
 }
 
 // placeOutput puts a committed job's output in place.
 func placeOutput(ctx context.Context, job history.Job, out history.Output) (err error) {
-	if to := targetOf(job, decode[workpb.Plan](out.Plan)); to != nil {
+	if to := targetOf(job, out); to != nil {
 		err = sink.Deliver(ctx, to, decode[workpb.CommitList](out.List))
-	}
-	for i := 0; i < len(out.Replaces) && err == nil; i++ {
-		err = sink.Remove(ctx, nil, out.Replaces[i])
 	}
 	if err != nil {
 		return &unplacedError{job.Name, err}
@@ -144,7 +119,7 @@ func (e *unplacedError) Error() string {
 
 // removeStaging removes the staging area of a job that has ended.
 func removeStaging(ctx context.Context, job history.Job, placed bool) error {
-	switch to := targetOf(job, nil); {
+	switch to := targetOf(job, history.Output{}); {
 	case to == nil:
 		return nil
 	case placed:

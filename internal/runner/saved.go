@@ -98,14 +98,12 @@ func (s *savingRun) prepare(ctx context.Context, config *embedded.Config) error 
 	if err != nil {
 		return err
 	}
-	if config.Continues, err = saved.Continue(s.spec); err != nil {
+	if config.Continues, err = saved.Continue(s.spec); err != nil && api.CodeOf(err) == api.Conflict {
+		return err
+	} else if err != nil {
 		return s.earlier.damaged(err)
 	}
 	config.Objects, config.Modules, config.ReadsEdited = s.earlier.archive, modulesOf(s.spec), s.editedInput
-	if folder := config.Continues.Sink.GetFiles().GetFolder(); folder != s.spec.GetSink().GetFiles().GetFolder() {
-		s.notef("the earlier output stays as it is, and the new output goes to %s", folder)
-		s.spec.Sink.Files.Folder = folder
-	}
 	return nil
 }
 

@@ -42,14 +42,14 @@ var deterministic = proto.MarshalOptions{Deterministic: true}
 // the next run of the same command can continue it.
 type storedRun struct {
 	*run
-	local    Local
-	all      store.Store
-	name     string               // of the job's folder
-	folder   store.Store          // this job's part of the store
-	claim    *claim               // reserves the job's --key or output folder; may be nil
-	retry    *pb.RetryJobResponse // nil unless this run found an ended job in the store, and retried it
-	appended bool                 // an earlier run has added the job's good records to the output
-	cleanup  cleanup
+	local     Local
+	all       store.Store
+	name      string               // of the job's folder
+	folder    store.Store          // this job's part of the store
+	claim     *claim               // reserves the job's --key or output folder; may be nil
+	retry     *pb.RetryJobResponse // nil unless this run found an ended job in the store, and retried it
+	committed bool                 // an earlier run has put the job's good records into the output
+	cleanup   cleanup
 }
 
 // cleanup says what happens to a job in the store when its run ends.
@@ -186,10 +186,10 @@ func (s *storedRun) follow(ctx context.Context, cluster *embedded.Cluster) error
 	if err == nil {
 		defer context.AfterFunc(ctx, func() { s.interrupt(cluster, context.Cause(ctx)) })()
 		err = s.run.follow(ctx, cluster.Alive())
-		if s.appended {
+		if s.committed {
 			s.summary.Output = nil // it counts the earlier run's files
 		}
-		if s.appended && s.retry != nil {
+		if s.committed && s.retry != nil {
 			s.summarizeRetry(s.retry)
 			if err == nil {
 				s.notef("%s", view.RetrySummary(s.summary))
@@ -197,6 +197,9 @@ func (s *storedRun) follow(ctx context.Context, cluster *embedded.Cluster) error
 		}
 		if s.isFinished(s.latest.Load()) {
 			s.cleanup = removeJob
+		}
+		if s.cleanup == removeJob && s.retry != nil && s.latest.Load().GetHasEarlierResult() {
+			s.hintf("the next run of this command starts the job anew")
 		}
 	}
 	if errors.Is(context.Cause(cluster.Alive()), embedded.ErrTakenOver) {
@@ -231,12 +234,15 @@ func (s *storedRun) resume(ctx context.Context) error {
 	if err := s.claim.hold(ctx, job.GetId()); err != nil {
 		return err
 	}
-	if s.appended = s.appends() && api.HasResult(job); s.appended {
+	if s.committed = !s.readsResult() && api.HasResult(job); s.committed && s.appends() {
 		s.notef("an earlier run has appended the good records, so they are not added again")
 	}
 	s.takesEarlierResult = job.GetHasEarlierResult() && !s.hasWorkLeft(job)
 	if s.hasWorkLeft(job) {
 		retry, err := s.client.Retry(ctx, job.GetId())
+		if err != nil && api.CodeOf(err) == api.Conflict && s.committed {
+			s.hintf("--allow-bad ends the job without these records, and --dead-letters FILE saves them")
+		}
 		if err != nil {
 			return err
 		}
@@ -305,11 +311,9 @@ func keyAfter(earlier []*pb.Job) string {
 }
 
 // hasWorkLeft reports whether an ended job has work that a run should retry. If the job is done, that
-// work is its bad records. These aren't retried if the user passed --allow-bad, or if the workers have
-// already written an output that the job doesn't append to.
+// work is its bad records. These aren't retried if the user passed --allow-bad.
 func (s *storedRun) hasWorkLeft(job *pb.Job) bool {
-	retriesBad := (s.readsResult() || s.appends()) && !s.local.AllowBad
-	return job.GetRetriable() && (!api.HasResult(job) || retriesBad)
+	return job.GetRetriable() && !(api.HasResult(job) && s.local.AllowBad)
 }
 
 // appends reports whether the job adds to a folder or a table.
@@ -326,6 +330,9 @@ func (s *storedRun) isFinished(job *pb.Job) bool {
 		return s.local.AllowBad || recordsSetAside(job) == 0
 	}
 	hopeless := s.retry != nil && isHopeless(job) // removing the job lets the next run start over
+	if s.committed {                              // only a retry can complete the output, so a denied request must not end the job
+		hopeless = hopeless && job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE
+	}
 	if s.hasWorkLeft(job) && job.GetStats().GetBatchesDone() > 0 && !hopeless {
 		return false
 	}
@@ -353,5 +360,5 @@ func (s *storedRun) close() (err error) {
 			err = s.claim.delete(ctx)
 		}
 	}
-	return cmp.Or(err, s.folder.Close())
+	return cmp.Or(err, s.recordWritten(ctx), s.folder.Close())
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -215,9 +216,12 @@ func (u *uploadList) add(file *pb.Upload) {
 // their files may exist on the workers.
 func (u *uploadList) addTables(ctx context.Context, tables []*workpb.Table, listing source.Options) error {
 	for _, table := range tables {
-		// Ignore the error. If the workers lack the table too, the job fails and reports the missing
+		// Ignore most errors. If the workers lack the table too, the job fails and reports the missing
 		// table.
-		files, _ := source.List(ctx, withoutURLs(table.GetSource()), listing)
+		files, err := source.List(ctx, withoutURLs(table.GetSource()), listing)
+		if errors.Is(err, source.ErrUnfinished) {
+			return invalid("the table %s: %v", table.GetName(), err)
+		}
 		if err := lakeProblem(table.GetSource(), files); err != nil {
 			return invalid("the table %s: %v", table.GetName(), err)
 		}

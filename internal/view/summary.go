@@ -60,8 +60,8 @@ func RetrySummary(summary *pb.Summary) string {
 	switch {
 	case retry.GetSucceeded() == 0:
 		return text
-	case retry.GetWhole() && !strings.HasPrefix(retry.GetFolder(), jobspec.TablePrefix):
-		return text + "; the whole result is in " + Plain(retry.GetFolder()) + ": use it in place of the earlier output"
+	case retry.GetWhole():
+		return text + "; the job's earlier output in " + Plain(retry.GetFolder()) + " was replaced"
 	case retry.GetFolder() != "":
 		return text + "; their output is in " + Plain(retry.GetFolder())
 	}

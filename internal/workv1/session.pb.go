@@ -1663,7 +1663,11 @@ type JobContext struct {
 	// The job's owner. Programs of the same user share a cache folder.
 	User string `protobuf:"bytes,16,opt,name=user,proto3" json:"user,omitempty"`
 	// What the commit does with the results of the job's earlier commits.
-	Repair        Repair `protobuf:"varint,17,opt,name=repair,proto3,enum=millrace.work.v1.Repair" json:"repair,omitempty"`
+	Repair Repair `protobuf:"varint,17,opt,name=repair,proto3,enum=millrace.work.v1.Repair" json:"repair,omitempty"`
+	// With `repair`: the earlier commits whose results the output should hold.
+	Commits []*Commit `protobuf:"bytes,30,rep,name=commits,proto3" json:"commits,omitempty"`
+	// In a stage that commits: the job has set records aside, so a retry may follow.
+	Retriable     bool `protobuf:"varint,31,opt,name=retriable,proto3" json:"retriable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1817,6 +1821,84 @@ func (x *JobContext) GetRepair() Repair {
 	return Repair_REPAIR_UNSPECIFIED
 }
 
+func (x *JobContext) GetCommits() []*Commit {
+	if x != nil {
+		return x.Commits
+	}
+	return nil
+}
+
+func (x *JobContext) GetRetriable() bool {
+	if x != nil {
+		return x.Retriable
+	}
+	return false
+}
+
+// Commit is a commit that a job has completed.
+type Commit struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The `retry` of its context.
+	Retry uint32 `protobuf:"varint,1,opt,name=retry,proto3" json:"retry,omitempty"`
+	// The number of its output files.
+	Files int64 `protobuf:"varint,2,opt,name=files,proto3" json:"files,omitempty"`
+	// The `job_id` of its context, if that was another. Each retry of an incremental run has its own.
+	JobId         string `protobuf:"bytes,3,opt,name=job_id,json=jobId,proto3" json:"job_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Commit) Reset() {
+	*x = Commit{}
+	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Commit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Commit) ProtoMessage() {}
+
+func (x *Commit) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Commit.ProtoReflect.Descriptor instead.
+func (*Commit) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Commit) GetRetry() uint32 {
+	if x != nil {
+		return x.Retry
+	}
+	return 0
+}
+
+func (x *Commit) GetFiles() int64 {
+	if x != nil {
+		return x.Files
+	}
+	return 0
+}
+
+func (x *Commit) GetJobId() string {
+	if x != nil {
+		return x.JobId
+	}
+	return ""
+}
+
 // Overflow names a store object that holds an encoded message. The fields that are set in the
 // object replace the fields of the message that names it.
 type Overflow struct {
@@ -1833,7 +1915,7 @@ type Overflow struct {
 
 func (x *Overflow) Reset() {
 	*x = Overflow{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1845,7 +1927,7 @@ func (x *Overflow) String() string {
 func (*Overflow) ProtoMessage() {}
 
 func (x *Overflow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1858,7 +1940,7 @@ func (x *Overflow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Overflow.ProtoReflect.Descriptor instead.
 func (*Overflow) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Overflow) GetObject() string {
@@ -1943,7 +2025,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1955,7 +2037,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1968,7 +2050,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -2150,7 +2232,7 @@ type Outputs struct {
 
 func (x *Outputs) Reset() {
 	*x = Outputs{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2162,7 +2244,7 @@ func (x *Outputs) String() string {
 func (*Outputs) ProtoMessage() {}
 
 func (x *Outputs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2175,7 +2257,7 @@ func (x *Outputs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
 func (*Outputs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Outputs) GetOutputs() []*Output {
@@ -2202,7 +2284,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2214,7 +2296,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2227,7 +2309,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -2272,7 +2354,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2284,7 +2366,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2297,7 +2379,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -2329,7 +2411,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2341,7 +2423,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2354,7 +2436,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -2529,7 +2611,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
 	"storeProbe\x12#\n" +
 	"\rstore_private\x18\n" +
-	" \x01(\bR\fstorePrivate\"\xf8\x04\n" +
+	" \x01(\bR\fstorePrivate\"\xca\x05\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -2549,7 +2631,13 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x0emay_list_files\x18\x0e \x01(\bR\fmayListFiles\x126\n" +
 	"\boverflow\x18\x0f \x01(\v2\x1a.millrace.work.v1.OverflowR\boverflow\x12\x12\n" +
 	"\x04user\x18\x10 \x01(\tR\x04user\x120\n" +
-	"\x06repair\x18\x11 \x01(\x0e2\x18.millrace.work.v1.RepairR\x06repair\"]\n" +
+	"\x06repair\x18\x11 \x01(\x0e2\x18.millrace.work.v1.RepairR\x06repair\x122\n" +
+	"\acommits\x18\x1e \x03(\v2\x18.millrace.work.v1.CommitR\acommits\x12\x1c\n" +
+	"\tretriable\x18\x1f \x01(\bR\tretriable\"K\n" +
+	"\x06Commit\x12\x14\n" +
+	"\x05retry\x18\x01 \x01(\rR\x05retry\x12\x14\n" +
+	"\x05files\x18\x02 \x01(\x03R\x05files\x12\x15\n" +
+	"\x06job_id\x18\x03 \x01(\tR\x05jobId\"]\n" +
 	"\bOverflow\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
@@ -2621,7 +2709,7 @@ func file_millrace_work_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_millrace_work_v1_session_proto_goTypes = []any{
 	(Repair)(0),                     // 0: millrace.work.v1.Repair
 	(*SessionRequest)(nil),          // 1: millrace.work.v1.SessionRequest
@@ -2639,28 +2727,29 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*SessionResponse)(nil),         // 13: millrace.work.v1.SessionResponse
 	(*Attached)(nil),                // 14: millrace.work.v1.Attached
 	(*JobContext)(nil),              // 15: millrace.work.v1.JobContext
-	(*Overflow)(nil),                // 16: millrace.work.v1.Overflow
-	(*Lease)(nil),                   // 17: millrace.work.v1.Lease
-	(*Outputs)(nil),                 // 18: millrace.work.v1.Outputs
-	(*Split)(nil),                   // 19: millrace.work.v1.Split
-	(*OutcomeAck)(nil),              // 20: millrace.work.v1.OutcomeAck
-	(*Revoke)(nil),                  // 21: millrace.work.v1.Revoke
-	nil,                             // 22: millrace.work.v1.Attach.LabelsEntry
-	(*durationpb.Duration)(nil),     // 23: google.protobuf.Duration
-	(millracev1.LeaseKind)(0),       // 24: millrace.v1.LeaseKind
-	(*millracev1.Range)(nil),        // 25: millrace.v1.Range
-	(*millracev1.StreamStatus)(nil), // 26: millrace.v1.StreamStatus
-	(millracev1.OutcomeClass)(0),    // 27: millrace.v1.OutcomeClass
-	(*millracev1.Counters)(nil),     // 28: millrace.v1.Counters
-	(*millracev1.Failure)(nil),      // 29: millrace.v1.Failure
-	(*Plan)(nil),                    // 30: millrace.work.v1.Plan
-	(OutputKind)(0),                 // 31: millrace.work.v1.OutputKind
-	(*millracev1.JobSpec)(nil),      // 32: millrace.v1.JobSpec
-	(*StagePlan)(nil),               // 33: millrace.work.v1.StagePlan
-	(*millracev1.Upload)(nil),       // 34: millrace.v1.Upload
-	(*millracev1.Widening)(nil),     // 35: millrace.v1.Widening
-	(*FileList)(nil),                // 36: millrace.work.v1.FileList
-	(*Fragment)(nil),                // 37: millrace.work.v1.Fragment
+	(*Commit)(nil),                  // 16: millrace.work.v1.Commit
+	(*Overflow)(nil),                // 17: millrace.work.v1.Overflow
+	(*Lease)(nil),                   // 18: millrace.work.v1.Lease
+	(*Outputs)(nil),                 // 19: millrace.work.v1.Outputs
+	(*Split)(nil),                   // 20: millrace.work.v1.Split
+	(*OutcomeAck)(nil),              // 21: millrace.work.v1.OutcomeAck
+	(*Revoke)(nil),                  // 22: millrace.work.v1.Revoke
+	nil,                             // 23: millrace.work.v1.Attach.LabelsEntry
+	(*durationpb.Duration)(nil),     // 24: google.protobuf.Duration
+	(millracev1.LeaseKind)(0),       // 25: millrace.v1.LeaseKind
+	(*millracev1.Range)(nil),        // 26: millrace.v1.Range
+	(*millracev1.StreamStatus)(nil), // 27: millrace.v1.StreamStatus
+	(millracev1.OutcomeClass)(0),    // 28: millrace.v1.OutcomeClass
+	(*millracev1.Counters)(nil),     // 29: millrace.v1.Counters
+	(*millracev1.Failure)(nil),      // 30: millrace.v1.Failure
+	(*Plan)(nil),                    // 31: millrace.work.v1.Plan
+	(OutputKind)(0),                 // 32: millrace.work.v1.OutputKind
+	(*millracev1.JobSpec)(nil),      // 33: millrace.v1.JobSpec
+	(*StagePlan)(nil),               // 34: millrace.work.v1.StagePlan
+	(*millracev1.Upload)(nil),       // 35: millrace.v1.Upload
+	(*millracev1.Widening)(nil),     // 36: millrace.v1.Widening
+	(*FileList)(nil),                // 37: millrace.work.v1.FileList
+	(*Fragment)(nil),                // 38: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	3,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
@@ -2668,77 +2757,78 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	10, // 2: millrace.work.v1.SessionRequest.outcomes:type_name -> millrace.work.v1.Outcome
 	8,  // 3: millrace.work.v1.SessionRequest.heartbeat:type_name -> millrace.work.v1.Heartbeat
 	2,  // 4: millrace.work.v1.SessionRequest.permits:type_name -> millrace.work.v1.Permits
-	22, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
+	23, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
 	6,  // 6: millrace.work.v1.Attach.leases:type_name -> millrace.work.v1.HeldLease
 	10, // 7: millrace.work.v1.Attach.outcomes:type_name -> millrace.work.v1.Outcome
 	4,  // 8: millrace.work.v1.Attach.crash:type_name -> millrace.work.v1.Crash
-	23, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
+	24, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
 	5,  // 10: millrace.work.v1.HeldLease.fence:type_name -> millrace.work.v1.Fence
-	24, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
-	25, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
-	23, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	25, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
+	26, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
+	24, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
 	9,  // 14: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
 	5,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
-	26, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
+	27, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
 	5,  // 17: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
-	24, // 18: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	25, // 19: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
-	27, // 20: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	25, // 18: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	26, // 19: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
+	28, // 20: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
 	12, // 21: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
-	28, // 22: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	29, // 23: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	23, // 24: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	30, // 25: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
+	29, // 22: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	30, // 23: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	24, // 24: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	31, // 25: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
 	12, // 26: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
 	11, // 27: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
-	23, // 28: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	23, // 29: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
-	23, // 30: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
-	23, // 31: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
-	23, // 32: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
-	29, // 33: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
-	31, // 34: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
+	24, // 28: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	24, // 29: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	24, // 30: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
+	24, // 31: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
+	24, // 32: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
+	30, // 33: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
+	32, // 34: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
 	14, // 35: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
 	15, // 36: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
-	17, // 37: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
-	20, // 38: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
-	21, // 39: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
-	23, // 40: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	18, // 37: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
+	21, // 38: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
+	22, // 39: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
+	24, // 40: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
 	2,  // 41: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
-	25, // 42: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	23, // 43: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
-	23, // 44: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	26, // 42: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	24, // 43: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
+	24, // 44: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
 	5,  // 45: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
 	5,  // 46: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
-	32, // 47: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	33, // 48: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
-	30, // 49: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
-	34, // 50: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	35, // 51: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	36, // 52: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
-	16, // 53: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
+	33, // 47: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	34, // 48: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
+	31, // 49: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
+	35, // 50: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	36, // 51: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	37, // 52: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
+	17, // 53: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
 	0,  // 54: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
-	5,  // 55: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	24, // 56: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	25, // 57: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	19, // 58: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	12, // 59: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	23, // 60: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	29, // 61: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	18, // 62: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
-	16, // 63: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
-	23, // 64: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	12, // 65: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
-	37, // 66: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	5,  // 67: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	5,  // 68: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	1,  // 69: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	13, // 70: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	70, // [70:71] is the sub-list for method output_type
-	69, // [69:70] is the sub-list for method input_type
-	69, // [69:69] is the sub-list for extension type_name
-	69, // [69:69] is the sub-list for extension extendee
-	0,  // [0:69] is the sub-list for field type_name
+	16, // 55: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
+	5,  // 56: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	25, // 57: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	26, // 58: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	20, // 59: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	12, // 60: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	24, // 61: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	30, // 62: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	19, // 63: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
+	17, // 64: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
+	24, // 65: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	12, // 66: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
+	38, // 67: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	5,  // 68: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	5,  // 69: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	1,  // 70: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	13, // 71: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	71, // [71:72] is the sub-list for method output_type
+	70, // [70:71] is the sub-list for method input_type
+	70, // [70:70] is the sub-list for extension type_name
+	70, // [70:70] is the sub-list for extension extendee
+	0,  // [0:70] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }
@@ -2753,7 +2843,7 @@ func file_millrace_work_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_session_proto_rawDesc), len(file_millrace_work_v1_session_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   22,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

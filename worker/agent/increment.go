@@ -22,6 +22,10 @@ type Increment struct {
 	// job, whose end removes only what is staged under its own ID.
 	Name string
 	Sink *pb.Sink
+	// Original is the Name of the job that this one retries, if any. A table knows the job's rows by it.
+	Original string
+	// Commits are the job's earlier commits, under their own names.
+	Commits []*workpb.Commit
 	// Replaceable is as in sink.FileTarget.AllowReplacing.
 	Replaceable func(name string) bool
 	// Staged gets the list of staged files. It runs instead of the step that moves them into place.
@@ -37,6 +41,10 @@ func (n *Increment) revise(job *workpb.JobContext) *workpb.JobContext {
 	}
 	job = proto.CloneOf(job)
 	job.JobId, job.Retry, job.Spec.Sink = n.Name, 0, n.Sink
+	job.Writer, job.Commits, job.Retriable = n.Original, nil, false
+	if job.GetRepair() == workpb.Repair_REPAIR_REPLACE { // otherwise readers may have moved the earlier files away
+		job.Commits = n.Commits
+	}
 	n.revised.Store(job.GetDigest(), job)
 	return job
 }

@@ -228,6 +228,9 @@ func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 	if j.Before != nil && p != PhaseDone {
 		j.restore()
 	}
+	if p == PhaseDone {
+		j.recordCommit()
+	}
 	j.Before = nil
 	result, again := j.Result(), j.mayRun()
 	for i, g := range j.Stages {

@@ -16,7 +16,6 @@ import (
 
 // Before is a done job's state before a retry of its dead letters.
 type Before struct {
-	Spec   []byte
 	Plan   *workpb.Plan
 	Stages []*Stage
 	Gone   cut.Set
@@ -41,6 +40,37 @@ func (j *Job) Consumed() bool {
 // CanReopen reports whether the job has ended and can be retried.
 func (j *Job) CanReopen() bool { return j.Resumable || j.Phase == PhaseDone && j.Retriable() }
 
+// RetryNumber changes whenever a retry plans the job again.
+func (j *Job) RetryNumber() uint32 { return uint32(j.Again + j.Replanned) }
+
+// Repair returns how the job's running or next retry completes the output that the job has committed.
+func (j *Job) Repair() workpb.Repair {
+	switch {
+	case len(j.Commits) == 0:
+		return workpb.Repair_REPAIR_UNSPECIFIED
+	case j.Combines():
+		return workpb.Repair_REPAIR_REPLACE
+	}
+	return workpb.Repair_REPAIR_ADD
+}
+
+// recordCommit updates Commits when the job gets done.
+func (j *Job) recordCommit() {
+	if !j.Retriable() || !slices.ContainsFunc(j.Plan.Stages, (*workpb.StagePlan).GetCommits) {
+		j.Commits = nil
+		return
+	}
+	commit := &workpb.Commit{Retry: j.RetryNumber()}
+	for _, g := range j.Stages {
+		commit.Files += g.Sum.GetFilesOut()
+	}
+	if j.Repair() != workpb.Repair_REPAIR_ADD {
+		j.Commits = []*workpb.Commit{commit}
+	} else if commit.Files > 0 {
+		j.Commits = append(slices.Clip(j.Commits), commit)
+	}
+}
+
 // SourceBatches is the number of finished batches of all scanning stages.
 func (j *Job) SourceBatches() (n int64) {
 	for _, g := range j.Scans() {
@@ -57,7 +87,7 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 	if j.Phase == PhaseDone {
 		j.Again++
 		j.Before = &Before{
-			Spec: j.Spec, Plan: j.Plan, Stages: slices.Clone(j.Stages), Gone: j.Gone, Width: j.Letters.Width,
+			Plan: j.Plan, Stages: slices.Clone(j.Stages), Gone: j.Gone, Width: j.Letters.Width,
 			Breaks: j.Breaks, Ended: j.Ended, Rested: j.Rested, Pauses: j.Pauses,
 		}
 	}
@@ -72,7 +102,7 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 		return nil
 	}
 	if j.Retriable() {
-		j.undoSetAside(f.Spec)
+		j.undoSetAside()
 	}
 	for n, g := range j.Stages {
 		if plan.HasRecords(j.StagePlan(n)) {
@@ -98,11 +128,9 @@ func (j *Job) retryFrom(stages []*Stage) int {
 }
 
 // undoSetAside marks the set-aside ranges of each scan as not done. Stages that depend on other
-// stages run again in full. With a new spec, the job is also planned again.
-//
-// A new spec names the retry's output folder. That folder gets the whole result if the job Combines, and
-// otherwise only the results of the retried records.
-func (j *Job) undoSetAside(spec []byte) {
+// stages run again in full. A job that has committed is also planned again, for a new staging area.
+func (j *Job) undoSetAside() {
+	committed := j.Repair() != workpb.Repair_REPAIR_UNSPECIFIED
 	old, whole, gone := slices.Clone(j.Stages), j.Combines(), slices.Clone(j.Broken.List)
 	from := j.retryFrom(old)
 	j.setPlan(plan.AsPlanned(j.Plan))
@@ -113,15 +141,15 @@ func (j *Job) undoSetAside(spec []byte) {
 		case n < from:
 			j.Stages[n], old[n] = old[n].undo(false), &Stage{}
 		case (reusable(s) || n == from) && !old[n].Dropped:
-			j.Stages[n] = old[n].undo(len(spec) > 0 && (!whole || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES))
+			j.Stages[n] = old[n].undo(committed && (!whole || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES))
 			old[n] = &Stage{}
 		}
 	}
 	for _, g := range old { // these stages run again in full, and report their bad records again
 		gone = append(gone, g.Letters.List...)
 	}
-	if len(spec) > 0 {
-		j.Spec, j.Stages[0] = spec, &Stage{Width: 1, HandedOut: 1}
+	if committed {
+		j.Stages[0] = &Stage{Width: 1, HandedOut: 1}
 	}
 	j.Breaks, j.Gone.List = nil, slices.Clone(j.Gone.List)
 	for _, x := range gone {
@@ -155,7 +183,7 @@ func (g *Stage) undo(committed bool) *Stage {
 // restore undoes a failed retry of dead letters. Only the retry's fault and end time remain.
 func (j *Job) restore() {
 	b := j.Before
-	j.Phase, j.Spec, j.Plan, j.Gone, j.Breaks = PhaseDone, b.Spec, b.Plan, b.Gone, b.Breaks
+	j.Phase, j.Plan, j.Gone, j.Breaks = PhaseDone, b.Plan, b.Gone, b.Breaks
 	j.Rested, j.Pauses = b.Rested+j.Ended.Sub(b.Ended), b.Pauses
 	j.Stages = b.Stages
 	j.Gone.List = slices.Clone(j.Gone.List)

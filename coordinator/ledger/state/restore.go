@@ -97,6 +97,7 @@ func (r *restorer) job(m *facts.Job) *Job {
 		Rested:         plan.Duration(m.Rested),
 		Basis:          m.Basis,
 		Before:         r.before(m.Before),
+		Commits:        m.Commits,
 
 		Reading:  m.Reading,
 		LastRead: plan.Time(m.LastRead),
@@ -110,7 +111,6 @@ func (r *restorer) before(m *facts.Before) *Before {
 		return nil
 	}
 	return &Before{
-		Spec:   m.Spec,
 		Plan:   m.Plan,
 		Stages: convert(m.Stages, r.stage),
 		Gone:   r.set(m.GoneBounds),

@@ -84,6 +84,7 @@ func (j *Job) stored() *facts.Job {
 		Rested:         int64(j.Rested),
 		Basis:          j.Basis,
 		Before:         j.Before.stored(),
+		Commits:        j.Commits,
 
 		Reading:  j.Reading,
 		LastRead: int64(j.LastRead),
@@ -99,7 +100,6 @@ func (b *Before) stored() *facts.Before {
 		return nil
 	}
 	return &facts.Before{
-		Spec:       b.Spec,
 		Plan:       b.Plan,
 		Stages:     convert(b.Stages, (*Stage).stored),
 		GoneBounds: boundsOf(b.Gone.Spans),

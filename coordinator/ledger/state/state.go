@@ -124,6 +124,8 @@ type Job struct {
 	// stage. Gone marks the letters that were retried since.
 	Letters      Stage
 	Broken, Gone cut.Set
+	// Commits are the commits whose results the output holds, if a retry may have to repair it.
+	Commits []*workpb.Commit
 	// Before is set while dead letters are being retried.
 	Before *Before
 	Time   plan.SlotTime // the slot time spent on it

@@ -268,6 +268,9 @@ func (p *planner) make(ctx context.Context) (err error) {
 			return err
 		}
 	}
+	if err := p.finishCommits(ctx); err != nil {
+		return err
+	}
 	if err := p.findTables(ctx); err != nil {
 		return err
 	}
@@ -304,6 +307,18 @@ func (p *planner) make(ctx context.Context) (err error) {
 	}
 	if err == nil && p.target != nil && !p.planOnly { // last, so that a failed planning leaves nothing behind
 		p.plan.SinkMarker, err = p.target.Mark(ctx)
+	}
+	return err
+}
+
+// finishCommits finishes interrupted commits to the output folder, before anything looks at its files.
+func (p *planner) finishCommits(ctx context.Context) error {
+	if p.folder == nil || p.planOnly {
+		return nil
+	}
+	jobs, err := p.folder.FinishCommits(ctx)
+	for _, job := range jobs {
+		p.addNote(note.FinishedCommit.New("job", job, "folder", p.spec.GetSink().GetFiles().GetFolder()))
 	}
 	return err
 }

@@ -41,6 +41,8 @@ type bucketFolder struct {
 	bucket  bucket.Bucket
 	refused error  // why bucket is nil
 	prefix  string // of all keys: empty, or with a slash at its end
+	// resumes means that the commit comes from its record. It stopped the other jobs before it wrote that.
+	resumes bool
 }
 
 func inBucket(r *roots.Roots, l layout) *bucketFolder {
@@ -72,7 +74,8 @@ func (f *bucketFolder) Check(ctx context.Context) error {
 		}
 	}
 	if f.mode != needsEmpty {
-		return nil
+		_, err := f.ownOutput(ctx, f.walk)
+		return err
 	}
 	for o, err := range f.bucket.List(ctx, f.prefix, "", false) {
 		if err != nil {
@@ -188,6 +191,9 @@ func (f *bucketFolder) List(ctx context.Context, files []*workpb.OutputFile) (*w
 	if err := f.checkFiles(ctx, files); err != nil {
 		return nil, err
 	}
+	if err := f.finishBeforeList(ctx, f); err != nil {
+		return nil, err
+	}
 	list := &workpb.CommitList{Files: files}
 	switch {
 	case f.mode.removes():
@@ -197,7 +203,10 @@ func (f *bucketFolder) List(ctx context.Context, files []*workpb.OutputFile) (*w
 	case f.pattern != "":
 		_, err = f.replaced(ctx, files)
 	}
-	return list, err
+	if err != nil {
+		return nil, err
+	}
+	return list, f.listRepair(ctx, f.walk, list)
 }
 
 // checkFiles checks that every file is staged, has its size, and can have its name.

@@ -23,9 +23,13 @@ func (f *bucketFolder) Place(ctx context.Context, list *workpb.CommitList) error
 	if err := cmp.Or(f.refused, f.verify(list)); err != nil {
 		return err
 	}
-	c := &bucketCommit{bucketFolder: f, list: list}
+	return (&bucketCommit{bucketFolder: f, list: list}).place(ctx)
+}
+
+// place is Place for a verified list.
+func (c *bucketCommit) place(ctx context.Context) error {
 	if err := c.apply(ctx); err != nil {
-		gone := f.checkMarker(ctx)
+		gone := c.checkMarker(ctx)
 		if !isUnmarked(gone) {
 			return err
 		}
@@ -35,8 +39,9 @@ func (f *bucketFolder) Place(ctx context.Context, list *workpb.CommitList) error
 			return err
 		}
 	}
-	if err := f.removeStaging(ctx); err != nil { // the job's end tries again
-		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.job, "error", err)
+	if err := c.removeStaging(ctx); err != nil { // the job's end tries again
+		err = errors.Join(err, c.emptyRecord(ctx))
+		slog.Warn("temporary files of a finished job remain in its output folder", "job", c.job, "error", err)
 	}
 	return nil
 }
@@ -73,7 +78,7 @@ func (c *bucketCommit) apply(ctx context.Context) error {
 	}
 	verdict, err := c.read(ctx, c.verdictName(), maxWordBytes)
 	if errors.Is(err, fs.ErrNotExist) {
-		if err = c.copyFiles(ctx); err == nil && !c.mode.removes() {
+		if err = c.copyFiles(ctx); err == nil && !removesMark(c.list) {
 			err = c.markSuccess(ctx)
 		}
 		if err == nil {
@@ -85,18 +90,18 @@ func (c *bucketCommit) apply(ctx context.Context) error {
 	} else if verdict != keepVerdict {
 		return processor.Fatal("the commit to %s was taken back, because the job has ended or another job overwrites the folder", c.path)
 	}
-	if !c.mode.removes() {
+	if !removesMark(c.list) {
 		return c.checkMarker(ctx) // as in complete
 	}
 	if err := c.complete(ctx); err != nil {
-		return fmt.Errorf("all new files are in %s, but previous files may remain, and %s may be missing, until you run the job again: %w", c.path, SuccessMark, err)
+		return fmt.Errorf("all new files are in %s, but previous files may remain until you run `millrace finish %[1]s`: %w", c.path, err)
 	}
 	return nil
 }
 
 // copyFiles removes the old success mark, if the list says so, and gives the staged files their names.
 func (c *bucketCommit) copyFiles(ctx context.Context) error {
-	if c.mode == overwrites {
+	if c.mode == overwrites && !c.resumes {
 		if err := c.stopOtherJobs(ctx); err != nil {
 			return err
 		}
@@ -112,6 +117,9 @@ func (c *bucketCommit) copyFiles(ctx context.Context) error {
 			return err
 		}
 		c.deletedMark = true
+	}
+	if err := c.writeRecord(ctx, c.list); err != nil {
+		return err
 	}
 	return atOnce(ctx, c.list.GetFiles(), func(_ int, file *workpb.OutputFile) error { return c.copyOut(ctx, file) })
 }

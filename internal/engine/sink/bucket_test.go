@@ -139,12 +139,20 @@ var mishaps = map[string]func(s *site, at int) (reached bool){
 			killed = false
 			s.pausing(n, &killed, die).Discard(s.Context())
 		}
-		if got := s.contents(); reached && !decided {
+		if reached && !decided {
 			s.holds(s.before, at)
-		} else if !s.f.mode.removes() {
+		} else {
 			s.holds(s.want, at)
-		} else if strings.Count(got, "=j") != 2 || strings.Contains(got, stagingPrefix) {
-			s.Fatalf("at request %d, after the verdict: the bucket holds %q", at, got)
+		}
+		return reached
+	},
+	"finished by another job": func(s *site, at int) (reached bool) {
+		s.pausing(at, &reached, die).Place(s.Context(), s.list)
+		hasBegun := s.objects()[s.f.staged("commit")] != "" && s.objects()[s.f.staged(markerName)] != ""
+		jobs, err := (&bucketFolder{layout: layout{job: "k"}, bucket: s.bucket, prefix: "out/"}).FinishCommits(s.Context())
+		must(s.T, err)
+		if hasBegun || len(jobs) > 0 {
+			s.holds(s.want, at)
 		}
 		return reached
 	},
@@ -201,18 +209,7 @@ func TestBucketCommitOnEmulators(t *testing.T) {
 		t.Run(scheme, func(t *testing.T) {
 			b := storetest.NewBucket(t, scheme)
 			b.Setenv()
-			prepare := func(t *testing.T, c commitCase) *site {
-				for _, key := range b.Keys("") {
-					b.Remove(key)
-				}
-				return newSite(t, c, inBucket(nil, layout{path: b.URL("out")}).bucket, func() map[string]string {
-					all := map[string]string{}
-					for _, key := range b.Keys("") {
-						all[key] = b.Get(key)
-					}
-					return all
-				})
-			}
+			prepare := func(t *testing.T, c commitCase) *site { return siteOn(t, b, c) }
 			if os.Getenv("BUCKET_TESTS") == "full" {
 				tryMishaps(t, prepare)
 			}
@@ -292,4 +289,18 @@ func TestBucketUploadsOverlapWithinABudget(t *testing.T) {
 			}
 		})
 	}
+}
+
+// siteOn empties an emulator's bucket for a new site.
+func siteOn(t *testing.T, b *storetest.Bucket, c commitCase) *site {
+	for _, key := range b.Keys("") {
+		b.Remove(key)
+	}
+	return newSite(t, c, inBucket(nil, layout{path: b.URL("out")}).bucket, func() map[string]string {
+		all := map[string]string{}
+		for _, key := range b.Keys("") {
+			all[key] = b.Get(key)
+		}
+		return all
+	})
 }

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -27,7 +28,7 @@ const maxUndoBytes = 1 << 30
 
 // The names of the verdict and the undo list have the marker, because a late planner may create another marker.
 func (f *bucketFolder) verdictName() string  { return "verdict-" + f.marker }
-func (f *bucketFolder) undoListName() string { return undoName + "-" + f.marker }
+func (f *bucketFolder) undoListName() string { return "undo-" + f.marker }
 
 // prepareUndo stages the commit list that reverses the copies of another. It removes the added files, and brings
 // back the replaced ones from staged backups. Only the first list counts, because no copy can precede it.
@@ -58,7 +59,7 @@ func (f *bucketFolder) backUp(ctx context.Context, list *workpb.CommitList) (*wo
 	}
 	undo := &workpb.CommitList{}
 	for _, name := range []string{SuccessMark, f.receipt(list)} {
-		if f.mode == needsEmpty && name != "" { // the mark of a shared folder may be another job's
+		if name != "" && (f.mode == needsEmpty || name != SuccessMark) { // the mark of a shared folder may be another job's
 			undo.Remove = append(undo.Remove, []byte(name))
 		}
 	}
@@ -99,20 +100,23 @@ func (f *bucketFolder) Discard(ctx context.Context) (err error) {
 	return nil
 }
 
-// undo carries out the undo list, unless the verdict keeps the copies.
+// undo carries out the undo list. If the verdict keeps the copies, it finishes the commit instead.
 func (f *bucketFolder) undo(ctx context.Context) error {
 	text, err := f.read(ctx, f.undoListName(), maxUndoBytes)
 	if err != nil {
 		return err
 	}
-	if verdict, err := f.propose(ctx, f.verdictName(), undoVerdict); err != nil || verdict != undoVerdict {
+	if verdict, err := f.propose(ctx, f.verdictName(), undoVerdict); err != nil {
 		return err
+	} else if verdict != undoVerdict {
+		return f.keep(ctx)
 	}
 	undo := &workpb.CommitList{}
 	if err := proto.Unmarshal([]byte(text), undo); err != nil {
 		return f.forged(f.undoListName())
 	}
 	needed := map[string]bool{f.staged(markerName): true, f.staged(f.undoListName()): true, f.staged(f.verdictName()): true}
+	needed[f.staged(source.RecordName)] = true
 	for _, file := range undo.GetFiles() {
 		if needed[f.staged(file.GetAside())] = true; hasDots(file.GetName()) || hasDots(file.GetAside()) {
 			return f.forged(file.GetName())
@@ -135,6 +139,15 @@ func (f *bucketFolder) undo(ctx context.Context) error {
 		return err
 	}
 	return f.restore(ctx, undo.GetFiles())
+}
+
+// keep removes the previous files that a commit has left after its verdict.
+func (f *bucketFolder) keep(ctx context.Context) error {
+	commit, err := f.readRecord(ctx)
+	if err != nil || !removesMark(commit.list) {
+		return err
+	}
+	return commit.complete(ctx)
 }
 
 // restore copies backups to their names. The last one may be the success mark, so it waits for the others.

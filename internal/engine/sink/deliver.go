@@ -3,11 +3,9 @@ package sink
 import (
 	"cmp"
 	"context"
-	"errors"
-	"io/fs"
+	"path/filepath"
 
-	"github.com/millrace/millrace/internal/engine/roots"
-	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -46,7 +44,10 @@ func (f *Folder) deliver(ctx context.Context, list *workpb.CommitList) error {
 	if err != nil {
 		return err
 	}
-	return f.apply(ctx, staging, list)
+	if err := f.apply(ctx, staging, list); err != nil {
+		return err
+	}
+	return f.roots.RemoveAll(filepath.Join(staging, source.RecordName))
 }
 
 func (f *Folder) release(ctx context.Context) error {
@@ -62,10 +63,17 @@ func (f *bucketFolder) deliver(ctx context.Context, list *workpb.CommitList) err
 	if err := f.checkMarker(ctx); err != nil {
 		return err
 	}
-	if f.mode == overwrites {
+	if o, err := f.bucket.Stat(ctx, f.staged(source.RecordName)); err == nil && o.Size == 0 { // later jobs may have written since
+		return nil
+	}
+	if f.mode == overwrites && !f.resumes {
 		if err := cmp.Or(f.stopOtherJobs(ctx), f.bucket.Delete(ctx, f.prefix+SuccessMark)); err != nil {
 			return err
 		}
+	}
+	f.delivers = true
+	if err := f.writeRecord(ctx, list); err != nil {
+		return err
 	}
 	err := atOnce(ctx, list.GetFiles(), func(_ int, file *workpb.OutputFile) error {
 		if err := f.copyOut(ctx, file); err != nil {
@@ -76,32 +84,10 @@ func (f *bucketFolder) deliver(ctx context.Context, list *workpb.CommitList) err
 	if err != nil {
 		return err
 	}
-	return (&bucketCommit{bucketFolder: f, list: list}).complete(ctx)
+	if err := (&bucketCommit{bucketFolder: f, list: list}).complete(ctx); err != nil {
+		return err
+	}
+	return f.emptyRecord(ctx)
 }
 
 func (f *bucketFolder) release(ctx context.Context) error { return f.Discard(ctx) }
-
-// Has reports whether a file or an object exists.
-func Has(ctx context.Context, r *roots.Roots, path string) (bool, error) {
-	var err error
-	if !location.IsURL(path) {
-		_, err = r.Lstat(path)
-	} else if b, key, refused := r.Bucket(path); refused != nil {
-		return false, refused
-	} else {
-		_, err = b.Stat(ctx, key)
-	}
-	return !errors.Is(err, fs.ErrNotExist), missingIsNil(err)
-}
-
-// Remove deletes a file or an object, if it exists.
-func Remove(ctx context.Context, r *roots.Roots, path string) error {
-	if !location.IsURL(path) {
-		return r.RemoveAll(path)
-	}
-	b, key, err := r.WritableBucket(path)
-	if err != nil {
-		return err
-	}
-	return b.Delete(ctx, key)
-}

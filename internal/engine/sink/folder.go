@@ -29,6 +29,7 @@ type files interface {
 	Mkdir(path string) error
 	MkdirAll(path string) error
 	Rename(from, to string) error
+	Remove(path string) error
 	RemoveAll(path string) error
 }
 
@@ -40,14 +41,16 @@ type files interface {
 type Folder struct {
 	layout
 	*epochs
-	roots    files
-	origin   roots.Origin // has the folder, unless it is nil; only Begin works then
-	delivers bool         // see Deliver
+	roots  files
+	origin roots.Origin // has the folder, unless it is nil; only Begin works then
 }
 
 // Check fails if the folder is a file, or if it has entries and the job needs it empty. Another job's
 // staging folder counts as an entry, because that job may still run. The job's own doesn't.
-func (f *Folder) Check(context.Context) error {
+func (f *Folder) Check(ctx context.Context) error {
+	if _, err := f.ownOutput(ctx, f.walk); err != nil {
+		return err
+	}
 	info, err := f.roots.Stat(f.path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):

@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
@@ -19,12 +20,12 @@ import (
 
 const (
 	// stagingPrefix begins the staging folder's name. Readers of data folders skip such names.
-	stagingPrefix = "_millrace-"
+	stagingPrefix = source.StagingPrefix
 	// retryInfix stands between a job's ID and its retry number.
 	retryInfix = "-retry-"
 	// SuccessMark is the file that appears once all output files are in place. It is empty, because Polars
 	// would read it as data otherwise. It also begins the name of a job's receipt: see layout.receipt.
-	SuccessMark = "_SUCCESS"
+	SuccessMark = source.SuccessMark
 )
 
 // mode says what a commit does with a folder's previous files.
@@ -59,20 +60,20 @@ type layout struct {
 	pattern     string                 // names files after their inputs; empty for numbered files
 	inputs      string                 // the common folder of all inputs, if there is a pattern
 	replaceable func(name string) bool // may be nil
+	repair      repair
+	delivers    bool // see Deliver
 }
 
 func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
-	files, name := job.GetSpec().GetSink().GetFiles(), job.GetJobId()
-	if n := job.GetRetry(); n > 0 { // a retry's cleanup must not touch the next retry's files
-		name += fmt.Sprint(retryInfix, n)
-	}
-	ifExists := mode(files.GetIfExists())
+	files := job.GetSpec().GetSink().GetFiles()
+	name, ifExists := commitName(job.GetJobId(), job.GetRetry()), modeOf(job)
 	if job.GetSpec().GetFollow() != nil { // a job that replaces a stream continues under its name
 		name, ifExists = cmp.Or(job.GetWriter(), job.GetJobId()), appends
 	}
 	return layout{
 		path:        files.GetFolder(),
 		mode:        ifExists,
+		repair:      repairOf(job),
 		encoding:    job.GetPlan().GetFileEncoding(),
 		columns:     job.GetPlan().GetResultColumns(),
 		timeZone:    job.GetSpec().GetTimeZone(),
@@ -119,7 +120,8 @@ func (f *layout) hidden() string { return stagingPrefix + f.job }
 // receipt returns the name of an empty file that tells this job's success mark from another job's. It is ""
 // if the output files do that: their names have the job's ID, or are new to a shared folder.
 func (f *layout) receipt(list *workpb.CommitList) string {
-	if f.mode.shares() || len(list.GetFiles()) > 0 && f.pattern == "" {
+	filesTell := f.mode.shares() || len(list.GetFiles()) > 0 && f.pattern == ""
+	if forRetry := f.repair.mayFollow && f.retryNeedsReceipt(int64(len(list.GetFiles()))); filesTell && !forRetry {
 		return ""
 	}
 	return SuccessMark + "-" + f.job
@@ -134,7 +136,7 @@ func (f *layout) proof(list *workpb.CommitList) []*workpb.OutputFile {
 }
 
 func (f *layout) notEmpty(held string) error {
-	if strings.HasPrefix(held, stagingPrefix) && !strings.HasSuffix(held, beforeSuffix) {
+	if strings.HasPrefix(held, stagingPrefix) {
 		held += ", the files of a job that still runs or can be retried"
 	}
 	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OutputNotEmpty.New("folder", f.path, "held", held))
@@ -169,7 +171,7 @@ func (f *layout) names(files []*workpb.OutputFile) (map[string]bool, error) {
 
 // partName returns the name of file i of n. The names sort in order.
 func (f *layout) partName(i, n int) string {
-	return fmt.Sprintf("part-%s-%0*d%s", f.job, max(5, len(strconv.Itoa(n-1))), i, f.extension)
+	return fmt.Sprintf("part-%s-%0*d%s%s", f.job, max(5, len(strconv.Itoa(n-1))), i, f.repairSuffix(n), f.extension)
 }
 
 // cleared returns the subfolders whose previous files the commit removes, in order. "" is the whole folder.

@@ -35,6 +35,9 @@ func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.
 	if f.appears(staging) {
 		return list, f.checkAbsent()
 	}
+	if err := f.finishBeforeList(ctx, f); err != nil {
+		return nil, err
+	}
 	if err := f.Check(ctx); err != nil {
 		return nil, err // another job has written there since this one was planned
 	}
@@ -53,7 +56,7 @@ func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.
 			list.Remove = append(list.Remove, []byte(name))
 		}
 	}
-	return list, nil
+	return list, f.listRepair(ctx, f.walk, list)
 }
 
 // checkFree fails if an entry of a shared folder is in the way of a file that is still staged.

@@ -1,6 +1,7 @@
 package sink
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -11,6 +12,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"syscall"
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -22,17 +24,22 @@ func (f *Folder) Place(ctx context.Context, list *workpb.CommitList) error {
 	if err := f.verify(list); err != nil {
 		return err
 	}
+	return f.place(ctx, list)
+}
+
+// place is Place for a verified list.
+func (f *Folder) place(ctx context.Context, list *workpb.CommitList) error {
 	staging, err := f.find()
 	if err == nil {
 		err = f.apply(ctx, staging, list)
 	}
 	if err != nil && !f.finishedElsewhere(list) {
-		if len(list.GetRemove()) > 0 {
-			err = fmt.Errorf("%w; the folder's previous files are still in it, or in %s once the job has ended", err, f.hidden()+beforeSuffix)
-		}
 		return err
 	}
-	if err := errors.Join(f.close(), f.Discard(ctx)); err != nil { // the job's end removes the rest
+	if err := f.close(); err != nil {
+		return fmt.Errorf("end the commit: %w", err)
+	}
+	if err := f.Discard(ctx); err != nil { // the job's end removes the rest
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.job, "error", err)
 	}
 	return nil
@@ -43,50 +50,97 @@ func (f *Folder) apply(ctx context.Context, staging string, list *workpb.CommitL
 	if err := f.checkFree(staging, list.GetFiles()); err != nil {
 		return err
 	}
-	if err := f.clear(ctx, staging, list); err != nil {
-		return fmt.Errorf("clear the output folder: %w", err)
+	if f.appears(staging) {
+		return f.appear(ctx, staging, list)
 	}
-	fresh := filepath.Join(staging, freshName)
-	to := f.path
-	if _, err := f.roots.Lstat(fresh); err == nil && f.appears(staging) {
-		to = fresh
-	} else if err := f.prepareUndo(staging, list); err != nil {
+	if err := f.writeRecord(staging, list); err != nil {
 		return fmt.Errorf("prepare the commit: %w", err)
 	}
-	if err := f.arrange(ctx, staging, to, list); err != nil {
+	inTheWay, rest := f.previous(list)
+	if err := f.moveAway(ctx, inTheWay, filepath.Join(staging, displacedName)); err != nil {
+		return fmt.Errorf("make room for the output files: %w", err)
+	}
+	if err := f.arrange(ctx, staging, f.path, list); err != nil {
 		return fmt.Errorf("put the output files in place: %w", err)
 	}
-	if err := f.mark(ctx, staging, to, list); err != nil {
+	if err := f.moveAway(ctx, rest, filepath.Join(staging, removedName)); err != nil {
+		return fmt.Errorf("remove the previous files: %w", err)
+	}
+	return f.mark(ctx, staging, f.path, list)
+}
+
+// appear builds a new output folder in the staging folder, and moves it into place.
+func (f *Folder) appear(ctx context.Context, staging string, list *workpb.CommitList) error {
+	fresh := filepath.Join(staging, freshName)
+	if err := f.arrange(ctx, staging, fresh, list); err != nil {
+		return fmt.Errorf("put the output files in place: %w", err)
+	}
+	if err := cmp.Or(f.mark(ctx, staging, fresh, list), f.checkAbsent()); err != nil {
 		return err
 	}
-	if to == fresh {
-		if err := f.checkAbsent(); err != nil {
-			return err
+	if err := errors.Join(f.roots.Rename(fresh, f.path), f.sync(filepath.Dir(staging))); err != nil {
+		return fmt.Errorf("move the output folder into place: %w", err)
+	}
+	return nil
+}
+
+// close ends the commit once all files are in place. Until then, Discard undoes it.
+func (f *Folder) close() error {
+	inside, beside := f.stagingPaths()
+	for _, staging := range []string{inside, beside} {
+		if f.checkOwn(staging) != nil {
+			continue
 		}
-		if err := errors.Join(f.roots.Rename(fresh, f.path), f.sync(filepath.Dir(staging))); err != nil {
-			return fmt.Errorf("move the output folder into place: %w", err)
+		closed := staging + closedSuffix
+		err := f.roots.Rename(staging, closed)
+		if errors.Is(err, fs.ErrExist) && f.roots.RemoveAll(closed) == nil { // a killed run of this job has left it
+			err = f.roots.Rename(staging, closed)
+		}
+		if missingIsNil(err) != nil {
+			return err
 		}
 	}
 	return nil
 }
 
-// close ends the commit once all files are in place.
-func (f *Folder) close() error {
-	inside, beside := f.stagingPaths()
-	return errors.Join(missingIsNil(f.roots.Rename(inside, inside+closedSuffix)), missingIsNil(f.roots.Rename(beside, beside+closedSuffix)))
+// previous divides the entries that a commit removes or replaces. Marks, other jobs' staging folders and entries
+// with the names of new ones must go before the new files come. The rest goes last.
+func (f *Folder) previous(list *workpb.CommitList) (inTheWay, rest []string) {
+	needed := map[string]bool{} // in lower case, because a file system may ignore case
+	for _, file := range list.GetFiles() {
+		for name := file.GetName(); name != "."; name = filepath.Dir(name) {
+			needed[strings.ToLower(name)] = true
+		}
+	}
+	for _, raw := range list.GetRemove() {
+		name := string(raw)
+		if isOurs := strings.HasPrefix(name, SuccessMark) || strings.HasPrefix(name, stagingPrefix); isOurs || needed[strings.ToLower(name)] {
+			inTheWay = append(inTheWay, name)
+		} else {
+			rest = append(rest, name)
+		}
+	}
+	for _, file := range list.GetFiles() {
+		if f.mayReplace(file.GetName()) && !f.delivers { // a delivery needs no backup
+			inTheWay = append(inTheWay, file.GetName())
+		}
+	}
+	return inTheWay, rest
 }
 
-// clear moves the previous output away. Then it renames the destination, so that a late worker can't move
-// new files there.
-func (f *Folder) clear(ctx context.Context, staging string, list *workpb.CommitList) error {
-	removed := filepath.Join(staging, removedName)
-	for i, name := range list.GetRemove() {
-		err := f.roots.Rename(filepath.Join(f.path, string(name)), filepath.Join(removed, removedAs(i, string(name))))
+// moveAway moves entries of the output folder into a folder in the staging folder. Then it renames that, so
+// that a late worker can move no more.
+func (f *Folder) moveAway(ctx context.Context, names []string, to string) error {
+	for i, name := range names {
+		if _, err := f.roots.Lstat(filepath.Join(f.path, name)); errors.Is(err, syscall.ENOTDIR) || f.crossesLink(name) { // a parent is no folder
+			continue
+		}
+		err := f.roots.Rename(filepath.Join(f.path, name), filepath.Join(to, removedAs(i, name)))
 		if err = errors.Join(missingIsNil(err), ctx.Err()); err != nil {
 			return err
 		}
 	}
-	return missingIsNil(f.roots.Rename(removed, removed+closedSuffix))
+	return existingIsNil(missingIsNil(f.roots.Rename(to, to+closedSuffix)))
 }
 
 // removedAs returns a flat name for a previous file, because a commit may not create folders there.

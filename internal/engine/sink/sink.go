@@ -24,7 +24,8 @@ type Target interface {
 	Mark(ctx context.Context) (marker string, err error)
 	// Begin starts an attempt's output. The attempt's name must be unique. The Writer uses ctx.
 	Begin(ctx context.Context, worker, attempt string, splits []*workpb.Split) (Writer, error)
-	// List plans the commit of the winners' files, which are in source order. It changes nothing.
+	// List plans the commit of the winners' files, which are in source order. It changes nothing,
+	// except that it may finish another job's commit.
 	List(ctx context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error)
 	// Place verifies a list, carries it out, and removes the staging area. It may be repeated after a stop at
 	// any point or after its success, and may run on several workers at once.
@@ -54,6 +55,9 @@ type FileTarget interface {
 	// NameAfter checks that the job's pattern gives each input a valid name of its own. It returns the inputs'
 	// common folder, which attempts need to derive the names. It also holds any given folders.
 	NameAfter(inputs []*workpb.Fragment, folders ...string) (string, error)
+	// FinishCommits finishes the commits that have begun to change the folder, and returns the jobs whose results
+	// this job will leave there.
+	FinishCommits(ctx context.Context) (jobs []string, err error)
 	// CheckInputs fails if the commit could remove an input file.
 	CheckInputs(inputs []*workpb.Fragment) error
 	// AllowReplacing lets a job that appends replace some existing files, in List and in Place. The names are

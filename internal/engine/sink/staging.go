@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/private"
@@ -21,17 +22,15 @@ import (
 // The staging folder's entries, beside the attempts' files. Only the planner creates them: a late
 // commit could otherwise bring back a folder that another commit has removed.
 const (
-	markerName  = "marker"  // a folder whose only entry is named after the marker
-	freshName   = "fresh"   // becomes the output folder
-	removedName = "removed" // holds the previous output
+	markerName    = source.MarkerName // a folder whose only entry is named after the marker
+	freshName     = "fresh"           // becomes a new output folder, or takes the files of a commit that is undone
+	displacedName = "displaced"       // holds the previous entries that are in the way of the new files
+	removedName   = "removed"         // holds the rest of the previous output
 )
 
 // closedSuffix is added to the staging folder's name once all files are in place. A late worker then finds
 // the folder gone.
-const closedSuffix = ".closed"
-
-// beforeSuffix names the folder that keeps the previous output if a commit stops halfway.
-const beforeSuffix = "-before"
+const closedSuffix = source.ClosedSuffix
 
 // stagingPaths returns the two places where the staging folder can be.
 func (f *Folder) stagingPaths() (inside, beside string) {
@@ -61,7 +60,7 @@ func (f *Folder) Mark(context.Context) (string, error) {
 		return "", f.unusable("can't be made", err)
 	}
 	own := strings.ToLower(rand.Text())
-	for _, name := range []string{freshName, removedName, filepath.Join(own, own)} {
+	for _, name := range []string{freshName, displacedName, removedName, filepath.Join(own, own)} {
 		if err := f.roots.MkdirAll(filepath.Join(staging, name)); err != nil {
 			return "", f.unusable("can't be made", err)
 		}
@@ -127,48 +126,30 @@ func (f *Folder) find() (string, error) {
 		"the folder must be on a file system that all workers share", f.path).WithKind(note.OutputUnreachable)
 }
 
-// Discard removes an ended job's staging folder, but keeps previous output that was not replaced. It
-// touches nothing else, because the path may name a file of the user's.
+// Discard undoes an ended job's unfinished commit, and removes its staging folder. It touches nothing else,
+// because the path may name a file of the user's.
 func (f *Folder) Discard(context.Context) error {
 	inside, beside := f.stagingPaths()
-	if f.checkOwn(inside) == nil && f.exists(filepath.Join(inside, undoName)) {
-		if err := missingIsNil(f.roots.Rename(inside, inside+undoneSuffix)); err != nil {
+	undone := inside + source.UndoneSuffix
+	if f.checkOwn(inside) == nil && !f.exists(undone) {
+		if err := missingIsNil(f.roots.Rename(inside, undone)); err != nil {
 			return fmt.Errorf("stop the commit: %w", err)
 		}
 	}
-	for _, staging := range []string{inside, beside, inside + undoneSuffix, inside + closedSuffix, beside + closedSuffix} {
+	if f.checkOwn(undone) == nil {
+		if err := f.undo(undone); err != nil {
+			return fmt.Errorf("undo the commit: %w", err)
+		}
+	}
+	for _, staging := range []string{inside, beside, undone, inside + closedSuffix, beside + closedSuffix} {
 		if f.checkOwn(staging) != nil {
 			continue
 		}
-		err := f.save(staging)
-		if err == nil && staging == inside+undoneSuffix {
-			err = f.undo(staging)
-		}
-		if err == nil {
-			err = f.roots.RemoveAll(staging)
-		}
-		if err != nil {
+		if err := f.roots.RemoveAll(staging); err != nil {
 			return fmt.Errorf("remove the files of attempts: %w", err)
 		}
 	}
 	return nil
-}
-
-// save keeps the previous output, unless the commit was closed.
-func (f *Folder) save(staging string) error {
-	if strings.HasSuffix(staging, closedSuffix) {
-		return nil
-	}
-	kept := strings.TrimSuffix(staging, undoneSuffix) + beforeSuffix
-	for _, name := range []string{removedName, removedName + closedSuffix} {
-		if err := missingIsNil(f.roots.Rename(filepath.Join(staging, name), kept)); err != nil {
-			return err
-		}
-	}
-	if entries, err := f.roots.ReadDir(kept); err != nil || len(entries) > 0 {
-		return missingIsNil(err)
-	}
-	return f.roots.RemoveAll(kept)
 }
 
 // HasStaging reports whether a folder holds a job's uncommitted files.

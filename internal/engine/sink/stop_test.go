@@ -74,6 +74,7 @@ var worlds = map[string]struct {
 	"new":                {nil, "", `out/_SUCCESS= out/part-j-00000.csv=a out/part-j-00001.csv=b `},
 	"new, named":         {nil, "{dir}/{name}", `out/_SUCCESS= out/_SUCCESS-j= out/a=a out/x/b=b `},
 	"overwritten":        {[]string{"out/_SUCCESS", "out/old", "out/part-00000.csv", "out/deep/old"}, "", `out/_SUCCESS= out/part-j-00000.csv=a out/part-j-00001.csv=b `},
+	"same names":         {[]string{"out/a", "out/x/b", "out/x/c"}, "{dir}/{name}", `out/_SUCCESS= out/_SUCCESS-j= out/a=a out/x/b=b `},
 	"overwritten, named": {[]string{"out/_SUCCESS", "out/a/old", "out/x", "out/y"}, "{dir}/{name}", `out/_SUCCESS= out/_SUCCESS-j= out/a=a out/x/b=b `},
 }
 
@@ -115,14 +116,16 @@ func (w *world) place(reach files) error {
 }
 
 // dies does the commit up to a change, and says whether there were as many.
-func (w *world) dies(at int) (died bool) {
+func (w *world) dies(at int) bool { return w.killed(at, w.place) }
+
+func (w *world) killed(at int, do func(files) error) (died bool) {
 	type death struct{}
 	defer func() {
 		if cause := recover(); cause != nil {
 			died = cause.(death) == death{}
 		}
 	}()
-	if err := w.place(&stopping{w.f.roots, 0, at, func() { panic(death{}) }}); err != nil {
+	if err := do(&stopping{w.f.roots, 0, at, func() { panic(death{}) }}); err != nil {
 		w.Errorf("undisturbed: %v", err)
 	}
 	return false
@@ -164,18 +167,18 @@ func TestACommitIsKilledAnywhere(t *testing.T) {
 	})
 }
 
-// What was in the folder is lost with a commit that gets to its end, and with no other.
+// A commit that is given up leaves exactly the old files, or exactly the new ones.
 func TestACommitIsGivenUp(t *testing.T) {
 	everywhere(t, func(w *world, at int) bool {
+		before := visible(w.T, w.around)
 		died := w.dies(at)
-		if err := w.f.Discard(t.Context()); err != nil {
-			w.Fatal(err)
+		for n, killed := 0, true; killed; n++ { // the cleanup is killed too, later each time
+			killed = w.killed(n, func(reach files) error {
+				return (&Folder{layout: layout{path: w.f.path, job: "j"}, roots: reach}).Discard(t.Context())
+			})
 		}
-		there := tree(w.T, w.around)
-		for _, old := range worlds[w.kind].old {
-			if died && !w.f.succeeded(w.f.path, w.list) && !strings.Contains(there, "="+old+" ") {
-				w.Errorf("given up at change %d: %s is lost; there are %s", at, old, there)
-			}
+		if there := tree(w.T, w.around); there != w.want && strings.TrimSpace(there) != before {
+			w.Errorf("given up at change %d: there are %s", at, there)
 		}
 		return died
 	})

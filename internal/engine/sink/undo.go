@@ -2,69 +2,80 @@ package sink
 
 import (
 	"cmp"
-	"crypto/rand"
-	"errors"
-	"io"
+	"context"
 	"path/filepath"
 	"slices"
 
-	"google.golang.org/protobuf/proto"
-
+	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// undoName is the entry of a staging folder that lists the files to take back if the commit is given up.
-// Otherwise a job that appends, fails and is run again would add some records twice.
-const undoName = "undo"
-
-// undoneSuffix is added to the staging folder's name before its files are taken back. That stops the commit.
-const undoneSuffix = ".undone"
-
-// prepareUndo records the files that the commit adds to an existing folder.
-func (f *Folder) prepareUndo(staging string, list *workpb.CommitList) error {
-	added := slices.DeleteFunc(slices.Clone(list.GetFiles()), func(file *workpb.OutputFile) bool { return f.mayReplace(file.GetName()) })
-	text, err := proto.Marshal(&workpb.CommitList{Files: added})
-	if err != nil || len(added) < 2 { // one rename can't stop halfway
-		return err
-	}
-	path := filepath.Join(staging, undoName+rand.Text())
-	file, err := f.roots.Create(path)
-	if err != nil {
-		return err
-	}
-	_, err = file.Write(text)
-	if err = errors.Join(err, file.Sync(), file.Close()); err != nil {
-		return err
-	}
-	return f.roots.Rename(path, filepath.Join(staging, undoName))
-}
-
-// undo moves the added files back into the staging folder, unless all are in place.
+// undo takes back the files of a commit that was stopped, and restores the previous ones. Otherwise a job that
+// appends, fails and is run again would add some records twice. It may run on several workers at once.
 func (f *Folder) undo(staging string) error {
-	record := filepath.Join(staging, undoName)
-	from, err := f.roots.Open(record)
+	commit, list, err := f.readRecord(staging)
 	if err != nil {
 		return missingIsNil(err)
 	}
-	added := &workpb.CommitList{}
-	text, err := io.ReadAll(from)
-	if err = cmp.Or(err, from.Close(), proto.Unmarshal(text, added)); err != nil {
-		return err
-	}
-	placed := slices.DeleteFunc(slices.Clone(added.GetFiles()), func(file *workpb.OutputFile) bool { return f.isStaged(staging, file) })
-	// Without the record, another worker is deleting the staged files, and a missing one proves nothing.
-	if len(placed) == len(added.GetFiles()) || !f.exists(record) {
-		placed = nil
-	}
-	for _, file := range placed {
-		if !isPlainName(file.GetAside()) || !isBelow(file.GetName()) || f.crossesLink(file.GetName()) {
-			return f.forged(file.GetName())
-		}
-		if err := missingIsNil(f.roots.Rename(filepath.Join(f.path, file.GetName()), filepath.Join(staging, file.GetAside()))); err != nil {
+	if f.exists(filepath.Join(staging, displacedName+closedSuffix)) { // no file is placed before that
+		if err := commit.takeBack(staging, list); err != nil {
 			return err
 		}
 	}
-	return missingIsNil(f.roots.RemoveAll(record))
+	inTheWay, rest := commit.previous(list)
+	if err := f.moveBack(rest, filepath.Join(staging, removedName)); err != nil {
+		return err
+	}
+	if err := f.moveBack(inTheWay, filepath.Join(staging, displacedName)); err != nil {
+		return err
+	}
+	return f.roots.RemoveAll(filepath.Join(staging, source.RecordName))
+}
+
+// takeBack removes what a commit has added to the output folder.
+func (f *Folder) takeBack(staging string, list *workpb.CommitList) error {
+	var added []string
+	if removesMark(list) {
+		added = append(added, SuccessMark)
+	}
+	if receipt := f.receipt(list); receipt != "" {
+		added = append(added, receipt)
+	}
+	for _, file := range list.GetFiles() {
+		if lacksBackup := f.delivers && f.pattern != ""; !lacksBackup && !f.isStaged(staging, file) {
+			added = append(added, file.GetName())
+		}
+	}
+	if err := f.moveAway(context.Background(), added, filepath.Join(staging, freshName)); err != nil || f.mode.shares() {
+		return err // another job may be about to use an empty subfolder
+	}
+	for _, file := range list.GetFiles() {
+		for dir := filepath.Dir(file.GetName()); dir != "."; dir = filepath.Dir(dir) {
+			if info, err := f.roots.Lstat(filepath.Join(f.path, dir)); err == nil && info.IsDir() && !f.crossesLink(dir) {
+				_ = f.roots.Remove(filepath.Join(f.path, dir)) // it fails unless the folder is empty
+			}
+		}
+	}
+	return nil
+}
+
+// moveBack reverses moveAway. The first name may be the success mark, which returns last.
+func (f *Folder) moveBack(names []string, from string) error {
+	if f.exists(from + closedSuffix) {
+		from += closedSuffix
+	}
+	for i, name := range slices.Backward(names) {
+		kept, path := filepath.Join(from, removedAs(i, name)), filepath.Join(f.path, name)
+		if !f.exists(kept) {
+			continue
+		} else if f.crossesLink(name) {
+			return f.forged(name)
+		}
+		if err := cmp.Or(f.roots.MkdirAll(filepath.Dir(path)), f.roots.Rename(kept, path)); err != nil && f.exists(kept) {
+			return err
+		}
+	}
+	return nil
 }
 
 func (f *Folder) isStaged(staging string, file *workpb.OutputFile) bool {

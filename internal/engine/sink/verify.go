@@ -24,7 +24,7 @@ func (f *layout) verifyList(list *workpb.CommitList) error {
 	}
 	cleared := f.inPartitionsOf(list.GetFiles())
 	for _, raw := range list.GetRemove() {
-		if !f.mayRemove(string(raw), cleared) {
+		if !f.repair.mayRemove(string(raw)) && !f.mayRemove(string(raw), cleared) {
 			return f.forged(string(raw))
 		}
 	}

@@ -28,7 +28,7 @@ import (
 // is no pattern. Folders and patterns omit names that begin with a dot or an underscore, unless
 // the pattern's part begins with the same character. They add each file once, but a file is read
 // as often as its own path is given. Links are followed, unless they form a loop or lead out of
-// the data roots.
+// the data roots. A folder with an unfinished commit is an error that matches ErrUnfinished.
 //
 // The fragments of files have a path, a size and a time, and objects a version; Sniff completes them.
 func List(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
@@ -75,7 +75,7 @@ func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragme
 	case len(src.GetFiles()) == 0:
 		return nil, Problemf("source: names no files, records or range")
 	}
-	return listFiles(ctx, src, o)
+	return listCommitted(ctx, src, o)
 }
 
 func inlineFragment(records int64) []*workpb.Fragment {
@@ -88,17 +88,18 @@ func measure(f *workpb.Fragment, info os.FileInfo) {
 	f.Unit, f.Extent, f.Records = workpb.Unit_UNIT_BYTES, max(info.Size(), 1), -1
 }
 
-func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
+// listFiles lists a source once, and tells met about the folders that may be the output of a job.
+func listFiles(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]*workpb.Fragment, error) {
 	folder, err := filepath.Abs(Below(src, "."))
 	if err != nil {
 		return nil, err
 	}
-	listings, err := listURLs(ctx, src, o)
+	listings, err := listURLs(ctx, src, o, met)
 	if err != nil {
 		return nil, err
 	}
 	var list []*workpb.Fragment
-	w, named := &walker{ctx: ctx, roots: o.Roots, withHidden: src.GetHidden(), brokenLink: o.BrokenLink, skipped: map[string]bool{}}, map[string]bool{} // of each file so far: an entry is its path
+	w, named := &walker{ctx: ctx, met: met, roots: o.Roots, withHidden: src.GetHidden(), brokenLink: o.BrokenLink, skipped: map[string]bool{}}, map[string]bool{} // of each file so far: an entry is its path
 	add := func(path string, isFile bool, f *workpb.Fragment) {
 		again, known := named[path]
 		if len(src.GetFiles()) > 1 { // one entry names no file twice
@@ -123,6 +124,9 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragme
 			paths, isFile, err := w.entry(entry, Below(src, entry))
 			if o.unlessAwaited(err) != nil {
 				return nil, err
+			}
+			if isFile && len(src.GetFiles()) > 1 { // a shell may have expanded a pattern
+				met.addWithParents(filepath.Dir(paths[0]))
 			}
 			for _, path := range paths {
 				add(path, isFile, &workpb.Fragment{Path: resolveCopy(path), Name: givenName(path, entry, folder)})
@@ -284,6 +288,7 @@ func (w *walker) entry(entry, place string) (paths []string, isFile bool, err er
 	case !missing(failed):
 		err = unreadable(entry, failed)
 	default:
+		w.met.addWithParents(filepath.Dir(path))
 		if _, failed := w.roots.Lstat(path); failed == nil && w.brokenLink != nil {
 			w.brokenLink(path)
 		} else if failed == nil {

@@ -34,6 +34,7 @@ const (
 type listing struct {
 	entry  location.Location
 	bucket bucket.Bucket
+	met    *outputs
 	count  *atomic.Int64 // of the objects of all entries
 	isFile bool          // the entry is an object itself
 
@@ -48,7 +49,7 @@ type listing struct {
 }
 
 // listURLs lists the entries of a source that are URLs. The results for other entries are nil.
-func listURLs(ctx context.Context, src *pb.Source, o Options) ([]*listing, error) {
+func listURLs(ctx context.Context, src *pb.Source, o Options, met *outputs) ([]*listing, error) {
 	entries := src.GetFiles()
 	listings := make([]*listing, len(entries))
 	if !slices.ContainsFunc(entries, location.IsURL) {
@@ -59,7 +60,7 @@ func listURLs(ctx context.Context, src *pb.Source, o Options) ([]*listing, error
 		if !location.IsURL(entries[i]) {
 			return nil
 		}
-		l := &listing{entry: location.Of(entries[i]), count: &count, skipped: map[string]bool{}, logs: map[string]bool{}}
+		l := &listing{entry: location.Of(entries[i]), met: met, count: &count, skipped: map[string]bool{}, logs: map[string]bool{}}
 		l.withHidden, l.growing = src.GetHidden(), o.Growing
 		if l.bucket, _, err = o.Roots.Bucket(entries[i]); err == nil {
 			listings[i], err = l, l.find(ctx)
@@ -96,7 +97,9 @@ func (l *listing) find(ctx context.Context) error {
 		}
 	}
 	none, err := "no such object, and no folder with files (hidden ones don't count)", l.list(ctx, folderPattern(key))
-	if len(l.files) == 0 && hasMeta(key) && !failsAllKeys(err) {
+	if len(l.files) > 0 || !hasMeta(key) {
+		l.met.addWithParents(l.entry.WithKey(strings.TrimRight(key, "/")))
+	} else if !failsAllKeys(err) {
 		none, denied, err = "no object matches (* stays in one folder, and **/* also matches in subfolders)", nil, l.listPattern(ctx, key)
 	}
 	if len(l.files) == 0 && !failsAllKeys(err) {
@@ -116,6 +119,7 @@ func (l *listing) listPattern(ctx context.Context, pattern string) error {
 		return Problemf("%s: no such object, and not a pattern: check its brackets and braces", l.entry)
 	}
 	for _, p := range keyPatterns(pattern) {
+		l.met.addWithParents(l.entry.WithKey(strings.TrimRight(p.folder, "/")))
 		if err := l.list(ctx, p); err != nil {
 			return err
 		}
@@ -147,6 +151,7 @@ func (l *listing) listFlat(ctx context.Context, p keyPattern, prefix string) (st
 	var keys, inFolders int // of the page
 	folders, previous := 0, ""
 	for o, err := range l.bucket.List(ctx, prefix, "", false) {
+		l.meet(p, o)
 		if err == nil && l.matches(p, o.Key) {
 			err = l.add(o)
 		}
@@ -174,6 +179,7 @@ func (l *listing) listFlat(ctx context.Context, p keyPattern, prefix string) (st
 // have more.
 func (l *listing) listLevel(ctx context.Context, p keyPattern, prefix string) (folders []string, err error) {
 	for o, err := range l.bucket.List(ctx, prefix, "", true) {
+		l.meet(p, o)
 		switch {
 		case err != nil, !l.matches(p, o.Key):
 		case o.Folder:
@@ -186,6 +192,18 @@ func (l *listing) listLevel(ctx context.Context, p keyPattern, prefix string) (f
 		}
 	}
 	return folders, nil
+}
+
+// meet notes the folder of a success mark or of a staged object, if the pattern may match files in it.
+func (l *listing) meet(p keyPattern, o bucket.Object) {
+	folder, _, isStaged := strings.Cut(o.Key, "/"+StagingPrefix)
+	folder, isMark := strings.CutSuffix(folder, "/"+SuccessMark)
+	if !isStaged && !isMark {
+		return
+	}
+	if matches, _ := p.match(folder + "/"); matches {
+		l.met.addNested(l.entry.WithKey(folder), isStaged || l.met.isRecent(o.Modified))
+	}
 }
 
 // matches is keyPattern.match, and notes hidden names and the logs of tables.

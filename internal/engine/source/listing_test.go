@@ -66,7 +66,7 @@ func (b *keyBucket) List(_ context.Context, prefix, after string, oneLevel bool)
 
 // find returns the keys of an entry.
 func (b *keyBucket) find(ctx context.Context, entry string) (keys []string, err error) {
-	l := &listing{entry: location.Of("s3://b/" + entry), bucket: b, count: new(atomic.Int64), skipped: map[string]bool{}, logs: map[string]bool{}}
+	l := &listing{entry: location.Of("s3://b/" + entry), bucket: b, met: newOutputs(nil), count: new(atomic.Int64), skipped: map[string]bool{}, logs: map[string]bool{}}
 	if err := l.find(ctx); err != nil {
 		return nil, err
 	}

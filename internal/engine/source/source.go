@@ -42,6 +42,10 @@ type Options struct {
 	// Growing lets List return any number of files, also none for an entry, and names that are not UTF-8. Its
 	// caller selects a job's files.
 	Growing bool
+	// Uncommitted lets List return the files of unfinished commits. A stream gets the rest in a later listing.
+	Uncommitted bool
+	// NoWait makes List report an unfinished commit at once.
+	NoWait bool
 	// BrokenLink takes each link without a target. If it is nil, such a link fails List.
 	BrokenLink func(path string)
 	// AnyText lets Sniff accept UTF-16 as a Packed file, for a program that gets the file's bytes.

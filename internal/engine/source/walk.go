@@ -19,6 +19,7 @@ import (
 type walker struct {
 	ctx   context.Context
 	roots *roots.Roots
+	met   *outputs
 	// withHidden lets all wildcards match hidden names.
 	withHidden bool
 	brokenLink func(path string) // as in Options
@@ -45,7 +46,7 @@ func hidden(name string) bool { return strings.HasPrefix(name, ".") || strings.H
 
 // isOurs reports whether a hidden name is one that Millrace writes beside its results.
 func isOurs(name string) bool {
-	return strings.HasPrefix(name, "_SUCCESS") || strings.HasPrefix(name[1:], "millrace-") || strings.HasPrefix(name, "_progress-")
+	return strings.HasPrefix(name, SuccessMark) || strings.HasPrefix(name[1:], "millrace-") || strings.HasPrefix(name, "_progress-")
 }
 
 // metaCharacters have a meaning in patterns.
@@ -85,6 +86,9 @@ func (w *walker) match(path string, parts []string, up *trail) error {
 	for len(parts) > 0 && !hasMeta(parts[0]) { // without a look at these folders, which may lie above the data roots
 		path, parts, up, literal = filepath.Join(path, parts[0]), parts[1:], nil, true
 	}
+	if up == nil {
+		w.met.addWithParents(filepath.Dir(path))
+	}
 	switch info, err := w.roots.Stat(path); {
 	case matched && isOutside(err):
 		w.links = append(w.links, unreadable(path, err))
@@ -111,6 +115,7 @@ func (w *walker) matchEntries(folder string, parts []string, here *trail) error 
 	if err != nil {
 		return unreadable(folder, err)
 	}
+	w.met.addListed(folder, here.info, entries)
 	part, rest := "**", parts
 	if len(parts) > 0 {
 		part, rest = parts[0], parts[1:]

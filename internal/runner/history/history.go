@@ -82,8 +82,10 @@ type State struct {
 type Output struct {
 	// Plan and List are encoded. The plan has the staging area's marker, and the commit list the final names.
 	Plan, List []byte
-	// Replaces names the files of earlier commits that a retry has written again.
-	Replaces []string
+	// Repair says whether a retry's output adds to the job's earlier outputs, or replaces them, as in a JobContext.
+	Repair int32
+	// Number counts the job's earlier outputs.
+	Number int
 }
 
 // Entry is one change of the history.

@@ -187,7 +187,8 @@ func (b *checker) checkFact(f state.Fact) {
 			}
 		}
 	case *facts.JobReopened:
-		b.reopened(b.jobs[id], len(f.Spec) > 0)
+		job := b.durable.Job(id)
+		b.reopened(b.jobs[id], job.Before != nil && job.ResultStage() == 0)
 		for i, t := range b.jobs[id].stages {
 			b.jobs[id].stages[i].earlier = len(t.done)
 		}

@@ -206,11 +206,7 @@ func (c *client) finish() {
 		if c.w.chance(0.7) {
 			c.def.flaws, c.def.fixed = nil, true
 		}
-		e := ledger.JobRetried{Job: c.id}
-		if j.Phase == state.PhaseDone && j.ResultStage() == 0 {
-			e.Spec = c.spec()
-		}
-		c.request(e, func(ledger.Answer) { c.pending = false })
+		c.request(ledger.JobRetried{Job: c.id}, func(ledger.Answer) { c.pending = false })
 	case c.w.chance(0.2):
 		c.w.checker.jobs[c.id].removed = true
 		c.request(ledger.JobRemoved{Job: c.id}, func(ledger.Answer) { c.over = true })

@@ -60,7 +60,7 @@ func (f *Files) list(ctx context.Context) (all []*workpb.Fragment, err error) {
 		of.Files = []string{name}
 		var list []*workpb.Fragment
 		for range listAgain {
-			if list, err = source.List(ctx, of, source.Options{Roots: f.Roots}); !errors.Is(err, fs.ErrNotExist) {
+			if list, err = source.List(ctx, of, source.Options{Roots: f.Roots, Uncommitted: true}); !errors.Is(err, fs.ErrNotExist) {
 				break
 			}
 		}

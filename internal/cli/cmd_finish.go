@@ -1,0 +1,36 @@
+package cli
+
+import (
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/internal/engine/sink"
+)
+
+const finishLong = `Finish the commit of a job that was killed while it put its files in place.
+Until then, Millrace refuses to read the folder. Afterwards the folder has the
+job's whole result, or else its previous files if staged files were lost.
+
+The next job that writes to the folder does the same. It is safe while jobs
+run. The command needs no cluster, and uses your own access to the folder.`
+
+func (a *app) finishCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "finish FOLDER", Short: "Finish an interrupted commit to an output folder", Long: finishLong,
+		Example: "  millrace finish s3://lake/orders",
+		Args:    exactlyOne("which folder? Give the output folder of the interrupted job"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			jobs, err := sink.FinishCommits(cmd.Context(), args[0])
+			switch {
+			case err != nil:
+				return err
+			case a.json:
+				return a.printJSONLine(map[string]any{"folder": args[0], "finished": append([]string{}, jobs...)})
+			case len(jobs) == 0:
+				return a.print("no commit to %s is left to finish\n", args[0])
+			}
+			return a.print("%s now has the whole result of job %s\n", args[0], strings.Join(jobs, " and "))
+		},
+	}
+}

@@ -1,0 +1,161 @@
+//go:build unix
+
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/internal/tests/storetest"
+)
+
+// repairs prepares a job whose program fails on the files that "broken" names, and skips those after a slash.
+// It returns a function that runs the job, or continues it.
+func (w *world) repairs(flags string) func(broken string, status int, inStderr ...string) {
+	for _, v := range []string{"a", "b", "c"} {
+		w.write(v+".in", v+"\n")
+	}
+	w.write("rows.sh", `while read v; do grep -q /$v broken && continue; grep -q $v broken && exit 3; echo "{\"k\":\"$v\",\"v\":\"$v\"}"; done`)
+	w.write("job.yaml", "source: {files: ['?.in'], format: lines}\nlimits: {max_bad: 9}\nretries: 0\n"+
+		"stages: [{command: sh rows.sh, columns: 'k VARCHAR, v VARCHAR', command_options: {output_format: json}}]\n")
+	args := w.words("run job.yaml --output-format json " + flags)
+	return func(broken string, status int, inStderr ...string) {
+		w.Helper()
+		w.write("broken", broken)
+		got := w.run("", args...)
+		if w.want(got, status, "", inStderr...); status != 0 && strings.Contains(flags, "--save-after") {
+			args = w.continuing(got)
+		}
+	}
+}
+
+// writeRow runs another job.
+func (w *world) writeRow(k, v, flags string) {
+	w.Helper()
+	w.want(w.run("", w.words(fmt.Sprintf(`run "SELECT '%s' k, '%s' v" --output-format json %s`, k, v, flags))...), 0, "")
+}
+
+func (w *world) wantValues(output, want string) {
+	w.Helper()
+	w.want(w.run("", "run", "SELECT string_agg(v, '' ORDER BY v) v FROM input", output), 0, "v\n"+want+"\n")
+}
+
+func TestARetryRepairsItsFolder(t *testing.T) {
+	longtest.Skip(t)
+	needSQL(t)
+	const stored, saved, incremental, byK = "--store s ", "--save-after 1ns ", "--store s --incremental --retry-bad ", " --partition-by k"
+	for _, c := range []struct{ flags, layout, want string }{
+		{stored + "--overwrite", "", "abcy"},
+		{saved + "--overwrite --single", "", "abcy"},
+		{saved + "--append --output-name {stem}.jsonl", "", "abcxy"},
+		{stored + "--append", byK, "abcxy"},
+		{saved + "--overwrite-partitions", byK, "abcy"},
+		{incremental, byK, "abcxy"},
+	} {
+		t.Run(c.flags, func(t *testing.T) {
+			w, to := newWorld(t, nil), " -o out/"+c.layout
+			run := w.repairs(c.flags + to)
+			w.writeRow("c", "x", to)
+			run("bc", 1)
+			w.writeRow("a", "y", to+" --append")
+			run("c", 1)
+			run("", 0)
+			w.wantValues("out", c.want)
+		})
+	}
+}
+
+func TestAStaleRetryIsRefused(t *testing.T) {
+	longtest.Skip(t)
+	needSQL(t)
+	const partitions = "--partition-by k --overwrite-partitions"
+	for _, c := range []struct{ flags, broken, later, want string }{
+		{"", "c", "--overwrite", "x"},
+		{"--single", "c", "--overwrite", "x"},
+		{"--append", "/a/bc", "--overwrite", "x"},
+		{"--append --output-name {stem}.jsonl", "c", "--overwrite", "x"},
+		{partitions, "a", partitions, "bx"},
+		{partitions, "c", partitions, "abx"},
+	} {
+		t.Run(c.flags, func(t *testing.T) {
+			w := newWorld(t, nil)
+			run := w.repairs("--store s -o out/ " + c.flags)
+			run(c.broken, 1)
+			w.writeRow("c", "x", "-o out/ "+c.later)
+			run("", 1, "was moved or replaced")
+			w.wantValues("out", c.want)
+		})
+	}
+}
+
+// The saved state is put back, as if the retry was killed right after its commit.
+func TestARepeatedRetryDoublesNothing(t *testing.T) {
+	longtest.Skip(t)
+	needSQL(t)
+	w := newWorld(t, nil)
+	run := w.repairs("--save-after 1ns -o out/")
+	run("c", 1)
+	path := filepath.Join(w.dir, "state/millrace/runs", w.savedRuns()[0])
+	saved, err := os.ReadFile(path)
+	run("", 0)
+	if err := errors.Join(err, os.WriteFile(path, saved, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	run("", 0)
+	w.wantValues("out", "abc")
+}
+
+func TestAStoredRunReplacesOnlyItsOwnFile(t *testing.T) {
+	longtest.Skip(t)
+	needSQL(t)
+	w := newWorld(t, nil)
+	run := w.repairs("--store s -o out.jsonl")
+	run("bc", 1)
+	run("c", 1)
+	w.wantValues("out.jsonl", "ab")
+	w.writeRow("c", "x", "-o out.jsonl --overwrite")
+	run("", 1, "--overwrite")
+	w.wantValues("out.jsonl", "x")
+}
+
+func TestACommitThatMayNotDeleteIsFinishedLater(t *testing.T) {
+	needSQL(t)
+	eachLake(t, func(w lake) {
+		out := w.bucket.URL("out")
+		denied := func(write func()) {
+			w.bucket.Hook(func(r storetest.Request) (f storetest.Fault) {
+				if r.Op == storetest.Delete && !strings.HasSuffix(r.Key, "_SUCCESS") {
+					f.Status = http.StatusForbidden
+				}
+				return f
+			})
+			defer w.bucket.Hook(nil)
+			write()
+		}
+		overwrite := func() {
+			w.want(w.run("", "run", "SELECT 'x' k, 'x' v", "--output-format=json", "--retries=0", "--overwrite", "-o", out), 1, "", "millrace finish "+out)
+		}
+		run := w.repairs("--store s --single -o " + out)
+		run("bc", 1)
+		denied(func() { run("c", 1, "the retry failed") })
+		run("", 0)
+		w.wantValues(out, "abc")
+
+		denied(overwrite)
+		w.want(w.run("", "run", "FROM '"+out+"/*.jsonl'"), 1, "", "millrace finish "+out)
+		w.output(w.run("", "finish", out))
+		w.wantValues(out, "x")
+
+		denied(overwrite)
+		w.provoke([]string{"run", "SELECT 'y' k, 'y' v", "--output-format=json", "--append", "-o", out}, note.FinishedCommit)
+		denied(func() { w.writeRow("z", "z", "--append -o "+out) })
+		w.wantValues(out, "xyz")
+	})
+}

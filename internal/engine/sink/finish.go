@@ -1,0 +1,130 @@
+package sink
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"path/filepath"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A job can't tell whether another job's commit was killed, or still runs. So it finishes that commit, which is
+// right in both cases. It undoes only a commit that can't be finished.
+
+// finisher is a folder that may hold unfinished commits.
+type finisher interface {
+	// stagedJobs lists the jobs that may have a staging folder here.
+	stagedJobs(ctx context.Context) ([]string, error)
+	// finish finishes a job's commit. It returns false if none had begun, or if it was undone.
+	finish(ctx context.Context, job string) (bool, error)
+}
+
+// FinishCommits is FileTarget.FinishCommits without a job. It fails if the folder still can't be read.
+func FinishCommits(ctx context.Context, folder string) ([]string, error) {
+	to := In(nil, &workpb.JobContext{Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: folder}}}})
+	jobs, err := to.FinishCommits(ctx)
+	if err != nil {
+		return nil, err
+	}
+	_, err = source.ListNames(ctx, &pb.Source{Files: []string{folder}}, source.Options{Growing: true, NoWait: true})
+	return jobs, err
+}
+
+// FinishCommits implements FileTarget.
+func (f *Folder) FinishCommits(ctx context.Context) ([]string, error) { return f.finishAll(ctx, f, "") }
+
+// FinishCommits implements FileTarget.
+func (f *bucketFolder) FinishCommits(ctx context.Context) ([]string, error) {
+	return f.finishAll(ctx, f, "")
+}
+
+// finishBeforeList finishes the commits that began while the job ran, unless the job's list can't depend on them.
+func (f *layout) finishBeforeList(ctx context.Context, in finisher) (err error) {
+	if onlyAdds := f.mode == appends && f.pattern == "" && len(f.repair.files) == 0; !onlyAdds {
+		_, err = f.finishAll(ctx, in, f.job)
+	}
+	return err
+}
+
+func (f *layout) finishAll(ctx context.Context, in finisher, except string) (finished []string, _ error) {
+	jobs, err := in.stagedJobs(ctx)
+	for _, job := range slices.DeleteFunc(jobs, func(job string) bool { return job == except }) {
+		switch done, err := in.finish(ctx, job); {
+		case f.mode == overwrites: // it replaces whatever is left
+		case err != nil:
+			return nil, processor.Fatal("the commit of job %s to %s is unfinished, and must be finished first: fix this cause, and try again: %v", job, f.path, err)
+		case done && !f.repair.owns(job):
+			finished = append(finished, job)
+		}
+	}
+	return finished, err
+}
+
+func (f *Folder) stagedJobs(context.Context) (jobs []string, _ error) {
+	entries, _ := f.roots.ReadDir(f.path) // Check reports a folder that can't be used
+	for _, entry := range entries {
+		if job, ok := source.StagedJob(entry.Name()); ok {
+			jobs = append(jobs, job)
+		}
+	}
+	return jobs, nil
+}
+
+func (f *Folder) finish(ctx context.Context, job string) (bool, error) {
+	other := &Folder{layout: layout{path: f.path, job: job}, roots: f.roots}
+	staging, _ := other.stagingPaths()
+	if f.checkOwn(staging+source.UndoneSuffix) == nil {
+		return false, other.Discard(ctx)
+	}
+	if !f.exists(filepath.Join(staging, source.RecordName)) {
+		return false, nil
+	}
+	if err := f.checkOwn(staging); err != nil {
+		if f.mode == appends { // several users may append at once
+			return false, nil
+		}
+		return false, missingIsNil(err)
+	}
+	commit, list, err := other.readRecord(staging)
+	if err != nil {
+		return false, missingIsNil(err)
+	}
+	if commit.delivers { // its run still needs the staging folder
+		if err := commit.deliver(ctx, list); err != nil && f.exists(staging) {
+			return false, err
+		}
+		return true, nil
+	}
+	if err := commit.place(ctx, list); err == nil || ctx.Err() != nil {
+		return err == nil, err
+	}
+	return false, commit.Discard(ctx)
+}
+
+func (f *bucketFolder) stagedJobs(ctx context.Context) ([]string, error) {
+	anyJob := *f
+	anyJob.job = ""
+	return anyJob.otherJobs(ctx)
+}
+
+func (f *bucketFolder) finish(ctx context.Context, job string) (bool, error) {
+	other := &bucketFolder{layout: layout{path: f.path, job: job}, bucket: f.bucket, prefix: f.prefix}
+	commit, err := other.readRecord(ctx)
+	if err != nil {
+		return false, missingIsNil(err)
+	}
+	if commit.delivers { // its run still needs the staging folder
+		err = commit.deliver(ctx, commit.list)
+	} else {
+		err = commit.place(ctx)
+	}
+	if isHopeless := errors.Is(err, fs.ErrNotExist) || errors.As(err, new(*processor.Failure)); isHopeless {
+		return false, other.Discard(ctx)
+	}
+	return err == nil, err
+}

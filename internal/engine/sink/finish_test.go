@@ -1,0 +1,152 @@
+package sink
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/tests/storetest"
+)
+
+const refused = "refused"
+
+// shown returns the names and sizes of the files that the reader lists. Old and new files differ in size.
+func shown(t *testing.T, entry string, o source.Options) (all string) {
+	o.Growing, o.NoWait = true, true
+	list, err := source.List(t.Context(), &pb.Source{Files: []string{entry}}, o)
+	if errors.Is(err, source.ErrUnfinished) {
+		return refused
+	} else if err != nil {
+		t.Error(err)
+	}
+	for _, f := range list {
+		all += fmt.Sprintln(f.GetPath(), f.GetSizeBytes())
+	}
+	return all
+}
+
+// checkReads reads an output in several ways wherever its commit stops. Each must show the first or the last state.
+func checkReads(t *testing.T, around string, commit func(stop func())) {
+	var mu sync.Mutex
+	seen := map[string][]string{}
+	read := func() {
+		mu.Lock()
+		defer mu.Unlock()
+		for _, entry := range []string{"/", "/out", "/out/k=1", "/out/deep", "/out/part*", "/o*/*/*"} {
+			seen[entry] = append(seen[entry], shown(t, around+entry, source.Options{}))
+		}
+	}
+	read()
+	commit(read)
+	read()
+	for entry, states := range seen {
+		before, after := states[0], states[len(states)-1]
+		if before == refused || after == refused || entry == "/out" && before == after {
+			t.Errorf("%s shows %q before the commit, and %q after it", entry, before, after)
+		}
+		for at, got := range states {
+			if got != before && got != after && got != refused {
+				t.Errorf("at stop %d, %s shows %q", at, entry, got)
+			}
+		}
+	}
+}
+
+func worldOf(t *testing.T, c commitCase) *world {
+	w := &world{T: t, around: inMemory(t), sink: proto.CloneOf(c.sink)}
+	w.sink.Folder = w.around + "/out"
+	must(t, os.Mkdir(w.sink.Folder, 0o755))
+	fill(t, w.around, strings.Fields(c.old)...)
+	if len(c.sink.GetPartitionBy()) == 0 {
+		w.f, w.list = w.job("j")
+	} else {
+		w.f = planned(t, "j", w.sink)
+		w.list = listed(t, w.f, partitionFiles(t, w.f, "j", "k=1", "k=2")...)
+	}
+	return w
+}
+
+func TestAStoppedCommitIsNotReadInAFolder(t *testing.T) {
+	for name, c := range commitCases {
+		t.Run(name, func(t *testing.T) {
+			w := worldOf(t, c)
+			checkReads(t, w.around, func(stop func()) {
+				always := &stopping{files: w.f.roots}
+				always.stop = func() { always.at++; stop() }
+				must(t, w.place(always))
+			})
+		})
+	}
+}
+
+func TestAStoppedCommitIsNotReadInABucket(t *testing.T) {
+	b := storetest.NewBucket(t, "gs")
+	b.Setenv()
+	for name, c := range commitCases {
+		t.Run(name, func(t *testing.T) {
+			s := siteOn(t, b, c)
+			checkReads(t, b.URL(""), func(stop func()) {
+				var seen atomic.Int64
+				s.f.bucket = hooked{s.bucket, func() error {
+					if changes := int64(len(b.Requests(storetest.Write, storetest.Copy, storetest.Delete))); seen.Swap(changes) != changes {
+						stop()
+					}
+					return nil
+				}}
+				must(t, s.f.Place(t.Context(), s.list))
+			})
+		})
+	}
+	t.Run("between two requests of the reader", func(t *testing.T) {
+		s, entry := siteOn(t, b, commitCases["partitions"]), b.URL("out/{k=1/*,k=2/*}")
+		var begun atomic.Bool
+		b.Hook(func(r storetest.Request) storetest.Fault {
+			if r.Key == "out/k=2/" && !begun.Swap(true) {
+				s.f.Place(t.Context(), s.list)
+			}
+			return storetest.Fault{}
+		})
+		if got := shown(t, entry, source.Options{}); strings.Count(got, "part-j") != 2 {
+			t.Errorf("the reader shows %q", got)
+		}
+	})
+}
+
+func TestACommitRunsWhileItsFolderIsListed(t *testing.T) {
+	w := worldOf(t, commitCases["partitions"])
+	must(t, os.Symlink("nowhere", w.f.path+"/k=1.link")) // the reader meets it after k=1
+	commit := sync.OnceFunc(func() { must(t, w.place(w.f.roots)) })
+	if got := shown(t, w.f.path, source.Options{BrokenLink: func(string) { commit() }}); strings.Count(got, "part-j") != 2 {
+		t.Errorf("the reader shows %q", got)
+	}
+}
+
+// A commit that has lost a staged file is undone.
+func TestAKilledCommitIsFinishedByAnother(t *testing.T) {
+	for _, loses := range []bool{false, true} {
+		everywhere(t, func(w *world, at int) bool {
+			want := visible(w.T, w.around)
+			died := w.dies(at)
+			if shown(w.T, w.f.path, source.Options{}) != refused {
+				return died
+			}
+			if !loses || os.Remove(filepath.Join(w.f.path, w.f.hidden(), "b")) != nil {
+				want = strings.TrimSpace(w.want)
+			}
+			_, err := FinishCommits(t.Context(), w.f.path)
+			if got := strings.TrimSpace(tree(w.T, w.around)); err != nil || got != want {
+				w.Errorf("killed at change %d: %v; there are %s, want %s", at, err, got, want)
+			}
+			return died
+		})
+	}
+}

@@ -1,0 +1,119 @@
+package sink
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"io"
+	"io/fs"
+	"path/filepath"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// maxRecordBytes limits the size of a record.
+const maxRecordBytes = 1 << 30
+
+// record describes a commit that has begun to change its folder. It lies in the staging folder, where it stops
+// readers. With it, any process can finish or undo the commit.
+type record struct {
+	Mode      mode
+	Marker    string
+	Pattern   string
+	Retriable bool
+	Delivers  bool
+	List      []byte // an encoded CommitList
+}
+
+func (f *layout) encodeRecord(list *workpb.CommitList) ([]byte, error) {
+	encoded, err := proto.Marshal(list)
+	if err != nil {
+		return nil, err
+	}
+	return json.Marshal(record{f.mode, f.marker, f.pattern, f.repair.mayFollow, f.delivers, encoded})
+}
+
+// decodeRecord returns the layout and the list of this job's commit. It refuses names that fail isInside.
+func (f *layout) decodeRecord(text []byte, isInside func(string) bool) (layout, *workpb.CommitList, error) {
+	var r record
+	list := &workpb.CommitList{}
+	if json.Unmarshal(text, &r) != nil || proto.Unmarshal(r.List, list) != nil {
+		return layout{}, nil, processor.Fatal("%s/%s in %s is damaged", f.hidden(), source.RecordName, f.path)
+	}
+	for _, file := range list.GetFiles() {
+		if staged, name := file.GetAside(), file.GetName(); !isPlainName(staged) || !isInside(staged) || !isInside(name) {
+			return layout{}, nil, f.forged(name)
+		}
+	}
+	for _, name := range list.GetRemove() {
+		if !isInside(string(name)) {
+			return layout{}, nil, f.forged(string(name))
+		}
+	}
+	return layout{
+		path: f.path, job: f.job, mode: r.Mode, marker: r.Marker, pattern: r.Pattern, repair: repair{mayFollow: r.Retriable}, delivers: r.Delivers,
+	}, list, nil
+}
+
+func (f *Folder) writeRecord(staging string, list *workpb.CommitList) error {
+	text, err := f.encodeRecord(list)
+	if err != nil {
+		return err
+	}
+	path := filepath.Join(staging, source.RecordName+rand.Text())
+	file, err := f.roots.Create(path)
+	if err != nil {
+		return err
+	}
+	_, err = file.Write(text)
+	if err = errors.Join(err, file.Sync(), file.Close()); err != nil {
+		return err
+	}
+	return cmp.Or(f.roots.Rename(path, filepath.Join(staging, source.RecordName)), f.sync(staging))
+}
+
+// readRecord returns the job's unfinished commit. If there is none, the error matches fs.ErrNotExist.
+func (f *Folder) readRecord(staging string) (*Folder, *workpb.CommitList, error) {
+	from, err := f.roots.Open(filepath.Join(staging, source.RecordName))
+	if err != nil {
+		return nil, nil, err
+	}
+	defer from.Close()
+	text, err := io.ReadAll(io.LimitReader(from, maxRecordBytes))
+	if err != nil {
+		return nil, nil, err
+	}
+	l, list, err := f.decodeRecord(text, isBelow)
+	return &Folder{layout: l, roots: f.roots}, list, err
+}
+
+func (f *bucketFolder) writeRecord(ctx context.Context, list *workpb.CommitList) error {
+	text, err := f.encodeRecord(list)
+	if err != nil {
+		return err
+	}
+	return existingIsNil(f.bucket.Create(ctx, f.staged(source.RecordName), bytes.NewReader(text)))
+}
+
+// readRecord returns the job's unfinished commit. If there is none, the error matches fs.ErrNotExist.
+func (f *bucketFolder) readRecord(ctx context.Context) (_ *bucketCommit, err error) {
+	text, err := f.read(ctx, source.RecordName, maxRecordBytes)
+	if err != nil || text == "" {
+		return nil, cmp.Or(err, fs.ErrNotExist)
+	}
+	c := &bucketCommit{bucketFolder: &bucketFolder{bucket: f.bucket, prefix: f.prefix, resumes: true}}
+	c.layout, c.list, err = f.decodeRecord([]byte(text), func(name string) bool { return name != "" && !hasDots(name) })
+	return c, err
+}
+
+// emptyRecord ends a commit whose staging folder stays. It needs no permission to delete.
+func (f *bucketFolder) emptyRecord(ctx context.Context) error {
+	return missingIsNil(f.copyOut(ctx, &workpb.OutputFile{Aside: emptyName, Name: f.hidden() + "/" + source.RecordName}))
+}

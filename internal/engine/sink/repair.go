@@ -1,0 +1,233 @@
+package sink
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// repair is what a retry knows about its job's earlier commits. It finds their files by name.
+type repair struct {
+	id       string           // the job's
+	files    map[string]int64 // how many each commit has written, by commitName; empty unless this is a retry
+	replaces bool             // the retry's result is whole
+	// mayFollow means that a later retry may have to recognize this commit.
+	mayFollow bool
+}
+
+func repairOf(job *workpb.JobContext) repair {
+	r := repair{
+		id: job.GetJobId(), files: map[string]int64{}, replaces: job.GetRepair() == workpb.Repair_REPAIR_REPLACE,
+		mayFollow: job.GetRetriable() && job.GetRepair() != workpb.Repair_REPAIR_ADD,
+	}
+	for _, c := range job.GetCommits() {
+		r.files[commitName(cmp.Or(c.GetJobId(), r.id), c.GetRetry())] = c.GetFiles()
+	}
+	return r
+}
+
+// commitName returns a job's ID with its retry number. A retry's cleanup must not touch the next retry's files.
+func commitName(id string, retry uint32) string {
+	if retry == 0 {
+		return id
+	}
+	return fmt.Sprint(id, retryInfix, retry)
+}
+
+// modeOf returns a job's mode. A retry shares its folder, because other jobs may have added to it since.
+func modeOf(job *workpb.JobContext) mode {
+	m := mode(job.GetSpec().GetSink().GetFiles().GetIfExists())
+	if job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED && !m.shares() {
+		return appends
+	}
+	return m
+}
+
+// repairSuffix ends the names of a retry's n files. A retry can fail after its commit, so that the coordinator
+// doesn't know them. The count shows the next retry whether they are complete. The marker keeps its names
+// apart, because it has the same number if `run --continue` was killed.
+func (f *layout) repairSuffix(n int) string {
+	if len(f.repair.files) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("-of-%d-%.4s", n, f.marker)
+}
+
+// partPattern matches a partName. Its groups are the commitName, and the count of a repairSuffix.
+var partPattern = sync.OnceValue(func() *regexp.Regexp {
+	return regexp.MustCompile(`^part-(.+)-[0-9]{5,}(?:-of-([0-9]+)-\w{4})?\.`)
+})
+
+// owns reports whether this is a retry, and a commitName is one of its job's.
+func (r repair) owns(commit string) bool {
+	_, known := r.files[commit]
+	return known || len(r.files) > 0 && (commit == r.id || strings.HasPrefix(commit, r.id+retryInfix))
+}
+
+// mayRemove reports whether a retry removes a file: one that it replaces, or that a failed retry has left.
+func (r repair) mayRemove(name string) bool {
+	if len(r.files) == 0 {
+		return false
+	}
+	part := partPattern().FindStringSubmatch(filepath.Base(name))
+	if part == nil {
+		return name == SuccessMark
+	}
+	_, known := r.files[part[1]]
+	return r.owns(part[1]) && (r.replaces || !known)
+}
+
+// retryNeedsReceipt reports whether a commit's files can't tell a retry that the output is still the job's, or
+// which partitions are older than the job.
+func (f *layout) retryNeedsReceipt(files int64) bool {
+	return f.pattern != "" || files == 0 || f.mode == overwritesPartitions
+}
+
+// walkFunc calls visit with each file below a folder, except staged ones.
+type walkFunc func(ctx context.Context, visit func(name string, modified time.Time)) error
+
+// ownOutput is what a folder holds of a job's earlier commits.
+type ownOutput struct {
+	parts []string  // the numbered files
+	since time.Time // of the oldest receipt; zero if there is none
+}
+
+// ownOutput finds the job's earlier output, if this is a retry. It fails if some of that is gone. A later job
+// may have replaced it, or a reader may have taken it, so the retry's rows would be stale or doubled.
+func (f *layout) ownOutput(ctx context.Context, walk walkFunc) (own ownOutput, err error) {
+	if len(f.repair.files) == 0 {
+		return own, nil
+	}
+	found, rewritten := map[string]int64{}, false
+	err = walk(ctx, func(name string, modified time.Time) {
+		if part := partPattern().FindStringSubmatch(filepath.Base(name)); part != nil && f.repair.owns(part[1]) && !wasMoved(name) {
+			own.parts = append(own.parts, name)
+			found[part[1]]++
+			if _, known := f.repair.files[part[1]]; !known && part[2] == strconv.FormatInt(found[part[1]], 10) {
+				rewritten = f.repair.replaces // by a retry that failed after its commit
+			}
+		} else if commit, ok := strings.CutPrefix(name, SuccessMark+"-"); ok && f.repair.owns(commit) {
+			if own.since.IsZero() || modified.Before(own.since) {
+				own.since = modified
+			}
+		}
+	})
+	if err != nil || rewritten {
+		return own, err
+	}
+	for commit, written := range f.repair.files {
+		if f.pattern == "" && found[commit] != written {
+			return own, f.stale(fmt.Sprintf("it has %d files named part-%s-…, and the job wrote %d", found[commit], commit, written))
+		} else if f.retryNeedsReceipt(written) && own.since.IsZero() {
+			return own, f.stale("the job's " + SuccessMark + "-… is gone")
+		}
+	}
+	return own, nil
+}
+
+// wasMoved reports whether a numbered file lies in a subfolder that is no partition, such as done/.
+func wasMoved(name string) bool {
+	parts := strings.Split(name, "/")
+	return slices.ContainsFunc(parts[:len(parts)-1], func(folder string) bool { return !strings.Contains(folder, "=") })
+}
+
+func (f *layout) stale(change string) error {
+	return processor.InputGone("the output in %s was moved or replaced since the job wrote it (%s), so a retry could double rows or bring old ones back: "+
+		"put the files back, or run the records that were set aside as a new job", f.path, change)
+}
+
+// listRepair makes a retry's list remove the job's own files, and keep those of later jobs.
+func (f *layout) listRepair(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
+	own, err := f.ownOutput(ctx, walk)
+	if err != nil || len(f.repair.files) == 0 {
+		return err
+	}
+	if list.Remove, err = f.inNewPartitions(ctx, walk, own, list.GetRemove()); err != nil {
+		return err
+	}
+	for _, name := range own.parts {
+		if f.repair.mayRemove(name) {
+			list.Remove = append(list.Remove, []byte(name))
+		}
+	}
+	if len(list.Remove) > 0 {
+		list.Remove = slices.Insert(list.Remove, 0, []byte(SuccessMark))
+	}
+	return nil
+}
+
+// inNewPartitions returns the files among some entries that lie in partitions which the job hasn't overwritten
+// yet, because all their records were set aside. It fails if a later job has written one.
+func (f *layout) inNewPartitions(ctx context.Context, walk walkFunc, own ownOutput, entries [][]byte) (old [][]byte, err error) {
+	if len(entries) == 0 {
+		return nil, nil
+	}
+	listed, overwritten := map[string]bool{}, map[string]bool{}
+	for _, name := range entries {
+		listed[string(name)] = string(name) != SuccessMark
+	}
+	for _, name := range own.parts {
+		overwritten[filepath.Dir(name)] = true
+	}
+	var newer error
+	err = walk(ctx, func(name string, modified time.Time) {
+		if !liesIn(listed, name) || liesIn(overwritten, name) {
+			return
+		}
+		if old = append(old, []byte(name)); !modified.Before(own.since) {
+			newer = f.stale(name + " is newer")
+		}
+	})
+	return old, cmp.Or(err, newer)
+}
+
+// liesIn reports whether a set has a name, or one of its parent folders.
+func liesIn(set map[string]bool, name string) bool {
+	for name != "" && !set[name] {
+		name = name[:max(strings.LastIndexByte(name, '/'), 0)]
+	}
+	return name != ""
+}
+
+func (f *Folder) walk(ctx context.Context, visit func(string, time.Time)) error {
+	for folders := []string{""}; len(folders) > 0 && ctx.Err() == nil; folders = folders[1:] {
+		entries, err := f.roots.ReadDir(filepath.Join(f.path, folders[0]))
+		if missingIsNil(err) != nil && folders[0] == "" { // the files of an unreadable subfolder count as gone
+			return f.unusable("can't be listed", err)
+		}
+		for _, entry := range entries {
+			switch name := filepath.Join(folders[0], entry.Name()); {
+			case strings.HasPrefix(name, stagingPrefix):
+			case entry.IsDir():
+				folders = append(folders, name)
+			default:
+				if info, err := f.roots.Lstat(filepath.Join(f.path, name)); err == nil {
+					visit(name, info.ModTime())
+				}
+			}
+		}
+	}
+	return ctx.Err()
+}
+
+func (f *bucketFolder) walk(ctx context.Context, visit func(string, time.Time)) error {
+	for o, err := range f.bucket.List(ctx, f.prefix, "", false) {
+		if err != nil {
+			return err
+		}
+		if name := strings.TrimPrefix(o.Key, f.prefix); !isStaging(name) {
+			visit(name, o.Modified)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,99 @@
+package source
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// The names by which package sink shows readers the state of a commit.
+const (
+	// SuccessMark is a file that each commit writes after its last change.
+	SuccessMark = "_SUCCESS"
+	// StagingPrefix and a job's ID name the job's staging folder.
+	StagingPrefix = "_millrace-"
+	// A local staging folder's name gets ClosedSuffix when its commit is finished, and UndoneSuffix before that is undone.
+	ClosedSuffix, UndoneSuffix = ".closed", ".undone"
+	// RecordName is a file that the staging folder has while its commit is unfinished. In a bucket, it counts only
+	// if it isn't empty, and while MarkerName exists beside it.
+	RecordName, MarkerName = "commit", "marker"
+)
+
+// StagedJob returns the job of a staging folder's name. It returns false for other names, and after the commit.
+func StagedJob(name string) (string, bool) {
+	job, ok := strings.CutPrefix(strings.TrimSuffix(name, UndoneSuffix), StagingPrefix)
+	return job, ok && !strings.HasSuffix(name, ClosedSuffix)
+}
+
+// ErrUnfinished means that a folder holds a part of a job's result, or both the old and the new files.
+var ErrUnfinished = errors.New("a commit is unfinished")
+
+const (
+	// maxListings is how often a source is listed while commits keep changing it.
+	maxListings = 8
+	// The pauses for an unfinished commit double from firstPause to lastPause.
+	firstPause, lastPause = 20 * time.Millisecond, 640 * time.Millisecond
+)
+
+// listCommitted lists a source's files as they were between two commits. A listing is not atomic, so it is
+// repeated if a commit may have run meanwhile. Two equal listings show the files of the moment between them,
+// at which no commit was unfinished.
+func listCommitted(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, error) {
+	var earlier []*workpb.Fragment
+	var earlierMarks map[string]int64
+	for round := range maxListings {
+		met, once := newOutputs(o.Roots), o
+		var notes []*pb.Note
+		if o.Note != nil {
+			once.Note = func(n *pb.Note) { notes = append(notes, n) }
+		}
+		list, failed := listFiles(ctx, src, once, met)
+		var marks map[string]int64
+		if !o.Uncommitted && !failsAllKeys(failed) {
+			var err error
+			if marks, err = met.await(ctx, o); err != nil {
+				return nil, err
+			}
+		}
+		isRepeated := round > 0 && !met.waited && slices.EqualFunc(list, earlier, sameFile)
+		othersWrite := round > 1 && !met.waited && maps.Equal(marks, earlierMarks) // files come and go without a commit
+		if isQuiet := len(marks) == 0 && !met.waited; isQuiet || isRepeated || othersWrite {
+			for _, n := range notes {
+				o.Note(n)
+			}
+			return list, failed
+		}
+		earlier, earlierMarks = list, marks
+	}
+	return nil, Problemf("%s: %w each time that its files are listed: try again when fewer jobs write there", src.GetFiles()[0], ErrUnfinished)
+}
+
+func sameFile(a, b *workpb.Fragment) bool {
+	return a.GetPath() == b.GetPath() && a.GetVersion() == b.GetVersion()
+}
+
+// await is probe, but gives unfinished commits a moment to end.
+func (m *outputs) await(ctx context.Context, o Options) (map[string]int64, error) {
+	for pause := firstPause; ; pause *= 2 {
+		marks, err := m.probe(ctx)
+		if !errors.Is(err, ErrUnfinished) || pause > lastPause || o.NoWait {
+			return marks, err
+		}
+		m.waited = true
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
+		}
+	}
+}
+
+func unfinished(folder, job string) error {
+	return Problemf("%s: %w, so rows may be missing or doubled: wait for job %s, or if that has stopped, run `millrace finish %[1]s`", folder, ErrUnfinished, job)
+}

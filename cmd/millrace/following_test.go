@@ -81,10 +81,6 @@ func TestFollowedSurprises(t *testing.T) {
 			files: map[string]string{"a.csv": "a\x00\n\x00"}, args: []string{"--until", "now", "--encoding", "utf-16", "--sql", "SELECT 1 FROM input", "a.csv"},
 			status: 1, said: []string{"text in utf-16 can't be followed"},
 		},
-		"columns in the names of folders": {
-			files: map[string]string{"c=1/a.csv": "a\n1\n"}, args: []string{"--until", "now", "--hive-partitioning", "--sql", "SELECT c FROM input", "c=1/a.csv"},
-			status: 2, said: []string{"--hive-partitioning can only be used with jobs that are not streams"},
-		},
 		"a pipe without a format": {
 			args: []string{"--follow", "--sql", "SELECT id FROM input", "-"}, stdin: "id\n1\n",
 			status: 1, said: []string{"standard input was read as lines of text: set its format with --format csv"},

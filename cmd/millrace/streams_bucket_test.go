@@ -15,6 +15,14 @@ import (
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
+// numbersToParquet is a job file, because no flag sets `every`.
+const numbersToParquet = `
+source: {kafka: {brokers: ['%s'], topics: [numbers]}}
+follow: {}
+stages: [{sql: FROM input}]
+sink: {format: parquet, files: {folder: '%s', partition_by: [key], every: 1s}}
+`
+
 // readNumbers prints the numbers of rows, IDs and keys in a folder, as DuckDB, pyarrow and Polars read it.
 const readNumbers = `
 import sys, duckdb, polars as pl, pyarrow.parquet as pq
@@ -38,23 +46,24 @@ func TestKafkaToParquetInABucket(t *testing.T) {
 	defer stop()
 	produced := make(chan int, 1)
 	go func() { produced <- numbers(ctx, t, kafka.Address) }()
-	args := []string{"kafka://" + kafka.Address + "/numbers", "--output-format", "parquet", "--partition-by", "key", "-o"}
-	w.write("job.yaml", "stages: [{sql: FROM input}]\nsink: {files: {every: 1s}}\n")
-	id := c.begin(append(append([]string{"job.yaml"}, args...), b.URL("lake/clicks"))...)
+	w.write("job.yaml", fmt.Sprintf(numbersToParquet, kafka.Address, b.URL("lake/clicks")))
+	id := c.begin("job.yaml")
 
 	for i, at := range []string{"-2-staged-", "/key=k3/", "-staged-"} {
 		own, name := storetest.NewProxy(t, b.Server.Endpoint()), fmt.Sprint("w", i)
-		victim := c.startProgram(millrace, name, "--allow-connect", "*", "--data-root", b.URL("lake")+"?endpoint="+own.Endpoint)
-		if i == 2 {
-			victim = c.coordinator
-		}
+		victims := make(chan *process, 1)
 		var struck, dead atomic.Bool
 		own.Hook(func(r storetest.Request) storetest.Fault {
 			if r.HTTP.Method != http.MethodPut || !strings.Contains(r.HTTP.URL.Path, at) || struck.Swap(true) {
 				return storetest.Fault{}
 			}
-			return storetest.Fault{Answered: func(*http.Response) { victim.kill(); dead.Store(true) }, Lose: true}
+			return storetest.Fault{Answered: func(*http.Response) { (<-victims).kill(); dead.Store(true) }, Lose: true}
 		})
+		victim := c.startProgram(millrace, name, "--allow-connect", "*", "--data-root", b.URL("lake")+"?endpoint="+own.Endpoint)
+		if i == 2 {
+			victim = c.coordinator
+		}
+		victims <- victim
 		c.eventually("a process is killed at "+at, dead.Load)
 	}
 	c.coordinator = c.startCoordinator(c.server(), c.gossip())
@@ -64,7 +73,8 @@ func TestKafkaToParquetInABucket(t *testing.T) {
 		return w.run("run", "-q", "SELECT count(DISTINCT id) AS n FROM input", b.URL("lake/clicks")).stdout == fmt.Sprintf("n\n%d\n", n)
 	})
 	c.run("cancel", id)
-	w.done(w.run(append(append([]string{"run", "-q", "--until=now", "FROM input"}, args...), b.URL("lake/alone"))...), "")
+	w.done(w.run("run", "-q", "--until=now", "FROM input", "kafka://"+kafka.Address+"/numbers",
+		"-o", b.URL("lake/alone"), "--output-format", "parquet", "--partition-by", "key"), "")
 
 	for _, folder := range []string{"lake/clicks", "lake/alone"} {
 		for _, key := range b.Keys(folder) {

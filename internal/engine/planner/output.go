@@ -195,8 +195,12 @@ func (b *builder) planFiles(ctx context.Context, want pb.Format) (err error) {
 // The commit checks other text.
 func (b *builder) convertsText(step *workpb.EncodeStep) bool {
 	isHeld := func(c *workpb.Column) bool { return b.held != nil && format.Find(b.held.Columns, c.GetName()) != nil }
+	sharesColumns := slices.ContainsFunc(b.flow.columns, isHeld)
+	if b.job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED { // a retry reads the batches that the earlier plan has made
+		sharesColumns = b.before.GetFileEncoding().GetExisting() != nil
+	}
 	isDeclared := b.flow.isProgramTable() && len(b.flow.columns) > 0 && step.GetFormat() == b.flow.format
-	return isDeclared && (b.spec.GetFollow() != nil || step.GetDelimiter() != 0 || slices.ContainsFunc(b.flow.columns, isHeld))
+	return isDeclared && (b.spec.GetFollow() != nil || step.GetDelimiter() != 0 || sharesColumns)
 }
 
 // extension returns the job's extension for numbered files, or that of the folder's files, of the folder's own

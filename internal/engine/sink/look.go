@@ -17,7 +17,8 @@ import (
 
 // Look implements FileTarget.
 func (f *layout) Look(ctx context.Context, wanted pb.Format) (*source.Held, error) {
-	held, err := source.Survey{Roots: f.readable, Folder: f.path, Adds: f.mode.shares() && f.pattern == "", Format: wanted}.Look(ctx)
+	survey := source.Survey{Roots: f.readable, Folder: f.path, Adds: f.mode.shares() && f.pattern == "", Format: wanted, Replaced: f.repair.mayRemove}
+	held, err := survey.Look(ctx)
 	if errors.As(err, new(*roots.Outside)) { // the first write says so, with advice
 		return nil, nil
 	}

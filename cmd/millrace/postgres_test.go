@@ -29,7 +29,7 @@ func TestJobsWriteTables(t *testing.T) {
 	t.Parallel()
 	server := serve(t, testservers.Postgres)
 	for name, test := range map[string]func(*schema){
-		"modes": tableModes, "types": tableTypes, "faults": tableFaults, "kills": tableKills, "fleet": tableOnCluster,
+		"modes": tableModes, "types": tableTypes, "restart": tableRestart, "faults": tableFaults, "kills": tableKills, "fleet": tableOnCluster,
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := &schema{world: place(t, map[string]string{"a.csv": "k,n\na,1\nb,2\n", "b.csv": "k,n\na,3\na,4\n"}), server: server.Address, name: name}
@@ -183,6 +183,18 @@ func tableTypes(s *schema) {
 	}
 }
 
+// A late value widens its column after the first batches have been staged.
+func tableRestart(s *schema) {
+	const query = "FROM input WHERE id = 2"
+	s.write("z.csv", "id,zip\n"+strings.Repeat("1,12345\n", 900_000)+"2,01234\n"+strings.Repeat("1,12345\n", 50_000))
+	s.done(s.load("z", query, "z.csv", "--batches", "4", "--slots", "1"), "", "started again")
+	s.is("SELECT zip, pg_typeof(zip) FROM z", "01234|text")
+	s.query("CREATE TABLE n (id int, zip bigint)")
+	s.fails(s.load("n", query, "z.csv"), `would change "01234" to "1234"`)
+	s.done(s.load("n", "-q", "SELECT CAST('01234' AS INT) AS zip"), "")
+	s.is("SELECT zip FROM n", "1234")
+}
+
 // A job that fails leaves the table as it was, also if it overwrites.
 func tableFaults(s *schema) {
 	s.query("CREATE TABLE t (id serial, k text UNIQUE, n int); INSERT INTO t (k) VALUES ('old')")
@@ -200,7 +212,7 @@ func tableFaults(s *schema) {
 
 // The texts that a client sends with the commit's first statement, and with any COMMIT.
 const (
-	sendsReceipt = "now()) ON CONFLICT"
+	sendsReceipt = "WHERE marker ="
 	sendsCommit  = "commit\x00"
 )
 

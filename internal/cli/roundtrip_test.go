@@ -47,10 +47,11 @@ var (
 	textForOthers = []string{"uhugeint", "bignum", "time_tz", "bit", "nested_text", "nested_geometry"}
 	// notes has all columns that a format must note, and it may note no other.
 	notes = map[string][]string{
-		"csv":     {"texts", "blobs"},
-		"json":    append([]string{"nonfinite", "double_array"}, asText...),
-		"arrow":   slices.Concat(asText, textForOthers),
-		"parquet": slices.Concat(asText, textForOthers, []string{"small_enum", "medium_enum", "large_enum", "nested_enum", "interval", "nested_native", "time_ns"}),
+		"csv":      {"texts", "blobs"},
+		"json":     append([]string{"nonfinite", "double_array"}, asText...),
+		"postgres": append([]string{"double_array", "timestamp_ns"}, asText...),
+		"arrow":    slices.Concat(asText, textForOthers),
+		"parquet":  slices.Concat(asText, textForOthers, []string{"small_enum", "medium_enum", "large_enum", "nested_enum", "interval", "nested_native", "time_ns"}),
 	}
 	// uncarried are the columns that can't pass from one query to another, so partitioned output refuses them.
 	uncarried = append([]string{"geometry", "located", "nested_enum", "nested_geometry"}, asText...)

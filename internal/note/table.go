@@ -137,6 +137,11 @@ var (
 	OutputExists      = row("output_exists", Error,
 		"$file already exists: choose another name ($1), or add $2, which deletes the old file",
 		choose(option("output", "")), deleting(option("overwrite", "true")))
+	TableNotEmpty = row("table_not_empty", Error,
+		"the table $name is not empty: replace rows by their key with &key=COLUMNS in the URL, add the whole result to its rows with $1, "+
+			"or use $2, which deletes all its rows",
+		setBy("sink.postgres.if_exists", "append", "append", "true"),
+		deleting(setBy("sink.postgres.if_exists", "overwrite", "overwrite", "true")))
 	OutputNotEmpty = row("output_not_empty", Error,
 		"the output folder $folder is not empty (it holds $held): choose another $1, add the whole result to its files with $2, "+
 			"or use $3, which deletes them", otherFolder, appendFiles, deleting(overwriteFiles))

@@ -94,7 +94,7 @@ func (a *Agent) results(job *workpb.JobContext) (sink.Sink, error) {
 	case to.GetKafka() != nil:
 		return &topic.Kafka{Network: a.config.Network, To: to.GetKafka(), Job: writer}, nil
 	case to.GetPostgres() != nil:
-		return postgres.NewStream(a.config.Network, to.GetPostgres(), writer), nil
+		return postgres.NewTable(a.config.Network, job), nil
 	case to.GetWebhook() != nil:
 		w := &webhook.Webhook{Network: a.config.Network, To: to.GetWebhook(), Name: cmp.Or(job.GetSpec().GetName(), job.GetJobId()), Job: writer, Log: a.log}
 		if c != nil && jobspec.StreamEnds(job.GetSpec().GetFollow()) {

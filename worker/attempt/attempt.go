@@ -26,6 +26,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/temp"
@@ -325,6 +326,9 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	out, err := r.output(ctx, name, lease, job)
 	if err != nil {
 		return err
+	}
+	if noter, is := out.(sink.Noter); is {
+		noter.OnNote(live.note)
 	}
 	b := &batch{
 		runner: r, lease: lease, job: job, live: live, outcome: outcome,

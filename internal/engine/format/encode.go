@@ -71,6 +71,13 @@ func (o EncoderOptions) note(column, change string) {
 	}
 }
 
+// NoteLostType notes a column whose field is written as a text that doesn't give its values back.
+func (o EncoderOptions) NoteLostType(column string, field arrow.Field) {
+	if AnyField(field, func(f arrow.Field) bool { return slices.Contains(lostTypes, kindOf(reader.MarkOf(f))) }) {
+		o.note(column, noteText)
+	}
+}
+
 // NewEncoder makes an encoder for records of one schema. Lines have tabs between columns.
 //
 // Values are written as DuckDB writes them. NULL is an empty field in CSV and lines. In JSON, NaN
@@ -97,9 +104,7 @@ func encodeCSV(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, er
 
 func encodeJSON(w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
 	for _, field := range schema.Fields() {
-		if AnyField(field, func(f arrow.Field) bool { return slices.Contains(lostTypes, kindOf(reader.MarkOf(f))) }) {
-			o.note(field.Name, noteText)
-		}
+		o.NoteLostType(field.Name, field)
 	}
 	return notingEncoder{&rowEncoder{w: w, style: asJSON, row: jsonRow(schema)}, o, hasNonFinite, noteNaN}, nil
 }

@@ -7,6 +7,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -134,6 +135,14 @@ func (b *builder) tableSink(ctx context.Context) error {
 	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, pb.Format_FORMAT_ARROW
 	b.addCommit()
 	b.settleStages()
+	return b.checkResultColumns(ctx)
+}
+
+// checkResultColumns asks the sink whether it takes the result's columns, if those are known.
+func (b *builder) checkResultColumns(ctx context.Context) error {
+	if to, is := b.target.(sink.ColumnChecker); is && len(b.flow.columns) > 0 {
+		return to.CheckColumns(ctx, format.NamesOf(b.flow.columns))
+	}
 	return nil
 }
 

@@ -1,7 +1,7 @@
-// Package postgres writes results into a PostgreSQL table: a Stream epoch by epoch, and a Table once, for a job that
-// ends.
+// Package postgres writes results into a PostgreSQL table: epoch by epoch for a stream, and once for a job that
+// ends. A value that its column would change is an error, or gets a note.
 //
-// The planner of such a job creates a staging table. Attempts copy their rows into it, each under its own number.
+// The planner of a job that ends creates a staging table. Attempts copy their rows into it, each under its own number.
 // The commit moves the winners' rows in one transaction, which also writes a receipt, so that a repeated commit
 // changes nothing. Then it drops the staging table, and a late attempt fails.
 package postgres
@@ -11,6 +11,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"regexp"
 	"slices"
 	"strings"
@@ -39,17 +40,25 @@ const (
 )
 
 // reserved matches the tables that no job may have as its output.
-var reserved = regexp.MustCompile(`(^|\.)(millrace_progress|` + receipts + `|` + stagingPrefix + `[^.]*)$`)
+var reserved = regexp.MustCompile(`(?i)(^|\.)(millrace_progress|` + receipts + `|` + stagingPrefix + `[^.]*)$`)
 
 // session is a connection to the database of a job's table.
 type session struct {
 	to    *pb.PostgresSink
 	rules *network.Rules
-	conn  *pgx.Conn // nil before connect
+	zone  string         // the job's time zone
+	conn  *pgx.Conn      // nil before connect
+	name  pgx.Identifier // of the table, as the database spells it
 }
 
 func (s *session) connect(ctx context.Context) error {
-	if reserved.MatchString(strings.ReplaceAll(s.to.GetTable(), "\x00", "")) {
+	s.name = strings.Split(s.to.GetTable(), ".")
+	for _, part := range s.name {
+		if err := checkName(part, "choose another name for the table"); err != nil {
+			return err
+		}
+	}
+	if reserved.MatchString(s.to.GetTable()) {
 		return processor.Fatal("the table %s is reserved for the progress of all jobs: choose another", s.to.GetTable()).OfTable()
 	}
 	config, err := configOf(s.rules, s.to.GetUrl())
@@ -57,14 +66,22 @@ func (s *session) connect(ctx context.Context) error {
 		return err
 	}
 	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, connectTimeout)
-	config.RuntimeParams["client_encoding"] = "UTF8"
-	config.DefaultQueryExecMode = pgx.QueryExecModeExec // poolers don't support prepared statements
+	maps.DeleteFunc(config.RuntimeParams, func(name, _ string) bool { return strings.EqualFold(name, "timezone") })
+	maps.Copy(config.RuntimeParams, map[string]string{"client_encoding": "UTF8", "timezone": s.zone}) // poolers pass these on
+	config.DefaultQueryExecMode = pgx.QueryExecModeExec                                               // poolers don't support prepared statements
 	if s.conn, err = pgx.ConnectConfig(ctx, config); err != nil {
 		return describe("connect to PostgreSQL", err)
 	}
 	// Without keepalives, the locks of a worker whose machine has died would stay for hours.
 	_, _ = s.conn.Exec(ctx, "SELECT set_config('tcp_keepalives_idle', '10', false), set_config('tcp_keepalives_interval', '5', false), set_config('tcp_keepalives_count', '3', false)")
-	return nil
+	// With other settings, a value's text could mean another value.
+	if err = s.exec(ctx, "SET DateStyle = ISO; SET IntervalStyle = postgres; SET extra_float_digits = 3; SET array_nulls = on"); err == nil {
+		err = s.findTable(ctx)
+	}
+	if err != nil {
+		s.Close()
+	}
+	return err
 }
 
 // Close ends the connection.
@@ -92,6 +109,9 @@ var copiedColumn = regexp.MustCompile(`COPY .*?, line \d+, (column [^:]+):`)
 func describe(what string, err error) error {
 	if failure, is := errors.AsType[*processor.Failure](err); is {
 		return failure
+	}
+	if change, is := errors.AsType[*changedValue](err); is {
+		return processor.Fatal("%s: %v", what, change)
 	}
 	of, is := errors.AsType[*pgconn.PgError](err)
 	switch {

@@ -2,181 +2,90 @@ package postgres
 
 import (
 	"bytes"
-	"cmp"
+	"context"
 	"fmt"
-	"strings"
+	"slices"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/array"
 
-	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// markedTypes has PostgreSQL's names for the SQL types that Arrow carries as text.
-var markedTypes = map[string]string{
-	"UUID": "uuid", "JSON": "jsonb", "TIME WITH TIME ZONE": "timetz", "UHUGEINT": "numeric", "BIGNUM": "numeric", "BIT": "varbit",
-}
-
-// columnType returns the type of a new column for a field.
-func columnType(f arrow.Field) string { return cmp.Or(markedTypes[reader.MarkOf(f)], typeOf(f.Type)) }
-
-// typeOf returns PostgreSQL's name for a type.
-func typeOf(t arrow.DataType) string {
-	switch t.ID() {
-	case arrow.BOOL:
-		return "boolean"
-	case arrow.INT8, arrow.INT16, arrow.UINT8:
-		return "smallint"
-	case arrow.INT32, arrow.UINT16:
-		return "integer"
-	case arrow.INT64, arrow.UINT32:
-		return "bigint"
-	case arrow.UINT64, arrow.DECIMAL128, arrow.DECIMAL256:
-		return "numeric"
-	case arrow.FLOAT32:
-		return "real"
-	case arrow.FLOAT64:
-		return "double precision"
-	case arrow.DATE32, arrow.DATE64:
-		return "date"
-	case arrow.TIME32, arrow.TIME64:
-		return "time"
-	case arrow.TIMESTAMP:
-		if t.(*arrow.TimestampType).TimeZone != "" {
-			return "timestamptz"
-		}
-		return "timestamp"
-	case arrow.LIST, arrow.LARGE_LIST, arrow.FIXED_SIZE_LIST, arrow.STRUCT, arrow.MAP:
-		return "jsonb"
-	case arrow.BINARY, arrow.LARGE_BINARY:
-		return "bytea"
-	case arrow.INTERVAL_MONTH_DAY_NANO:
-		return "interval"
-	}
-	return "text"
-}
-
-// rowEncoder returns a function that appends a row in COPY's text format, where no value can look like the end
-// marker `\.`. The CSV format can't escape that marker. The binary format needs the table's exact types.
+// rows gathers rows of one schema, and copies them to the database. All rows of jobs and streams take this way.
 //
-// A list becomes an array if the table's column is one.
-func rowEncoder(batch arrow.RecordBatch, table []column) func(text []byte, row int) []byte {
+// They are in COPY's text format, where no value can look like the end marker `\.`. The CSV format can't escape
+// that marker. The binary format needs the table's exact types.
+type rows struct {
+	destination
+	session     *session
+	note        func(*pb.Note) // may be nil
+	conversions []*conversion  // for each column; nil if it keeps every value
+	text        []byte
+	offsets     []int // row i is text[offsets[i]:offsets[i+1]]
+}
+
+// newRows prepares for rows that go to a table with the given columns.
+func (s *session) newRows(schema *arrow.Schema, table []column, note func(*pb.Note)) (*rows, error) {
+	d, err := s.destinationOf(columnsOf(schema), table)
+	if err != nil {
+		return nil, err
+	}
+	r := &rows{destination: d, session: s, note: note, offsets: []int{0}}
+	for i, c := range d.columns {
+		r.conversions = append(r.conversions, conversionOf(schema.Field(i), c, slices.Contains(d.key, c)))
+	}
+	return r, nil
+}
+
+// adder returns a function that adds a row of a batch, after the text of any leading columns.
+func (r *rows) adder(batch arrow.RecordBatch) func(leading []byte, row int) {
 	encoders := make([]valueEncoder, batch.NumCols())
-	for i, c := range columnsOf(batch.Schema()) {
-		at := indexOf(table, c.Name)
-		encoders[i] = encoderOf(batch.Schema().Field(i), batch.Column(i), at >= 0 && strings.HasSuffix(table[at].Type, "[]"))
+	for i, c := range r.columns {
+		encoders[i] = r.encoderOf(batch.Schema().Field(i), batch.Column(i), c)
 	}
 	var value []byte
-	return func(text []byte, row int) []byte {
-		for column, encode := range encoders {
-			if column > 0 {
-				text = append(text, '\t')
+	return func(leading []byte, row int) {
+		r.text = append(r.text, leading...)
+		for i, encode := range encoders {
+			if i > 0 {
+				r.text = append(r.text, '\t')
 			}
 			var null bool
 			if value, null = encode(value[:0], row); null {
-				text = append(text, `\N`...)
+				r.text = append(r.text, `\N`...)
 			} else {
-				text = appendEscaped(text, value)
+				r.text = appendEscaped(r.text, value)
+			}
+			if c := r.conversions[i]; c != nil {
+				c.add(value, null)
 			}
 		}
-		return append(text, '\n')
+		r.text = append(r.text, '\n')
+		r.offsets = append(r.offsets, len(r.text))
 	}
 }
 
-// valueEncoder appends the text of one value of a column, unless that value is NULL.
-type valueEncoder func(to []byte, row int) (text []byte, null bool)
+func (r *rows) count() int { return len(r.offsets) - 1 }
 
-func encoderOf(f arrow.Field, values arrow.Array, asArray bool) valueEncoder {
-	if asArray && isList(f) {
-		return arrayEncoder(values.(array.ListLike))
-	}
-	if texts := converted(values); texts != nil {
-		return func(to []byte, row int) ([]byte, bool) {
-			if values.IsNull(row) {
-				return to, true
-			}
-			return append(to, texts[row]...), false
+// clear forgets the rows.
+func (r *rows) clear() {
+	r.text, r.offsets = r.text[:0], r.offsets[:1]
+	for _, c := range r.conversions {
+		if c != nil {
+			c.values, c.offsets = c.values[:0], c.offsets[:1]
 		}
-	}
-	batch := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{f}, nil), []arrow.Array{values}, int64(values.Len()))
-	defer batch.Release()
-	valueOf := format.ValueTexts(batch)
-	return func(to []byte, row int) ([]byte, bool) { return valueOf(to, row, 0) }
-}
-
-func isList(f arrow.Field) bool {
-	id := f.Type.ID()
-	return id == arrow.LIST || id == arrow.LARGE_LIST || id == arrow.FIXED_SIZE_LIST
-}
-
-// arrayEncoder writes lists as array literals, such as {"a",NULL}. Nested lists become dimensions.
-func arrayEncoder(lists array.ListLike) valueEncoder {
-	field := lists.DataType().(arrow.ListLikeType).ElemField()
-	encode, nested := encoderOf(field, lists.ListValues(), true), isList(field)
-	var element []byte
-	return func(to []byte, row int) (_ []byte, null bool) {
-		if lists.IsNull(row) {
-			return to, true
-		}
-		to = append(to, '{')
-		first, end := lists.ValueOffsets(row)
-		for i := first; i < end; i++ {
-			if i > first {
-				to = append(to, ',')
-			}
-			switch element, null = encode(element[:0], int(i)); {
-			case null:
-				to = append(to, "NULL"...)
-			case nested:
-				to = append(to, element...)
-			default:
-				to = appendQuoted(to, element)
-			}
-		}
-		return append(to, '}'), false
 	}
 }
 
-func appendQuoted(to, element []byte) []byte {
-	to = append(to, '"')
-	for _, b := range element {
-		if b == '"' || b == '\\' {
-			to = append(to, '\\')
-		}
-		to = append(to, b)
-	}
-	return append(to, '"')
-}
-
-// copyEscapes maps a special byte to the letter that follows its backslash.
-var copyEscapes = [256]byte{'\\': '\\', '\t': 't', '\n': 'n', '\r': 'r'}
-
-func appendEscaped(text, value []byte) []byte {
-	for _, b := range value {
-		if letter := copyEscapes[b]; letter != 0 {
-			text = append(text, '\\', letter)
-		} else {
-			text = append(text, b)
+// copy adds the rows [from, to) to a table, and then looks for values that their columns have changed. After an
+// error the caller must not commit the rows.
+func (r *rows) copy(ctx context.Context, table, leadingNames string, from, to int) error {
+	statement := fmt.Sprintf("COPY %s (%s%s) FROM STDIN", table, leadingNames, nameList(r.columns))
+	_, err := r.session.conn.PgConn().CopyFrom(ctx, bytes.NewReader(r.text[r.offsets[from]:r.offsets[to]]), statement)
+	for _, c := range r.conversions {
+		if c != nil && err == nil {
+			err = c.check(ctx, r.session.conn, r.note, from, to)
 		}
 	}
-	return text
-}
-
-// converted returns nested values as JSON, and bytes as hexadecimal digits. It returns nil for other
-// columns, whose usual text PostgreSQL can read.
-func converted(column arrow.Array) (values [][]byte) {
-	switch typeOf(column.DataType()) {
-	case "bytea":
-		for row := range column.Len() {
-			values = append(values, fmt.Appendf(nil, `\x%x`, column.(interface{ Value(int) []byte }).Value(row)))
-		}
-	case "jsonb":
-		batch := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{{Name: "v", Type: column.DataType()}}, nil), []arrow.Array{column}, int64(column.Len()))
-		defer batch.Release()
-		for line := range bytes.Lines(format.JSONLines(batch)) {
-			values = append(values, bytes.TrimSuffix(bytes.TrimPrefix(line, []byte(`{"v":`)), []byte("}\n")))
-		}
-	}
-	return values
+	return err
 }

@@ -1,7 +1,6 @@
 package postgres
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"slices"
@@ -12,61 +11,25 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// column is a column's unquoted name, and its type in PostgreSQL.
-type column struct{ Name, Type string }
+// column is a column of a table.
+type column struct {
+	Name    string // unquoted
+	Type    string // as PostgreSQL prints it
+	Base    string // the type without its domains, its array brackets and its length or precision
+	IsArray bool
+}
 
 func (c column) definition() string { return quote(c.Name) + " " + c.Type }
-
-func quote(name string) string { return pgx.Identifier{name}.Sanitize() }
-
-// maxNameBytes is the length to which PostgreSQL cuts names.
-const maxNameBytes = 63
 
 // columnsOf returns the columns of a new table for records.
 func columnsOf(schema *arrow.Schema) (columns []column) {
 	for i, name := range format.Distinct(schema) {
-		columns = append(columns, column{strings.ToValidUTF8(name[:min(len(name), maxNameBytes)], ""), columnType(schema.Field(i))})
+		t := columnType(schema.Field(i))
+		columns = append(columns, column{Name: name, Type: t, Base: t})
 	}
 	return columns
-}
-
-func indexOf(columns []column, name string) int {
-	return slices.IndexFunc(columns, func(c column) bool { return c.Name == name })
-}
-
-// nameList returns the quoted names, separated by commas.
-func nameList(columns []column) string {
-	names := make([]string, len(columns))
-	for i, c := range columns {
-		names[i] = quote(c.Name)
-	}
-	return strings.Join(names, ", ")
-}
-
-// table returns the output table's quoted name.
-func (s *session) table() string {
-	return pgx.Identifier(strings.Split(s.to.GetTable(), ".")).Sanitize()
-}
-
-// keys returns the quoted names of the key columns.
-func (s *session) keys() (quoted []string) {
-	for _, name := range s.to.GetKey() {
-		quoted = append(quoted, quote(name))
-	}
-	return quoted
-}
-
-// checkKey fails unless a result has the key columns.
-func (s *session) checkKey(columns []column) error {
-	for _, name := range s.to.GetKey() {
-		if indexOf(columns, name) < 0 {
-			return processor.Fatal("the result has no column %q for the key of the table %s; its columns are %.500s", name, s.to.GetTable(), nameList(columns))
-		}
-	}
-	return nil
 }
 
 // exec formats and runs statements. The names in them must be quoted.
@@ -79,42 +42,47 @@ func (s *session) exec(ctx context.Context, statements string, args ...any) erro
 // worker freezes.
 func (s *session) locked(ctx context.Context, name string, do func() error) error {
 	const begin = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '30s'"
-	return pgx.BeginTxFunc(ctx, s.conn, pgx.TxOptions{BeginQuery: begin}, func(tx pgx.Tx) error {
-		if _, err := tx.Exec(ctx, "SELECT pg_advisory_xact_lock(hashtext('millrace'), hashtext($1))", name); err != nil {
+	return pgx.BeginTxFunc(ctx, s.conn, pgx.TxOptions{BeginQuery: begin}, func(pgx.Tx) error {
+		if err := s.lock(ctx, name); err != nil {
 			return err
 		}
 		return do()
 	})
 }
 
-// exists reports whether a table exists.
-func (s *session) exists(ctx context.Context, table string) (bool, error) {
-	columns, err := s.columns(ctx, table)
-	return len(columns) > 0, err
+// lock takes the lock of a name, until the transaction ends.
+func (s *session) lock(ctx context.Context, name string) error {
+	_, err := s.conn.Exec(ctx, "SELECT pg_advisory_xact_lock(hashtext('millrace'), hashtext(lower($1)))", name)
+	return err
+}
+
+// finds reports whether a query has a row. The query begins with FROM.
+func (s *session) finds(ctx context.Context, query string, args ...any) (found bool, err error) {
+	err = s.conn.QueryRow(ctx, "SELECT EXISTS (SELECT "+query+")", args...).Scan(&found)
+	return found, err
 }
 
 // columns returns the columns of a table; none if it is missing.
 func (s *session) columns(ctx context.Context, table string) ([]column, error) {
-	rows, err := s.conn.Query(ctx, `SELECT attname, format_type(atttypid, atttypmod) FROM pg_attribute
-		WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped ORDER BY attnum`, table)
+	rows, err := s.conn.Query(ctx, `WITH RECURSIVE types AS (
+			SELECT attnum, attname, format_type(atttypid, atttypmod) AS type, atttypid AS base, false AS is_array, 0 AS depth
+			FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped
+			UNION ALL
+			SELECT attnum, attname, type, coalesce(nullif(typbasetype, 0), typelem), is_array OR typcategory = 'A', depth + 1
+			FROM types JOIN pg_type ON oid = base WHERE typtype = 'd' OR typcategory = 'A')
+		SELECT DISTINCT ON (attnum) attname, type, format_type(base, NULL), is_array FROM types ORDER BY attnum, depth DESC`, table)
 	if err != nil {
 		return nil, err
 	}
 	return pgx.CollectRows(rows, pgx.RowToStructByPos[column])
 }
 
-// copy adds rows from a rowEncoder to a table.
-func (s *session) copy(ctx context.Context, table, names string, text []byte) error {
-	_, err := s.conn.PgConn().CopyFrom(ctx, bytes.NewReader(text), fmt.Sprintf("COPY %s (%s) FROM STDIN", table, names))
-	return err
-}
-
 // merge returns the statement that upserts each key's first row in the given order. It sorts by key, so that
-// concurrent jobs don't deadlock.
-func (s *session) merge(from string, columns []column, order string) string {
+// concurrent jobs don't deadlock. With renews, it also rewrites a row that has only key columns.
+func (s *session) merge(from string, d destination, order string, renews bool) string {
 	var set []string
-	for _, c := range columns {
-		if !slices.Contains(s.to.GetKey(), c.Name) {
+	for _, c := range d.columns {
+		if !slices.Contains(d.key, c) || renews && len(d.key) == len(d.columns) {
 			set = append(set, quote(c.Name)+" = excluded."+quote(c.Name))
 		}
 	}
@@ -123,25 +91,39 @@ func (s *session) merge(from string, columns []column, order string) string {
 		do = "UPDATE SET " + strings.Join(set, ", ")
 	}
 	return fmt.Sprintf("INSERT INTO %[1]s (%[2]s) SELECT DISTINCT ON (%[3]s) %[2]s FROM %[4]s ORDER BY %[3]s, %[5]s ON CONFLICT (%[3]s) DO %[6]s",
-		s.table(), nameList(columns), strings.Join(s.keys(), ", "), from, order, do)
+		s.table(), nameList(d.columns), nameList(d.key), from, order, do)
 }
 
 // create creates the output table if it is missing.
-func (s *session) create(ctx context.Context, columns []column) error {
-	if err := s.checkKey(columns); err != nil {
-		return err
-	}
+func (s *session) create(ctx context.Context, d destination) error {
 	var parts []string
-	for _, c := range columns {
+	for _, c := range d.columns {
 		parts = append(parts, c.definition())
 	}
-	if keys := s.keys(); len(keys) > 0 {
+	if len(d.key) > 0 {
 		unique := "UNIQUE NULLS NOT DISTINCT" // a group may be NULL
 		major, _, _ := strings.Cut(s.conn.PgConn().ParameterStatus("server_version"), ".")
 		if version, _ := strconv.Atoi(major); 0 < version && version < 15 {
 			unique = "PRIMARY KEY" // these versions lack NULLS NOT DISTINCT
 		}
-		parts = append(parts, unique+" ("+strings.Join(keys, ", ")+")")
+		parts = append(parts, unique+" ("+nameList(d.key)+")")
 	}
 	return s.exec(ctx, "CREATE TABLE IF NOT EXISTS %s (%s)", s.table(), strings.Join(parts, ", "))
+}
+
+// addKeyNotNull returns the clause of ALTER TABLE that refuses a NULL in a key.
+func (d destination) addKeyNotNull() string {
+	return fmt.Sprintf("ADD CONSTRAINT %s CHECK (num_nulls(%s) = 0)", keyNotNull, nameList(d.key))
+}
+
+// refusesNullKeys reports whether the table exists, and its key's index can't find a key with a NULL. Such rows
+// would be merged within a commit, and added again by the next one.
+func (s *session) refusesNullKeys(ctx context.Context, key []column) (refuses bool, err error) {
+	if len(key) > 0 { // PostgreSQL 14 lacks the column, so it is read from JSON
+		err = s.conn.QueryRow(ctx, `SELECT coalesce(bool_and(NOT to_jsonb(i) @> '{"indnullsnotdistinct": true}'), false)
+			FROM pg_index i, LATERAL (SELECT array_agg(attname::text) AS names FROM pg_attribute
+				WHERE attrelid = indrelid AND attnum = ANY (indkey[0:indnkeyatts-1])) a
+			WHERE indrelid = to_regclass($1) AND indisunique AND indpred IS NULL AND names @> $2 AND names <@ $2`, s.table(), namesOf(key)).Scan(&refuses)
+	}
+	return refuses, err
 }

@@ -6,39 +6,52 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
-
-	"github.com/jackc/pgx/v5"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Table is the sink.Target for the table of a job that ends.
+// Table is the sink for a table. The methods of sink.Sink share one connection. Check, and each method that stages
+// or places a result, has its own.
 type Table struct {
-	to      *pb.PostgresSink
-	rules   *network.Rules
-	job     string
-	retry   bool
-	staging string // the staging table's quoted name
-	marker  string // see Mark
+	session
+	epochs
+	sink.Rejects
+	job       string // the ID under which the job writes
+	appends   bool
+	repair    workpb.Repair
+	restarted bool   // the job is planned again with wider types
+	staging   string // the staging table's name, without its schema
+	marker    string // see Mark
 }
 
 // NewTable returns a job's output table. It makes no connection.
 func NewTable(rules *network.Rules, job *workpb.JobContext) *Table {
-	to := jobspec.ResolvePostgres(job.GetSpec().GetSink().GetPostgres())
-	staging := fmt.Sprintf("%s%s_%d", stagingPrefix, strings.ReplaceAll(job.GetJobId(), "-", "_"), job.GetRetry())
-	return &Table{to: to, rules: rules, job: job.GetJobId(), retry: job.GetRetry() > 0, staging: beside(to, staging), marker: job.GetPlan().GetSinkMarker()}
+	spec := job.GetSpec()
+	to := jobspec.ResolvePostgres(spec.GetSink().GetPostgres())
+	return &Table{
+		session:   session{to: to, rules: rules, zone: cmp.Or(spec.GetTimeZone(), "UTC")},
+		job:       cmp.Or(job.GetWriter(), job.GetJobId()),
+		appends:   to.GetIfExists() == pb.IfExists_IF_EXISTS_APPEND || spec.GetFollow() != nil || job.GetRepair() == workpb.Repair_REPAIR_ADD,
+		repair:    job.GetRepair(),
+		restarted: len(job.GetWidenings()) > 0,
+		staging:   fmt.Sprintf("%s%s_%d", stagingPrefix, strings.ReplaceAll(job.GetJobId(), "-", "_"), job.GetRetry()),
+		marker:    job.GetPlan().GetSinkMarker(),
+	}
 }
 
-// beside returns the quoted name of another table in the output table's schema.
-func beside(to *pb.PostgresSink, name string) string {
-	parts := strings.Split(to.GetTable(), ".")
-	return pgx.Identifier(append(parts[:len(parts)-1], name)).Sanitize()
+// overwrites reports whether the commit empties the table. A retry never does, because other jobs may have added rows.
+func (t *Table) overwrites() bool {
+	return t.to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE && t.repair == workpb.Repair_REPAIR_UNSPECIFIED
 }
 
 // outage is how long a planned job waits for a database that restarts, or has no free connection.
@@ -46,7 +59,7 @@ const outage = time.Minute
 
 // open connects to the database. It keeps trying for the given time.
 func (t *Table) open(ctx context.Context, patience time.Duration) (*session, error) {
-	s, deadline := &session{to: t.to, rules: t.rules}, time.Now().Add(patience)
+	s, deadline := &session{to: t.to, rules: t.rules, zone: t.zone}, time.Now().Add(patience)
 	for pause := 50 * time.Millisecond; ; pause = min(2*pause, 2*time.Second) {
 		err := s.connect(ctx)
 		if _, final := errors.AsType[*processor.Failure](err); err == nil || final || time.Now().After(deadline) {
@@ -80,53 +93,86 @@ func (t *Table) describe(err error) error {
 // Check fails if the commit could not write to the table as it is now.
 func (t *Table) Check(ctx context.Context) error {
 	return t.with(ctx, 0, func(s *session) error {
-		if exists, err := s.exists(ctx, s.table()); err != nil || !exists {
+		existing, err := s.columns(ctx, s.table())
+		if err != nil || len(existing) == 0 {
 			return err
 		}
-		return t.check(ctx, s)
+		return t.check(ctx, s, existing)
+	})
+}
+
+// CheckColumns implements sink.ColumnChecker.
+func (t *Table) CheckColumns(ctx context.Context, names []string) error {
+	var result []column
+	for _, name := range reader.Distinct(names) {
+		result = append(result, column{Name: name})
+	}
+	return t.with(ctx, 0, func(s *session) error {
+		existing, err := s.columns(ctx, s.table())
+		if err == nil {
+			_, err = s.destinationOf(result, existing)
+		}
+		return err
 	})
 }
 
 // check is Check for a table that exists.
-func (t *Table) check(ctx context.Context, s *session) error {
-	if key := strings.Join(s.keys(), ", "); key != "" {
-		err := s.exec(ctx, "EXPLAIN INSERT INTO %s DEFAULT VALUES ON CONFLICT (%s) DO NOTHING", s.table(), key)
-		if hasCode(err, "42P10") {
-			return processor.Fatal("the table %s has no unique index on its key: CREATE UNIQUE INDEX ON %s (%s)", t.to.GetTable(), s.table(), key)
-		}
+func (t *Table) check(ctx context.Context, s *session, existing []column) error {
+	switch err := s.checkIndex(ctx, existing); {
+	case err != nil:
 		return err
-	}
-	if t.to.GetIfExists() != pb.IfExists_IF_EXISTS_UNSPECIFIED {
+	case t.repair == workpb.Repair_REPAIR_REPLACE:
+		return t.checkReplace(ctx, s)
+	case t.appends || t.overwrites() || len(t.to.GetKey()) > 0:
 		return nil
 	}
-	var hasRows bool
-	if err := s.conn.QueryRow(ctx, "SELECT EXISTS (SELECT FROM "+s.table()+")").Scan(&hasRows); err != nil || !hasRows {
+	if hasRows, err := s.finds(ctx, "FROM "+s.table()); !hasRows {
 		return err
 	}
-	if t.retry {
-		return processor.Fatal("the table %s is not empty, and this retry writes the job's whole result: empty the table and retry again, "+
-			"or run the job with &key=COLUMNS in the URL", t.to.GetTable())
-	}
-	return processor.Fatal("the table %s is not empty: add rows with --append (sink.postgres.if_exists), "+
-		"replace some with &key=COLUMNS in the URL, or use --overwrite, which deletes all its rows", t.to.GetTable())
+	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.TableNotEmpty.New("name", t.to.GetTable()))
 }
 
+// checkIndex fails if the job has a key, and the table has no unique index on it.
+func (s *session) checkIndex(ctx context.Context, existing []column) error {
+	key, err := s.keyIn(existing, "table")
+	if len(key) == 0 {
+		return err
+	}
+	err = s.exec(ctx, "EXPLAIN INSERT INTO %s DEFAULT VALUES ON CONFLICT (%s) DO NOTHING", s.table(), nameList(key))
+	if hasCode(err, "42P10") {
+		return processor.Fatal("the table %s has no unique index on its key: CREATE UNIQUE INDEX ON %s (%s)", s.to.GetTable(), s.table(), nameList(key))
+	}
+	return err
+}
+
+// restartSuffix ends the marker of a job that has started again.
+const restartSuffix = "-restarted"
+
 // Mark creates the staging table and returns its marker, a random text that the table has as its comment. If a job
-// is planned several times, all get the first marker.
+// is planned several times, all get the first marker. Only a restart gets a new table, because its types differ.
 func (t *Table) Mark(ctx context.Context) (marker string, err error) {
 	err = t.with(ctx, 0, func(s *session) error {
 		return s.locked(ctx, receipts, func() (err error) {
-			if marker, err = t.readMarker(ctx, s); err != nil || marker != "" {
+			if err := s.lock(ctx, t.staging); err != nil { // an attempt of the first plan may be adding its columns
 				return err
 			}
-			marker = rand.Text()
+			marker, err = t.readMarker(ctx, s)
+			if outdated := t.restarted && !strings.HasSuffix(marker, restartSuffix); err != nil || marker != "" && !outdated {
+				return err
+			}
+			if marker = rand.Text(); t.restarted {
+				marker += restartSuffix
+				if err := t.drop(ctx, s); err != nil {
+					return err
+				}
+			}
 			// The SELECT fails now, and not at the commit, if the receipts belong to another user.
 			// Row security hides the staged rows from users who get the schema's default privileges.
-			return s.exec(ctx, `CREATE TABLE IF NOT EXISTS %[1]s (marker text PRIMARY KEY, job text NOT NULL, at timestamptz NOT NULL);
+			return s.exec(ctx, `CREATE TABLE IF NOT EXISTS %[1]s (%[4]s);
 				SELECT FROM %[1]s LIMIT 0;
 				CREATE TABLE %[2]s (_millrace_attempt bigint, _millrace_row bigint) WITH (autovacuum_enabled = false);
 				ALTER TABLE %[2]s ENABLE ROW LEVEL SECURITY;
-				COMMENT ON TABLE %[2]s IS '%[3]s'`, beside(t.to, receipts), t.staging, marker)
+				COMMENT ON TABLE %[2]s IS '%[3]s'`, s.beside(receipts), s.beside(t.staging), marker, receiptColumns)
 		})
 	})
 	return marker, err
@@ -134,7 +180,7 @@ func (t *Table) Mark(ctx context.Context) (marker string, err error) {
 
 // readMarker returns the staging table's marker; "" if the table is missing.
 func (t *Table) readMarker(ctx context.Context, s *session) (marker string, err error) {
-	err = s.conn.QueryRow(ctx, "SELECT coalesce(obj_description(to_regclass($1), 'pg_class'), '')", t.staging).Scan(&marker)
+	err = s.conn.QueryRow(ctx, "SELECT coalesce(obj_description(to_regclass($1), 'pg_class'), '')", s.beside(t.staging)).Scan(&marker)
 	return marker, err
 }
 
@@ -143,10 +189,20 @@ func (t *Table) stagedColumns(ctx context.Context, s *session) ([]column, error)
 	marker, err := t.readMarker(ctx, s)
 	if err != nil || marker == "" || marker != t.marker {
 		return nil, cmp.Or[error](err, processor.InputGone("the job's staging table %s is gone, or this worker reaches another database: "+
-			"run the job again", t.staging))
+			"run the job again", s.beside(t.staging)))
 	}
-	columns, err := s.columns(ctx, t.staging)
+	columns, err := s.columns(ctx, s.beside(t.staging))
 	return columns[min(2, len(columns)):], err
+}
+
+// checkUnchanged fails unless the table still has the staged columns. Other types could change their values.
+func (t *Table) checkUnchanged(staged, existing []column) error {
+	for _, c := range staged {
+		if len(existing) > 0 && !slices.Contains(existing, c) {
+			return processor.InputGone("the table %s has changed while the job ran, and has no column %s: run the job again", t.to.GetTable(), c.definition())
+		}
+	}
+	return nil
 }
 
 // Discard drops an ended job's staging table.
@@ -168,6 +224,6 @@ func (t *Table) Discard(ctx context.Context) error {
 func (t *Table) drop(ctx context.Context, s *session) error {
 	// If the user lacks the right to do that, DROP waits.
 	_, _ = s.conn.Exec(ctx, `SELECT pg_terminate_backend(pid) FROM pg_locks WHERE relation = to_regclass($1) AND mode = 'RowExclusiveLock'
-		AND database = (SELECT oid FROM pg_database WHERE datname = current_database())`, t.staging)
-	return s.exec(ctx, "SET LOCAL lock_timeout = '10s'; DROP TABLE IF EXISTS %s", t.staging)
+		AND database = (SELECT oid FROM pg_database WHERE datname = current_database())`, s.beside(t.staging))
+	return s.exec(ctx, "SET LOCAL lock_timeout = '10s'; DROP TABLE IF EXISTS %s", s.beside(t.staging))
 }

@@ -1,28 +1,49 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// List plans the commit of the winners' rows, which are in source order.
-func (t *Table) List(_ context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
-	return &workpb.CommitList{Files: files}, nil
+// List plans the commit of the winners' rows, which are in source order. It rehearses a replacement, which may be
+// refused only once its keys are known: an incremental run can't give up after this step.
+func (t *Table) List(ctx context.Context, files []*workpb.OutputFile) (_ *workpb.CommitList, err error) {
+	if t.repair == workpb.Repair_REPAIR_REPLACE {
+		err = t.with(ctx, outage, func(s *session) error { return t.rehearse(ctx, s, files) })
+	}
+	return &workpb.CommitList{Files: files}, err
+}
+
+// rehearse moves the winners' rows, and rolls that back.
+func (t *Table) rehearse(ctx context.Context, s *session, files []*workpb.OutputFile) error {
+	rollBack := errors.New("roll back")
+	err := s.locked(ctx, s.table(), func() error {
+		_, err := t.move(ctx, s, files)
+		return cmp.Or(err, rollBack)
+	})
+	if errors.Is(err, rollBack) {
+		return nil
+	}
+	return err
 }
 
 // Place moves the winners' rows into the table, unless the job has a receipt. Then it drops the staging table.
 func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 	return t.with(ctx, outage, func(s *session) error {
 		err := s.locked(ctx, s.table(), func() error {
-			added, err := s.conn.Exec(ctx, "INSERT INTO "+beside(t.to, receipts)+" VALUES ($1, $2, now()) ON CONFLICT DO NOTHING", t.marker, t.job)
-			if err != nil || added.RowsAffected() == 0 {
+			if done, err := s.finds(ctx, "FROM "+s.beside(receipts)+" WHERE marker = $1", t.marker); err != nil || done {
 				return err
 			}
-			return t.move(ctx, s, list.GetFiles())
+			written, err := t.move(ctx, s, list.GetFiles())
+			if err != nil {
+				return err
+			}
+			return t.addReceipt(ctx, s, written)
 		})
 		if err == nil {
 			_ = t.drop(ctx, s) // the rows are committed, so the job must succeed; Discard tries again
@@ -31,23 +52,48 @@ func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 	})
 }
 
-// move inserts the winners' rows, within the commit's transaction.
-func (t *Table) move(ctx context.Context, s *session, files []*workpb.OutputFile) error {
-	columns, err := t.stagedColumns(ctx, s)
+// move writes the winners' rows, within the commit's transaction. It returns the receipt for all rows of the job.
+func (t *Table) move(ctx context.Context, s *session, files []*workpb.OutputFile) (r receipt, err error) {
+	var d destination
+	if d.columns, err = t.stagedColumns(ctx, s); len(d.columns) > 0 {
+		d.key, err = s.keyIn(d.columns, "result")
+	}
 	if err != nil {
-		return err
+		return r, err
 	}
 	winners, err := t.winners(ctx, s, files)
+	if err == nil && t.repair != workpb.Repair_REPAIR_UNSPECIFIED {
+		r, err = t.lastReceipt(ctx, s)
+	}
 	if err != nil {
-		return err
+		return r, err
 	}
-	if err := t.makeRoom(ctx, s, columns); err != nil || len(columns) == 0 {
-		return err
+	if exists, err := t.makeRoom(ctx, s, d); err != nil || !exists {
+		return r, err
 	}
-	if len(s.keys()) > 0 {
-		return s.exec(ctx, "%s", s.merge(winners, columns, "_millrace_batch DESC, _millrace_row DESC"))
+	if t.repair == workpb.Repair_REPAIR_REPLACE {
+		return t.replace(ctx, s, d, winners, r)
 	}
-	return s.exec(ctx, "INSERT INTO %s (%s) SELECT %[2]s FROM %s", s.table(), nameList(columns), winners)
+	return t.insert(ctx, s, d, winners, r)
+}
+
+// insert inserts or upserts the winners' rows, and adds them to a receipt.
+func (t *Table) insert(ctx context.Context, s *session, d destination, winners string, r receipt) (receipt, error) {
+	if len(d.columns) == 0 {
+		return r, nil
+	}
+	statement := fmt.Sprintf("INSERT INTO %s (%s) SELECT %[2]s FROM %s", s.table(), nameList(d.columns), winners)
+	if len(d.key) > 0 {
+		updates, err := s.hasOthersRows(ctx, d.key, winners, r)
+		if err != nil {
+			return r, err
+		}
+		r.updated = r.updated || updates
+		statement = s.merge(winners, d, "_millrace_batch DESC, _millrace_row DESC", t.repair == workpb.Repair_REPAIR_REPLACE)
+	}
+	written, err := s.conn.Exec(ctx, statement)
+	r.rows += written.RowsAffected()
+	return r, err
 }
 
 // winners returns the FROM clause for the winners' rows. It counts them, because a database that has failed over
@@ -63,7 +109,7 @@ func (t *Table) winners(ctx context.Context, s *session, files []*workpb.OutputF
 		attempts, written = fmt.Appendf(attempts, ",%d", attempt), written+rows
 	}
 	from := fmt.Sprintf("%s JOIN unnest('{%s}'::bigint[]) WITH ORDINALITY AS winners (_millrace_attempt, _millrace_batch) USING (_millrace_attempt)",
-		t.staging, attempts[min(1, len(attempts)):])
+		s.beside(t.staging), attempts[min(1, len(attempts)):])
 	if err := s.conn.QueryRow(ctx, "SELECT count(*) FROM "+from).Scan(&found); err != nil || found == written {
 		return from, err
 	}
@@ -71,14 +117,19 @@ func (t *Table) winners(ctx context.Context, s *session, files []*workpb.OutputF
 }
 
 // makeRoom creates, empties or checks the table. Another job may have written there since this one was planned.
-func (t *Table) makeRoom(ctx context.Context, s *session, columns []column) error {
-	switch exists, err := s.exists(ctx, s.table()); {
-	case err != nil, !exists && len(columns) == 0:
-		return err
-	case !exists:
-		return s.create(ctx, columns)
-	case t.to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE: // DELETE could cascade into other tables
-		return s.exec(ctx, "TRUNCATE %s", s.table())
+func (t *Table) makeRoom(ctx context.Context, s *session, d destination) (exists bool, err error) {
+	existing, err := s.columns(ctx, s.table())
+	switch err = cmp.Or(err, t.checkUnchanged(d.columns, existing)); {
+	case err != nil, len(existing) == 0 && len(d.columns) == 0:
+		return false, err
+	case len(existing) == 0:
+		return true, s.create(ctx, d)
+	case t.overwrites(): // DELETE could cascade into other tables
+		return true, s.exec(ctx, "TRUNCATE %s", s.table())
+	case t.repair == workpb.Repair_REPAIR_REPLACE: // the rows must stay as the check finds them
+		if err := s.exec(ctx, "LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE", s.table()); err != nil {
+			return true, err
+		}
 	}
-	return t.check(ctx, s)
+	return true, t.check(ctx, s, existing)
 }

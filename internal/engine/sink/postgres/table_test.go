@@ -16,8 +16,15 @@ import (
 )
 
 // planned returns the table of a job that has been planned.
-func planned(t *testing.T, to *pb.PostgresSink, id string) *Table {
-	job := &workpb.JobContext{JobId: id, Spec: &pb.JobSpec{Sink: &pb.Sink{Postgres: to}}}
+func planned(t *testing.T, to *pb.PostgresSink, id string) *Table { return plan(t, jobOf(to, id)) }
+
+func jobOf(to *pb.PostgresSink, id string) *workpb.JobContext {
+	return &workpb.JobContext{JobId: id, Spec: &pb.JobSpec{TimeZone: "Europe/Vienna", Sink: &pb.Sink{Postgres: to}}}
+}
+
+func tableOf(to *pb.PostgresSink, id string) *Table { return NewTable(nil, jobOf(to, id)) }
+
+func plan(t *testing.T, job *workpb.JobContext) *Table {
 	marker, err := NewTable(nil, job).Mark(t.Context())
 	check(t, err)
 	job.Plan = &workpb.Plan{SinkMarker: marker}
@@ -28,8 +35,10 @@ func planned(t *testing.T, to *pb.PostgresSink, id string) *Table {
 func stage(t *testing.T, table *Table, values ...string) (*workpb.CommitList, error) {
 	w, err := table.Begin(t.Context(), "w", "", nil)
 	check(t, err)
-	check(t, w.WriteRecords(texts(values...).Records[0]))
-	_, err = w.Finish()
+	defer w.Abandon()
+	if err = w.WriteRecords(texts(values...).Records[0]); err == nil {
+		_, err = w.Finish()
+	}
 	return &workpb.CommitList{Files: []*workpb.OutputFile{{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, len(values))}}}, err
 }
 
@@ -41,7 +50,7 @@ func wantError(t *testing.T, err error, text string) {
 }
 
 // Attempts lose, freeze and come late, and commits run at the same time and after a later job.
-func racesOfJobs(t *testing.T, db *Stream) {
+func racesOfJobs(t *testing.T, db *Table) {
 	db.to.IfExists = pb.IfExists_IF_EXISTS_OVERWRITE
 	table := planned(t, db.to, "job-1")
 	_, err := stage(t, table, "lost")
@@ -72,12 +81,14 @@ func racesOfJobs(t *testing.T, db *Stream) {
 }
 
 // A commit fails if the table has got rows meanwhile, or if staged rows are gone.
-func refusedCommits(t *testing.T, db *Stream) {
+func refusedCommits(t *testing.T, db *Table) {
 	table := planned(t, db.to, "job-2")
 	list, err := stage(t, table, "a", "b")
 	check(t, err)
 	query(t, db, "CREATE TABLE t AS SELECT 'other' AS v")
 	wantError(t, table.Place(t.Context(), list), "is not empty")
+	query(t, db, "ALTER TABLE t ALTER v TYPE char(9)")
+	wantError(t, table.Place(t.Context(), list), "has changed while the job ran")
 	query(t, db, "DELETE FROM "+table.staging+" WHERE v = 'a'")
 	wantError(t, table.Place(t.Context(), list), "workers wrote 2")
 	check(t, table.Discard(t.Context()))
@@ -85,7 +96,7 @@ func refusedCommits(t *testing.T, db *Stream) {
 }
 
 // With an ordinary unique index, each job or epoch would add the row again.
-func nullKeys(t *testing.T, db *Stream) {
+func nullKeys(t *testing.T, db *Table) {
 	db.to.Key = []string{"v"}
 	query(t, db, "CREATE TABLE t (v text UNIQUE)")
 	null, _, err := array.RecordFromJSON(memory.DefaultAllocator, texts().Records[0].Schema(), strings.NewReader(`[{"v": null}]`))
@@ -106,7 +117,7 @@ func nullKeys(t *testing.T, db *Stream) {
 }
 
 // Jobs and streams write lists to array columns.
-func arrays(t *testing.T, db *Stream) {
+func arrays(t *testing.T, db *Table) {
 	query(t, db, "CREATE TABLE t (grid int[], words text[], j jsonb)")
 	words := arrow.ListOf(arrow.BinaryTypes.String)
 	schema := arrow.NewSchema([]arrow.Field{
@@ -133,7 +144,7 @@ func arrays(t *testing.T, db *Stream) {
 	}
 }
 
-func privateStaging(t *testing.T, db *Stream) {
+func privateStaging(t *testing.T, db *Table) {
 	check(t, db.exec(t.Context(), "CREATE ROLE guest; ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO guest"))
 	table := planned(t, db.to, "job-4")
 	_, err := stage(t, table, "secret")
@@ -145,7 +156,7 @@ func privateStaging(t *testing.T, db *Stream) {
 }
 
 // Names and values arrive intact if the session would default to another encoding.
-func otherEncoding(t *testing.T, db *Stream) {
+func otherEncoding(t *testing.T, db *Table) {
 	t.Setenv("PGOPTIONS", "-c client_encoding=LATIN1")
 	table := planned(t, &pb.PostgresSink{Url: db.to.GetUrl(), Table: "größe"}, "job-5")
 	list, err := stage(t, table, "ü")
@@ -157,7 +168,7 @@ func otherEncoding(t *testing.T, db *Stream) {
 }
 
 // No name of a table, a column or a key ends its quotes.
-func hostileNames(t *testing.T, db *Stream) {
+func hostileNames(t *testing.T, db *Table) {
 	for i, name := range []string{`x"; DROP TABLE t; --`, `x'); DROP TABLE t; --`, `x\"; $1 %s %[2]d $$`, "x\n/* \\"} {
 		table := planned(t, &pb.PostgresSink{Url: db.to.GetUrl(), Table: name, Key: []string{name}}, fmt.Sprint("hostile-", i))
 		w, err := table.Begin(t.Context(), "w", "", nil)

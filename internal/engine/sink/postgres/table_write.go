@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -27,12 +29,12 @@ type writer struct {
 	table   *Table
 	worker  string
 	attempt int64
-	session *session // nil before connect
-	staged  []column // of the staging table; nil before connect
-	columns []column // nil before the first batch
-	text    []byte   // rows that are not sent yet
+	session *session // nil before the first batch
+	columns []column // of the first batch
+	waiting *rows    // not sent yet
 
 	rows, bytes int64
+	note        func(*pb.Note)
 }
 
 // Begin starts an attempt's output, if this worker may reach the database.
@@ -41,28 +43,32 @@ func (t *Table) Begin(ctx context.Context, worker, _ string, _ []*workpb.Split) 
 	return &writer{ctx: ctx, table: t, worker: worker, attempt: rand.Int64()}, err
 }
 
+// OnNote implements sink.Noter.
+func (w *writer) OnNote(note func(*pb.Note)) { w.note = note }
+
 // Write fails, because an earlier step must decode text.
 func (w *writer) Write([]byte) (int, error) { return 0, processor.Fatal(needsColumns) }
 
 // WriteRecords takes rows.
 func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
-	if columns := columnsOf(batch.Schema()); w.columns == nil {
+	if columns := columnsOf(batch.Schema()); len(columns) == 0 {
+		return nil
+	} else if w.waiting == nil {
 		w.columns = columns
+		if err := w.connect(batch.Schema()); err != nil {
+			return err
+		}
 	} else if !slices.Equal(columns, w.columns) {
 		return processor.Fatal("the result's columns differ between its batches: declare them (--columns)")
 	}
-	if slices.ContainsFunc(batch.Schema().Fields(), isList) { // the text of a list depends on its column's type
-		if err := w.connect(); err != nil {
-			return err
-		}
-	}
-	appendRow, prefix := rowEncoder(batch, w.staged), fmt.Sprintf("%d\t", w.attempt)
+	add, leading := w.waiting.adder(batch), fmt.Appendf(nil, "%d\t", w.attempt)
+	attemptBytes := len(leading)
 	for row := range int(batch.NumRows()) {
-		w.text = append(strconv.AppendInt(append(w.text, prefix...), w.rows, 10), '\t')
-		before := len(w.text)
-		w.text = appendRow(w.text, row)
-		w.rows, w.bytes = w.rows+1, w.bytes+int64(len(w.text)-before)
-		if len(w.text) >= copyBytes {
+		leading = append(strconv.AppendInt(leading[:attemptBytes], w.rows, 10), '\t')
+		before := len(w.waiting.text) + len(leading)
+		add(leading, row)
+		w.rows, w.bytes = w.rows+1, w.bytes+int64(len(w.waiting.text)-before)
+		if len(w.waiting.text) >= copyBytes {
 			if err := w.flush(); err != nil {
 				return err
 			}
@@ -71,81 +77,57 @@ func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// connect opens the attempt's connection and prepares the staging table, unless that is done.
-func (w *writer) connect() (err error) {
-	if w.session != nil {
-		return nil
-	}
+// connect opens the attempt's connection, and prepares the staging table.
+func (w *writer) connect(schema *arrow.Schema) (err error) {
 	if w.session, err = w.table.open(w.ctx, outage); err != nil {
 		return err
 	}
-	return w.table.describe(w.session.locked(w.ctx, w.table.staging, w.addColumns))
+	return w.table.describe(w.session.locked(w.ctx, w.table.staging, func() error {
+		staged, err := w.addColumns()
+		if err == nil {
+			w.waiting, err = w.session.newRows(schema, staged, w.note)
+		}
+		return err
+	}))
 }
 
 // flush sends the waiting rows.
 func (w *writer) flush() error {
-	if err := w.connect(); err != nil {
-		return err
-	}
-	err := w.session.copy(w.ctx, w.table.staging, "_millrace_attempt, _millrace_row, "+nameList(w.columns), w.text)
-	w.text = w.text[:0]
-	return w.table.describe(err)
+	defer w.waiting.clear()
+	return w.table.describe(w.waiting.copy(w.ctx, w.session.beside(w.table.staging), "_millrace_attempt, _millrace_row, ", 0, w.waiting.count()))
 }
 
-// addColumns gives the staging table the result's columns, unless another attempt was first. They have the types
-// of the output table if that exists, so that PostgreSQL converts the values in parallel.
-func (w *writer) addColumns() (err error) {
+// addColumns gives the staging table the result's columns, unless another attempt was first, and returns them. They
+// have the types of the output table if that exists, so that PostgreSQL converts the values in parallel.
+func (w *writer) addColumns() ([]column, error) {
 	s := w.session
-	if w.staged, err = w.table.stagedColumns(w.ctx, s); err != nil || len(w.staged) > 0 {
-		return err
-	}
-	if err := s.checkKey(w.columns); err != nil {
-		return err
-	}
 	existing, err := s.columns(w.ctx, s.table())
 	if err != nil {
-		return err
+		return nil, err
 	}
-	refusesNull, err := s.refusesNullKeys(w.ctx)
+	if staged, err := w.table.stagedColumns(w.ctx, s); err != nil || len(staged) > 0 {
+		return staged, cmp.Or(err, w.table.checkUnchanged(staged, existing))
+	}
+	d, err := s.destinationOf(w.columns, existing)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	var changes []string
-	for _, c := range w.columns {
-		if at := indexOf(existing, c.Name); at >= 0 {
-			c = existing[at]
-		} else if len(existing) > 0 {
-			return processor.Fatal("the table %s has no column %q: rename it with AS, or leave it out; the table has %.500s", s.to.GetTable(), c.Name, nameList(existing))
-		}
-		w.staged, changes = append(w.staged, c), append(changes, "ADD "+c.definition())
+	for _, c := range d.columns {
+		changes = append(changes, "ADD "+c.definition())
 	}
-	if refusesNull {
-		changes = append(changes, s.addKeyNotNull())
+	if refusesNull, err := s.refusesNullKeys(w.ctx, d.key); err != nil {
+		return nil, err
+	} else if refusesNull {
+		changes = append(changes, d.addKeyNotNull())
 	}
-	return s.exec(w.ctx, "ALTER TABLE %s %s", w.table.staging, strings.Join(changes, ", "))
-}
-
-// addKeyNotNull returns the clause of ALTER TABLE that refuses a NULL in a key.
-func (s *session) addKeyNotNull() string {
-	return fmt.Sprintf("ADD CONSTRAINT %s CHECK (num_nulls(%s) = 0)", keyNotNull, strings.Join(s.keys(), ", "))
-}
-
-// refusesNullKeys reports whether the table exists, and its key's index can't find a key with a NULL. Such rows
-// would be merged within a commit, and added again by the next one.
-func (s *session) refusesNullKeys(ctx context.Context) (refuses bool, err error) {
-	if len(s.to.GetKey()) > 0 { // PostgreSQL 14 lacks the column, so it is read from JSON
-		err = s.conn.QueryRow(ctx, `SELECT coalesce(bool_and(NOT to_jsonb(i) @> '{"indnullsnotdistinct": true}'), false)
-			FROM pg_index i, LATERAL (SELECT array_agg(attname::text) AS names FROM pg_attribute
-				WHERE attrelid = indrelid AND attnum = ANY (indkey[0:indnkeyatts-1])) a
-			WHERE indrelid = to_regclass($1) AND indisunique AND indpred IS NULL AND names @> $2 AND names <@ $2`, s.table(), s.to.GetKey()).Scan(&refuses)
-	}
-	return refuses, err
+	return d.columns, s.exec(w.ctx, "ALTER TABLE %s %s", s.beside(w.table.staging), strings.Join(changes, ", "))
 }
 
 // Finish sends the last rows, and returns an output that names them; nil if there are none.
 func (w *writer) Finish() (*workpb.Output, error) {
 	defer w.Abandon()
-	if len(w.columns) == 0 {
+	if w.waiting == nil {
 		return nil, nil
 	}
 	if err := w.flush(); err != nil || w.rows == 0 {

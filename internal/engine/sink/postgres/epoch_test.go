@@ -27,13 +27,13 @@ func TestPostgres(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer server.Close()
-	for name, test := range map[string]func(*testing.T, *Stream){
+	for name, test := range map[string]func(*testing.T, *Table){
 		"arrays": arrays, "nested_values": nestedValues, "end_marker": endMarker, "refused_rows": refusedRows, "wrong_table": wrongTable, "large_marks": largePostgresMarks,
 		"races_of_jobs": racesOfJobs, "refused_commits": refusedCommits, "null_keys": nullKeys, "private_staging": privateStaging, "encoding": otherEncoding,
-		"hostile_names": hostileNames,
+		"hostile_names": hostileNames, "conversions": conversions, "spellings": spellings, "restart": restart, "repairs": repairs,
 	} {
 		t.Run(name, func(t *testing.T) {
-			to := NewStream(nil, &pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, name)
+			to := tableOf(&pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, name)
 			defer to.Close()
 			_, err := to.Fence(t.Context())
 			check(t, err)
@@ -43,7 +43,7 @@ func TestPostgres(t *testing.T) {
 	}
 }
 
-func query(t *testing.T, to *Stream, sql string) []string {
+func query(t *testing.T, to *Table, sql string) []string {
 	t.Helper()
 	rows, err := to.conn.Query(t.Context(), sql)
 	check(t, err)
@@ -52,7 +52,7 @@ func query(t *testing.T, to *Stream, sql string) []string {
 	return values
 }
 
-func endMarker(t *testing.T, to *Stream) {
+func endMarker(t *testing.T, to *Table) {
 	want := []string{"a", `\.`, "b\n\\.\nc", "", `\N`, "\t\r\",", `\`, "ü"}
 	check(t, to.Commit(t.Context(), texts(want...), nil))
 	if got := query(t, to, "SELECT v FROM t ORDER BY ctid"); !slices.Equal(got, want) {
@@ -60,7 +60,7 @@ func endMarker(t *testing.T, to *Stream) {
 	}
 }
 
-func refusedRows(t *testing.T, to *Stream) {
+func refusedRows(t *testing.T, to *Table) {
 	query(t, to, "CREATE TABLE t (v text PRIMARY KEY CHECK (v <> 'bad'))")
 	for _, to.to.Key = range [][]string{nil, {"v"}} {
 		query(t, to, "DELETE FROM t")
@@ -77,14 +77,14 @@ func refusedRows(t *testing.T, to *Stream) {
 	}
 }
 
-func wrongTable(t *testing.T, to *Stream) {
+func wrongTable(t *testing.T, to *Table) {
 	query(t, to, "CREATE TABLE t (v integer)")
 	collectRejects(to)
 	err := to.Commit(t.Context(), texts(slices.Repeat([]string{"text"}, 2*maxFirstRefusals)...), nil)
 	if _, fatal := errors.AsType[*processor.Failure](err); !fatal {
 		t.Errorf("got %v, want the job to fail", err)
 	}
-	if _, err := NewStream(nil, &pb.PostgresSink{Table: "public.millrace_progress"}, "").Fence(t.Context()); !strings.Contains(fmt.Sprint(err), "progress of all jobs") {
+	if _, err := tableOf(&pb.PostgresSink{Table: "public.millrace_progress"}, "").Fence(t.Context()); !strings.Contains(fmt.Sprint(err), "progress of all jobs") {
 		t.Errorf("writing to the progress table: %v", err)
 	}
 }
@@ -107,11 +107,11 @@ func collectRejects(sink sink.Rejecter) *[]string {
 }
 
 // The last mark comes back while its base appears, stays, shrinks and disappears.
-func largePostgresMarks(t *testing.T, to *Stream) {
+func largePostgresMarks(t *testing.T, to *Table) {
 	for i, size := range []int{1_200_000, 1_200_000, 300_000, 0} {
 		want := sink.JoinMark(fmt.Append(nil, i), []byte(strings.Repeat("1", size)))
 		check(t, to.Commit(t.Context(), texts("a"), want))
-		reader := NewStream(nil, to.to, to.job)
+		reader := tableOf(to.to, to.job)
 		got, err := reader.Last(t.Context())
 		check(t, reader.Close())
 		if err != nil || !slices.Equal(got, want) {
@@ -121,7 +121,7 @@ func largePostgresMarks(t *testing.T, to *Stream) {
 }
 
 // Nested values become JSON, and bytes stay bytes.
-func nestedValues(t *testing.T, to *Stream) {
+func nestedValues(t *testing.T, to *Table) {
 	schema := arrow.NewSchema([]arrow.Field{
 		{Name: "list", Type: arrow.ListOf(arrow.BinaryTypes.String), Nullable: true},
 		{Name: "struct", Type: arrow.StructOf(arrow.Field{Name: "a", Type: arrow.PrimitiveTypes.Int64, Nullable: true}), Nullable: true},

@@ -1,0 +1,32 @@
+package sink
+
+import (
+	"bytes"
+	"context"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// ColumnChecker is a sink that needs certain columns.
+type ColumnChecker interface {
+	// CheckColumns fails if the sink can't take a result whose columns have these names. It changes nothing.
+	CheckColumns(ctx context.Context, names []string) error
+}
+
+// Noter is a Writer that may change values.
+type Noter interface {
+	// OnNote sets the function that takes the notes about such changes. Call it before the first write.
+	OnNote(func(*pb.Note))
+}
+
+// JSONLines returns each row as a line of JSON. Unless note is nil, it gets the notes that a JSON file would get.
+func JSONLines(batch arrow.RecordBatch, note func(*pb.Note)) []byte {
+	var lines bytes.Buffer // neither a buffer nor this encoder can fail
+	encoder, _ := format.NewEncoder(pb.Format_FORMAT_JSON, &lines, batch.Schema(), format.EncoderOptions{Note: note})
+	_ = encoder.Write(batch)
+	_ = encoder.Close()
+	return lines.Bytes()
+}

@@ -1,0 +1,189 @@
+package postgres
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/jackc/pgx/v5"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/note"
+)
+
+// family is a set of types whose values can be compared with each other. Values of different families are
+// compared by their text.
+type family int
+
+const (
+	noFamily family = iota
+	numbers
+	moments
+	clocks
+	intervals
+	documents
+)
+
+// The long names of types, as PostgreSQL prints them.
+const (
+	timestamp   = "timestamp without time zone"
+	timestampTZ = "timestamp with time zone"
+	clock       = "time without time zone"
+	clockTZ     = "time with time zone"
+)
+
+var families = map[string]family{
+	"smallint": numbers, "integer": numbers, "bigint": numbers, "numeric": numbers, "real": numbers, "double precision": numbers, "money": numbers,
+	"date": moments, timestamp: moments, timestampTZ: moments, clock: clocks, clockTZ: clocks, "interval": intervals, "jsonb": documents,
+}
+
+func isInteger(name string) bool {
+	return slices.Contains([]string{"smallint", "integer", "bigint"}, name)
+}
+
+// conversion finds the values that a column changes. PostgreSQL itself converts each value and compares the
+// outcome with the original, so this works for any type.
+type conversion struct {
+	from        string // the type that a new column would have; with lists, that of the elements
+	to          column
+	lists       bool // lists become arrays
+	nanoseconds bool
+	inKey       bool
+
+	noted   bool   // further changes need not be found
+	values  []byte // the values to check, as elements of an array, each after a comma
+	offsets []int  // as in rows
+}
+
+// conversionOf returns nil if the column keeps every value of the field that it accepts.
+func conversionOf(f arrow.Field, to column, inKey bool) *conversion {
+	c := &conversion{to: to, lists: to.IsArray && isList(f), inKey: inKey, offsets: []int{0}}
+	for c.lists && isList(f) {
+		f = f.Type.(arrow.ListLikeType).ElemField()
+	}
+	unit, _ := f.Type.(arrow.TemporalWithUnit)
+	c.from, c.nanoseconds = columnType(f), unit != nil && unit.TimeUnit() == arrow.Nanosecond
+	name := to.Type
+	if c.lists {
+		name = strings.TrimSuffix(name, "[]")
+	}
+	switch {
+	case name == c.from && !c.nanoseconds, name == "text" && !c.spellsBytes():
+		return nil
+	case families[c.from] == numbers && (isInteger(name) || name == "numeric"):
+		return nil
+	}
+	return c
+}
+
+// spellsBytes reports whether the column gets hexadecimal digits in place of bytes.
+func (c *conversion) spellsBytes() bool { return c.from == "bytea" && c.to.Base != "bytea" }
+
+// add takes the value of the next row.
+func (c *conversion) add(value []byte, null bool) {
+	cutsOnlySpaces := c.to.Base == "character varying" && !c.to.IsArray && !c.spellsBytes()
+	safe := null || cutsOnlySpaces && !bytes.HasSuffix(value, []byte(" "))
+	if !safe && !c.noted {
+		c.values = appendQuoted(append(c.values, ','), value)
+	}
+	c.offsets = append(c.offsets, len(c.values))
+}
+
+// refuses reports whether a change is an error. Rounding to the column's precision, and its way to spell a
+// text, get a note instead.
+func (c *conversion) refuses() bool {
+	if c.from == "text" {
+		return families[c.to.Base] == numbers
+	}
+	dropsPart := families[c.from] == moments && (c.to.Base == "date" || families[c.to.Base] == clocks)
+	roundsInteger := isInteger(c.from) && families[c.to.Base] == numbers
+	mergesKeys := c.inKey && families[c.to.Base] != noFamily
+	return dropsPart || roundsInteger || mergesKeys
+}
+
+// query returns the query for the first value that changes, and for its text in the column.
+func (c *conversion) query() string {
+	array := ""
+	if c.to.IsArray {
+		array = "[]"
+	}
+	stored := "given::" + c.to.Type
+	switch c.to.Base {
+	case "money":
+		stored += "::numeric" + array
+	case "boolean":
+		stored += "::text" + array
+	}
+	// Unlike a cast to text, concat keeps the padding of char(n).
+	return fmt.Sprintf("SELECT given, stored FROM unnest($1::text[]) given, concat(%s) stored WHERE NOT (%s) LIMIT 1", stored, c.same(array))
+}
+
+// same returns the condition that the texts given and stored are one value.
+func (c *conversion) same(array string) string {
+	equalAs := func(name string) string { return fmt.Sprintf("given::%s = stored::%[1]s", name+array) }
+	switch from, to := families[c.from], families[c.to.Base]; {
+	case c.spellsBytes():
+		return "false"
+	case c.from == "text" && to == numbers && !c.to.IsArray: // the column's scale may add zeros
+		return `starts_with(stored, given) AND given::numeric = stored::numeric`
+	case from != to || from == noFamily:
+		return equalAs("text")
+	case from == numbers:
+		return equalAs("numeric")
+	case c.nanoseconds: // both sides of the comparison are rounded
+		return equalAs(c.from) + ` AND given !~ '[.][0-9]{7}'`
+	}
+	return equalAs(c.from)
+}
+
+// check looks for a change in the rows [from, to).
+func (c *conversion) check(ctx context.Context, conn *pgx.Conn, report func(*pb.Note), from, to int) error {
+	values := c.values[c.offsets[from]:c.offsets[to]]
+	if len(values) == 0 || c.noted {
+		return nil
+	}
+	change := &changedValue{column: c.to}
+	switch err := conn.QueryRow(ctx, c.query(), "{"+string(values[1:])+"}").Scan(&change.given, &change.stored); {
+	case errors.Is(err, pgx.ErrNoRows):
+		return nil
+	case err != nil:
+		return err
+	case c.refuses():
+		return change
+	}
+	c.noted = true // the note has no example, so that the notes of all batches are equal
+	if report != nil {
+		report(note.ChangedOnWrite.New("column", c.to.Name, "change", fmt.Sprintf("has the type %s in the table, which %s", c.to.Type, c.effect())))
+	}
+	return nil
+}
+
+// effect says what the column does to the values that it changes.
+func (c *conversion) effect() string {
+	switch from := families[c.from]; {
+	case c.spellsBytes():
+		return "gets its bytes as hexadecimal digits"
+	case strings.HasPrefix(c.to.Base, "character"):
+		return "adds or cuts spaces at the end of some values"
+	case from == noFamily || from != families[c.to.Base]:
+		return "converts some values, so that their text differs"
+	case from != numbers && c.from != c.to.Base:
+		return "rounds some values, or can't tell their offset from UTC"
+	}
+	return "rounds some values"
+}
+
+// changedValue is the error for a value that its column must not change.
+type changedValue struct {
+	column        column
+	given, stored string
+}
+
+func (e *changedValue) Error() string {
+	return fmt.Sprintf("the column %q has the type %s, which would change %.100q to %.100q: give the table's column another type, "+
+		"or CAST the value in a query if you want the change", e.column.Name, e.column.Type, e.given, e.stored)
+}

@@ -1,0 +1,152 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// maxFirstRefusals is how many rows a table may refuse before it has accepted any. More mean
+// that the table doesn't fit the results.
+const maxFirstRefusals = 20
+
+// copier writes an epoch's rows of one schema.
+type copier struct {
+	*Table
+	rows     *rows
+	batches  []arrow.RecordBatch
+	into     string // the table of each COPY
+	afterSQL string
+	refused  int
+}
+
+// prepare reads the table's definition, unless that is done. It creates a missing table.
+func (t *Table) prepare(ctx context.Context, result []column) error {
+	if t.existing != nil {
+		return nil
+	}
+	existing, err := t.columns(ctx, t.table())
+	if err != nil {
+		return err
+	}
+	d, err := t.destinationOf(result, existing)
+	if err == nil && len(existing) == 0 {
+		err = t.create(ctx, d)
+	}
+	if err != nil {
+		return err
+	}
+	if t.refusesNull, err = t.refusesNullKeys(ctx, d.key); err == nil {
+		t.existing, err = t.columns(ctx, t.table())
+	}
+	return err
+}
+
+// write adds an epoch's rows to the table. The undeclared columns of a function may differ between batches.
+func (t *Table) write(ctx context.Context, batches []arrow.RecordBatch, note func(*pb.Note)) error {
+	for len(batches) > 0 {
+		n := 1
+		for n < len(batches) && batches[n].Schema().Equal(batches[0].Schema()) {
+			n++
+		}
+		c := &copier{Table: t, batches: batches[:n], into: t.table(), afterSQL: "RELEASE part"}
+		if err := c.run(ctx, note); err != nil {
+			return err
+		}
+		batches = batches[n:]
+	}
+	return nil
+}
+
+// run writes the batches. With a key, their rows pass through a temporary table.
+func (c *copier) run(ctx context.Context, note func(*pb.Note)) (err error) {
+	schema := c.batches[0].Schema()
+	if schema.NumFields() == 0 {
+		return nil
+	}
+	if err := c.prepare(ctx, columnsOf(schema)); err != nil {
+		return err
+	}
+	if c.rows, err = c.newRows(schema, c.existing, note); err != nil {
+		return err
+	}
+	if d := c.rows.destination; len(d.key) > 0 {
+		c.into = "pg_temp.millrace_rows"
+		c.afterSQL = fmt.Sprintf("%s; TRUNCATE %s; %s", c.merge(c.into, d, "ctid DESC", false), c.into, c.afterSQL)
+		err = c.exec(ctx, "DROP TABLE IF EXISTS %s; CREATE TEMP TABLE %[1]s ON COMMIT DROP AS SELECT %s FROM %s LIMIT 0", c.into, nameList(d.columns), c.table())
+		if err == nil && c.refusesNull {
+			err = c.exec(ctx, "ALTER TABLE %s %s", c.into, d.addKeyNotNull())
+		}
+		if err != nil {
+			return err
+		}
+	}
+	for _, batch := range c.batches {
+		add := c.rows.adder(batch)
+		for row := range int(batch.NumRows()) {
+			add(nil, row)
+		}
+	}
+	return c.insert(ctx, 0, c.rows.count())
+}
+
+// insert writes the rows [from, to). It finds refused rows by bisection and sets them aside.
+func (c *copier) insert(ctx context.Context, from, to int) error {
+	err := c.exec(ctx, "SAVEPOINT part")
+	if err == nil {
+		err = c.rows.copy(ctx, c.into, "", from, to)
+	}
+	if err == nil {
+		err = c.exec(ctx, "%s", c.afterSQL)
+	}
+	c.proven = c.proven || err == nil
+	reason := faultOfRow(err)
+	if reason == "" || !c.proven && c.refused == maxFirstRefusals {
+		return err
+	}
+	if err := c.exec(ctx, "ROLLBACK TO part; RELEASE part"); err != nil {
+		return err
+	}
+	if to-from <= 1 {
+		c.refused++
+		return c.Reject(c.rowAsJSON(from), reason)
+	}
+	middle := (from + to) / 2
+	if err := c.insert(ctx, from, middle); err != nil {
+		return err
+	}
+	return c.insert(ctx, middle, to)
+}
+
+// faultOfRow describes a changed or bad value, a violated constraint, a size limit or a trigger's exception. It
+// returns "" for other errors.
+func faultOfRow(err error) string {
+	if change, is := errors.AsType[*changedValue](err); is {
+		return change.Error()
+	}
+	switch refusal, is := errors.AsType[*pgconn.PgError](err); {
+	case !is || !slices.Contains([]string{"22", "23", "54", "P0"}, errorClass(refusal)):
+		return ""
+	case refusal.ConstraintName == keyNotNull:
+		return nullInKey
+	default:
+		return "PostgreSQL refuses the row: " + refusal.Message
+	}
+}
+
+func (c *copier) rowAsJSON(row int) []byte {
+	for _, batch := range c.batches {
+		if row < int(batch.NumRows()) {
+			return format.RowText(batch, row)
+		}
+		row -= int(batch.NumRows())
+	}
+	return nil
+}

@@ -1,0 +1,133 @@
+package postgres
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// maxNameBytes is the length to which PostgreSQL cuts names.
+const maxNameBytes = 63
+
+func quote(name string) string { return pgx.Identifier{name}.Sanitize() }
+
+// checkName refuses a name that would arrive as another name.
+func checkName(name, advice string) error {
+	switch {
+	case len(name) > maxNameBytes:
+		return processor.Fatal("the name %.200q has %d bytes, and PostgreSQL would cut it to %d: %s", name, len(name), maxNameBytes, advice).OfTable()
+	case strings.Contains(name, "\x00"):
+		return processor.Fatal("the name %q has a zero byte, which PostgreSQL can't store: %s", name, advice).OfTable()
+	}
+	return nil
+}
+
+// match returns the index of a name, or else of the only name that differs from it in case; -1 if there is none.
+func match(names []string, name string) (int, error) {
+	if at := slices.Index(names, name); at >= 0 {
+		return at, nil
+	}
+	similar := func(other string) bool { return strings.EqualFold(other, name) }
+	at := slices.IndexFunc(names, similar)
+	if next := slices.IndexFunc(names[at+1:], similar); next >= 0 {
+		return -1, processor.Fatal("the name %q could mean %q or %q in PostgreSQL: spell it as one of them", name, names[at], names[at+1+next]).OfTable()
+	}
+	return at, nil
+}
+
+// findTable gives the output table and its schema the spelling that they have in the database.
+func (s *session) findTable(ctx context.Context) error {
+	const tables = "SELECT relname FROM pg_class WHERE lower(relname::text COLLATE \"default\") = lower($1) AND relkind IN ('r', 'p', 'v', 'f') AND "
+	last := len(s.name) - 1
+	if last == 0 {
+		return s.respell(ctx, &s.name[last], tables+"pg_table_is_visible(oid)")
+	}
+	if err := s.respell(ctx, &s.name[last-1], `SELECT nspname FROM pg_namespace WHERE lower(nspname::text COLLATE "default") = lower($1)`); err != nil {
+		return err
+	}
+	return s.respell(ctx, &s.name[last], tables+"relnamespace = to_regnamespace($2)", quote(s.name[last-1]))
+}
+
+// respell replaces a name by its match in a query's answer. The name is the query's first argument.
+func (s *session) respell(ctx context.Context, name *string, query string, more ...any) error {
+	rows, _ := s.conn.Query(ctx, query, append([]any{*name}, more...)...) // rows has the error
+	names, err := pgx.CollectRows(rows, pgx.RowTo[string])
+	if err != nil {
+		return describe("look for the table "+s.to.GetTable(), err)
+	}
+	at, err := match(names, *name)
+	if at >= 0 {
+		*name = names[at]
+	}
+	return err
+}
+
+// table returns the output table's quoted name.
+func (s *session) table() string { return s.name.Sanitize() }
+
+// beside returns the quoted name of another table in the output table's schema.
+func (s *session) beside(name string) string {
+	return append(slices.Clone(s.name[:len(s.name)-1]), name).Sanitize()
+}
+
+// destination says where a result's columns go.
+type destination struct {
+	columns []column // the table's column for each of the result's
+	key     []column
+}
+
+// destinationOf matches a result's columns with those of the table. A missing table has none, and gets the result's.
+func (s *session) destinationOf(result, table []column) (d destination, err error) {
+	if len(table) == 0 {
+		table = result
+	}
+	names := namesOf(table)
+	for _, c := range result {
+		if err := checkName(c.Name, "rename the column with AS"); err != nil {
+			return d, err
+		}
+		at, err := match(names, c.Name)
+		if err != nil {
+			return d, err
+		} else if at < 0 {
+			return d, processor.Fatal("the table %s has no column %q: rename it with AS, or leave it out; the table has %.500s", s.to.GetTable(), c.Name, nameList(table))
+		}
+		d.columns = append(d.columns, table[at])
+	}
+	d.key, err = s.keyIn(d.columns, "result")
+	return d, err
+}
+
+// keyIn finds the key among the columns of their owner: the result or the table.
+func (s *session) keyIn(columns []column, owner string) (key []column, err error) {
+	for _, name := range s.to.GetKey() {
+		at, err := match(namesOf(columns), name)
+		if err != nil {
+			return nil, err
+		} else if at < 0 {
+			return nil, processor.Fatal("the %s has no column %q for the key of the table %s; its columns are %.500s", owner, name, s.to.GetTable(), nameList(columns))
+		}
+		key = append(key, columns[at])
+	}
+	return key, nil
+}
+
+func namesOf(columns []column) (names []string) {
+	for _, c := range columns {
+		names = append(names, c.Name)
+	}
+	return names
+}
+
+// nameList returns the quoted names, separated by commas.
+func nameList(columns []column) string {
+	names := make([]string, len(columns))
+	for i, c := range columns {
+		names[i] = quote(c.Name)
+	}
+	return strings.Join(names, ", ")
+}

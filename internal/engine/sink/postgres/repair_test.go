@@ -1,0 +1,76 @@
+package postgres
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+func commit(t *testing.T, table *Table, values ...string) error {
+	list, err := stage(t, table, values...)
+	check(t, err)
+	if list, err = table.List(t.Context(), list.GetFiles()); err == nil {
+		check(t, table.Place(t.Context(), list))
+	}
+	return err
+}
+
+// Neither the attempts nor a late planner of the first plan reach the staging table of a restart.
+func restart(t *testing.T, db *Table) {
+	first, job := planned(t, db.to, "restart"), jobOf(db.to, "restart")
+	query(t, db, "ALTER TABLE "+first.staging+" ADD v bigint")
+	job.Widenings = []*pb.Widening{{Column: "v"}}
+	second := plan(t, job)
+	planned(t, db.to, "restart")
+	plan(t, job)
+	_, err := stage(t, first, "1")
+	wantError(t, err, "is gone")
+	check(t, commit(t, second, "01"))
+}
+
+// A job writes a and b, and its retry writes b and c.
+func repairs(t *testing.T, db *Table) {
+	const add, replace, other = workpb.Repair_REPAIR_ADD, workpb.Repair_REPAIR_REPLACE, "INSERT INTO t VALUES ('x')"
+	const keyed = "CREATE TABLE t (v text UNIQUE, n int);"
+	for i, c := range []struct {
+		repair                         workpb.Repair
+		before, between, want, refusal string
+	}{
+		{add, "", other, "abbcx", ""},
+		{add, keyed, other, "abcx", ""},
+		{replace, "", "VACUUM (FULL, FREEZE) t", "bc", ""},
+		{replace, "", "TRUNCATE t", "bc", ""},
+		{replace, "", "DROP TABLE t", "bc", ""},
+		{replace, "", other, "abx", "has no key"},
+		{replace, "", "UPDATE t SET v = 'x' WHERE v = 'a'", "bx", "were changed"},
+		{replace, keyed + other, "", "bcx", ""},
+		{replace, "CREATE TABLE t (v text UNIQUE) PARTITION BY LIST (v); CREATE TABLE u PARTITION OF t DEFAULT", other, "bcx", ""},
+		{replace, keyed, "UPDATE t SET n = 1", "ab", "were changed"},
+		{replace, keyed, "DELETE FROM millrace_commits", "ab", "is gone"},
+		{replace, keyed + "INSERT INTO t VALUES ('b')", "", "ab", "can't be restored"},
+		{replace, keyed, "CREATE TABLE u (v text REFERENCES t (v) ON DELETE CASCADE)", "ab", "foreign key"},
+	} {
+		check(t, db.exec(t.Context(), "DROP TABLE IF EXISTS u, t; %s", c.before))
+		to := &pb.PostgresSink{Url: db.to.GetUrl(), Table: "t", Key: []string{"v"}}
+		if c.before == "" {
+			to.Key, to.IfExists = nil, pb.IfExists_IF_EXISTS_OVERWRITE
+		}
+		job := jobOf(to, fmt.Sprint("repair-", i))
+		check(t, commit(t, plan(t, job), "a", "b"))
+		check(t, db.exec(t.Context(), "%s", c.between))
+		job.Retry, job.Repair = 1, c.repair
+		if err := commit(t, plan(t, job), "b", "c"); c.refusal != "" {
+			wantError(t, err, c.refusal)
+		} else if check(t, err); c.repair == replace { // the next retry finds this one's rows
+			job.Retry++
+			check(t, commit(t, plan(t, job), "b", "c"))
+		}
+		if got := strings.Join(query(t, db, "SELECT v FROM t ORDER BY v"), ""); got != c.want {
+			t.Errorf("%+v: got %s", c, got)
+		}
+	}
+	query(t, db, "DROP TABLE u")
+}

@@ -1,0 +1,185 @@
+package postgres
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/sink"
+)
+
+// markedTypes has PostgreSQL's names for the SQL types that Arrow carries as text.
+var markedTypes = map[string]string{
+	"UUID": "uuid", "JSON": "jsonb", "TIME WITH TIME ZONE": clockTZ, "UHUGEINT": "numeric", "BIGNUM": "numeric", "BIT": "bit varying",
+}
+
+// columnType returns the type of a new column for a field.
+func columnType(f arrow.Field) string { return cmp.Or(markedTypes[reader.MarkOf(f)], typeOf(f.Type)) }
+
+// typeOf returns PostgreSQL's name for a type.
+func typeOf(t arrow.DataType) string {
+	switch t.ID() {
+	case arrow.BOOL:
+		return "boolean"
+	case arrow.INT8, arrow.INT16, arrow.UINT8:
+		return "smallint"
+	case arrow.INT32, arrow.UINT16:
+		return "integer"
+	case arrow.INT64, arrow.UINT32:
+		return "bigint"
+	case arrow.UINT64, arrow.DECIMAL128, arrow.DECIMAL256:
+		return "numeric"
+	case arrow.FLOAT32:
+		return "real"
+	case arrow.FLOAT64:
+		return "double precision"
+	case arrow.DATE32, arrow.DATE64:
+		return "date"
+	case arrow.TIME32, arrow.TIME64:
+		return clock
+	case arrow.TIMESTAMP:
+		if t.(*arrow.TimestampType).TimeZone != "" {
+			return timestampTZ
+		}
+		return timestamp
+	case arrow.LIST, arrow.LARGE_LIST, arrow.FIXED_SIZE_LIST, arrow.STRUCT, arrow.MAP:
+		return "jsonb"
+	case arrow.BINARY, arrow.LARGE_BINARY:
+		return "bytea"
+	case arrow.INTERVAL_MONTH_DAY_NANO:
+		return "interval"
+	}
+	return "text"
+}
+
+// valueEncoder appends the text of one value of a column, unless that value is NULL.
+type valueEncoder func(to []byte, row int) (text []byte, null bool)
+
+// encoderOf returns the encoder for values that go to a column. A list becomes an array if the column is one.
+func (r *rows) encoderOf(f arrow.Field, values arrow.Array, c column) valueEncoder {
+	if c.IsArray && isList(f) {
+		return r.arrayEncoder(values.(array.ListLike), c)
+	}
+	format.EncoderOptions{Note: r.note}.NoteLostType(c.Name, f)
+	if texts := r.converted(values, c.Name); texts != nil {
+		return func(to []byte, row int) ([]byte, bool) {
+			if values.IsNull(row) {
+				return to, true
+			}
+			return append(to, texts[row]...), false
+		}
+	}
+	if t, is := f.Type.(*arrow.TimestampType); is && t.TimeZone != "" { // a column without a zone ignores the offset
+		f.Type = &arrow.TimestampType{Unit: t.Unit, TimeZone: r.session.zone}
+		values = inType(values.(*array.Timestamp), f.Type.(*arrow.TimestampType))
+	}
+	batch := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{f}, nil), []arrow.Array{values}, int64(values.Len()))
+	defer batch.Release()
+	valueOf := format.ValueTexts(batch)
+	dropsZeros := isInteger(c.Base) && families[typeOf(f.Type)] == numbers // PostgreSQL refuses 1.0 as an integer
+	return func(to []byte, row int) ([]byte, bool) {
+		text, null := valueOf(to, row, 0)
+		if dropsZeros {
+			if whole, is := bytes.CutSuffix(bytes.TrimRight(text, "0"), []byte(".")); is {
+				return whole, null
+			}
+		}
+		return text, null
+	}
+}
+
+// inType copies timestamps into a type with the same unit. The copy needs no release.
+func inType(values *array.Timestamp, t *arrow.TimestampType) arrow.Array {
+	b := array.NewTimestampBuilder(memory.NewGoAllocator(), t)
+	for row, value := range values.TimestampValues() {
+		if values.IsNull(row) {
+			b.AppendNull()
+		} else {
+			b.Append(value)
+		}
+	}
+	return b.NewArray()
+}
+
+func isList(f arrow.Field) bool {
+	id := f.Type.ID()
+	return id == arrow.LIST || id == arrow.LARGE_LIST || id == arrow.FIXED_SIZE_LIST
+}
+
+// arrayEncoder writes lists as array literals, such as {"a",NULL}. Nested lists become dimensions.
+func (r *rows) arrayEncoder(lists array.ListLike, c column) valueEncoder {
+	field := lists.DataType().(arrow.ListLikeType).ElemField()
+	encode, nested := r.encoderOf(field, lists.ListValues(), c), isList(field)
+	var element []byte
+	return func(to []byte, row int) (_ []byte, null bool) {
+		if lists.IsNull(row) {
+			return to, true
+		}
+		to = append(to, '{')
+		first, end := lists.ValueOffsets(row)
+		for i := first; i < end; i++ {
+			if i > first {
+				to = append(to, ',')
+			}
+			switch element, null = encode(element[:0], int(i)); {
+			case null:
+				to = append(to, "NULL"...)
+			case nested:
+				to = append(to, element...)
+			default:
+				to = appendQuoted(to, element)
+			}
+		}
+		return append(to, '}'), false
+	}
+}
+
+func appendQuoted(to, element []byte) []byte {
+	to = append(to, '"')
+	for _, b := range element {
+		if b == '"' || b == '\\' {
+			to = append(to, '\\')
+		}
+		to = append(to, b)
+	}
+	return append(to, '"')
+}
+
+// copyEscapes maps a special byte to the letter that follows its backslash.
+var copyEscapes = [256]byte{'\\': '\\', '\t': 't', '\n': 'n', '\r': 'r'}
+
+func appendEscaped(text, value []byte) []byte {
+	for _, b := range value {
+		if letter := copyEscapes[b]; letter != 0 {
+			text = append(text, '\\', letter)
+		} else {
+			text = append(text, b)
+		}
+	}
+	return text
+}
+
+// converted returns nested values as JSON, and bytes as hexadecimal digits. It returns nil for other
+// columns, whose usual text PostgreSQL can read.
+func (r *rows) converted(column arrow.Array, name string) (values [][]byte) {
+	switch typeOf(column.DataType()) {
+	case "bytea":
+		for row := range column.Len() {
+			values = append(values, fmt.Appendf(nil, `\x%x`, column.(interface{ Value(int) []byte }).Value(row)))
+		}
+	case "jsonb":
+		batch := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{{Name: name, Type: column.DataType()}}, nil), []arrow.Array{column}, int64(column.Len()))
+		defer batch.Release()
+		start := append(format.AppendJSONString([]byte("{"), name), ':')
+		for line := range bytes.Lines(sink.JSONLines(batch, r.note)) {
+			values = append(values, bytes.TrimSuffix(bytes.TrimPrefix(line, start), []byte("}\n")))
+		}
+	}
+	return values
+}

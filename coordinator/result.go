@@ -177,8 +177,8 @@ func (l *leader) readable(sj *state.Job) error {
 	case sj.PlanOnly:
 		return rpc.Errorf(api.Conflict, "job %s was only planned: it has no result", l.names.name(sj.ID))
 	case wire.HasCommit(sj.Spec):
-		if table := wire.Spec(sj.Spec).GetSink().GetPostgres(); table != nil {
-			return rpc.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.names.name(sj.ID), jobspec.TableName(table))
+		if to := wire.Spec(sj.Spec).GetSink(); to.GetFiles() == nil {
+			return rpc.Errorf(api.Conflict, "the result of job %s goes to %s; read it there", l.names.name(sj.ID), jobspec.Destination(to))
 		}
 		return rpc.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.names.name(sj.ID), wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder())
 	}

@@ -71,10 +71,7 @@ func (l *leader) retry(sj *state.Job) (*pb.RetryJobResponse, error) {
 	view, err := l.view(sj.ID)
 	response := &pb.RetryJobResponse{Job: view}
 	if sj.Before != nil {
-		response.Folder = wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder()
-		if table := wire.Spec(sj.Spec).GetSink().GetPostgres(); table != nil {
-			response.Folder = jobspec.TableName(table)
-		}
+		response.Folder = jobspec.Destination(wire.Spec(sj.Spec).GetSink())
 		response.Whole = response.GetFolder() != "" && sj.Combines()
 		for _, g := range sj.Before.Stages {
 			response.Records += g.Total().AsideSum.GetRecordsSkipped()

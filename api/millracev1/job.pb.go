@@ -2251,7 +2251,7 @@ func (x *ParquetOptions) GetRowGroupSize() uint32 {
 }
 
 // A webhook gets a JSON request when an alert starts or ends. An alert lasts while consecutive
-// windows have a row with its key.
+// windows have a row with its key. A job that ends sends one request for each row.
 type Webhook struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// An http:// or https:// address.
@@ -3049,12 +3049,12 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\xc8\xf3\x18\x03\xd2\xf3\x18\x02()R\aparquet\"\x7f\n" +
 	"\x0eParquetOptions\x12A\n" +
 	"\vcompression\x18\x01 \x01(\x0e2\x19.millrace.v1.ParquetCodecB\x04\xc8\xf3\x18\x03R\vcompression\x12*\n" +
-	"\x0erow_group_size\x18\x02 \x01(\rB\x04\xc8\xf3\x18\x03R\frowGroupSize\"\xa7\x01\n" +
+	"\x0erow_group_size\x18\x02 \x01(\rB\x04\xc8\xf3\x18\x03R\frowGroupSize\"\xb1\x01\n" +
 	"\aWebhook\x12\x16\n" +
 	"\x03url\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x03url\x12\x16\n" +
-	"\x03key\x18\x02 \x03(\tB\x04\xc8\xf3\x18\x03R\x03key\x123\n" +
-	"\x04hold\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x03R\x04hold\x127\n" +
-	"\x06repeat\x18\x04 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x03R\x06repeat\"\x94\x01\n" +
+	"\x03key\x18\x02 \x03(\tB\x04\xc8\xf3\x18\x03R\x03key\x128\n" +
+	"\x04hold\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x04hold\x12<\n" +
+	"\x06repeat\x18\x04 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x06repeat\"\x94\x01\n" +
 	"\fPostgresSink\x12\x16\n" +
 	"\x03url\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x03url\x12\x1a\n" +
 	"\x05table\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x03R\x05table\x12\x16\n" +

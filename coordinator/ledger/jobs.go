@@ -310,6 +310,8 @@ func (j *job) resumable() bool {
 		return false
 	case j.PlanOnly || j.Uploading: // it has no batches
 		return false
+	case j.Sending(): // even a retry of dead letters can't take its messages back
+		return true
 	case j.Before != nil: // it returns to its earlier result
 		return false
 	}

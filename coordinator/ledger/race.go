@@ -149,6 +149,8 @@ func (t *task) mayRace() bool {
 		return false
 	case k.endless(): // a stream is slow because it waits for its input
 		return false
+	case k.role == roleSend: // two senders would only fence each other
+		return false
 	case t.firstFailure > 0 || t.isolated: // its data is the likely cause, not its worker
 		return false
 	}

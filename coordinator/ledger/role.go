@@ -17,6 +17,7 @@ const (
 	roleStream                 // has one keeper at a time, which continues from the last checkpoint, and its executors
 	rolePrepare                // a step of the commit of the job's files, before the last
 	rolePlace                  // the commit's last step, which moves the files into the output folder
+	roleSend                   // sends the result in epochs; it can stop, and continue at its mark
 )
 
 // roles has the properties of each role. See work.kind, work.endless and work.commits.
@@ -31,6 +32,7 @@ var roles = [...]struct {
 	roleStream:     {kind: plan.KindProcess, endless: true},
 	rolePrepare:    {kind: plan.KindProcess, commits: true},
 	rolePlace:      {kind: plan.KindProcess, commits: true},
+	roleSend:       {kind: plan.KindProcess, commits: true},
 }
 
 // roleOf returns the role of a stage whose inputs need no merges.
@@ -42,6 +44,8 @@ func roleOf(j *state.Job, stage int) role {
 		return rolePlan
 	case p.Cut.GetSerial():
 		return roleStream
+	case plan.Sends(p):
+		return roleSend
 	case p.Commits && stage == len(j.Plan.Stages):
 		return rolePlace
 	case p.Commits:

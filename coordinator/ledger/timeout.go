@@ -13,6 +13,9 @@ import (
 // timeout is the time limit of an attempt at a batch; 0 for none. Streams, which wait for their
 // input, and commits have no limit from the operator.
 func (l *Ledger) timeout(t *task) time.Duration {
+	if t.work.role == roleSend { // it takes as long as the result is large, and the sink limits each epoch
+		return 0
+	}
 	s := t.work.job.Settings
 	limit := s.Limits.GetBatchTimeout().AsDuration()
 	if t.work.calls().GetTimed() || s.Stream { // the limit is for each call

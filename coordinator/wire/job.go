@@ -95,15 +95,19 @@ const (
 	nameField         = 1 // JobSpec.name
 	sinkField         = 4 // JobSpec.sink
 	sinkFilesField    = 1 // Sink.files
+	sinkKafkaField    = 3 // Sink.kafka
 	sinkPostgresField = 4 // Sink.postgres
+	sinkWebhookField  = 5 // Sink.webhook
 )
 
-// HasCommit reports whether an encoded spec writes to a folder or a table.
+// HasCommit reports whether an encoded spec writes to a folder, a table, a topic or a webhook.
 func HasCommit(spec []byte) bool {
 	sink, _ := raw.Field(spec, sinkField)
 	_, files := raw.Field(sink, sinkFilesField)
 	_, table := raw.Field(sink, sinkPostgresField)
-	return files || table
+	_, topic := raw.Field(sink, sinkKafkaField)
+	_, webhook := raw.Field(sink, sinkWebhookField)
+	return files || table || topic || webhook
 }
 
 // Settings extracts the ledger's settings from a spec.

@@ -82,7 +82,7 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	switch status, mistake := f.GetExitStatus(), ForCommand(spec); {
 	case status > 0 && mistake != nil:
 		return mistake
-	case jobspec.HasRuns(spec, jobspec.RunsPerRecord):
+	case jobspec.HasRuns(spec, jobspec.RunsPerRecord), note.PartlySent.Caused(f):
 	case status == 1 && f.GetDetail() == "" && f.GetCall() == nil && slices.ContainsFunc(jobspec.Stages(spec), isCommand):
 		return note.StatusOne.New()
 	case status > 0 && usageError.MatchString(f.GetDetail()) && !jobspec.HasRuns(spec, jobspec.RunsPerFile):
@@ -154,7 +154,8 @@ func ForHosts(f *pb.Failure) *pb.Note {
 // retryHint suggests `millrace retry` for a failed job. It returns nil if a retry wouldn't help.
 func retryHint(job *pb.Job) *pb.Note {
 	// A retry can't fix a fatal error, such as a mistake in a query. The user must change the job.
-	if !job.GetRetriable() || job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL {
+	isFinal := job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL && !note.PartlySent.Caused(job.GetFailure())
+	if !job.GetRetriable() || isFinal {
 		return nil
 	}
 	return note.Retry.New("job", job.GetId())

@@ -179,7 +179,7 @@ func (r *reporter) openOutput(ctx context.Context) (err error) {
 		if r.out, err = output.Create(ctx, o.file, o.overwrite); err != nil {
 			return r.withStatus(err)
 		}
-	case r.spec.GetSink().GetFiles() == nil && r.spec.GetSink().GetPostgres() == nil && slices.Contains([]string{o.stats, o.deadLetters, o.pageFile, r.app.events.path}, jobflags.Stdout):
+	case jobspec.GoesToClient(r.spec.GetSink()) && slices.Contains([]string{o.stats, o.deadLetters, o.pageFile, r.app.events.path}, jobflags.Stdout):
 		return usage("the result goes to standard output, so no other flag can write to -: add -o FILE or -o /dev/null, or use /dev/stderr in place of -")
 	default:
 		r.out = newOutput(r.app.stdout, r.conn, r.bar.stop)

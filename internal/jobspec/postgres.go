@@ -36,12 +36,6 @@ func ResolvePostgres(given *pb.PostgresSink) *pb.PostgresSink {
 	return to
 }
 
-// TablePrefix begins each TableName.
-const TablePrefix = "the table "
-
-// TableName names a sink's table where messages and summaries would name a folder.
-func TableName(to *pb.PostgresSink) string { return TablePrefix + ResolvePostgres(to).GetTable() }
-
 // unescaped decodes a part of a URL. It returns a malformed part unchanged.
 func unescaped(part string) string {
 	if text, err := url.PathUnescape(part); err == nil {

@@ -133,6 +133,8 @@ var (
 	NeedsWholeInput = row("needs_whole_input", Error,
 		"the query needs the complete input ($reason), but a stream processes records as they come: each GROUP BY and PARTITION BY needs the same "+
 			"window, such as time_bucket(INTERVAL '1 minute', ts), and there can be no LIMIT; a DISTINCT before them needs a stage of its own")
+	PartlySent = row("partly_sent", Error,
+		"$reason; $sent of $all records were sent: continue this job to send the rest, because a new job sends all records again")
 	OutputUnreachable = row("output_unreachable", Error, "$reason")
 	OutputExists      = row("output_exists", Error,
 		"$file already exists: choose another name ($1), or add $2, which deletes the old file",

@@ -199,7 +199,7 @@ func discardOutput(job, folder string) error {
 	if jobspec.IsPostgres(folder) {
 		spec.Sink = &pb.Sink{Postgres: &pb.PostgresSink{Url: folder}}
 	}
-	return target.Of(nil, nil, &workpb.JobContext{JobId: job, Spec: spec}).Discard(context.Background())
+	return target.Staging(nil, nil, &workpb.JobContext{JobId: job, Spec: spec}).Discard(context.Background())
 }
 
 // tableURL returns the database and the table of a job that ends as one text; "" if it writes no table.

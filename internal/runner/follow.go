@@ -102,10 +102,10 @@ func (r *run) readsResult() bool {
 	return r.Output != nil && !r.Explain && !WorkersWriteResult(r.spec)
 }
 
-// WorkersWriteResult reports whether the workers write a job's result themselves: to a folder, a table, or
-// the sink of a stream.
+// WorkersWriteResult reports whether the workers write a job's result themselves: to its sink, or to the
+// standard output of a stream.
 func WorkersWriteResult(spec *pb.JobSpec) bool {
-	return spec.GetSink().GetFiles() != nil || spec.GetSink().GetPostgres() != nil || spec.GetFollow() != nil
+	return !jobspec.GoesToClient(spec.GetSink()) || spec.GetFollow() != nil
 }
 
 // readResult copies a job's result to r.Output. If the job restarts with wider column types, and the

@@ -56,6 +56,9 @@ func checkIncremental(spec *pb.JobSpec, local Local) error {
 		return invalid("--incremental reads whole files, and doesn't work with a stream: for logs that grow, leave it out, and use --until now with --store")
 	case ReadsStdin(spec), len(pipeInputs(spec)) > 0, jobspec.HasInput(spec) && len(spec.GetSource().GetFiles()) == 0:
 		return errNeedsFiles
+	case jobspec.SendsMessages(spec.GetSink()):
+		return invalid("--incremental must be able to take an unfinished run back, which a topic or a webhook doesn't allow: " +
+			"write to a folder or a table; for files of text, --until now with --store also sends only what is new")
 	case spec.GetSink().GetFiles().GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS:
 		return invalid("--overwrite-partitions would delete what earlier runs of --incremental have added: leave it out, or " + history.Rebuild)
 	}

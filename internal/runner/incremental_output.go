@@ -39,7 +39,7 @@ func withMode(to *pb.Sink, overwrite bool) *pb.Sink {
 // targetOf returns the destination of a job's output, or nil for standard output. The output may be empty.
 func targetOf(job history.Job, out history.Output) sink.Target {
 	spec := &pb.JobSpec{Sink: decode[pb.Sink](job.Sink)}
-	return target.Of(nil, nil, &workpb.JobContext{
+	return target.Staging(nil, nil, &workpb.JobContext{
 		JobId: job.Name, Writer: job.Original(), Spec: spec, Plan: decode[workpb.Plan](out.Plan), Repair: workpb.Repair(out.Repair),
 	})
 }

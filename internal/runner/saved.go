@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -177,6 +178,11 @@ func (s *savingRun) close(cluster *embedded.Cluster, interrupted bool) error {
 		s.prune(func() bool { return true })
 	}
 	worked := job.GetStats().GetBatchesDone() > 0 && time.Since(s.started) > cmp.Or(s.local.SaveAfter, DefaultSaveAfter)
+	if s.mayHaveSent(job) { // a new job would send those records again
+		if worked = true; interrupted {
+			s.notef("%s may have a part of the result, and a new job sends all records again", jobspec.Destination(s.spec.GetSink()))
+		}
+	}
 	switch finished := api.HasResult(job) && !s.undelivered && (!job.GetRetriable() || s.local.AllowBad); {
 	case finished && s.earlier != nil:
 		return cmp.Or(cluster.Close(), s.earlier.remove())
@@ -188,6 +194,12 @@ func (s *savingRun) close(cluster *embedded.Cluster, interrupted bool) error {
 		return s.save(cluster, job)
 	}
 	return cluster.Close()
+}
+
+// mayHaveSent reports whether a job may have ended while it sent its result.
+func (s *savingRun) mayHaveSent(job *pb.Job) bool {
+	cancelled := job.GetState() == pb.JobState_JOB_STATE_CANCELLED && job.GetStats().GetBatchesDone() > 0
+	return note.PartlySent.Caused(job.GetFailure()) || cancelled && jobspec.SendsMessages(s.spec.GetSink())
 }
 
 // save stops the cluster, and saves its job. A failure to save is only a note, beside the job's own error.

@@ -316,9 +316,9 @@ func (s *storedRun) hasWorkLeft(job *pb.Job) bool {
 	return job.GetRetriable() && !(api.HasResult(job) && s.local.AllowBad)
 }
 
-// appends reports whether the job adds to a folder or a table.
+// appends reports whether the job adds to a folder or a table, or sends messages.
 func (s *storedRun) appends() bool {
-	return jobspec.IfExistsOf(s.spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND
+	return jobspec.IfExistsOf(s.spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND || jobspec.SendsMessages(s.spec.GetSink())
 }
 
 // isFinished reports whether the job can be removed from the store, because no later run needs it.

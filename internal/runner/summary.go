@@ -20,8 +20,8 @@ func (r *run) summarize(job *pb.Job) {
 	switch folder := r.spec.GetSink().GetFiles().GetFolder(); {
 	case !api.HasResult(job) || r.Explain:
 	case job.GetHasEarlierResult() && !r.readsResult(): // an earlier run wrote the output
-	case r.spec.GetSink().GetPostgres() != nil:
-		r.summary.Output = &pb.SavedOutput{Path: jobspec.TableName(r.spec.GetSink().GetPostgres()), Bytes: job.GetStats().GetCounters().GetBytesOut()}
+	case r.spec.GetSink().GetPostgres() != nil, jobspec.SendsMessages(r.spec.GetSink()) && r.spec.GetFollow() == nil:
+		r.summary.Output = &pb.SavedOutput{Path: jobspec.Destination(r.spec.GetSink()), Bytes: job.GetStats().GetCounters().GetBytesOut()}
 	case folder != "":
 		written := job.GetStats().GetCounters()
 		r.summary.Output = &pb.SavedOutput{Path: folder, Bytes: written.GetBytesOut(), Files: written.GetFilesOut()}

@@ -106,6 +106,8 @@ func resultElsewhere(detail *pb.JobDetail) *page.Result {
 		return &page.Result{Note: "The result goes to a table in PostgreSQL."}
 	case sink.GetKafka() != nil:
 		return &page.Result{Note: "The result goes to Kafka."}
+	case sink.GetWebhook() != nil:
+		return &page.Result{Note: "The result goes to a webhook."}
 	}
 	return nil
 }

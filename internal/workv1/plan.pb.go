@@ -543,7 +543,7 @@ type Plan struct {
 	Notes []*millracev1.Note `protobuf:"bytes,8,rep,name=notes,proto3" json:"notes,omitempty"`
 	// The content of a marker file that the planner left in the sink's staging folder; empty if there
 	// is none. A worker that can't see the marker doesn't share the planner's file system, and
-	// refuses to write.
+	// refuses to write. For a topic or a webhook, it is a random text that names the job's mark.
 	SinkMarker string `protobuf:"bytes,9,opt,name=sink_marker,json=sinkMarker,proto3" json:"sink_marker,omitempty"`
 	// The files are JSON documents instead of JSON lines. Each file is read whole.
 	Documents bool `protobuf:"varint,10,opt,name=documents,proto3" json:"documents,omitempty"`

@@ -13,8 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/engine/sink/postgres"
-	"github.com/millrace/millrace/internal/engine/sink/topic"
+	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/engine/sink/webhook"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream"
@@ -89,20 +88,14 @@ func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
 
 // results returns a stream's sink.
 func (a *Agent) results(job *workpb.JobContext) (sink.Sink, error) {
-	c, writer := a.config.Console, cmp.Or(job.GetWriter(), job.GetJobId())
-	switch to := job.GetSpec().GetSink(); {
-	case to.GetKafka() != nil:
-		return &topic.Kafka{Network: a.config.Network, To: to.GetKafka(), Job: writer}, nil
-	case to.GetPostgres() != nil:
-		return postgres.NewTable(a.config.Network, job), nil
-	case to.GetWebhook() != nil:
-		w := &webhook.Webhook{Network: a.config.Network, To: to.GetWebhook(), Name: cmp.Or(job.GetSpec().GetName(), job.GetJobId()), Job: writer, Log: a.log}
-		if c != nil && jobspec.StreamEnds(job.GetSpec().GetFollow()) {
+	c, to := a.config.Console, target.Of(a.config.Roots, a.config.Network, job)
+	if w, is := to.(*webhook.Webhook); is {
+		if w.Log = a.log; c != nil && jobspec.StreamEnds(job.GetSpec().GetFollow()) {
 			w.Print = c.Results.To
 		}
-		return w, nil
-	case to.GetFiles() != nil:
-		return sink.In(a.config.Roots, job), nil
+	}
+	if to != nil {
+		return to, nil
 	}
 	if c == nil || c.Results == nil {
 		return nil, processor.Fatal("%v", rpc.RequireSink(job.GetSpec()))

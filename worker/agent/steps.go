@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/joblog"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/attempt"
@@ -131,7 +132,10 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 	case *workpb.Step_Function:
 		return function.New(p.Function, a.config.Functions), nil
 	case *workpb.Step_Commit:
-		return a.config.Increment.commit(target.Of(a.config.Roots, a.config.Network, job), job, p.Commit), nil
+		if jobspec.SendsMessages(job.GetSpec().GetSink()) {
+			return a.sendStep(job), nil
+		}
+		return a.config.Increment.commit(target.Staging(a.config.Roots, a.config.Network, job), job, p.Commit), nil
 	case *workpb.Step_Read:
 		return format.NewReadStep(p.Read), nil
 	case *workpb.Step_Pair:
@@ -149,6 +153,13 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 		return a.follow(job, p.Stream), nil
 	}
 	return nil, processor.Unable("this worker knows no processor of kind %T: it is older than its coordinator", step.GetProcessor())
+}
+
+// sendStep makes the step that sends a job's staged result. Each attempt has its own connections.
+func (a *Agent) sendStep(job *workpb.JobContext) processor.StepFunc {
+	return func(ctx context.Context, attempt *processor.Attempt, in processor.Input, _ processor.Output) error {
+		return sink.Send(ctx, target.Of(a.config.Roots, a.config.Network, job).(sink.Receiver), attempt, in)
+	}
 }
 
 // plan makes the plan of a job.

@@ -130,7 +130,7 @@ func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
 	}
 	discarded := map[uint32]bool{}
 	for _, c := range contexts {
-		if to := target.Of(r.Roots, r.Network, c); to != nil && !discarded[c.GetRetry()] {
+		if to := target.Staging(r.Roots, r.Network, c); to != nil && !discarded[c.GetRetry()] {
 			discarded[c.GetRetry()] = true
 			// A job that never got past planning has usually failed on the same error.
 			if failed := to.Discard(context.Background()); len(contexts) > 1 || c.GetStage() != nil {
@@ -416,7 +416,7 @@ func (r *Runner) output(ctx context.Context, name string, lease *workpb.Lease, j
 		w.IsResult = job.GetStage().GetExports()
 		return w, nil
 	}
-	to := target.Of(r.Roots, r.Network, job)
+	to := target.Staging(r.Roots, r.Network, job)
 	if to == nil {
 		return nil, processor.Fatal("the plan writes to a folder or a table, and the job has none")
 	}

@@ -88,7 +88,10 @@ func stepName(step *workpb.Step) string {
 	case *workpb.Step_Encode:
 		return "write " + jobspec.ShortName(p.Encode.GetFormat())
 	case *workpb.Step_Commit:
-		if p.Commit.GetPhase() == workpb.CommitPhase_COMMIT_PHASE_PLACE {
+		switch p.Commit.GetPhase() {
+		case workpb.CommitPhase_COMMIT_PHASE_SEND:
+			return "send the result"
+		case workpb.CommitPhase_COMMIT_PHASE_PLACE:
 			return "move files into place"
 		}
 		return "check output files"

@@ -128,3 +128,8 @@ func Label(p *workpb.Plan, stage int) string {
 	}
 	return name
 }
+
+// Sends reports whether a stage sends the job's result to a sink that has no staging area.
+func Sends(s *workpb.StagePlan) bool {
+	return s.GetCommits() && len(s.Steps) > 0 && s.Steps[0].GetCommit().GetPhase() == workpb.CommitPhase_COMMIT_PHASE_SEND
+}

@@ -225,13 +225,15 @@ func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 	}
 	j.setPaused(false, at)
 	j.Phase, j.Ended, j.Fault, j.Uploading = p, max(at, j.Submitted), why, false
-	if j.Before != nil && p != PhaseDone {
+	if j.Before != nil && p != PhaseDone && !j.Resumable {
 		j.restore()
 	}
 	if p == PhaseDone {
 		j.recordCommit()
 	}
-	j.Before = nil
+	if !j.Resumable { // otherwise the same retry continues later
+		j.Before = nil
+	}
 	result, again := j.Result(), j.mayRun()
 	for i, g := range j.Stages {
 		g.Failed = cut.Spans[Failure]{}

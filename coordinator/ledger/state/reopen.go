@@ -79,6 +79,12 @@ func (j *Job) SourceBatches() (n int64) {
 	return n
 }
 
+// Sending reports whether the job's result is complete, and only its send is unfinished.
+func (j *Job) Sending() bool {
+	n, unfinished := j.Current()
+	return unfinished != nil && plan.Sends(j.StagePlan(n))
+}
+
 // reopen makes an ended job live again. A job without a finished batch is planned again.
 func (j *Job) reopen(f *facts.JobReopened) error {
 	if !j.CanReopen() {
@@ -95,6 +101,10 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 	j.Rested += at.Sub(j.Ended)
 	j.Phase, j.Reopened, j.Ended, j.Fault, j.Resumable = PhaseRunning, at, 0, nil, false
 	j.EarlierRetries, j.Crashes = j.Retries, 0
+	if j.Sending() { // the result must stay as it is, so dead letters wait for the next retry
+		j.Phase = PhaseCommitting
+		return nil
+	}
 	if j.SourceBatches() == 0 {
 		j.Replanned++
 		j.setPlan(nil)

@@ -177,7 +177,7 @@ func (p *planner) noteUnfollowed(of *pb.Source, files []*workpb.Fragment) {
 // unless the sink takes it unchanged.
 func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	python := lastOf(b.spec.GetStages()).GetPython() != ""
-	sendsMessages := b.spec.GetSink().GetKafka() != nil || b.spec.GetSink().GetWebhook() != nil
+	sendsMessages := jobspec.SendsMessages(b.spec.GetSink())
 	if python && (b.isOneBatch() || len(b.flow.columns) > 0 || sendsMessages) { // it returns records, not text
 		err = b.table(ctx, nil)
 	}
@@ -194,9 +194,8 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	if err == nil && len(partitionBy) > 0 && len(b.flow.columns) > 0 {
 		_, err = sink.PartitionColumns(format.NamesOf(b.flow.columns), partitionBy)
 	}
-	lacksKey := key != "" && len(b.flow.columns) > 0 && format.Find(b.flow.columns, key) == nil
-	if err == nil && lacksKey {
-		err = processor.Fatal("sink.kafka.key is %q, but the results have the columns %s", key, strings.Join(format.NamesOf(b.flow.columns), ", "))
+	if err == nil && sendsMessages { // a stream waits for its database, so a table checks at the first commit
+		err = b.checkResultColumns(ctx)
 	}
 	return want, err
 }

@@ -91,7 +91,8 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 		described: map[*workpb.Table]*planner{}, increment: deps.Increment,
 	}
 	p.source.Note = p.addNote
-	p.target = target.Of(deps.Roots, deps.Network, job)
+	p.target = target.Staging(deps.Roots, deps.Network, job)
+	p.output = target.Of(deps.Roots, deps.Network, job)
 	p.folder, _ = p.target.(sink.FileTarget)
 	return p
 }
@@ -147,7 +148,8 @@ type planner struct {
 	plan      *workpb.Plan
 
 	source  source.Options
-	target  sink.Target     // nil if the job has no commit
+	output  sink.Sink       // nil if the result goes to the client
+	target  sink.Target     // the output, if the job stages its result there
 	folder  sink.FileTarget // the target, if it is a folder
 	held    *source.Held    // the files that the job adds to; nil if there are none
 	queries *sql.Planner    // nil before the first query
@@ -281,8 +283,8 @@ func (p *planner) make(ctx context.Context) (err error) {
 		err := p.follow(ctx)
 		return cmp.Or(err, p.unparsed)
 	}
-	if p.target != nil {
-		if err := p.target.Check(ctx); err != nil {
+	if p.output != nil {
+		if err := p.output.Check(ctx); err != nil {
 			return p.adviseOnOutput(ctx, err)
 		}
 	}

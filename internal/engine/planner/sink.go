@@ -1,7 +1,9 @@
 package planner
 
 import (
+	"cmp"
 	"context"
+	"crypto/rand"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -9,6 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -17,6 +20,9 @@ import (
 func (b *builder) sink(ctx context.Context) (err error) {
 	if b.spec.GetSink().GetPostgres() != nil {
 		return b.tableSink(ctx)
+	}
+	if jobspec.SendsMessages(b.spec.GetSink()) {
+		return b.messageSink(ctx)
 	}
 	want, err := b.prepareResult(ctx)
 	if err != nil {
@@ -46,7 +52,7 @@ func (b *builder) sink(ctx context.Context) (err error) {
 func (b *builder) prepareResult(ctx context.Context) (pb.Format, error) {
 	files := b.spec.GetSink().GetFiles()
 	if b.flow.format == pb.Format_FORMAT_PARQUET {
-		return 0, processor.Fatal("stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON", b.name)
+		return 0, processor.Fatal(writesParquet, b.name)
 	}
 	if lastOf(b.spec.GetStages()).GetPython() != "" { // it returns records, not text
 		if err := b.table(ctx, nil); err != nil {
@@ -124,6 +130,20 @@ func (b *builder) tableSink(ctx context.Context) error {
 		return err
 	}
 	b.leaveCrowdedStage() // each batch costs a connection
+	if err := b.endWithRecords(ctx); err != nil {
+		return err
+	}
+	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, pb.Format_FORMAT_ARROW
+	b.addCommit()
+	b.settleStages()
+	return b.checkResultColumns(ctx)
+}
+
+// endWithRecords makes the last stage write records with one schema.
+func (b *builder) endWithRecords(ctx context.Context) error {
+	if err := b.table(ctx, nil); err != nil {
+		return err
+	}
 	if b.flow.varies {
 		b.uniteAll()
 	}
@@ -132,15 +152,50 @@ func (b *builder) tableSink(ctx context.Context) error {
 			return err
 		}
 	}
-	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, pb.Format_FORMAT_ARROW
-	b.addCommit()
+	return nil
+}
+
+// messageSink is sink for a topic or a webhook. The result goes to the store, and one more stage sends it.
+func (b *builder) messageSink(ctx context.Context) error {
+	if b.flow.format == pb.Format_FORMAT_PARQUET {
+		return processor.Fatal(writesParquet, b.name)
+	}
+	if b.spec.GetSink().GetKafka().GetKey() == "" && len(b.spec.GetSink().GetWebhook().GetKey()) == 0 {
+		b.unite() // messages need no common columns, so a retry can add to them
+		b.flow.varies = false
+	}
+	if b.sendsRecords() {
+		if err := b.endWithRecords(ctx); err != nil {
+			return err
+		}
+	} else if len(b.current.GetSteps()) == 0 {
+		b.encode(flow{format: b.flow.format}, false)
+	}
+	b.plan.ResultColumns, b.plan.ResultFormat, b.plan.SinkMarker = b.flow.columns, b.flow.format, rand.Text()
+	b.stages = append(b.stages,
+		commit(workpb.CommitPhase_COMMIT_PHASE_SEND, workpb.OutputKind_OUTPUT_KIND_UNSPECIFIED, protocol.OneBatchLabel+"the result is sent in order"))
 	b.settleStages()
 	return b.checkResultColumns(ctx)
 }
 
+const writesParquet = "stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON"
+
+// sendsRecords reports whether each message is a record as JSON, and not a line of the last stage's text.
+func (b *builder) sendsRecords() bool {
+	to := b.spec.GetSink()
+	want := cmp.Or(to.GetFormat(), b.flow.format)
+	switch {
+	case !formats.Of(b.flow.format).Text, to.GetKafka().GetKey() != "":
+		return true
+	case to.GetWebhook() != nil && b.flow.format != pb.Format_FORMAT_JSON:
+		return true
+	}
+	return want != pb.Format_FORMAT_LINES && (want != b.flow.format || len(b.flow.columns) > 0)
+}
+
 // checkResultColumns asks the sink whether it takes the result's columns, if those are known.
 func (b *builder) checkResultColumns(ctx context.Context) error {
-	if to, is := b.target.(sink.ColumnChecker); is && len(b.flow.columns) > 0 {
+	if to, is := b.output.(sink.ColumnChecker); is && len(b.flow.columns) > 0 {
 		return to.CheckColumns(ctx, format.NamesOf(b.flow.columns))
 	}
 	return nil

@@ -96,7 +96,7 @@ func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps 
 
 // commits reports whether a job ends with a commit.
 func commits(spec *pb.JobSpec) bool {
-	return spec.GetFollow() == nil && (spec.GetSink().GetFiles() != nil || spec.GetSink().GetPostgres() != nil)
+	return spec.GetFollow() == nil && !jobspec.GoesToClient(spec.GetSink())
 }
 
 // verifyStage checks the flags that exempt a stage from cancellation and from time limits.

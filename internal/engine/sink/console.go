@@ -18,6 +18,9 @@ type Console struct {
 	mark   []byte // it lasts as long as the process
 }
 
+// Check accepts every job.
+func (w *Console) Check(context.Context) error { return nil }
+
 // Fence returns the last mark.
 func (w *Console) Fence(context.Context) ([]byte, error) { return w.mark, nil }
 

@@ -78,6 +78,8 @@ func (r *Results) Empty() bool { return len(r.Text) == 0 && r.Count() == 0 }
 // A mark is one line of JSON, the head, of at most MaxHeadBytes. A newline and a base may
 // follow. The base is JSON of any size and seldom changes, so a sink can skip rewriting it.
 type Sink interface {
+	// Check fails if the job may not write here. It changes nothing.
+	Check(ctx context.Context) error
 	// Fence fences all earlier writers, and returns the last mark; nil if there is none.
 	Fence(ctx context.Context) (mark []byte, err error)
 	// Last returns the last mark, without fencing the current writer.

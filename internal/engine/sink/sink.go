@@ -17,8 +17,7 @@ import (
 // Target is the destination of one job's result. It keeps no state in memory, so each method may run in another
 // process. Begin, List and Place need a job whose plan has the marker.
 type Target interface {
-	// Check fails if the job may not write here. It changes nothing.
-	Check(ctx context.Context) error
+	Sink
 	// Mark creates the staging area and returns its marker, which proves that a worker sees the same
 	// destination as the planner. If a job is planned several times, all get the first marker.
 	Mark(ctx context.Context) (marker string, err error)
@@ -46,7 +45,6 @@ type Writer interface {
 // FileTarget is a folder, on a file system or in a bucket.
 type FileTarget interface {
 	Target
-	Sink
 	// Written returns the number and size of the files that epochs have added since the last call.
 	Written() *pb.Counters
 	// Look refuses a folder that another system manages. If the job adds numbered files to others, it describes

@@ -77,6 +77,8 @@ type ageSink struct {
 	oldest time.Duration
 }
 
+func (*ageSink) Check(context.Context) error { return nil }
+
 func (*ageSink) Fence(context.Context) ([]byte, error) { return nil, nil }
 func (*ageSink) Close() error                          { return nil }
 

@@ -66,6 +66,8 @@ func (r *rig) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *
 	return nil
 }
 
+func (*rig) Check(context.Context) error { return nil }
+
 func (r *rig) Fence(context.Context) ([]byte, error) { return nil, nil }
 func (r *rig) Close() error                          { return nil }
 

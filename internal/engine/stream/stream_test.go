@@ -122,6 +122,8 @@ var errBroken = errors.New("the connection broke")
 
 func (w *writer) Last(context.Context) ([]byte, error) { return w.mark, nil }
 
+func (*writer) Check(context.Context) error { return nil }
+
 func (w *writer) Fence(context.Context) ([]byte, error) {
 	w.lock.Lock()
 	defer w.lock.Unlock()

@@ -171,14 +171,16 @@ class Dataset:
         """Writes the records, and returns the job's statistics and bad records.
 
         Args:
-            output: A file such as `out.parquet`, a folder such as `out/` or `s3://bucket/out/`, or a
-                PostgreSQL table. A new folder gets Parquet files, unless you set `output_format`.
+            output: A file such as `out.parquet`, a folder such as `out/` or `s3://bucket/out/`, a
+                PostgreSQL table or a Kafka topic. A new folder gets Parquet files, unless you set
+                `output_format`.
             **options: The job's options. With `store`, the same line continues after a crash.
         """
         path = os.path.expanduser(output)
         if path in ("", "-"):
             raise ValueError("write needs a file or a folder: to get the records, iterate over them")
-        is_folder = not os.path.splitext(path)[1] and not path.startswith(("postgres:", "postgresql:"))
+        is_server = path.startswith(("postgres:", "postgresql:", "kafka:"))
+        is_folder = not os.path.splitext(path)[1] and not is_server
         sink = None
         if is_folder and not {"output_format", "output_name"} & {*self._pipeline.options, *options}:
             sink = {"files": {"folder": path, "default_format": "parquet"}}  # text would lose types

@@ -1,23 +1,50 @@
-// Package target chooses the sink.Target that a job asks for. It is apart from package sink, which the targets import.
+// Package target chooses the sink that a job asks for. It is apart from package sink, which the sinks import.
 package target
 
 import (
+	"cmp"
+	"fmt"
+
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/postgres"
+	"github.com/millrace/millrace/internal/engine/sink/topic"
+	"github.com/millrace/millrace/internal/engine/sink/webhook"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Of returns a job's folder or table, within a worker's roots and addresses. It returns nil if the job has no
-// commit, because it is a stream or its client reads the result.
-func Of(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.Target {
-	switch spec := job.GetSpec(); {
-	case spec.GetFollow() != nil:
-	case spec.GetSink().GetFiles() != nil:
+// Of returns a job's sink, within a worker's roots and addresses; nil if the result goes to the client.
+func Of(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.Sink {
+	ends := job.GetSpec().GetFollow() == nil
+	switch to := job.GetSpec().GetSink(); {
+	case to.GetFiles() != nil:
 		return sink.In(r, job)
-	case spec.GetSink().GetPostgres() != nil:
+	case to.GetPostgres() != nil:
 		return postgres.NewTable(rules, job)
+	case to.GetKafka() != nil:
+		return &topic.Kafka{Network: rules, To: to.GetKafka(), Job: senderOf(job), Ends: ends}
+	case to.GetWebhook() != nil:
+		return &webhook.Webhook{Network: rules, To: to.GetWebhook(), Name: cmp.Or(job.GetSpec().GetName(), job.GetJobId()), Job: senderOf(job), Ends: ends}
 	}
 	return nil
+}
+
+// Staging returns a job's sink if the job stages its result there. It is nil for a stream.
+func Staging(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.Target {
+	if to, stages := Of(r, rules, job).(sink.Target); stages && job.GetSpec().GetFollow() == nil {
+		return to
+	}
+	return nil
+}
+
+// senderOf returns the name of a job's mark. A stream has one mark, and a job that ends has one for each result.
+func senderOf(job *workpb.JobContext) string {
+	switch {
+	case job.GetSpec().GetFollow() != nil:
+		return cmp.Or(job.GetWriter(), job.GetJobId())
+	case job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED: // a saved run that was killed plans the same retry again
+		return fmt.Sprintf("%s-retry-%d", job.GetJobId(), job.GetRetry())
+	}
+	return job.GetJobId() + "-" + job.GetPlan().GetSinkMarker() // IDs alone can repeat in years of runs
 }

@@ -3,11 +3,14 @@ package topic
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -30,6 +33,12 @@ const (
 	maxBatchBytes = 64 << 20
 	// batchOverhead is the room for the headers around one message, in bytes.
 	batchOverhead = 128
+	// epochRecords limits a transaction of a job that ends, because consumers wait for its end.
+	epochRecords = 20_000
+	// transactionTime is how long the brokers keep a transaction open.
+	transactionTime = time.Minute
+	// stopTime is how long a cancelled job tries to end its transaction.
+	stopTime = 2 * time.Second
 )
 
 // Kafka writes to a topic: the messages of an epoch and its mark in one transaction.
@@ -39,6 +48,8 @@ type Kafka struct {
 	Network *network.Rules
 	// Job identifies the writer.
 	Job string
+	// Ends means that the job is no stream, and so fails if the brokers don't answer.
+	Ends bool
 
 	// clients take turns, because a broker delays a client's next transaction for a while after a commit.
 	clients [2]*kgo.Client
@@ -48,6 +59,56 @@ type Kafka struct {
 	sink.Rejects
 }
 
+// Check fails if the job may not write to the topic, or if the brokers of a job that ends don't answer.
+func (k *Kafka) Check(ctx context.Context) error {
+	if err := k.checkTopic(); err != nil || !k.Ends {
+		return err
+	}
+	client, err := kafka.Connect(ctx, k.Network, k.To)
+	if _, explained := errors.AsType[*processor.Failure](err); explained {
+		return err
+	} else if err != nil {
+		return processor.Unable("%v: check the brokers' addresses, and the settings tls and user", err)
+	}
+	client.Close()
+	return nil
+}
+
+// topicName matches the names that Kafka allows.
+const topicName = `^[\w.-]{1,249}$`
+
+func (k *Kafka) checkTopic() error {
+	topic := k.To.GetTopics()[0]
+	if topic == marks {
+		return processor.Fatal("the topic %s holds the progress of all jobs: choose another in sink.kafka.topics", marks)
+	}
+	if !regexp.MustCompile(topicName).MatchString(topic) {
+		return processor.Fatal("a topic can't be named %.300q: use up to 249 ASCII letters, digits, dots, underscores and hyphens", topic)
+	}
+	return nil
+}
+
+// CheckColumns implements sink.ColumnChecker.
+func (k *Kafka) CheckColumns(_ context.Context, names []string) error {
+	_, err := k.keyIn(names)
+	return err
+}
+
+// keyIn returns the index of the column that becomes the message key; -1 if messages have no key.
+func (k *Kafka) keyIn(names []string) (int, error) {
+	key := k.To.GetKey()
+	if key == "" {
+		return -1, nil
+	}
+	if at := slices.IndexFunc(names, func(name string) bool { return sqlname.Equal(name, key) }); at >= 0 {
+		return at, nil
+	}
+	return -1, processor.Fatal("sink.kafka.key is %q, but the results have the columns %.500s", key, strings.Join(names, ", "))
+}
+
+// EpochRecords implements sink.Receiver.
+func (k *Kafka) EpochRecords() int64 { return epochRecords }
+
 // Fence aborts the transactions of the job's earlier writers, and only then reads the last mark, since
 // one of theirs could still commit.
 func (k *Kafka) Fence(ctx context.Context) ([]byte, error) {
@@ -55,7 +116,7 @@ func (k *Kafka) Fence(ctx context.Context) ([]byte, error) {
 		return nil, err
 	}
 	for i := range k.clients {
-		client, err := kafka.Connect(ctx, k.Network, k.To, kgo.TransactionalID(fmt.Sprintf("millrace-%s-%d", k.Job, i)), kgo.TransactionTimeout(time.Minute),
+		client, err := kafka.Connect(ctx, k.Network, k.To, kgo.TransactionalID(fmt.Sprintf("millrace-%s-%d", k.Job, i)), kgo.TransactionTimeout(transactionTime),
 			kgo.ProducerLinger(0), kgo.ProducerBatchMaxBytesFn(k.batchBytes), kgo.AllowAutoTopicCreation(), kgo.RecordDeliveryTimeout(time.Minute),
 			kgo.RecordPartitioner(partitioner{}))
 		if err != nil {
@@ -125,6 +186,11 @@ func (k *Kafka) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 	messages = append(messages, k.markMessages(head, base)...)
 	client := k.clients[k.turn%len(k.clients)]
 	k.turn++
+	if k.Ends {
+		var done func()
+		ctx, done = limitTransaction(ctx, client)
+		defer done()
+	}
 	if err := client.BeginTransaction(); err != nil {
 		return fmt.Errorf("write to Kafka: %w", err)
 	}
@@ -135,10 +201,23 @@ func (k *Kafka) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 		err = errors.Join(err, client.EndTransaction(ctx, kgo.TryAbort))
 	}
 	if err != nil {
-		return fmt.Errorf("write to Kafka: %w", err)
+		return fmt.Errorf("write to Kafka: %w", cmp.Or(context.Cause(ctx), err))
 	}
 	k.base = base
 	return nil
+}
+
+// limitTransaction returns the context for one transaction. It outlasts ctx by stopTime, because an open transaction
+// blocks the topic's consumers. Its end closes the client, which would wait forever for a dead broker's answer.
+func limitTransaction(ctx context.Context, client *kgo.Client) (_ context.Context, done func()) {
+	limited, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), transactionTime, errors.New("the brokers don't answer"))
+	keepClient := context.AfterFunc(limited, client.Close)
+	detach := context.AfterFunc(ctx, func() { time.AfterFunc(stopTime, cancel) })
+	return limited, func() {
+		keepClient()
+		detach()
+		cancel()
+	}
 }
 
 // messages returns one message for each line of text, or for each row as JSON.
@@ -152,15 +231,13 @@ func (k *Kafka) messages(r *sink.Results) (messages []*kgo.Record, err error) {
 			continue
 		}
 		var key arrow.Array
-		if name := k.To.GetKey(); name != "" {
-			at := slices.IndexFunc(batch.Schema().Fields(), func(f arrow.Field) bool { return sqlname.Equal(f.Name, name) })
-			if at < 0 {
-				return nil, processor.Fatal("the results have no column %q to use as the message key", name)
-			}
+		if at, err := k.keyIn(format.Distinct(batch.Schema())); err != nil {
+			return nil, err
+		} else if at >= 0 {
 			key = batch.Column(at)
 		}
 		row := 0
-		for line := range bytes.Lines(format.JSONLines(batch)) {
+		for line := range bytes.Lines(sink.JSONLines(batch, r.Note)) {
 			message := &kgo.Record{Topic: topic, Value: bytes.TrimRight(line, "\n")}
 			if key != nil && !key.IsNull(row) {
 				message.Key = keyBytes(key, row)

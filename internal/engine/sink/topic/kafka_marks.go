@@ -13,7 +13,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/millrace/millrace/internal/engine/kafka"
-	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
@@ -61,8 +60,8 @@ func (k *Kafka) markMessages(head, base []byte) (messages []*kgo.Record) {
 
 // Last returns the last mark of the job.
 func (k *Kafka) Last(ctx context.Context) ([]byte, error) {
-	if k.To.GetTopics()[0] == marks {
-		return nil, processor.Fatal("the topic %s holds the progress of all jobs: choose another in sink.kafka.topics", marks)
+	if err := k.checkTopic(); err != nil {
+		return nil, err
 	}
 	var head []byte
 	var base [][]byte

@@ -19,7 +19,6 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -34,6 +33,8 @@ type Webhook struct {
 	Network *network.Rules
 	// Name of the job, and its identifier.
 	Name, Job string
+	// Ends means that the job is no stream. Each of its rows then fires once, in order.
+	Ends bool
 	// Print gets the requests in place of the server; nil to send them.
 	Print io.Writer
 	// Log gets the requests that failed.
@@ -91,15 +92,22 @@ func (w *Webhook) Fence(ctx context.Context) ([]byte, error) {
 
 // Last checks that the webhook's address is allowed. A webhook keeps no mark.
 func (w *Webhook) Last(context.Context) ([]byte, error) {
+	_, _, err := w.address()
+	return nil, err
+}
+
+// address returns the URL, and its host and port if those are allowed.
+func (w *Webhook) address() (*url.URL, string, error) {
 	to, err := url.Parse(w.To.GetUrl())
 	if err != nil {
-		return nil, processor.Fatal("sink.webhook.url can't be read: write https://host/path")
+		return nil, "", processor.Fatal("sink.webhook.url can't be read: write https://host/path")
 	}
 	port := "443"
 	if to.Scheme == "http" {
 		port = "80"
 	}
-	return nil, w.Network.Check(net.JoinHostPort(to.Hostname(), cmp.Or(to.Port(), port)))
+	address := net.JoinHostPort(to.Hostname(), cmp.Or(to.Port(), port))
+	return to, address, w.Network.Check(address)
 }
 
 // Remember returns the current alerts.
@@ -109,7 +117,10 @@ func (w *Webhook) Remember() ([]byte, error) { return json.Marshal(w.alerts) }
 func (w *Webhook) Recall(what []byte) error { return json.Unmarshal(what, &w.alerts) }
 
 // Commit takes the current rows. An alert whose row is gone has ended.
-func (w *Webhook) Commit(ctx context.Context, r *sink.Results, _ []byte) error {
+func (w *Webhook) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
+	if w.Ends {
+		return w.sendRow(ctx, r, mark)
+	}
 	now := r.Ended
 	if now.IsZero() {
 		now = time.Now()
@@ -206,7 +217,13 @@ func (a *alert) unsent(now time.Time, to *pb.Webhook) []string {
 }
 
 func (w *Webhook) send(ctx context.Context, a *alert, status string) error {
-	body, err := json.Marshal(request{Status: status, Alert: w.Name, Key: a.Key, Since: a.Since.UTC(), Row: a.Row})
+	identity := fmt.Sprintf("%s %d %d %s", a.Key, a.Since.UnixNano(), a.Times, status)
+	return w.post(ctx, request{Status: status, Alert: w.Name, Key: a.Key, Since: a.Since.UTC(), Row: a.Row}, identity)
+}
+
+// post sends a request. Its repetitions have the same identity.
+func (w *Webhook) post(ctx context.Context, r request, identity string) error {
+	body, err := json.Marshal(r)
 	if err != nil {
 		return err
 	}
@@ -219,7 +236,7 @@ func (w *Webhook) send(ctx context.Context, a *alert, status string) error {
 		return processor.Fatal("sink.webhook.url: %v", err)
 	}
 	post.Header.Set("Content-Type", "application/json")
-	post.Header.Set("Idempotency-Key", fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%s %s %d %d %s", w.Job, a.Key, a.Since.UnixNano(), a.Times, status)))[:32])
+	post.Header.Set("Idempotency-Key", fmt.Sprintf("%x", sha256.Sum256([]byte(w.Job+" "+identity)))[:32])
 	answer, err := w.client.Do(post)
 	if of, is := errors.AsType[*url.Error](err); is {
 		return of.Err // the address may be a secret
@@ -238,12 +255,14 @@ func (w *Webhook) send(ctx context.Context, a *alert, status string) error {
 	return nil
 }
 
+const lacksKey = "the results have no column %q to use as the alert key"
+
 // rows returns the rows as JSON, by their keys.
 func (w *Webhook) rows(r *sink.Results) (map[string]json.RawMessage, error) {
 	rows := map[string]json.RawMessage{}
 	text := slices.Clip(r.Text)
 	for _, batch := range r.Records {
-		text = append(text, format.JSONLines(batch)...)
+		text = append(text, sink.JSONLines(batch, r.Note)...)
 	}
 	for line := range bytes.Lines(text) {
 		var columns map[string]json.RawMessage
@@ -254,7 +273,7 @@ func (w *Webhook) rows(r *sink.Results) (map[string]json.RawMessage, error) {
 		for _, name := range w.To.GetKey() {
 			value, known := columns[name]
 			if !known {
-				return nil, processor.Fatal("the results have no column %q to use as the alert key", name)
+				return nil, processor.Fatal(lacksKey, name)
 			}
 			key[name] = value
 		}

@@ -1,0 +1,200 @@
+package sink
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"hash"
+	"io"
+	"strconv"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
+)
+
+// epochBytes ends an epoch of a send. It counts the records as lines of text.
+const epochBytes = 4 << 20
+
+// Receiver is a Sink without a staging area. A job that ends stages its result in the store, and sends it here.
+type Receiver interface {
+	Sink
+	Rejecter
+	// EpochRecords returns the most records for one Commit of such a job.
+	EpochRecords() int64
+}
+
+// sendMark is the mark of a send. The digest proves that a later attempt has the same first records, and so
+// may skip them.
+type sendMark struct {
+	Records int64  `json:"records"`
+	Digest  []byte `json:"sha256"`
+}
+
+// sender is one attempt to send a job's result.
+type sender struct {
+	to      Receiver
+	attempt *processor.Attempt
+	sent    sendMark // the last committed mark
+
+	records int64     // read so far
+	digest  hash.Hash // of those records
+	epoch   Results   // the records after the mark
+	bytes   int       // of the epoch
+}
+
+// Send commits a job's result in order, from the sink's last mark on, and closes the sink. It may be repeated
+// after a stop at any point or after its success, and fences any attempt that still runs.
+func Send(ctx context.Context, to Receiver, a *processor.Attempt, in processor.Input) error {
+	defer to.Close()
+	s := &sender{to: to, attempt: a, digest: sha256.New()}
+	defer s.epoch.Release()
+	// A dead letter would be lost with a failed attempt, whose mark has passed the record.
+	to.OnReject(func(bad *processor.BadRecord) error {
+		return processor.Fatal("the record %.100s was refused: %s", bad.Record, bad.Reason)
+	})
+	mark, err := to.Fence(ctx)
+	if err == nil && len(mark) > 0 {
+		err = json.Unmarshal(mark, &s.sent)
+	}
+	if err != nil {
+		return s.stopped(err, "an unknown number")
+	}
+	switch err := s.run(ctx, in.Parts); {
+	case errors.Is(err, errOtherResult):
+		return processor.Fatal("%d records of this job were sent before, but its result was computed again and differs, "+
+			"so the rest can't follow: run it as a new job, which sends all records", s.sent.Records)
+	case err != nil: // the last commit may have succeeded, although its answer was lost
+		return s.stopped(err, fmt.Sprint("at least ", s.sent.Records))
+	}
+	return nil
+}
+
+var errOtherResult = errors.New("the mark belongs to another result")
+
+// stopped adds the progress to an error, and keeps its class.
+func (s *sender) stopped(err error, sent string) error {
+	class := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
+	if failure, is := errors.AsType[*processor.Failure](err); is {
+		class = failure.Class
+	}
+	return processor.FailWith(class, note.PartlySent.New("reason", err.Error(), "sent", sent, "all", strconv.FormatInt(s.attempt.Reads[0].Records, 10)))
+}
+
+func (s *sender) run(ctx context.Context, parts []processor.Part) error {
+	for _, part := range parts {
+		if err := s.addPart(ctx, part); err != nil {
+			return err
+		}
+	}
+	if s.records < s.sent.Records {
+		return errOtherResult
+	}
+	return s.commit(ctx)
+}
+
+func (s *sender) addPart(ctx context.Context, part processor.Part) error {
+	if part.Open != nil {
+		return each(ctx, []processor.Part{part}, func(from io.Reader) error { return s.addText(ctx, bufio.NewReader(from)) })
+	}
+	for batch, err := range part.Records(ctx) {
+		if err == nil {
+			err = s.addBatch(ctx, batch)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// maxLineBytes limits a line of a program's output. No sink accepts a message of that size.
+const maxLineBytes = 128 << 20
+
+func (s *sender) addText(ctx context.Context, from *bufio.Reader) error {
+	for line := []byte{}; len(line) <= maxLineBytes; {
+		piece, err := from.ReadSlice('\n')
+		switch line = append(line, piece...); {
+		case err == bufio.ErrBufferFull:
+			continue
+		case err == io.EOF && len(line) == 0:
+			return nil
+		case err == io.EOF:
+			line = append(line, '\n')
+		case err != nil:
+			return err
+		}
+		isNew, err := s.count(line)
+		if isNew {
+			s.epoch.Text = append(s.epoch.Text, line...)
+		}
+		if s.isFull() {
+			err = s.commit(ctx)
+		}
+		if err != nil {
+			return err
+		}
+		line = line[:0]
+	}
+	return processor.Fatal("a line of the result has more than %d bytes, which is too much for a message", maxLineBytes)
+}
+
+func (s *sender) addBatch(ctx context.Context, batch arrow.RecordBatch) error {
+	var from, to int64 // the rows that the epoch still lacks
+	for line := range bytes.Lines(JSONLines(batch, s.attempt.Note)) {
+		isNew, err := s.count(line)
+		if to++; !isNew {
+			from = to
+		} else if s.isFull() || to == batch.NumRows() {
+			s.epoch.Records, from = append(s.epoch.Records, batch.NewSlice(from, to)), to
+		}
+		if s.isFull() {
+			err = s.commit(ctx)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// count counts the next record, and reports whether it lies after the mark.
+func (s *sender) count(line []byte) (isNew bool, err error) {
+	s.records++
+	s.digest.Write(line)
+	s.attempt.Read(1, int64(len(line)))
+	switch {
+	case s.records > s.sent.Records:
+		s.bytes += len(line)
+		return true, nil
+	case s.records == s.sent.Records && !bytes.Equal(s.digest.Sum(nil), s.sent.Digest):
+		return false, errOtherResult
+	}
+	return false, nil
+}
+
+func (s *sender) isFull() bool {
+	return s.bytes >= epochBytes || s.records-s.sent.Records >= s.to.EpochRecords()
+}
+
+// commit commits the epoch, unless it is empty.
+func (s *sender) commit(ctx context.Context) error {
+	if s.records == s.sent.Records || ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	next := sendMark{Records: s.records, Digest: s.digest.Sum(nil)}
+	mark, _ := json.Marshal(next) // it has only a number and bytes
+	if err := s.to.Commit(ctx, &s.epoch, mark); err != nil {
+		return err
+	}
+	s.epoch.Release()
+	s.sent, s.bytes = next, 0
+	s.attempt.Status(fmt.Sprintf("sent %d of %d records", next.Records, s.attempt.Reads[0].Records))
+	return nil
+}

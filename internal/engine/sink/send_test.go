@@ -1,0 +1,87 @@
+package sink
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// inbox is a Receiver that fails at one commit: before it, or with a lost answer.
+type inbox struct {
+	Console
+	Rejects
+	epochs      []string
+	failsAt     int
+	losesAnswer bool
+}
+
+func (*inbox) EpochRecords() int64 { return 2 }
+
+func (b *inbox) Commit(_ context.Context, r *Results, mark []byte) error {
+	if b.failsAt--; b.failsAt != 0 || b.losesAnswer {
+		text := string(r.Text)
+		for _, batch := range r.Records {
+			text += string(JSONLines(batch, nil))
+		}
+		b.epochs, b.mark = append(b.epochs, strings.NewReplacer(`{"v":`, "", "}", "", "\n", ",").Replace(text)), mark
+	}
+	if b.failsAt == 0 {
+		return errors.New("broken")
+	}
+	return nil
+}
+
+// send sends parts such as "1,2", as records or as lines without a last newline.
+func (b *inbox) send(t *testing.T, asText bool, parts ...string) error {
+	var in processor.Input
+	for _, values := range parts {
+		part := processor.Part{Records: func(context.Context) processor.Records {
+			column, _, err := array.FromJSON(memory.DefaultAllocator, arrow.PrimitiveTypes.Int64, strings.NewReader("["+values+"]"))
+			schema := arrow.NewSchema([]arrow.Field{{Name: "v", Type: column.DataType()}}, nil)
+			return func(yield func(arrow.RecordBatch, error) bool) {
+				yield(array.NewRecordBatch(schema, []arrow.Array{column}, -1), err)
+			}
+		}}
+		if asText {
+			part.Open = func(context.Context) (io.ReadCloser, error) {
+				return io.NopCloser(strings.NewReader(strings.ReplaceAll(values, ",", "\n"))), nil
+			}
+		}
+		in.Parts = append(in.Parts, part)
+	}
+	return Send(t.Context(), b, &processor.Attempt{Read: func(int64, int64) {}, Status: func(string) {}, Reads: []processor.Read{{Records: 5}}}, in)
+}
+
+func TestSendContinuesAtItsMark(t *testing.T) {
+	for i := range 12 {
+		b, asText := &inbox{failsAt: 1 + i%3, losesAnswer: i%2 == 0}, i < 6
+		if err := b.send(t, asText, "1,2,3", "", "4,5"); !strings.Contains(fmt.Sprint(err), fmt.Sprintf("at least %d of 5", i%3*2)) {
+			t.Errorf("case %d: %v", i, err)
+		}
+		err := errors.Join(b.send(t, asText, "1", "2,3,4,5"), b.send(t, asText, "1,2,3,4,5"))
+		if got := fmt.Sprint(b.epochs); err != nil || got != "[1,2, 3,4, 5,]" {
+			t.Errorf("case %d: %s, %v", i, got, err)
+		}
+		for _, other := range []string{"2,1,3,4,5,6", "1,2"} {
+			if err := b.send(t, asText, other); !strings.Contains(fmt.Sprint(err), "differs") || len(b.epochs) != 3 {
+				t.Errorf("the mark was applied to %s: %v", other, err)
+			}
+		}
+	}
+}
+
+func TestSendBoundsAnEpochsBytes(t *testing.T) {
+	b := &inbox{}
+	if err := b.send(t, true, strings.Repeat("x", epochBytes)+",y"); err != nil || len(b.epochs) != 2 {
+		t.Errorf("%d epochs, want 2: %v", len(b.epochs), err)
+	}
+}

@@ -69,6 +69,9 @@ func (p *planner) adviseOnOutput(ctx context.Context, err error) error {
 		return err
 	}
 	mayRepeat := p.deps.Resumable && len(p.spec.GetSource().GetFiles()) > 0
+	if mayRepeat && note.TableNotEmpty.Caused(failed.Detail) {
+		return processor.FailWith(failed.Class, note.OutputOfEarlierRun.New("output", jobspec.Destination(p.spec.GetSink())))
+	}
 	n := note.OutputNotEmpty.In(failed.Detail.GetNotes())
 	if n == nil {
 		return err

@@ -180,6 +180,9 @@ func (f *bucketFolder) List(ctx context.Context, files []*workpb.OutputFile) (*w
 	if err := f.checkFolders(files); err != nil {
 		return nil, err
 	}
+	if err := f.finishBeforeList(ctx, f); err != nil {
+		return nil, err
+	}
 	aliases, err := f.settleFolders(ctx, location.Join(f.path, f.hidden()), files)
 	if err != nil {
 		return nil, err
@@ -189,9 +192,6 @@ func (f *bucketFolder) List(ctx context.Context, files []*workpb.OutputFile) (*w
 		return nil, err
 	}
 	if err := f.checkFiles(ctx, files); err != nil {
-		return nil, err
-	}
-	if err := f.finishBeforeList(ctx, f); err != nil {
 		return nil, err
 	}
 	list := &workpb.CommitList{Files: files}

@@ -58,7 +58,7 @@ func (e *epochs) Fence(ctx context.Context) ([]byte, error) {
 		}
 		e.current.number = newest[0].number
 	}
-	e.fits = len(last.mark) > 0
+	e.fits = e.fits || len(last.mark) > 0
 	staged := found.names()
 	last.files = slices.DeleteFunc(last.files, func(file *workpb.OutputFile) bool { return !staged[file.GetAside()] })
 	return last.mark, e.commitManifest(ctx, last, false)

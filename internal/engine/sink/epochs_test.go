@@ -88,6 +88,7 @@ func (s *streamOutput) open(job *workpb.JobContext, before func() error) FileTar
 		f.roots = hookedFiles{f.roots, before}
 	case *bucketFolder:
 		f.bucket, f.refused = hooked{s.objects, before}, nil
+		f.fits = true // a look would go to the real bucket
 	}
 	return to
 }

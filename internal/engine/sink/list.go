@@ -23,6 +23,11 @@ func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.
 	if err := f.checkPartitions(staging, files); err != nil {
 		return nil, err
 	}
+	if !f.appears(staging) {
+		if err := f.finishBeforeList(ctx, f); err != nil {
+			return nil, err
+		}
+	}
 	aliases, err := f.settleFolders(ctx, staging, files)
 	if err != nil {
 		return nil, err
@@ -34,9 +39,6 @@ func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.
 	list := &workpb.CommitList{Files: files}
 	if f.appears(staging) {
 		return list, f.checkAbsent()
-	}
-	if err := f.finishBeforeList(ctx, f); err != nil {
-		return nil, err
 	}
 	if err := f.Check(ctx); err != nil {
 		return nil, err // another job has written there since this one was planned

@@ -28,6 +28,9 @@ func (f *layout) Look(ctx context.Context, wanted pb.Format) (*source.Held, erro
 // settleFolders checks staged files against the folder's, and gives them their subfolders. It returns the further
 // subfolders whose files the commit removes.
 func (f *layout) settleFolders(ctx context.Context, staging string, files []*workpb.OutputFile) ([]string, error) {
+	if f.encoding == nil { // the plan describes no files to compare
+		return nil, nil
+	}
 	if err := f.lookAgain(ctx, staging, files); err != nil {
 		return nil, err
 	}
@@ -42,7 +45,7 @@ func (f *layout) settleFolders(ctx context.Context, staging string, files []*wor
 // the planner has looked, and a program's text shows its columns only once it is written. Staging is the path
 // of the staging folder.
 func (f *layout) lookAgain(ctx context.Context, staging string, files []*workpb.OutputFile) error {
-	if f.encoding == nil || f.mode == needsEmpty {
+	if f.mode == needsEmpty {
 		return nil
 	}
 	called := cmp.Or(source.FormatCalled(f.extension), f.encoding.GetFormat())

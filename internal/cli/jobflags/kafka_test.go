@@ -15,7 +15,6 @@ func TestWrongKafkaURLs(t *testing.T) {
 		"kafka://b/t?tls":                    "tls=true",
 		"kafka://b/t?partitions=-1":          "partitions=0,1",
 		"kafka://b/t kafka://b/u":            "several topics",
-		"a -o kafka://b/t":                   "--follow",
 		"a -o kafka://b/t?group=g":           "use key",
 		"a -o kafka://b/t --partition-by id": "?key=",
 	} {

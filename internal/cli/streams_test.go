@@ -42,3 +42,16 @@ func TestAStreamWithoutRetriesSetsRecordsAside(t *testing.T) {
 	got := w.run("", "run", "--until=now", "--batch-bytes=1MiB", "--retries=0", "--max-bad=2", "--command", "awk '/2/ { exit 1 } 1'", "a.txt")
 	w.want(got, 1, "1\n3\n", "1 bad record was set aside")
 }
+
+func TestStreamsAndJobsShareAFolder(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.csv": "k,v\na,1\n"})
+	for _, format := range []string{"parquet", "csv.gz"} {
+		out := t.TempDir()
+		first := []string{"--until=now", "--partition-by=k", "--output-format", format}
+		for _, flags := range [][]string{first, {"--overwrite-partitions"}, {"--until=now"}, {"--append"}} {
+			w.want(w.run("", append([]string{"run", "FROM input", "a.csv", "-o", out}, flags...)...), 0, "")
+		}
+		w.want(w.run("", "run", "FROM input", out+"/k=a/*."+format), 0, "v,k\n1,a\n1,a\n1,a\n")
+	}
+}

@@ -315,10 +315,10 @@ func (p *planner) make(ctx context.Context) (err error) {
 
 // finishCommits finishes interrupted commits to the output folder, before anything looks at its files.
 func (p *planner) finishCommits(ctx context.Context) error {
-	if p.folder == nil || p.planOnly {
+	if p.spec.GetSink().GetFiles() == nil || p.planOnly {
 		return nil
 	}
-	jobs, err := p.folder.FinishCommits(ctx)
+	jobs, err := sink.In(p.deps.Roots, p.job).FinishCommits(ctx) // p.folder is nil for a stream
 	for _, job := range jobs {
 		p.addNote(note.FinishedCommit.New("job", job, "folder", p.spec.GetSink().GetFiles().GetFolder()))
 	}

@@ -94,6 +94,7 @@ func TestFlagsMeanJobs(t *testing.T) {
 		{sql, "kafka://me@a:1,[::1]:2/t,u?group=g&partitions=0,2&tls=true&mechanism=PLAIN", strings.Replace(query, "]}",
 			"], kafka: {brokers: ['a:1', '[::1]:2'], topics: [t, u], user: me, group: g, partitions: [0, 2], tls: true, mechanism: PLAIN}}\nfollow: {}", 1)},
 		{sql, "--follow -o kafka://a:1/t.json?key=id", query + "follow: {}\nsink: {kafka: {brokers: ['a:1'], topics: [t.json], key: id}}"},
+		{sql, "-o kafka://a:1/t", query + "sink: {kafka: {brokers: ['a:1'], topics: [t]}}"},
 		{sql, "--batches 10", query + "batch: {batches: 10}"},
 		{sql, "--batch-records 1000 --batch-files 2", query + "batch: {records: 1000, files: 2}"},
 		{sql, "--batch-bytes 16MiB", query + "batch: {bytes: 16MiB}"},

@@ -16,10 +16,13 @@ import (
 )
 
 // changedJob parses a job file that has some changes.
-func changedJob(t *testing.T, processor string, changes []*pb.JobChange) *pb.JobSpec {
+func changedJob(t *testing.T, processor string, toTable bool, changes []*pb.JobChange) *pb.JobSpec {
 	type object = map[string]any
 	stage := object{processor: "FROM input"}
 	job := object{"source": object{"files": []string{"a"}}, "stages": []any{stage}, "sink": object{"files": object{"folder": "out"}}}
+	if toTable {
+		job["sink"] = object{"postgres": object{"url": "postgres://h/d?table=t"}}
+	}
 	for _, c := range changes {
 		at, path := job, strings.Split(c.GetField(), ".")
 		for _, name := range path[:len(path)-1] {
@@ -63,12 +66,16 @@ func TestARemedyMakesTheSameJobAsFlagsAndAsFields(t *testing.T) {
 			if strings.Contains(r.Changes[0].GetField(), "command_options") {
 				processor = "command"
 			}
-			f, got := Add(&cobra.Command{}), changedJob(t, processor, nil)
+			toTable := strings.HasPrefix(r.Changes[0].GetField(), "sink.postgres")
+			f, got := Add(&cobra.Command{}), changedJob(t, processor, toTable, nil)
 			if err := f.cmd.ParseFlags(r.GetFlags()); err != nil {
 				t.Fatalf("%s: %v", k.Name, err)
 			}
 			f.apply(got)
-			if want := changedJob(t, processor, r.GetChanges()); !proto.Equal(got, want) {
+			if err := f.resolveOutput(&Job{Spec: got}); err != nil {
+				t.Fatalf("%s: %v", k.Name, err)
+			}
+			if want := changedJob(t, processor, toTable, r.GetChanges()); !proto.Equal(got, want) {
 				t.Errorf("%s: the flags make %v, and the changes %v", k.Name, got, want)
 			}
 		}

@@ -79,7 +79,7 @@ func (s *site) stage(job string, to *pb.FileSink) (_ *bucketFolder, list *workpb
 	f := &bucketFolder{layout: in(job, "", to).layout, bucket: s.bucket, prefix: "out/"}
 	marker, err := f.Mark(s.Context())
 	must(s.T, err)
-	f.marker, f.path = marker, "s3://lake/out"
+	f.marker, f.path = marker, "lake/out" // with a URL, the look at the folder would go to a real bucket
 	written(s.T, f, "a", "lost")
 	if len(to.GetPartitionBy()) > 0 {
 		return f, listed(s.T, f, partitionFiles(s.T, f, job, "k=1", "k=2")...)

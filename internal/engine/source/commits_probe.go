@@ -21,6 +21,8 @@ const (
 	maxSkew = 15 * time.Minute
 	// maxIdleProbes limits the requests for output folders below an entry in which the listing saw no job.
 	maxIdleProbes = 16
+	// maxDistantEntries limits the search for staging folders in a local folder that merely lies above the input.
+	maxDistantEntries = 5000
 )
 
 // outputs has the folders in which a commit would change the result of one listing.
@@ -32,29 +34,37 @@ type outputs struct {
 	lock sync.Mutex
 	// folders has the time of each local folder that was listed and had no staging folder, and else the zero time.
 	folders map[string]time.Time
+	distant map[string]bool // the folders that hold neither input files nor their partitions
 }
 
 func newOutputs(r *roots.Roots) *outputs {
-	return &outputs{roots: r, began: time.Now(), folders: map[string]time.Time{}}
+	return &outputs{roots: r, began: time.Now(), folders: map[string]time.Time{}, distant: map[string]bool{}}
 }
 
 // isRecent reports whether a change may have come after the listing's start.
 func (m *outputs) isRecent(change time.Time) bool { return change.After(m.began.Add(-maxSkew)) }
 
 // addWithParents adds a folder that may be a partition or another part of an output.
-func (m *outputs) addWithParents(folder string) {
+func (m *outputs) addWithParents(folder string) { m.addUpwards(folder, false) }
+
+func isPartition(folder string) bool { return strings.Contains(filepath.Base(folder), "=") }
+
+// addUpwards is addWithParents for a folder that may be distant.
+func (m *outputs) addUpwards(folder string, isDistant bool) {
 	m.lock.Lock()
 	defer m.lock.Unlock()
 	for ; ; folder = location.Dir(folder) {
-		if _, known := m.folders[folder]; known {
+		if _, known := m.folders[folder]; known && (isDistant || !m.distant[folder]) {
 			return
 		}
-		m.folders[folder] = time.Time{}
+		m.folders[folder], m.distant[folder] = time.Time{}, isDistant
+		isDistant = isDistant || !isPartition(folder)
 	}
 }
 
 // addListed adds a local folder, which had the info before it had the entries.
 func (m *outputs) addListed(folder string, info fs.FileInfo, entries []fs.DirEntry) {
+	delete(m.distant, folder)
 	if slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return strings.HasPrefix(e.Name(), StagingPrefix) }) {
 		m.folders[folder] = time.Time{}
 	} else if _, known := m.folders[folder]; !known {
@@ -127,7 +137,7 @@ func (m *outputs) stagedJobs(folder string) (jobs []string) {
 		return nil
 	}
 	defer dir.Close()
-	for err == nil {
+	for read := 0; err == nil && (read < maxDistantEntries || !m.distant[folder]); read += pageKeys {
 		var names []string
 		names, err = dir.Readdirnames(pageKeys)
 		for _, name := range names {

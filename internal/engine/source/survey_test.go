@@ -28,3 +28,19 @@ func TestASurveyListsOnlyAPartOfALargeFolder(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyAPartOfADistantFolderIsSearchedForCommits(t *testing.T) {
+	dir := t.TempDir()
+	for i := range maxDistantEntries + 1 {
+		if err := os.Symlink(".", filepath.Join(dir, fmt.Sprint(StagingPrefix, i))); err != nil {
+			t.Fatal(err)
+		}
+	}
+	met := newOutputs(nil)
+	for more, input := range []string{"other/k=1", "j=1/k=1"} {
+		met.addWithParents(filepath.Join(dir, input))
+		if got := len(met.stagedJobs(dir)); got != maxDistantEntries+more {
+			t.Errorf("above %s, %d entries were read", input, got)
+		}
+	}
+}

@@ -87,7 +87,7 @@ func (w *walker) match(path string, parts []string, up *trail) error {
 		path, parts, up, literal = filepath.Join(path, parts[0]), parts[1:], nil, true
 	}
 	if up == nil {
-		w.met.addWithParents(filepath.Dir(path))
+		w.met.addUpwards(filepath.Dir(path), !matched && !isPartition(path))
 	}
 	switch info, err := w.roots.Stat(path); {
 	case matched && isOutside(err):

@@ -154,6 +154,9 @@ func TestACommitThatMayNotDeleteIsFinishedLater(t *testing.T) {
 		w.wantValues(out, "x")
 
 		denied(overwrite)
+		w.want(w.run("", "run", "SELECT 1", "-o", out), 1, "", "first finished the commit")
+
+		denied(overwrite)
 		w.provoke([]string{"run", "SELECT 'y' k, 'y' v", "--output-format=json", "--append", "-o", out}, note.FinishedCommit)
 		denied(func() { w.writeRow("z", "z", "--append -o "+out) })
 		w.wantValues(out, "xyz")

@@ -127,7 +127,7 @@ func (p *planner) holdsBack() bool { return len(p.heldBack) > 0 || len(p.holding
 func (p *planner) withMoreObjects() *planner {
 	again := newPlanner(p.job, p.deps)
 	again.opensTables, again.opensAll = true, len(p.holdingTables()) == 0
-	again.now, again.planOnly, again.measured = p.now, p.planOnly, p.measured
+	again.now, again.planOnly, again.measured, again.finished = p.now, p.planOnly, p.measured, p.finished
 	return again
 }
 

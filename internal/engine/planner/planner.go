@@ -107,6 +107,10 @@ func (p *planner) run(ctx context.Context) (*workpb.Plan, error) {
 	plan, err := p.runOnce(ctx)
 	if failed, _ := errors.AsType[*processor.Failure](err); p.holdsBack() && (failed == nil || failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL) {
 		return p.withMoreObjects().run(ctx) // the query may also name a column that only those objects have
+	} else if failed != nil {
+		for _, n := range p.finished { // a refused job has no plan for its notes
+			failed.Detail.Message = n.GetText() + "; then: " + failed.Error()
+		}
 	}
 	return plan, err
 }
@@ -140,6 +144,7 @@ type planner struct {
 	before    *workpb.Plan   // of the job that this one replaces; nil if there is none
 	widenings []*pb.Widening // of a job that has started again
 	planOnly  bool           // the job will not run
+	finished  []*pb.Note     // about the commits that finishCommits has finished
 	topics    bool           // the source is Kafka, though spec names a sample file
 	measured  []int64        // the sizes of results, in a job that is planned again
 	now       int64          // see clock; 0 until a query reads it
@@ -320,7 +325,10 @@ func (p *planner) finishCommits(ctx context.Context) error {
 	}
 	jobs, err := sink.In(p.deps.Roots, p.job).FinishCommits(ctx) // p.folder is nil for a stream
 	for _, job := range jobs {
-		p.addNote(note.FinishedCommit.New("job", job, "folder", p.spec.GetSink().GetFiles().GetFolder()))
+		p.finished = append(p.finished, note.FinishedCommit.New("job", job, "folder", p.spec.GetSink().GetFiles().GetFolder()))
+	}
+	for _, n := range p.finished {
+		p.addNote(n)
 	}
 	return err
 }

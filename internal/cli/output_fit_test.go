@@ -44,9 +44,10 @@ var fitCases = map[string]fitCase{
 		},
 		adds: "'FROM input' n.csv --overwrite-partitions", reads: "SELECT v FROM 'O/*/*/*.csv'", rows: "[[3] [4] [5]]",
 	},
+	"a padded month": {files: texts{"o/m=01/a.csv": "v\n1\n"}, adds: "'SELECT 1 m, 2 v' --overwrite-partitions", says: "would not replace it"},
 	"a leading zero": {
-		files: texts{"o/z=01234/a.csv": "v\n1\n"}, adds: "'SELECT 1234 z, 2 v' --overwrite-partitions", says: "leading zeros",
-		reads: "SELECT v FROM 'O/*/*.csv'", rows: "[[1] [2]]",
+		files: texts{"o/z=01234/a.csv": "v\n1\n"}, adds: "'SELECT 1234 z, 2 v' --append", says: "leading zeros",
+		reads: "SELECT v FROM 'O/z=1234/*.csv'", rows: "[[2]]",
 	},
 	"versions as text": {
 		files: texts{"o/z=1.10/a.csv": "v\n1\n"}, adds: `"SELECT '1.1' z, 2 v" --overwrite-partitions`, says: "may take it for text",

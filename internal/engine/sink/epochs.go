@@ -1,6 +1,7 @@
 package sink
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"fmt"
@@ -35,8 +36,9 @@ const commitGrace = 5 * time.Second
 type epochs struct {
 	output   *layout
 	progress progressFolder
-	current  epochID // this writer, and the last epoch that it has committed
-	fits     bool    // the stream has committed before, or checkFirstFiles has passed
+	current  epochID  // this writer, and the last epoch that it has committed
+	fits     bool     // the stream has committed before, or checkFirstFiles has passed
+	folders  *matcher // see matchFolders
 
 	filesOut, bytesOut int64 // see Written
 }
@@ -164,7 +166,7 @@ func (e *epochs) stageEpoch(ctx context.Context, r *Results) ([]*workpb.OutputFi
 	if _, err := w.Finish(); err != nil {
 		return nil, err
 	}
-	if err := e.checkFirstFiles(ctx, w.files); err != nil {
+	if err := cmp.Or(e.checkFirstFiles(ctx, w.files), e.matchFolders(ctx, w.files)); err != nil {
 		w.Abandon()
 		return nil, err
 	}
@@ -184,6 +186,18 @@ func (e *epochs) checkFirstFiles(ctx context.Context, files []*workpb.OutputFile
 	}
 	err := e.output.lookAgain(ctx, location.Join(e.output.path, e.output.progressName()), files)
 	e.fits = err == nil
+	return err
+}
+
+// matchFolders spells partitions as the folder does, if it had files before the stream. It lists each subfolder once.
+func (e *epochs) matchFolders(ctx context.Context, files []*workpb.OutputFile) error {
+	if e.output.encoding.GetExisting() == nil {
+		return nil
+	}
+	if e.folders == nil {
+		e.folders = e.output.newMatcher()
+	}
+	_, err := e.folders.match(ctx, files)
 	return err
 }
 

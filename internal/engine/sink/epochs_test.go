@@ -270,3 +270,15 @@ func TestAManifestNamesOnlyTheStreamsFiles(t *testing.T) {
 		}
 	}
 }
+
+func TestAStreamUsesTheExistingSpellingOfAPartition(t *testing.T) {
+	s := &streamOutput{T: t, path: inMemory(t)}
+	must(t, os.Mkdir(s.path+"/k=%61", 0o755))
+	to := s.writer(undisturbed).(*Folder)
+	to.encoding.Existing = &workpb.ExistingFiles{}
+	_, err := to.Fence(t.Context())
+	must(t, errors.Join(err, to.Commit(t.Context(), s.epoch(1), []byte("1"))))
+	if there := tree(t, s.path); !strings.Contains(there, "k=%61/part-") {
+		t.Errorf("there are %s", there)
+	}
+}

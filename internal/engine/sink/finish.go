@@ -94,6 +94,9 @@ func (f *Folder) finish(ctx context.Context, job string) (bool, error) {
 	if err != nil {
 		return false, missingIsNil(err)
 	}
+	if found, err := commit.find(); err == nil && commit.appears(found) { // such a commit writes no record
+		return false, f.forged(found)
+	}
 	if commit.delivers { // its run still needs the staging folder
 		if err := commit.deliver(ctx, list); err != nil && f.exists(staging) {
 			return false, err

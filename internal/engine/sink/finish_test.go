@@ -13,8 +13,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/tests/storetest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const refused = "refused"
@@ -148,5 +150,50 @@ func TestAKilledCommitIsFinishedByAnother(t *testing.T) {
 			}
 			return died
 		})
+	}
+}
+
+// An unpacked archive may hold a staging folder, which then belongs to the user.
+func TestAPlantedCommitStaysInItsFolder(t *testing.T) {
+	for _, link := range []string{"out/_millrace-j/removed", "out/_millrace-j/folder-2", "out/_millrace-j.undone/removed", "_millrace-j/fresh"} {
+		around, outside := inMemory(t), inMemory(t)
+		staging := filepath.Dir(link)
+		inside := filepath.Join("out", filepath.Base(staging))
+		fill(t, around, "out/old", inside+"/a", staging+"/a", staging+"/marker/m")
+		fill(t, outside, "0-secret")
+		must(t, os.Symlink(outside, filepath.Join(around, link)))
+		f := &Folder{layout: layout{mode: appends, marker: "m"}, roots: (*roots.Roots)(nil)}
+		list := &workpb.CommitList{Files: []*workpb.OutputFile{{Aside: "a", Name: "k/evil"}}, Remove: [][]byte{[]byte("secret"), []byte("old")}}
+		must(t, f.writeRecord(filepath.Join(around, inside), list))
+		before := tree(t, outside)
+		var during string
+		f.path, f.roots = around+"/out", hookedFiles{f.roots, func() error { during += strings.TrimPrefix(tree(t, outside), before); return nil }}
+		_, err := f.FinishCommits(t.Context())
+		if after := tree(t, outside); after != before || during != "" {
+			t.Errorf("with the link %s, the other folder got %.80q and has %q: %v", link, during, after, err)
+		}
+	}
+}
+
+// A job that fails to finish a running commit undoes it.
+func TestACommitThatAnotherJobUndoesFails(t *testing.T) {
+	for _, completes := range []bool{false, true} {
+		for at, reached := 0, true; reached; at++ {
+			w := &world{T: t, sink: &pb.FileSink{Folder: inMemory(t), IfExists: pb.IfExists_IF_EXISTS_APPEND}}
+			fill(t, w.sink.GetFolder(), SuccessMark)
+			w.f, w.list = w.job("j")
+			staging, _ := w.f.stagingPaths()
+			reached = false
+			err := w.place(&stopping{w.f.roots, 0, at, func() {
+				must(t, missingIsNil(os.Rename(staging, staging+source.UndoneSuffix)))
+				if reached = true; completes {
+					must(t, w.f.Discard(t.Context()))
+				}
+			}})
+			must(t, w.f.Discard(t.Context()))
+			if there := tree(t, w.f.path); (err == nil) != strings.Contains(there, "part-j") {
+				t.Errorf("undone at change %d, the commit returns %v, and leaves %s", at, err, there)
+			}
+		}
 	}
 }

@@ -34,7 +34,7 @@ func (f *layout) settleFolders(ctx context.Context, staging string, files []*wor
 	if err := f.lookAgain(ctx, staging, files); err != nil {
 		return nil, err
 	}
-	aliases, err := f.matchPartitions(ctx, files)
+	aliases, err := f.newMatcher().match(ctx, files)
 	if f.mode != overwritesPartitions {
 		return nil, err
 	}

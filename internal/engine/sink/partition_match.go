@@ -24,13 +24,12 @@ import (
 // maxSiblings limits the subfolders of one folder that a commit compares with its partitions.
 const maxSiblings = 1_000_000
 
-// matchPartitions moves files to the existing folders of their values, however those are spelled. It returns the
+// match moves files to the existing folders of their values, however those are spelled. It returns the
 // further folders with the same values, each with a final slash.
-func (f *layout) matchPartitions(ctx context.Context, files []*workpb.OutputFile) (aliases []string, _ error) {
-	if len(f.partitionBy) == 0 || !f.mode.shares() {
+func (m *matcher) match(ctx context.Context, files []*workpb.OutputFile) (aliases []string, _ error) {
+	if len(m.partitionBy) == 0 || !m.mode.shares() {
 		return nil, nil
 	}
-	m := &matcher{layout: f, zone: f.location(), listed: map[string]*siblings{}}
 	for _, file := range files {
 		chosen, existing := "", []string{""}
 		for level, name := range strings.Split(path.Clean(file.GetName()), "/") {
@@ -66,10 +65,15 @@ type matcher struct {
 	listed map[string]*siblings // by their parent
 }
 
+func (f *layout) newMatcher() *matcher {
+	return &matcher{layout: f, zone: f.location(), listed: map[string]*siblings{}}
+}
+
 // siblings are the partitions in one folder.
 type siblings struct {
 	names  map[format.Value][]string
-	isText bool // readers take the names for text
+	padded map[string]string // names such as month=01, by their integers
+	isText bool              // readers take the names for text
 }
 
 // below returns the subfolders of some parents that have the value in a new folder's name.
@@ -80,7 +84,11 @@ func (m *matcher) below(ctx context.Context, parents []string, level int, name s
 				return nil, err
 			}
 		}
-		for _, old := range m.listed[parent].names[format.FolderValue(escapedIn(name), m.zone)] {
+		equal := m.listed[parent].names[format.FolderValue(escapedIn(name), m.zone)]
+		if old := m.listed[parent].padded[escapedIn(name)]; old != "" && len(equal) == 0 && m.replacesIntegers(m.partitionBy[level]) {
+			return nil, format.Misfit("%s has leading zeros, so the result's %s would not replace it; make the column a text, with lpad() to replace that folder", old, name)
+		}
+		for _, old := range equal {
 			if same, err := m.isSame(m.partitionBy[level], m.listed[parent], old, name); err != nil {
 				return nil, err
 			} else if same {
@@ -92,6 +100,13 @@ func (m *matcher) below(ctx context.Context, parents []string, level int, name s
 	return found, nil
 }
 
+// replacesIntegers reports whether the job replaces the partitions of a column of integers. Spark and pyarrow read
+// both month=1 and month=01 as 1, so they would see the old and the new rows.
+func (m *matcher) replacesIntegers(column string) bool {
+	c := format.Find(m.columns, column)
+	return m.mode == overwritesPartitions && c != nil && arrow.IsInteger(reader.TypeOf(c.GetType()).ID())
+}
+
 // escapedIn returns the part of a folder's name after the column.
 func escapedIn(name string) string {
 	_, escaped, _ := strings.Cut(name, "=")
@@ -99,7 +114,7 @@ func escapedIn(name string) string {
 }
 
 func (m *matcher) list(ctx context.Context, parent, column string) (*siblings, error) {
-	s := &siblings{names: map[format.Value][]string{}}
+	s := &siblings{names: map[format.Value][]string{}, padded: map[string]string{}}
 	var texts []string
 	for e, err := range source.Entries(ctx, m.readable, location.Join(m.path, parent)) {
 		if err != nil {
@@ -108,6 +123,9 @@ func (m *matcher) list(ctx context.Context, parent, column string) (*siblings, e
 		if key, escaped, ok := strings.Cut(e.Name, "="); ok && e.IsFolder && sqlname.Equal(key, column) {
 			value := format.FolderValue(escaped, m.zone)
 			s.names[value] = append(s.names[value], e.Name)
+			if len(escaped) > 1 && escaped[0] == '0' {
+				s.padded[cmp.Or(strings.TrimLeft(escaped, "0"), "0")] = e.Name
+			}
 			if text, ok := format.FolderText(escaped); ok {
 				texts = append(texts, text)
 			}

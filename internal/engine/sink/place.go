@@ -15,6 +15,7 @@ import (
 	"syscall"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -38,6 +39,9 @@ func (f *Folder) place(ctx context.Context, list *workpb.CommitList) error {
 	}
 	if err := f.close(); err != nil {
 		return fmt.Errorf("end the commit: %w", err)
+	}
+	if f.wasUndone(list) {
+		return processor.Fatal("another job has undone or replaced the commit to %s: run this job again", f.path)
 	}
 	if err := f.Discard(ctx); err != nil { // the job's end removes the rest
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.job, "error", err)
@@ -103,6 +107,15 @@ func (f *Folder) close() error {
 	return nil
 }
 
+// wasUndone reports, after close, whether the staging folder was taken away instead of closed.
+func (f *Folder) wasUndone(list *workpb.CommitList) bool {
+	inside, beside := f.stagingPaths()
+	if f.exists(inside+closedSuffix) || f.exists(beside+closedSuffix) {
+		return false
+	}
+	return f.exists(inside+source.UndoneSuffix) || !f.succeeded(f.path, list)
+}
+
 // previous divides the entries that a commit removes or replaces. Marks, other jobs' staging folders and entries
 // with the names of new ones must go before the new files come. The rest goes last.
 func (f *Folder) previous(list *workpb.CommitList) (inTheWay, rest []string) {
@@ -131,6 +144,9 @@ func (f *Folder) previous(list *workpb.CommitList) (inTheWay, rest []string) {
 // moveAway moves entries of the output folder into a folder in the staging folder. Then it renames that, so
 // that a late worker can move no more.
 func (f *Folder) moveAway(ctx context.Context, names []string, to string) error {
+	if f.isLink(to) {
+		return f.forged(to)
+	}
 	for i, name := range names {
 		if _, err := f.roots.Lstat(filepath.Join(f.path, name)); errors.Is(err, syscall.ENOTDIR) || f.crossesLink(name) { // a parent is no folder
 			continue
@@ -191,10 +207,10 @@ func (f *Folder) makeParents(name, staging, to string, made map[string]bool) err
 	if err == nil || errors.Is(err, fs.ErrExist) {
 		err = f.roots.Rename(empty, filepath.Join(to, folder))
 	}
-	if errors.Is(err, fs.ErrExist) {
-		return nil
+	if f.isLink(filepath.Join(to, folder)) { // it was planted in the staging folder
+		return f.forged(folder)
 	}
-	return missingIsNil(err)
+	return existingIsNil(missingIsNil(err))
 }
 
 // mark writes the success mark, once every file is in place.

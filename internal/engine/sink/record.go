@@ -10,6 +10,7 @@ import (
 	"io"
 	"io/fs"
 	"path/filepath"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -40,20 +41,23 @@ func (f *layout) encodeRecord(list *workpb.CommitList) ([]byte, error) {
 	return json.Marshal(record{f.mode, f.marker, f.pattern, f.repair.mayFollow, f.delivers, encoded})
 }
 
-// decodeRecord returns the layout and the list of this job's commit. It refuses names that fail isInside.
+// decodeRecord returns the layout and the list of this job's commit. It refuses names that fail isInside, and
+// output in the staging folder.
 func (f *layout) decodeRecord(text []byte, isInside func(string) bool) (layout, *workpb.CommitList, error) {
 	var r record
+	own := map[string]bool{strings.ToLower(f.hidden()): true, strings.ToLower(f.hidden()) + source.UndoneSuffix: true}
+	isOutput := func(name string) bool { return isInside(name) && !liesIn(own, strings.ToLower(filepath.Dir(name))) }
 	list := &workpb.CommitList{}
 	if json.Unmarshal(text, &r) != nil || proto.Unmarshal(r.List, list) != nil {
 		return layout{}, nil, processor.Fatal("%s/%s in %s is damaged", f.hidden(), source.RecordName, f.path)
 	}
 	for _, file := range list.GetFiles() {
-		if staged, name := file.GetAside(), file.GetName(); !isPlainName(staged) || !isInside(staged) || !isInside(name) {
+		if staged, name := file.GetAside(), file.GetName(); !isPlainName(staged) || !isInside(staged) || !isOutput(name) {
 			return layout{}, nil, f.forged(name)
 		}
 	}
 	for _, name := range list.GetRemove() {
-		if !isInside(string(name)) {
+		if !isOutput(string(name)) {
 			return layout{}, nil, f.forged(string(name))
 		}
 	}

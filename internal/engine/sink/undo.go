@@ -64,6 +64,9 @@ func (f *Folder) moveBack(names []string, from string) error {
 	if f.exists(from + closedSuffix) {
 		from += closedSuffix
 	}
+	if f.isLink(from) {
+		return f.forged(from)
+	}
 	for i, name := range slices.Backward(names) {
 		kept, path := filepath.Join(from, removedAs(i, name)), filepath.Join(f.path, name)
 		if !f.exists(kept) {

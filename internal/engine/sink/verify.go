@@ -62,11 +62,16 @@ func isBelow(name string) bool {
 // crossesLink reports whether a folder on the way to a name is a symbolic link.
 func (f *Folder) crossesLink(name string) bool {
 	for dir := filepath.Dir(name); dir != "."; dir = filepath.Dir(dir) {
-		if info, err := f.roots.Lstat(filepath.Join(f.path, dir)); err == nil && info.Mode()&fs.ModeSymlink != 0 {
+		if f.isLink(filepath.Join(f.path, dir)) {
 			return true
 		}
 	}
 	return false
+}
+
+func (f *Folder) isLink(path string) bool {
+	info, err := f.roots.Lstat(path)
+	return err == nil && info.Mode()&fs.ModeSymlink != 0
 }
 
 func (f *layout) forged(name string) error {

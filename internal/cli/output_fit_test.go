@@ -70,11 +70,19 @@ var fitCases = map[string]fitCase{
 		reads: "SELECT concat_ws('|', s, m, typeof(u), i, n) FROM 'O/part*.parquet'", rows: "[[{'a': [2.0], 'b': NULL, 'c': 3}|{k=2.0}|UUID|2 days|7]]",
 	},
 	"a rounded integer": {duckDB: parquetOf("SELECT 1::DOUBLE v", unpartitioned), adds: "'SELECT 9007199254740993 v' --append", says: "9007199254740993"},
-	"a rounded decimal": {duckDB: parquetOf("SELECT [1.5] v", unpartitioned), adds: "'SELECT [1.25] v' --append", says: "1.25"},
+	"a rounded decimal": {duckDB: parquetOf("SELECT [1.5] v", unpartitioned), adds: "'SELECT [1.25] v' --append", says: `"1.25"); CAST it if such values may change`},
 	"a time of day":     {duckDB: parquetOf("SELECT today() v", unpartitioned), adds: `"SELECT TIMESTAMP '2026-01-01 10:00:00' v" --append`, says: "is DATE in the folder"},
 	"another type":      {duckDB: parquetOf("SELECT 1 v", unpartitioned), adds: `"SELECT error('ran')::DATE v" --append`, says: "is INTEGER in the folder"},
 	"a renamed column":  {duckDB: parquetOf("SELECT 1 k, 1 v", unpartitioned), adds: "'SELECT 1 k, 1 w' --append", says: "rename it"},
 	"another codec":     {duckDB: parquetOf("SELECT 1 v", unpartitioned), adds: "'SELECT 1 v' --append --compression zstd", says: "their compression is snappy"},
+	"milliseconds": {
+		duckDB: parquetOf("SELECT TIMESTAMP_MS '2026-01-01' v", unpartitioned), adds: `"SELECT TIMESTAMP '2026-01-02' v" --append`,
+		reads: "SELECT count(*) FROM parquet_schema('O/*.parquet') WHERE logical_type LIKE '%MilliSeconds%'", rows: "[[2]]",
+	},
+	"another time zone": {
+		duckDB: parquetOf("SELECT now() v", unpartitioned), adds: "'SELECT now() v' --append --time-zone Asia/Tokyo", says: `the time zone "UTC"`,
+		reads: "SELECT count(v) FROM 'O/*.parquet'", rows: "[[2]]",
+	},
 	"COPY": {
 		duckDB: parquetOf("SELECT 1 v", unpartitioned), earlier: `"COPY (SELECT 2 v) TO 'o/' (APPEND)"`, adds: "'SELECT 3 w LIMIT 0' --append", says: "the columns v",
 	},
@@ -213,4 +221,26 @@ func TestTheAdviceForAFullFolderFitsTheJob(t *testing.T) {
 	follow(args, w.provoke(args, note.OutputOfEarlierRun).GetRemedies()[1].GetFlags(), "p/*.csv", "[[1] [2]]")
 	w.write("in/c.csv", "v\n3\n")
 	follow(args, []string{"--incremental"}, "p/*.csv", "[[1] [2] [3]]")
+}
+
+func TestTheAdviceOnOutputOptionsWorks(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, nil)
+	const copies = `"COPY (SELECT 1 k, 1 v) TO 'o' (FORMAT parquet, PARTITION_BY k)"`
+	for _, c := range []struct{ args, advice string }{
+		{copies, ""},
+		{copies, "--overwrite-partitions"},
+		{copies, "--append"},
+		{"'SELECT 2 v' -o o/k=2/", "--output-format parquet"},
+		{"'SELECT 3 v' -o o/k=2/ --overwrite", "--output-format parquet"},
+		{"'SELECT 1 v' -o out.csv.gz --compression gzip", ""},
+	} {
+		if c.advice != "" {
+			w.want(w.run("", w.words("run "+c.args)...), 1, "", c.advice)
+		}
+		w.output(w.run("", w.words("run "+c.args+" "+c.advice)...))
+	}
+	if got := w.duckDB("SELECT v FROM 'DIR/o/*/*.parquet' ORDER BY v"); got != "[[1] [1] [3]]" {
+		t.Errorf("the rows are %s", got)
+	}
 }

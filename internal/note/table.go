@@ -152,7 +152,8 @@ var (
 			"the result has rows for, or add rows that are new with $3",
 		otherFolder, deleting(setBy("sink.files.if_exists", "overwrite_partitions", "overwrite-partitions", "true")), appendFiles)
 	OutputOfEarlierRun = row("output_of_earlier_run", Error,
-		"$output is not empty: choose another $1, or run once with $2, which deletes its rows and builds it again; "+
+		"$output is not empty: choose another $1, use --append if all of this input is new to it, "+
+			"or run once with $2, which deletes all its rows and builds it from this input; "+
 			"from then on, --incremental alone adds the input files that are new",
 		otherFolder, deleting(both(option("incremental", "true"), option("overwrite", "true"))))
 	OutputDiffers = row("output_differs", Error,

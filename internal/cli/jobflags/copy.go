@@ -9,6 +9,8 @@ import (
 	"strconv"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/script"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -28,7 +30,11 @@ func takeCopy(job *Job) error {
 	if c == nil {
 		return err
 	}
-	if job.Spec.GetSink() != nil {
+	sink := job.Spec.GetSink()
+	if choice := sink.GetFiles().GetIfExists(); choice != pb.IfExists_IF_EXISTS_UNSPECIFIED && proto.Equal(sink, &pb.Sink{Files: &pb.FileSink{IfExists: choice}}) {
+		// The advice for a folder that is not empty names flags such as --append.
+		c.Options = append(c.Options, script.Value{Name: jobspec.ShortName(choice), Text: "true"})
+	} else if sink != nil {
 		return errors.New("COPY and the output options both say how to write the result: remove --output and its flags (sink in a job file), or remove COPY")
 	}
 	last.Processor = &pb.Stage_Sql{Sql: query}

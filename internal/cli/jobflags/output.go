@@ -92,11 +92,17 @@ func (f *Flags) resolveOutput(job *Job) error {
 		return fmt.Errorf("a stream adds a file at each checkpoint, so it can't write just the file %s: use a folder (-o out/), or redirect standard output", path)
 	default:
 		job.OutputFile, job.Overwrite = path, f.anyGiven("overwrite") && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
-		if spec.Sink = (&pb.Sink{Parquet: spec.GetSink().GetParquet()}); spec.Sink.Parquet == nil {
+		if spec.Sink = (&pb.Sink{Parquet: spec.GetSink().GetParquet()}); spec.Sink.Parquet == nil || repeatsName(spec.Sink.Parquet, path) {
 			spec.Sink = nil
 		}
 	}
 	return nil
+}
+
+// repeatsName reports whether the options only give the compression that a name such as out.csv.gz has.
+func repeatsName(o *pb.ParquetOptions, path string) bool {
+	named, plain := jobspec.CompressionOf(path)
+	return plain != path && o.GetRowGroupSize() == 0 && jobspec.ShortName(named) == jobspec.ShortName(o.GetCompression())
 }
 
 // resolveFolder divides an output such as out/*.csv.gz into the folder and the extension. It also lets

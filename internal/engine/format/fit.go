@@ -25,12 +25,11 @@ func Misfit(reason string, args ...any) error {
 
 // typeMisfit refuses a column's type. Cause describes a value that doesn't convert, and may be nil.
 func typeMisfit(own, theirs arrow.Field, cause error) error {
-	detail := ""
+	detail, advice := "", "give it the folder's type with CAST or --types"
 	if cause != nil {
-		detail = " (" + cause.Error() + ")"
+		detail, advice = " ("+cause.Error()+")", "CAST it if such values may change, copy the folder's rows to a new folder with the result's type"
 	}
-	return Misfit("the column %.60q is %.200s in the folder, but %.200s in the result%s; give it the folder's type with CAST or --types",
-		theirs.Name, FieldType(theirs), FieldType(own), detail)
+	return Misfit("the column %.60q is %.200s in the folder, but %.200s in the result%s; %s", theirs.Name, FieldType(theirs), FieldType(own), detail, advice)
 }
 
 // fitting says how records of one schema get the columns of a folder's files: their names, order and types.
@@ -84,7 +83,7 @@ func newFitting(file pb.Format, own *arrow.Schema, o EncoderOptions) (*fitting, 
 		o.note(name, "is in the output folder, but not in the result, so it is NULL in the new rows")
 	}
 	for _, name := range added {
-		o.note(name, "is new in the output folder: it is NULL in the earlier rows, and DuckDB needs union_by_name to see it")
+		o.note(name, "is new in the output folder: it is NULL in the earlier rows; DuckDB now needs union_by_name, and pyarrow and Polars need the full schema")
 	}
 	return f, nil
 }

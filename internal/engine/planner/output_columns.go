@@ -3,6 +3,7 @@ package planner
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -48,7 +50,22 @@ func (b *builder) fitTo(ctx context.Context, step *workpb.EncodeStep) (err error
 		}
 		b.notePadding(format.Find(b.flow.columns, name), files.folderValues(name))
 	}
+	b.noteZones(files)
 	return format.CheckFit(step, b.flow.columns, b.mayBeNull)
+}
+
+// noteZones notes the timestamp columns whose time zone in the folder's files is not the job's.
+func (b *builder) noteZones(files *planner) {
+	own := cmp.Or(b.spec.GetTimeZone(), "UTC")
+	for _, c := range b.held.Columns {
+		if c.GetType() != reader.TimestampTZ || format.Find(b.flow.columns, c.GetName()) == nil {
+			continue
+		}
+		if theirs := files.recorded(func(s *source.Shape) string { return cmp.Or(s.Zones[c.GetName()], "UTC") }); theirs != "" && theirs != own {
+			b.addNote(note.ChangedOnWrite.New("column", c.GetName(), "change", fmt.Sprintf(
+				"has the time zone %.60q in the output folder, and gets the job's (--time-zone): the instants are right, but Polars needs one zone in all files", theirs)))
+		}
+	}
 }
 
 // notePadding notes a column of integers whose folders have names such as month=01, which no integer matches.
@@ -81,7 +98,8 @@ func (p *planner) describeExisting(ctx context.Context, step *workpb.EncodeStep)
 	existing := step.GetExisting()
 	for _, c := range p.sniffed.Columns {
 		typ := c.GetType()
-		if !p.isUntyped(c) {
+		stored := p.recorded(func(s *source.Shape) string { return format.Find(s.Columns, c.GetName()).GetType() })
+		if !p.isUntyped(c) && stored != "TIMESTAMP_MS" { // DuckDB reads microseconds, but Polars needs one unit in all files
 			typ = cmp.Or(format.Find(p.plan.GetColumns(), c.GetName()).GetType(), typ)
 		}
 		existing.Columns = append(existing.Columns, &workpb.Column{Name: c.GetName(), Type: typ})

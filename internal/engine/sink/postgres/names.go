@@ -94,7 +94,7 @@ func (s *session) destinationOf(result, table []column) (d destination, err erro
 		if err != nil {
 			return d, err
 		} else if at < 0 {
-			return d, processor.Fatal("the table %s has no column %q: rename it with AS, or leave it out; the table has %.500s", s.to.GetTable(), c.Name, nameList(table))
+			return d, processor.Fatal("the table %s has no column %q: rename it with AS, leave it out, or add it with ALTER TABLE; the table has %.500s", s.to.GetTable(), c.Name, nameList(table))
 		}
 		d.columns = append(d.columns, table[at])
 	}

@@ -59,9 +59,12 @@ const (
 )
 
 // Main runs the process's command line, and exits. Jobs can call the given functions by name.
-func Main(functions ...worker.Function) {
+func Main(functions ...worker.Function) { os.Exit(Run(os.Args[1:], functions...)) }
+
+// Run runs a command line, and returns its exit status. It takes over the process's signals and logger.
+func Run(args []string, functions ...worker.Function) int {
 	a := &app{stdin: os.Stdin, stdout: os.Stdout, stderr: os.Stderr, flushTraces: func() {}}
-	os.Exit(a.main(os.Args[1:], functions))
+	return a.main(args, functions)
 }
 
 // app is the state of one invocation: its standard streams, global flags and settings.

@@ -6,7 +6,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release image test long race sim combos attacks tpc rounds buckets pools streams large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
+.PHONY: help build release image test long race sim combos sequences attacks tpc rounds buckets pools streams large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -27,8 +27,8 @@ long: ## Run all tests, with clusters, servers (scripts/servers) and large sizes
 	LONG_TESTS=1 go test -timeout 30m ./...
 
 # The tests of cmd/millrace only start programs that are built without the detector.
-# internal/tests/combos/tpc, attacks and busy run the same code as smaller tests. The other packages in NO_RACE start no goroutines.
-NO_RACE = cmd/millrace|internal/tests/busy|internal/tests/attacks|internal/tests/combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/derive
+# internal/tests/combos/tpc, sequences, attacks and busy run the same code as smaller tests. The other packages in NO_RACE start no goroutines.
+NO_RACE = cmd/millrace|internal/tests/sequences|internal/tests/busy|internal/tests/attacks|internal/tests/combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/derive
 race: ## Run the tests with the race detector.
 	LONG_TESTS=1 go test -race -short -timeout 30m $$(go list ./... | grep -Ev '/($(NO_RACE))$$')
 
@@ -39,11 +39,17 @@ sim: ## Run the simulation over SEEDS seeds.
 combos: ## Compare SEEDS random jobs with DuckDB.
 	GOGC=400 go test ./internal/tests/combos -run 'TestSeeds|TestKilledMerges' -seeds=$(SEEDS) -timeout 0
 
+SEQUENCES = LONG_TESTS=1 go test ./internal/tests/sequences -v -timeout 0 -rapid.seed=0
+BRIEFLY = awk '!/^ *(=== |--- PASS)|rapid. draw/; /^FAIL/ {failed = 1} END {exit failed}'
+sequences: ## Compare 2,400 sequences of writes, retries and kills with a model, and run every input into every output.
+	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestFolder -lanes=8 -rapid.checks=250 | $(BRIEFLY)
+	$(SEQUENCES) -run 'TestBucket|TestPostgres|TestMatrix' -lanes=2 -rapid.checks=100 -all-cells | $(BRIEFLY)
+
 attacks: ## Try to read a file outside the data roots with 20,000 hostile SQL jobs.
 	go test ./internal/tests/attacks -v -jobs=20000 -timeout 0
 
 tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB.
-	GOGC=400 go test ./internal/tests/combos/tpc -all -every-way -v -timeout 0 | awk '!/^ *(=== |--- PASS)/; /^FAIL/ {failed = 1} END {exit failed}'
+	GOGC=400 go test ./internal/tests/combos/tpc -all -every-way -v -timeout 0 | $(BRIEFLY)
 
 rounds: ## Compare random iterations with DuckDB, and 1,000 rounds of PageRank whose processes are killed.
 	LONG_TESTS=1 go test ./internal/cli -run TestRandomIterations -iterations=100 -timeout 0

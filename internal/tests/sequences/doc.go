@@ -1,0 +1,17 @@
+// Package sequences tests the second step: what a command does to the result of earlier commands. It runs
+// generated sequences of steps with the real program, and compares the destination with a model after each.
+// It also runs the matrix of all inputs, steps, outputs and modes.
+//
+// The rule: after a write has ended, every reader sees exactly the rows that the user meant. Otherwise the
+// write is refused, and changes nothing.
+//
+//   - model_test.go says which rows a write means, and which writes must be accepted or refused.
+//   - steps_test.go has the table of steps. A new kind of step is a row there.
+//   - generate_test.go draws columns, values and flags.
+//   - folder_test.go and table_test.go are the destinations.
+//   - lab_test.go runs the processes, and tripwire_test.go kills them.
+//   - matrix_test.go has the matrix, and the list of its allowed refusals.
+//
+// `make sequences` runs the full size. A failure prints its commands, and the -rapid.seed that repeats it.
+// The tests need Linux.
+package sequences

@@ -1,0 +1,231 @@
+//go:build linux && cgo
+
+package sequences
+
+import (
+	"bufio"
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli"
+	"github.com/millrace/millrace/internal/tests/awkward"
+	"github.com/millrace/millrace/worker"
+)
+
+const (
+	// patience is how long a command may take before it counts as hanging.
+	patience = 3 * time.Minute
+	// commandsPerShell bounds a shell's memory, because each command leaves its flags behind.
+	commandsPerShell = 100
+)
+
+// lab has the long-lived processes of one lane: a coordinator, a worker, a shell and Python. They save the
+// start of a process for most commands. A lab runs one command at a time.
+type lab struct {
+	t                *testing.T
+	root             string
+	env              []string
+	workerFlags      []string
+	wire             tripwire
+	folders, workers int // how many there have been
+
+	gossip                string
+	worker, shell, python *process
+}
+
+func newLab(t *testing.T) *lab {
+	l := &lab{t: t, root: sure(filepath.EvalSymlinks(t.TempDir()))}
+	l.env = append(os.Environ(), "TZ="+awkward.Zone, "TMPDIR="+t.TempDir(), "XDG_STATE_HOME="+t.TempDir(), "XDG_CONFIG_HOME="+t.TempDir(), "GOGC=400", "OPENBLAS_NUM_THREADS=1")
+	t.Cleanup(func() { l.worker.stop(); l.shell.stop(); l.python.stop() })
+	return l
+}
+
+// newFolder makes a working directory. Its name also suits a table or a topic.
+func (l *lab) newFolder() string {
+	l.folders++
+	dir := filepath.Join(l.root, fmt.Sprint("s", l.folders))
+	must(os.Mkdir(dir, 0o755))
+	return dir
+}
+
+// process is a child with pipes, in a process group of its own.
+type process struct {
+	*exec.Cmd
+	in    io.Writer
+	out   *bufio.Reader
+	calls int
+}
+
+func (l *lab) newProcess(role, program string, args ...string) *process {
+	cmd := exec.Command(program, args...)
+	cmd.Env, cmd.Stderr = append(slices.Clone(l.env), roleVariable+"="+role), os.Stderr
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	return &process{Cmd: cmd, in: sure(cmd.StdinPipe()), out: bufio.NewReader(sure(cmd.StdoutPipe()))}
+}
+
+// start starts the test's own binary in a role.
+func (l *lab) start(role string, args ...string) *process {
+	p := l.newProcess(role, sure(os.Executable()), args...)
+	must(l.wire.start(p.Cmd))
+	return p
+}
+
+// kill sends SIGKILL to the process and its children.
+func (p *process) kill() { syscall.Kill(-p.Process.Pid, syscall.SIGKILL) }
+
+func (p *process) stop() {
+	if p != nil && p.ProcessState == nil {
+		p.kill()
+		p.Wait() // its status says that it was killed
+	}
+}
+
+// await returns the rest of the next line that begins with a word.
+func (p *process) await(word string) string {
+	for {
+		if rest, found := strings.CutPrefix(sure(p.out.ReadString('\n')), word+" "); found {
+			return strings.TrimSpace(rest)
+		}
+	}
+}
+
+// call sends a line of JSON, and reads one.
+func (p *process) call(request, reply any) error {
+	p.calls++
+	defer time.AfterFunc(patience, p.kill).Stop()
+	if err := json.NewEncoder(p.in).Encode(request); err != nil {
+		return err
+	}
+	line, err := p.out.ReadBytes('\n')
+	return errors.Join(err, json.Unmarshal(line, reply))
+}
+
+func (l *lab) startCluster() {
+	coordinator := l.newProcess("program", sure(os.Executable()), "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0",
+		"--store", l.t.TempDir(), "--keep-jobs", "50", "--log", "error")
+	must(coordinator.Start())
+	l.t.Cleanup(coordinator.stop)
+	l.env = append(l.env, "MILLRACE_SERVER="+coordinator.await("listen"))
+	l.gossip = coordinator.await("gossip")
+	l.restartWorker()
+}
+
+func (l *lab) restartWorker() {
+	l.worker.stop()
+	l.workers++
+	l.worker = l.start("program", append([]string{
+		"worker", "--name", fmt.Sprint("w", l.workers), "--join", l.gossip, "--gossip", "127.0.0.1:0", "--slots", "2", "--log", "error",
+		"--data-root", l.root, "--allow-connect", "*", "--allow-command", "*", "--sandbox", "off",
+	}, l.workerFlags...)...)
+	l.worker.await("name")
+}
+
+// command is a command line of the program.
+type command struct {
+	Dir   string
+	Args  []string
+	Stdin string
+}
+
+// outcome is what a command has printed.
+type outcome struct {
+	Status                int
+	Stdout, Stderr, Stats string
+}
+
+// summary returns the command's --stats.
+func (o outcome) summary() *pb.Summary {
+	summary := &pb.Summary{}
+	must(protojson.Unmarshal([]byte(cmp.Or(o.Stats, "{}")), summary))
+	return summary
+}
+
+// readyShell returns the shell for the next command.
+func (l *lab) readyShell() *process {
+	if l.shell == nil || l.shell.ProcessState != nil || l.shell.calls >= commandsPerShell {
+		l.shell.stop()
+		l.shell = l.start("shell")
+	}
+	return l.shell
+}
+
+// run lets a shell run a command. The status is -1 if the shell dies.
+func (p *process) run(c command) (o outcome) {
+	if err := p.call(c, &o); err != nil {
+		p.stop()
+		return outcome{Status: -1, Stderr: "the command was killed, has crashed, or hangs"}
+	}
+	if slices.Contains(c.Args, "--continue") { // it holds a lock until its process exits
+		p.stop()
+	}
+	return o
+}
+
+// serveCommands is the shell: it runs the commands from standard input in this process.
+func serveCommands(functions []worker.Function) {
+	requests, replies := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
+	commands := make(chan command)
+	go func() {
+		for c := (command{}); requests.Decode(&c) == nil; c = (command{}) {
+			commands <- c
+		}
+		os.Exit(1) // the test has ended, so a running command could wait forever
+	}()
+	for c := range commands {
+		must(os.Chdir(c.Dir))
+		stdin, feed, err := os.Pipe()
+		must(err)
+		sure(feed.WriteString(c.Stdin))
+		must(feed.Close())
+		stdout, stderr, stats := sure(os.CreateTemp("", "")), sure(os.CreateTemp("", "")), sure(os.CreateTemp("", ""))
+		os.Stdin, os.Stdout, os.Stderr = stdin, stdout, stderr
+		status := cli.Run(slices.Insert(c.Args, 1, "--stats="+stats.Name()), functions...)
+		stdin.Close()
+		must(replies.Encode(outcome{status, take(stdout), take(stderr), take(stats)}))
+	}
+}
+
+// take returns a temporary file's content, and removes the file.
+func take(f *os.File) string {
+	defer os.Remove(f.Name())
+	f.Close()
+	return string(sure(os.ReadFile(f.Name())))
+}
+
+func (l *lab) startPython() {
+	l.python = l.newProcess("", "python3", "testdata/tools.py")
+	if l.python.Start() != nil {
+		l.python = nil
+		l.t.Skip("SKIPPED: there is no python3")
+	}
+	if _, err := l.python.out.ReadString('\n'); err != nil {
+		l.t.Skip("SKIPPED: Python lacks duckdb or pyarrow")
+	}
+}
+
+// tool calls a function of testdata/tools.py.
+func (l *lab) tool(function string, args ...any) ([]seenRow, error) {
+	var reply struct {
+		Rows  []seenRow
+		Error string
+	}
+	must(l.python.call(append([]any{function}, args...), &reply))
+	if reply.Error != "" {
+		return nil, errors.New(reply.Error)
+	}
+	return reply.Rows, nil
+}

@@ -1,0 +1,131 @@
+//go:build linux && cgo
+
+package sequences
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/millrace/millrace/internal/supervisor"
+
+	"pgregory.net/rapid"
+
+	"github.com/millrace/millrace/internal/cli"
+	"github.com/millrace/millrace/internal/tests/longtest"
+	"github.com/millrace/millrace/worker"
+)
+
+var lanes = flag.Int("lanes", 1, "run this many clusters side by side, each with -rapid.checks sequences")
+
+// roleVariable makes the test's binary act as the program, or as a shell that runs many of its commands.
+const roleVariable = "SEQUENCES_ROLE"
+
+func TestMain(m *testing.M) {
+	functions := []worker.Function{worker.Map("gate", gate)}
+	switch os.Getenv(roleVariable) {
+	case "program":
+		if !supervisor.IsChild() { // end with the test, even if that is killed
+			go func() { io.Copy(io.Discard, os.Stdin); os.Exit(1) }()
+		}
+		cli.Main(functions...)
+	case "shell":
+		serveCommands(functions)
+	}
+	// By default, the same few sequences run each time; the seed gives kills and a retry.
+	// The command line is parsed afterwards.
+	must(errors.Join(flag.Set("rapid.checks", "4"), flag.Set("rapid.seed", "500"), flag.Set("rapid.nofailfile", "true"), flag.Set("test.parallel", "8")))
+	os.Exit(m.Run())
+}
+
+// gated is a record of a job's input.
+type gated struct {
+	ID   int64  `json:"id"`
+	Lock string `json:"lock"`
+}
+
+// gate fails on a record for as long as the record's lock file exists.
+func gate(r gated, emit func(gated)) error {
+	if _, err := os.Stat(r.Lock); err == nil {
+		return fmt.Errorf("record %d is locked", r.ID)
+	}
+	emit(r)
+	return nil
+}
+
+func TestFolder(t *testing.T)   { runSequences(t, folders) }
+func TestBucket(t *testing.T)   { runSequences(t, buckets) }
+func TestPostgres(t *testing.T) { runSequences(t, tables) }
+
+// site starts the servers for one kind of destination. It returns a function that makes an empty destination
+// for a sequence, with a unique name.
+type site func(*lab) func(t *rapid.T, name string) destination
+
+func runSequences(t *testing.T, prepare site) {
+	longtest.Skip(t)
+	t.Parallel()
+	counts := newTally(t)
+	for lane := range *lanes {
+		t.Run(fmt.Sprint(lane), func(t *testing.T) {
+			t.Parallel()
+			l := newLab(t)
+			create := prepare(l)
+			l.startCluster()
+			rapid.Check(t, func(t *rapid.T) {
+				dir := l.newFolder()
+				defer os.RemoveAll(dir)
+				s := &sequence{T: t, lab: l, dir: dir, counts: counts, to: create(t, filepath.Base(dir))}
+				s.run()
+				counts.add("sequences")
+			})
+		})
+	}
+}
+
+// tally counts outcomes, and logs them when the test ends.
+type tally struct {
+	mu     sync.Mutex
+	counts map[string]int
+}
+
+func newTally(t *testing.T) *tally {
+	c := &tally{counts: map[string]int{}}
+	t.Cleanup(func() {
+		for _, outcome := range slices.Sorted(maps.Keys(c.counts)) {
+			t.Logf("%6d %s", c.counts[outcome], outcome)
+		}
+	})
+	return c
+}
+
+func (c *tally) add(words ...string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.counts[strings.Join(words, ": ")]++
+}
+
+// must panics on a failure of the test's own tools.
+func must(err error) {
+	if err != nil {
+		panic(err)
+	}
+}
+
+// sure is must for a call that also returns a value.
+func sure[T any](value T, err error) T {
+	must(err)
+	return value
+}
+
+func writeFile(path, content string) {
+	must(os.MkdirAll(filepath.Dir(path), 0o755))
+	must(os.WriteFile(path, []byte(content), 0o644))
+}

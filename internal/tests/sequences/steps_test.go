@@ -1,0 +1,370 @@
+//go:build linux && cgo
+
+package sequences
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"pgregory.net/rapid"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// destination is a folder or a table, as other tools than Millrace see it.
+type destination interface {
+	// output is the value of --output.
+	output() string
+	// empty returns the model before the first step.
+	empty() model
+	// operations is about the most operations of a write that the tripwire counts.
+	operations() int
+	// snapshot returns the content, without the staged output of jobs.
+	snapshot() map[string]string
+	// read returns the rows. A folder whose files have several layouts is an error.
+	read() ([]seenRow, layout, error)
+	// writeWith adds a write's rows with another tool, and returns the tool's name.
+	writeWith(*rapid.T, *write) string
+}
+
+// sequence is one destination with its history.
+type sequence struct {
+	*rapid.T
+	model
+	lab    *lab
+	dir    string
+	to     destination
+	counts *tally
+
+	families map[string][]*domain // by column
+	writes   int
+	partial  *write // the latest job that has set records aside, until its retry
+}
+
+// steps lists the kinds of steps. A step is drawn by its weight, among those that are possible.
+var steps = []struct {
+	weight     int
+	isPossible func(*sequence) bool
+	take       func(*sequence)
+}{
+	{2, always, writing(create)},
+	{6, always, writing(add)},
+	{2, always, writing(overwrite)},
+	{9, func(s *sequence) bool { return s.layout.partitionBy != "" }, writing(replacePartitions)},
+	{12, func(s *sequence) bool { return s.partial != nil }, (*sequence).retry},
+	{6, func(s *sequence) bool { return len(s.shapers) == 0 }, (*sequence).writeWithAnotherTool},
+	{2, func(s *sequence) bool { return len(s.rows) > 0 && !s.hasKey }, (*sequence).writeWithAnotherTool},
+}
+
+func always(*sequence) bool { return true }
+
+func (s *sequence) run() {
+	s.model = s.to.empty()
+	s.families = map[string][]*domain{"k": pick(s.T, families...), "v": pick(s.T, families...), "extra": {cities}}
+	for range pick(s.T, 2, 2, 2, 3, 3, 3, 4, 5) {
+		var possible []func(*sequence)
+		for _, step := range steps {
+			for i := 0; i < step.weight && step.isPossible(s); i++ {
+				possible = append(possible, step.take)
+			}
+		}
+		pick(s.T, possible...)(s)
+	}
+}
+
+// writing returns the step that writes in a mode. If the write is refused, the step follows the advice.
+func writing(how mode) func(*sequence) {
+	return func(s *sequence) {
+		w := s.drawWrite(how, pick(s.T, 1, 2, 2, 3, 3, 3, 4, 4, 4, 5, 5, 0))
+		if len(w.rows) > 1 && s.partial == nil && chance(s.T, 20) {
+			w.locked = []row{pick(s.T, w.rows...)}
+		}
+		var followed []string
+		for name := cmp.Or(string(how), "write"); !s.write(name, w); name = "advice" {
+			refusal := w.summary.GetError()
+			if slices.Contains(followed, refusal) {
+				s.Fatalf("the advice leads in a circle")
+			}
+			if followed = append(followed, refusal); !s.followAdvice(w) {
+				return
+			}
+		}
+	}
+}
+
+// write runs a write, and reports whether it was accepted.
+func (s *sequence) write(name string, w *write) bool {
+	input, lock := "id,lock\n0,none\n", filepath.Join(s.dir, w.name+".lock")
+	var good []row
+	for _, r := range w.rows {
+		if len(w.locked) > 0 && r.agrees(w.locked[0], "id") {
+			input += r.values["id"] + "," + lock + "\n"
+			writeFile(lock, "")
+		} else {
+			input += r.values["id"] + ",none\n"
+			good = append(good, r)
+		}
+	}
+	writeFile(filepath.Join(s.dir, w.name+".csv"), input)
+	a := attempt{name: name, write: w, args: s.commandLine(w), verdict: s.judge(w), want: s.after(w, w.mode, good)}
+	if a.kills = a.verdict == mustAccept && w.canResume() && chance(s.T, killPercent); a.kills && w.isLocal {
+		a.args = append(a.args, "--store", w.name+".store")
+	}
+	earlier := s.layout
+	if !s.try(a) {
+		return false
+	}
+	keepsLayout := len(s.rows) > len(good) || w.mode == replacePartitions
+	if len(good) > 0 && (s.conflicts(w.layout) || keepsLayout && !earlier.admits(s.layout)) {
+		s.Fatalf("the files were %+v, the options %+v, and the files are %+v", earlier, w.layout, s.layout)
+	}
+	if len(w.locked) > 0 {
+		s.partial = w
+	}
+	return true
+}
+
+// canResume reports whether the job can go on after a kill, and still be retried. A local run needs --store
+// for the first, and --continue for the second.
+func (w *write) canResume() bool { return !w.isLocal || len(w.locked) == 0 }
+
+func (s *sequence) commandLine(w *write) []string {
+	args := []string{"submit", "--wait"}
+	if w.isLocal {
+		args = []string{"run"}
+	}
+	if len(w.locked) == 0 {
+		args = append(args, w.query(), w.name+".csv")
+	} else {
+		job := fmt.Sprintf("source: {files: [%s.csv]}\nstages: [{function: gate}, {sql: %q}]", w.name, w.query())
+		s.Logf("%s.yaml, which sets %v aside:\n%s", w.name, w.locked, job)
+		writeFile(filepath.Join(s.dir, w.name+".yaml"), job)
+		if args = append(args, w.name+".yaml", "--max-bad=1", "--retries=1"); w.isLocal {
+			args = append(args, "--save-after=1ns")
+		}
+	}
+	if w.mode != create {
+		args = append(args, "--"+string(w.mode))
+	}
+	options := w.options()
+	for _, name := range slices.Sorted(maps.Keys(options)) {
+		if value := *options[name]; value != "" {
+			args = append(args, "--"+name+"="+value)
+		}
+	}
+	return slices.Concat(args, w.flags, []string{"-o", s.to.output()})
+}
+
+// followAdvice applies one remedy of a refusal to the write. It returns false if there is none to apply.
+func (s *sequence) followAdvice(w *write) bool {
+	var remedies []*pb.Remedy
+	for _, n := range append(w.summary.GetJob().GetFailure().GetNotes(), w.summary.GetRefusal()) {
+		remedies = append(remedies, n.GetRemedies()...)
+	}
+	remedies = slices.DeleteFunc(remedies, func(r *pb.Remedy) bool { return r.GetNeedsValue() || len(r.GetFlags()) == 0 })
+	if len(remedies) == 0 {
+		return false
+	}
+	remedy := pick(s.T, remedies...)
+	for _, flag := range remedy.GetFlags() {
+		name, value, _ := strings.Cut(strings.TrimPrefix(flag, "--"), "=")
+		switch option, how := w.options()[name], mode(name); {
+		case option != nil:
+			*option = value
+		case how == add, remedy.GetDeletesData() && (how == overwrite || how == replacePartitions):
+			w.mode = how
+		default: // the flag must leave the rows as they are
+			w.flags = append(w.flags, flag)
+		}
+	}
+	return true
+}
+
+// retry lets the job that has set a record aside complete its output.
+func (s *sequence) retry() {
+	w := s.partial
+	s.partial = nil
+	must(os.Remove(filepath.Join(s.dir, w.name+".lock")))
+	a := attempt{name: "retry", write: w, args: []string{"retry", w.summary.GetJob().GetId()}, verdict: s.judgeRetry(w), want: s.afterRetry(w)}
+	if w.isLocal {
+		a.args = []string{"run", "--continue", w.summary.GetLocal().GetSavedAs()}
+	}
+	if s.hasKey && a.verdict != mustAccept {
+		return // two jobs have written one key, and the rule doesn't say which of them wins
+	}
+	a.kills = a.verdict == mustAccept && w.canResume() && chance(s.T, 2*killPercent)
+	s.try(a)
+}
+
+func (s *sequence) writeWithAnotherTool() {
+	w := s.drawWrite(add, 2+below(s.T, 3))
+	w.layout = cmp.Or(s.layout, w.layout)
+	// Other tools don't look at the destination, so they get only writes that suit it.
+	differs := func(earlier *write) bool { return !slices.Equal(earlier.columns, w.columns) }
+	if slices.ContainsFunc(s.shapers, differs) || slices.ContainsFunc(w.columns, func(c column) bool { return c.domain == blanks }) {
+		return
+	}
+	tool := s.to.writeWith(s.T, w)
+	s.Logf("%s writes %+v: %s", tool, w.layout, w.query())
+	s.model = s.after(w, add, w.rows)
+	s.check()
+	s.counts.add("written by " + tool)
+}
+
+// killPercent is the share of the writes that are killed. A kill costs as much as five other steps.
+const killPercent = 10
+
+// attempt is a command that should lead to a model.
+type attempt struct {
+	name    string
+	write   *write
+	args    []string
+	verdict verdict
+	want    model
+	kills   bool
+}
+
+// try runs a command, checks the rule, and reports whether the command was accepted.
+func (s *sequence) try(a attempt) bool {
+	before := s.to.snapshot()
+	var o outcome
+	if a.kills {
+		o = s.killAndResume(&a)
+	} else {
+		o = s.millrace(a.args...)
+	}
+	a.write.summary = o.summary()
+	job := a.write.summary.GetJob()
+	a.write.notes = slices.Concat(a.write.notes, job.GetNotes(), job.GetStats().GetCounters().GetNotes())
+	isPartial := job.GetState() == pb.JobState_JOB_STATE_PARTIAL && a.write.summary.GetError() == ""
+	accepted := o.Status == 0 || isPartial
+	switch {
+	case o.Status < 0, accepted && a.verdict == mustRefuse, !accepted && a.verdict == mustAccept:
+		s.Log(o.Stderr) // rapid shrinks a failure only if its message has no IDs or times
+		s.Fatalf("%s %s, but has status %d", a.name, a.verdict, o.Status)
+	case accepted:
+		s.model = a.want
+		s.check()
+		s.counts.add(a.name, string(a.verdict), "accepted")
+	case !maps.Equal(before, s.to.snapshot()):
+		s.Fatalf("%s was refused, but has changed the destination", a.name)
+	default:
+		if a.verdict == mayRefuse { // the job may have staged files
+			s.check()
+		}
+		s.counts.add(a.name, string(a.verdict), "refused")
+	}
+	return accepted
+}
+
+// killAndResume kills the process that commits, reads the destination, and lets the job finish. Some local
+// runs are given up instead: the attempt then becomes a new job that overwrites the destination.
+func (s *sequence) killAndResume(a *attempt) outcome {
+	n, shell := 1+below(s.T, s.to.operations()), s.lab.readyShell()
+	victim, killed, ended := s.lab.worker, make(chan struct{}), make(chan outcome, 1)
+	if a.write.isLocal {
+		victim = shell
+	}
+	s.Logf("with a kill before operation %d: millrace %q", n, a.args)
+	s.lab.wire.arm(n, filepath.Join(s.dir, lake), func() { victim.kill(); close(killed) })
+	go func() { ended <- shell.run(command{Dir: s.dir, Args: a.args}) }()
+	select {
+	case o := <-ended:
+		ended <- o
+	case <-killed:
+	}
+	if !s.lab.wire.disarm() {
+		s.counts.add("kill", "the job had ended")
+		return <-ended
+	}
+	s.lab.shell = nil // it is dead, or waits for the job
+	defer shell.stop()
+	fault := s.checkUnfinished(a.want)
+	if !a.write.isLocal {
+		s.lab.restartWorker()
+	}
+	o := <-ended
+	if fault != nil {
+		s.Fatal(fault)
+	}
+	if !a.write.isLocal {
+		return o
+	}
+	if w := a.write; chance(s.T, 30) {
+		w.mode = overwrite
+		a.name, a.args, a.want = "overwrite after a kill", s.commandLine(w), s.after(w, overwrite, w.rows)
+	}
+	return s.millrace(a.args...)
+}
+
+// checkUnfinished checks that a commit that was killed reads as the old rows, the new rows, or an error.
+func (s *sequence) checkUnfinished(want model) error {
+	var seen []seenRow
+	var err error
+	if s.isTable {
+		seen, _, err = s.to.read()
+	} else {
+		seen, err = s.readWithMillrace("run")
+	}
+	switch {
+	case err != nil:
+		s.counts.add("kill", "read as an error")
+	case s.hasIDsOf(seen):
+		s.counts.add("kill", "read as the old rows")
+	case want.hasIDsOf(seen):
+		s.counts.add("kill", "read as the new rows")
+	default:
+		return fmt.Errorf("after the kill, the rows are\n%v, want\n%v or\n%v", seen, s.rows, want.rows)
+	}
+	return nil
+}
+
+// check compares the model with what the other tool and Millrace read.
+func (s *sequence) check() {
+	compare := func(reader string, seen []seenRow, err error) {
+		if err != nil || !s.isSeenIn(seen) {
+			s.Logf("error: %v\n got %v\nwant %v\nfrom %q", err, seen, s.rows, slices.Sorted(maps.Keys(s.to.snapshot())))
+			s.Fatalf("%s reads other rows", reader)
+		}
+	}
+	seen, found, err := s.to.read()
+	compare("the other tool", seen, err)
+	if s.layout = found; !s.isTable && len(s.rows) > 0 {
+		seen, err = s.readWithMillrace("submit", "--wait")
+		compare("Millrace", seen, err)
+	}
+}
+
+func (s *sequence) readWithMillrace(verb ...string) ([]seenRow, error) {
+	args := append(verb, "SELECT COLUMNS(*)::VARCHAR FROM input", s.to.output(), "--output-format=json", "--batches=1")
+	o := s.lab.readyShell().run(command{Dir: s.dir, Args: args})
+	if o.Status != 0 {
+		return nil, errors.New(o.Stderr)
+	}
+	return parseRows(o.Stdout)
+}
+
+// parseRows parses JSON lines.
+func parseRows(text string) (rows []seenRow, err error) {
+	for line := range strings.Lines(text) {
+		var r seenRow
+		if err := json.Unmarshal([]byte(line), &r); err != nil {
+			return nil, fmt.Errorf("%q: %w", line, err)
+		}
+		rows = append(rows, r)
+	}
+	return rows, nil
+}
+
+func (s *sequence) millrace(args ...string) outcome {
+	o := s.lab.readyShell().run(command{Dir: s.dir, Args: args})
+	s.Logf("millrace %q\n%s", args, o.Stderr)
+	return o
+}

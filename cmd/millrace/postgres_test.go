@@ -30,6 +30,7 @@ func TestJobsWriteTables(t *testing.T) {
 	server := serve(t, testservers.Postgres)
 	for name, test := range map[string]func(*schema){
 		"modes": tableModes, "types": tableTypes, "restart": tableRestart, "faults": tableFaults, "kills": tableKills, "fleet": tableOnCluster,
+		"retries": tableRetries,
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := &schema{world: place(t, map[string]string{"a.csv": "k,n\na,1\nb,2\n", "b.csv": "k,n\na,3\na,4\n"}), server: server.Address, name: name}
@@ -270,4 +271,36 @@ func tableOnCluster(s *schema) {
 	if strings.Contains(c.logs(), tablePassword) {
 		s.Error("the password is in a log")
 	}
+}
+
+// refusesRewrite runs a job that sets a record aside, and writes one row with x in the column k. Its retry would have
+// to replace that row.
+func (w *world) refusesRewrite(sink, reason string) {
+	w.Helper()
+	w.write("xy.txt", "x\ny\n")
+	w.write("rewrite.yaml", "source: {files: [xy.txt], format: lines}\nsink: "+sink+
+		"\nstages: [{command: \"awk '/y/ { exit 3 } 1'\"}, {sql: SELECT max(line) AS k FROM input}]\n")
+	args := []string{"run", "rewrite.yaml", "--store", w.TempDir(), "--retries", "0", "--max-bad", "1"}
+	w.fails(w.run(args...), "wrote 1 row")
+	w.fails(w.run(args...), reason)
+}
+
+func tableRetries(s *schema) {
+	s.refusesRewrite("{postgres: {url: '"+s.url(s.server, "t")+"', if_exists: append}}", "shared table without a key")
+	s.is("TABLE t", "x")
+	s.query("TRUNCATE t; CREATE VIEW v AS TABLE t")
+	s.refusesRewrite("{postgres: {url: '"+s.url(s.server, "v")+"'}}", "it is a view")
+
+	for table, flags := range map[string][]string{"plain": nil, "incremental": {"--incremental", "--retry-bad"}} {
+		for _, bad := range []string{"y", "y", "none"} { // the first retry adds nothing
+			s.env = append(s.env, "BAD="+bad)
+			s.load(table, append(flags, "xy.txt", "--store", table, "--retries", "0", "--max-bad", "1", "--columns", "line VARCHAR",
+				"--command", `awk '$0 == ENVIRON["BAD"] { exit 3 } 1'`)...)
+		}
+		s.is("TABLE "+table, "x y")
+	}
+
+	s.done(s.load("j", `SELECT '{"a": 1, "a": 2}'::JSON j`), "", "equal keys")
+	s.query("ALTER TABLE millrace_commits DROP transactions")
+	s.fails(s.load("u", "SELECT 1 n"), "another version")
 }

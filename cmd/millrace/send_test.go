@@ -87,6 +87,9 @@ func topicSteps(o *outputTopic) {
 	o.done(o.run("run", "SELECT k, 'nan'::DOUBLE x FROM input ORDER BY k DESC", "a.csv", "-o", o.url+"?key=K"), "", "has NaN", "wrote 2 rows")
 	o.done(o.run("run", "-q", "-o", o.url, "--command", "echo {}", ":::", "x", "y"), "")
 	o.got(`b{"k":"b","x":null}`, `a{"k":"a","x":null}`, "x", "y")
+	o.done(o.run("run", "-q", "SELECT 1234567::DOUBLE k", "-o", o.url+"?key=k"), "")
+	o.refusesRewrite("{kafka: {brokers: ['"+strings.Split(o.url, "/")[2]+"'], topics: [steps]}}", "a topic can't take")
+	o.got(`1234567.0{"k":1234567.0}`, `{"k":"x"}`)
 }
 
 // orders writes a Parquet file for some transactions, and returns its messages.
@@ -174,6 +177,7 @@ func TestJobsCallWebhooks(t *testing.T) {
 	needSQL(t)
 	var lock sync.Mutex
 	var rows, keys []string
+	clients := map[string]bool{}
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		lock.Lock()
 		defer lock.Unlock()
@@ -183,6 +187,8 @@ func TestJobsCallWebhooks(t *testing.T) {
 			rows, keys = append(rows, body.Row.K), append(keys, key)
 			w.WriteHeader([]int{http.StatusBadGateway, http.StatusBadRequest, http.StatusOK}[min(len(rows)-1, 2)])
 		}
+		clients[r.RemoteAddr] = true
+		fmt.Fprint(w, "ok")
 	}))
 	defer server.Close()
 	w := parallel(t, map[string]string{
@@ -191,9 +197,10 @@ func TestJobsCallWebhooks(t *testing.T) {
 	})
 	w.fails(w.run("run", "job.yaml", "--store", "store"), "400", "at least 1 of 3")
 	w.done(w.run("run", "job.yaml", "--store", "store"), "", "wrote 3 rows to the webhook")
+	w.refusesRewrite("{webhook: {url: '"+server.URL+"'}}", "a webhook can't take")
 	server.Close()
 	w.fails(w.run("run", "job.yaml"), "connect to the webhook")
-	if got := fmt.Sprint(rows); got != "[b b a]" {
-		t.Errorf("got %s", got)
+	if got := fmt.Sprint(rows); got != "[b b a x]" || len(clients) > 3 {
+		t.Errorf("got %s, over %d connections for 3 runs", got, len(clients))
 	}
 }

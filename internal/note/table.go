@@ -155,7 +155,7 @@ var (
 		"$output is not empty: choose another $1, use --append if all of this input is new to it, "+
 			"or run once with $2, which deletes all its rows and builds it from this input; "+
 			"from then on, --incremental alone adds the input files that are new",
-		otherFolder, deleting(both(option("incremental", "true"), option("overwrite", "true"))))
+		choose(option("output", "")), deleting(both(option("incremental", "true"), option("overwrite", "true"))))
 	OutputDiffers = row("output_differs", Error,
 		"the result doesn't fit the files in the output folder: $reason, or choose another $1", otherFolder)
 	OutputManaged = row("output_managed", Error,

@@ -11,6 +11,7 @@ import (
 	"hash"
 	"io"
 	"strconv"
+	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
@@ -21,6 +22,9 @@ import (
 
 // epochBytes ends an epoch of a send. It counts the records as lines of text.
 const epochBytes = 4 << 20
+
+// fenceTime limits the search for the last mark. A Kafka client would wait forever for a broker that dies meanwhile.
+const fenceTime = 5 * time.Minute
 
 // Receiver is a Sink without a staging area. A job that ends stages its result in the store, and sends it here.
 type Receiver interface {
@@ -59,7 +63,9 @@ func Send(ctx context.Context, to Receiver, a *processor.Attempt, in processor.I
 	to.OnReject(func(bad *processor.BadRecord) error {
 		return processor.Fatal("the record %.100s was refused: %s", bad.Record, bad.Reason)
 	})
-	mark, err := to.Fence(ctx)
+	limited, cancel := context.WithTimeout(ctx, fenceTime)
+	defer cancel()
+	mark, err := to.Fence(limited)
 	if err == nil && len(mark) > 0 {
 		err = json.Unmarshal(mark, &s.sent)
 	}

@@ -201,7 +201,7 @@ func (b *checker) checkFact(f state.Fact) {
 	case *facts.JobEnded:
 		j := b.jobs[id]
 		j.overlong = j.inputCount() > b.w.params.ledger.MaxOutputs
-		if j.before != nil {
+		if j.before != nil && !j.sending() {
 			j.stages, j.plan = j.before, j.planBefore
 			j.results = j.def.resultsIn(j.stages[0].between(0, j.stages[0].width))
 		}

@@ -201,7 +201,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 func (c *client) finish() {
 	c.pending = true
 	switch j := c.w.checker.durable.Job(c.id); {
-	case j != nil && j.CanReopen() && !c.retried && c.w.chance(0.7):
+	case j != nil && j.CanReopen() && (!c.retried || j.Sending()) && c.w.chance(0.7):
 		c.retried, c.readTo, c.result = true, 0, nil
 		if c.w.chance(0.7) {
 			c.def.flaws, c.def.fixed = nil, true

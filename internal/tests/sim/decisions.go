@@ -256,8 +256,8 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	n, job := a.Range.Stage, a.Range.Job
 	logged := b.durable.Job(job)
 	before := logged != nil && a.Fence.Basis < logged.Basis // the job was reopened
-	if j := b.jobs[job]; n > 1 && a.plan.Stages[n-2].Commits && (j == nil || !j.over && !before && (len(j.stages) < n || !j.stages[n-2].complete())) {
-		b.fail("%s commits files of job %d before their list is in the log", k.name, job)
+	if j := b.jobs[job]; n > 1 && (a.plan.Stages[n-2].Commits || plan.Sends(a.plan.Stages[n-1])) && (j == nil || !j.over && !before && (len(j.stages) < n || !j.stages[n-2].complete())) {
+		b.fail("%s commits the result of job %d before it is in the log", k.name, job)
 	}
 	again := func(r *run) bool {
 		gone := logged != nil && logged.Settings.Replaces != 0 && r.From == 0 && r.class == plan.ClassRetryable // the other job's checkpoint

@@ -123,6 +123,9 @@ func (w *world) drawJob(n int) *jobDef {
 	} else if w.chance(0.5) {
 		w.makeGraph(d)
 	}
+	if d.records%2 == 0 {
+		sendInstead(d.plan)
+	}
 	if d.hangs() {
 		d.settings.Limits.BatchTimeout = plan.Limit(w.between(time.Second, 20*time.Second))
 	}
@@ -300,6 +303,15 @@ func (w *world) drawStages(d *jobDef) []*workpb.StagePlan {
 			&workpb.StagePlan{Name: "place", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Commits: true})
 	}
 	return list
+}
+
+// sendInstead replaces the two stages of a plan's commit, if it has one, by a send.
+func sendInstead(p *workpb.Plan) {
+	if n := len(p.Stages); p.Stages[n-1].Commits {
+		step := &workpb.Step{Processor: &workpb.Step_Commit{Commit: &workpb.CommitStep{Phase: workpb.CommitPhase_COMMIT_PHASE_SEND}}}
+		p.Stages[n-3].Output = workpb.OutputKind_OUTPUT_KIND_ARROW
+		p.Stages = append(p.Stages[:n-2], &workpb.StagePlan{Name: "send", Input: workpb.StageInput_STAGE_INPUT_COLLECT, Steps: []*workpb.Step{step}, Commits: true})
+	}
 }
 
 // planned returns the plan that one attempt makes. It has a unique name, and records whether it was

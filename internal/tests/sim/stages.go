@@ -66,12 +66,21 @@ func (j *jobModel) scanned() (list []doneRange) {
 	return list
 }
 
+// sending reports whether only the send of the job's result is unfinished.
+func (j *jobModel) sending() bool {
+	last := len(j.stages) - 1
+	return last > 0 && j.completePrefix() == last && plan.Sends(j.plan.Stages[last])
+}
+
 // reopened undoes a retried job's set-aside ranges, and all stages that depend on other stages.
 func (b *checker) reopened(j *jobModel, committed bool) {
 	j.over = false
 	switch {
 	case j.done:
 		j.before, j.planBefore = j.stages, j.plan
+	case j.sending(): // some of its result may be sent
+		b.w.note("continued send")
+		return
 	case len(j.scanned()) == 0: // it is planned again
 		j.stages = nil
 		return

@@ -75,3 +75,14 @@ func spellings(t *testing.T, db *Table) {
 		wantError(t, tableOf(&pb.PostgresSink{Url: db.to.GetUrl(), Table: name}, "").Check(t.Context()), said)
 	}
 }
+
+func TestRepeatsKey(t *testing.T) {
+	for text, want := range map[string]bool{
+		`{"a": 1, "b": {"c": 2}, "a" : 3}`: true, `[{"b": {"\"": "}", "\"": 2}}]`: true,
+		`[{"a": "a"}, {"a": {"a": "\\", "b": "\"a\":"}}]`: false, `}"\"`: false, `"`: false,
+	} {
+		if repeatsKey([]byte(text)) != want {
+			t.Errorf("%s: want %t", text, want)
+		}
+	}
+}

@@ -44,7 +44,11 @@ func (t *Table) addReceipt(ctx context.Context, s *session, r receipt) error {
 }
 
 func (t *Table) cannotReplace(reason string) error {
-	return processor.Fatal("this retry must replace the job's earlier rows in the table %s, but %s: delete the job's rows, and run it as a new job", t.to.GetTable(), reason)
+	advice := "delete the job's rows, and run it as a new job"
+	if t.incremental { // a new run would skip the job's files
+		advice = "build everything again with --overwrite, which deletes all rows of the table"
+	}
+	return processor.Fatal("this retry must replace the job's earlier rows in the table %s, but %s: %s", t.to.GetTable(), reason, advice)
 }
 
 // checkReplace fails unless the job's earlier rows can be told from all others.
@@ -55,6 +59,8 @@ func (t *Table) checkReplace(ctx context.Context, s *session) error {
 	}
 	var own, all int64
 	switch err := s.conn.QueryRow(ctx, "SELECT count(*) FILTER (WHERE "+isOwn+"), count(*) FROM "+s.table(), earlier.transactions).Scan(&own, &all); {
+	case hasCode(err, "42703"): // it has no xmin
+		return t.cannotReplace("it is a view")
 	case err != nil || all == 0:
 		return err
 	case len(earlier.transactions) == 0:
@@ -67,18 +73,42 @@ func (t *Table) checkReplace(ctx context.Context, s *session) error {
 	return nil
 }
 
-// deleteEarlier deletes the rows that are left of the job's earlier commits. After an error the caller rolls back.
-func (t *Table) deleteEarlier(ctx context.Context, s *session, earlier receipt) error {
-	deleted, err := s.conn.Exec(ctx, "DELETE FROM "+s.table()+" WHERE "+isOwn, earlier.transactions)
-	if err != nil || deleted.RowsAffected() == 0 {
+// checkAdd fails if the table has more of the job's commits than the job knows of. A retry was then stopped after its
+// commit, and only a key would keep its rows from being added twice.
+func (t *Table) checkAdd(ctx context.Context, s *session) error {
+	if t.incremental || len(t.to.GetKey()) > 0 { // an incremental run repeats the same commit instead
+		return nil
+	}
+	earlier, err := t.lastReceipt(ctx, s)
+	if len(earlier.transactions) > t.commits {
+		return processor.Fatal("an earlier retry was stopped after it had added its rows to the table %s, and this one would add them again: "+
+			"run any records that the table still lacks as a new job", t.to.GetTable())
+	}
+	return err
+}
+
+// deleteEarlier deletes the rows that are left of the job's earlier commits. It refuses if the commit has skipped
+// some of the result's rows, because those may be among them. After an error the caller rolls back.
+func (t *Table) deleteEarlier(ctx context.Context, s *session, earlier receipt, skipped bool) error {
+	own := s.table() + " WHERE " + isOwn
+	left, err := s.count(ctx, own, earlier.transactions)
+	if left == 0 {
 		return err
 	}
-	if earlier.updated {
+	switch cascades, err := s.finds(ctx, `FROM pg_constraint WHERE confdeltype NOT IN ('a', 'r')
+		AND confrelid IN (SELECT to_regclass($1) UNION SELECT relid FROM pg_partition_tree(to_regclass($1)))`, s.table()); {
+	case err != nil:
+		return err
+	case skipped:
+		return t.cannotReplace("a trigger skips some of the new rows")
+	case earlier.updated:
 		return t.cannotReplace("some keys have left the result, and the rows that the table had before the job can't be restored")
-	}
-	cascades, err := s.finds(ctx, "FROM pg_constraint WHERE confrelid = to_regclass($1) AND confdeltype NOT IN ('a', 'r')", s.table())
-	if cascades {
+	case cascades:
 		return t.cannotReplace("a foreign key could pass their deletion on to other rows")
+	}
+	deleted, err := s.conn.Exec(ctx, "DELETE FROM "+own, earlier.transactions)
+	if err == nil && deleted.RowsAffected() != left {
+		return t.cannotReplace("a trigger, rule or policy prevents their deletion")
 	}
 	return err
 }
@@ -87,23 +117,31 @@ func (t *Table) deleteEarlier(ctx context.Context, s *session, earlier receipt) 
 // keep their other columns. The earlier rows that are left then have keys that the result has lost.
 func (t *Table) replace(ctx context.Context, s *session, d destination, winners string, earlier receipt) (receipt, error) {
 	if len(d.key) == 0 {
-		if err := t.deleteEarlier(ctx, s, earlier); err != nil {
+		if err := t.deleteEarlier(ctx, s, earlier, false); err != nil {
 			return receipt{}, err
 		}
 		return t.insert(ctx, s, d, winners, receipt{})
 	}
-	both, err := t.insert(ctx, s, d, winners, earlier)
-	if err == nil {
-		err = t.deleteEarlier(ctx, s, earlier)
+	keys, err := s.count(ctx, fmt.Sprintf("(SELECT DISTINCT %s FROM %s) keys", nameList(d.key), winners))
+	if err != nil {
+		return receipt{}, err
 	}
-	return receipt{rows: both.rows - earlier.rows, updated: both.updated}, err
+	both, err := t.insert(ctx, s, d, winners, earlier)
+	written := both.rows - earlier.rows
+	if err == nil {
+		err = t.deleteEarlier(ctx, s, earlier, written < keys)
+	}
+	return receipt{rows: written, updated: both.updated}, err
 }
 
-// hasOthersRows reports whether the table has a row of another writer under one of the winners' keys.
+// hasOthersRows reports whether the table may have a row of another writer under one of the winners' keys. IN finds
+// no key with a NULL, so all such keys count as one.
 func (s *session) hasOthersRows(ctx context.Context, key []column, winners string, own receipt) (bool, error) {
-	query := fmt.Sprintf("FROM %s WHERE (%s) IN (SELECT %[2]s FROM %s)", s.table(), nameList(key), winners)
-	if len(own.transactions) == 0 { // a first commit needs no xmin, which a view lacks
-		return s.finds(ctx, query)
+	isOthers, args := "true", []any{} // a first commit needs no xmin, which a view lacks
+	if len(own.transactions) > 0 {
+		isOthers, args = "NOT "+isOwn, []any{own.transactions}
 	}
-	return s.finds(ctx, query+" AND NOT "+isOwn, own.transactions)
+	return s.finds(ctx, fmt.Sprintf(`FROM %[1]s WHERE %[2]s AND (%[3]s) IN (SELECT %[3]s FROM %[4]s)
+		UNION ALL SELECT FROM %[1]s WHERE %[2]s AND NOT (%[3]s) IS NOT NULL AND EXISTS (SELECT FROM %[4]s WHERE NOT (%[3]s) IS NOT NULL)`,
+		s.table(), isOthers, nameList(key), winners), args...)
 }

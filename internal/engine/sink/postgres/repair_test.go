@@ -35,6 +35,7 @@ func restart(t *testing.T, db *Table) {
 func repairs(t *testing.T, db *Table) {
 	const add, replace, other = workpb.Repair_REPAIR_ADD, workpb.Repair_REPAIR_REPLACE, "INSERT INTO t VALUES ('x')"
 	const keyed = "CREATE TABLE t (v text UNIQUE, n int);"
+	const partitioned = "CREATE TABLE t (v text UNIQUE) PARTITION BY LIST (v); CREATE TABLE part PARTITION OF t DEFAULT"
 	for i, c := range []struct {
 		repair                         workpb.Repair
 		before, between, want, refusal string
@@ -47,11 +48,15 @@ func repairs(t *testing.T, db *Table) {
 		{replace, "", other, "abx", "has no key"},
 		{replace, "", "UPDATE t SET v = 'x' WHERE v = 'a'", "bx", "were changed"},
 		{replace, keyed + other, "", "bcx", ""},
-		{replace, "CREATE TABLE t (v text UNIQUE) PARTITION BY LIST (v); CREATE TABLE u PARTITION OF t DEFAULT", other, "bcx", ""},
+		{replace, partitioned, other, "bcx", ""},
 		{replace, keyed, "UPDATE t SET n = 1", "ab", "were changed"},
 		{replace, keyed, "DELETE FROM millrace_commits", "ab", "is gone"},
 		{replace, keyed + "INSERT INTO t VALUES ('b')", "", "ab", "can't be restored"},
 		{replace, keyed, "CREATE TABLE u (v text REFERENCES t (v) ON DELETE CASCADE)", "ab", "foreign key"},
+		{replace, keyed, "CREATE TRIGGER s BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()", "ab", "a trigger skips"},
+		{replace, "", "CREATE RULE keep AS ON DELETE TO t DO INSTEAD NOTHING", "ab", "prevents their deletion"},
+		{replace, keyed, "CREATE TABLE u (v text REFERENCES t (v) INITIALLY DEFERRED); INSERT INTO u VALUES ('a')", "ab", "violates"},
+		{replace, partitioned, "CREATE TABLE u (v text REFERENCES part (v) ON DELETE CASCADE)", "ab", "foreign key"},
 	} {
 		check(t, db.exec(t.Context(), "DROP TABLE IF EXISTS u, t; %s", c.before))
 		to := &pb.PostgresSink{Url: db.to.GetUrl(), Table: "t", Key: []string{"v"}}
@@ -61,12 +66,14 @@ func repairs(t *testing.T, db *Table) {
 		job := jobOf(to, fmt.Sprint("repair-", i))
 		check(t, commit(t, plan(t, job), "a", "b"))
 		check(t, db.exec(t.Context(), "%s", c.between))
-		job.Retry, job.Repair = 1, c.repair
+		job.Retry, job.Repair, job.Commits = 1, c.repair, []*workpb.Commit{{}}
 		if err := commit(t, plan(t, job), "b", "c"); c.refusal != "" {
 			wantError(t, err, c.refusal)
 		} else if check(t, err); c.repair == replace { // the next retry finds this one's rows
 			job.Retry++
 			check(t, commit(t, plan(t, job), "b", "c"))
+		} else if to.Key == nil { // the job has not learned of this retry's commit
+			wantError(t, NewTable(nil, job).Check(t.Context()), "would add them again")
 		}
 		if got := strings.Join(query(t, db, "SELECT v FROM t ORDER BY v"), ""); got != c.want {
 			t.Errorf("%+v: got %s", c, got)

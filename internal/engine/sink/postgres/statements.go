@@ -62,6 +62,12 @@ func (s *session) finds(ctx context.Context, query string, args ...any) (found b
 	return found, err
 }
 
+// count counts the rows of a query, which begins after FROM.
+func (s *session) count(ctx context.Context, from string, args ...any) (rows int64, err error) {
+	err = s.conn.QueryRow(ctx, "SELECT count(*) FROM "+from, args...).Scan(&rows)
+	return rows, err
+}
+
 // columns returns the columns of a table; none if it is missing.
 func (s *session) columns(ctx context.Context, table string) ([]column, error) {
 	rows, err := s.conn.Query(ctx, `WITH RECURSIVE types AS (

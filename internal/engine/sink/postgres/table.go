@@ -32,6 +32,9 @@ type Table struct {
 	restarted bool   // the job is planned again with wider types
 	staging   string // the staging table's name, without its schema
 	marker    string // see Mark
+
+	commits     int  // the number of the job's earlier commits
+	incremental bool // the retry belongs to an incremental run
 }
 
 // NewTable returns a job's output table. It makes no connection.
@@ -41,11 +44,14 @@ func NewTable(rules *network.Rules, job *workpb.JobContext) *Table {
 	return &Table{
 		session:   session{to: to, rules: rules, zone: cmp.Or(spec.GetTimeZone(), "UTC")},
 		job:       cmp.Or(job.GetWriter(), job.GetJobId()),
-		appends:   to.GetIfExists() == pb.IfExists_IF_EXISTS_APPEND || spec.GetFollow() != nil || job.GetRepair() == workpb.Repair_REPAIR_ADD,
+		appends:   to.GetIfExists() == pb.IfExists_IF_EXISTS_APPEND || spec.GetFollow() != nil,
 		repair:    job.GetRepair(),
 		restarted: len(job.GetWidenings()) > 0,
 		staging:   fmt.Sprintf("%s%s_%d", stagingPrefix, strings.ReplaceAll(job.GetJobId(), "-", "_"), job.GetRetry()),
 		marker:    job.GetPlan().GetSinkMarker(),
+
+		commits:     len(job.GetCommits()),
+		incremental: job.GetWriter() != "",
 	}
 }
 
@@ -123,6 +129,8 @@ func (t *Table) check(ctx context.Context, s *session, existing []column) error 
 		return err
 	case t.repair == workpb.Repair_REPAIR_REPLACE:
 		return t.checkReplace(ctx, s)
+	case t.repair == workpb.Repair_REPAIR_ADD:
+		return t.checkAdd(ctx, s)
 	case t.appends || t.overwrites() || len(t.to.GetKey()) > 0:
 		return nil
 	}
@@ -165,6 +173,9 @@ func (t *Table) Mark(ctx context.Context) (marker string, err error) {
 				if err := t.drop(ctx, s); err != nil {
 					return err
 				}
+			}
+			if columns, _ := s.columns(ctx, s.beside(receipts)); len(columns) > 0 && !slices.Contains(namesOf(columns), "transactions") {
+				return processor.Fatal("another version of Millrace has created %s: drop that table while no job runs", s.beside(receipts))
 			}
 			// The SELECT fails now, and not at the commit, if the receipts belong to another user.
 			// Row security hides the staged rows from users who get the schema's default privileges.

@@ -24,6 +24,9 @@ func (t *Table) rehearse(ctx context.Context, s *session, files []*workpb.Output
 	rollBack := errors.New("roll back")
 	err := s.locked(ctx, s.table(), func() error {
 		_, err := t.move(ctx, s, files)
+		if err == nil {
+			err = s.exec(ctx, "SET CONSTRAINTS ALL IMMEDIATE") // only a commit would check the deferred ones
+		}
 		return cmp.Or(err, rollBack)
 	})
 	if errors.Is(err, rollBack) {
@@ -36,6 +39,9 @@ func (t *Table) rehearse(ctx context.Context, s *session, files []*workpb.Output
 func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 	return t.with(ctx, outage, func(s *session) error {
 		err := s.locked(ctx, s.table(), func() error {
+			if t.repair == workpb.Repair_REPAIR_ADD && len(list.GetFiles()) == 0 { // the job doesn't count it as a commit
+				return nil
+			}
 			if done, err := s.finds(ctx, "FROM "+s.beside(receipts)+" WHERE marker = $1", t.marker); err != nil || done {
 				return err
 			}
@@ -100,7 +106,7 @@ func (t *Table) insert(ctx context.Context, s *session, d destination, winners s
 // may have lost some.
 func (t *Table) winners(ctx context.Context, s *session, files []*workpb.OutputFile) (string, error) {
 	var attempts []byte
-	var written, found int64
+	var written int64
 	for _, file := range files {
 		var attempt, rows int64
 		if _, err := fmt.Sscanf(file.GetAside(), stagedName, &attempt, &rows); err != nil {
@@ -110,7 +116,8 @@ func (t *Table) winners(ctx context.Context, s *session, files []*workpb.OutputF
 	}
 	from := fmt.Sprintf("%s JOIN unnest('{%s}'::bigint[]) WITH ORDINALITY AS winners (_millrace_attempt, _millrace_batch) USING (_millrace_attempt)",
 		s.beside(t.staging), attempts[min(1, len(attempts)):])
-	if err := s.conn.QueryRow(ctx, "SELECT count(*) FROM "+from).Scan(&found); err != nil || found == written {
+	found, err := s.count(ctx, from)
+	if err != nil || found == written {
 		return from, err
 	}
 	return "", processor.InputGone("the staging table %s has %d rows of the result, and workers wrote %d: run the job again", t.staging, found, written)

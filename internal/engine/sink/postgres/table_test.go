@@ -106,6 +106,11 @@ func nullKeys(t *testing.T, db *Table) {
 	check(t, w.WriteRecords(null))
 	_, err = w.Finish()
 	wantError(t, err, "NULL in its key")
+	query(t, db, "INSERT INTO t VALUES (NULL)")
+	if found, err := db.hasOthersRows(t.Context(), []column{{Name: "v"}}, "t", receipt{}); !found {
+		t.Errorf("another writer's row with a NULL in its key is not found: %v", err)
+	}
+	query(t, db, "TRUNCATE t")
 
 	rejected := collectRejects(db)
 	for range 2 {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"fmt"
+	"slices"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
@@ -12,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // markedTypes has PostgreSQL's names for the SQL types that Arrow carries as text.
@@ -66,6 +68,54 @@ func (r *rows) encoderOf(f arrow.Field, values arrow.Array, c column) valueEncod
 	if c.IsArray && isList(f) {
 		return r.arrayEncoder(values.(array.ListLike), c)
 	}
+	encode := r.textEncoder(f, values, c)
+	if c.Base != "jsonb" || columnType(f) != "jsonb" || r.note == nil {
+		return encode
+	}
+	noted := false
+	return func(to []byte, row int) ([]byte, bool) {
+		text, null := encode(to, row)
+		if !noted && repeatsKey(text[len(to):]) {
+			noted = true
+			r.note(note.ChangedOnWrite.New("column", c.Name, "change", "has the type jsonb in the table, which keeps only the last of an object's equal keys"))
+		}
+		return text, null
+	}
+}
+
+// repeatsKey reports whether an object in a JSON text has two keys of the same spelling.
+func repeatsKey(text []byte) bool {
+	keys, starts := make([][]byte, 0, 32), make([]int, 0, 8) // of the open objects, and where each one's keys start
+	var lastString []byte
+	for i := 0; i < len(text); i++ {
+		switch b := text[i]; {
+		case b == '"':
+			from := i
+			for i++; i < len(text)-1 && text[i] != '"'; i++ {
+				if text[i] == '\\' {
+					i++
+				}
+			}
+			lastString = text[from:i]
+		case b == ':':
+			keys = append(keys, lastString)
+		case b == '{':
+			starts = append(starts, len(keys))
+		case b == '}' && len(starts) > 0:
+			start := starts[len(starts)-1]
+			own := keys[start:]
+			slices.SortFunc(own, bytes.Compare)
+			if len(slices.CompactFunc(own, bytes.Equal)) < len(own) {
+				return true
+			}
+			keys, starts = keys[:start], starts[:len(starts)-1]
+		}
+	}
+	return false
+}
+
+// textEncoder is encoderOf for values that become no array.
+func (r *rows) textEncoder(f arrow.Field, values arrow.Array, c column) valueEncoder {
 	format.EncoderOptions{Note: r.note}.NoteLostType(c.Name, f)
 	if texts := r.converted(values, c.Name); texts != nil {
 		return func(to []byte, row int) ([]byte, bool) {

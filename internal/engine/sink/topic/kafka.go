@@ -230,30 +230,35 @@ func (k *Kafka) messages(r *sink.Results) (messages []*kgo.Record, err error) {
 		if batch.NumRows() == 0 {
 			continue
 		}
-		var key arrow.Array
+		keyOf := func(int) []byte { return nil }
 		if at, err := k.keyIn(format.Distinct(batch.Schema())); err != nil {
 			return nil, err
 		} else if at >= 0 {
-			key = batch.Column(at)
+			keyOf = keysOf(batch, at)
 		}
 		row := 0
 		for line := range bytes.Lines(sink.JSONLines(batch, r.Note)) {
-			message := &kgo.Record{Topic: topic, Value: bytes.TrimRight(line, "\n")}
-			if key != nil && !key.IsNull(row) {
-				message.Key = keyBytes(key, row)
-			}
+			message := &kgo.Record{Topic: topic, Key: keyOf(row), Value: bytes.TrimRight(line, "\n")}
 			messages, row = append(messages, message), row+1
 		}
 	}
 	return messages, nil
 }
 
-// keyBytes returns the bytes of a BLOB, and the text of any other value.
-func keyBytes(column arrow.Array, row int) []byte {
-	if blobs, is := column.(interface{ Value(int) []byte }); is {
-		return append([]byte{}, blobs.Value(row)...)
+// keysOf returns a function that gives a row's key: nil for NULL, the bytes of a BLOB, and the text of any other value.
+func keysOf(batch arrow.RecordBatch, column int) func(row int) []byte {
+	textOf := format.ValueTexts(batch)
+	blobs, isBlob := batch.Column(column).(interface{ Value(int) []byte })
+	return func(row int) []byte {
+		switch text, null := textOf([]byte{}, row, column); {
+		case null:
+			return nil
+		case isBlob:
+			return append(text[:0], blobs.Value(row)...)
+		default:
+			return text
+		}
 	}
-	return []byte(column.ValueStr(row))
 }
 
 // Close ends the connection.

@@ -221,6 +221,9 @@ func (w *Webhook) send(ctx context.Context, a *alert, status string) error {
 	return w.post(ctx, request{Status: status, Alert: w.Name, Key: a.Key, Since: a.Since.UTC(), Row: a.Row}, identity)
 }
 
+// maxAnswerBytes is how much of an answer is read. The next request can reuse the connection only after its end.
+const maxAnswerBytes = 64 << 10
+
 // post sends a request. Its repetitions have the same identity.
 func (w *Webhook) post(ctx context.Context, r request, identity string) error {
 	body, err := json.Marshal(r)
@@ -245,6 +248,7 @@ func (w *Webhook) post(ctx context.Context, r request, identity string) error {
 		return err
 	}
 	defer answer.Body.Close()
+	_, _ = io.CopyN(io.Discard, answer.Body, maxAnswerBytes)
 	switch answer.StatusCode {
 	case http.StatusBadRequest, http.StatusRequestEntityTooLarge, http.StatusUnprocessableEntity: // a retry would get the same answer
 		return w.Reject(body, refusal{answer.Status}.Error())

@@ -30,7 +30,7 @@ var (
 
 // numbers produces numbered messages at a steady rate until ctx ends, and returns their count.
 func numbers(ctx context.Context, t *testing.T, broker string) int {
-	client, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.DefaultProduceTopic("numbers"), kgo.AllowAutoTopicCreation(), kgo.AlwaysRetryEOF())
+	client, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.DefaultProduceTopic("numbers"), kgo.AllowAutoTopicCreation(), kgo.AlwaysRetryEOF(), kgo.UnknownTopicRetries(-1))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -267,7 +267,7 @@ func TestAppendAndOverwritePartitionsInAFolder(t *testing.T) {
 	w.want(write("(1, 'a'), (10, 'b')", "--partition-by=k", "--append"), 0, "")
 	w.want(write("(1, 'c'), (10, 'd')", "--partition-by=k", "--append"), 0, "", "wrote 2 files")
 	w.want(write("(1, 'e'), (2, 'f')", "--partition-by=k", "--overwrite-partitions"), 0, "")
-	w.want(write("(1, 'x')", "--overwrite-partitions"), 2, "", "--partition-by")
+	w.want(write("(1, 'x')", "--overwrite-partitions", "--partition-by=v"), 1, "", "partitioned by k")
 	w.want(write("(1, 'x')", "--overwrite", "--append"), 2, "", "keep one")
 	if got := w.duckDB("SELECT string_agg(v, '' ORDER BY v) AS v FROM '" + w.dir + "/out/*/*.csv'"); got != w.duckDB("SELECT 'bdef' AS v") {
 		t.Errorf("the folder has %s", got)

@@ -48,8 +48,8 @@ func TestTextOptionsAreRefusedForDetectedParquet(t *testing.T) {
 		"join.yaml": "source: {ignore_errors: true}\nstages: [{sql: FROM 'p.parquet' NATURAL JOIN 'd.csv'}]\n",
 	})
 	w.want(w.run("", "run", "FROM input", "d.csv", "-o", "p.parquet"), 0, "")
-	w.want(w.run("", "run", "FROM input", "p.parquet", "--encoding", "latin-1"), 1, "", "--encoding", "is Parquet")
-	w.want(w.run("", "run", "job.yaml"), 1, "", "ignore_errors", "is Parquet")
+	w.want(w.run("", "run", "FROM input", "p.parquet", "--encoding", "latin-1"), 1, "", "--encoding", "only be used with text")
+	w.want(w.run("", "run", "job.yaml"), 1, "", "ignore_errors", "only be used with text")
 	w.want(w.run("", "run", "join.yaml", "--encoding", "latin-1"), 0, "n,m\n1,2\n")
 	w.want(w.run("", "run", "FROM input NATURAL JOIN 'p.parquet'", "d.csv", "--encoding", "latin-1"), 0, "n,m\n1,2\n")
 }

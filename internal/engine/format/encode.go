@@ -6,7 +6,6 @@ import (
 	"io"
 	"path"
 	"slices"
-	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
@@ -18,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -60,7 +60,7 @@ func OptionsOf(step *workpb.EncodeStep, tell func(*pb.Note)) EncoderOptions {
 
 // OptionsCalled returns the options that a file's name implies, such as tabs for a.tsv.gz.
 func OptionsCalled(name string) EncoderOptions {
-	_, plain := jobspec.CompressionOf(strings.ToLower(name))
+	_, plain := jobspec.CompressionOf(sqlname.Fold(name))
 	ext := path.Ext(plain)
 	return EncoderOptions{Delimiter: map[string]byte{".tsv": '\t', ".tab": '\t', ".psv": '|'}[ext], ArrowFile: ext != ".arrows"}
 }

@@ -104,7 +104,7 @@ func FolderValue(escaped string, zone *time.Location) Value {
 var numberSyntax = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^-?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d{1,3})?$`) })
 
 func valueOfText(text string, zone *time.Location) Value {
-	switch lower := strings.ToLower(text); lower {
+	switch lower := sqlname.Fold(text); lower {
 	case "true", "false":
 		return Value{BoolValue, lower}
 	case "nan", "inf", "-inf", "infinity", "-infinity":

@@ -16,9 +16,12 @@ import (
 )
 
 // Look implements FileTarget.
-func (f *layout) Look(ctx context.Context, wanted pb.Format) (*source.Held, error) {
-	survey := source.Survey{Roots: f.readable, Folder: f.path, Adds: f.mode.shares() && f.pattern == "", Format: wanted, Replaced: f.repair.mayRemove}
-	held, err := survey.Look(ctx)
+func (f *layout) Look(ctx context.Context, wanted pb.Format) (held *source.Held, err error) {
+	if f.mode == appends && f.pattern != "" { // the subfolders may hold anything, such as the backup of a Delta table
+		err = source.CheckUnmanaged(ctx, f.readable, f.path)
+	} else {
+		held, err = source.Survey{Roots: f.readable, Folder: f.path, Adds: f.mode.shares() && f.pattern == "", Format: wanted, Replaced: f.repair.mayRemove}.Look(ctx)
+	}
 	if errors.As(err, new(*roots.Outside)) { // the first write says so, with advice
 		return nil, nil
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // inbox is a Receiver that fails at one commit: before it, or with a lost answer.
@@ -64,8 +65,9 @@ func (b *inbox) send(t *testing.T, asText bool, parts ...string) error {
 func TestSendContinuesAtItsMark(t *testing.T) {
 	for i := range 12 {
 		b, asText := &inbox{failsAt: 1 + i%3, losesAnswer: i%2 == 0}, i < 6
-		if err := b.send(t, asText, "1,2,3", "", "4,5"); !strings.Contains(fmt.Sprint(err), fmt.Sprintf("at least %d of 5", i%3*2)) {
-			t.Errorf("case %d: %v", i, err)
+		stopped, ok := errors.AsType[*processor.Failure](b.send(t, asText, "1,2,3", "", "4,5"))
+		if !ok || !note.PartlySent.Caused(stopped.Detail) || !strings.Contains(stopped.Error(), fmt.Sprintf("at least %d of 5", i%3*2)) {
+			t.Errorf("case %d: %v", i, stopped)
 		}
 		err := errors.Join(b.send(t, asText, "1", "2,3,4,5"), b.send(t, asText, "1,2,3,4,5"))
 		if got := fmt.Sprint(b.epochs); err != nil || got != "[1,2, 3,4, 5,]" {

@@ -8,6 +8,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 // maxNameBytes is the length to which PostgreSQL cuts names.
@@ -31,7 +32,7 @@ func match(names []string, name string) (int, error) {
 	if at := slices.Index(names, name); at >= 0 {
 		return at, nil
 	}
-	similar := func(other string) bool { return strings.EqualFold(other, name) }
+	similar := func(other string) bool { return sqlname.Equal(other, name) }
 	at := slices.IndexFunc(names, similar)
 	if next := slices.IndexFunc(names[at+1:], similar); next >= 0 {
 		return -1, processor.Fatal("the name %q could mean %q or %q in PostgreSQL: spell it as one of them", name, names[at], names[at+1+next]).OfTable()

@@ -23,6 +23,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
 )
 
 const (
@@ -66,7 +67,7 @@ func (s *session) connect(ctx context.Context) error {
 		return err
 	}
 	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, connectTimeout)
-	maps.DeleteFunc(config.RuntimeParams, func(name, _ string) bool { return strings.EqualFold(name, "timezone") })
+	maps.DeleteFunc(config.RuntimeParams, func(name, _ string) bool { return sqlname.Equal(name, "timezone") })
 	maps.Copy(config.RuntimeParams, map[string]string{"client_encoding": "UTF8", "timezone": s.zone}) // poolers pass these on
 	config.DefaultQueryExecMode = pgx.QueryExecModeExec                                               // poolers don't support prepared statements
 	if s.conn, err = pgx.ConnectConfig(ctx, config); err != nil {

@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
@@ -11,7 +12,9 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -86,7 +89,9 @@ func refusedCommits(t *testing.T, db *Table) {
 	list, err := stage(t, table, "a", "b")
 	check(t, err)
 	query(t, db, "CREATE TABLE t AS SELECT 'other' AS v")
-	wantError(t, table.Place(t.Context(), list), "is not empty")
+	if failed, ok := errors.AsType[*processor.Failure](table.Place(t.Context(), list)); !ok || !note.TableNotEmpty.Caused(failed.Detail) {
+		t.Errorf("a commit to a table with rows: %v", failed)
+	}
 	query(t, db, "ALTER TABLE t ALTER v TYPE char(9)")
 	wantError(t, table.Place(t.Context(), list), "has changed while the job ran")
 	query(t, db, "DELETE FROM "+table.staging+" WHERE v = 'a'")

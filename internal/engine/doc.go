@@ -72,7 +72,7 @@
 //   - In which type does a value leave DuckDB, and in which does a file store it? ExportedType in
 //     format/marks.go, storage in format/stored.go.
 //   - Which type does a folder's column have? folderType in planner/folders.go.
-//   - Which folder does a partition's value get? AppendFolder in format/folders.go, matchPartitions in
+//   - Which folder does a partition's value get? AppendFolder in format/folders.go, isSame in
 //     sink/partition_match.go.
 //   - What does a job take from the folder that it adds to? Look in source/survey.go, planFiles in planner/output.go.
 //   - Which columns and types fit a folder's files? newFitting in format/fit.go, mayConvert in format/exact.go.

@@ -38,11 +38,10 @@ func TestMain(m *testing.M) {
 	flag.Parse()
 	if !longtest.Enabled() { // internal/cli has the quick tests of the command line
 		fmt.Println("SKIPPED: these tests build four programs; make long runs them")
-		// go test hides that line unless it has -v. With no test selected, it prints "[no tests to run]".
-		if err := flag.Set("test.run", "^$"); err != nil {
-			panic(err)
-		}
-		os.Exit(m.Run())
+		// go test hides that line unless it has -v, but shows this one as "[no tests to run]".
+		fmt.Println("testing: warning: no tests to run")
+		// After m.Run, go test would cache this result, and reuse it with LONG_TESTS=1.
+		return
 	}
 	os.Exit(buildAndRun(m))
 }

@@ -676,7 +676,9 @@ type JobDetail struct {
 	// The work over time.
 	Timeline *Timeline `protobuf:"bytes,10,opt,name=timeline,proto3" json:"timeline,omitempty"`
 	// The most frequent errors of attempts and bad records, at most 10.
-	Errors        []*ErrorCount `protobuf:"bytes,11,rep,name=errors,proto3" json:"errors,omitempty"`
+	Errors []*ErrorCount `protobuf:"bytes,11,rep,name=errors,proto3" json:"errors,omitempty"`
+	// The failed, running, retried and slowest items.
+	Items         *ItemTable `protobuf:"bytes,12,opt,name=items,proto3" json:"items,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -788,6 +790,133 @@ func (x *JobDetail) GetErrors() []*ErrorCount {
 	return nil
 }
 
+func (x *JobDetail) GetItems() *ItemTable {
+	if x != nil {
+		return x.Items
+	}
+	return nil
+}
+
+// ItemTable lists a job's notable items, and counts the others.
+type ItemTable struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 1,000 items, or fewer if their texts are long. They are sorted by state, then slowest first.
+	Rows []*Item `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
+	// The items that have no row, by state.
+	Unlisted []*ItemCount `protobuf:"bytes,2,rep,name=unlisted,proto3" json:"unlisted,omitempty"`
+	// The job has an earlier history, such as before a retry or a failover. The attempts and times of that
+	// history are missing, and its retried items count as done.
+	LacksHistory  bool `protobuf:"varint,3,opt,name=lacks_history,json=lacksHistory,proto3" json:"lacks_history,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ItemTable) Reset() {
+	*x = ItemTable{}
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ItemTable) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ItemTable) ProtoMessage() {}
+
+func (x *ItemTable) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ItemTable.ProtoReflect.Descriptor instead.
+func (*ItemTable) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ItemTable) GetRows() []*Item {
+	if x != nil {
+		return x.Rows
+	}
+	return nil
+}
+
+func (x *ItemTable) GetUnlisted() []*ItemCount {
+	if x != nil {
+		return x.Unlisted
+	}
+	return nil
+}
+
+func (x *ItemTable) GetLacksHistory() bool {
+	if x != nil {
+		return x.LacksHistory
+	}
+	return false
+}
+
+// ItemCount is a number of items in one state.
+type ItemCount struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The state.
+	State ItemState `protobuf:"varint,1,opt,name=state,proto3,enum=millrace.v1.ItemState" json:"state,omitempty"`
+	// The number.
+	Items         int64 `protobuf:"varint,2,opt,name=items,proto3" json:"items,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ItemCount) Reset() {
+	*x = ItemCount{}
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ItemCount) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ItemCount) ProtoMessage() {}
+
+func (x *ItemCount) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ItemCount.ProtoReflect.Descriptor instead.
+func (*ItemCount) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ItemCount) GetState() ItemState {
+	if x != nil {
+		return x.State
+	}
+	return ItemState_ITEM_STATE_UNSPECIFIED
+}
+
+func (x *ItemCount) GetItems() int64 {
+	if x != nil {
+		return x.Items
+	}
+	return 0
+}
+
 // StripCell is a part of a job's source. Its shares are from 0 to 1; the rest has not started.
 type StripCell struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -809,7 +938,7 @@ type StripCell struct {
 
 func (x *StripCell) Reset() {
 	*x = StripCell{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -821,7 +950,7 @@ func (x *StripCell) String() string {
 func (*StripCell) ProtoMessage() {}
 
 func (x *StripCell) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -834,7 +963,7 @@ func (x *StripCell) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StripCell.ProtoReflect.Descriptor instead.
 func (*StripCell) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *StripCell) GetDone() float32 {
@@ -908,7 +1037,7 @@ type StageStats struct {
 
 func (x *StageStats) Reset() {
 	*x = StageStats{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -920,7 +1049,7 @@ func (x *StageStats) String() string {
 func (*StageStats) ProtoMessage() {}
 
 func (x *StageStats) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -933,7 +1062,7 @@ func (x *StageStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageStats.ProtoReflect.Descriptor instead.
 func (*StageStats) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *StageStats) GetIndex() uint32 {
@@ -1019,7 +1148,7 @@ type StepStats struct {
 
 func (x *StepStats) Reset() {
 	*x = StepStats{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1031,7 +1160,7 @@ func (x *StepStats) String() string {
 func (*StepStats) ProtoMessage() {}
 
 func (x *StepStats) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1044,7 +1173,7 @@ func (x *StepStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StepStats.ProtoReflect.Descriptor instead.
 func (*StepStats) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *StepStats) GetName() string {
@@ -1078,7 +1207,7 @@ type Timeline struct {
 
 func (x *Timeline) Reset() {
 	*x = Timeline{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1090,7 +1219,7 @@ func (x *Timeline) String() string {
 func (*Timeline) ProtoMessage() {}
 
 func (x *Timeline) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1103,7 +1232,7 @@ func (x *Timeline) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timeline.ProtoReflect.Descriptor instead.
 func (*Timeline) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Timeline) GetStart() *timestamppb.Timestamp {
@@ -1159,7 +1288,7 @@ type JobSample struct {
 
 func (x *JobSample) Reset() {
 	*x = JobSample{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1171,7 +1300,7 @@ func (x *JobSample) String() string {
 func (*JobSample) ProtoMessage() {}
 
 func (x *JobSample) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1184,7 +1313,7 @@ func (x *JobSample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobSample.ProtoReflect.Descriptor instead.
 func (*JobSample) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *JobSample) GetBatches() uint32 {
@@ -1256,7 +1385,7 @@ type TimelineRow struct {
 
 func (x *TimelineRow) Reset() {
 	*x = TimelineRow{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1268,7 +1397,7 @@ func (x *TimelineRow) String() string {
 func (*TimelineRow) ProtoMessage() {}
 
 func (x *TimelineRow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1281,7 +1410,7 @@ func (x *TimelineRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimelineRow.ProtoReflect.Descriptor instead.
 func (*TimelineRow) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *TimelineRow) GetWorker() string {
@@ -1317,7 +1446,7 @@ type Span struct {
 
 func (x *Span) Reset() {
 	*x = Span{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1329,7 +1458,7 @@ func (x *Span) String() string {
 func (*Span) ProtoMessage() {}
 
 func (x *Span) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1342,7 +1471,7 @@ func (x *Span) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Span.ProtoReflect.Descriptor instead.
 func (*Span) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Span) GetFrom() uint32 {
@@ -1397,7 +1526,7 @@ type ErrorCount struct {
 
 func (x *ErrorCount) Reset() {
 	*x = ErrorCount{}
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1409,7 +1538,7 @@ func (x *ErrorCount) String() string {
 func (*ErrorCount) ProtoMessage() {}
 
 func (x *ErrorCount) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_inspect_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_inspect_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1422,7 +1551,7 @@ func (x *ErrorCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ErrorCount.ProtoReflect.Descriptor instead.
 func (*ErrorCount) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_inspect_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ErrorCount) GetMessage() string {
@@ -1504,7 +1633,7 @@ const file_millrace_v1_inspect_service_proto_rawDesc = "" +
 	"\n" +
 	"WorkerList\x12-\n" +
 	"\aworkers\x18\x01 \x03(\v2\x13.millrace.v1.WorkerR\aworkers\x12\x1a\n" +
-	"\bmatching\x18\x02 \x01(\rR\bmatching\"\xd3\x03\n" +
+	"\bmatching\x18\x02 \x01(\rR\bmatching\"\x81\x04\n" +
 	"\tJobDetail\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12(\n" +
 	"\x04spec\x18\x02 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12%\n" +
@@ -1520,7 +1649,15 @@ const file_millrace_v1_inspect_service_proto_rawDesc = "" +
 	"stageCount\x121\n" +
 	"\btimeline\x18\n" +
 	" \x01(\v2\x15.millrace.v1.TimelineR\btimeline\x12/\n" +
-	"\x06errors\x18\v \x03(\v2\x17.millrace.v1.ErrorCountR\x06errors\"\xa4\x01\n" +
+	"\x06errors\x18\v \x03(\v2\x17.millrace.v1.ErrorCountR\x06errors\x12,\n" +
+	"\x05items\x18\f \x01(\v2\x16.millrace.v1.ItemTableR\x05items\"\x8b\x01\n" +
+	"\tItemTable\x12%\n" +
+	"\x04rows\x18\x01 \x03(\v2\x11.millrace.v1.ItemR\x04rows\x122\n" +
+	"\bunlisted\x18\x02 \x03(\v2\x16.millrace.v1.ItemCountR\bunlisted\x12#\n" +
+	"\rlacks_history\x18\x03 \x01(\bR\flacksHistory\"O\n" +
+	"\tItemCount\x12,\n" +
+	"\x05state\x18\x01 \x01(\x0e2\x16.millrace.v1.ItemStateR\x05state\x12\x14\n" +
+	"\x05items\x18\x02 \x01(\x03R\x05items\"\xa4\x01\n" +
 	"\tStripCell\x12\x12\n" +
 	"\x04done\x18\x01 \x01(\x02R\x04done\x12\x18\n" +
 	"\arunning\x18\x02 \x01(\x02R\arunning\x12\x10\n" +
@@ -1598,7 +1735,7 @@ func file_millrace_v1_inspect_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_inspect_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_inspect_service_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_millrace_v1_inspect_service_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_millrace_v1_inspect_service_proto_goTypes = []any{
 	(SpanOutcome)(0),              // 0: millrace.v1.SpanOutcome
 	(*InspectRequest)(nil),        // 1: millrace.v1.InspectRequest
@@ -1609,68 +1746,76 @@ var file_millrace_v1_inspect_service_proto_goTypes = []any{
 	(*WorkerFilter)(nil),          // 6: millrace.v1.WorkerFilter
 	(*WorkerList)(nil),            // 7: millrace.v1.WorkerList
 	(*JobDetail)(nil),             // 8: millrace.v1.JobDetail
-	(*StripCell)(nil),             // 9: millrace.v1.StripCell
-	(*StageStats)(nil),            // 10: millrace.v1.StageStats
-	(*StepStats)(nil),             // 11: millrace.v1.StepStats
-	(*Timeline)(nil),              // 12: millrace.v1.Timeline
-	(*JobSample)(nil),             // 13: millrace.v1.JobSample
-	(*TimelineRow)(nil),           // 14: millrace.v1.TimelineRow
-	(*Span)(nil),                  // 15: millrace.v1.Span
-	(*ErrorCount)(nil),            // 16: millrace.v1.ErrorCount
-	(*ListJobsRequest)(nil),       // 17: millrace.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),      // 18: millrace.v1.ListJobsResponse
-	(*timestamppb.Timestamp)(nil), // 19: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),   // 20: google.protobuf.Duration
-	(*Pool)(nil),                  // 21: millrace.v1.Pool
-	(WorkerState)(0),              // 22: millrace.v1.WorkerState
-	(*Worker)(nil),                // 23: millrace.v1.Worker
-	(*Job)(nil),                   // 24: millrace.v1.Job
-	(*JobSpec)(nil),               // 25: millrace.v1.JobSpec
-	(*RunningBatch)(nil),          // 26: millrace.v1.RunningBatch
-	(*Counters)(nil),              // 27: millrace.v1.Counters
+	(*ItemTable)(nil),             // 9: millrace.v1.ItemTable
+	(*ItemCount)(nil),             // 10: millrace.v1.ItemCount
+	(*StripCell)(nil),             // 11: millrace.v1.StripCell
+	(*StageStats)(nil),            // 12: millrace.v1.StageStats
+	(*StepStats)(nil),             // 13: millrace.v1.StepStats
+	(*Timeline)(nil),              // 14: millrace.v1.Timeline
+	(*JobSample)(nil),             // 15: millrace.v1.JobSample
+	(*TimelineRow)(nil),           // 16: millrace.v1.TimelineRow
+	(*Span)(nil),                  // 17: millrace.v1.Span
+	(*ErrorCount)(nil),            // 18: millrace.v1.ErrorCount
+	(*ListJobsRequest)(nil),       // 19: millrace.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),      // 20: millrace.v1.ListJobsResponse
+	(*timestamppb.Timestamp)(nil), // 21: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),   // 22: google.protobuf.Duration
+	(*Pool)(nil),                  // 23: millrace.v1.Pool
+	(WorkerState)(0),              // 24: millrace.v1.WorkerState
+	(*Worker)(nil),                // 25: millrace.v1.Worker
+	(*Job)(nil),                   // 26: millrace.v1.Job
+	(*JobSpec)(nil),               // 27: millrace.v1.JobSpec
+	(*RunningBatch)(nil),          // 28: millrace.v1.RunningBatch
+	(*Item)(nil),                  // 29: millrace.v1.Item
+	(ItemState)(0),                // 30: millrace.v1.ItemState
+	(*Counters)(nil),              // 31: millrace.v1.Counters
 }
 var file_millrace_v1_inspect_service_proto_depIdxs = []int32{
-	17, // 0: millrace.v1.InspectRequest.job_lists:type_name -> millrace.v1.ListJobsRequest
+	19, // 0: millrace.v1.InspectRequest.job_lists:type_name -> millrace.v1.ListJobsRequest
 	6,  // 1: millrace.v1.InspectRequest.worker_lists:type_name -> millrace.v1.WorkerFilter
 	3,  // 2: millrace.v1.InspectResponse.overview:type_name -> millrace.v1.Overview
 	8,  // 3: millrace.v1.InspectResponse.jobs:type_name -> millrace.v1.JobDetail
-	18, // 4: millrace.v1.InspectResponse.job_lists:type_name -> millrace.v1.ListJobsResponse
+	20, // 4: millrace.v1.InspectResponse.job_lists:type_name -> millrace.v1.ListJobsResponse
 	7,  // 5: millrace.v1.InspectResponse.worker_lists:type_name -> millrace.v1.WorkerList
-	19, // 6: millrace.v1.Overview.now:type_name -> google.protobuf.Timestamp
-	20, // 7: millrace.v1.Overview.longest_lag:type_name -> google.protobuf.Duration
+	21, // 6: millrace.v1.Overview.now:type_name -> google.protobuf.Timestamp
+	22, // 7: millrace.v1.Overview.longest_lag:type_name -> google.protobuf.Duration
 	4,  // 8: millrace.v1.Overview.attention:type_name -> millrace.v1.Attention
 	5,  // 9: millrace.v1.Overview.history:type_name -> millrace.v1.ClusterSample
-	21, // 10: millrace.v1.Overview.pools:type_name -> millrace.v1.Pool
-	19, // 11: millrace.v1.ClusterSample.time:type_name -> google.protobuf.Timestamp
-	22, // 12: millrace.v1.WorkerFilter.state:type_name -> millrace.v1.WorkerState
-	23, // 13: millrace.v1.WorkerList.workers:type_name -> millrace.v1.Worker
-	24, // 14: millrace.v1.JobDetail.job:type_name -> millrace.v1.Job
-	25, // 15: millrace.v1.JobDetail.spec:type_name -> millrace.v1.JobSpec
-	26, // 16: millrace.v1.JobDetail.running:type_name -> millrace.v1.RunningBatch
-	9,  // 17: millrace.v1.JobDetail.strip:type_name -> millrace.v1.StripCell
-	10, // 18: millrace.v1.JobDetail.stages:type_name -> millrace.v1.StageStats
-	12, // 19: millrace.v1.JobDetail.timeline:type_name -> millrace.v1.Timeline
-	16, // 20: millrace.v1.JobDetail.errors:type_name -> millrace.v1.ErrorCount
-	20, // 21: millrace.v1.StripCell.age:type_name -> google.protobuf.Duration
-	27, // 22: millrace.v1.StageStats.counters:type_name -> millrace.v1.Counters
-	20, // 23: millrace.v1.StageStats.slot_time:type_name -> google.protobuf.Duration
-	20, // 24: millrace.v1.StageStats.elapsed:type_name -> google.protobuf.Duration
-	11, // 25: millrace.v1.StageStats.steps:type_name -> millrace.v1.StepStats
-	20, // 26: millrace.v1.StepStats.time:type_name -> google.protobuf.Duration
-	19, // 27: millrace.v1.Timeline.start:type_name -> google.protobuf.Timestamp
-	20, // 28: millrace.v1.Timeline.width:type_name -> google.protobuf.Duration
-	13, // 29: millrace.v1.Timeline.samples:type_name -> millrace.v1.JobSample
-	14, // 30: millrace.v1.Timeline.rows:type_name -> millrace.v1.TimelineRow
-	15, // 31: millrace.v1.TimelineRow.spans:type_name -> millrace.v1.Span
-	0,  // 32: millrace.v1.Span.outcome:type_name -> millrace.v1.SpanOutcome
-	19, // 33: millrace.v1.ErrorCount.newest:type_name -> google.protobuf.Timestamp
-	1,  // 34: millrace.v1.InspectService.Inspect:input_type -> millrace.v1.InspectRequest
-	2,  // 35: millrace.v1.InspectService.Inspect:output_type -> millrace.v1.InspectResponse
-	35, // [35:36] is the sub-list for method output_type
-	34, // [34:35] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	23, // 10: millrace.v1.Overview.pools:type_name -> millrace.v1.Pool
+	21, // 11: millrace.v1.ClusterSample.time:type_name -> google.protobuf.Timestamp
+	24, // 12: millrace.v1.WorkerFilter.state:type_name -> millrace.v1.WorkerState
+	25, // 13: millrace.v1.WorkerList.workers:type_name -> millrace.v1.Worker
+	26, // 14: millrace.v1.JobDetail.job:type_name -> millrace.v1.Job
+	27, // 15: millrace.v1.JobDetail.spec:type_name -> millrace.v1.JobSpec
+	28, // 16: millrace.v1.JobDetail.running:type_name -> millrace.v1.RunningBatch
+	11, // 17: millrace.v1.JobDetail.strip:type_name -> millrace.v1.StripCell
+	12, // 18: millrace.v1.JobDetail.stages:type_name -> millrace.v1.StageStats
+	14, // 19: millrace.v1.JobDetail.timeline:type_name -> millrace.v1.Timeline
+	18, // 20: millrace.v1.JobDetail.errors:type_name -> millrace.v1.ErrorCount
+	9,  // 21: millrace.v1.JobDetail.items:type_name -> millrace.v1.ItemTable
+	29, // 22: millrace.v1.ItemTable.rows:type_name -> millrace.v1.Item
+	10, // 23: millrace.v1.ItemTable.unlisted:type_name -> millrace.v1.ItemCount
+	30, // 24: millrace.v1.ItemCount.state:type_name -> millrace.v1.ItemState
+	22, // 25: millrace.v1.StripCell.age:type_name -> google.protobuf.Duration
+	31, // 26: millrace.v1.StageStats.counters:type_name -> millrace.v1.Counters
+	22, // 27: millrace.v1.StageStats.slot_time:type_name -> google.protobuf.Duration
+	22, // 28: millrace.v1.StageStats.elapsed:type_name -> google.protobuf.Duration
+	13, // 29: millrace.v1.StageStats.steps:type_name -> millrace.v1.StepStats
+	22, // 30: millrace.v1.StepStats.time:type_name -> google.protobuf.Duration
+	21, // 31: millrace.v1.Timeline.start:type_name -> google.protobuf.Timestamp
+	22, // 32: millrace.v1.Timeline.width:type_name -> google.protobuf.Duration
+	15, // 33: millrace.v1.Timeline.samples:type_name -> millrace.v1.JobSample
+	16, // 34: millrace.v1.Timeline.rows:type_name -> millrace.v1.TimelineRow
+	17, // 35: millrace.v1.TimelineRow.spans:type_name -> millrace.v1.Span
+	0,  // 36: millrace.v1.Span.outcome:type_name -> millrace.v1.SpanOutcome
+	21, // 37: millrace.v1.ErrorCount.newest:type_name -> google.protobuf.Timestamp
+	1,  // 38: millrace.v1.InspectService.Inspect:input_type -> millrace.v1.InspectRequest
+	2,  // 39: millrace.v1.InspectService.Inspect:output_type -> millrace.v1.InspectResponse
+	39, // [39:40] is the sub-list for method output_type
+	38, // [38:39] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_inspect_service_proto_init() }
@@ -1688,7 +1833,7 @@ func file_millrace_v1_inspect_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_inspect_service_proto_rawDesc), len(file_millrace_v1_inspect_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   16,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

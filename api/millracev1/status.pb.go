@@ -139,6 +139,71 @@ func (OutcomeClass) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_status_proto_rawDescGZIP(), []int{0}
 }
 
+// ItemState is the state of an Item. Tables list the states in this order.
+type ItemState int32
+
+const (
+	// Unknown.
+	ItemState_ITEM_STATE_UNSPECIFIED ItemState = 0
+	// The item was set aside, or has failed its job.
+	ItemState_ITEM_STATE_FAILED ItemState = 1
+	// An attempt runs.
+	ItemState_ITEM_STATE_RUNNING ItemState = 2
+	// An attempt has failed or was stopped, and no other one runs.
+	ItemState_ITEM_STATE_UNFINISHED ItemState = 3
+	// The item is done, after more than one attempt.
+	ItemState_ITEM_STATE_RETRIED ItemState = 4
+	// The item is done.
+	ItemState_ITEM_STATE_DONE ItemState = 5
+)
+
+// Enum value maps for ItemState.
+var (
+	ItemState_name = map[int32]string{
+		0: "ITEM_STATE_UNSPECIFIED",
+		1: "ITEM_STATE_FAILED",
+		2: "ITEM_STATE_RUNNING",
+		3: "ITEM_STATE_UNFINISHED",
+		4: "ITEM_STATE_RETRIED",
+		5: "ITEM_STATE_DONE",
+	}
+	ItemState_value = map[string]int32{
+		"ITEM_STATE_UNSPECIFIED": 0,
+		"ITEM_STATE_FAILED":      1,
+		"ITEM_STATE_RUNNING":     2,
+		"ITEM_STATE_UNFINISHED":  3,
+		"ITEM_STATE_RETRIED":     4,
+		"ITEM_STATE_DONE":        5,
+	}
+)
+
+func (x ItemState) Enum() *ItemState {
+	p := new(ItemState)
+	*p = x
+	return p
+}
+
+func (x ItemState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ItemState) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_v1_status_proto_enumTypes[1].Descriptor()
+}
+
+func (ItemState) Type() protoreflect.EnumType {
+	return &file_millrace_v1_status_proto_enumTypes[1]
+}
+
+func (x ItemState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ItemState.Descriptor instead.
+func (ItemState) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{1}
+}
+
 // LeaseKind is the kind of work in a lease.
 type LeaseKind int32
 
@@ -193,11 +258,11 @@ func (x LeaseKind) String() string {
 }
 
 func (LeaseKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_status_proto_enumTypes[1].Descriptor()
+	return file_millrace_v1_status_proto_enumTypes[2].Descriptor()
 }
 
 func (LeaseKind) Type() protoreflect.EnumType {
-	return &file_millrace_v1_status_proto_enumTypes[1]
+	return &file_millrace_v1_status_proto_enumTypes[2]
 }
 
 func (x LeaseKind) Number() protoreflect.EnumNumber {
@@ -206,7 +271,7 @@ func (x LeaseKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LeaseKind.Descriptor instead.
 func (LeaseKind) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{1}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{2}
 }
 
 // StreamLimit is the part that limits a stream's speed.
@@ -254,11 +319,11 @@ func (x StreamLimit) String() string {
 }
 
 func (StreamLimit) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_status_proto_enumTypes[2].Descriptor()
+	return file_millrace_v1_status_proto_enumTypes[3].Descriptor()
 }
 
 func (StreamLimit) Type() protoreflect.EnumType {
-	return &file_millrace_v1_status_proto_enumTypes[2]
+	return &file_millrace_v1_status_proto_enumTypes[3]
 }
 
 func (x StreamLimit) Number() protoreflect.EnumNumber {
@@ -267,7 +332,7 @@ func (x StreamLimit) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StreamLimit.Descriptor instead.
 func (StreamLimit) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{3}
 }
 
 // Counters are the totals of one attempt. A job's counters are the sum over its winning attempts.
@@ -907,6 +972,124 @@ func (*DeadLetter_Record) isDeadLetter_Content() {}
 
 func (*DeadLetter_BinaryRecord) isDeadLetter_Content() {}
 
+// Item is the file or value of a call, a bad record, or else the input of a batch.
+type Item struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The start of the value, or the name of the input; at most 400 bytes.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The file that has the value, if any; at most 400 bytes.
+	File string `protobuf:"bytes,2,opt,name=file,proto3" json:"file,omitempty"`
+	// The value's offset in `file`, as in BadRecord.
+	Offset int64 `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
+	// The state.
+	State ItemState `protobuf:"varint,4,opt,name=state,proto3,enum=millrace.v1.ItemState" json:"state,omitempty"`
+	// The calls or attempts, including a running one; 0 if unknown.
+	Attempts uint32 `protobuf:"varint,5,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	// Their time together, without pauses; absent if unknown.
+	Time *durationpb.Duration `protobuf:"bytes,6,opt,name=time,proto3" json:"time,omitempty"`
+	// The latest error, also if a later attempt has succeeded; at most 400 bytes.
+	Error string `protobuf:"bytes,7,opt,name=error,proto3" json:"error,omitempty"`
+	// The worker of the latest attempt; empty if unknown.
+	Worker string `protobuf:"bytes,8,opt,name=worker,proto3" json:"worker,omitempty"`
+	// The stage's index in the plan; 0 for planning, or if unknown.
+	Stage         uint32 `protobuf:"varint,9,opt,name=stage,proto3" json:"stage,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Item) Reset() {
+	*x = Item{}
+	mi := &file_millrace_v1_status_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Item) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Item) ProtoMessage() {}
+
+func (x *Item) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_status_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Item.ProtoReflect.Descriptor instead.
+func (*Item) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Item) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Item) GetFile() string {
+	if x != nil {
+		return x.File
+	}
+	return ""
+}
+
+func (x *Item) GetOffset() int64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *Item) GetState() ItemState {
+	if x != nil {
+		return x.State
+	}
+	return ItemState_ITEM_STATE_UNSPECIFIED
+}
+
+func (x *Item) GetAttempts() uint32 {
+	if x != nil {
+		return x.Attempts
+	}
+	return 0
+}
+
+func (x *Item) GetTime() *durationpb.Duration {
+	if x != nil {
+		return x.Time
+	}
+	return nil
+}
+
+func (x *Item) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *Item) GetWorker() string {
+	if x != nil {
+		return x.Worker
+	}
+	return ""
+}
+
+func (x *Item) GetStage() uint32 {
+	if x != nil {
+		return x.Stage
+	}
+	return 0
+}
+
 // Range locates a batch: a range of positions in one stage of a job.
 type Range struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -924,7 +1107,7 @@ type Range struct {
 
 func (x *Range) Reset() {
 	*x = Range{}
-	mi := &file_millrace_v1_status_proto_msgTypes[6]
+	mi := &file_millrace_v1_status_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -936,7 +1119,7 @@ func (x *Range) String() string {
 func (*Range) ProtoMessage() {}
 
 func (x *Range) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[6]
+	mi := &file_millrace_v1_status_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -949,7 +1132,7 @@ func (x *Range) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Range.ProtoReflect.Descriptor instead.
 func (*Range) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Range) GetJob() uint64 {
@@ -1017,7 +1200,7 @@ type StreamStatus struct {
 
 func (x *StreamStatus) Reset() {
 	*x = StreamStatus{}
-	mi := &file_millrace_v1_status_proto_msgTypes[7]
+	mi := &file_millrace_v1_status_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1029,7 +1212,7 @@ func (x *StreamStatus) String() string {
 func (*StreamStatus) ProtoMessage() {}
 
 func (x *StreamStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[7]
+	mi := &file_millrace_v1_status_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1042,7 +1225,7 @@ func (x *StreamStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStatus.ProtoReflect.Descriptor instead.
 func (*StreamStatus) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *StreamStatus) GetLag() *durationpb.Duration {
@@ -1160,7 +1343,7 @@ type StreamPartition struct {
 
 func (x *StreamPartition) Reset() {
 	*x = StreamPartition{}
-	mi := &file_millrace_v1_status_proto_msgTypes[8]
+	mi := &file_millrace_v1_status_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1172,7 +1355,7 @@ func (x *StreamPartition) String() string {
 func (*StreamPartition) ProtoMessage() {}
 
 func (x *StreamPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[8]
+	mi := &file_millrace_v1_status_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1185,7 +1368,7 @@ func (x *StreamPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamPartition.ProtoReflect.Descriptor instead.
 func (*StreamPartition) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StreamPartition) GetName() string {
@@ -1231,7 +1414,7 @@ type ClosedWindow struct {
 
 func (x *ClosedWindow) Reset() {
 	*x = ClosedWindow{}
-	mi := &file_millrace_v1_status_proto_msgTypes[9]
+	mi := &file_millrace_v1_status_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1243,7 +1426,7 @@ func (x *ClosedWindow) String() string {
 func (*ClosedWindow) ProtoMessage() {}
 
 func (x *ClosedWindow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[9]
+	mi := &file_millrace_v1_status_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1256,7 +1439,7 @@ func (x *ClosedWindow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClosedWindow.ProtoReflect.Descriptor instead.
 func (*ClosedWindow) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ClosedWindow) GetStart() *timestamppb.Timestamp {
@@ -1345,7 +1528,17 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x05range\x18\a \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
 	"\x05batch\x18\b \x01(\rR\x05batch\x12\x18\n" +
 	"\aattempt\x18\t \x01(\rR\aattemptB\t\n" +
-	"\acontent\"S\n" +
+	"\acontent\"\x83\x02\n" +
+	"\x04Item\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04file\x18\x02 \x01(\tR\x04file\x12\x16\n" +
+	"\x06offset\x18\x03 \x01(\x03R\x06offset\x12,\n" +
+	"\x05state\x18\x04 \x01(\x0e2\x16.millrace.v1.ItemStateR\x05state\x12\x1a\n" +
+	"\battempts\x18\x05 \x01(\rR\battempts\x12-\n" +
+	"\x04time\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04time\x12\x14\n" +
+	"\x05error\x18\a \x01(\tR\x05error\x12\x16\n" +
+	"\x06worker\x18\b \x01(\tR\x06worker\x12\x14\n" +
+	"\x05stage\x18\t \x01(\rR\x05stage\"S\n" +
 	"\x05Range\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\rR\x05stage\x12\x12\n" +
@@ -1402,7 +1595,14 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x16OUTCOME_CLASS_BAD_DATA\x10\r\x12\x19\n" +
 	"\x15OUTCOME_CLASS_EXPIRED\x10\x0e\x12\x19\n" +
 	"\x15OUTCOME_CLASS_CRASHED\x10\x0f\x12\x1d\n" +
-	"\x19OUTCOME_CLASS_UNAVAILABLE\x10\x10*\xb2\x01\n" +
+	"\x19OUTCOME_CLASS_UNAVAILABLE\x10\x10*\x9e\x01\n" +
+	"\tItemState\x12\x1a\n" +
+	"\x16ITEM_STATE_UNSPECIFIED\x10\x00\x12\x15\n" +
+	"\x11ITEM_STATE_FAILED\x10\x01\x12\x16\n" +
+	"\x12ITEM_STATE_RUNNING\x10\x02\x12\x19\n" +
+	"\x15ITEM_STATE_UNFINISHED\x10\x03\x12\x16\n" +
+	"\x12ITEM_STATE_RETRIED\x10\x04\x12\x13\n" +
+	"\x0fITEM_STATE_DONE\x10\x05*\xb2\x01\n" +
 	"\tLeaseKind\x12\x1a\n" +
 	"\x16LEASE_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEASE_KIND_PLAN\x10\x01\x12\x16\n" +
@@ -1430,53 +1630,57 @@ func file_millrace_v1_status_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_status_proto_rawDescData
 }
 
-var file_millrace_v1_status_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_millrace_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_millrace_v1_status_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_millrace_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_millrace_v1_status_proto_goTypes = []any{
 	(OutcomeClass)(0),             // 0: millrace.v1.OutcomeClass
-	(LeaseKind)(0),                // 1: millrace.v1.LeaseKind
-	(StreamLimit)(0),              // 2: millrace.v1.StreamLimit
-	(*Counters)(nil),              // 3: millrace.v1.Counters
-	(*Failure)(nil),               // 4: millrace.v1.Failure
-	(*PythonCall)(nil),            // 5: millrace.v1.PythonCall
-	(*Widening)(nil),              // 6: millrace.v1.Widening
-	(*BadRecord)(nil),             // 7: millrace.v1.BadRecord
-	(*DeadLetter)(nil),            // 8: millrace.v1.DeadLetter
-	(*Range)(nil),                 // 9: millrace.v1.Range
-	(*StreamStatus)(nil),          // 10: millrace.v1.StreamStatus
-	(*StreamPartition)(nil),       // 11: millrace.v1.StreamPartition
-	(*ClosedWindow)(nil),          // 12: millrace.v1.ClosedWindow
-	nil,                           // 13: millrace.v1.Counters.CustomEntry
-	(*Note)(nil),                  // 14: millrace.v1.Note
-	(*durationpb.Duration)(nil),   // 15: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
+	(ItemState)(0),                // 1: millrace.v1.ItemState
+	(LeaseKind)(0),                // 2: millrace.v1.LeaseKind
+	(StreamLimit)(0),              // 3: millrace.v1.StreamLimit
+	(*Counters)(nil),              // 4: millrace.v1.Counters
+	(*Failure)(nil),               // 5: millrace.v1.Failure
+	(*PythonCall)(nil),            // 6: millrace.v1.PythonCall
+	(*Widening)(nil),              // 7: millrace.v1.Widening
+	(*BadRecord)(nil),             // 8: millrace.v1.BadRecord
+	(*DeadLetter)(nil),            // 9: millrace.v1.DeadLetter
+	(*Item)(nil),                  // 10: millrace.v1.Item
+	(*Range)(nil),                 // 11: millrace.v1.Range
+	(*StreamStatus)(nil),          // 12: millrace.v1.StreamStatus
+	(*StreamPartition)(nil),       // 13: millrace.v1.StreamPartition
+	(*ClosedWindow)(nil),          // 14: millrace.v1.ClosedWindow
+	nil,                           // 15: millrace.v1.Counters.CustomEntry
+	(*Note)(nil),                  // 16: millrace.v1.Note
+	(*durationpb.Duration)(nil),   // 17: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 18: google.protobuf.Timestamp
 }
 var file_millrace_v1_status_proto_depIdxs = []int32{
-	13, // 0: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	14, // 1: millrace.v1.Counters.notes:type_name -> millrace.v1.Note
-	7,  // 2: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
-	6,  // 3: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
-	5,  // 4: millrace.v1.Failure.call:type_name -> millrace.v1.PythonCall
-	14, // 5: millrace.v1.Failure.notes:type_name -> millrace.v1.Note
-	4,  // 6: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
-	9,  // 7: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
-	15, // 8: millrace.v1.StreamStatus.lag:type_name -> google.protobuf.Duration
-	15, // 9: millrace.v1.StreamStatus.target:type_name -> google.protobuf.Duration
-	16, // 10: millrace.v1.StreamStatus.watermark:type_name -> google.protobuf.Timestamp
-	16, // 11: millrace.v1.StreamStatus.checkpoint:type_name -> google.protobuf.Timestamp
-	15, // 12: millrace.v1.StreamStatus.epoch_time:type_name -> google.protobuf.Duration
-	15, // 13: millrace.v1.StreamStatus.epoch_delay:type_name -> google.protobuf.Duration
-	11, // 14: millrace.v1.StreamStatus.partitions:type_name -> millrace.v1.StreamPartition
-	12, // 15: millrace.v1.StreamStatus.windows:type_name -> millrace.v1.ClosedWindow
-	2,  // 16: millrace.v1.StreamStatus.limit:type_name -> millrace.v1.StreamLimit
-	16, // 17: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
-	16, // 18: millrace.v1.ClosedWindow.start:type_name -> google.protobuf.Timestamp
-	16, // 19: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
-	20, // [20:20] is the sub-list for method output_type
-	20, // [20:20] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	15, // 0: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	16, // 1: millrace.v1.Counters.notes:type_name -> millrace.v1.Note
+	8,  // 2: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
+	7,  // 3: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
+	6,  // 4: millrace.v1.Failure.call:type_name -> millrace.v1.PythonCall
+	16, // 5: millrace.v1.Failure.notes:type_name -> millrace.v1.Note
+	5,  // 6: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
+	11, // 7: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
+	1,  // 8: millrace.v1.Item.state:type_name -> millrace.v1.ItemState
+	17, // 9: millrace.v1.Item.time:type_name -> google.protobuf.Duration
+	17, // 10: millrace.v1.StreamStatus.lag:type_name -> google.protobuf.Duration
+	17, // 11: millrace.v1.StreamStatus.target:type_name -> google.protobuf.Duration
+	18, // 12: millrace.v1.StreamStatus.watermark:type_name -> google.protobuf.Timestamp
+	18, // 13: millrace.v1.StreamStatus.checkpoint:type_name -> google.protobuf.Timestamp
+	17, // 14: millrace.v1.StreamStatus.epoch_time:type_name -> google.protobuf.Duration
+	17, // 15: millrace.v1.StreamStatus.epoch_delay:type_name -> google.protobuf.Duration
+	13, // 16: millrace.v1.StreamStatus.partitions:type_name -> millrace.v1.StreamPartition
+	14, // 17: millrace.v1.StreamStatus.windows:type_name -> millrace.v1.ClosedWindow
+	3,  // 18: millrace.v1.StreamStatus.limit:type_name -> millrace.v1.StreamLimit
+	18, // 19: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
+	18, // 20: millrace.v1.ClosedWindow.start:type_name -> google.protobuf.Timestamp
+	18, // 21: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
+	22, // [22:22] is the sub-list for method output_type
+	22, // [22:22] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_status_proto_init() }
@@ -1494,8 +1698,8 @@ func file_millrace_v1_status_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_status_proto_rawDesc), len(file_millrace_v1_status_proto_rawDesc)),
-			NumEnums:      3,
-			NumMessages:   11,
+			NumEnums:      4,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

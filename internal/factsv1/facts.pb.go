@@ -1327,7 +1327,9 @@ type RangeDone struct {
 	// The result of a planning lease, or the new later stages of a stage that replans.
 	Plan *workv1.Plan `protobuf:"bytes,10,opt,name=plan" json:"plan,omitempty"`
 	// The stage, or its iteration, ends with this range.
-	Last          bool `protobuf:"varint,11,opt,name=last" json:"last,omitempty"`
+	Last bool `protobuf:"varint,11,opt,name=last" json:"last,omitempty"`
+	// As in Outcome.
+	CallRetries   uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries" json:"call_retries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1439,6 +1441,13 @@ func (x *RangeDone) GetLast() bool {
 	return false
 }
 
+func (x *RangeDone) GetCallRetries() uint32 {
+	if x != nil {
+		return x.CallRetries
+	}
+	return 0
+}
+
 // RangeFailed: an attempt failed.
 type RangeFailed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1451,7 +1460,9 @@ type RangeFailed struct {
 	// The batch has spent an attempt.
 	Spends bool `protobuf:"varint,5,opt,name=spends" json:"spends,omitempty"`
 	// The range is one record, which has failed in all its calls.
-	Call          bool `protobuf:"varint,6,opt,name=call" json:"call,omitempty"`
+	Call bool `protobuf:"varint,6,opt,name=call" json:"call,omitempty"`
+	// As in Outcome.
+	CallRetries   uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries" json:"call_retries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1526,6 +1537,13 @@ func (x *RangeFailed) GetCall() bool {
 		return x.Call
 	}
 	return false
+}
+
+func (x *RangeFailed) GetCallRetries() uint32 {
+	if x != nil {
+		return x.CallRetries
+	}
+	return 0
 }
 
 // RangeCrashed: a worker crashed while it ran a batch. The batch's next attempt runs alone.
@@ -2459,7 +2477,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12\x0e\n" +
 	"\x02at\x18\x03 \x01(\x03R\x02at\"5\n" +
 	"\tHandedOut\x12(\n" +
-	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\xd6\x03\n" +
+	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\xf9\x03\n" +
 	"\tRangeDone\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x10R\x02at\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2472,14 +2490,16 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04time\x18\t \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12*\n" +
 	"\x04plan\x18\n" +
 	" \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x12\n" +
-	"\x04last\x18\v \x01(\bR\x04last\"\xf1\x01\n" +
+	"\x04last\x18\v \x01(\bR\x04last\x12!\n" +
+	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\x94\x02\n" +
 	"\vRangeFailed\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12/\n" +
 	"\x05class\x18\x03 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
 	"\x06detail\x18\x04 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x16\n" +
 	"\x06spends\x18\x05 \x01(\bR\x06spends\x12\x12\n" +
-	"\x04call\x18\x06 \x01(\bR\x04call\"z\n" +
+	"\x04call\x18\x06 \x01(\bR\x04call\x12!\n" +
+	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"z\n" +
 	"\fRangeCrashed\x12*\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +

@@ -366,6 +366,7 @@ type Job struct {
 	Fragments   int64                `protobuf:"varint,15,opt,name=fragments" json:"fragments,omitempty"`
 	Stages      []*Stage             `protobuf:"bytes,16,rep,name=stages" json:"stages,omitempty"`
 	Retries     int64                `protobuf:"varint,17,opt,name=retries" json:"retries,omitempty"`
+	Repeats     int64                `protobuf:"varint,60,opt,name=repeats" json:"repeats,omitempty"`
 	Time        *millracev1.SlotTime `protobuf:"bytes,18,opt,name=time" json:"time,omitempty"`
 	Read        int64                `protobuf:"varint,19,opt,name=read" json:"read,omitempty"`
 	ReadOutputs int64                `protobuf:"varint,20,opt,name=read_outputs,json=readOutputs" json:"read_outputs,omitempty"`
@@ -540,6 +541,13 @@ func (x *Job) GetStages() []*Stage {
 func (x *Job) GetRetries() int64 {
 	if x != nil {
 		return x.Retries
+	}
+	return 0
+}
+
+func (x *Job) GetRepeats() int64 {
+	if x != nil {
+		return x.Repeats
 	}
 	return 0
 }
@@ -1252,7 +1260,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\ttemporary\x18\x06 \x01(\bR\ttemporary\"E\n" +
 	"\tCertified\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xc3\n" +
+	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xdd\n" +
 	"\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
@@ -1272,7 +1280,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x04plan\x18\x0e \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x1c\n" +
 	"\tfragments\x18\x0f \x01(\x03R\tfragments\x120\n" +
 	"\x06stages\x18\x10 \x03(\v2\x18.millrace.facts.v1.StageR\x06stages\x12\x18\n" +
-	"\aretries\x18\x11 \x01(\x03R\aretries\x12)\n" +
+	"\aretries\x18\x11 \x01(\x03R\aretries\x12\x18\n" +
+	"\arepeats\x18< \x01(\x03R\arepeats\x12)\n" +
 	"\x04time\x18\x12 \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12\x12\n" +
 	"\x04read\x18\x13 \x01(\x03R\x04read\x12!\n" +
 	"\fread_outputs\x18\x14 \x01(\x03R\vreadOutputs\x12\x18\n" +

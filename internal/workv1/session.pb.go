@@ -854,7 +854,11 @@ type Progress struct {
 	// The share of the batch's work that is done, from 0 to 1; 0 if unknown.
 	ShareDone float32 `protobuf:"fixed32,6,opt,name=share_done,json=shareDone,proto3" json:"share_done,omitempty"`
 	// A stream's state.
-	Stream        *millracev1.StreamStatus `protobuf:"bytes,7,opt,name=stream,proto3" json:"stream,omitempty"`
+	Stream *millracev1.StreamStatus `protobuf:"bytes,7,opt,name=stream,proto3" json:"stream,omitempty"`
+	// As in Outcome.
+	Input string `protobuf:"bytes,8,opt,name=input,proto3" json:"input,omitempty"`
+	// The record whose call is running or waits for its retry, if it is known.
+	Call          *millracev1.Item `protobuf:"bytes,9,opt,name=call,proto3" json:"call,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -938,6 +942,20 @@ func (x *Progress) GetStream() *millracev1.StreamStatus {
 	return nil
 }
 
+func (x *Progress) GetInput() string {
+	if x != nil {
+		return x.Input
+	}
+	return ""
+}
+
+func (x *Progress) GetCall() *millracev1.Item {
+	if x != nil {
+		return x.Call
+	}
+	return nil
+}
+
 // Outcome is the report of one attempt. The coordinator accepts it if its range is still needed,
 // even if an earlier leader granted the lease.
 type Outcome struct {
@@ -984,7 +1002,15 @@ type Outcome struct {
 	// The part of `elapsed` that failed calls and their pauses took.
 	RetryTime *durationpb.Duration `protobuf:"bytes,21,opt,name=retry_time,json=retryTime,proto3" json:"retry_time,omitempty"`
 	// The latest error of a call that was repeated; at most 400 bytes.
-	RetriedError  string `protobuf:"bytes,22,opt,name=retried_error,json=retriedError,proto3" json:"retried_error,omitempty"`
+	RetriedError string `protobuf:"bytes,22,opt,name=retried_error,json=retriedError,proto3" json:"retried_error,omitempty"`
+	// The name of the batch's input from the source, for display; at most 400 bytes.
+	Input string `protobuf:"bytes,23,opt,name=input,proto3" json:"input,omitempty"`
+	// The failed, retried and slowest records of a batch of calls; at most 100.
+	Calls []*millracev1.Item `protobuf:"bytes,24,rep,name=calls,proto3" json:"calls,omitempty"`
+	// The calls that repeated a failed call.
+	CallRetries uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries,proto3" json:"call_retries,omitempty"`
+	// The records whose calls succeeded after a failure, including those in `calls`.
+	Recovered     uint32 `protobuf:"varint,26,opt,name=recovered,proto3" json:"recovered,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1159,6 +1185,34 @@ func (x *Outcome) GetRetriedError() string {
 	return ""
 }
 
+func (x *Outcome) GetInput() string {
+	if x != nil {
+		return x.Input
+	}
+	return ""
+}
+
+func (x *Outcome) GetCalls() []*millracev1.Item {
+	if x != nil {
+		return x.Calls
+	}
+	return nil
+}
+
+func (x *Outcome) GetCallRetries() uint32 {
+	if x != nil {
+		return x.CallRetries
+	}
+	return 0
+}
+
+func (x *Outcome) GetRecovered() uint32 {
+	if x != nil {
+		return x.Recovered
+	}
+	return 0
+}
+
 // Stop says where a batch of calls ended, because its time was over or a call failed. The output
 // and the counters cover only the positions before `at`. Later positions are leased again.
 type Stop struct {
@@ -1168,7 +1222,9 @@ type Stop struct {
 	// Set if the record at `at` failed in all its calls.
 	Failure *millracev1.Failure `protobuf:"bytes,2,opt,name=failure,proto3" json:"failure,omitempty"`
 	// With `failure`: the position after that record.
-	FailedTo      int64 `protobuf:"varint,3,opt,name=failed_to,json=failedTo,proto3" json:"failed_to,omitempty"`
+	FailedTo int64 `protobuf:"varint,3,opt,name=failed_to,json=failedTo,proto3" json:"failed_to,omitempty"`
+	// With `failure`: the calls of that record. Outcome.calls omits it.
+	Call          *millracev1.Item `protobuf:"bytes,4,opt,name=call,proto3" json:"call,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1222,6 +1278,13 @@ func (x *Stop) GetFailedTo() int64 {
 		return x.FailedTo
 	}
 	return 0
+}
+
+func (x *Stop) GetCall() *millracev1.Item {
+	if x != nil {
+		return x.Call
+	}
+	return nil
 }
 
 // Output is the output of one batch, or of several batches concatenated in source order.
@@ -2536,7 +2599,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\bprogress\x18\x02 \x03(\v2\x1a.millrace.work.v1.ProgressR\bprogress\x12\x1d\n" +
 	"\n" +
 	"used_cores\x18\x03 \x01(\x02R\tusedCores\x12*\n" +
-	"\x11used_memory_bytes\x18\x04 \x01(\x03R\x0fusedMemoryBytes\"\xf4\x01\n" +
+	"\x11used_memory_bytes\x18\x04 \x01(\x03R\x0fusedMemoryBytes\"\xb1\x02\n" +
 	"\bProgress\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x03R\arecords\x12\x14\n" +
@@ -2546,7 +2609,9 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"slowRecord\x12\x1d\n" +
 	"\n" +
 	"share_done\x18\x06 \x01(\x02R\tshareDone\x121\n" +
-	"\x06stream\x18\a \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\"\x95\a\n" +
+	"\x06stream\x18\a \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\x12\x14\n" +
+	"\x05input\x18\b \x01(\tR\x05input\x12%\n" +
+	"\x04call\x18\t \x01(\v2\x11.millrace.v1.ItemR\x04call\"\x95\b\n" +
 	"\aOutcome\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2570,11 +2635,16 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\trate_wait\x18\x14 \x01(\v2\x19.google.protobuf.DurationR\brateWait\x128\n" +
 	"\n" +
 	"retry_time\x18\x15 \x01(\v2\x19.google.protobuf.DurationR\tretryTime\x12#\n" +
-	"\rretried_error\x18\x16 \x01(\tR\fretriedError\"c\n" +
+	"\rretried_error\x18\x16 \x01(\tR\fretriedError\x12\x14\n" +
+	"\x05input\x18\x17 \x01(\tR\x05input\x12'\n" +
+	"\x05calls\x18\x18 \x03(\v2\x11.millrace.v1.ItemR\x05calls\x12!\n" +
+	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x12\x1c\n" +
+	"\trecovered\x18\x1a \x01(\rR\trecovered\"\x8a\x01\n" +
 	"\x04Stop\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12.\n" +
 	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1b\n" +
-	"\tfailed_to\x18\x03 \x01(\x03R\bfailedTo\"\xcf\x01\n" +
+	"\tfailed_to\x18\x03 \x01(\x03R\bfailedTo\x12%\n" +
+	"\x04call\x18\x04 \x01(\v2\x11.millrace.v1.ItemR\x04call\"\xcf\x01\n" +
 	"\x06Output\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.millrace.work.v1.OutputKindR\x04kind\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x18\n" +
@@ -2739,17 +2809,18 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(millracev1.LeaseKind)(0),       // 25: millrace.v1.LeaseKind
 	(*millracev1.Range)(nil),        // 26: millrace.v1.Range
 	(*millracev1.StreamStatus)(nil), // 27: millrace.v1.StreamStatus
-	(millracev1.OutcomeClass)(0),    // 28: millrace.v1.OutcomeClass
-	(*millracev1.Counters)(nil),     // 29: millrace.v1.Counters
-	(*millracev1.Failure)(nil),      // 30: millrace.v1.Failure
-	(*Plan)(nil),                    // 31: millrace.work.v1.Plan
-	(OutputKind)(0),                 // 32: millrace.work.v1.OutputKind
-	(*millracev1.JobSpec)(nil),      // 33: millrace.v1.JobSpec
-	(*StagePlan)(nil),               // 34: millrace.work.v1.StagePlan
-	(*millracev1.Upload)(nil),       // 35: millrace.v1.Upload
-	(*millracev1.Widening)(nil),     // 36: millrace.v1.Widening
-	(*FileList)(nil),                // 37: millrace.work.v1.FileList
-	(*Fragment)(nil),                // 38: millrace.work.v1.Fragment
+	(*millracev1.Item)(nil),         // 28: millrace.v1.Item
+	(millracev1.OutcomeClass)(0),    // 29: millrace.v1.OutcomeClass
+	(*millracev1.Counters)(nil),     // 30: millrace.v1.Counters
+	(*millracev1.Failure)(nil),      // 31: millrace.v1.Failure
+	(*Plan)(nil),                    // 32: millrace.work.v1.Plan
+	(OutputKind)(0),                 // 33: millrace.work.v1.OutputKind
+	(*millracev1.JobSpec)(nil),      // 34: millrace.v1.JobSpec
+	(*StagePlan)(nil),               // 35: millrace.work.v1.StagePlan
+	(*millracev1.Upload)(nil),       // 36: millrace.v1.Upload
+	(*millracev1.Widening)(nil),     // 37: millrace.v1.Widening
+	(*FileList)(nil),                // 38: millrace.work.v1.FileList
+	(*Fragment)(nil),                // 39: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	3,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
@@ -2769,66 +2840,69 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	9,  // 14: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
 	5,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
 	27, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
-	5,  // 17: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
-	25, // 18: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	26, // 19: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
-	28, // 20: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	12, // 21: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
-	29, // 22: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	30, // 23: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	24, // 24: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	31, // 25: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
-	12, // 26: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
-	11, // 27: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
-	24, // 28: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	24, // 29: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
-	24, // 30: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
-	24, // 31: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
-	24, // 32: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
-	30, // 33: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
-	32, // 34: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
-	14, // 35: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
-	15, // 36: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
-	18, // 37: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
-	21, // 38: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
-	22, // 39: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
-	24, // 40: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	2,  // 41: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
-	26, // 42: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	24, // 43: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
-	24, // 44: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	5,  // 45: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
-	5,  // 46: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
-	33, // 47: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	34, // 48: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
-	31, // 49: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
-	35, // 50: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	36, // 51: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	37, // 52: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
-	17, // 53: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
-	0,  // 54: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
-	16, // 55: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
-	5,  // 56: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	25, // 57: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	26, // 58: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	20, // 59: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	12, // 60: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	24, // 61: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	30, // 62: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	19, // 63: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
-	17, // 64: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
-	24, // 65: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	12, // 66: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
-	38, // 67: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	5,  // 68: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	5,  // 69: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	1,  // 70: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	13, // 71: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	71, // [71:72] is the sub-list for method output_type
-	70, // [70:71] is the sub-list for method input_type
-	70, // [70:70] is the sub-list for extension type_name
-	70, // [70:70] is the sub-list for extension extendee
-	0,  // [0:70] is the sub-list for field type_name
+	28, // 17: millrace.work.v1.Progress.call:type_name -> millrace.v1.Item
+	5,  // 18: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
+	25, // 19: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	26, // 20: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
+	29, // 21: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	12, // 22: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
+	30, // 23: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	31, // 24: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	24, // 25: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	32, // 26: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
+	12, // 27: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
+	11, // 28: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
+	24, // 29: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	24, // 30: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	24, // 31: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
+	24, // 32: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
+	24, // 33: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
+	28, // 34: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
+	31, // 35: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
+	28, // 36: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
+	33, // 37: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
+	14, // 38: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
+	15, // 39: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
+	18, // 40: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
+	21, // 41: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
+	22, // 42: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
+	24, // 43: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	2,  // 44: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
+	26, // 45: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	24, // 46: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
+	24, // 47: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	5,  // 48: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
+	5,  // 49: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
+	34, // 50: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	35, // 51: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
+	32, // 52: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
+	36, // 53: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	37, // 54: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	38, // 55: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
+	17, // 56: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
+	0,  // 57: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
+	16, // 58: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
+	5,  // 59: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	25, // 60: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	26, // 61: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	20, // 62: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	12, // 63: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	24, // 64: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	31, // 65: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	19, // 66: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
+	17, // 67: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
+	24, // 68: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	12, // 69: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
+	39, // 70: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	5,  // 71: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	5,  // 72: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	1,  // 73: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	13, // 74: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	74, // [74:75] is the sub-list for method output_type
+	73, // [73:74] is the sub-list for method input_type
+	73, // [73:73] is the sub-list for extension type_name
+	73, // [73:73] is the sub-list for extension extendee
+	0,  // [0:73] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }

@@ -197,6 +197,14 @@ var (
 	WantsLines = row("wants_lines", Hint, "to get each line of $input in the column line, add $1", asLines)
 )
 
+// The limits on time, and the way past any limit.
+var (
+	CallTimedOut   = row("call_timed_out", Error, "the call ran longer than the $timeout allowed (raise --timeout)")
+	MissedDeadline = row("missed_deadline", Error, "the job was not done $deadline after its submission")
+	RetryWithLimit = row("retry_with_limit", Hint,
+		"to continue with a higher limit: $1$then", choose(run("retry", "$job", "--$flag", "$limit")))
+)
+
 // The advice that depends on how the client runs the job.
 var (
 	UploadInput = row("upload_input", Hint,

@@ -127,7 +127,7 @@ var mayImport = map[string][]string{
 
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist", "internal/mask"}, base...),
 	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
-	"internal/engine": {"internal/store", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
+	"internal/engine": {"internal/store", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "internal/workv1", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
 	"internal/engine/processor": {"internal/needs", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},

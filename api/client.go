@@ -61,10 +61,16 @@ func (c *Client) List(ctx context.Context, limit int) ([]*pb.Job, error) {
 
 // Find lists the jobs that match a filter, newest first.
 func (c *Client) Find(ctx context.Context, filter *pb.ListJobsRequest) ([]*pb.Job, error) {
+	response, err := c.Page(ctx, filter)
+	return response.GetJobs(), err
+}
+
+// Page is Find with the number of all jobs that match.
+func (c *Client) Page(ctx context.Context, filter *pb.ListJobsRequest) (*pb.ListJobsResponse, error) {
 	request := &pb.ListJobsRequest{AllowStale: c.stale}
 	proto.Merge(request, filter)
 	response, err := c.jobs.ListJobs(ctx, request)
-	return response.GetJobs(), clientError(err)
+	return response, clientError(err)
 }
 
 // Inspect returns an overview of the cluster, and the jobs and workers that the request asks for.
@@ -101,7 +107,16 @@ func (c *Client) DropDeadLetters(ctx context.Context, id string) error {
 // Retry continues a job that failed, was cancelled or has dead letters. Finished batches don't
 // run again. Retry returns immediately; use Watch to follow the job.
 func (c *Client) Retry(ctx context.Context, id string) (*pb.RetryJobResponse, error) {
-	response, err := c.jobs.RetryJob(ctx, &pb.RetryJobRequest{Id: id})
+	return c.RetryWith(ctx, &pb.RetryJobRequest{Id: id})
+}
+
+// RetryWith is Retry with changes to the job. It sets the missing hashes of request.Programs. If the
+// returned job is uploading, call Upload with those files.
+func (c *Client) RetryWith(ctx context.Context, request *pb.RetryJobRequest) (*pb.RetryJobResponse, error) {
+	if err := hashUploads(ctx, request.GetPrograms()); err != nil {
+		return nil, clientError(err)
+	}
+	response, err := c.jobs.RetryJob(ctx, request)
 	return response, clientError(err)
 }
 

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 )
 
@@ -52,20 +53,37 @@ func Replacing(id string) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Replaces = id }
 }
 
-// Submit adds a job. The key makes the call idempotent: submitting the same key again returns
-// the existing job. An empty key is replaced with a random one, so that internal retries never
-// add a second job.
+// InLocalTimeZone declares that the job's time zone is this machine's, and not the user's choice. The job
+// of a used key then keeps its own zone.
+func InLocalTimeZone() SubmitOption {
+	return func(r *pb.SubmitJobRequest) { r.LocalTimeZone = true }
+}
+
+// Submit adds a job. The key makes the call safe to repeat: the same key returns the existing job, and
+// retries it with the new limits if it is incomplete. An empty key is replaced with a random one, so that
+// internal retries never add a second job.
 func (c *Client) Submit(ctx context.Context, spec *pb.JobSpec, key string, options ...SubmitOption) (*pb.Job, error) {
-	return c.submit(ctx, &pb.SubmitJobRequest{Spec: spec, Key: key}, options)
+	response, err := c.Ensure(ctx, spec, key, options...)
+	return response.GetJob(), err
+}
+
+// Ensure is Submit with the whole answer, which says whether the key's job existed, and was retried.
+func (c *Client) Ensure(ctx context.Context, spec *pb.JobSpec, key string, options ...SubmitOption) (*pb.SubmitJobResponse, error) {
+	request := &pb.SubmitJobRequest{Spec: spec, Key: key}
+	if key != "" || !jobspec.GoesToClient(spec.GetSink()) {
+		request.RealPaths = jobspec.RealPaths(spec)
+	}
+	return c.submit(ctx, request, options)
 }
 
 // Plan adds a job that is done as soon as it is planned. It fails as the job would, for example on a missing
 // file or an unknown column.
 func (c *Client) Plan(ctx context.Context, spec *pb.JobSpec, options ...SubmitOption) (*pb.Job, error) {
-	return c.submit(ctx, &pb.SubmitJobRequest{Spec: spec, PlanOnly: true}, options)
+	response, err := c.submit(ctx, &pb.SubmitJobRequest{Spec: spec, PlanOnly: true}, options)
+	return response.GetJob(), err
 }
 
-func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, options []SubmitOption) (*pb.Job, error) {
+func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, options []SubmitOption) (*pb.SubmitJobResponse, error) {
 	for _, option := range options {
 		option(request)
 	}
@@ -76,11 +94,11 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 		request.Key, request.TemporaryKey = rand.Text(), true
 	}
 	if proto.Size(request) > maxSmallSubmission {
-		job, err := c.submitLarge(traced(ctx), request)
-		return job, clientError(err)
+		response, err := c.submitLarge(traced(ctx), request)
+		return response, clientError(err)
 	}
 	response, err := c.jobs.SubmitJob(traced(ctx), request)
-	return response.GetJob(), clientError(err)
+	return response, clientError(err)
 }
 
 // maxSmallSubmission is the largest request for SubmitJob, in bytes. A valid job of this size stays
@@ -88,22 +106,22 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 const maxSmallSubmission = 64 << 10
 
 // submitLarge sends a request in pieces. It retries as a unary call does.
-func (c *Client) submitLarge(ctx context.Context, request *pb.SubmitJobRequest) (*pb.Job, error) {
+func (c *Client) submitLarge(ctx context.Context, request *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
 	encoded, err := proto.Marshal(request)
 	if err != nil {
 		return nil, errorf(Invalid, "encode the job: %v", err)
 	}
 	var r backoff
 	for until := time.Now().Add(callRetryTimeout); ; {
-		job, err := c.sendPieces(ctx, encoded)
+		response, err := c.sendPieces(ctx, encoded)
 		if err == nil || time.Now().After(until) || !c.shouldReconnect(ctx, err, false, &r) {
-			return job, err
+			return response, err
 		}
 	}
 }
 
 // sendPieces makes one call of SubmitLargeJob.
-func (c *Client) sendPieces(ctx context.Context, encoded []byte) (*pb.Job, error) {
+func (c *Client) sendPieces(ctx context.Context, encoded []byte) (*pb.SubmitJobResponse, error) {
 	stream, err := c.jobs.SubmitLargeJob(ctx)
 	if err != nil {
 		return nil, err
@@ -115,8 +133,11 @@ func (c *Client) sendPieces(ctx context.Context, encoded []byte) (*pb.Job, error
 		}
 		err = stream.Send(&pb.SubmitLargeJobRequest{Data: piece})
 	}
-	response, err := stream.CloseAndRecv()
-	return response.GetJob(), err
+	r, err := stream.CloseAndRecv()
+	if err != nil {
+		return nil, err
+	}
+	return &pb.SubmitJobResponse{Job: r.Job, Existed: r.Existed, Retry: r.Retry, Forgotten: r.Forgotten, ChangesIgnored: r.ChangesIgnored}, nil
 }
 
 // traced adds the trace context of ctx to the call's metadata, so that the job joins the

@@ -69,7 +69,7 @@ func hashUpload(ctx context.Context, u *pb.Upload) error {
 	return nil
 }
 
-// Upload sends the files that a job was submitted with, and starts the job. It skips files
+// Upload sends the files that a job was submitted or retried with, and starts the job. It skips files
 // that the coordinator already has, and reconnects until ctx ends.
 //
 // If sent is not nil, several goroutines call it with increments of the bytes sent. An
@@ -81,7 +81,7 @@ func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent
 	group, sending := errgroup.WithContext(ctx)
 	group.SetLimit(uploadsAtOnce)
 	for i, file := range files {
-		if file.GetSameAs() == 0 {
+		if file.GetSameAs() == 0 || file.GetProgram() { // a retry gives each changed program its own content
 			group.Go(func() error {
 				u := upload{client: c, job: id, index: uint32(i), file: file, sent: sent}
 				return u.run(sending)
@@ -153,6 +153,9 @@ func (u *upload) once(ctx context.Context, content io.Reader) (n int64, err erro
 		return 0, err
 	}
 	message, chunk := &pb.UploadFileRequest{Id: u.job, Upload: u.index}, make([]byte, uploadChunkBytes)
+	if u.file.GetProgram() {
+		message.Program = u.file.GetName()
+	}
 	for {
 		read, err := protocol.ReadChunk(content, chunk)
 		last := err == io.EOF

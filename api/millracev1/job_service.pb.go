@@ -825,8 +825,13 @@ type SubmitJobRequest struct {
 	// it has sent rows. ReadResult fails with ABORTED, and the client reads from the beginning.
 	Rereads bool `protobuf:"varint,9,opt,name=rereads,proto3" json:"rereads,omitempty"`
 	// The client made up `key`, only to repeat this call if its answer is lost. Such a key outlives
-	// its job by 10 minutes instead of 24 hours, and never displaces other keys.
-	TemporaryKey  bool `protobuf:"varint,10,opt,name=temporary_key,json=temporaryKey,proto3" json:"temporary_key,omitempty"`
+	// its job by 10 minutes instead of 30 days, and never displaces other keys. Its job is neither compared nor retried.
+	TemporaryKey bool `protobuf:"varint,10,opt,name=temporary_key,json=temporaryKey,proto3" json:"temporary_key,omitempty"`
+	// The client has filled in spec.time_zone from its machine. The job of a used key then keeps its own zone.
+	LocalTimeZone bool `protobuf:"varint,11,opt,name=local_time_zone,json=localTimeZone,proto3" json:"local_time_zone,omitempty"`
+	// The job's absolute paths that lead through symbolic links on the client, each with its real path. They only
+	// serve to compare jobs.
+	RealPaths     map[string]string `protobuf:"bytes,12,rep,name=real_paths,json=realPaths,proto3" json:"real_paths,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -931,15 +936,35 @@ func (x *SubmitJobRequest) GetTemporaryKey() bool {
 	return false
 }
 
+func (x *SubmitJobRequest) GetLocalTimeZone() bool {
+	if x != nil {
+		return x.LocalTimeZone
+	}
+	return false
+}
+
+func (x *SubmitJobRequest) GetRealPaths() map[string]string {
+	if x != nil {
+		return x.RealPaths
+	}
+	return nil
+}
+
 // SubmitJobResponse answers SubmitJob.
 type SubmitJobResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job.
 	Job *Job `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
 	// The key was already used, and `job` is the existing job.
-	Existed       bool `protobuf:"varint,2,opt,name=existed,proto3" json:"existed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Existed bool `protobuf:"varint,2,opt,name=existed,proto3" json:"existed,omitempty"`
+	// Set if the existing job was incomplete, and this call has retried it.
+	Retry *RetryJobResponse `protobuf:"bytes,3,opt,name=retry,proto3" json:"retry,omitempty"`
+	// The existing job is complete, and is not kept any more. `job` has only its ID, user and state.
+	Forgotten bool `protobuf:"varint,4,opt,name=forgotten,proto3" json:"forgotten,omitempty"`
+	// The existing job still runs, with other limits, variables or code than this call has.
+	ChangesIgnored bool `protobuf:"varint,5,opt,name=changes_ignored,json=changesIgnored,proto3" json:"changes_ignored,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SubmitJobResponse) Reset() {
@@ -982,6 +1007,27 @@ func (x *SubmitJobResponse) GetJob() *Job {
 func (x *SubmitJobResponse) GetExisted() bool {
 	if x != nil {
 		return x.Existed
+	}
+	return false
+}
+
+func (x *SubmitJobResponse) GetRetry() *RetryJobResponse {
+	if x != nil {
+		return x.Retry
+	}
+	return nil
+}
+
+func (x *SubmitJobResponse) GetForgotten() bool {
+	if x != nil {
+		return x.Forgotten
+	}
+	return false
+}
+
+func (x *SubmitJobResponse) GetChangesIgnored() bool {
+	if x != nil {
+		return x.ChangesIgnored
 	}
 	return false
 }
@@ -1047,9 +1093,15 @@ type SubmitLargeJobResponse struct {
 	// The job.
 	Job *Job `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
 	// The key was already used, and `job` is the existing job.
-	Existed       bool `protobuf:"varint,2,opt,name=existed,proto3" json:"existed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Existed bool `protobuf:"varint,2,opt,name=existed,proto3" json:"existed,omitempty"`
+	// Set if the existing job was incomplete, and this call has retried it.
+	Retry *RetryJobResponse `protobuf:"bytes,3,opt,name=retry,proto3" json:"retry,omitempty"`
+	// The existing job is complete, and is not kept any more. `job` has only its ID, user and state.
+	Forgotten bool `protobuf:"varint,4,opt,name=forgotten,proto3" json:"forgotten,omitempty"`
+	// The existing job still runs, with other limits, variables or code than this call has.
+	ChangesIgnored bool `protobuf:"varint,5,opt,name=changes_ignored,json=changesIgnored,proto3" json:"changes_ignored,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SubmitLargeJobResponse) Reset() {
@@ -1096,6 +1148,27 @@ func (x *SubmitLargeJobResponse) GetExisted() bool {
 	return false
 }
 
+func (x *SubmitLargeJobResponse) GetRetry() *RetryJobResponse {
+	if x != nil {
+		return x.Retry
+	}
+	return nil
+}
+
+func (x *SubmitLargeJobResponse) GetForgotten() bool {
+	if x != nil {
+		return x.Forgotten
+	}
+	return false
+}
+
+func (x *SubmitLargeJobResponse) GetChangesIgnored() bool {
+	if x != nil {
+		return x.ChangesIgnored
+	}
+	return false
+}
+
 // UploadFileRequest is a chunk of a file.
 type UploadFileRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1104,7 +1177,9 @@ type UploadFileRequest struct {
 	// The file's index in SubmitJobRequest.uploads, from 0; in the first message.
 	Upload uint32 `protobuf:"varint,2,opt,name=upload,proto3" json:"upload,omitempty"`
 	// Bytes, at most 1 MiB.
-	Data          []byte `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
+	Data []byte `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
+	// In place of `upload`: the name of a program's file. After a retry, the client doesn't know its index.
+	Program       string `protobuf:"bytes,4,opt,name=program,proto3" json:"program,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1158,6 +1233,13 @@ func (x *UploadFileRequest) GetData() []byte {
 		return x.Data
 	}
 	return nil
+}
+
+func (x *UploadFileRequest) GetProgram() string {
+	if x != nil {
+		return x.Program
+	}
+	return ""
 }
 
 // UploadFileResponse confirms that the file is stored.
@@ -1413,7 +1495,9 @@ type ListJobsRequest struct {
 	// Only jobs that have set records aside.
 	WithBadRecords bool `protobuf:"varint,9,opt,name=with_bad_records,json=withBadRecords,proto3" json:"with_bad_records,omitempty"`
 	// The number of matching jobs to skip.
-	Skip          uint32 `protobuf:"varint,10,opt,name=skip,proto3" json:"skip,omitempty"`
+	Skip uint32 `protobuf:"varint,10,opt,name=skip,proto3" json:"skip,omitempty"`
+	// Also return the matching jobs beyond the limit that have not ended; at most 1,000.
+	AllLive       bool `protobuf:"varint,11,opt,name=all_live,json=allLive,proto3" json:"all_live,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1516,6 +1600,13 @@ func (x *ListJobsRequest) GetSkip() uint32 {
 		return x.Skip
 	}
 	return 0
+}
+
+func (x *ListJobsRequest) GetAllLive() bool {
+	if x != nil {
+		return x.AllLive
+	}
+	return false
 }
 
 // ListJobsResponse answers ListJobs.
@@ -2576,11 +2667,30 @@ func (*DropDeadLettersResponse) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
 }
 
-// RetryJobRequest names a job.
+// RetryJobRequest names a job, and the changes for the rest of its work. They also hold for later retries.
 type RetryJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job's ID.
-	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// New values for options of the classes LIMIT and LABEL, outside `stages` and `table_options`. Options
+	// that are not set stay as they are.
+	Changes *JobSpec `protobuf:"bytes,2,opt,name=changes,proto3" json:"changes,omitempty"`
+	// Options to take from `changes` even if they are not set there, such as `priority` or `limits.rate`.
+	Fields []string `protobuf:"bytes,3,rep,name=fields,proto3" json:"fields,omitempty"`
+	// Variables to add to all programs and Python functions, or to replace.
+	Env map[string]string `protobuf:"bytes,4,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The current source code of Python stages, by Stage.python.
+	Modules map[string]string `protobuf:"bytes,5,rep,name=modules,proto3" json:"modules,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The current files of the job's programs, each with its sha256. If one is new or has changed, the job
+	// waits for UploadFile and StartJob.
+	Programs []*Upload `protobuf:"bytes,6,rep,name=programs,proto3" json:"programs,omitempty"`
+	// The caller's name, as in SubmitJobRequest.user.
+	User string `protobuf:"bytes,7,opt,name=user,proto3" json:"user,omitempty"`
+	// For a job that has an earlier result: discard the finished calls of its failed retry.
+	DiscardFailedRetry bool `protobuf:"varint,8,opt,name=discard_failed_retry,json=discardFailedRetry,proto3" json:"discard_failed_retry,omitempty"`
+	// Before the other changes: take all limits, labels, variables and modules from this version of the job, stage by
+	// stage, as a repeated key does. Its other options are ignored.
+	Like          *JobSpec `protobuf:"bytes,9,opt,name=like,proto3" json:"like,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2622,6 +2732,62 @@ func (x *RetryJobRequest) GetId() string {
 	return ""
 }
 
+func (x *RetryJobRequest) GetChanges() *JobSpec {
+	if x != nil {
+		return x.Changes
+	}
+	return nil
+}
+
+func (x *RetryJobRequest) GetFields() []string {
+	if x != nil {
+		return x.Fields
+	}
+	return nil
+}
+
+func (x *RetryJobRequest) GetEnv() map[string]string {
+	if x != nil {
+		return x.Env
+	}
+	return nil
+}
+
+func (x *RetryJobRequest) GetModules() map[string]string {
+	if x != nil {
+		return x.Modules
+	}
+	return nil
+}
+
+func (x *RetryJobRequest) GetPrograms() []*Upload {
+	if x != nil {
+		return x.Programs
+	}
+	return nil
+}
+
+func (x *RetryJobRequest) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *RetryJobRequest) GetDiscardFailedRetry() bool {
+	if x != nil {
+		return x.DiscardFailedRetry
+	}
+	return false
+}
+
+func (x *RetryJobRequest) GetLike() *JobSpec {
+	if x != nil {
+		return x.Like
+	}
+	return nil
+}
+
 // RetryJobResponse answers RetryJob.
 type RetryJobResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2634,7 +2800,9 @@ type RetryJobResponse struct {
 	// `folder` is empty.
 	Records int64 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
 	// `folder` gets the job's whole result, because its rows can depend on several batches.
-	Whole         bool `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
+	Whole bool `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
+	// The Python files and uploaded programs that this call has changed.
+	ChangedCode   []string `protobuf:"bytes,5,rep,name=changed_code,json=changedCode,proto3" json:"changed_code,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2695,6 +2863,13 @@ func (x *RetryJobResponse) GetWhole() bool {
 		return x.Whole
 	}
 	return false
+}
+
+func (x *RetryJobResponse) GetChangedCode() []string {
+	if x != nil {
+		return x.ChangedCode
+	}
+	return nil
 }
 
 // ReadLogsRequest names a job.
@@ -3264,7 +3439,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\bbisected\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bbisected\x12/\n" +
 	"\x05raced\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x05raced\x123\n" +
 	"\arefused\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\arefused\x12-\n" +
-	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\"\xf8\x02\n" +
+	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\"\xab\x04\n" +
 	"\x10SubmitJobRequest\x12(\n" +
 	"\x04spec\x18\x01 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1b\n" +
@@ -3276,21 +3451,34 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\tfinish_by\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\bfinishBy\x12\x18\n" +
 	"\arereads\x18\t \x01(\bR\arereads\x12#\n" +
 	"\rtemporary_key\x18\n" +
-	" \x01(\bR\ftemporaryKey\"Q\n" +
+	" \x01(\bR\ftemporaryKey\x12&\n" +
+	"\x0flocal_time_zone\x18\v \x01(\bR\rlocalTimeZone\x12K\n" +
+	"\n" +
+	"real_paths\x18\f \x03(\v2,.millrace.v1.SubmitJobRequest.RealPathsEntryR\trealPaths\x1a<\n" +
+	"\x0eRealPathsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcd\x01\n" +
 	"\x11SubmitJobResponse\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x18\n" +
-	"\aexisted\x18\x02 \x01(\bR\aexisted\"J\n" +
+	"\aexisted\x18\x02 \x01(\bR\aexisted\x123\n" +
+	"\x05retry\x18\x03 \x01(\v2\x1d.millrace.v1.RetryJobResponseR\x05retry\x12\x1c\n" +
+	"\tforgotten\x18\x04 \x01(\bR\tforgotten\x12'\n" +
+	"\x0fchanges_ignored\x18\x05 \x01(\bR\x0echangesIgnored\"J\n" +
 	"\x15SubmitLargeJobRequest\x12\x1d\n" +
 	"\n" +
 	"size_bytes\x18\x01 \x01(\x03R\tsizeBytes\x12\x12\n" +
-	"\x04data\x18\x02 \x01(\fR\x04data\"V\n" +
+	"\x04data\x18\x02 \x01(\fR\x04data\"\xd2\x01\n" +
 	"\x16SubmitLargeJobResponse\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x18\n" +
-	"\aexisted\x18\x02 \x01(\bR\aexisted\"O\n" +
+	"\aexisted\x18\x02 \x01(\bR\aexisted\x123\n" +
+	"\x05retry\x18\x03 \x01(\v2\x1d.millrace.v1.RetryJobResponseR\x05retry\x12\x1c\n" +
+	"\tforgotten\x18\x04 \x01(\bR\tforgotten\x12'\n" +
+	"\x0fchanges_ignored\x18\x05 \x01(\bR\x0echangesIgnored\"i\n" +
 	"\x11UploadFileRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06upload\x18\x02 \x01(\rR\x06upload\x12\x12\n" +
-	"\x04data\x18\x03 \x01(\fR\x04data\"\x14\n" +
+	"\x04data\x18\x03 \x01(\fR\x04data\x12\x18\n" +
+	"\aprogram\x18\x04 \x01(\tR\aprogram\"\x14\n" +
 	"\x12UploadFileResponse\"!\n" +
 	"\x0fStartJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"6\n" +
@@ -3301,7 +3489,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\vallow_stale\x18\x02 \x01(\bR\n" +
 	"allowStale\"4\n" +
 	"\x0eGetJobResponse\x12\"\n" +
-	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xa9\x02\n" +
+	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\"\xc4\x02\n" +
 	"\x0fListJobsRequest\x12\x14\n" +
 	"\x05limit\x18\x01 \x01(\rR\x05limit\x12\x12\n" +
 	"\x04live\x18\x02 \x01(\bR\x04live\x12\x12\n" +
@@ -3316,7 +3504,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x05ended\x18\b \x01(\bR\x05ended\x12(\n" +
 	"\x10with_bad_records\x18\t \x01(\bR\x0ewithBadRecords\x12\x12\n" +
 	"\x04skip\x18\n" +
-	" \x01(\rR\x04skip\"T\n" +
+	" \x01(\rR\x04skip\x12\x19\n" +
+	"\ball_live\x18\v \x01(\bR\aallLive\"T\n" +
 	"\x10ListJobsResponse\x12$\n" +
 	"\x04jobs\x18\x01 \x03(\v2\x10.millrace.v1.JobR\x04jobs\x12\x1a\n" +
 	"\bmatching\x18\x02 \x01(\rR\bmatching\"!\n" +
@@ -3380,14 +3569,29 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\aversion\x18\x02 \x01(\x06R\aversion\"(\n" +
 	"\x16DropDeadLettersRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x19\n" +
-	"\x17DropDeadLettersResponse\"!\n" +
+	"\x17DropDeadLettersResponse\"\xfc\x03\n" +
 	"\x0fRetryJobRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"~\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12.\n" +
+	"\achanges\x18\x02 \x01(\v2\x14.millrace.v1.JobSpecR\achanges\x12\x16\n" +
+	"\x06fields\x18\x03 \x03(\tR\x06fields\x127\n" +
+	"\x03env\x18\x04 \x03(\v2%.millrace.v1.RetryJobRequest.EnvEntryR\x03env\x12C\n" +
+	"\amodules\x18\x05 \x03(\v2).millrace.v1.RetryJobRequest.ModulesEntryR\amodules\x12/\n" +
+	"\bprograms\x18\x06 \x03(\v2\x13.millrace.v1.UploadR\bprograms\x12\x12\n" +
+	"\x04user\x18\a \x01(\tR\x04user\x120\n" +
+	"\x14discard_failed_retry\x18\b \x01(\bR\x12discardFailedRetry\x12(\n" +
+	"\x04like\x18\t \x01(\v2\x14.millrace.v1.JobSpecR\x04like\x1a6\n" +
+	"\bEnvEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a:\n" +
+	"\fModulesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa1\x01\n" +
 	"\x10RetryJobResponse\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x16\n" +
 	"\x06folder\x18\x02 \x01(\tR\x06folder\x12\x18\n" +
 	"\arecords\x18\x03 \x01(\x03R\arecords\x12\x14\n" +
-	"\x05whole\x18\x04 \x01(\bR\x05whole\"Z\n" +
+	"\x05whole\x18\x04 \x01(\bR\x05whole\x12!\n" +
+	"\fchanged_code\x18\x05 \x03(\tR\vchangedCode\"Z\n" +
 	"\x0fReadLogsRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06follow\x18\x02 \x01(\bR\x06follow\x12\x1f\n" +
@@ -3467,7 +3671,7 @@ func file_millrace_v1_job_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_millrace_v1_job_service_proto_goTypes = []any{
 	(JobState)(0),                   // 0: millrace.v1.JobState
 	(*Job)(nil),                     // 1: millrace.v1.Job
@@ -3514,110 +3718,121 @@ var file_millrace_v1_job_service_proto_goTypes = []any{
 	(*Place)(nil),                   // 42: millrace.v1.Place
 	(*Upload)(nil),                  // 43: millrace.v1.Upload
 	(*Column)(nil),                  // 44: millrace.v1.Column
-	(*Failure)(nil),                 // 45: millrace.v1.Failure
-	(OutcomeClass)(0),               // 46: millrace.v1.OutcomeClass
-	(*timestamppb.Timestamp)(nil),   // 47: google.protobuf.Timestamp
-	(*Note)(nil),                    // 48: millrace.v1.Note
-	(*Counters)(nil),                // 49: millrace.v1.Counters
-	(*durationpb.Duration)(nil),     // 50: google.protobuf.Duration
-	(*BadRecord)(nil),               // 51: millrace.v1.BadRecord
-	(*StreamStatus)(nil),            // 52: millrace.v1.StreamStatus
-	(*JobSpec)(nil),                 // 53: millrace.v1.JobSpec
-	(LeaseKind)(0),                  // 54: millrace.v1.LeaseKind
-	(Format)(0),                     // 55: millrace.v1.Format
-	(*DeadLetter)(nil),              // 56: millrace.v1.DeadLetter
+	nil,                             // 45: millrace.v1.SubmitJobRequest.RealPathsEntry
+	nil,                             // 46: millrace.v1.RetryJobRequest.EnvEntry
+	nil,                             // 47: millrace.v1.RetryJobRequest.ModulesEntry
+	(*Failure)(nil),                 // 48: millrace.v1.Failure
+	(OutcomeClass)(0),               // 49: millrace.v1.OutcomeClass
+	(*timestamppb.Timestamp)(nil),   // 50: google.protobuf.Timestamp
+	(*Note)(nil),                    // 51: millrace.v1.Note
+	(*Counters)(nil),                // 52: millrace.v1.Counters
+	(*durationpb.Duration)(nil),     // 53: google.protobuf.Duration
+	(*BadRecord)(nil),               // 54: millrace.v1.BadRecord
+	(*StreamStatus)(nil),            // 55: millrace.v1.StreamStatus
+	(*JobSpec)(nil),                 // 56: millrace.v1.JobSpec
+	(LeaseKind)(0),                  // 57: millrace.v1.LeaseKind
+	(Format)(0),                     // 58: millrace.v1.Format
+	(*DeadLetter)(nil),              // 59: millrace.v1.DeadLetter
 }
 var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Job.state:type_name -> millrace.v1.JobState
-	45, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
-	46, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
+	48, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
+	49, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
 	2,  // 3: millrace.v1.Job.stats:type_name -> millrace.v1.JobStats
-	47, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
-	47, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
-	48, // 6: millrace.v1.Job.notes:type_name -> millrace.v1.Note
-	47, // 7: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
-	47, // 8: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
-	49, // 9: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
-	50, // 10: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
-	50, // 11: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
-	50, // 12: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
-	50, // 13: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
-	51, // 14: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
+	50, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
+	50, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
+	51, // 6: millrace.v1.Job.notes:type_name -> millrace.v1.Note
+	50, // 7: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
+	50, // 8: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
+	52, // 9: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
+	53, // 10: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
+	53, // 11: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
+	53, // 12: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
+	53, // 13: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
+	54, // 14: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
 	5,  // 15: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
 	4,  // 16: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
 	26, // 17: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
 	3,  // 18: millrace.v1.JobStats.reasons:type_name -> millrace.v1.SlowReason
-	52, // 19: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
-	50, // 20: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
-	50, // 21: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
-	50, // 22: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
-	50, // 23: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
-	50, // 24: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
-	50, // 25: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
-	53, // 26: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	50, // 27: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	55, // 19: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
+	53, // 20: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
+	53, // 21: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
+	53, // 22: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
+	53, // 23: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
+	53, // 24: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
+	53, // 25: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
+	56, // 26: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	53, // 27: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
 	43, // 28: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	47, // 29: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
-	1,  // 30: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 31: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 32: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 33: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
-	0,  // 34: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
-	1,  // 35: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
-	1,  // 36: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 37: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 38: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 39: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	54, // 40: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	42, // 41: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	50, // 42: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	50, // 43: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	50, // 44: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	29, // 45: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	55, // 46: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	44, // 47: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	56, // 48: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	1,  // 49: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	40, // 50: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	41, // 51: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	47, // 52: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
-	6,  // 53: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
-	8,  // 54: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
-	10, // 55: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
-	12, // 56: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	14, // 57: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	16, // 58: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	18, // 59: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	20, // 60: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	22, // 61: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	24, // 62: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	27, // 63: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	30, // 64: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	32, // 65: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	34, // 66: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	36, // 67: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	38, // 68: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	7,  // 69: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	9,  // 70: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
-	11, // 71: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	13, // 72: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	15, // 73: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	17, // 74: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	19, // 75: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	21, // 76: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	23, // 77: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	25, // 78: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	28, // 79: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	31, // 80: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	33, // 81: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	35, // 82: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	37, // 83: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	39, // 84: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	69, // [69:85] is the sub-list for method output_type
-	53, // [53:69] is the sub-list for method input_type
-	53, // [53:53] is the sub-list for extension type_name
-	53, // [53:53] is the sub-list for extension extendee
-	0,  // [0:53] is the sub-list for field type_name
+	50, // 29: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	45, // 30: millrace.v1.SubmitJobRequest.real_paths:type_name -> millrace.v1.SubmitJobRequest.RealPathsEntry
+	1,  // 31: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
+	37, // 32: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	1,  // 33: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
+	37, // 34: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	1,  // 35: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 36: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
+	0,  // 37: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
+	1,  // 38: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
+	1,  // 39: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 40: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 41: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 42: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
+	57, // 43: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	42, // 44: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	53, // 45: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	53, // 46: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	53, // 47: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	29, // 48: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	58, // 49: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	44, // 50: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	59, // 51: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	56, // 52: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
+	46, // 53: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
+	47, // 54: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
+	43, // 55: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
+	56, // 56: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
+	1,  // 57: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
+	40, // 58: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	41, // 59: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	50, // 60: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	6,  // 61: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
+	8,  // 62: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
+	10, // 63: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
+	12, // 64: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
+	14, // 65: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	16, // 66: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	18, // 67: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	20, // 68: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	22, // 69: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	24, // 70: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	27, // 71: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	30, // 72: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	32, // 73: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	34, // 74: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	36, // 75: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	38, // 76: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	7,  // 77: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	9,  // 78: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	11, // 79: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	13, // 80: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	15, // 81: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	17, // 82: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	19, // 83: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	21, // 84: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	23, // 85: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	25, // 86: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	28, // 87: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	31, // 88: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	33, // 89: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	35, // 90: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	37, // 91: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	39, // 92: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	77, // [77:93] is the sub-list for method output_type
+	61, // [61:77] is the sub-list for method input_type
+	61, // [61:61] is the sub-list for extension type_name
+	61, // [61:61] is the sub-list for extension extendee
+	0,  // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_service_proto_init() }
@@ -3635,7 +3850,7 @@ func file_millrace_v1_job_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_service_proto_rawDesc), len(file_millrace_v1_job_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   44,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

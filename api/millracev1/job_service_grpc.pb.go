@@ -45,8 +45,9 @@ const (
 //
 // JobService lets clients submit, watch and control jobs, and read their results.
 type JobServiceClient interface {
-	// SubmitJob adds a job. A repeated key returns the existing job. INVALID_ARGUMENT: the key
-	// belongs to a different job.
+	// SubmitJob adds a job. A repeated key returns the existing job, and retries it if it is incomplete, with
+	// the new limits, labels, variables, Python modules and uploaded programs. INVALID_ARGUMENT: the key's job
+	// differs in another field, or is a stream and differs in any.
 	//
 	// The request may have 1 MiB, and about 8,000 messages or 60,000 strings in its lists. Send a
 	// larger one with SubmitLargeJob. Above 4 MiB, gRPC itself refuses any request with
@@ -95,7 +96,8 @@ type JobServiceClient interface {
 	DropDeadLetters(ctx context.Context, in *DropDeadLettersRequest, opts ...grpc.CallOption) (*DropDeadLettersResponse, error)
 	// RetryJob continues a job that has ended. Finished batches stay finished; failed,
 	// set-aside and unfinished ones run. If the retry of a PARTIAL job fails, the job is FAILED,
-	// and keeps its earlier result. FAILED_PRECONDITION: the job is not retriable.
+	// and keeps its earlier result. FAILED_PRECONDITION: the job is not retriable, or a later job has
+	// written its output. PERMISSION_DENIED: only the job's owner may change variables, code and labels.
 	RetryJob(ctx context.Context, in *RetryJobRequest, opts ...grpc.CallOption) (*RetryJobResponse, error)
 	// ReadLogs streams the standard error of a job's programs, roughly in time order. Logs are kept
 	// as long as the job.
@@ -318,8 +320,9 @@ type JobService_ReadLogsClient = grpc.ServerStreamingClient[ReadLogsResponse]
 //
 // JobService lets clients submit, watch and control jobs, and read their results.
 type JobServiceServer interface {
-	// SubmitJob adds a job. A repeated key returns the existing job. INVALID_ARGUMENT: the key
-	// belongs to a different job.
+	// SubmitJob adds a job. A repeated key returns the existing job, and retries it if it is incomplete, with
+	// the new limits, labels, variables, Python modules and uploaded programs. INVALID_ARGUMENT: the key's job
+	// differs in another field, or is a stream and differs in any.
 	//
 	// The request may have 1 MiB, and about 8,000 messages or 60,000 strings in its lists. Send a
 	// larger one with SubmitLargeJob. Above 4 MiB, gRPC itself refuses any request with
@@ -368,7 +371,8 @@ type JobServiceServer interface {
 	DropDeadLetters(context.Context, *DropDeadLettersRequest) (*DropDeadLettersResponse, error)
 	// RetryJob continues a job that has ended. Finished batches stay finished; failed,
 	// set-aside and unfinished ones run. If the retry of a PARTIAL job fails, the job is FAILED,
-	// and keeps its earlier result. FAILED_PRECONDITION: the job is not retriable.
+	// and keeps its earlier result. FAILED_PRECONDITION: the job is not retriable, or a later job has
+	// written its output. PERMISSION_DENIED: only the job's owner may change variables, code and labels.
 	RetryJob(context.Context, *RetryJobRequest) (*RetryJobResponse, error)
 	// ReadLogs streams the standard error of a job's programs, roughly in time order. Logs are kept
 	// as long as the job.

@@ -60,6 +60,7 @@ type Fact struct {
 	//	*Fact_ReadingSet
 	//	*Fact_SkewSet
 	//	*Fact_RangeCrashed
+	//	*Fact_RangeStarted
 	Change        isFact_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -309,6 +310,15 @@ func (x *Fact) GetRangeCrashed() *RangeCrashed {
 	return nil
 }
 
+func (x *Fact) GetRangeStarted() *RangeStarted {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_RangeStarted); ok {
+			return x.RangeStarted
+		}
+	}
+	return nil
+}
+
 type isFact_Change interface {
 	isFact_Change()
 }
@@ -405,6 +415,10 @@ type Fact_RangeCrashed struct {
 	RangeCrashed *RangeCrashed `protobuf:"bytes,23,opt,name=range_crashed,json=rangeCrashed,oneof"`
 }
 
+type Fact_RangeStarted struct {
+	RangeStarted *RangeStarted `protobuf:"bytes,24,opt,name=range_started,json=rangeStarted,oneof"`
+}
+
 func (*Fact_TermBegan) isFact_Change() {}
 
 func (*Fact_WorkerJoined) isFact_Change() {}
@@ -450,6 +464,8 @@ func (*Fact_ReadingSet) isFact_Change() {}
 func (*Fact_SkewSet) isFact_Change() {}
 
 func (*Fact_RangeCrashed) isFact_Change() {}
+
+func (*Fact_RangeStarted) isFact_Change() {}
 
 // TermBegan: a leader began its term.
 type TermBegan struct {
@@ -708,7 +724,7 @@ type JobAdded struct {
 	// The key that makes the submission idempotent; empty for none.
 	Key      string    `protobuf:"bytes,2,opt,name=key" json:"key,omitempty"`
 	Settings *Settings `protobuf:"bytes,3,opt,name=settings" json:"settings,omitempty"`
-	// The JobSpec. It stays encoded, because the ledger only hashes it and passes it on.
+	// The JobSpec. It stays encoded, because the ledger only passes it on.
 	Spec     []byte `protobuf:"bytes,4,opt,name=spec" json:"spec,omitempty"`
 	PlanOnly bool   `protobuf:"varint,5,opt,name=plan_only,json=planOnly" json:"plan_only,omitempty"`
 	// The files that the client will upload, as an encoded JobContext.
@@ -844,9 +860,18 @@ type Settings struct {
 	// With `once`: the result is deleted only when it exceeds this size. Until then the job can be retried.
 	RetainBytes int64 `protobuf:"varint,30,opt,name=retain_bytes,json=retainBytes" json:"retain_bytes,omitempty"`
 	// The title of a job without a name. Lists can't take it from a spec that is in the store.
-	Summary       string `protobuf:"bytes,31,opt,name=summary" json:"summary,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Summary string `protobuf:"bytes,31,opt,name=summary" json:"summary,omitempty"`
+	// Absent if the job has neither an output nor a key of its user's choice.
+	Identity *workv1.JobIdentity `protobuf:"bytes,32,opt,name=identity" json:"identity,omitempty"`
+	// The limits that shaped the job's plan, if a retry has changed the job since. Later planning gets these, so
+	// that its stages fit the finished batches.
+	PlannedLimits *millracev1.Limits `protobuf:"bytes,33,opt,name=planned_limits,json=plannedLimits" json:"planned_limits,omitempty"`
+	// The secrets that retries have replaced. Logs may still have them.
+	FormerSecrets []string `protobuf:"bytes,34,rep,name=former_secrets,json=formerSecrets" json:"former_secrets,omitempty"`
+	// The job had variables, which were removed from its spec when it was complete.
+	VariablesForgotten bool `protobuf:"varint,35,opt,name=variables_forgotten,json=variablesForgotten" json:"variables_forgotten,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Settings) Reset() {
@@ -1031,6 +1056,34 @@ func (x *Settings) GetSummary() string {
 		return x.Summary
 	}
 	return ""
+}
+
+func (x *Settings) GetIdentity() *workv1.JobIdentity {
+	if x != nil {
+		return x.Identity
+	}
+	return nil
+}
+
+func (x *Settings) GetPlannedLimits() *millracev1.Limits {
+	if x != nil {
+		return x.PlannedLimits
+	}
+	return nil
+}
+
+func (x *Settings) GetFormerSecrets() []string {
+	if x != nil {
+		return x.FormerSecrets
+	}
+	return nil
+}
+
+func (x *Settings) GetVariablesForgotten() bool {
+	if x != nil {
+		return x.VariablesForgotten
+	}
+	return false
 }
 
 // Allowance is a number of records, or a share of all.
@@ -1546,6 +1599,77 @@ func (x *RangeFailed) GetCallRetries() uint32 {
 	return 0
 }
 
+// RangeStarted: a batch that may run only once is leased. The grant waits for this fact.
+type RangeStarted struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Range *millracev1.Range      `protobuf:"bytes,1,opt,name=range" json:"range,omitempty"`
+	// Empty if the worker has returned the lease without starting it.
+	Worker string `protobuf:"bytes,2,opt,name=worker" json:"worker,omitempty"`
+	// The worker's process.
+	Incarnation   uint64        `protobuf:"varint,3,opt,name=incarnation" json:"incarnation,omitempty"`
+	Fence         *workv1.Fence `protobuf:"bytes,4,opt,name=fence" json:"fence,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RangeStarted) Reset() {
+	*x = RangeStarted{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RangeStarted) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RangeStarted) ProtoMessage() {}
+
+func (x *RangeStarted) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RangeStarted.ProtoReflect.Descriptor instead.
+func (*RangeStarted) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *RangeStarted) GetRange() *millracev1.Range {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *RangeStarted) GetWorker() string {
+	if x != nil {
+		return x.Worker
+	}
+	return ""
+}
+
+func (x *RangeStarted) GetIncarnation() uint64 {
+	if x != nil {
+		return x.Incarnation
+	}
+	return 0
+}
+
+func (x *RangeStarted) GetFence() *workv1.Fence {
+	if x != nil {
+		return x.Fence
+	}
+	return nil
+}
+
 // RangeCrashed: a worker crashed while it ran a batch. The batch's next attempt runs alone.
 type RangeCrashed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1559,7 +1683,7 @@ type RangeCrashed struct {
 
 func (x *RangeCrashed) Reset() {
 	*x = RangeCrashed{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1571,7 +1695,7 @@ func (x *RangeCrashed) String() string {
 func (*RangeCrashed) ProtoMessage() {}
 
 func (x *RangeCrashed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[15]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1584,7 +1708,7 @@ func (x *RangeCrashed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeCrashed.ProtoReflect.Descriptor instead.
 func (*RangeCrashed) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{15}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RangeCrashed) GetKind() millracev1.LeaseKind {
@@ -1619,7 +1743,7 @@ type RangeSplit struct {
 
 func (x *RangeSplit) Reset() {
 	*x = RangeSplit{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1631,7 +1755,7 @@ func (x *RangeSplit) String() string {
 func (*RangeSplit) ProtoMessage() {}
 
 func (x *RangeSplit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[16]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1644,7 +1768,7 @@ func (x *RangeSplit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeSplit.ProtoReflect.Descriptor instead.
 func (*RangeSplit) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{16}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RangeSplit) GetRange() *millracev1.Range {
@@ -1672,7 +1796,7 @@ type RangePacked struct {
 
 func (x *RangePacked) Reset() {
 	*x = RangePacked{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1684,7 +1808,7 @@ func (x *RangePacked) String() string {
 func (*RangePacked) ProtoMessage() {}
 
 func (x *RangePacked) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[17]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1697,7 +1821,7 @@ func (x *RangePacked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangePacked.ProtoReflect.Descriptor instead.
 func (*RangePacked) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{17}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RangePacked) GetRange() *millracev1.Range {
@@ -1726,7 +1850,7 @@ type ResultRead struct {
 
 func (x *ResultRead) Reset() {
 	*x = ResultRead{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1738,7 +1862,7 @@ func (x *ResultRead) String() string {
 func (*ResultRead) ProtoMessage() {}
 
 func (x *ResultRead) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[18]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1751,7 +1875,7 @@ func (x *ResultRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultRead.ProtoReflect.Descriptor instead.
 func (*ResultRead) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{18}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ResultRead) GetRange() *millracev1.Range {
@@ -1780,14 +1904,16 @@ type JobEnded struct {
 	// The job keeps its uploads and the outputs of its finished batches, for a retry.
 	Resumable bool `protobuf:"varint,6,opt,name=resumable" json:"resumable,omitempty"`
 	// The highest batch number so far. A retry continues after it.
-	Numbered      uint32 `protobuf:"varint,7,opt,name=numbered" json:"numbered,omitempty"`
+	Numbered uint32 `protobuf:"varint,7,opt,name=numbered" json:"numbered,omitempty"`
+	// The job returns to its earlier result, and keeps the finished calls of this retry for the next one.
+	Suspends      bool `protobuf:"varint,8,opt,name=suspends" json:"suspends,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JobEnded) Reset() {
 	*x = JobEnded{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1799,7 +1925,7 @@ func (x *JobEnded) String() string {
 func (*JobEnded) ProtoMessage() {}
 
 func (x *JobEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[19]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1812,7 +1938,7 @@ func (x *JobEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobEnded.ProtoReflect.Descriptor instead.
 func (*JobEnded) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{19}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *JobEnded) GetAt() int64 {
@@ -1864,6 +1990,13 @@ func (x *JobEnded) GetNumbered() uint32 {
 	return 0
 }
 
+func (x *JobEnded) GetSuspends() bool {
+	if x != nil {
+		return x.Suspends
+	}
+	return false
+}
+
 // Fault is why a job failed or was cancelled.
 type Fault struct {
 	state protoimpl.MessageState  `protogen:"open.v1"`
@@ -1883,14 +2016,16 @@ type Fault struct {
 	// their sources.
 	Inputs []*workv1.Split `protobuf:"bytes,9,rep,name=inputs" json:"inputs,omitempty"`
 	// The reason as notes, if it has a kind.
-	Causes        []*millracev1.Note `protobuf:"bytes,10,rep,name=causes" json:"causes,omitempty"`
+	Causes []*millracev1.Note `protobuf:"bytes,10,rep,name=causes" json:"causes,omitempty"`
+	// The process of a lone worker has ended while the job ran.
+	Interrupted   bool `protobuf:"varint,11,opt,name=interrupted" json:"interrupted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Fault) Reset() {
 	*x = Fault{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1902,7 +2037,7 @@ func (x *Fault) String() string {
 func (*Fault) ProtoMessage() {}
 
 func (x *Fault) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[20]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1915,7 +2050,7 @@ func (x *Fault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fault.ProtoReflect.Descriptor instead.
 func (*Fault) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{20}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Fault) GetClass() millracev1.OutcomeClass {
@@ -1988,18 +2123,29 @@ func (x *Fault) GetCauses() []*millracev1.Note {
 	return nil
 }
 
+func (x *Fault) GetInterrupted() bool {
+	if x != nil {
+		return x.Interrupted
+	}
+	return false
+}
+
 // JobReopened: an ended job is retried.
 type JobReopened struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	At            int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
-	Job           uint64                 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state protoimpl.MessageState `protogen:"open.v1"`
+	At    int64                  `protobuf:"varint,1,opt,name=at" json:"at,omitempty"`
+	Job   uint64                 `protobuf:"varint,2,opt,name=job" json:"job,omitempty"`
+	// Absent if the job stays as it is.
+	Revision *Revision `protobuf:"bytes,3,opt,name=revision" json:"revision,omitempty"`
+	// As in RetryJobRequest.
+	DiscardFailedRetry bool `protobuf:"varint,4,opt,name=discard_failed_retry,json=discardFailedRetry" json:"discard_failed_retry,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *JobReopened) Reset() {
 	*x = JobReopened{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2011,7 +2157,7 @@ func (x *JobReopened) String() string {
 func (*JobReopened) ProtoMessage() {}
 
 func (x *JobReopened) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[21]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2024,7 +2170,7 @@ func (x *JobReopened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobReopened.ProtoReflect.Descriptor instead.
 func (*JobReopened) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{21}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *JobReopened) GetAt() int64 {
@@ -2037,6 +2183,100 @@ func (x *JobReopened) GetAt() int64 {
 func (x *JobReopened) GetJob() uint64 {
 	if x != nil {
 		return x.Job
+	}
+	return 0
+}
+
+func (x *JobReopened) GetRevision() *Revision {
+	if x != nil {
+		return x.Revision
+	}
+	return nil
+}
+
+func (x *JobReopened) GetDiscardFailedRetry() bool {
+	if x != nil {
+		return x.DiscardFailedRetry
+	}
+	return false
+}
+
+// Revision is a job's definition after the changes of a retry.
+type Revision struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The first three are as in JobAdded.
+	Settings *Settings `protobuf:"bytes,1,opt,name=settings" json:"settings,omitempty"`
+	Spec     []byte    `protobuf:"bytes,2,opt,name=spec" json:"spec,omitempty"`
+	Uploads  []byte    `protobuf:"bytes,3,opt,name=uploads" json:"uploads,omitempty"`
+	// The job waits for some of the uploads.
+	Uploading bool `protobuf:"varint,4,opt,name=uploading" json:"uploading,omitempty"`
+	// JobSpec.retries, for the plan's stages of calls.
+	Retries       *uint32 `protobuf:"varint,5,opt,name=retries" json:"retries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Revision) Reset() {
+	*x = Revision{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Revision) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Revision) ProtoMessage() {}
+
+func (x *Revision) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Revision.ProtoReflect.Descriptor instead.
+func (*Revision) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *Revision) GetSettings() *Settings {
+	if x != nil {
+		return x.Settings
+	}
+	return nil
+}
+
+func (x *Revision) GetSpec() []byte {
+	if x != nil {
+		return x.Spec
+	}
+	return nil
+}
+
+func (x *Revision) GetUploads() []byte {
+	if x != nil {
+		return x.Uploads
+	}
+	return nil
+}
+
+func (x *Revision) GetUploading() bool {
+	if x != nil {
+		return x.Uploading
+	}
+	return false
+}
+
+func (x *Revision) GetRetries() uint32 {
+	if x != nil && x.Retries != nil {
+		return *x.Retries
 	}
 	return 0
 }
@@ -2057,7 +2297,7 @@ type JobRestarted struct {
 
 func (x *JobRestarted) Reset() {
 	*x = JobRestarted{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2069,7 +2309,7 @@ func (x *JobRestarted) String() string {
 func (*JobRestarted) ProtoMessage() {}
 
 func (x *JobRestarted) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[22]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2082,7 +2322,7 @@ func (x *JobRestarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRestarted.ProtoReflect.Descriptor instead.
 func (*JobRestarted) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{22}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *JobRestarted) GetJob() uint64 {
@@ -2123,7 +2363,7 @@ type LettersDropped struct {
 
 func (x *LettersDropped) Reset() {
 	*x = LettersDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2135,7 +2375,7 @@ func (x *LettersDropped) String() string {
 func (*LettersDropped) ProtoMessage() {}
 
 func (x *LettersDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[23]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2148,7 +2388,7 @@ func (x *LettersDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LettersDropped.ProtoReflect.Descriptor instead.
 func (*LettersDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{23}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *LettersDropped) GetJob() uint64 {
@@ -2169,7 +2409,7 @@ type JobForgotten struct {
 
 func (x *JobForgotten) Reset() {
 	*x = JobForgotten{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2181,7 +2421,7 @@ func (x *JobForgotten) String() string {
 func (*JobForgotten) ProtoMessage() {}
 
 func (x *JobForgotten) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[24]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2194,7 +2434,7 @@ func (x *JobForgotten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobForgotten.ProtoReflect.Descriptor instead.
 func (*JobForgotten) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{24}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *JobForgotten) GetAt() int64 {
@@ -2222,7 +2462,7 @@ type KeysDropped struct {
 
 func (x *KeysDropped) Reset() {
 	*x = KeysDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2234,7 +2474,7 @@ func (x *KeysDropped) String() string {
 func (*KeysDropped) ProtoMessage() {}
 
 func (x *KeysDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2247,7 +2487,7 @@ func (x *KeysDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeysDropped.ProtoReflect.Descriptor instead.
 func (*KeysDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *KeysDropped) GetJobs() []uint64 {
@@ -2269,7 +2509,7 @@ type ReadingSet struct {
 
 func (x *ReadingSet) Reset() {
 	*x = ReadingSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2281,7 +2521,7 @@ func (x *ReadingSet) String() string {
 func (*ReadingSet) ProtoMessage() {}
 
 func (x *ReadingSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2294,7 +2534,7 @@ func (x *ReadingSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadingSet.ProtoReflect.Descriptor instead.
 func (*ReadingSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReadingSet) GetAt() int64 {
@@ -2330,7 +2570,7 @@ type SkewSet struct {
 
 func (x *SkewSet) Reset() {
 	*x = SkewSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2342,7 +2582,7 @@ func (x *SkewSet) String() string {
 func (*SkewSet) ProtoMessage() {}
 
 func (x *SkewSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2355,7 +2595,7 @@ func (x *SkewSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkewSet.ProtoReflect.Descriptor instead.
 func (*SkewSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SkewSet) GetAt() int64 {
@@ -2376,7 +2616,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x93\f\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xdb\f\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -2408,7 +2648,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\vreading_set\x18\x15 \x01(\v2\x1d.millrace.facts.v1.ReadingSetH\x00R\n" +
 	"readingSet\x127\n" +
 	"\bskew_set\x18\x16 \x01(\v2\x1a.millrace.facts.v1.SkewSetH\x00R\askewSet\x12F\n" +
-	"\rrange_crashed\x18\x17 \x01(\v2\x1f.millrace.facts.v1.RangeCrashedH\x00R\frangeCrashedB\b\n" +
+	"\rrange_crashed\x18\x17 \x01(\v2\x1f.millrace.facts.v1.RangeCrashedH\x00R\frangeCrashed\x12F\n" +
+	"\rrange_started\x18\x18 \x01(\v2\x1f.millrace.facts.v1.RangeStartedH\x00R\frangeStartedB\b\n" +
 	"\x06change\"\x1f\n" +
 	"\tTermBegan\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\"H\n" +
@@ -2430,7 +2671,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12#\n" +
-	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xc6\x06\n" +
+	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\x95\b\n" +
 	"\bSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12/\n" +
@@ -2454,7 +2695,11 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x06writer\x18\x13 \x01(\x04R\x06writer\x129\n" +
 	"\boverflow\x18\x14 \x01(\v2\x1d.millrace.facts.v1.StoredSpecR\boverflow\x12!\n" +
 	"\fretain_bytes\x18\x1e \x01(\x03R\vretainBytes\x12\x18\n" +
-	"\asummary\x18\x1f \x01(\tR\asummary\x1a9\n" +
+	"\asummary\x18\x1f \x01(\tR\asummary\x129\n" +
+	"\bidentity\x18  \x01(\v2\x1d.millrace.work.v1.JobIdentityR\bidentity\x12:\n" +
+	"\x0eplanned_limits\x18! \x01(\v2\x13.millrace.v1.LimitsR\rplannedLimits\x12%\n" +
+	"\x0eformer_secrets\x18\" \x03(\tR\rformerSecrets\x12/\n" +
+	"\x13variables_forgotten\x18# \x01(\bR\x12variablesForgotten\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\";\n" +
@@ -2499,7 +2744,12 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x06detail\x18\x04 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x16\n" +
 	"\x06spends\x18\x05 \x01(\bR\x06spends\x12\x12\n" +
 	"\x04call\x18\x06 \x01(\bR\x04call\x12!\n" +
-	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"z\n" +
+	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xa1\x01\n" +
+	"\fRangeStarted\x12(\n" +
+	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x16\n" +
+	"\x06worker\x18\x02 \x01(\tR\x06worker\x12 \n" +
+	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x12-\n" +
+	"\x05fence\x18\x04 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\"z\n" +
 	"\fRangeCrashed\x12*\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x14\n" +
@@ -2514,7 +2764,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
 	"ResultRead\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x1a\n" +
-	"\bretained\x18\x02 \x01(\bR\bretained\"\xee\x01\n" +
+	"\bretained\x18\x02 \x01(\bR\bretained\"\x8a\x02\n" +
 	"\bJobEnded\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\x04R\x03job\x12+\n" +
@@ -2522,7 +2772,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x05fault\x18\x04 \x01(\v2\x18.millrace.facts.v1.FaultR\x05fault\x12)\n" +
 	"\x04time\x18\x05 \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12\x1c\n" +
 	"\tresumable\x18\x06 \x01(\bR\tresumable\x12\x1a\n" +
-	"\bnumbered\x18\a \x01(\rR\bnumbered\"\xf6\x02\n" +
+	"\bnumbered\x18\a \x01(\rR\bnumbered\x12\x1a\n" +
+	"\bsuspends\x18\b \x01(\bR\bsuspends\"\x98\x03\n" +
 	"\x05Fault\x12/\n" +
 	"\x05class\x18\x01 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12,\n" +
@@ -2534,10 +2785,19 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\aattempt\x18\b \x01(\rR\aattempt\x12/\n" +
 	"\x06inputs\x18\t \x03(\v2\x17.millrace.work.v1.SplitR\x06inputs\x12)\n" +
 	"\x06causes\x18\n" +
-	" \x03(\v2\x11.millrace.v1.NoteR\x06causes\"/\n" +
+	" \x03(\v2\x11.millrace.v1.NoteR\x06causes\x12 \n" +
+	"\vinterrupted\x18\v \x01(\bR\vinterrupted\"\x9a\x01\n" +
 	"\vJobReopened\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x10\n" +
-	"\x03job\x18\x02 \x01(\x04R\x03job\"\x93\x01\n" +
+	"\x03job\x18\x02 \x01(\x04R\x03job\x127\n" +
+	"\brevision\x18\x03 \x01(\v2\x1b.millrace.facts.v1.RevisionR\brevision\x120\n" +
+	"\x14discard_failed_retry\x18\x04 \x01(\bR\x12discardFailedRetry\"\xb0\x01\n" +
+	"\bRevision\x127\n" +
+	"\bsettings\x18\x01 \x01(\v2\x1b.millrace.facts.v1.SettingsR\bsettings\x12\x12\n" +
+	"\x04spec\x18\x02 \x01(\fR\x04spec\x12\x18\n" +
+	"\auploads\x18\x03 \x01(\fR\auploads\x12\x1c\n" +
+	"\tuploading\x18\x04 \x01(\bR\tuploading\x12\x1f\n" +
+	"\aretries\x18\x05 \x01(\rB\x05\xaa\x01\x02\b\x01R\aretries\"\x93\x01\n" +
 	"\fJobRestarted\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12*\n" +
 	"\x05cause\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\x05cause\x12)\n" +
@@ -2571,7 +2831,7 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                 // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),            // 1: millrace.facts.v1.TermBegan
@@ -2588,34 +2848,37 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*HandedOut)(nil),            // 12: millrace.facts.v1.HandedOut
 	(*RangeDone)(nil),            // 13: millrace.facts.v1.RangeDone
 	(*RangeFailed)(nil),          // 14: millrace.facts.v1.RangeFailed
-	(*RangeCrashed)(nil),         // 15: millrace.facts.v1.RangeCrashed
-	(*RangeSplit)(nil),           // 16: millrace.facts.v1.RangeSplit
-	(*RangePacked)(nil),          // 17: millrace.facts.v1.RangePacked
-	(*ResultRead)(nil),           // 18: millrace.facts.v1.ResultRead
-	(*JobEnded)(nil),             // 19: millrace.facts.v1.JobEnded
-	(*Fault)(nil),                // 20: millrace.facts.v1.Fault
-	(*JobReopened)(nil),          // 21: millrace.facts.v1.JobReopened
-	(*JobRestarted)(nil),         // 22: millrace.facts.v1.JobRestarted
-	(*LettersDropped)(nil),       // 23: millrace.facts.v1.LettersDropped
-	(*JobForgotten)(nil),         // 24: millrace.facts.v1.JobForgotten
-	(*KeysDropped)(nil),          // 25: millrace.facts.v1.KeysDropped
-	(*ReadingSet)(nil),           // 26: millrace.facts.v1.ReadingSet
-	(*SkewSet)(nil),              // 27: millrace.facts.v1.SkewSet
-	nil,                          // 28: millrace.facts.v1.Settings.LabelsEntry
-	(*durationpb.Duration)(nil),  // 29: google.protobuf.Duration
-	(*millracev1.Limits)(nil),    // 30: millrace.v1.Limits
-	(*millracev1.Range)(nil),     // 31: millrace.v1.Range
-	(millracev1.LeaseKind)(0),    // 32: millrace.v1.LeaseKind
-	(*workv1.Output)(nil),        // 33: millrace.work.v1.Output
-	(*millracev1.Counters)(nil),  // 34: millrace.v1.Counters
-	(*millracev1.Failure)(nil),   // 35: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),  // 36: millrace.v1.SlotTime
-	(*workv1.Plan)(nil),          // 37: millrace.work.v1.Plan
-	(*workv1.Fence)(nil),         // 38: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0), // 39: millrace.v1.OutcomeClass
-	(millracev1.JobState)(0),     // 40: millrace.v1.JobState
-	(*workv1.Split)(nil),         // 41: millrace.work.v1.Split
-	(*millracev1.Note)(nil),      // 42: millrace.v1.Note
+	(*RangeStarted)(nil),         // 15: millrace.facts.v1.RangeStarted
+	(*RangeCrashed)(nil),         // 16: millrace.facts.v1.RangeCrashed
+	(*RangeSplit)(nil),           // 17: millrace.facts.v1.RangeSplit
+	(*RangePacked)(nil),          // 18: millrace.facts.v1.RangePacked
+	(*ResultRead)(nil),           // 19: millrace.facts.v1.ResultRead
+	(*JobEnded)(nil),             // 20: millrace.facts.v1.JobEnded
+	(*Fault)(nil),                // 21: millrace.facts.v1.Fault
+	(*JobReopened)(nil),          // 22: millrace.facts.v1.JobReopened
+	(*Revision)(nil),             // 23: millrace.facts.v1.Revision
+	(*JobRestarted)(nil),         // 24: millrace.facts.v1.JobRestarted
+	(*LettersDropped)(nil),       // 25: millrace.facts.v1.LettersDropped
+	(*JobForgotten)(nil),         // 26: millrace.facts.v1.JobForgotten
+	(*KeysDropped)(nil),          // 27: millrace.facts.v1.KeysDropped
+	(*ReadingSet)(nil),           // 28: millrace.facts.v1.ReadingSet
+	(*SkewSet)(nil),              // 29: millrace.facts.v1.SkewSet
+	nil,                          // 30: millrace.facts.v1.Settings.LabelsEntry
+	(*durationpb.Duration)(nil),  // 31: google.protobuf.Duration
+	(*millracev1.Limits)(nil),    // 32: millrace.v1.Limits
+	(*workv1.JobIdentity)(nil),   // 33: millrace.work.v1.JobIdentity
+	(*millracev1.Range)(nil),     // 34: millrace.v1.Range
+	(millracev1.LeaseKind)(0),    // 35: millrace.v1.LeaseKind
+	(*workv1.Output)(nil),        // 36: millrace.work.v1.Output
+	(*millracev1.Counters)(nil),  // 37: millrace.v1.Counters
+	(*millracev1.Failure)(nil),   // 38: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),  // 39: millrace.v1.SlotTime
+	(*workv1.Plan)(nil),          // 40: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),         // 41: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0), // 42: millrace.v1.OutcomeClass
+	(millracev1.JobState)(0),     // 43: millrace.v1.JobState
+	(*workv1.Split)(nil),         // 44: millrace.work.v1.Split
+	(*millracev1.Note)(nil),      // 45: millrace.v1.Note
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -2627,62 +2890,69 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	12, // 6: millrace.facts.v1.Fact.handed_out:type_name -> millrace.facts.v1.HandedOut
 	13, // 7: millrace.facts.v1.Fact.range_done:type_name -> millrace.facts.v1.RangeDone
 	14, // 8: millrace.facts.v1.Fact.range_failed:type_name -> millrace.facts.v1.RangeFailed
-	17, // 9: millrace.facts.v1.Fact.range_packed:type_name -> millrace.facts.v1.RangePacked
-	18, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
-	19, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
-	24, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
-	25, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
+	18, // 9: millrace.facts.v1.Fact.range_packed:type_name -> millrace.facts.v1.RangePacked
+	19, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
+	20, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
+	26, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
+	27, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
 	10, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
-	16, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
-	23, // 16: millrace.facts.v1.Fact.letters_dropped:type_name -> millrace.facts.v1.LettersDropped
-	21, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
+	17, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
+	25, // 16: millrace.facts.v1.Fact.letters_dropped:type_name -> millrace.facts.v1.LettersDropped
+	22, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
 	5,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
-	22, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	26, // 20: millrace.facts.v1.Fact.reading_set:type_name -> millrace.facts.v1.ReadingSet
-	27, // 21: millrace.facts.v1.Fact.skew_set:type_name -> millrace.facts.v1.SkewSet
-	15, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
-	7,  // 23: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
-	29, // 24: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
-	30, // 25: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
-	8,  // 26: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
-	29, // 27: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
-	28, // 28: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
-	9,  // 29: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
-	31, // 30: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
-	32, // 31: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	31, // 32: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	33, // 33: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	34, // 34: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	29, // 35: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	35, // 36: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
-	33, // 37: millrace.facts.v1.RangeDone.letters:type_name -> millrace.work.v1.Output
-	36, // 38: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
-	37, // 39: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	38, // 40: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	31, // 41: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	39, // 42: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	35, // 43: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	32, // 44: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	31, // 45: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	31, // 46: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	31, // 47: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
-	31, // 48: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	40, // 49: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	20, // 50: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
-	36, // 51: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
-	39, // 52: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
-	35, // 53: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
-	32, // 54: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
-	31, // 55: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
-	41, // 56: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
-	42, // 57: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
-	35, // 58: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
-	36, // 59: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
-	60, // [60:60] is the sub-list for method output_type
-	60, // [60:60] is the sub-list for method input_type
-	60, // [60:60] is the sub-list for extension type_name
-	60, // [60:60] is the sub-list for extension extendee
-	0,  // [0:60] is the sub-list for field type_name
+	24, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
+	28, // 20: millrace.facts.v1.Fact.reading_set:type_name -> millrace.facts.v1.ReadingSet
+	29, // 21: millrace.facts.v1.Fact.skew_set:type_name -> millrace.facts.v1.SkewSet
+	16, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
+	15, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
+	7,  // 24: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
+	31, // 25: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
+	32, // 26: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
+	8,  // 27: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
+	31, // 28: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
+	30, // 29: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
+	9,  // 30: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
+	33, // 31: millrace.facts.v1.Settings.identity:type_name -> millrace.work.v1.JobIdentity
+	32, // 32: millrace.facts.v1.Settings.planned_limits:type_name -> millrace.v1.Limits
+	34, // 33: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
+	35, // 34: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	34, // 35: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	36, // 36: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	37, // 37: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	31, // 38: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	38, // 39: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
+	36, // 40: millrace.facts.v1.RangeDone.letters:type_name -> millrace.work.v1.Output
+	39, // 41: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
+	40, // 42: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	41, // 43: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	34, // 44: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	42, // 45: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	38, // 46: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	34, // 47: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	41, // 48: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	35, // 49: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	34, // 50: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	34, // 51: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	34, // 52: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
+	34, // 53: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	43, // 54: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	21, // 55: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
+	39, // 56: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
+	42, // 57: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
+	38, // 58: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
+	35, // 59: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
+	34, // 60: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
+	44, // 61: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
+	45, // 62: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
+	23, // 63: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
+	7,  // 64: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
+	38, // 65: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
+	39, // 66: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
+	67, // [67:67] is the sub-list for method output_type
+	67, // [67:67] is the sub-list for method input_type
+	67, // [67:67] is the sub-list for extension type_name
+	67, // [67:67] is the sub-list for extension extendee
+	0,  // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -2714,6 +2984,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_ReadingSet)(nil),
 		(*Fact_SkewSet)(nil),
 		(*Fact_RangeCrashed)(nil),
+		(*Fact_RangeStarted)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -2721,7 +2992,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   29,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -215,6 +215,8 @@ type Key struct {
 	Sum           uint64                 `protobuf:"fixed64,4,opt,name=sum" json:"sum,omitempty"`
 	Gone          int64                  `protobuf:"varint,5,opt,name=gone" json:"gone,omitempty"`
 	Temporary     bool                   `protobuf:"varint,6,opt,name=temporary" json:"temporary,omitempty"`
+	Identity      *workv1.JobIdentity    `protobuf:"bytes,7,opt,name=identity" json:"identity,omitempty"`
+	Complete      bool                   `protobuf:"varint,8,opt,name=complete" json:"complete,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -287,6 +289,20 @@ func (x *Key) GetGone() int64 {
 func (x *Key) GetTemporary() bool {
 	if x != nil {
 		return x.Temporary
+	}
+	return false
+}
+
+func (x *Key) GetIdentity() *workv1.JobIdentity {
+	if x != nil {
+		return x.Identity
+	}
+	return nil
+}
+
+func (x *Key) GetComplete() bool {
+	if x != nil {
+		return x.Complete
 	}
 	return false
 }
@@ -389,6 +405,8 @@ type Job struct {
 	Basis          uint64              `protobuf:"varint,34,opt,name=basis" json:"basis,omitempty"`
 	Before         *Before             `protobuf:"bytes,35,opt,name=before" json:"before,omitempty"`
 	Commits        []*workv1.Commit    `protobuf:"bytes,45,rep,name=commits" json:"commits,omitempty"`
+	Suspended      *Before             `protobuf:"bytes,46,opt,name=suspended" json:"suspended,omitempty"`
+	SupersededBy   uint64              `protobuf:"varint,47,opt,name=superseded_by,json=supersededBy" json:"superseded_by,omitempty"`
 	// Readers.
 	Reading       bool  `protobuf:"varint,36,opt,name=reading" json:"reading,omitempty"`
 	LastRead      int64 `protobuf:"varint,37,opt,name=last_read,json=lastRead" json:"last_read,omitempty"`
@@ -692,6 +710,20 @@ func (x *Job) GetCommits() []*workv1.Commit {
 	return nil
 }
 
+func (x *Job) GetSuspended() *Before {
+	if x != nil {
+		return x.Suspended
+	}
+	return nil
+}
+
+func (x *Job) GetSupersededBy() uint64 {
+	if x != nil {
+		return x.SupersededBy
+	}
+	return 0
+}
+
 func (x *Job) GetReading() bool {
 	if x != nil {
 		return x.Reading
@@ -884,6 +916,7 @@ type Stage struct {
 	Elapsed        int64                  `protobuf:"varint,19,opt,name=elapsed" json:"elapsed,omitempty"`
 	EarlierBatches int64                  `protobuf:"varint,20,opt,name=earlier_batches,json=earlierBatches" json:"earlier_batches,omitempty"`
 	PastRounds     *Stage                 `protobuf:"bytes,30,opt,name=past_rounds,json=pastRounds" json:"past_rounds,omitempty"`
+	Started        []*RangeStarted        `protobuf:"bytes,31,rep,name=started" json:"started,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1065,6 +1098,13 @@ func (x *Stage) GetPastRounds() *Stage {
 	return nil
 }
 
+func (x *Stage) GetStarted() []*RangeStarted {
+	if x != nil {
+		return x.Started
+	}
+	return nil
+}
+
 // DoneRanges holds a stage's finished ranges with their outputs. A stage may have millions, so
 // they are stored by column: a message for each would take a third more memory during a restore.
 type DoneRanges struct {
@@ -1234,7 +1274,7 @@ var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\n" +
-	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xfd\x02\n" +
+	" millrace/facts/v1/snapshot.proto\x12\x11millrace.facts.v1\x1a\x1dmillrace/facts/v1/facts.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xfd\x02\n" +
 	"\bSnapshot\x12\x14\n" +
 	"\x05facts\x18\x01 \x01(\x04R\x05facts\x12-\n" +
 	"\x05terms\x18\x02 \x03(\v2\x17.millrace.facts.v1.TermR\x05terms\x12\x19\n" +
@@ -1250,18 +1290,19 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\tskewed_at\x18\v \x01(\x03R\bskewedAt\"4\n" +
 	"\x04Term\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
-	"\x05facts\x18\x02 \x01(\x04R\x05facts\"\x83\x01\n" +
+	"\x05facts\x18\x02 \x01(\x04R\x05facts\"\xda\x01\n" +
 	"\x03Key\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x10\n" +
 	"\x03job\x18\x03 \x01(\x04R\x03job\x12\x10\n" +
 	"\x03sum\x18\x04 \x01(\x06R\x03sum\x12\x12\n" +
 	"\x04gone\x18\x05 \x01(\x03R\x04gone\x12\x1c\n" +
-	"\ttemporary\x18\x06 \x01(\bR\ttemporary\"E\n" +
+	"\ttemporary\x18\x06 \x01(\bR\ttemporary\x129\n" +
+	"\bidentity\x18\a \x01(\v2\x1d.millrace.work.v1.JobIdentityR\bidentity\x12\x1a\n" +
+	"\bcomplete\x18\b \x01(\bR\bcomplete\"E\n" +
 	"\tCertified\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xdd\n" +
-	"\n" +
+	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xbb\v\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x127\n" +
@@ -1302,7 +1343,9 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06rested\x18! \x01(\x03R\x06rested\x12\x14\n" +
 	"\x05basis\x18\" \x01(\x04R\x05basis\x121\n" +
 	"\x06before\x18# \x01(\v2\x19.millrace.facts.v1.BeforeR\x06before\x122\n" +
-	"\acommits\x18- \x03(\v2\x18.millrace.work.v1.CommitR\acommits\x12\x18\n" +
+	"\acommits\x18- \x03(\v2\x18.millrace.work.v1.CommitR\acommits\x127\n" +
+	"\tsuspended\x18. \x01(\v2\x19.millrace.facts.v1.BeforeR\tsuspended\x12#\n" +
+	"\rsuperseded_by\x18/ \x01(\x04R\fsupersededBy\x12\x18\n" +
 	"\areading\x18$ \x01(\bR\areading\x12\x1b\n" +
 	"\tlast_read\x18% \x01(\x03R\blastRead\"2\n" +
 	"\x06Pauses\x12\x12\n" +
@@ -1317,7 +1360,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06breaks\x18\x06 \x03(\v2\x14.millrace.v1.FailureR\x06breaks\x12\x14\n" +
 	"\x05ended\x18\a \x01(\x03R\x05ended\x12\x16\n" +
 	"\x06rested\x18\b \x01(\x03R\x06rested\x121\n" +
-	"\x06pauses\x18\t \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\"\xb8\x05\n" +
+	"\x06pauses\x18\t \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\"\xf3\x05\n" +
 	"\x05Stage\x12\x14\n" +
 	"\x05width\x18\x01 \x01(\x03R\x05width\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x03R\x06weight\x12\x18\n" +
@@ -1342,7 +1385,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\aelapsed\x18\x13 \x01(\x03R\aelapsed\x12'\n" +
 	"\x0fearlier_batches\x18\x14 \x01(\x03R\x0eearlierBatches\x129\n" +
 	"\vpast_rounds\x18\x1e \x01(\v2\x18.millrace.facts.v1.StageR\n" +
-	"pastRounds\"w\n" +
+	"pastRounds\x129\n" +
+	"\astarted\x18\x1f \x03(\v2\x1f.millrace.facts.v1.RangeStartedR\astarted\"w\n" +
 	"\n" +
 	"DoneRanges\x12\x16\n" +
 	"\x06bounds\x18\x01 \x03(\x03R\x06bounds\x12\x1d\n" +
@@ -1383,54 +1427,59 @@ var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*Stage)(nil),                // 7: millrace.facts.v1.Stage
 	(*DoneRanges)(nil),           // 8: millrace.facts.v1.DoneRanges
 	(*FailedRange)(nil),          // 9: millrace.facts.v1.FailedRange
-	(*Settings)(nil),             // 10: millrace.facts.v1.Settings
-	(millracev1.JobState)(0),     // 11: millrace.v1.JobState
-	(*Fault)(nil),                // 12: millrace.facts.v1.Fault
-	(*workv1.Plan)(nil),          // 13: millrace.work.v1.Plan
-	(*millracev1.SlotTime)(nil),  // 14: millrace.v1.SlotTime
-	(*millracev1.Failure)(nil),   // 15: millrace.v1.Failure
-	(*workv1.Commit)(nil),        // 16: millrace.work.v1.Commit
-	(*millracev1.Counters)(nil),  // 17: millrace.v1.Counters
-	(*workv1.Output)(nil),        // 18: millrace.work.v1.Output
-	(*workv1.Fence)(nil),         // 19: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0), // 20: millrace.v1.OutcomeClass
+	(*workv1.JobIdentity)(nil),   // 10: millrace.work.v1.JobIdentity
+	(*Settings)(nil),             // 11: millrace.facts.v1.Settings
+	(millracev1.JobState)(0),     // 12: millrace.v1.JobState
+	(*Fault)(nil),                // 13: millrace.facts.v1.Fault
+	(*workv1.Plan)(nil),          // 14: millrace.work.v1.Plan
+	(*millracev1.SlotTime)(nil),  // 15: millrace.v1.SlotTime
+	(*millracev1.Failure)(nil),   // 16: millrace.v1.Failure
+	(*workv1.Commit)(nil),        // 17: millrace.work.v1.Commit
+	(*millracev1.Counters)(nil),  // 18: millrace.v1.Counters
+	(*RangeStarted)(nil),         // 19: millrace.facts.v1.RangeStarted
+	(*workv1.Output)(nil),        // 20: millrace.work.v1.Output
+	(*workv1.Fence)(nil),         // 21: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0), // 22: millrace.v1.OutcomeClass
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Snapshot.terms:type_name -> millrace.facts.v1.Term
 	4,  // 1: millrace.facts.v1.Snapshot.jobs:type_name -> millrace.facts.v1.Job
 	2,  // 2: millrace.facts.v1.Snapshot.keys:type_name -> millrace.facts.v1.Key
 	3,  // 3: millrace.facts.v1.Snapshot.certified:type_name -> millrace.facts.v1.Certified
-	10, // 4: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.Settings
-	11, // 5: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
-	5,  // 6: millrace.facts.v1.Job.pauses:type_name -> millrace.facts.v1.Pauses
-	12, // 7: millrace.facts.v1.Job.fault:type_name -> millrace.facts.v1.Fault
-	13, // 8: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
-	7,  // 9: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
-	14, // 10: millrace.facts.v1.Job.time:type_name -> millrace.v1.SlotTime
-	15, // 11: millrace.facts.v1.Job.skips:type_name -> millrace.v1.Failure
-	15, // 12: millrace.facts.v1.Job.breaks:type_name -> millrace.v1.Failure
-	7,  // 13: millrace.facts.v1.Job.letters:type_name -> millrace.facts.v1.Stage
-	15, // 14: millrace.facts.v1.Job.restarted_by:type_name -> millrace.v1.Failure
-	6,  // 15: millrace.facts.v1.Job.before:type_name -> millrace.facts.v1.Before
-	16, // 16: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
-	13, // 17: millrace.facts.v1.Before.plan:type_name -> millrace.work.v1.Plan
-	7,  // 18: millrace.facts.v1.Before.stages:type_name -> millrace.facts.v1.Stage
-	15, // 19: millrace.facts.v1.Before.breaks:type_name -> millrace.v1.Failure
-	5,  // 20: millrace.facts.v1.Before.pauses:type_name -> millrace.facts.v1.Pauses
-	8,  // 21: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
-	9,  // 22: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
-	17, // 23: millrace.facts.v1.Stage.aside_sum:type_name -> millrace.v1.Counters
-	17, // 24: millrace.facts.v1.Stage.sum:type_name -> millrace.v1.Counters
-	7,  // 25: millrace.facts.v1.Stage.past_rounds:type_name -> millrace.facts.v1.Stage
-	18, // 26: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
-	19, // 27: millrace.facts.v1.FailedRange.reported:type_name -> millrace.work.v1.Fence
-	20, // 28: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
-	15, // 29: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	30, // [30:30] is the sub-list for method output_type
-	30, // [30:30] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	10, // 4: millrace.facts.v1.Key.identity:type_name -> millrace.work.v1.JobIdentity
+	11, // 5: millrace.facts.v1.Job.settings:type_name -> millrace.facts.v1.Settings
+	12, // 6: millrace.facts.v1.Job.phase:type_name -> millrace.v1.JobState
+	5,  // 7: millrace.facts.v1.Job.pauses:type_name -> millrace.facts.v1.Pauses
+	13, // 8: millrace.facts.v1.Job.fault:type_name -> millrace.facts.v1.Fault
+	14, // 9: millrace.facts.v1.Job.plan:type_name -> millrace.work.v1.Plan
+	7,  // 10: millrace.facts.v1.Job.stages:type_name -> millrace.facts.v1.Stage
+	15, // 11: millrace.facts.v1.Job.time:type_name -> millrace.v1.SlotTime
+	16, // 12: millrace.facts.v1.Job.skips:type_name -> millrace.v1.Failure
+	16, // 13: millrace.facts.v1.Job.breaks:type_name -> millrace.v1.Failure
+	7,  // 14: millrace.facts.v1.Job.letters:type_name -> millrace.facts.v1.Stage
+	16, // 15: millrace.facts.v1.Job.restarted_by:type_name -> millrace.v1.Failure
+	6,  // 16: millrace.facts.v1.Job.before:type_name -> millrace.facts.v1.Before
+	17, // 17: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
+	6,  // 18: millrace.facts.v1.Job.suspended:type_name -> millrace.facts.v1.Before
+	14, // 19: millrace.facts.v1.Before.plan:type_name -> millrace.work.v1.Plan
+	7,  // 20: millrace.facts.v1.Before.stages:type_name -> millrace.facts.v1.Stage
+	16, // 21: millrace.facts.v1.Before.breaks:type_name -> millrace.v1.Failure
+	5,  // 22: millrace.facts.v1.Before.pauses:type_name -> millrace.facts.v1.Pauses
+	8,  // 23: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
+	9,  // 24: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
+	18, // 25: millrace.facts.v1.Stage.aside_sum:type_name -> millrace.v1.Counters
+	18, // 26: millrace.facts.v1.Stage.sum:type_name -> millrace.v1.Counters
+	7,  // 27: millrace.facts.v1.Stage.past_rounds:type_name -> millrace.facts.v1.Stage
+	19, // 28: millrace.facts.v1.Stage.started:type_name -> millrace.facts.v1.RangeStarted
+	20, // 29: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
+	21, // 30: millrace.facts.v1.FailedRange.reported:type_name -> millrace.work.v1.Fence
+	22, // 31: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
+	16, // 32: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
+	33, // [33:33] is the sub-list for method output_type
+	33, // [33:33] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_snapshot_proto_init() }

@@ -22,3 +22,14 @@ func SharesProcess(function string, options *pb.PythonOptions) bool {
 	async, _ := regexp.MatchString(`(?m)^async +def +`+name+`\b|^class +`+name+`\b.*\n`+body+`[ \t]+async +def +__call__\b`, options.GetModule())
 	return async
 }
+
+// CallRetries returns how often a failed call is repeated, for a job's `retries`. Final is as in workpb.Calls.
+func CallRetries(retries *uint32, final bool) uint32 {
+	switch {
+	case retries != nil:
+		return *retries
+	case final:
+		return 0
+	}
+	return DefaultRetries
+}

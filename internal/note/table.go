@@ -163,6 +163,22 @@ var (
 			"and load the result with that table's own tools", otherFolder)
 )
 
+// The refusals to go on with a job.
+var (
+	KeyTaken = row("key_taken", Error,
+		"the key \"$key\" belongs to job $job, which differs from this one in $fields: repeat that job's command, or choose another $1",
+		choose(option("key", "")))
+	KeyExpired = row("key_expired", Error,
+		"the key \"$key\" belongs to job $job, which was incomplete and is not kept any more: check its output, and choose another $1 to run all of it again",
+		choose(option("key", "")))
+	StaleRetry = row("stale_retry", Error,
+		"job $job can't go on: job $later has written its output since, so a retry would double rows or bring old ones back; $1 shows that job",
+		run("get", "$later"))
+	StartedOnce = row("started_once", Error,
+		"job $job was interrupted, and --retries 0 forbids starting its runs twice: check what they have done, then $1 runs the unfinished ones",
+		run("retry", "$job"))
+)
+
 // The advice about likely mistakes.
 var (
 	NeedsShell = row("needs_shell", Hint,

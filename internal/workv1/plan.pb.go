@@ -1795,7 +1795,10 @@ type Step struct {
 	// The small tables beside the input of a program or a function.
 	Tables []*Table `protobuf:"bytes,30,rep,name=tables,proto3" json:"tables,omitempty"`
 	// What a program or a function needs. Absent if its stage of the job asks for nothing.
-	Needs         *Needs `protobuf:"bytes,31,opt,name=needs,proto3" json:"needs,omitempty"`
+	Needs *Needs `protobuf:"bytes,31,opt,name=needs,proto3" json:"needs,omitempty"`
+	// For a program or a Python function: the number of its stage in the job, from 1, counting the stages of
+	// rounds. The variables and the module come from there, because a retry may change them.
+	JobStage      uint32 `protobuf:"varint,32,opt,name=job_stage,json=jobStage,proto3" json:"job_stage,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1957,6 +1960,13 @@ func (x *Step) GetNeeds() *Needs {
 		return x.Needs
 	}
 	return nil
+}
+
+func (x *Step) GetJobStage() uint32 {
+	if x != nil {
+		return x.JobStage
+	}
+	return 0
 }
 
 type isStep_Processor interface {
@@ -3800,7 +3810,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04seen\x18\x05 \x01(\bR\x04seen\x12\x16\n" +
 	"\x06serial\x18\x06 \x01(\bR\x06serial\x12\x1f\n" +
 	"\vleast_bytes\x18\a \x01(\x03R\n" +
-	"leastBytes\"\x84\x06\n" +
+	"leastBytes\"\xa1\x06\n" +
 	"\x04Step\x12-\n" +
 	"\x03sql\x18\x01 \x01(\v2\x19.millrace.work.v1.SqlStepH\x00R\x03sql\x129\n" +
 	"\acommand\x18\x02 \x01(\v2\x1d.millrace.work.v1.CommandStepH\x00R\acommand\x12<\n" +
@@ -3816,7 +3826,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06replan\x18\v \x01(\v2\x1c.millrace.work.v1.ReplanStepH\x00R\x06replan\x126\n" +
 	"\x06repeat\x18\f \x01(\v2\x1c.millrace.work.v1.RepeatStepH\x00R\x06repeat\x12/\n" +
 	"\x06tables\x18\x1e \x03(\v2\x17.millrace.work.v1.TableR\x06tables\x12-\n" +
-	"\x05needs\x18\x1f \x01(\v2\x17.millrace.work.v1.NeedsR\x05needsB\v\n" +
+	"\x05needs\x18\x1f \x01(\v2\x17.millrace.work.v1.NeedsR\x05needs\x12\x1b\n" +
+	"\tjob_stage\x18  \x01(\rR\bjobStageB\v\n" +
 	"\tprocessor\"\xb2\x01\n" +
 	"\x05Needs\x12\x12\n" +
 	"\x04cpus\x18\x01 \x01(\rR\x04cpus\x12\x1d\n" +

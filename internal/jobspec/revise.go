@@ -1,0 +1,147 @@
+package jobspec
+
+import (
+	"maps"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Changeable returns the value of RetryJobRequest.like for a job, without its input.
+func Changeable(spec *pb.JobSpec) *pb.JobSpec {
+	like := proto.CloneOf(spec)
+	if s := like.Source; s != nil {
+		s.Files, s.Records, s.Lists = nil, nil, nil
+	}
+	return like
+}
+
+// takeChangeable copies the options that a retry may change.
+func takeChangeable(to, from protoreflect.Message) {
+	fields := to.Descriptor().Fields()
+	for i := range fields.Len() {
+		switch field := fields.Get(i); {
+		case !to.Has(field) && !from.Has(field):
+		case mayChange(field):
+			take(to, from, field)
+		case !isGroup(field), !to.Has(field) && slices.Contains([]protoreflect.Name{"follow", "repeat", "kafka"}, field.Name()): // even empty, these make another job
+		case field.IsMap():
+			for key, entry := range to.Get(field).Map().Range {
+				if other := from.Get(field).Map().Get(key); other.IsValid() {
+					takeChangeable(entry.Message(), other.Message())
+				}
+			}
+		case field.IsList():
+			a, b := to.Get(field).List(), from.Get(field).List()
+			for n := range min(a.Len(), b.Len()) {
+				takeChangeable(a.Get(n).Message(), b.Get(n).Message())
+			}
+		default:
+			had, group := to.Has(field), to.Mutable(field).Message()
+			if takeChangeable(group, from.Get(field).Message()); !had && proto.Size(group.Interface()) == 0 {
+				to.Clear(field)
+			}
+		}
+	}
+}
+
+func take(to, from protoreflect.Message, field protoreflect.FieldDescriptor) {
+	if to.Clear(field); from.Has(field) {
+		to.Set(field, from.Get(field))
+	}
+}
+
+// Retried returns a job with the changes of a retry. The result must still pass Check.
+func Retried(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Faults) {
+	spec, c := proto.CloneOf(spec), &checker{}
+	if r.GetLike() != nil {
+		takeChangeable(spec.ProtoReflect(), proto.CloneOf(r.GetLike()).ProtoReflect())
+	}
+	paths := slices.Clone(r.GetFields())
+	eachOption("", r.GetChanges().ProtoReflect(), func(path string, _ protoreflect.Message, _ protoreflect.FieldDescriptor) {
+		paths = append(paths, path)
+	})
+	slices.Sort(paths)
+	for _, path := range slices.Compact(paths) {
+		if taken := takePath(spec.ProtoReflect(), r.GetChanges().ProtoReflect(), path); !taken {
+			c.add(path, "can't change in a retry", "leave it out, or start a new job")
+			break
+		}
+	}
+	hasVariables, modules := false, maps.Clone(r.GetModules())
+	for _, stage := range Stages(spec) {
+		if text, ok := r.GetModules()[stage.GetPython()]; ok && stage.GetPython() != "" {
+			proto.Merge(stage, &pb.Stage{PythonOptions: &pb.PythonOptions{Module: text}})
+			delete(modules, stage.GetPython())
+		}
+		switch {
+		case len(r.GetEnv()) == 0:
+		case stage.GetCommand() != "":
+			proto.Merge(stage, &pb.Stage{CommandOptions: &pb.CommandOptions{Env: r.GetEnv()}})
+		case stage.GetPython() != "":
+			proto.Merge(stage, &pb.Stage{PythonOptions: &pb.PythonOptions{Env: r.GetEnv()}})
+		}
+		hasVariables = hasVariables || len(Variables(stage)) > 0
+	}
+	if len(r.GetEnv()) > 0 && !hasVariables {
+		c.add("env", "can only be used with programs and Python functions", "leave it out")
+	}
+	if len(modules) > 0 {
+		c.add("modules", "has "+quoted(slices.Sorted(maps.Keys(modules))[0]), "name a Python stage of the job")
+	}
+	return spec, c.faults
+}
+
+// takePath copies one option, and reports whether a retry may change it.
+func takePath(to, from protoreflect.Message, path string) bool {
+	name, rest, _ := strings.Cut(path, ".")
+	switch field := to.Descriptor().Fields().ByName(protoreflect.Name(name)); {
+	case field == nil, name == "follow", name == "kafka": // a stream has no retries
+	case rest == "" && mayChange(field):
+		take(to, from, field)
+		return true
+	case rest != "" && isGroup(field) && field.Cardinality() != protoreflect.Repeated:
+		return takePath(to.Mutable(field).Message(), from.Get(field).Message(), rest)
+	}
+	return false
+}
+
+// Variables returns the environment variables of a stage's program or Python function.
+func Variables(stage *pb.Stage) map[string]string {
+	if stage.GetPython() != "" {
+		return stage.GetPythonOptions().GetEnv()
+	}
+	return stage.GetCommandOptions().GetEnv()
+}
+
+// OwnersChanges returns the changes that decide what a job runs, or where.
+func OwnersChanges(before, after *pb.JobSpec) []string {
+	return changed(before, after, func(field protoreflect.FieldDescriptor) bool {
+		return ClassOf(field) == pb.OptionClass_OPTION_CLASS_CODE || field.Name() == "labels"
+	})
+}
+
+// PlanChanges returns the changes that take effect only in a new plan.
+func PlanChanges(before, after *pb.JobSpec) []string {
+	paths := changed(before, after, func(field protoreflect.FieldDescriptor) bool {
+		return ClassOf(field) == pb.OptionClass_OPTION_CLASS_LIMIT && field.Parent().Name() != "JobSpec" && field.Parent().Name() != "Limits"
+	})
+	if HasInput(after) { // otherwise the plan's tables have the limit
+		paths = slices.DeleteFunc(paths, func(path string) bool { return path == "source.max_record_bytes" })
+	}
+	sharesAlike := func(a, b *pb.Stage) bool {
+		return SharesProcess(a.GetPython(), a.GetPythonOptions()) == SharesProcess(b.GetPython(), b.GetPythonOptions())
+	}
+	if len(paths) == 0 && !slices.EqualFunc(Stages(before), Stages(after), sharesAlike) {
+		return []string{"a function's async def"}
+	}
+	return paths
+}
+
+func changed(before, after *pb.JobSpec, wanted func(protoreflect.FieldDescriptor) bool) []string {
+	return differing(hashOptions(before, wanted), hashOptions(after, wanted))
+}

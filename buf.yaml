@@ -11,4 +11,5 @@ breaking:
   ignore:
     - proto/millrace/facts
     - proto/millrace/origin
+    - proto/millrace/record
     - proto/millrace/work

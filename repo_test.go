@@ -145,6 +145,7 @@ var mayImport = map[string][]string{
 	"internal/supervisor":  {},
 	"internal/factsv1":     {"api"},
 	"internal/originv1":    {"api"},
+	"internal/recordv1":    {"api"},
 	"internal/protolist":   {},
 	"internal/mask":        {"api"},
 	"internal/sqlname":     {},

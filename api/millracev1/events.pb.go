@@ -574,10 +574,10 @@ type LocalRun struct {
 	PeakMemoryBytes int64 `protobuf:"varint,2,opt,name=peak_memory_bytes,json=peakMemoryBytes,proto3" json:"peak_memory_bytes,omitempty"`
 	// The peak memory of the largest program that the job ran; 0 unless it exceeds peak_memory_bytes.
 	PeakChildMemoryBytes int64 `protobuf:"varint,3,opt,name=peak_child_memory_bytes,json=peakChildMemoryBytes,proto3" json:"peak_child_memory_bytes,omitempty"`
-	// The job remains in --store, and the same command continues it.
+	// The same command continues the job, because it has --key, or keeps its progress in --store.
 	Resumable bool `protobuf:"varint,4,opt,name=resumable,proto3" json:"resumable,omitempty"`
-	// The ID for `millrace run --continue`, if the run has saved its finished batches.
-	SavedAs       string `protobuf:"bytes,5,opt,name=saved_as,json=savedAs,proto3" json:"saved_as,omitempty"`
+	// The ID for commands such as `millrace get` and `millrace retry`; empty if the run has left no record.
+	Record        string `protobuf:"bytes,5,opt,name=record,proto3" json:"record,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -640,9 +640,9 @@ func (x *LocalRun) GetResumable() bool {
 	return false
 }
 
-func (x *LocalRun) GetSavedAs() string {
+func (x *LocalRun) GetRecord() string {
 	if x != nil {
-		return x.SavedAs
+		return x.Record
 	}
 	return ""
 }
@@ -758,13 +758,13 @@ const file_millrace_v1_events_proto_rawDesc = "" +
 	"\vSavedOutput\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x14\n" +
-	"\x05files\x18\x03 \x01(\x03R\x05files\"\xbc\x01\n" +
+	"\x05files\x18\x03 \x01(\x03R\x05files\"\xb9\x01\n" +
 	"\bLocalRun\x12\x14\n" +
 	"\x05slots\x18\x01 \x01(\x05R\x05slots\x12*\n" +
 	"\x11peak_memory_bytes\x18\x02 \x01(\x03R\x0fpeakMemoryBytes\x125\n" +
 	"\x17peak_child_memory_bytes\x18\x03 \x01(\x03R\x14peakChildMemoryBytes\x12\x1c\n" +
-	"\tresumable\x18\x04 \x01(\bR\tresumable\x12\x19\n" +
-	"\bsaved_as\x18\x05 \x01(\tR\asavedAs\"t\n" +
+	"\tresumable\x18\x04 \x01(\bR\tresumable\x12\x16\n" +
+	"\x06record\x18\x05 \x01(\tR\x06record\"t\n" +
 	"\fRetryOutcome\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x03R\arecords\x12\x1c\n" +
 	"\tsucceeded\x18\x02 \x01(\x03R\tsucceeded\x12\x16\n" +

@@ -390,7 +390,7 @@ func (r *reporter) printOutcome() error {
 		return view.WriteJSONLine(r.app.stderr, r.summary)
 	}
 	r.printProblems()
-	if id := r.summary.GetLocal().GetSavedAs(); id != "" {
+	if id := r.summary.GetLocal().GetRecord(); id != "" {
 		defer fmt.Fprintf(r.app.stderr, "the finished batches are saved; to run the rest: %s\n", continueCommand(id))
 	}
 	switch {

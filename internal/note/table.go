@@ -221,6 +221,14 @@ var (
 		"to continue with a higher limit: $1$then", choose(run("retry", "$job", "--$flag", "$limit")))
 )
 
+// The advice for a run on this machine that can go on.
+var (
+	RetryRun = row("retry_run", Hint, "to run only what is missing: $1",
+		remedy{command: run("retry", "$job").command, settings: option("store", "$store").settings})
+	EditedInput = row("edited_input", Hint,
+		"if you have corrected the input, and each record is still at its place, $1 reads it as it is now", option("if-changed", "keep"))
+)
+
 // The advice that depends on how the client runs the job.
 var (
 	UploadInput = row("upload_input", Hint,

@@ -220,7 +220,7 @@ func (s *savingRun) save(cluster *embedded.Cluster, job *pb.Job) error {
 		err = writeSaved(id, m, remains)
 	}
 	if err == nil {
-		s.summary.Local.SavedAs = id
+		s.summary.Local.Record = id
 		return nil
 	}
 	s.notef("the finished batches could not be saved: %v; --store FOLDER saves them while a job runs", err)

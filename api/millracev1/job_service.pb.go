@@ -147,7 +147,11 @@ type Job struct {
 	HasEarlierResult bool `protobuf:"varint,30,opt,name=has_earlier_result,json=hasEarlierResult,proto3" json:"has_earlier_result,omitempty"`
 	// The format of the files in the output folder, such as `parquet` or `csv.gz`. It is empty before
 	// the job is planned, and for a program's own text.
-	FileFormat    string `protobuf:"bytes,40,opt,name=file_format,json=fileFormat,proto3" json:"file_format,omitempty"`
+	FileFormat string `protobuf:"bytes,40,opt,name=file_format,json=fileFormat,proto3" json:"file_format,omitempty"`
+	// The job is a run on the client's own machine. Only the command line sets this.
+	Local bool `protobuf:"varint,50,opt,name=local,proto3" json:"local,omitempty"`
+	// The job's key. Only the command line sets this, for the jobs that this machine has started.
+	Key           string `protobuf:"bytes,51,opt,name=key,proto3" json:"key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -332,6 +336,20 @@ func (x *Job) GetHasEarlierResult() bool {
 func (x *Job) GetFileFormat() string {
 	if x != nil {
 		return x.FileFormat
+	}
+	return ""
+}
+
+func (x *Job) GetLocal() bool {
+	if x != nil {
+		return x.Local
+	}
+	return false
+}
+
+func (x *Job) GetKey() string {
+	if x != nil {
+		return x.Key
 	}
 	return ""
 }
@@ -3372,7 +3390,7 @@ var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xc7\x06\n" +
+	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xef\x06\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12+\n" +
@@ -3397,7 +3415,9 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\afollows\x18\x14 \x01(\bR\afollows\x12,\n" +
 	"\x12has_earlier_result\x18\x1e \x01(\bR\x10hasEarlierResult\x12\x1f\n" +
 	"\vfile_format\x18( \x01(\tR\n" +
-	"fileFormat\"\xb1\a\n" +
+	"fileFormat\x12\x14\n" +
+	"\x05local\x182 \x01(\bR\x05local\x12\x10\n" +
+	"\x03key\x183 \x01(\tR\x03key\"\xb1\a\n" +
 	"\bJobStats\x12!\n" +
 	"\fbatches_done\x18\x01 \x01(\x03R\vbatchesDone\x12'\n" +
 	"\x0fbatches_running\x18\x02 \x01(\x03R\x0ebatchesRunning\x12%\n" +

@@ -9,7 +9,6 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
-	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -73,9 +72,6 @@ func (a *app) printRetryStarted(summary *pb.Summary) error {
 // how many bad records succeeded this time.
 func (a *app) printRetried(r *reporter) error {
 	job, retry := r.summary.GetJob(), r.summary.GetRetry()
-	if job.GetState() == pb.JobState_JOB_STATE_FAILED && !a.json {
-		defer r.note(note.RetryKeepsOptions.New()) // after the failure, whose advice may name flags
-	}
 	switch {
 	case a.json:
 		return a.printJSONLine(r.summary)

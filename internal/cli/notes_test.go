@@ -263,7 +263,6 @@ func TestNotesOnACluster(t *testing.T) {
 	if f := c.job(retry.GetValues()["job"]).GetFailure(); !note.StatusOne.Caused(f) || !note.Retry.Caused(f) {
 		t.Errorf("another client gets no advice: %v", f)
 	}
-	c.provoke(c.client("retry", retry.GetValues()["job"]).Args[1:], note.RetryKeepsOptions)
 	c.write("s.sh", "cat")
 	c.output(c.ask(retry.GetRemedies()[0].GetCommand()[1:]...))
 	c.want(c.ask("result", retry.GetValues()["job"]), 0, "a\nb\n")

@@ -213,12 +213,17 @@ var (
 	WantsLines = row("wants_lines", Hint, "to get each line of $input in the column line, add $1", asLines)
 )
 
-// The limits on time, and the way past any limit.
+// AlreadyComplete answers a repeated key.
+var AlreadyComplete = row("already_complete", Notice, "job $job with the key \"$key\" is complete, so nothing runs$detail")
+
+// The limits that fail a job, and the way past them.
 var (
 	CallTimedOut   = row("call_timed_out", Error, "the call ran longer than the $timeout allowed (raise --timeout)")
 	MissedDeadline = row("missed_deadline", Error, "the job was not done $deadline after its submission")
+	TooManyBad     = row("too_many_bad", Error, "$records bad, but --max-bad allows $allowed")
 	RetryWithLimit = row("retry_with_limit", Hint,
-		"to continue with a higher limit: $1$then", choose(run("retry", "$job", "--$flag", "$limit")))
+		"to continue with a higher limit: $1",
+		choose(remedy{command: run("retry", "$job", "--$flag", "$limit").command, settings: option("store", "$store").settings}))
 )
 
 // The advice for a run on this machine that can go on.
@@ -233,8 +238,6 @@ var (
 var (
 	UploadInput = row("upload_input", Hint,
 		"if the files are only on this machine, $1 sends them to the workers", option("upload", "true"))
-	RetryKeepsOptions = row("retry_keeps_options", Hint,
-		"a retry can't change the job's options: to add or change a flag, start a new job with millrace submit")
 	UploadFile = row("upload_file", Hint,
 		"if the code needs a file from this machine, such as a model, $1 sends it to the workers",
 		choose(option("upload-file", "PATH")))
@@ -242,5 +245,5 @@ var (
 		"a host gets only the input and the files that the command names: send others with $1", choose(option("upload-file", "FILE")))
 	OutputOnWorkers = row("output_on_workers", Notice,
 		"-o FOLDER is a path on the workers, also with --upload: to get the result here, use -o FILE, or millrace run --ssh")
-	Retry = row("retry", Hint, "fix the cause, then continue with: $1$then", run("retry", "$job"))
+	Retry = row("retry", Hint, "fix the cause, then continue with: $1", run("retry", "$job"))
 )

@@ -75,7 +75,9 @@ type Header struct {
 	// The files of code that were uploaded to the cluster.
 	Programs []*millracev1.Upload `protobuf:"bytes,31,rep,name=programs" json:"programs,omitempty"`
 	// The absolute path of each Python file, by Stage.python.
-	Modules       map[string]string `protobuf:"bytes,32,rep,name=modules" json:"modules,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Modules map[string]string `protobuf:"bytes,32,rep,name=modules" json:"modules,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The command line has named the server, so a retry can't find it in the settings.
+	NamedServer   bool `protobuf:"varint,33,opt,name=named_server,json=namedServer" json:"named_server,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -271,6 +273,13 @@ func (x *Header) GetModules() map[string]string {
 	return nil
 }
 
+func (x *Header) GetNamedServer() bool {
+	if x != nil {
+		return x.NamedServer
+	}
+	return false
+}
+
 // Resources are the flags of `millrace run` that a retry repeats. Zero stands for the default.
 type Resources struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -448,7 +457,7 @@ var File_millrace_record_v1_record_proto protoreflect.FileDescriptor
 
 const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/record/v1/record.proto\x12\x12millrace.record.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\x83\b\n" +
+	"\x1fmillrace/record/v1/record.proto\x12\x12millrace.record.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\xa6\b\n" +
 	"\x06Header\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x124\n" +
 	"\aupdated\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\aupdated\x12-\n" +
@@ -475,7 +484,8 @@ const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\rsuperseded_by\x18\x14 \x01(\tR\fsupersededBy\x12\x16\n" +
 	"\x06server\x18\x1e \x01(\tR\x06server\x12/\n" +
 	"\bprograms\x18\x1f \x03(\v2\x13.millrace.v1.UploadR\bprograms\x12A\n" +
-	"\amodules\x18  \x03(\v2'.millrace.record.v1.Header.ModulesEntryR\amodules\x1a7\n" +
+	"\amodules\x18  \x03(\v2'.millrace.record.v1.Header.ModulesEntryR\amodules\x12!\n" +
+	"\fnamed_server\x18! \x01(\bR\vnamedServer\x1a7\n" +
 	"\tCodeEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a:\n" +

@@ -1,6 +1,8 @@
 # `make` alone prints this help.
 
 SEEDS ?= 10000
+# WITHOUT is a regular expression for packages that long, race and nocgo leave out.
+CHOSEN = grep -Ev '/($(or $(WITHOUT),none))$$'
 TOOL = go tool -modfile=scripts/tools/go.mod
 # By default, every process with the race detector sleeps for a second when it exits.
 export GORACE ?= atexit_sleep_ms=0
@@ -24,13 +26,13 @@ test: ## Run the quick tests.
 	go test ./...
 
 long: ## Run all tests, with clusters, servers (scripts/servers) and large sizes.
-	LONG_TESTS=1 go test -timeout 30m ./...
+	LONG_TESTS=1 go test -timeout 30m $$(go list ./... | $(CHOSEN))
 
 # The tests of cmd/millrace only start programs that are built without the detector.
 # internal/tests/combos/tpc, sequences, attacks and busy run the same code as smaller tests. The other packages in NO_RACE start no goroutines.
 NO_RACE = cmd/millrace|internal/tests/sequences|internal/tests/busy|internal/tests/attacks|internal/tests/combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/derive
 race: ## Run the tests with the race detector.
-	LONG_TESTS=1 go test -race -short -timeout 30m $$(go list ./... | grep -Ev '/($(NO_RACE))$$')
+	LONG_TESTS=1 go test -race -short -timeout 30m $$(go list ./... | grep -Ev '/($(NO_RACE))$$' | $(CHOSEN))
 
 sim: ## Run the simulation over SEEDS seeds.
 	go test ./internal/tests/sim -run TestSeeds -seeds=$(SEEDS) -timeout 0
@@ -91,7 +93,7 @@ nocgo: export CGO_ENABLED = 0
 nocgo: ## Test the build without cgo, which has everything but SQL.
 	go vet ./...
 	LONG_TESTS=1 go test -short $$(go list -test -f '{{.ImportPath}} {{.Deps}}' ./cmd/... ./worker/... ./internal/cli/... ./internal/embedded ./internal/engine/... | \
-		sed -n 's|\.test \[.*/engine/duckdb.*||p')
+		sed -n 's|\.test \[.*/engine/duckdb.*||p' | $(CHOSEN))
 
 # Without inlining and debug information, compiling takes half the time.
 macos: ## Compile for macOS, without cgo.
@@ -117,4 +119,4 @@ pictures: ## Take the docs' pictures of the web page; those of all views go into
 bench: ## Measure: ratios against other programs, side by side.
 	go run ./scripts/bench
 
-check: lint proto nocgo macos test long python race large ## Run everything that CI runs.
+check: lint proto nocgo macos test long python race large ## Run CI's targets, with no package left out.

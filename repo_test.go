@@ -117,11 +117,12 @@ func TestCoordinatorLinksNoDataPlane(t *testing.T) {
 var mayImport = map[string][]string{
 	"cmd":               {"internal/cli", "worker"},
 	"examples":          {"cmd", "worker", "api"},
-	"internal/cli":      append([]string{"internal/runner", "internal/view", "internal/web", "internal/mask", "internal/embedded", "internal/placeholder", "internal/pool"}, processes...),
+	"internal/cli":      append([]string{"internal/runner", "internal/record", "internal/recordv1", "internal/view", "internal/web", "internal/mask", "internal/embedded", "internal/placeholder", "internal/pool"}, processes...),
 	"internal/web":      {"internal/view", "internal/runner/output", "internal/mask", "internal/identity", "api"},
 	"internal/pool":     {"internal/private", "api"},
 	"internal/view":     {"api"},
-	"internal/runner":   append([]string{"internal/embedded", "internal/view", "internal/origin", "internal/originv1", "internal/pool/ssh"}, processes...),
+	"internal/runner":   append([]string{"internal/record", "internal/recordv1", "internal/mask", "internal/embedded", "internal/view", "internal/origin", "internal/originv1", "internal/pool/ssh"}, processes...),
+	"internal/record":   append([]string{"internal/recordv1", "internal/embedded"}, processes...),
 	"internal/embedded": append([]string{"internal/origin", "internal/pool/ssh"}, processes...),
 	"internal/origin":   append([]string{"internal/originv1", "internal/pool/ssh"}, processes...),
 

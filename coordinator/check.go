@@ -30,17 +30,17 @@ const checksAtOnce = 16
 // every object that a job needs exists and has its size. It changes nothing. An error means that
 // the store could not be read.
 func Check(ctx context.Context, s store.Store) (report log.Report, err error) {
-	var jobs []*state.Job
+	var logged *state.State
 	for range 3 { // a running coordinator may delete objects during the check
-		if report, jobs, err = replayLog(ctx, s); err == nil {
-			err = findMissing(ctx, s, jobs, &report)
+		if report, logged, err = replayLog(ctx, s); err == nil {
+			err = findMissing(ctx, s, logged.Jobs, &report)
 		}
 		if err != nil || len(report.Findings) == 0 {
 			break
 		}
 	}
 	if err == nil {
-		err = findDamaged(ctx, s, jobs, &report)
+		err = findDamaged(ctx, s, logged.Jobs, &report)
 	}
 	return report, err
 }
@@ -51,8 +51,8 @@ func CheckLog(ctx context.Context, s store.Store) (log.Report, error) {
 	return report, err
 }
 
-// replayLog checks the log, and returns the jobs in it.
-func replayLog(ctx context.Context, s store.Store) (log.Report, []*state.Job, error) {
+// replayLog checks the log, and returns its state.
+func replayLog(ctx context.Context, s store.Store) (log.Report, *state.State, error) {
 	var replica dispatch.Replica
 	var replicaErr error // the first error of the replica
 	report, err := log.Check(ctx, s, func(n consensus.News) {
@@ -73,9 +73,9 @@ func replayLog(ctx context.Context, s store.Store) (log.Report, []*state.Job, er
 	case replicaErr != nil:
 		report.Readable = false
 		report.Findings = append(report.Findings, log.Finding{Object: "log", Problem: fmt.Sprintf("its entries are inconsistent: %v", replicaErr)})
-		return report, nil, nil
+		return report, state.New(), nil
 	}
-	return report, replica.State.Jobs, nil
+	return report, replica.State, nil
 }
 
 // findMissing reports the objects that jobs need, and that are gone or have the wrong size.

@@ -92,10 +92,12 @@ type Config struct {
 	// Planner and Cores are as in ledger.Config.
 	Planner string
 	Cores   int
-	// RetainBytes is the size up to which a read-once result stays in Store, so that Save can keep it.
+	// RetainBytes is the size up to which a read-once result stays in Store, for a retry.
 	RetainBytes int64
-	// Continues is the state to start with, or nil. It can't be used with Lasting.
-	Continues *Continued
+	// Shows is the state to start with, or nil. It can't be used with Lasting.
+	Shows *Stored
+	// JobPrefix begins the IDs of jobs, before their number: a part of the log's name, and a hyphen.
+	JobPrefix string
 
 	// MaxUpload bounds the files that a client uploads with a job, in bytes: 100 GiB.
 	MaxUpload int64

@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"log/slog"
@@ -62,7 +63,7 @@ type leader struct {
 
 func newLeader(o *owner, n consensus.Leading) *leader {
 	l := &leader{
-		c: o.c, logger: o.logger, timer: o.timer, names: namesOf(n.Log), logName: n.Log,
+		c: o.c, logger: o.logger, timer: o.timer, names: jobNames{cmp.Or(o.c.config.JobPrefix, namesOf(n.Log).prefix)}, logName: n.Log,
 		sessions: make(map[plan.WorkerID]*session),
 		jobs:     make(map[plan.JobID]*job),
 		fleet:    workerTable{},

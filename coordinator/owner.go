@@ -50,8 +50,8 @@ func (o *owner) begin() (news <-chan struct{}, err error) {
 	if !o.c.config.Lasting {
 		one := consensus.Leading{Term: 1}
 		rand.Read(one.Log[:])
-		if c := o.c.config.Continues; c != nil {
-			o.replica.State, one.Log, one.Term = c.state, c.log, consensus.Term(c.state.Term()+1)
+		if s := o.c.config.Shows; s != nil {
+			o.replica.State, one.Log, one.Term = s.state, s.place.Log, s.place.Term+1
 		}
 		o.unlogged = one.Log
 		o.lead(one)

@@ -54,7 +54,6 @@ func buildAndRun(m *testing.M) int {
 	}
 	defer os.RemoveAll(dir)
 	os.Setenv("XDG_STATE_HOME", filepath.Join(dir, "state"))
-	os.Setenv("MILLRACE_SAVE_AFTER", "1h") // a slow machine prints the same as a fast one
 	if err := errors.Join(os.Chmod(dir, 0o755), build(dir)); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1

@@ -208,7 +208,7 @@ func tableFaults(s *schema) {
 		"SELECT k AS kk FROM input": `has no column "kk"`,
 		"SELECT if(n = 4, error('late'), n) AS n FROM input": "late",
 	} {
-		s.fails(s.load("t", query, "*.csv", "--overwrite", "--batch-files", "1", "--save-after", "1h"), said)
+		s.fails(s.load("t", query, "*.csv", "--overwrite", "--batch-files", "1", "--keep", "0"), said)
 	}
 	s.fails(s.load("t&key=n", "FROM input", "a.csv"), "CREATE UNIQUE INDEX")
 	s.is("TABLE t", "1|old|")
@@ -235,7 +235,7 @@ func tableKills(s *schema) {
 		s.query("DELETE FROM t; INSERT INTO t VALUES ('old', 0)")
 		started := make(chan *os.Process, 1)
 		proxy := s.tripwire(func() { _ = (<-started).Kill() }, step.texts...)
-		args := []string{"run", "--store", "store", "FROM input", "*.csv", "--batch-files", "1", "--append", "-o", s.url(proxy, "t")}
+		args := []string{"run", "--store", "store", "--key", fmt.Sprint(step.texts), "FROM input", "*.csv", "--batch-files", "1", "--append", "-o", s.url(proxy, "t")}
 		cmd := s.command(args...)
 		if err := cmd.Start(); err != nil {
 			s.Fatal(err)
@@ -280,7 +280,7 @@ func (w *world) refusesRewrite(sink, reason string) {
 	w.write("xy.txt", "x\ny\n")
 	w.write("rewrite.yaml", "source: {files: [xy.txt], format: lines}\nsink: "+sink+
 		"\nstages: [{command: \"awk '/y/ { exit 3 } 1'\"}, {sql: SELECT max(line) AS k FROM input}]\n")
-	args := []string{"run", "rewrite.yaml", "--store", w.TempDir(), "--retries", "0", "--max-bad", "1"}
+	args := []string{"run", "rewrite.yaml", "--store", w.TempDir(), "--key=k", "--retries", "0", "--max-bad", "1"}
 	w.fails(w.run(args...), "wrote 1 row")
 	w.fails(w.run(args...), reason)
 }
@@ -291,7 +291,7 @@ func tableRetries(s *schema) {
 	s.query("TRUNCATE t; CREATE VIEW v AS TABLE t")
 	s.refusesRewrite("{postgres: {url: '"+s.url(s.server, "v")+"'}}", "it is a view")
 
-	for table, flags := range map[string][]string{"plain": nil, "incremental": {"--incremental", "--retry-bad"}} {
+	for table, flags := range map[string][]string{"plain": {"--key=k"}, "incremental": {"--incremental", "--retry-bad"}} {
 		for _, bad := range []string{"y", "y", "none"} { // the first retry adds nothing
 			s.env = append(s.env, "BAD="+bad)
 			s.load(table, append(flags, "xy.txt", "--store", table, "--retries", "0", "--max-bad", "1", "--columns", "line VARCHAR",

@@ -7,9 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
-	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -147,16 +145,18 @@ func TestRunSSHSurvivesAHost(t *testing.T) {
 // The first run finishes one file on host a. The second does the rest on host b.
 func TestRunSSHContinues(t *testing.T) {
 	t.Parallel()
-	for _, flag := range []string{"--store=state", "--save-after=1ns"} {
+	for _, flag := range []string{"--key=hosts", "--key="} {
 		t.Run(flag, func(t *testing.T) {
 			w := withStandIns(t, map[string]string{"in/1": "", "in/2": ""})
+			w.env = append(w.env, "XDG_STATE_HOME="+t.TempDir())
 			args := []string{"run", flag, "--retries=0", "--shell", "--command", "[ $HOST{/} != a2 ] && echo $HOST", "in", "-o", "out", "--output-name", "{name}"}
 			first := w.run(append(args, "--ssh=1/a")...)
 			w.fails(first, "exited with status 1")
-			if saved := regexp.MustCompile(`run --continue \w+`).FindString(first.stderr); saved != "" {
-				args = strings.Fields(saved)
+			if flag == "--key=" {
+				args = []string{"retry"}
+				w.fails(w.run(args...), "exited with status 1") // on host a again
 			}
-			w.done(w.run(append(args, "--ssh=b")...), "", "continuing an earlier run")
+			w.done(w.run(append(args, "--ssh=b")...), "", "continuing job")
 			if got := w.written("out"); !slices.Equal(got, []string{"a\n", "b\n"}) {
 				t.Errorf("the files are from %q", got)
 			}

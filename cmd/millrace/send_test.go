@@ -9,7 +9,6 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -138,8 +137,7 @@ func topicInterrupt(o *outputTopic) {
 	o.poll()
 	if _ = cmd.Process.Signal(os.Interrupt); cmd.Wait() != nil {
 		o.Log(said)
-		rest := strings.Fields(regexp.MustCompile(`run --continue.*`).FindString(said.String()))
-		o.done(o.run(rest...), "", "wrote 300,000 rows")
+		o.done(o.run("retry"), "", "wrote 300,000 rows")
 	}
 	o.got(want...)
 }
@@ -159,10 +157,10 @@ func topicRetries(o *outputTopic) {
 		}
 	}
 	run := func() outcome {
-		return o.run("run", "--store", "store", "--retries", "0", "--max-bad", "1", "-o", o.url, "--command", "cat {}", ":::", "x", "y")
+		return o.run("run", "--store", "store", "--key=k", "--retries", "0", "--max-bad", "1", "-o", o.url, "--command", "cat {}", ":::", "x", "y")
 	}
 	y := file("y", 1_500_000)
-	o.fails(run(), "max.message.bytes", "at least 20000 of 30001", "run the same command again")
+	o.fails(run(), "max.message.bytes", "at least 20000 of 30001", "millrace retry")
 	x := file("x", 2_500_000)
 	allow("2000000")
 	run()
@@ -195,8 +193,8 @@ func TestJobsCallWebhooks(t *testing.T) {
 		"a.csv":    "k,n\nb,1\nb,1\na,2\n",
 		"job.yaml": "source: {files: [a.csv]}\nstages: [{sql: FROM input}]\nsink: {webhook: {url: '" + server.URL + "', key: [k]}}\n",
 	})
-	w.fails(w.run("run", "job.yaml", "--store", "store"), "400", "at least 1 of 3")
-	w.done(w.run("run", "job.yaml", "--store", "store"), "", "wrote 3 rows to the webhook")
+	w.fails(w.run("run", "job.yaml", "--store", "store", "--key=k"), "400", "at least 1 of 3")
+	w.done(w.run("run", "job.yaml", "--store", "store", "--key=k"), "", "wrote 3 rows to the webhook")
 	w.refusesRewrite("{webhook: {url: '"+server.URL+"'}}", "a webhook can't take")
 	server.Close()
 	w.fails(w.run("run", "job.yaml"), "connect to the webhook")

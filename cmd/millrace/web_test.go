@@ -142,7 +142,7 @@ func TestWebOfARun(t *testing.T) {
 	c.request(http.StatusConflict, job+"/pause", link)
 	c.closePage(p, 1)
 
-	// An interruption stops the coordinator of a stored job at once.
+	// An interrupted run still writes its report.
 	p, _ = c.runWithPage("--store", "state", "--report", "job.html", "--command", "cat {}", ":::", "gate")
 	p.cmd.Process.Signal(os.Interrupt)
 	c.exits(p, 130)

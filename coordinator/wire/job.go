@@ -23,7 +23,7 @@ import (
 func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.JobSubmitted {
 	settings := Settings(r.GetSpec())
 	settings.User, settings.Groups = user, groups
-	settings.Summary = summary(r.GetSpec())
+	settings.Summary = Summary(r.GetSpec())
 	settings.KeepFor = plan.Limit(r.GetKeepFor().AsDuration())
 	if r.GetFinishBy() != nil {
 		settings.FinishBy = r.GetFinishBy().AsTime().UnixNano()

@@ -29,8 +29,8 @@ func Title(j *state.Job) string {
 	return protocol.Clip(string(name), maxTitle)
 }
 
-// summary returns the start of a job's stages in one line, without secrets. A job with a name needs none.
-func summary(spec *pb.JobSpec) string {
+// Summary returns the start of a job's stages in one line, without secrets. A job with a name needs none.
+func Summary(spec *pb.JobSpec) string {
 	if spec.GetName() != "" {
 		return ""
 	}

@@ -146,10 +146,10 @@ func TestBucketOutputAfterCtrlC(t *testing.T) {
 			cmd.Process.Signal(syscall.SIGINT)
 			return w.outcomeOf(cmd, cmd.Wait(), &bytes.Buffer{}, stderr)
 		}
-		interrupt(append([]string{"run"}, job...))
+		interrupt(append(runArgs("--keep=0"), job...))
 		w.wantKeys("")
-		interrupt(saving(job...))
-		saved := interrupt(saving(job...)) // it replaces the run before it
+		interrupt(runArgs(job...))
+		saved := interrupt(runArgs(job...)) // it replaces the run before it
 		w.wantKeys("out/part")
 		w.write("again", "")
 		w.write("ran", "")
@@ -171,7 +171,7 @@ func TestBucketOutputSurvivesKillAtEachChange(t *testing.T) {
 			for at := step; ; at += step {
 				prefix := fmt.Sprintf("out%s%d/", mode, at)
 				w.bucket.PutAll(map[string]string{prefix + "_SUCCESS": "", prefix + "old": "old\n"})
-				args := []string{"run", "--store", "store", "--command", "cat", "--batch-records", "1", "?.txt", "-o", w.bucket.URL(prefix), mode}
+				args := []string{"run", "--key", prefix, "--command", "cat", "--batch-records", "1", "?.txt", "-o", w.bucket.URL(prefix), mode}
 				killed := w.killAtChange(at, args)
 				if killed {
 					w.want(w.run("", args...), 0, "")

@@ -43,7 +43,6 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
-	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/supervisor"
 	"github.com/millrace/millrace/internal/view"
@@ -90,9 +89,7 @@ type app struct {
 	drains  atomic.Bool
 	stopNow context.Context // cancelled when a draining worker must stop immediately
 
-	typed   []string         // the command line, without the arguments of a saved run
-	runArgs []string         // the arguments of `millrace run`, to be saved with an unfinished job
-	saved   *runner.SavedRun // from --continue; locked until the process exits
+	typed []string // the command line
 
 	events       eventLog
 	statsWritten bool // true once the job's summary was written to the --stats file
@@ -146,9 +143,6 @@ func (a *app) main(args []string, functions []worker.Function) int {
 	help := output.New(a.stdout, nil)
 	root.SetOut(help)
 	a.typed = args
-	if args, err = a.withSavedArgs(root, args); err != nil {
-		return a.report(err)
-	}
 	if args, err = forParser(root, args); err != nil {
 		return a.report(usage("%w", err))
 	}
@@ -414,8 +408,8 @@ var flagsOfOtherTools = []habit{
 	{"k keep-order", "command", "leave it out; outputs always keep the input's order"},
 	{"0 null", "command", "name the files with a pattern such as '**/*.txt', or pipe into: xargs -0 millrace run --command PROGRAM :::"},
 	{"bar eta progress", "command", "leave it out; a terminal shows progress unless you add --quiet"},
-	{"joblog", continueFlag, "--store FOLDER saves progress, and --dead-letters FILE lists the failed runs"},
-	{"resume resume-failed", continueFlag, "use --store FOLDER from the first run on; the same command then runs only the failed and unfinished work"},
+	{"joblog", ifChangedFlag, "leave it out; millrace list shows every run, and millrace dead list ID its failures"},
+	{"resume resume-failed continue", ifChangedFlag, "use millrace retry, or --key NAME from the first run on; both run only the failed and unfinished work"},
 	{"halt", "command", "--max-bad 0 stops at the first failure, and --max-bad N allows N"},
 	{"colsep", "command", "use --each-line --format csv --csv-delimiter , --csv-header=false, with {1} and {2} for the columns"},
 	{"n max-args", "command", "use --each-line for one value per run, or --command 'xargs PROGRAM' --batch-records N for several"},

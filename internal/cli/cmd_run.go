@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"runtime/debug"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -21,12 +20,15 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/record"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/runner/output"
 )
 
-const runName = "run"
+const runName, ifChangedFlag = "run", "if-changed"
 
 // jobArgs describes the arguments of `run`, `submit` and `update` in their usage lines.
 const jobArgs = "[QUERY | query.sql | job.yaml] [file…]"
@@ -72,7 +74,11 @@ they need; add -j 1 if they remember earlier records.
 
 With --ssh, other machines run the batches. They need only an ssh login and the
 programs that the job calls. Millrace sends itself, your scripts and the input,
-and the result arrives here.`
+and the result arrives here.
+
+Every run is remembered: millrace list shows it, and millrace retry continues it
+after a failure or an interruption. In a script, --key makes the same command
+safe to repeat.`
 
 const runExample = `  # Count requests by status
   millrace run "SELECT status, count(*) AS n FROM 'logs/*.csv' GROUP BY status"
@@ -117,15 +123,12 @@ const runExample = `  # Count requests by status
   millrace run --python clean.py:parse --store state kafka://kafka:9092/raw \
     -o kafka://kafka:9092/clean
 
-  # Continue a run that failed or was interrupted, with fewer calls at once
-  millrace run --continue k3x9a -j 10
-
   # Add the errors of the files that are new since the last run
   millrace run --incremental --store state 'logs/**/*.json.gz' -o errors/ \
     --sql 'FROM input WHERE status >= 500'
 
   # Run a job file; even after a crash, the same command continues it
-  millrace run job.yaml --store state`
+  millrace run job.yaml --key report-2026-05`
 
 func (a *app) runCommand() *cobra.Command {
 	cmd := &cobra.Command{
@@ -141,7 +144,7 @@ func (a *app) runCommand() *cobra.Command {
 			return err
 		}
 		if o.dryRun {
-			if err := a.makeDryRun(job, o); err != nil {
+			if err := makeDryRun(job, o); err != nil {
 				return err
 			}
 		}
@@ -160,16 +163,25 @@ type runOptions struct {
 }
 
 func addRunFlags(cmd *cobra.Command) *runOptions {
+	o, f := addMachineFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
+	f.BoolVar(&o.dryRun, "dry-run", false, "print the command for each file, line or value without running it")
+	f.StringVar(&o.Store, "store", "", "keep the job in this `folder` or bucket URL, and not in your state folder; a stream needs it to continue")
+	f.BoolVar(&o.Incremental, "incremental", false, "read only the files that no earlier run with this --store has finished, and add to the output")
+	f.BoolVar(&o.RetryBad, "retry-bad", false, "with --incremental, first retry the records that earlier runs have set aside")
+	f.StringVar(&o.Key, "key", "", "give the job this `name`: the same command then continues it, and does no work once it is complete")
+	f.BoolVar(&o.TemporaryKey, "temporary-key", false, "the key was made up for this run")
+	f.Lookup("temporary-key").Hidden = true
+	o.Keep = record.DefaultKeep
+	f.Duration(&o.Keep, "keep", "", 0, "how long to keep the run's record; 0 keeps nothing")
+	return o
+}
+
+// addMachineFlags adds the flags that `run` shares with the retry of a local run.
+func addMachineFlags(cmd *cobra.Command) *runOptions {
 	o, f := addResourceFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
 	addGPUFlag(f, &o.gpuDevices)
 	f.StringVar(&o.hosts, "ssh", "", "run the batches on these `hosts`, such as node1,ada@node2; 4/node1 runs four at once there")
 	f.StringArrayVar(&o.Files, "upload-file", nil, "with --ssh, also send this `file` or folder for the program or function, such as a model (repeatable)")
-	f.BoolVar(&o.dryRun, "dry-run", false, "print the command for each file, line or value without running it")
-	f.StringVar(&o.Store, "store", "", "save progress in this `folder` or bucket URL, so the same command continues after a failure or an interruption")
-	f.BoolVar(&o.Incremental, "incremental", false, "read only the files that no earlier run with this --store has finished, and add to the output")
-	f.BoolVar(&o.RetryBad, "retry-bad", false, "with --incremental, first retry the records that earlier runs have set aside")
-	f.StringVar(&o.Key, "key", "", "identify the job in --store by this `text` instead of by its settings")
-	f.String(continueFlag, "", "continue the run that has printed this `ID`; it needs no other arguments")
 	f.Var(settings.Func("action", func(s string) error {
 		if o.IfChanged = s; s != runner.Keep && s != runner.Restart {
 			return fmt.Errorf("%q is neither keep nor restart", s)
@@ -177,7 +189,6 @@ func addRunFlags(cmd *cobra.Command) *runOptions {
 		return nil
 	}), ifChangedFlag, "if code or input has changed since the run that is continued: keep its finished batches, or restart")
 	complete(cmd, ifChangedFlag, runner.Keep, runner.Restart)
-	f.Duration(&o.SaveAfter, "save-after", runner.DefaultSaveAfter.String(), time.Nanosecond, "save an unfinished run for --continue if it has worked this long")
 	return o
 }
 
@@ -251,20 +262,16 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 	if err := o.useHosts(job.Spec); err != nil {
 		return err
 	}
-	if o.Args, o.Continues = a.runArgs, a.saved; o.Continues != nil && o.Store != "" {
-		return usage("a saved run can't move to a store: leave out --store or --continue")
-	}
-	if o.Store == "" && o.Key != "" {
-		return usage("--key identifies a job in a store: add --store FOLDER, or leave it out")
-	}
-	if o.Store == "" && o.Continues == nil && o.IfChanged != "" {
-		return usage("--if-changed needs an earlier run to compare with: add --store FOLDER or --continue ID, or leave it out")
+	if o.IfChanged != "" && o.Key == "" && !o.Incremental && o.Retries == nil {
+		return usage("--if-changed needs an earlier run to compare with: add --key NAME, or leave it out")
 	}
 	if o.Incremental && job.OutputFile != "" && job.OutputFile != os.DevNull {
 		return usage("--incremental adds files to its output, so it can't write the one file %s: name a folder, such as -o out/", job.OutputFile)
 	}
-	job.report.onHosts = len(o.Hosts) > 0
-	job.report.overwrite = job.report.overwrite || o.Wrote(ctx, job.report.file)
+	o.Resources = &recordpb.Resources{Slots: int32(o.Slots), MemoryBytes: o.MemoryBytes, Hosts: o.hosts, GpuDevices: o.gpuDevices, Files: o.Files}
+	o.OutputFile, o.FilledTimeZone = job.report.file, job.LocalTimeZone
+	job.report.onHosts, job.report.store = len(o.Hosts) > 0, location.Redacted(o.Store)
+	job.report.overwrite = job.report.overwrite || o.MayReplace(ctx)
 	ctx, stop := untilHangup(ctx)
 	defer stop()
 	r, err := a.reporterFor(ctx, nil, job)

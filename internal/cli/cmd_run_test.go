@@ -459,7 +459,7 @@ func TestRunContinuesAfterACrash(t *testing.T) {
 	}
 	w := newWorld(t, map[string]string{"in.txt": lines.String()})
 	w.fifo("go")
-	args := []string{"run", "--store", "store", "--slots", "1", "--batch-records", "1", "--shell",
+	args := []string{"run", "--key", "k", "--slots", "1", "--batch-records", "1", "--shell",
 		"--command", "read n; echo $n >>ran; if [ $n = 200 -a ! -e again ]; then cat go; fi; echo $n", "in.txt"}
 	first := w.command(args...)
 	if err := first.Start(); err != nil {
@@ -473,12 +473,9 @@ func TestRunContinuesAfterACrash(t *testing.T) {
 	first.Wait() // the error only reports the kill
 	waiting.Close()
 	w.write("again", "")
-	w.want(w.run("", args...), 0, lines.String(), "continuing an earlier run")
+	w.want(w.run("", args...), 0, lines.String(), "continuing job")
 	if ran, err := os.ReadFile(filepath.Join(w.dir, "ran")); err != nil || strings.Count(string(ran), "\n") > last+last/2 {
 		t.Errorf("%v: ran %q", err, ran)
 	}
-	if left, _ := filepath.Glob(filepath.Join(w.dir, "store", "runs", "*")); len(left) > 0 {
-		t.Errorf("left in the store: %v", left)
-	}
-	w.want(w.run("x\n", "run", "--store", "store", "--command", "cat", "-"), 2, "", "standard input")
+	w.want(w.run("x\n", "run", "--key", "k", "--command", "cat", "-"), 2, "", "standard input")
 }

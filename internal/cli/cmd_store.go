@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/record"
 	"github.com/millrace/millrace/internal/runner/journal"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/open"
@@ -111,7 +112,8 @@ func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Fin
 			return 0, nil, err
 		}
 		switch run, _, inFolder := strings.Cut(strings.TrimPrefix(object.Name, store.RunsPrefix), "/"); {
-		case !inFolder:
+		case strings.HasSuffix(object.Name, record.LockSuffix):
+		case !inFolder, strings.HasPrefix(object.Name, record.IndexPrefix):
 			incremental = incremental || strings.HasPrefix(object.Name, journal.Prefix)
 			err := output.Verify(ctx, s, object.Name)
 			if d, ok := errors.AsType[*store.Damage](err); ok {

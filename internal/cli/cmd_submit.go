@@ -66,7 +66,7 @@ func submitGroups() []flagGroup {
 	}
 	for _, group := range runGroups {
 		group.flags = slices.DeleteFunc(slices.Clone(group.flags), func(name string) bool {
-			return slices.Contains([]string{"slots", "ssh", "upload-file", "dry-run", "web", reportFlag, "gpu-devices", "max-memory", continueFlag, ifChangedFlag, "save-after", "store", "key", "incremental", "retry-bad"}, name)
+			return slices.Contains([]string{"slots", "ssh", "upload-file", "dry-run", "web", reportFlag, "gpu-devices", "max-memory", ifChangedFlag, "keep", "store", "key", "incremental", "retry-bad"}, name)
 		})
 		groups = append(groups, group)
 	}

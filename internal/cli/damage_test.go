@@ -48,10 +48,7 @@ func fillStore(w *world, store string) []storedKind {
 		p.wait()
 	}
 	run := func(w *world, store string) outcome {
-		got := w.run("", "run", "-q", "--store", store, "--key", "k", "--slots", "1", "--retries", "0", "--batch-files", "600", "--shell", "--command", halfGated, "-o", store+".txt", "in")
-		result, _ := os.ReadFile(store + ".txt")
-		got.stdout = string(result)
-		return got
+		return w.run("", "run", "-q", "--store", store, "--key", "k", "--slots", "1", "--retries", "0", "--batch-files", "600", "--shell", "--command", halfGated, "in")
 	}
 	w.want(run(w, store), 1, "", "exited with status 1")
 	w.write("mended", "")
@@ -92,7 +89,7 @@ func fillStore(w *world, store string) []storedKind {
 		{"upload", `jobs/\d+/upload/\d+`, "jobs/5/upload/*", retry(uploaded)},
 		{"file list", `jobs/\d+/files/` + fence, "jobs/6/files/*", retry(listed)},
 		{"overflow", `jobs/\d+/(stage-\d+/)?overflow-[0-9a-f]+`, "jobs/7/overflow-*", retry(large)},
-		{"record of a run", `runs/[^/]+`, "runs/*.*", run},
+		{"record of a run", `detail|pruned|(headers|keys|outputs)/.*`, "runs/index/headers/*", run},
 		{"log entry of a run", `log/[0-9a-f]+`, runs[0] + "/0*", run},
 		{"checkpoint", `jobs/\d+/stage-\d+/` + fence, "runs/*/jobs/*/stage-*/*", stream},
 	}

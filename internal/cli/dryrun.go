@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"math"
 	"strings"
 
 	"google.golang.org/protobuf/proto"
@@ -28,11 +27,9 @@ echo`
 
 // makeDryRun changes a job so that it prints its commands to standard output. The job then runs none of
 // them, and leaves the outputs and the saved progress of real runs alone.
-func (a *app) makeDryRun(job *newJob, o *runOptions) error {
+func makeDryRun(job *newJob, o *runOptions) error {
 	spec, stage := job.Spec, job.Spec.GetStages()[0]
 	switch {
-	case a.saved != nil:
-		return usage("--dry-run can't show the rest of a saved run: add it to the first command, without --continue")
 	case len(spec.GetStages()) > 1 || jobspec.RunsOf(spec, stage) == jobspec.RunsPerBatch:
 		return usage("--dry-run needs one --command with {}, ::: or --each-line: for other jobs, --explain shows the plan")
 	case jobspec.HasShell(stage.GetCommandOptions()):
@@ -53,7 +50,7 @@ func (a *app) makeDryRun(job *newJob, o *runOptions) error {
 		spec.Batch.Partitions = 0 // they belong to the output
 	}
 	job.report = reportOptions{quiet: true, explain: job.report.explain}
-	o.Key, o.IfChanged, o.SaveAfter = "", "", math.MaxInt64
+	o.Key, o.IfChanged, o.Keep = "", "", 0
 	return nil
 }
 

@@ -132,10 +132,10 @@ stages:
       stages: [{sql: "SELECT n + s AS n FROM input, step"}, {python: "f.py:f", columns: n BIGINT}]
       until: SELECT n > 50 FROM input
       max_rounds: 9`})
-	if err := w.command("run", "job.yaml", "--store", "state").Run(); err == nil {
+	if err := w.command("run", "job.yaml", "--key", "k").Run(); err == nil {
 		t.Fatal("the job was not killed")
 	}
-	w.want(w.run("", "run", "job.yaml", "--store", "state"), 0, "n\n51\n")
+	w.want(w.run("", "run", "job.yaml", "--key", "k"), 0, "n\n51\n")
 	// A round that has ended may run again if the log had not yet recorded it.
 	if calls, err := os.ReadFile(filepath.Join(w.dir, "calls")); err != nil || !strings.HasPrefix(string(calls), "11 21 31 ") || !strings.HasSuffix(string(calls), " 31 41 51 ") {
 		t.Errorf("the function got %q: %v", calls, err)

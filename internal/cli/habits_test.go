@@ -78,7 +78,7 @@ func TestPythonTakesListsAndPipes(t *testing.T) {
 
 func TestRepeatedRunsAreAnnounced(t *testing.T) {
 	w := newWorld(t, map[string]string{"a": ""})
-	args := []string{"run", "--store", "state", "--retries", "1", "--command", "test -e", ":::", "a", "b"}
+	args := []string{"run", "--key", "k", "--retries", "1", "--command", "test -e", ":::", "a", "b"}
 	w.want(w.run("", args...), 1, "", "status 1 (input: b); trying again")
 	w.write("b", "")
 	w.want(w.run("", args...), 0, "", "1 failed run is tried again")

@@ -101,7 +101,7 @@ func (w *world) command(args ...string) *exec.Cmd {
 	}
 	cmd := exec.CommandContext(ctx, self, args...)
 	cmd.Dir = w.dir
-	cmd.Env = append(os.Environ(), actAsMillrace+"=1", "MILLRACE_SAVE_AFTER=1h", "TZ="+awkward.Zone, "TMPDIR="+w.temp, "XDG_CONFIG_HOME="+filepath.Join(w.dir, "config"), "XDG_STATE_HOME="+filepath.Join(w.dir, "state"))
+	cmd.Env = append(os.Environ(), actAsMillrace+"=1", "TZ="+awkward.Zone, "TMPDIR="+w.temp, "XDG_CONFIG_HOME="+filepath.Join(w.dir, "config"), "XDG_STATE_HOME="+filepath.Join(w.dir, "state"))
 	cmd.Env = append(cmd.Env, w.env...)
 	return cmd
 }

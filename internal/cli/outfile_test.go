@@ -99,10 +99,10 @@ func TestOutputFileKeepsOtherData(t *testing.T) {
 
 func TestOutputFileAfterAFailedRun(t *testing.T) {
 	w := newWorld(t, fourFiles)
-	args := append([]string{"run", "--store", "store", "-o", "o.log"}, logging(w.dir)...)
+	args := append([]string{"run", "--key", "k", "-o", "o.log"}, logging(w.dir)...)
 	w.want(w.run("", args...), 1, "")
 	w.write("fixed", "")
-	w.want(w.run("", args...), 0, "", "2 batches are done")
+	w.want(w.run("", args...), 0, "", "after 2 of 4 files")
 	w.wantContent("o.log", "a\nb\nc d\ne\n")
 }
 

@@ -30,7 +30,7 @@ func (w *world) repairs(flags string) func(broken string, status int, inStderr .
 		w.Helper()
 		w.write("broken", broken)
 		got := w.run("", args...)
-		if w.want(got, status, "", inStderr...); status != 0 && strings.Contains(flags, "--save-after") {
+		if w.want(got, status, "", inStderr...); status != 0 && !strings.Contains(flags, "--store") {
 			args = w.continuing(got)
 		}
 	}
@@ -50,13 +50,13 @@ func (w *world) wantValues(output, want string) {
 func TestARetryRepairsItsFolder(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)
-	const stored, saved, incremental, byK = "--store s ", "--save-after 1ns ", "--store s --incremental --retry-bad ", " --partition-by k"
+	const keyed, incremental, byK = "--store s --key k ", "--store s --incremental --retry-bad ", " --partition-by k"
 	for _, c := range []struct{ flags, layout, want string }{
-		{stored + "--overwrite", "", "abcy"},
-		{saved + "--overwrite --single", "", "abcy"},
-		{saved + "--append --output-name {stem}.jsonl", "", "abcxy"},
-		{stored + "--append", byK, "abcxy"},
-		{saved + "--overwrite-partitions", byK, "abcy"},
+		{keyed + "--overwrite", "", "abcy"},
+		{"--overwrite --single", "", "abcy"},
+		{"--append --output-name {stem}.jsonl", "", "abcxy"},
+		{keyed + "--append", byK, "abcxy"},
+		{"--overwrite-partitions", byK, "abcy"},
 		{incremental, byK, "abcxy"},
 	} {
 		t.Run(c.flags, func(t *testing.T) {
@@ -86,26 +86,26 @@ func TestAStaleRetryIsRefused(t *testing.T) {
 	} {
 		t.Run(c.flags, func(t *testing.T) {
 			w := newWorld(t, nil)
-			run := w.repairs("--store s -o out/ " + c.flags)
+			run := w.repairs("--store s --key k -o out/ " + c.flags)
 			run(c.broken, 1)
-			w.writeRow("c", "x", "-o out/ "+c.later)
+			w.writeRow("c", "x", "--keep 0 -o out/ "+c.later) // only the folder shows it
 			run("", 1, "was moved or replaced")
 			w.wantValues("out", c.want)
 		})
 	}
 }
 
-// The saved state is put back, as if the retry was killed right after its commit.
+// The record is put back, as if the retry was killed right after its commit.
 func TestARepeatedRetryDoublesNothing(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)
 	w := newWorld(t, nil)
-	run := w.repairs("--save-after 1ns -o out/")
+	run := w.repairs("-o out/")
 	run("c", 1)
-	path := filepath.Join(w.dir, "state/millrace/runs", w.savedRuns()[0])
-	saved, err := os.ReadFile(path)
+	state, saved := filepath.Join(w.dir, "state"), filepath.Join(w.dir, "saved")
+	err := os.CopyFS(saved, os.DirFS(state))
 	run("", 0)
-	if err := errors.Join(err, os.WriteFile(path, saved, 0o600)); err != nil {
+	if err := errors.Join(err, os.RemoveAll(state), os.Rename(saved, state)); err != nil {
 		t.Fatal(err)
 	}
 	run("", 0)
@@ -116,7 +116,7 @@ func TestAStoredRunReplacesOnlyItsOwnFile(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)
 	w := newWorld(t, nil)
-	run := w.repairs("--store s -o out.jsonl")
+	run := w.repairs("--store s --key k -o out.jsonl")
 	run("bc", 1)
 	run("c", 1)
 	w.wantValues("out.jsonl", "ab")
@@ -142,7 +142,7 @@ func TestACommitThatMayNotDeleteIsFinishedLater(t *testing.T) {
 		overwrite := func() {
 			w.want(w.run("", "run", "SELECT 'x' k, 'x' v", "--output-format=json", "--retries=0", "--overwrite", "-o", out), 1, "", "millrace finish "+out)
 		}
-		run := w.repairs("--store s --single -o " + out)
+		run := w.repairs("--store s --key k --single -o " + out)
 		run("bc", 1)
 		denied(func() { run("c", 1, "the retry failed") })
 		run("", 0)

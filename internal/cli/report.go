@@ -23,6 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/view"
@@ -47,6 +48,9 @@ type reportOptions struct {
 	stats       string
 	deadLetters string
 	pageFile    string // from --report
+
+	store    string           // the --store of a local run
+	restores *recordpb.Output // the format of the run that is retried, or nil
 
 	onHosts   bool // the job runs with --ssh
 	explain   bool
@@ -183,6 +187,10 @@ func (r *reporter) openOutput(ctx context.Context) (err error) {
 		return usage("the result goes to standard output, so no other flag can write to -: add -o FILE or -o /dev/null, or use /dev/stderr in place of -")
 	default:
 		r.out = newOutput(r.app.stdout, r.conn, r.bar.stop)
+	}
+	if earlier := r.options.restores; earlier != nil {
+		r.out.Restore(earlier)
+		return nil
 	}
 	r.out.Format, r.out.CSV = r.options.format, r.options.csv
 	if r.spec == nil {
@@ -390,9 +398,7 @@ func (r *reporter) printOutcome() error {
 		return view.WriteJSONLine(r.app.stderr, r.summary)
 	}
 	r.printProblems()
-	if id := r.summary.GetLocal().GetRecord(); id != "" {
-		defer fmt.Fprintf(r.app.stderr, "the finished batches are saved; to run the rest: %s\n", continueCommand(id))
-	}
+	defer r.printHints(r.retryHints())
 	switch {
 	case r.options.quiet:
 		return nil
@@ -422,10 +428,31 @@ func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
 	if missing := advice.ForHosts(f); r.options.onHosts && missing != nil {
 		hints = []*pb.Note{missing}
 	}
-	if r.summary.GetLocal().GetResumable() && job.GetRetriable() {
+	if local := r.summary.GetLocal(); local.GetResumable() && local.GetRecord() == "" && job.GetRetriable() {
 		return append(hints, note.ClientHint.New("message", "fix the cause, then run the same command again to continue; with other flags, the job starts over"))
 	}
 	return hints
+}
+
+// retryHints says how a local run goes on. A job that has failed before its first batch is simply started again.
+func (r *reporter) retryHints() (hints []*pb.Note) {
+	job, id := r.summary.GetJob(), r.summary.GetLocal().GetRecord()
+	isAccepted := r.summary.GetError() == "" && r.options.allowBad && r.options.quiet
+	failedAtOnce := job.GetFailure() != nil && job.GetStats().GetBatchesDone() == 0
+	if id == "" || !job.GetRetriable() || isAccepted || failedAtOnce {
+		return nil
+	}
+	if note.InputChanged.Caused(job.GetFailure()) {
+		hints = append(hints, note.EditedInput.New())
+	}
+	return append(hints, note.RetryRun.New("job", id, "store", r.options.store))
+}
+
+func (r *reporter) printHints(hints []*pb.Note) {
+	for _, hint := range hints {
+		view.WriteHints(r.app.stderr, hint.GetText())
+		r.app.events.write(noteEvent(hint))
+	}
 }
 
 // printProblems prints the job's failure and its bad records, with advice.
@@ -434,10 +461,7 @@ func (r *reporter) printProblems() {
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		reword := func(message string) string { return r.options.query.WithPlace(jobflags.WithFlagNames(message)) }
 		view.WriteFailure(stderr, view.Subject(job), r.live.withoutShown(job.GetFailure()), reword)
-		for _, hint := range r.failureHints(job) {
-			view.WriteHints(stderr, hint.GetText())
-			r.app.events.write(noteEvent(hint))
-		}
+		r.printHints(r.failureHints(job))
 	}
 	switch {
 	case r.options.quiet && !r.hasBadRecords():
@@ -456,8 +480,10 @@ func (r *reporter) lettersHint() string {
 	switch job := r.summary.GetJob(); {
 	case r.deadLetters != nil && !job.GetDeadLettersDropped():
 		return "see " + r.options.deadLetters
-	case r.conn == nil: // a local job's dead letters are lost when this process exits
+	case r.conn == nil && r.summary.GetLocal().GetRecord() == "":
 		return "use --dead-letters FILE to save bad records"
+	case r.options.store != "":
+		return view.LettersHint(job) + " " + note.Flag("", "store", r.options.store)
 	default:
 		return view.LettersHint(job)
 	}

@@ -59,7 +59,7 @@ func (r *rotting) run(t *testing.T, file string) (job *pb.Job) {
 		t.Fatal(err)
 	}
 	cluster, err := Start(Config{
-		Slots: 2, MemoryBytes: minDefaultMemory, Folder: t.TempDir(), Functions: functions, Store: r, Logger: slog.New(slog.DiscardHandler),
+		Slots: 2, MemoryBytes: minDefaultMemory, Folder: t.TempDir(), Functions: functions, Store: r, Logged: true, Logger: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		t.Fatal(err)

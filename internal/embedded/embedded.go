@@ -4,16 +4,16 @@
 package embedded
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"net"
 	"path/filepath"
 	"slices"
-	"sync/atomic"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -55,7 +55,7 @@ const MaxSlots = session.MaxSlots
 
 // Config configures a Cluster.
 type Config struct {
-	// Slots is how many batches run at once.
+	// Slots is how many batches run at once. With 0, the cluster has no worker.
 	Slots int
 	// Cores replaces Slots for queries and planning, unless it is 0. The other slots are for programs
 	// and functions, which may mostly wait.
@@ -65,19 +65,26 @@ type Config struct {
 	// Folder holds temporary files, and outputs that don't fit in memory. The folder must exist, and the
 	// caller removes it.
 	Folder string
-	// Store keeps the job's progress, so that another process can continue the job. Two clusters must not
-	// use the same store at once. If Store is nil, the progress is lost when this process ends.
+	// Store holds the job's objects. If it is nil, they are in memory and in Folder.
 	Store store.Store
+	// Logged keeps the coordinator's log in Store, so that another process can continue the job.
+	Logged bool
+	// Shows is as in coordinator.Config.
+	Shows *coordinator.Stored
+	// JobID is the ID of the cluster's only job, which ends in -1. It may be empty. If it is set, the caller makes
+	// sure that no other cluster writes to Store.
+	JobID string
+	// Outlives leaves the uncommitted output of a job that can go on in its place.
+	Outlives bool
+	// Socket is the path of a Unix socket for other processes of the user, in a private folder. It may be empty.
+	Socket string
 	// Resumable splits a query into several batches even if one batch would be faster. An interrupted run
 	// can then keep its finished batches.
 	Resumable bool
 	// GPUs names the GPUs for programs, as CUDA_VISIBLE_DEVICES does.
 	GPUs []string
-	// RetainBytes is the largest result that Cluster.Save can keep.
+	// RetainBytes is as in coordinator.Config.
 	RetainBytes int64
-	// Continues is the saved job to start with, or nil. Objects holds its objects.
-	Continues *coordinator.Continued
-	Objects   fs.FS
 	// Modules, ReadsEdited and Increment are as in agent.Config.
 	Modules     map[string]string
 	ReadsEdited bool
@@ -112,7 +119,6 @@ type Cluster struct {
 
 	coordinator *coordinator.Coordinator
 	store       store.Store
-	saving      atomic.Bool
 	hosts       *origin.Server // nil without Config.Origin
 
 	listener *bufconn.Listener
@@ -131,7 +137,7 @@ var errClosed = errors.New("the embedded cluster is closed")
 // called, or the coordinator or the worker has failed.
 func (c *Cluster) Alive() context.Context { return c.alive }
 
-// Wait waits until the coordinator accepts jobs. If Config.Store is set, the coordinator must first take
+// Wait waits until the coordinator accepts jobs. If Config.Logged is set, the coordinator must first take
 // over the job log that an earlier process left in the store.
 func (c *Cluster) Wait(ctx context.Context) error {
 	select {
@@ -150,19 +156,24 @@ func (c *Cluster) Cancel(cause error) { c.cancel(cause) }
 
 // Start starts the coordinator and the worker. They run until Close.
 func Start(config Config) (*Cluster, error) {
-	c := &Cluster{listener: bufconn.Listen(pipeBytes), leads: make(chan struct{}), ended: make(chan error, 3)}
+	c := &Cluster{listener: bufconn.Listen(pipeBytes), leads: make(chan struct{}), ended: make(chan error, 4)}
 	c.alive, c.cancel = context.WithCancelCause(context.Background())
-	coordinatorConfig := coordinator.Config{Logger: config.Logger, LoneWorker: true, Cores: config.Cores}
-	coordinatorConfig.RetainBytes, coordinatorConfig.Continues = config.RetainBytes, config.Continues
+	coordinatorConfig := coordinator.Config{
+		Logger: config.Logger, LoneWorker: true, Cores: config.Cores, RetainBytes: config.RetainBytes, Shows: config.Shows,
+		JobPrefix: strings.TrimSuffix(config.JobID, "1"), KeepFor: KeepFor,
+		Address: cmp.Or(config.JobID, "run-"+rand.Text()), // a coordinator follows one with its own address at once
+	}
 	if config.Origin != nil {
 		coordinatorConfig.Planner, coordinatorConfig.Lease = workerName, hostLease
 		keys := [][]byte{[]byte(rand.Text())} // without seals, a host could answer for the commit
 		coordinatorConfig.LeaseKeys = func() [][]byte { return keys }
 	}
-	if config.Store != nil {
+	if config.Logged {
 		c.persist(&coordinatorConfig)
 	} else {
 		close(c.leads)
+	}
+	if config.Store == nil {
 		if err := addScratchStore(&config); err != nil {
 			return nil, err
 		}
@@ -177,7 +188,8 @@ func Start(config Config) (*Cluster, error) {
 	coord.Register(c.server)
 	c.start("coordinator", func() error { return coord.Run(c.alive) })
 	c.start("server", func() error { return c.server.Serve(c.listener) })
-	if err := c.join(config, !coordinatorConfig.Lasting); err != nil {
+	c.listen(config.Socket)
+	if err := c.join(config); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
 	if err := c.startHosts(config); err != nil {
@@ -185,6 +197,31 @@ func Start(config Config) (*Cluster, error) {
 	}
 	return c, nil
 }
+
+// listen also serves at a Unix socket. Without one, as when the path is too long, other processes see only the store.
+func (c *Cluster) listen(socket string) {
+	if socket == "" {
+		return
+	}
+	if at, err := net.Listen("unix", socket); err == nil {
+		c.start("socket", func() error { return c.server.Serve(at) })
+	}
+}
+
+// Stored returns the job of a cluster that was closed, or nil. Its objects may be in Config.Folder.
+func (c *Cluster) Stored() *coordinator.Stored { return c.coordinator.Stored() }
+
+// keepsFiles reports whether the worker, which is stopping, must leave the job's uncommitted output.
+func (c *Cluster) keepsFiles() bool {
+	if !errors.Is(context.Cause(c.alive), errClosed) { // the job's state is unknown
+		return true
+	}
+	stored := c.Stored()
+	return stored != nil && stored.KeepsFiles()
+}
+
+// KeepFor is how long the coordinator keeps an ended job. In practice, the job stays until its store is removed.
+const KeepFor = 10 * 365 * 24 * time.Hour
 
 // workerName names the worker in this process.
 const workerName = "embedded"
@@ -218,16 +255,13 @@ func addScratchStore(config *Config) error {
 		return err
 	}
 	config.Store = store.NewSpill(min(config.MemoryBytes/storeShare, maxStoreMemory), folder)
-	if config.Objects == nil {
-		return nil
-	}
-	return copyObjects(config.Store, config.Objects)
+	return nil
 }
 
 // persist configures the coordinator to keep its job log in the store. The cluster stops if another
 // process takes that log over, or if the log is damaged.
 func (c *Cluster) persist(config *coordinator.Config) {
-	config.Lasting, config.Address = true, "run-"+rand.Text()
+	config.Lasting = true
 	config.Leads = func(term uint64, _ gossip.LogName) {
 		if term == 0 {
 			c.cancel(ErrTakenOver)
@@ -245,22 +279,26 @@ func (c *Cluster) persist(config *coordinator.Config) {
 var ErrTakenOver = errors.New("another process started the same job and has taken it over")
 
 // join creates the worker and the client. Each has its own connection to the coordinator, so that
-// reading a large result never delays the worker's messages. The parameter singleUser is true if no other
-// process can continue the worker's jobs.
-func (c *Cluster) join(config Config, singleUser bool) error {
+// reading a large result never delays the worker's messages.
+func (c *Cluster) join(config Config) error {
 	forClient, err := c.dial()
 	if err != nil {
 		return err
 	}
-	c.Client = api.NewClient(forClient)
+	if c.Client = api.NewClient(forClient); config.Slots == 0 {
+		return nil
+	}
 	workerConfig := agent.Config{
-		SingleUser: singleUser, Resumable: config.Resumable, AllowCommands: command.Allowed{command.Any},
+		SingleUser: !config.Logged || config.Outlives, Resumable: config.Resumable, AllowCommands: command.Allowed{command.Any},
 		Name: workerName, Hosts: config.Hosts, Slots: config.Slots, GPUs: config.GPUs, Cores: config.Cores,
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
 		Console: config.Console, ProgramOutput: config.ProgramOutput,
-		KeepsFiles: c.saving.Load, Modules: config.Modules, ReadsEdited: config.ReadsEdited, Increment: config.Increment,
+		Modules: config.Modules, ReadsEdited: config.ReadsEdited, Increment: config.Increment,
 		Dial: func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
+	}
+	if config.Outlives {
+		workerConfig.KeepsFiles = c.keepsFiles
 	}
 	if config.Adjust != nil {
 		config.Adjust(&workerConfig)
@@ -273,11 +311,12 @@ func (c *Cluster) join(config Config, singleUser bool) error {
 	return nil
 }
 
-func (c *Cluster) dial() (*grpc.ClientConn, error) {
+func (c *Cluster) dial() (*grpc.ClientConn, error) { return Dial(c.listener.DialContext) }
+
+// Dial returns a connection to an embedded coordinator, over the connections that a function opens.
+func Dial(open func(context.Context) (net.Conn, error)) (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///embedded",
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
-			return c.listener.DialContext(ctx)
-		}),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return open(ctx) }),
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithStaticStreamWindowSize(windowBytes), grpc.WithStaticConnWindowSize(windowBytes),

@@ -42,7 +42,7 @@ type Header struct {
 	Key string `protobuf:"bytes,5,opt,name=key" json:"key,omitempty"`
 	// The key ends with the record.
 	TemporaryKey bool `protobuf:"varint,6,opt,name=temporary_key,json=temporaryKey" json:"temporary_key,omitempty"`
-	// The version of the program.
+	// The version of the plans that the program makes.
 	Version string `protobuf:"bytes,7,opt,name=version" json:"version,omitempty"`
 	// The machines and resources that the user has asked for.
 	Resources *Resources `protobuf:"bytes,8,opt,name=resources" json:"resources,omitempty"`
@@ -56,7 +56,7 @@ type Header struct {
 	Socket string `protobuf:"bytes,12,opt,name=socket" json:"socket,omitempty"`
 	// The result has reached its output, and a retry has nothing to do.
 	Complete bool `protobuf:"varint,13,opt,name=complete" json:"complete,omitempty"`
-	// Why an incomplete job can't go on, and what to do instead.
+	// Why an incomplete job can't be retried.
 	Obstacle string `protobuf:"bytes,14,opt,name=obstacle" json:"obstacle,omitempty"`
 	// The record may hold finished batches and the job's variables.
 	HasBatches bool `protobuf:"varint,15,opt,name=has_batches,json=hasBatches" json:"has_batches,omitempty"`
@@ -70,6 +70,12 @@ type Header struct {
 	Committed *timestamppb.Timestamp `protobuf:"bytes,19,opt,name=committed" json:"committed,omitempty"`
 	// The job that has made a retry stale.
 	SupersededBy string `protobuf:"bytes,20,opt,name=superseded_by,json=supersededBy" json:"superseded_by,omitempty"`
+	// The absolute path or the URL of the job's output folder.
+	Folder string `protobuf:"bytes,21,opt,name=folder" json:"folder,omitempty"`
+	// The job was started with --key or --store, so its queries have several batches.
+	Durable bool `protobuf:"varint,22,opt,name=durable" json:"durable,omitempty"`
+	// The run was incremental or a stream, and has its progress in its own --store. The record has only a header.
+	Repeats bool `protobuf:"varint,23,opt,name=repeats" json:"repeats,omitempty"`
 	// The coordinator's address, if the job was submitted to a cluster. The record then has only a header.
 	Server string `protobuf:"bytes,30,opt,name=server" json:"server,omitempty"`
 	// The files of code that were uploaded to the cluster.
@@ -250,6 +256,27 @@ func (x *Header) GetSupersededBy() string {
 		return x.SupersededBy
 	}
 	return ""
+}
+
+func (x *Header) GetFolder() string {
+	if x != nil {
+		return x.Folder
+	}
+	return ""
+}
+
+func (x *Header) GetDurable() bool {
+	if x != nil {
+		return x.Durable
+	}
+	return false
+}
+
+func (x *Header) GetRepeats() bool {
+	if x != nil {
+		return x.Repeats
+	}
+	return false
 }
 
 func (x *Header) GetServer() string {
@@ -457,7 +484,7 @@ var File_millrace_record_v1_record_proto protoreflect.FileDescriptor
 
 const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/record/v1/record.proto\x12\x12millrace.record.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\xa6\b\n" +
+	"\x1fmillrace/record/v1/record.proto\x12\x12millrace.record.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\xf2\b\n" +
 	"\x06Header\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x124\n" +
 	"\aupdated\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\aupdated\x12-\n" +
@@ -482,6 +509,9 @@ const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\bidentity\x18\x12 \x01(\v2\x1d.millrace.work.v1.JobIdentityR\bidentity\x128\n" +
 	"\tcommitted\x18\x13 \x01(\v2\x1a.google.protobuf.TimestampR\tcommitted\x12#\n" +
 	"\rsuperseded_by\x18\x14 \x01(\tR\fsupersededBy\x12\x16\n" +
+	"\x06folder\x18\x15 \x01(\tR\x06folder\x12\x18\n" +
+	"\adurable\x18\x16 \x01(\bR\adurable\x12\x18\n" +
+	"\arepeats\x18\x17 \x01(\bR\arepeats\x12\x16\n" +
 	"\x06server\x18\x1e \x01(\tR\x06server\x12/\n" +
 	"\bprograms\x18\x1f \x03(\v2\x13.millrace.v1.UploadR\bprograms\x12A\n" +
 	"\amodules\x18  \x03(\v2'.millrace.record.v1.Header.ModulesEntryR\amodules\x12!\n" +

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"fmt"
+	"io"
 	"maps"
 	"os"
 	"os/exec"
@@ -23,7 +24,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The values of Local.IfChanged. Without one, a run refuses to continue after a change.
+// The values of Local.IfChanged. Without one, an incremental run refuses to continue after a change.
 const (
 	// Keep keeps the finished batches, and runs the rest with the new code.
 	Keep = "keep"
@@ -35,10 +36,6 @@ const (
 type fingerprint struct {
 	Code  map[string]string // the version of each file
 	Input string            // the hash of the files' names and versions
-}
-
-func fingerprintOf(ctx context.Context, spec *pb.JobSpec) fingerprint {
-	return fingerprintWith(spec, inputFiles(ctx, spec))
 }
 
 // fingerprintWith returns the fingerprint of a job's code and of some files.
@@ -175,10 +172,7 @@ func withoutCode(spec *pb.JobSpec) *pb.JobSpec {
 // checkChanges applies Local.IfChanged to the changes since an earlier run. It reports whether the job
 // must start again.
 func (r *run) checkChanges(before, now fingerprint, ifChanged string) (restart bool, err error) {
-	code := slices.DeleteFunc(slices.Sorted(maps.Keys(before.Code)), func(path string) bool {
-		version, stillUsed := now.Code[path]
-		return !stillUsed || version == before.Code[path]
-	})
+	code := changedCode(before.Code, now.Code)
 	changed := code
 	if before.Input != now.Input {
 		changed = append(changed, "the input")
@@ -192,13 +186,22 @@ func (r *run) checkChanges(before, now fingerprint, ifChanged string) (restart b
 	case ifChanged != Keep:
 		return false, invalid("%s since the earlier run: add --if-changed keep to keep its finished batches, or --if-changed restart to discard them", haveChanged(changed))
 	}
-	if len(code) > 0 {
-		r.notef("%s: finished batches keep their results, and the new code runs the rest", haveChanged(code))
-	}
-	if r.editedInput = before.Input != now.Input; r.editedInput {
-		r.notef("the input has changed: new files and changes to finished records are ignored; each record must still be at its place in its file")
-	}
+	r.noteNewCode(code)
 	return false, nil
+}
+
+// changedCode returns the files of code that have another version now.
+func changedCode(before, now map[string]string) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(before)), func(path string) bool {
+		version, stillUsed := now[path]
+		return !stillUsed || version == before[path]
+	})
+}
+
+func (r *run) noteNewCode(files []string) {
+	if len(files) > 0 {
+		r.notef("%s: finished batches keep their results, and the new code runs the rest", haveChanged(files))
+	}
 }
 
 func haveChanged(names []string) string {
@@ -207,4 +210,28 @@ func haveChanged(names []string) string {
 		return names[0] + " has changed"
 	}
 	return protocol.Clip(strings.Join(names[:len(names)-1], ", "), maxListBytes) + " and " + names[len(names)-1] + " have changed"
+}
+
+// pythonFiles returns the absolute path of each Python stage's file, unless the job has brought its own text.
+func pythonFiles(spec *pb.JobSpec, workDir string) map[string]string {
+	files := map[string]string{}
+	for _, stage := range jobspec.Stages(spec) {
+		if path, _, ok := jobspec.SplitPython(stage.GetPython()); ok && FileVersion(path) != "" {
+			if text, _ := readModule(path); text == stage.GetPythonOptions().GetModule() {
+				files[stage.GetPython()] = absolute(workDir, path)
+			}
+		}
+	}
+	return files
+}
+
+// readModule reads a Python file. It cuts off one that is too large, at a size that jobspec.Check refuses.
+func readModule(path string) (string, error) {
+	file, err := os.Open(path)
+	if err != nil {
+		return "", err
+	}
+	defer file.Close()
+	text, err := io.ReadAll(io.LimitReader(file, jobspec.MaxInlineBytes+1))
+	return string(text), err
 }

@@ -50,7 +50,7 @@ func (r *run) follow(ctx, calls context.Context) error {
 		if job.GetKept() {
 			readErr = r.readResult(calls, job)
 		}
-		if readErr == nil {
+		if isMixed := job.GetHasEarlierResult() && !job.GetKept(); readErr == nil && !isMixed { // it was read during a failed retry
 			readErr = r.Output.Commit()
 		}
 	}

@@ -23,9 +23,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// runOnHosts is runWith for a job whose batches run on Local.Hosts. The loss of all hosts stops the job like an
+// runOnHosts calls runOn for a job whose batches run on Local.Hosts. The loss of all hosts stops the job like an
 // interruption, so a later run can continue it.
-func (r *run) runOnHosts(ctx context.Context, local Local, config embedded.Config) error {
+func (r *run) runOnHosts(ctx context.Context, local Local, config embedded.Config, runOn runFunc) error {
 	setup, programs, err := hostSetup(r.spec, local)
 	if err != nil {
 		return err
@@ -38,7 +38,7 @@ func (r *run) runOnHosts(ctx context.Context, local Local, config embedded.Confi
 		Inputs: sync.OnceValue(func() []*source.Scope { return inputScopes(ctx, r.spec) }),
 		Notef:  r.notef, Hintf: r.hintf, GiveUp: giveUp,
 	}
-	if err = r.runWith(running, local, config); ctx.Err() == nil {
+	if err = runOn(running, config); ctx.Err() == nil {
 		return orInterrupted(running, err)
 	}
 	return err

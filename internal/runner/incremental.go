@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
 	"slices"
 	"time"
@@ -13,6 +14,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/record"
 	"github.com/millrace/millrace/internal/runner/history"
 	"github.com/millrace/millrace/internal/runner/journal"
 	"github.com/millrace/millrace/internal/store"
@@ -46,7 +48,7 @@ type incrementalRun struct {
 func checkIncremental(spec *pb.JobSpec, local Local) error {
 	switch {
 	case !local.Incremental && local.RetryBad:
-		return invalid("--retry-bad needs --incremental; other runs with --store retry their bad records anyway")
+		return invalid("--retry-bad needs --incremental: for another job that has ended, use millrace retry")
 	case !local.Incremental:
 	case local.Store == "":
 		return invalid("--incremental needs a place for its list of finished files: add --store FOLDER, which can be in a bucket")
@@ -82,9 +84,9 @@ func (r *run) runIncremental(ctx context.Context, local Local, config embedded.C
 		return err
 	}
 	defer n.store.Close()
-	unlock, err := journal.Lock(ctx, n.store, local.Store)
+	unlock, err := record.Lock(ctx, n.store, local.Store, journal.Prefix)
 	if err != nil {
-		return err
+		return fmt.Errorf("lock the --store: %w", err)
 	}
 	defer unlock()
 	if n.journal, err = journal.Read(ctx, n.store); err != nil {

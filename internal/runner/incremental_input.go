@@ -232,7 +232,7 @@ func (in *jobInput) increment() *planner.Increment {
 
 // encode encodes a message whose texts are known to be UTF-8.
 func encode(m proto.Message) []byte {
-	encoded, err := deterministic.Marshal(m)
+	encoded, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
 		panic(err)
 	}

@@ -111,6 +111,7 @@ func (j *incrementalJob) canContinue(job *pb.Job, err error) bool {
 // execute runs the job on a new embedded cluster, until it ends or the user interrupts it.
 func (j *incrementalJob) execute(ctx context.Context, in *jobInput) (err error) {
 	config := j.config
+	config.Logged = true
 	config.Store, config.Modules = store.Under(j.store, j.folder), modulesOf(j.spec)
 	config.Increment = &agent.Increment{Input: in.increment(), Name: j.Name, Sink: decode[pb.Sink](j.Sink), Replaceable: j.replaceable(in), Staged: j.saveOutput}
 	config.Increment.Input.Guessed = func(ctx context.Context, guesses *workpb.Plan) error {
@@ -153,7 +154,7 @@ func (j *incrementalJob) begin(ctx context.Context) error {
 		return err
 	}
 	if j.Retries == "" && (len(stored) == 0 || stored[0].GetUploading()) {
-		return j.submit(ctx, storedKey, api.KeepFor(storedKeepFor))
+		return j.submit(ctx, storedKey, api.KeepFor(embedded.KeepFor))
 	} else if len(stored) == 0 {
 		return invalid("the store has lost the run %s: "+startOver, j.Retries)
 	}
@@ -275,4 +276,11 @@ func (n *incrementalRun) removeStrays(ctx context.Context) error {
 		err = store.DeleteAll(ctx, n.store, jobPrefix+job.Original())
 	}
 	return errors.Join(err, removeStaging(ctx, job, true)) // the output may be in place, and must stay
+}
+
+// isHopeless reports whether a job that was continued has failed on missing or changed input, or on a stage
+// that the worker can't run.
+func isHopeless(job *pb.Job) bool {
+	class := job.GetFailureClass()
+	return class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
+	"os"
 	"slices"
 	"strings"
 	"time"
@@ -19,7 +20,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/pool/ssh"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
 	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/agent"
 )
@@ -49,13 +52,23 @@ type Local struct {
 	// TimeZone is this machine's, which programs get on the hosts.
 	TimeZone string
 
-	// Store is the folder or bucket URL that keeps the job's progress, so that a later run can continue
-	// the job. If Store is empty, see Args.
+	// Keep is how long the run's record stays. With 0 there is none.
+	Keep time.Duration
+	// Store is the folder or bucket URL for the record, or "" for the state folder. Streams and incremental runs
+	// keep their progress there.
 	Store string
-	// Key identifies the job in Store. If Key is empty, the spec identifies the job.
-	Key string
-	// AllowBad treats a job as finished even if the job has set bad records aside. Otherwise such a job
-	// stays in Store, and the next run retries these records.
+	// Key names the job, so that a later run continues it. A TemporaryKey ends with the record, and keeps no result.
+	Key          string
+	TemporaryKey bool
+	// Retries is the run to continue, or nil.
+	Retries *Reopened
+	// Resources, OutputFile and FilledTimeZone describe the command line, for the record. OutputFile is empty for
+	// standard output. FilledTimeZone means that the user has named no time zone.
+	Resources      *recordpb.Resources
+	OutputFile     string
+	FilledTimeZone bool
+
+	// AllowBad lets an incremental run succeed although records remain set aside.
 	AllowBad bool
 
 	// Incremental reads only the files that no earlier run with Store has committed, and adds to the output.
@@ -65,12 +78,6 @@ type Local struct {
 	// DryRunOf is the incremental job whose commands this job prints, or nil. Store is then only read.
 	DryRunOf *pb.JobSpec
 
-	// Args are the arguments of `millrace run`. If they are set and Store is not, a job that has run for
-	// SaveAfter and ends unfinished is saved with them in the user's state folder.
-	Args      []string
-	SaveAfter time.Duration
-	// Continues is the saved run to continue, or nil.
-	Continues *SavedRun
 	// IfChanged says what to do if the code or the input of a continued job has changed: Keep or Restart.
 	IfChanged string
 
@@ -79,8 +86,8 @@ type Local struct {
 	Revise func(*workpb.ExplainJobResponse) error
 }
 
-// Run runs a job in this process. It may modify spec. An interruption cancels the job; but if
-// local.Store is set, the job stays in the store for the next run.
+// Run runs a job in this process. It may modify spec. An interruption cancels the job. If the job
+// continues an earlier one, the process changes to that job's working directory.
 func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 	r := newRun(nil, spec, o)
 	r.summary.Local = &pb.LocalRun{Slots: int32(local.Slots)}
@@ -89,12 +96,46 @@ func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 	if len(local.Hosts) > 0 { // each host checks its own
 		gpus = math.MaxInt
 	}
-	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, gpus), checkIncremental(spec, local))
+	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, gpus), checkIncremental(spec, local), checkStore(spec, local))
 	if err == nil {
-		err = temp.With(func(folder string) error { return r.runEmbedded(ctx, local, folder) })
+		err = r.runLocal(ctx, local)
 	}
 	r.summary.Local.PeakMemoryBytes, r.summary.Local.PeakChildMemoryBytes = peakMemory()
 	return r.end(ctx, err)
+}
+
+// runLocal chooses where the job is kept, and runs it.
+func (r *run) runLocal(ctx context.Context, local Local) error {
+	runOn := r.runUnrecorded
+	switch {
+	case local.Retries != nil:
+		return r.runReopened(ctx, local)
+	case local.Incremental:
+		runOn = r.runIncremental
+	case r.Explain || local.Revise != nil:
+	case r.spec.GetFollow() != nil && local.Store != "":
+		runOn = r.runStoredStream
+	default:
+		return r.runRecorded(ctx, local)
+	}
+	if local.Keep > 0 && !r.Explain {
+		defer r.remember(context.WithoutCancel(ctx), r.newHeader(local))
+	}
+	return r.runEmbedded(ctx, local, func(ctx context.Context, config embedded.Config) error { return runOn(ctx, local, config) })
+}
+
+// checkStore refuses a job that would lose its store, or that needs one.
+func checkStore(spec *pb.JobSpec, local Local) error {
+	if local.Store == "" && local.Key != "" && !local.TemporaryKey && spec.GetFollow() != nil {
+		return invalid("--key names a stream in a store: add --store FOLDER, or leave it out")
+	}
+	if files := spec.GetSink().GetFiles(); local.Store != "" && files.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE {
+		workDir, _ := os.Getwd() // without it, the paths are compared as they are
+		if _, inside := location.Inside(absolute(workDir, files.GetFolder()), absolute(workDir, location.Redacted(local.Store))); inside {
+			return invalid("--overwrite would remove the --store, which is in the output folder: keep the store elsewhere")
+		}
+	}
+	return nil
 }
 
 // checkLocal returns an error if a job needs something that this process lacks, such as SQL or a Go
@@ -120,71 +161,63 @@ func checkLocal(spec *pb.JobSpec, functions *function.Registry) error {
 	return nil
 }
 
-// runEmbedded starts a coordinator and a worker, runs the job on them, and stops them. Temporary files go
-// into the given folder.
-func (r *run) runEmbedded(ctx context.Context, local Local, folder string) error {
+// runFunc starts an embedded cluster, runs the job on it, and stops it.
+type runFunc func(context.Context, embedded.Config) error
+
+// runEmbedded prepares the job's temporary files, slots and hosts, and calls runOn.
+func (r *run) runEmbedded(ctx context.Context, local Local, runOn runFunc) error {
+	return temp.With(func(folder string) error { return r.runIn(ctx, local, folder, runOn) })
+}
+
+func (r *run) runIn(ctx context.Context, local Local, folder string, runOn runFunc) error {
 	if err := r.copyPipes(ctx, folder); err != nil {
 		return err
 	}
 	config := embedded.Config{
 		Slots: local.Slots, MemoryBytes: local.MemoryBytes, Folder: folder, Labels: r.spec.GetLabels(), GPUs: local.GPUs, Hosts: len(local.Hosts),
-		Functions: local.Functions, Version: local.Version, Logger: local.Logger, Resumable: local.Store != "",
+		Functions: local.Functions, Version: local.Version, Logger: local.Logger, Resumable: local.isDurable(),
 		WarmSQL: slices.ContainsFunc(jobspec.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
 	}
 	if r.WantProgramOutput {
 		config.ProgramOutput = r.emitProgramOutput
 	}
 	if len(local.Hosts) > 0 && !r.Explain {
-		return r.runOnHosts(ctx, local, config)
+		return r.runOnHosts(ctx, local, config, runOn)
 	}
 	if slots := max(r.slots(local), slotsForNeeds(r.spec, local)); slots > local.Slots {
 		config.Slots, config.Cores, r.summary.Local.Slots = slots, local.Slots, int32(slots)
 	}
-	return r.runWith(ctx, local, config)
+	return runOn(ctx, config)
 }
 
-// runWith starts or continues the job on an embedded cluster with this configuration.
-func (r *run) runWith(ctx context.Context, local Local, config embedded.Config) (err error) {
-	if local.Incremental {
-		return r.runIncremental(ctx, local, config)
-	}
-	var stored *storedRun
-	if local.Store != "" && !r.Explain {
-		if stored, err = r.openStored(ctx, local); err != nil {
-			return orInterrupted(ctx, err)
-		}
-		defer func() { err = cmp.Or(err, stored.close()) }()
-		config.Store = stored.folder
-		if r.spec.GetFollow() == nil { // a stream with new code becomes a new job
-			config.Modules, config.ReadsEdited = modulesOf(r.spec), r.editedInput && local.IfChanged == Keep
-		}
-	}
+// start starts an embedded cluster, and connects the run to it.
+func (r *run) start(ctx context.Context, config embedded.Config) (*embedded.Cluster, error) {
 	if r.spec.GetFollow() != nil {
-		config.Console = r.console(ctx, stored != nil)
-	}
-	if local.Args != nil && stored == nil && !r.Explain && r.spec.GetFollow() == nil {
-		return r.runSaving(ctx, local, config)
+		config.Console = r.console(ctx, config.Logged)
 	}
 	cluster, err := embedded.Start(config)
+	if err == nil {
+		r.client = cluster.Client
+	}
+	return cluster, err
+}
+
+// runUnrecorded runs a job that only looks at its input.
+func (r *run) runUnrecorded(ctx context.Context, local Local, config embedded.Config) error {
+	cluster, err := r.start(ctx, config)
 	if err != nil {
 		return err
 	}
-	r.client = cluster.Client
-	switch {
-	case stored != nil:
-		err = stored.follow(ctx, cluster)
-	case local.Revise != nil:
-		err = r.runRevised(ctx, cluster.Alive(), local.Revise)
-	default:
-		err = r.runOnce(ctx, cluster.Alive())
+	if local.Revise != nil {
+		return cmp.Or(r.runRevised(ctx, cluster.Alive(), local.Revise), cluster.Close())
 	}
-	return cmp.Or(err, cluster.Close())
+	return cmp.Or(r.runOnce(ctx, cluster.Alive()), cluster.Close())
 }
 
 // streamStopTimeout is how long an interrupted stream may take to write its last results.
 const streamStopTimeout = 3 * time.Second
 
-// runOnce submits the job of a local run without --store, and waits for the job to end. An interruption
+// runOnce submits the job of a local run, and waits for the job to end. An interruption
 // cancels the job.
 func (r *run) runOnce(ctx, calls context.Context) error {
 	if err := r.submit(ctx, "", api.ReadOnce()); err != nil {

@@ -69,8 +69,6 @@ type run struct {
 	latest  atomic.Pointer[pb.Job] // the job's last known status
 	// The job is done, but its result didn't reach Output.
 	undelivered bool
-	// The input has changed since the job was planned, and the user keeps the finished batches.
-	editedInput bool
 	// earlierOutput is the programs' output from before a retry, which is not emitted again.
 	earlierOutput map[logKey]bool
 
@@ -82,7 +80,8 @@ type run struct {
 	endObservation func()     // the latest result of Observe
 
 	emitting sync.Mutex
-	ended    bool // the final event was emitted, so later events are dropped
+	notices  []*pb.Note // the first ones that were emitted, for the record
+	ended    bool       // the final event was emitted, so later events are dropped
 }
 
 func newRun(client *api.Client, spec *pb.JobSpec, o Options) *run {
@@ -151,6 +150,9 @@ func (r *run) emit(event *pb.Event) {
 	if !r.ended {
 		r.ended = event.GetEnd() != nil
 		event.Time = timestamppb.Now()
+		if n := event.GetNote(); n.GetSeverity() == note.Notice && len(r.notices) < note.MaxGathered {
+			r.notices = append(r.notices, n)
+		}
 		r.Emit(event)
 	}
 }

@@ -46,6 +46,9 @@ func (f *Folder) freeAbove(floor int64) int64 {
 // guard wraps an object's content in a reader that fails before the object uses the reserve.
 // Log entries may use the whole reserve.
 func (f *Folder) guard(name string, content io.Reader) io.Reader {
+	if inRun, ok := strings.CutPrefix(name, RunsPrefix); ok { // each run has a log of its own
+		_, name, _ = strings.Cut(inRun, "/")
+	}
 	snapshot := strings.HasPrefix(name, snapshotPrefix)
 	if strings.HasPrefix(name, logPrefix) && !snapshot {
 		return content

@@ -10,8 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/private"
 )
 
-// RunsPrefix is where `millrace run --store` keeps jobs. Each folder in it is a store with one job.
-// Each object next to those folders is a record about a job, made by output.Single.
+// RunsPrefix is where `millrace run` keeps jobs. Package record describes the objects there.
 const RunsPrefix = "runs/"
 
 // StateFolder returns the default folder for this user's persistent state,

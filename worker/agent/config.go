@@ -91,7 +91,7 @@ type Config struct {
 	// Resumable is as in planner.Deps.
 	Resumable bool
 	// SingleUser means that the worker serves one `millrace run`, in its process or on one of its hosts. The
-	// worker trusts all plans, and its jobs end when it exits. So it is not set if --store keeps the jobs.
+	// worker trusts all plans, and its jobs end when it exits, unless KeepsFiles says otherwise.
 	SingleUser bool
 	// Hosts is the number of hosts that run the batches which this worker plans, for `run --ssh`.
 	Hosts int

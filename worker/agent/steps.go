@@ -48,10 +48,10 @@ func (a *Agent) makeRunner() {
 	if c.Increment != nil {
 		a.runner.Revise = c.Increment.revise
 	}
-	if !c.SingleUser { // the plans of `run` are the user's own, and no client asks for its logs
+	if !c.SingleUser { // the plans of `run` are the user's own
 		a.runner.Verify = a.verify
-		a.runner.Logs = joblog.New(c.Name, a.store, a.log)
 	}
+	a.runner.Logs = joblog.New(c.Name, a.store, a.log)
 }
 
 // openSandbox opens the sandbox for programs, if the worker runs any.

@@ -33,6 +33,8 @@ type Job struct {
 	// Format and CSV are the output's format and dialect, if a COPY statement names the output.
 	Format string
 	CSV    output.Dialect
+	// LocalTimeZone means that the user has named no time zone, so the job has this machine's.
+	LocalTimeZone bool
 	// Warning describes a likely mistake in the command line, or is empty.
 	Warning string
 }
@@ -109,7 +111,7 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 		return nil, err
 	}
 	job.Warning = cmp.Or(job.Warning, timeZoneWarning(spec))
-	if spec.GetTimeZone() == "" {
+	if job.LocalTimeZone = spec.GetTimeZone() == ""; job.LocalTimeZone {
 		spec.TimeZone = LocalTimeZone()
 	}
 	faults := slices.Concat(jobspec.Check(spec), sqlsecret.Check(spec), checkTimeZone(spec.GetTimeZone()), jobspec.CheckOperators("stages", spec.GetStages()))

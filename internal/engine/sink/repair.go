@@ -55,7 +55,7 @@ func modeOf(job *workpb.JobContext) mode {
 
 // repairSuffix ends the names of a retry's n files. A retry can fail after its commit, so that the coordinator
 // doesn't know them. The count shows the next retry whether they are complete. The marker keeps its names
-// apart, because it has the same number if `run --continue` was killed.
+// apart, because it has the same number if a power failure has undone the end of a run's log.
 func (f *layout) repairSuffix(n int) string {
 	if len(f.repair.files) == 0 {
 		return ""

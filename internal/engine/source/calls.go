@@ -71,7 +71,7 @@ func (r *Reader) CheckCount(ctx context.Context, f *workpb.Fragment) error {
 	records, _, err := r.count(ctx, f, math.MaxInt64)
 	if err == nil && records != f.GetRecords() {
 		return processor.Fatal("the number of records in %s has changed from %d to %d, so some could be skipped or repeated: "+
-			"correct records in their place, or use --if-changed restart", f.GetPath(), f.GetRecords(), records)
+			"correct records in their place, or start a new job", f.GetPath(), f.GetRecords(), records)
 	}
 	return err
 }

@@ -41,6 +41,9 @@ func createLocal(path string, overwrite bool) (*localFile, error) {
 	if err := f.createTemp(old); err != nil {
 		return nil, fmt.Errorf("can't create a file in the folder %s: %w", filepath.Dir(f.target), cmp.Or(errors.Unwrap(err), err))
 	}
+	if workDir, err := os.Getwd(); err == nil && !filepath.IsAbs(f.target) { // a job may go on in another directory
+		f.target, f.tempPath = workDir+"/"+f.target, workDir+"/"+f.tempPath
+	}
 	return f, nil
 }
 

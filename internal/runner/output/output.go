@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/note"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -54,6 +55,23 @@ type Dialect struct {
 // New returns a Writer that writes to an io.Writer, such as standard output. Pass a nil terminal if the
 // destination is a pipe or a file.
 func New(to io.Writer, terminal *Terminal) *Writer { return &Writer{to: to, terminal: terminal} }
+
+// Describe returns the settings that Prepare has chosen, for a later Writer of the same result.
+func (w *Writer) Describe() *recordpb.Output {
+	o := &recordpb.Output{Format: w.Format, CsvDelimiter: uint32(w.CSV.Delimiter), CsvNoHeader: w.CSV.NoHeader, Parquet: w.parquet}
+	if w.file != nil {
+		o.File = w.file.path
+	}
+	if w.Format == Table && w.terminal != nil { // the later Writer may have no terminal
+		o.Format = ""
+	}
+	return o
+}
+
+// Restore takes the settings of Describe, in place of Prepare.
+func (w *Writer) Restore(o *recordpb.Output) {
+	w.Format, w.CSV, w.parquet = o.GetFormat(), Dialect{byte(o.GetCsvDelimiter()), o.GetCsvNoHeader()}, o.GetParquet()
+}
 
 // Guard tells the Writer which job's data it will write next. If the output is a terminal that distrusts
 // the job (see Terminal.Untrusted), Write replaces control characters with question marks.

@@ -51,7 +51,7 @@ func newExchangeTrial(t *testing.T, megabytes int) exchangeTrial {
 func (t exchangeTrial) check(query, batch string, slots int) (merges, read int64) {
 	counted := &countingStore{Store: store.NewMemory()}
 	cluster, err := embedded.Start(embedded.Config{
-		Slots: slots, MemoryBytes: int64(slots) * slotMemory, Folder: t.TempDir(), Store: counted, Resumable: true,
+		Slots: slots, MemoryBytes: int64(slots) * slotMemory, Folder: t.TempDir(), Store: counted, Logged: true, Resumable: true,
 		Logger: slog.New(slog.DiscardHandler),
 	})
 	t.must(err)

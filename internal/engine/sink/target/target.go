@@ -43,7 +43,7 @@ func senderOf(job *workpb.JobContext) string {
 	switch {
 	case job.GetSpec().GetFollow() != nil:
 		return cmp.Or(job.GetWriter(), job.GetJobId())
-	case job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED: // a saved run that was killed plans the same retry again
+	case job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED: // a run that has lost the end of its log plans the same retry again
 		return fmt.Sprintf("%s-retry-%d", job.GetJobId(), job.GetRetry())
 	}
 	return job.GetJobId() + "-" + job.GetPlan().GetSinkMarker() // IDs alone can repeat in years of runs

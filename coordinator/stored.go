@@ -1,0 +1,134 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/log/consensus"
+	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/store/overflow"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Stored is the only job of a store that no coordinator uses, as in the record of a local run.
+type Stored struct {
+	store store.Store
+	place consensus.Place
+	state *state.State
+	job   *state.Job
+}
+
+// ReadStored reads the log in a store. It returns nil if no job was submitted there.
+func ReadStored(ctx context.Context, from store.Store) (*Stored, error) {
+	report, s, err := replayLog(ctx, from)
+	if err != nil {
+		return nil, err
+	}
+	if !report.Readable {
+		return nil, &store.Damage{Object: report.Findings[0].Object, Problem: report.Findings[0].Problem}
+	}
+	return storedOf(from, consensus.Place{Log: report.Log, Number: report.Last, Leader: report.Leader}, s), nil
+}
+
+// Stored waits until the coordinator has stopped, and returns its job, or nil.
+func (c *Coordinator) Stored() *Stored {
+	<-c.ended
+	place := consensus.Place{Log: c.owner.unlogged, Leader: c.config.Address}
+	if c.config.Lasting {
+		place.Log, place.Number = c.owner.position()
+	}
+	return storedOf(c.config.Store, place, c.owner.replica.State)
+}
+
+func storedOf(in store.Store, place consensus.Place, s *state.State) *Stored {
+	j := s.Job(s.LastJob)
+	if j == nil || j.Uploading {
+		return nil
+	}
+	place.Term = consensus.Term(s.Term())
+	return &Stored{in, place, s, j}
+}
+
+// Spec returns the job's spec, with the changes of its retries.
+func (s *Stored) Spec(ctx context.Context) (*pb.JobSpec, error) {
+	whole, err := overflow.NewReader(s.store).Context(ctx, &workpb.JobContext{Spec: wire.Spec(s.job.Spec), Overflow: s.job.StoredSpec()})
+	return whole.GetSpec(), err
+}
+
+// Consumed reports whether a part of the result was deleted behind its reader.
+func (s *Stored) Consumed() bool { return s.job.Consumed() }
+
+// MayHaveCommitted reports whether the job's workers may have put a result into its output.
+func (s *Stored) MayHaveCommitted() bool {
+	j := s.job
+	return wire.HasCommit(j.Spec) && (len(j.Commits) > 0 || j.Phase == state.PhaseDone || j.Phase == state.PhaseCommitting)
+}
+
+// KeepsFiles reports whether the job needs its uncommitted output to go on.
+func (s *Stored) KeepsFiles() bool { return !s.job.Phase.Over() || keepsFiles(s.job) }
+
+// Staging returns the sink and the retry number, which name the job's uncommitted output.
+func (s *Stored) Staging() (*pb.Sink, uint32) {
+	return wire.Spec(s.job.Spec).GetSink(), s.job.RetryNumber()
+}
+
+// Bytes returns the size of the objects that the job needs, except its programs' logs.
+func (s *Stored) Bytes() (n int64) {
+	for o := range s.job.Objects() {
+		n += o.GetObjectBytes()
+	}
+	return n
+}
+
+// Release forgets what only a retry needs: the finished batches and the variables. Write deletes them.
+func (s *Stored) Release(ctx context.Context, keepsResult bool) error {
+	s.job.Release(keepsResult)
+	return nil
+}
+
+// Write leaves a log of one snapshot in a store, with the objects that the job needs. The store is empty, or is the
+// job's own. A process that dies in Write leaves the old state or the new one.
+func (s *Stored) Write(ctx context.Context, to store.Store) error {
+	s.place.Number += 2 // the next entry may have been written without an answer
+	snapshot := &consensus.Snapshot{Place: s.place, State: s.state.Snapshot()}
+	needed := map[string]bool{snapshot.Ref().Object(): true}
+	for o := range s.job.Objects() {
+		needed[o.GetObject()] = true
+	}
+	isNeedless := func(o store.Object) bool {
+		return !needed[o.Name] && !strings.HasPrefix(o.Name, output.LogPrefix(uint64(s.job.ID)))
+	}
+	if to != s.store {
+		if err := copyObjects(ctx, to, s.store, isNeedless); err != nil {
+			return err
+		}
+	}
+	if err := to.Create(ctx, snapshot.Ref().Object(), snapshot.Content()); err != nil || to != s.store {
+		return err
+	}
+	return errors.Join(store.DeleteIf(ctx, to, consensus.Prefix, isNeedless), store.DeleteIf(ctx, to, output.Root, isNeedless))
+}
+
+func copyObjects(ctx context.Context, to, from store.Store, skips func(store.Object) bool) error {
+	for o, err := range from.List(ctx, output.Root, "") {
+		if err != nil {
+			return err
+		} else if skips(o) {
+			continue
+		}
+		content, err := from.Read(ctx, o.Name, 0, -1)
+		if err == nil {
+			err = errors.Join(to.Create(ctx, o.Name, content), content.Close())
+		}
+		if err != nil {
+			return fmt.Errorf("copy the job's objects: %w", err)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,43 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/record"
+	"github.com/millrace/millrace/internal/runner"
+)
+
+// retryLocal continues a run in this process. The resources that the options leave open are those of the last run.
+func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest, o *runOptions, report *reportOptions) (err error) {
+	if o.IfChanged == runner.Restart {
+		return usage("a retry keeps the finished batches: to start again, use millrace run")
+	}
+	if err := rec.Lock(ctx); err != nil {
+		return failed(err)
+	}
+	defer rec.Unlock()
+	if o.Retries, err = runner.Reopen(ctx, rec, changes); err != nil {
+		return new(reporter).withStatus(err)
+	}
+	had := rec.Resources
+	o.Slots, o.MemoryBytes = cmp.Or(o.Slots, int(had.GetSlots())), cmp.Or(o.MemoryBytes, had.GetMemoryBytes())
+	o.hosts, o.gpuDevices = cmp.Or(o.hosts, had.GetHosts()), cmp.Or(o.gpuDevices, had.GetGpuDevices())
+	o.Files = slices.Concat(had.GetFiles(), o.Files)
+
+	file := rec.Output.GetFile()
+	if file != "" && !location.IsAbs(file) && !rec.RanIn(".") {
+		file = location.Join(rec.WorkDir, file)
+	}
+	version := runner.FileVersion(file)
+	if version != "" && version != rec.Output.GetReplaces() {
+		return failed(fmt.Errorf("%s was written since job %s ran, and a retry would replace it: move it away, and retry again", file, rec.Job.GetId()))
+	}
+	report.file, report.overwrite, report.restores = file, version != "", rec.Output
+	return a.run(ctx, &newJob{Job: &jobflags.Job{Spec: o.Retries.Spec}, report: *report}, o)
+}

@@ -1,0 +1,188 @@
+package record
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"syscall"
+	"time"
+
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/store"
+	framing "github.com/millrace/millrace/internal/store/output"
+)
+
+// ErrLocked means that another process holds a lock.
+var ErrLocked = errors.New("another run is using it")
+
+const (
+	// leaseTime is how long a lock in a bucket stays after a run on another machine has died.
+	leaseTime = time.Minute
+	// A file's lock is tried lockTries times, because isLocked holds it for a moment.
+	lockTries, lockPause = 20, 10 * time.Millisecond
+	// LockSuffix ends the name of a lock's file, which is empty.
+	LockSuffix  = "lock"
+	leaseSuffix = "lease-"
+)
+
+// Lock takes a lock in the store at a location, until this process calls unlock or dies. The lock is a file, or
+// else a lease. Their names begin with a prefix.
+func Lock(ctx context.Context, s store.Store, at, prefix string) (unlock func(), err error) {
+	if location.IsURL(at) {
+		return lease(ctx, s, prefix+leaseSuffix)
+	}
+	for range lockTries {
+		switch unlock, err = lockFile(filepath.Join(at, prefix+LockSuffix)); {
+		case errors.Is(err, errors.ErrUnsupported):
+			return lease(ctx, s, prefix+leaseSuffix)
+		case !errors.Is(err, ErrLocked) && !errors.Is(err, fs.ErrNotExist): // a store removes its empty folders
+			return unlock, err
+		}
+		<-time.After(lockPause)
+	}
+	return nil, fmt.Errorf("%w: let it finish", err)
+}
+
+// lockFile creates and locks a file. Unlock removes it.
+func lockFile(path string) (unlock func(), err error) {
+	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+		return nil, err
+	}
+	file, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o600)
+	if err != nil {
+		return nil, err
+	}
+	unlock = func() {
+		os.Remove(path)
+		file.Close()
+	}
+	err = syscall.Flock(int(file.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
+	if err != nil && !errors.Is(err, syscall.EWOULDBLOCK) { // the file system has no locks
+		unlock()
+		return nil, errors.ErrUnsupported
+	}
+	opened, _ := file.Stat()
+	if named, _ := os.Stat(path); err != nil || !os.SameFile(opened, named) { // its last holder may have removed it
+		file.Close()
+		return nil, ErrLocked
+	}
+	return unlock, nil
+}
+
+// isLocked reports whether a process may hold a lock. It writes nothing, so it must trust this machine's clock.
+func isLocked(ctx context.Context, s store.Store, at, prefix string) bool {
+	if file, err := os.Open(filepath.Join(at, prefix+LockSuffix)); err == nil {
+		defer file.Close()
+		return syscall.Flock(int(file.Fd()), syscall.LOCK_SH|syscall.LOCK_NB) != nil
+	}
+	for o, err := range s.List(ctx, prefix+leaseSuffix, "") {
+		if err != nil || checkLease(ctx, s, o, time.Now()) != nil {
+			return true
+		}
+	}
+	return false
+}
+
+// holder is the content of a lease.
+type holder struct {
+	Host string
+	// Namespace tells containers apart, whose process IDs mean nothing to each other.
+	Namespace string
+	Process   int
+}
+
+func thisProcess() holder {
+	h := holder{Process: os.Getpid()}
+	h.Host, _ = os.Hostname()
+	h.Namespace, _ = os.Readlink("/proc/self/ns/pid") // only Linux has it
+	return h
+}
+
+func (h holder) put(ctx context.Context, s store.Store, name string) error {
+	text, _ := json.Marshal(h) // it has only strings and a number
+	return s.Create(ctx, name, bytes.NewReader(framing.Single(text)))
+}
+
+// hasDied reports whether the holder is known to have ended.
+func (h holder) hasDied() bool {
+	self := thisProcess()
+	return h.Host == self.Host && h.Namespace == self.Namespace && errors.Is(syscall.Kill(h.Process, 0), syscall.ESRCH)
+}
+
+// lease locks a store with an object, and keeps replacing that by a newer one. Each run creates its object
+// before it looks for others, so at least one of two runs sees the other.
+func lease(ctx context.Context, s store.Store, prefix string) (unlock func(), err error) {
+	own := prefix + rand.Text()
+	if err := thisProcess().put(ctx, s, own); err != nil {
+		return nil, err
+	}
+	lasting := context.WithoutCancel(ctx)
+	if err := checkLeases(ctx, s, prefix, own); err != nil {
+		return nil, errors.Join(err, s.Delete(lasting, own))
+	}
+	stop, stopped := make(chan struct{}), make(chan struct{})
+	go func() {
+		defer close(stopped)
+		for ticks := time.Tick(leaseTime / 4); ; {
+			select {
+			case <-stop:
+				_ = s.Delete(lasting, own) // otherwise it expires
+				return
+			case <-ticks:
+			}
+			if next := prefix + rand.Text(); thisProcess().put(lasting, s, next) == nil {
+				_ = s.Delete(lasting, own)
+				own = next
+			}
+		}
+	}()
+	return func() { close(stop); <-stopped }, nil
+}
+
+// checkLeases fails if another run has a valid lease, and deletes those of dead runs. It uses only the
+// store's clock.
+func checkLeases(ctx context.Context, s store.Store, prefix, own string) error {
+	var now time.Time
+	var others []store.Object
+	for object, err := range s.List(ctx, prefix, "") {
+		switch {
+		case err != nil:
+			return err
+		case object.Name == own:
+			now = object.Changed
+		default:
+			others = append(others, object)
+		}
+	}
+	for _, other := range others {
+		if err := checkLease(ctx, s, other, now); errors.Is(err, store.ErrMissing) { // it was just renewed or released
+			return checkLeases(ctx, s, prefix, own)
+		} else if err != nil {
+			return err
+		}
+		if err := s.Delete(ctx, other.Name); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkLease fails if a lease is valid.
+func checkLease(ctx context.Context, s store.Store, lease store.Object, now time.Time) error {
+	if now.Sub(lease.Changed) >= leaseTime {
+		return nil
+	}
+	var h holder
+	text, err := framing.ReadSingle(ctx, s, lease.Name, blockBytes)
+	if err = cmp.Or(err, json.Unmarshal(text, &h)); err != nil || h.hasDied() {
+		return err
+	}
+	return fmt.Errorf("%w (process %d on %s): let it finish; if it has died, try again in a minute", ErrLocked, h.Process, h.Host)
+}

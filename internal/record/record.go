@@ -1,0 +1,205 @@
+package record
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/internal/note"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
+	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/store"
+)
+
+// Record is one run. The job of a local run has ended unless a process runs it now.
+type Record struct {
+	*recordpb.Header
+	store  *Store
+	slot   int    // of the header
+	killed bool   // its process died, so only the log knows how far the job got
+	unlock func() // nil unless this process has the lock
+}
+
+// NewID returns an ID for a run. It is longer than the IDs of a cluster, so the two never collide.
+func NewID() string { return strings.ToLower(rand.Text()[:8]) + "-1" }
+
+func (r *Record) id() string           { return r.Job.GetId() }
+func (r *Record) folder() string       { return store.RunsPrefix + r.id() }
+func (r *Record) detailName() string   { return r.folder() + "/detail" }
+func (r *Record) lockName() string     { return lockPrefix + r.id() + "." }
+func (r *Record) outputEntry() string  { return outputPrefix(r.Identity.GetOutput()) + r.id() }
+func (r *Record) submitted() time.Time { return r.Job.GetSubmitted().AsTime() }
+func (r *Record) runs() bool           { return r.Server == "" && !api.Ended(r.Job.GetState()) }
+
+// Objects returns the store of the job's coordinator. The caller must not close it.
+func (r *Record) Objects() store.Store { return store.Under(r.store.objects, r.folder()) }
+
+// Store returns the store that holds the record.
+func (r *Record) Store() *Store { return r.store }
+
+// RanIn reports whether the job was started in a folder, under any of that folder's names.
+func (r *Record) RanIn(folder string) bool {
+	own, _ := os.Stat(r.WorkDir) // a missing folder equals none
+	other, _ := os.Stat(folder)
+	return os.SameFile(own, other)
+}
+
+// Stored reads the job's log. It returns nil if there is none.
+func (r *Record) Stored(ctx context.Context) (*coordinator.Stored, error) {
+	stored, err := coordinator.ReadStored(ctx, r.Objects())
+	if errors.Is(err, store.ErrDamaged) {
+		return nil, fmt.Errorf("the record of job %s can't be used: %w; start a new job", r.id(), err)
+	}
+	return stored, err
+}
+
+// Create adds the record of a job that is about to start, and locks it. It fails with ErrLocked if another run
+// has just taken its key.
+func (s *Store) Create(ctx context.Context, h *recordpb.Header) (r *Record, err error) {
+	r = &Record{Header: h, store: s}
+	if r.unlock, err = Lock(ctx, s.objects, s.at, r.lockName()); err != nil {
+		return nil, err
+	}
+	err = r.Save(ctx)
+	if err == nil && h.Identity.GetOutput() != 0 {
+		err = s.create(ctx, r.outputEntry(), []byte(r.id()))
+	}
+	if err == nil && h.Key != "" {
+		err = s.create(ctx, keyName(h.Key), []byte(r.id()))
+	}
+	if errors.Is(err, store.ErrExists) {
+		err = fmt.Errorf("the key %q is locked, because %w: let it finish", h.Key, ErrLocked)
+	}
+	if err != nil {
+		defer r.Unlock()
+		return nil, errors.Join(err, r.Erase(ctx))
+	}
+	return r, nil
+}
+
+// Lock reserves the record for this process, and reads its header again. The methods that write need the lock.
+func (r *Record) Lock(ctx context.Context) error {
+	unlock, err := Lock(ctx, r.store.objects, r.store.at, r.lockName())
+	if errors.Is(err, ErrLocked) {
+		return rpc.Errorf(api.Conflict, "job %s is locked, because %v", r.id(), err)
+	} else if err != nil {
+		return err
+	}
+	if err := r.reread(ctx); err != nil {
+		unlock()
+		return err
+	}
+	r.unlock = unlock
+	return nil
+}
+
+// Unlock ends Lock or Create.
+func (r *Record) Unlock() {
+	if r.unlock != nil {
+		r.unlock()
+		r.unlock = nil
+	}
+}
+
+// whileLocked calls a function between Lock and Unlock.
+func (r *Record) whileLocked(ctx context.Context, change func() error) error {
+	if err := r.Lock(ctx); err != nil {
+		return err
+	}
+	defer r.Unlock()
+	return change()
+}
+
+// refresh finds out whether a job that has not ended still runs, and how far it is.
+func (r *Record) refresh(ctx context.Context) error {
+	if !r.runs() {
+		return nil
+	}
+	if !isLocked(ctx, r.store.objects, r.store.at, r.lockName()) {
+		return r.reread(ctx) // it may have ended just now
+	}
+	if conn, job := r.dial(ctx); conn != nil {
+		conn.Close()
+		if r.Job.Stats = job.GetStats(); !api.Ended(job.GetState()) { // an ended job's client may still be writing
+			r.Job = job
+		}
+	}
+	return nil
+}
+
+// reread reads the header of a job that no other process runs.
+func (r *Record) reread(ctx context.Context) error {
+	now, err := r.store.read(ctx, r.id())
+	if err != nil {
+		return err
+	}
+	if *r = *now; r.runs() {
+		r.killed, r.Socket, r.SizeBytes = true, "", 0
+		r.Job.State, r.Job.Ended, r.Job.Retriable = pb.JobState_JOB_STATE_CANCELLED, r.Updated, r.HasBatches
+		r.Job.Notes = append(r.Job.Notes, note.Cancelled.New("reason", "interrupted"))
+	}
+	return nil
+}
+
+// Save writes the header after the job has begun or ended. The record's time starts again.
+func (r *Record) Save(ctx context.Context) error {
+	r.Updated, r.killed = timestamppb.Now(), false
+	if r.Server == "" && !r.runs() {
+		r.Job.Expires = timestamppb.New(r.expires())
+	}
+	return r.write(ctx)
+}
+
+// write replaces the header, so that a reader finds the old or the new one at any time.
+func (r *Record) write(ctx context.Context) error {
+	if err := r.store.replace(ctx, headerName(r.id(), 1-r.slot), r.Header); err != nil {
+		return err
+	}
+	r.slot = 1 - r.slot
+	return r.store.objects.Delete(ctx, headerName(r.id(), 1-r.slot))
+}
+
+// Ending is what a run leaves for its record, beside the header.
+type Ending struct {
+	// Stored is the job of the run's stopped coordinator.
+	Stored *coordinator.Stored
+	// Detail is the job's last one, or nil.
+	Detail *pb.JobDetail
+	// KeepsResult keeps the result of a complete job, to print it again.
+	KeepsResult bool
+}
+
+// End stores the outcome of a run. Only a job that the header calls retriable keeps its batches and variables.
+func (r *Record) End(ctx context.Context, e Ending) (err error) {
+	hasLog := r.HasBatches
+	switch r.Socket = ""; {
+	case !r.Job.Retriable && hasLog: // after a kill, the header must not promise batches that are gone
+		if err = r.Save(ctx); err == nil {
+			err = r.release(ctx, e.Stored, e.KeepsResult)
+		}
+	case !r.Job.Retriable:
+		err = r.release(ctx, e.Stored, false)
+	case !hasLog:
+		if err = e.Stored.Write(ctx, r.Objects()); err != nil {
+			r.Job.Retriable, r.Obstacle = false, "its finished batches could not be saved"
+			err = errors.Join(err, r.discardOutput(ctx, e.Stored), store.DeleteAll(ctx, r.Objects(), ""))
+		}
+		r.HasBatches = err == nil
+	}
+	if e.Detail != nil {
+		err = cmp.Or(err, r.store.replace(ctx, r.detailName(), e.Detail))
+	}
+	r.measure(ctx)
+	defer r.store.pruneIfDue(ctx, r.SizeBytes)
+	return cmp.Or(err, r.Save(ctx))
+}

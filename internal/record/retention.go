@@ -1,0 +1,233 @@
+package record
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/internal/engine/sink/target"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
+	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+const (
+	day = 24 * time.Hour
+	// DefaultKeep is how long a record stays after its last run.
+	DefaultKeep = 30 * day
+	// keepBatches is how long an incomplete job keeps its finished batches, and keepKey how long a key outlives its record.
+	keepBatches, keepKey = 7 * day, 30 * day
+
+	// A run prunes after pruneEvery, and on average once for every pruneEveryBytes that runs add.
+	pruneEvery, pruneEveryBytes = day, 256 << 20
+	// maxPruned is how many records one run changes. The next run goes on.
+	maxPruned = 2_000
+	// blockBytes is the disk space of a small file or folder.
+	blockBytes = 4 << 10
+	// discardWithin is how long a database or a bucket may take to delete a job's uncommitted output.
+	discardWithin = 30 * time.Second
+)
+
+// budget is a number of bytes for records that have finished batches, and one for the others.
+type budget struct{ batches, others int64 }
+
+// homeBudget bounds the state folder. The record that uses up a budget is the last one to stay.
+var homeBudget = budget{batches: 4 << 30, others: 1 << 30}
+
+func (r *Record) expires() time.Time {
+	return r.Updated.AsTime().Add(cmp.Or(r.Keep.AsDuration(), DefaultKeep))
+}
+
+// IsGone reports whether the record was removed, or has expired.
+func (r *Record) IsGone() bool { return r.Removed || !r.runs() && time.Now().After(r.expires()) }
+
+// Remove deletes the record, and its job's uncommitted output. Its key stays in use.
+func (r *Record) Remove(ctx context.Context) error {
+	return r.whileLocked(ctx, func() error { return r.remove(ctx) })
+}
+
+func (r *Record) remove(ctx context.Context) error {
+	if r.Key == "" || r.TemporaryKey {
+		return r.Erase(ctx)
+	}
+	if err := r.empty(ctx); err != nil {
+		return err
+	}
+	r.Header = &recordpb.Header{
+		Job: &pb.Job{Id: r.id(), State: r.Job.GetState()}, Removed: true,
+		Key: r.Key, Identity: r.Identity, Complete: r.Complete, SupersededBy: r.SupersededBy,
+	}
+	return r.Save(ctx)
+}
+
+// empty deletes all of the record but its header and its key.
+func (r *Record) empty(ctx context.Context) error {
+	if r.HasBatches || r.killed {
+		stored, _ := r.Stored(ctx)       // a damaged record can be removed too
+		_ = r.discardOutput(ctx, stored) // and so can one whose output is out of reach
+		r.Removed = true                 // after a kill, half a log must not pass for the job's state
+		if err := r.write(ctx); err != nil {
+			_ = store.DeleteAll(ctx, r.Objects(), "jobs/") // the disk may be full
+			if err = r.write(ctx); err != nil {
+				return err
+			}
+		}
+	}
+	return errors.Join(store.DeleteAll(ctx, r.Objects(), ""), r.store.objects.Delete(ctx, r.outputEntry()))
+}
+
+// Erase deletes the record and frees its key, as if its job had never run.
+func (r *Record) Erase(ctx context.Context) error {
+	objects := r.store.objects
+	if holder, err := r.store.OfKey(ctx, r.Key); err == nil && holder.id() == r.id() {
+		if err := objects.Delete(ctx, keyName(r.Key)); err != nil {
+			return err
+		}
+	}
+	if err := r.empty(ctx); err != nil {
+		return err
+	}
+	return errors.Join(objects.Delete(ctx, headerName(r.id(), 0)), objects.Delete(ctx, headerName(r.id(), 1)))
+}
+
+// giveUp rules out a retry, and deletes what only a retry needs.
+func (r *Record) giveUp(ctx context.Context, obstacle string) error {
+	stored, err := r.Stored(ctx)
+	if errors.Is(err, store.ErrDamaged) {
+		return r.remove(ctx)
+	} else if err != nil {
+		return err
+	}
+	r.Job.Retriable, r.Obstacle = false, obstacle
+	if err := r.write(ctx); err != nil {
+		return err
+	}
+	err = r.release(ctx, stored, false)
+	r.measure(ctx)
+	return cmp.Or(err, r.write(ctx))
+}
+
+// release stores a job without its batches and variables, and deletes its uncommitted output. The job may be nil.
+func (r *Record) release(ctx context.Context, stored *coordinator.Stored, keepsResult bool) error {
+	left := r.discardOutput(ctx, stored)
+	if stored != nil {
+		if err := stored.Release(ctx, keepsResult); err != nil {
+			return err
+		}
+		if err := stored.Write(ctx, r.Objects()); err != nil {
+			return err
+		}
+	}
+	if r.HasBatches = keepsResult; r.Identity.GetOutput() == 0 {
+		return left
+	}
+	return cmp.Or(left, r.store.objects.Delete(ctx, r.outputEntry()))
+}
+
+// discardOutput deletes the job's uncommitted output, unless its worker has done that.
+func (r *Record) discardOutput(ctx context.Context, stored *coordinator.Stored) error {
+	job := &workpb.JobContext{JobId: r.id(), Spec: &pb.JobSpec{}}
+	if stored != nil {
+		if !stored.KeepsFiles() && !r.killed {
+			return nil
+		}
+		job.Spec.Sink, job.Retry = stored.Staging()
+	}
+	if r.Folder != "" {
+		job.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: r.Folder}}
+	}
+	to := target.Staging(nil, nil, job)
+	if to == nil || r.Job.GetFollows() {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, discardWithin)
+	defer cancel()
+	return to.Discard(ctx)
+}
+
+// measure sets SizeBytes.
+func (r *Record) measure(ctx context.Context) {
+	r.SizeBytes = 3 * blockBytes // the header and the folders
+	for o := range r.Objects().List(ctx, "", "") {
+		r.SizeBytes += max(o.Size, blockBytes)
+	}
+}
+
+// pruneIfDue prunes the store now and then. A run has just added some bytes to it. Chance takes the place of a
+// counter, for which runs would have to wait. Errors are left to a later run.
+func (s *Store) pruneIfDue(ctx context.Context, addedBytes int64) {
+	for o := range s.objects.List(ctx, prunedName, "") {
+		if time.Since(o.Changed).Abs() < pruneEvery && rand.Int64N(pruneEveryBytes) >= addedBytes {
+			return
+		}
+	}
+	if s.replace(ctx, prunedName, timestamppb.Now()) == nil && !s.prune(ctx, time.Now(), homeBudget) {
+		_ = s.objects.Delete(ctx, prunedName)
+	}
+}
+
+// prune deletes what has expired at a time. In the state folder, it also deletes the oldest data beyond a budget.
+// It reports whether it has finished.
+func (s *Store) prune(ctx context.Context, now time.Time, left budget) bool {
+	changed := 0
+	for _, r := range s.idle(ctx, now) {
+		var change func(context.Context) error
+		switch age := now.Sub(r.Updated.AsTime()); {
+		case r.Removed && age > keepKey:
+			change = r.Erase
+		case r.Removed && r.WorkDir == "": // only its key is left
+		case r.Removed, now.After(r.expires()), !r.HasBatches && left.others <= 0:
+			change = r.remove
+		case r.HasBatches && !r.Complete && age > keepBatches:
+			change = func(ctx context.Context) error {
+				return r.giveUp(ctx, "its finished batches were kept for only 7 days")
+			}
+		case r.HasBatches && left.batches <= 0:
+			change = func(ctx context.Context) error {
+				return r.giveUp(ctx, "its finished batches have made room for later runs")
+			}
+		case s.isHome && r.HasBatches:
+			left.batches -= r.SizeBytes
+		case s.isHome:
+			left.others -= r.SizeBytes
+		}
+		if seen := r.Updated.AsTime(); change != nil && r.Lock(ctx) == nil {
+			if r.Updated.AsTime().Equal(seen) && change(ctx) == nil {
+				changed++
+			}
+			r.Unlock()
+		}
+		if changed == maxPruned {
+			return false
+		}
+	}
+	return true
+}
+
+// idle returns the records whose jobs don't run, the last run first. It erases old ones with a damaged header.
+func (s *Store) idle(ctx context.Context, now time.Time) (records []*Record) {
+	entries, _ := s.entries(ctx, headerPrefix)
+	for _, entry := range entries {
+		r, err := s.read(ctx, entry.Name)
+		if errors.Is(err, store.ErrDamaged) && now.Sub(entry.Changed) > keepBatches {
+			_ = (&Record{Header: &recordpb.Header{Job: &pb.Job{Id: entry.Name}}, store: s}).Erase(ctx)
+		}
+		if err != nil || r.refresh(ctx) != nil || r.runs() {
+			continue
+		}
+		if r.SizeBytes == 0 && s.isHome {
+			r.measure(ctx)
+		}
+		r.Job = &pb.Job{Id: r.id()} // the statuses of all jobs may not fit in memory, and Lock reads the header again
+		records = append(records, r)
+	}
+	slices.SortFunc(records, func(a, b *Record) int { return b.Updated.AsTime().Compare(a.Updated.AsTime()) })
+	return records
+}

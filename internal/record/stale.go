@@ -1,0 +1,101 @@
+package record
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/millrace/millrace/internal/jobspec"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
+)
+
+// isSupersededBy reports whether a retry is stale once another job has committed.
+func (r *Record) isSupersededBy(ctx context.Context, other *recordpb.Header) bool {
+	later := other.Job.GetSubmitted().AsTime().After(r.submitted())
+	return other.Job.GetId() != r.id() && jobspec.Supersedes(other.Identity, r.Identity, later, r.HasCommitted(ctx))
+}
+
+// HasCommitted reports whether the job's output may have a result of it.
+func (r *Record) HasCommitted(ctx context.Context) bool {
+	return r.Committed != nil || r.diedInCommit(ctx)
+}
+
+// diedInCommit reports whether the job's log may have a commit that its header lacks.
+func (r *Record) diedInCommit(ctx context.Context) bool {
+	if !r.killed {
+		return false
+	}
+	stored, _ := r.Stored(ctx) // a job with a damaged log never goes on
+	return stored != nil && stored.MayHaveCommitted()
+}
+
+// Supersede gives up the incomplete jobs whose retries a job's commit has made stale. Successor finds the commit
+// later for a job that runs now, or after an error.
+func (s *Store) Supersede(ctx context.Context, by *recordpb.Header) {
+	s.eachIncomplete(ctx, by, func(r *Record) {
+		if r.isSupersededBy(ctx, by) {
+			r.SupersededBy = by.Job.GetId()
+			_ = r.giveUp(ctx, "")
+		}
+	})
+}
+
+// ClearOutput gives up the jobs that have only uncommitted files in a new job's output folder, where these would
+// block it. It returns their IDs.
+func (s *Store) ClearOutput(ctx context.Context, of *recordpb.Header) (ids []string) {
+	s.eachIncomplete(ctx, of, func(r *Record) {
+		if !r.HasCommitted(ctx) && r.giveUp(ctx, "job "+of.Job.GetId()+" has taken over its output folder") == nil {
+			ids = append(ids, r.id())
+		}
+	})
+	return ids
+}
+
+// eachIncomplete locks and visits the other incomplete jobs that have a job's output, unless they run.
+func (s *Store) eachIncomplete(ctx context.Context, h *recordpb.Header, visit func(*Record)) {
+	if h.Identity.GetOutput() == 0 {
+		return
+	}
+	entries, _ := s.entries(ctx, outputPrefix(h.Identity.GetOutput()))
+	for _, entry := range entries {
+		r, err := s.read(ctx, entry.Name)
+		if err == nil && !isLocked(ctx, s.objects, s.at, r.lockName()) && r.Lock(ctx) == nil {
+			if !r.Complete && !r.Removed {
+				visit(r)
+			}
+			r.Unlock()
+		}
+	}
+}
+
+// Successor returns the ID of a job that makes a retry stale, or "". It looks in the state folder too.
+func (r *Record) Successor(ctx context.Context) (string, error) {
+	if r.SupersededBy != "" || r.Identity.GetOutput() == 0 || r.Removed {
+		return r.SupersededBy, nil
+	}
+	id, err := r.successorIn(ctx, r.store)
+	if id != "" || err != nil || r.store.isHome {
+		return id, err
+	}
+	home, err := Existing(ctx, "")
+	if err != nil { // --store works without a home
+		return "", nil
+	}
+	defer home.Close()
+	return r.successorIn(ctx, home)
+}
+
+func (r *Record) successorIn(ctx context.Context, s *Store) (string, error) {
+	since := cmp.Or(r.Committed, r.Job.GetSubmitted()).AsTime()
+	for other, err := range s.since(ctx, headerPrefix, since) {
+		if err != nil {
+			return "", err
+		}
+		if other.Identity.GetOutput() != r.Identity.GetOutput() || other.Updated.AsTime().Before(since) {
+			continue
+		}
+		if (other.Committed.AsTime().After(since) || other.diedInCommit(ctx)) && r.isSupersededBy(ctx, other.Header) {
+			return other.id(), nil
+		}
+	}
+	return "", nil
+}

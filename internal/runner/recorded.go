@@ -1,0 +1,332 @@
+package runner
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"os"
+	"path/filepath"
+	"slices"
+	"syscall"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/record"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
+	"github.com/millrace/millrace/internal/runner/output"
+)
+
+const (
+	// maxKeptBytes limits the result that a run keeps in the state folder, and the batches that it copies there.
+	maxKeptBytes = 1 << 30
+	// maxQueryResult is the largest result that a job without a log keeps, in bytes. Queries are cheap to repeat,
+	// and should not need temporary space for a large result.
+	maxQueryResult = 128 << 20
+	// minSpareBytes is the free space that the state folder needs to take a job's batches while it runs.
+	minSpareBytes = 256 << 20
+)
+
+// recording connects a local run with its record.
+type recording struct {
+	*run
+	local  Local
+	header *recordpb.Header
+	store  *record.Store       // nil without a writable state folder
+	record *record.Record      // locked; nil until the job starts, and if nothing is kept
+	retry  *pb.RetryJobRequest // nil for a new job
+}
+
+// isDurable reports whether the user has asked for a record, so that the run fails without one.
+func (l Local) isDurable() bool { return l.Store != "" || l.Key != "" && !l.TemporaryKey }
+
+// runRecorded runs a new job, or goes on with the job of its key.
+func (r *run) runRecorded(ctx context.Context, local Local) (err error) {
+	if local.TemporaryKey && (local.Keep == 0 || r.readsPipe()) {
+		local.Key = ""
+	}
+	c := &recording{run: r, local: local, header: r.newHeader(local)}
+	if err := c.openStore(ctx); err != nil {
+		return err
+	}
+	if c.store != nil {
+		defer c.store.Close()
+	}
+	defer c.unlock()
+	if c.store != nil && local.Key != "" {
+		if isComplete, err := c.findKey(ctx); err != nil || isComplete {
+			return err
+		}
+	}
+	return r.runEmbedded(ctx, local, c.runOn)
+}
+
+func (r *run) readsPipe() bool { return ReadsStdin(r.spec) || len(pipeInputs(r.spec)) > 0 }
+
+// printsResult reports whether the result goes to standard output.
+func (r *run) printsResult(local Local) bool { return r.readsResult() && local.OutputFile == "" }
+
+// newHeader describes the job that is about to start.
+func (r *run) newHeader(local Local) *recordpb.Header {
+	h := &recordpb.Header{
+		Job: &pb.Job{
+			Id: record.NewID(), Name: r.spec.GetName(), Title: cmp.Or(r.spec.GetName(), wire.Summary(r.spec)),
+			Submitted: timestamppb.Now(), Follows: r.spec.GetFollow() != nil,
+		},
+		Keep: durationpb.New(local.Keep), Key: local.Key, TemporaryKey: local.TemporaryKey, Version: protocol.PlanVersion,
+		Output: r.Output.Describe(), Code: fingerprintWith(r.spec, nil).Code,
+	}
+	h.WorkDir, _ = os.Getwd() // a retry reports a missing folder
+	h.Modules = pythonFiles(r.spec, h.WorkDir)
+	spec := proto.CloneOf(r.spec)
+	ensureSource(spec).Folder = absolute(h.WorkDir, spec.GetSource().GetFolder())
+	if files := spec.GetSink().GetFiles(); files != nil {
+		files.Folder = location.Clean(absolute(h.WorkDir, files.GetFolder()))
+		h.Folder = files.Folder
+	}
+	if r.printsResult(local) && slices.Contains([]string{output.Table, output.CSV}, r.Output.Format) {
+		spec.Sink = nil // the job is the same on a terminal and in a pipe
+	}
+	h.Identity = jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: spec, LocalTimeZone: local.FilledTimeZone, RealPaths: jobspec.RealPaths(spec)})
+	if h.Output.File = local.OutputFile; r.Output.CanReset() {
+		jobspec.SetOutputFile(h.Identity, absolute(h.WorkDir, local.OutputFile))
+		h.Output.Replaces = FileVersion(local.OutputFile)
+	}
+	return h
+}
+
+// openStore opens the place for the run's record. Even a run that keeps nothing makes other jobs stale.
+func (c *recording) openStore(ctx context.Context) (err error) {
+	switch l := c.local; {
+	case l.Key != "" && c.readsPipe():
+		return invalid("--key doesn't work with standard input or pipes, which can't be read twice: save the input to a file first")
+	case len(l.Key) > jobspec.MaxKeyBytes:
+		return invalid("--key has %d bytes; at most %d are allowed", len(l.Key), jobspec.MaxKeyBytes)
+	case l.isDurable() && l.Keep == 0:
+		return invalid("--key and --store need the job's record, but --keep 0 keeps nothing: leave out one of them")
+	case l.isDurable():
+		if c.store, err = record.OpenSynced(ctx, l.Store); err != nil && l.Store == "" {
+			return invalid("--key needs a place for the job's record: %v; add --store FOLDER, or set XDG_STATE_HOME", err)
+		}
+	case l.Keep > 0:
+		c.store, _ = record.Open(ctx, "") // the job runs without a record
+	case c.header.Identity.GetOutput() != 0:
+		c.store, _ = record.Existing(ctx, "")
+	}
+	return err
+}
+
+func (c *recording) unlock() {
+	if c.record != nil {
+		c.record.Unlock()
+	}
+}
+
+// runOn runs the job on a new embedded cluster, and records its outcome.
+func (c *recording) runOn(ctx context.Context, config embedded.Config) error {
+	if err := c.begin(ctx, &config); err != nil {
+		return orInterrupted(ctx, err)
+	}
+	cluster, err := c.start(ctx, config)
+	if err != nil {
+		return errors.Join(err, c.end(ctx, record.Ending{}))
+	}
+	if err = cluster.Wait(cluster.Alive()); err == nil && c.retry != nil {
+		err = c.goOn(ctx, cluster.Alive())
+	} else if err == nil {
+		err = c.runOnce(ctx, cluster.Alive())
+	}
+	ending := record.Ending{Detail: c.inspect(cluster.Alive())}
+	err = cmp.Or(err, cluster.Close())
+	if errors.Is(context.Cause(cluster.Alive()), embedded.ErrTakenOver) { // the lock has expired
+		return embedded.ErrTakenOver
+	}
+	ending.Stored = cluster.Stored()
+	if failed := c.end(ctx, ending); failed != nil {
+		c.notef("the record of job %s is incomplete: %v", c.header.Job.GetId(), failed)
+	}
+	return err
+}
+
+// begin records that the job runs, and tells the cluster where to keep it.
+func (c *recording) begin(ctx context.Context, config *embedded.Config) (err error) {
+	h := c.header
+	config.JobID, config.ReadsEdited = h.Job.GetId(), c.retry != nil && c.local.IfChanged == Keep
+	if c.store == nil {
+		return nil
+	}
+	h.Job.State, h.Job.Ended, h.Job.Expires, h.Job.Failure, h.Job.Retriable = pb.JobState_JOB_STATE_RUNNING, nil, nil, nil, false
+	h.Job.Notes, h.Resources, h.Socket = nil, c.local.Resources, filepath.Join(config.Folder, "socket")
+	if c.retry != nil {
+		err = c.record.Save(ctx)
+	} else {
+		config.RetainBytes, err = c.create(ctx)
+	}
+	if c.record != nil {
+		config.Socket, config.Outlives = h.Socket, true
+		if config.Logged = h.HasBatches; config.Logged {
+			config.Store = c.record.Objects()
+		}
+	}
+	config.Resumable = h.Durable
+	return err
+}
+
+// create adds the record of a new job, and returns how much of its result is to be kept.
+func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
+	h := c.header
+	if h.Folder != "" && !sharesFolder(c.spec) && sink.HasStaging(ctx, h.Folder) {
+		for _, id := range c.store.ClearOutput(ctx, h) {
+			c.hintf("starting anew: the unfinished job %s had the same output folder, and can't be retried any more", id)
+		}
+	}
+	h.Durable = c.local.isDurable()
+	isCostly := h.Key != "" || slices.ContainsFunc(jobspec.Stages(c.spec), runsUsersCode)
+	switch spare := c.store.Spare(); {
+	case c.local.Keep == 0:
+		return 0, nil
+	case h.Job.Follows:
+		h.Obstacle = "a stream keeps its progress only with --store"
+	case len(c.copies) > 0:
+		h.Obstacle = "its input was a pipe or standard input (next time, save the input to a file)"
+	case c.local.Store != "":
+		h.HasBatches, retainBytes = true, math.MaxInt64
+	case h.Durable, isCostly && spare > minSpareBytes:
+		h.HasBatches, retainBytes = true, min(maxKeptBytes, spare/2)
+	default:
+		retainBytes = maxQueryResult
+	}
+	if c.record, err = c.store.Create(ctx, h); err != nil && !h.Durable {
+		return 0, nil
+	}
+	return retainBytes, err
+}
+
+// sharesFolder reports whether other jobs may write to the job's output folder, too.
+func sharesFolder(spec *pb.JobSpec) bool {
+	mode := spec.GetSink().GetFiles().GetIfExists()
+	return mode == pb.IfExists_IF_EXISTS_APPEND || mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
+}
+
+// inspect returns the job's detail for its record, or nil.
+func (c *recording) inspect(calls context.Context) *pb.JobDetail {
+	if c.record == nil || c.summary.GetWallTime() == nil {
+		return nil
+	}
+	seen, _ := c.client.Inspect(calls, &pb.InspectRequest{Jobs: []string{c.header.Job.GetId()}}) // the log has most of it
+	return cmp.Or(seen.GetJobs()...)
+}
+
+// end records the outcome, after the cluster has stopped.
+func (c *recording) end(ctx context.Context, e record.Ending) error {
+	h, job, interrupted := c.header, c.latest.Load(), ctx.Err() != nil
+	ctx = context.WithoutCancel(ctx)
+	if interrupted && job.GetStats().GetBatchesDone() > 0 && !api.Finished(job.GetState()) && c.sendsAtEnd() {
+		c.notef("%s may have a part of the result, and a new job sends all records again", jobspec.Destination(c.spec.GetSink()))
+	}
+	delivered := api.Finished(job.GetState()) && c.summary.GetWallTime() != nil && !c.undelivered
+	if delivered && c.store != nil {
+		h.Committed = timestamppb.Now()
+		defer c.store.Supersede(ctx, h)
+	}
+	switch {
+	case c.record == nil:
+		return nil
+	case e.Stored == nil && c.retry == nil && job == nil: // the job was refused
+		return c.record.Erase(ctx)
+	case e.Stored == nil || job == nil: // the record is like that of a killed run
+		return nil
+	}
+	lacksRecords := job.GetRetriable() || e.Stored.Consumed() && recordsSetAside(job) > 0
+	if h.Complete = delivered && !lacksRecords; !h.Complete {
+		h.Obstacle = cmp.Or(h.Obstacle, c.obstacle(job, e.Stored, interrupted))
+	}
+	if c.Output.Saved() != nil {
+		h.Output.Replaces = FileVersion(h.Output.File)
+	}
+	h.Job = c.forHeader(cmp.Or(e.Detail.GetJob(), job))
+	h.Job.Retriable = !h.Complete && h.Obstacle == ""
+	e.KeepsResult = h.Complete && h.Key != "" && !h.TemporaryKey && c.printsResult(c.local) && !e.Stored.Consumed()
+	err := c.record.End(ctx, e)
+
+	job = proto.CloneOf(job)
+	job.Retriable, job.Expires = h.Job.Retriable, h.Job.Expires
+	c.latest.Store(job)
+	c.summary.Local.Record, c.summary.Local.Resumable = job.GetId(), job.Retriable && h.Key != ""
+	if losesWork := !h.Complete && !job.Retriable && job.GetStats().GetBatchesDone() > 0; losesWork && !job.GetFollows() && !c.pipeIsClosed() {
+		c.hintf("this run can't be retried, because %s", h.Obstacle)
+	}
+	return err
+}
+
+func (r *run) sendsAtEnd() bool {
+	return jobspec.SendsMessages(r.spec.GetSink()) && r.spec.GetFollow() == nil
+}
+func (r *run) pipeIsClosed() bool { return errors.Is(r.Output.Err(), syscall.EPIPE) }
+
+const resultNotKept = "its result was too large to keep (a job with --store or -o FOLDER/ has no such limit)"
+
+// obstacle returns why an incomplete job can't be retried, or "".
+func (c *recording) obstacle(job *pb.Job, stored *coordinator.Stored, interrupted bool) string {
+	switch {
+	case stored.Consumed():
+		return resultNotKept
+	case api.Ended(job.GetState()) && !job.GetRetriable() && !api.HasResult(job):
+		return "it ended while its files were moved into place"
+	case c.header.HasBatches:
+	case c.pipeIsClosed() && !interrupted: // Ctrl-C also ends a pipe's reader
+		return "the reader of its output had read enough"
+	case stored.Bytes() > maxKeptBytes:
+		return fmt.Sprintf("its finished batches exceed %d GiB (a job with --store has no such limit)", maxKeptBytes>>30)
+	}
+	return ""
+}
+
+// maxStatusBytes limits the job in a header.
+const maxStatusBytes = 32 << 10
+
+// forHeader returns a job's status with the client's notes, and without secrets.
+func (r *run) forHeader(job *pb.Job) *pb.Job {
+	job = proto.CloneOf(job)
+	r.restoreNames(job)
+	r.emitting.Lock()
+	defer r.emitting.Unlock()
+	if job.Notes = note.Add(job.Notes, r.notices...); job.Failure != nil {
+		job.Failure.Call = nil
+	}
+	job, _ = mask.Excerpt(mask.Of(r.spec), job, maxStatusBytes)
+	return job
+}
+
+// remember adds a header to the state folder for a run that keeps its own progress in --store.
+func (r *run) remember(ctx context.Context, h *recordpb.Header) {
+	job := r.latest.Load()
+	if job == nil {
+		return
+	}
+	home, err := record.Open(ctx, "")
+	if err != nil { // --store works without a home
+		return
+	}
+	defer home.Close()
+	h.Job, h.Key, h.Folder = r.forHeader(job), "", ""
+	h.Job.Retriable, h.Repeats, h.Complete = false, true, job.GetState() == pb.JobState_JOB_STATE_DONE
+	if api.Finished(job.GetState()) {
+		h.Committed = timestamppb.Now()
+	}
+	_ = home.Put(ctx, h)
+}

@@ -1,0 +1,322 @@
+package runner
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/record"
+	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/view"
+)
+
+// Reopened is a local run that can go on. Local.Retries makes Run continue it.
+type Reopened struct {
+	// Spec is the job with the retry's changes.
+	Spec *pb.JobSpec
+
+	record  *record.Record
+	request *pb.RetryJobRequest
+}
+
+// Reopen prepares the retry of a locked record, or says why there can be none. It adds edited Python files to the
+// changes.
+func Reopen(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest) (*Reopened, error) {
+	spec, err := specToRetry(ctx, rec)
+	if err != nil {
+		return nil, err
+	}
+	changes.Modules = map[string]string{}
+	for _, stage := range jobspec.Stages(spec) {
+		if isGenerated(stage) {
+			return nil, rpc.Errorf(api.Conflict, "job %s runs a function of a Python session: repeat that call with key=%q", rec.Job.GetId(), rec.Key)
+		}
+		if path := rec.Modules[stage.GetPython()]; path != "" {
+			text, err := readModule(path)
+			if err != nil {
+				return nil, invalid("the Python function %s: %v", stage.GetPython(), err)
+			}
+			changes.Modules[stage.GetPython()] = text
+		}
+	}
+	return reopen(rec, spec, changes)
+}
+
+func reopen(rec *record.Record, spec *pb.JobSpec, changes *pb.RetryJobRequest) (*Reopened, error) {
+	changes.Id, changes.User = rec.Job.GetId(), ""
+	spec, faults := jobspec.Retried(spec, changes)
+	return &Reopened{spec, rec, changes}, rpc.Invalid(append(faults, jobspec.Check(spec)...))
+}
+
+// errNeverBegan means that a run was killed before it submitted its job.
+var errNeverBegan = errors.New("the run was killed before its job began: run its command again")
+
+// specToRetry returns the spec of a record's job, if that job can go on.
+func specToRetry(ctx context.Context, rec *record.Record) (*pb.JobSpec, error) {
+	id, wayOut := rec.Job.GetId(), "start a new job"
+	if rec.Key != "" {
+		wayOut += " with another --key"
+	}
+	if rec.Committed != nil && rec.Identity.GetOutput() != 0 {
+		wayOut = "its output lacks only the records that millrace dead export " + id + " saves; run those as a new job"
+	}
+	cannot := func(reason string) error {
+		return rpc.Errorf(api.Conflict, "job %s can't be retried, because %s: %s", id, reason, wayOut)
+	}
+	switch later, err := rec.Successor(ctx); {
+	case rec.Complete:
+		return nil, rpc.Errorf(api.Conflict, "job %s is complete: there is nothing to try again", id)
+	case rec.Repeats:
+		return nil, rpc.Errorf(api.Conflict, "job %s keeps its own progress in its --store: run the same command again", id)
+	case err != nil:
+		return nil, err
+	case later != "":
+		return nil, refusal(api.Conflict, note.StaleRetry.New("job", id, "later", later))
+	case rec.IsGone():
+		return nil, refusal(api.Conflict, note.KeyExpired.New("key", rec.Key, "job", id))
+	case !rec.Job.GetRetriable():
+		return nil, cannot(cmp.Or(rec.Obstacle, "it was killed, and a query survives that only with --key or --store"))
+	case rec.Version != protocol.PlanVersion:
+		return nil, cannot("another version of millrace has planned it")
+	}
+	switch stored, err := rec.Stored(ctx); {
+	case err != nil:
+		return nil, err
+	case stored == nil && rec.Job.GetStats() != nil:
+		return nil, cannot("its log is gone")
+	case stored == nil:
+		return nil, errNeverBegan
+	case stored.Consumed():
+		return nil, cannot(resultNotKept)
+	default:
+		return stored.Spec(ctx)
+	}
+}
+
+func refusal(code api.Code, n *pb.Note) error {
+	return &api.Error{Code: code, Message: n.GetText(), Note: n}
+}
+
+// runReopened goes on with the job of Local.Retries.
+func (r *run) runReopened(ctx context.Context, local Local) error {
+	c := &recording{run: r, local: local, store: local.Retries.record.Store()}
+	if err := c.adopt(local.Retries); err != nil {
+		return err
+	}
+	return r.runEmbedded(ctx, local, c.runOn)
+}
+
+// adopt makes this run continue an earlier one. It changes the working directory of the process to that run's.
+func (c *recording) adopt(o *Reopened) error {
+	c.spec, c.record, c.header, c.retry = o.Spec, o.record, o.record.Header, o.request
+	if o.record.RanIn(".") {
+		return nil
+	}
+	c.hintf("job %s goes on in %s", c.header.Job.GetId(), c.header.WorkDir)
+	if err := errors.Join(os.Chdir(c.header.WorkDir), os.Setenv("PWD", c.header.WorkDir)); err != nil {
+		return fmt.Errorf("job %s needs its working directory: %w; put it back, or start a new job", c.header.Job.GetId(), err)
+	}
+	return nil
+}
+
+// findKey adopts the incomplete job of the run's key, if there is one. If that job is complete, the run is over.
+func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
+	h := c.header
+	if !h.TemporaryKey {
+		h.Input = inputVersion(ctx, c.spec)
+	}
+	old, err := c.store.OfKey(ctx, h.Key)
+	if errors.Is(err, record.ErrNotFound) {
+		return false, nil
+	} else if err != nil {
+		return false, fmt.Errorf("read the job of the key %q: %w", h.Key, err)
+	}
+	if fields := jobspec.Compare(old.Identity, h.Identity); len(fields) > 0 {
+		return false, refusal(api.Invalid, note.KeyTaken.New("key", h.Key, "job", old.Job.GetId(), "fields", strings.Join(fields, ", ")))
+	}
+	if !old.Complete {
+		if err := old.Lock(ctx); err != nil {
+			return false, err
+		}
+		c.record = old
+	}
+	changed := changedCode(old.Code, h.Code)
+	inputChanged := old.Input != "" && h.Input != "" && old.Input != h.Input
+	if inputChanged {
+		changed = append(changed, "the input")
+	}
+	switch {
+	case old.Complete:
+		return true, c.repeatResult(ctx, old, changed)
+	case len(changed) > 0 && c.local.IfChanged == Restart:
+		return false, c.restart(ctx, changed)
+	case inputChanged:
+		c.notef("the input has changed since job %s began: new files and changes to finished records are ignored", old.Job.GetId())
+	}
+	spec, err := specToRetry(ctx, old)
+	if errors.Is(err, errNeverBegan) {
+		return false, c.erase(ctx)
+	} else if err != nil {
+		return false, err
+	}
+	reopened, err := reopen(old, spec, &pb.RetryJobRequest{Like: jobspec.Changeable(c.spec)})
+	if err != nil {
+		return false, err
+	}
+	old.Keep, old.TemporaryKey = h.Keep, old.TemporaryKey && h.TemporaryKey
+	return false, c.adopt(reopened)
+}
+
+// restart discards the job of the run's key, unless a new job would double its output.
+func (c *recording) restart(ctx context.Context, changed []string) error {
+	replacesOutput := c.readsResult() || c.header.Identity.GetOverwrites()
+	if old := c.record; !replacesOutput && (old.HasCommitted(ctx) || old.SupersededBy != "" || c.sendsAtEnd()) {
+		return rpc.Errorf(api.Conflict, "the output may have records of job %s, which a restart would add again: leave out --if-changed restart", old.Job.GetId())
+	}
+	c.notef("starting anew: %s", haveChanged(changed))
+	return c.erase(ctx)
+}
+
+// erase frees the run's key for a new job.
+func (c *recording) erase(ctx context.Context) error {
+	old := c.record
+	defer old.Unlock()
+	c.record = nil
+	return old.Erase(ctx)
+}
+
+// repeatResult ends a run whose key has a complete job. It prints a result for standard output again.
+func (c *recording) repeatResult(ctx context.Context, old *record.Record, changed []string) error {
+	id := old.Job.GetId()
+	var detail string
+	if len(changed) > 0 {
+		detail = ", although " + haveChanged(changed) + " since: choose another --key to run the job again"
+	}
+	c.note(note.AlreadyComplete.New("key", old.Key, "job", id, "detail", detail))
+	c.started = time.Now()
+	if c.latest.Store(old.Job); !old.IsGone() {
+		c.summary.Local.Record = id
+	}
+	if !c.printsResult(c.local) {
+		c.summary.WallTime = durationpb.New(0)
+		return nil
+	}
+	if old.IsGone() || !old.HasBatches {
+		return rpc.Errorf(api.Conflict, "the result of job %s was not kept, so it can't be printed again: choose another --key to run the job again", id)
+	}
+	client, disconnect, err := old.Connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer disconnect()
+	c.client = client
+	return orInterrupted(ctx, c.follow(ctx, ctx))
+}
+
+// goOn retries the job of the cluster's log, and waits for its end. A job that has a whole result only delivers it.
+func (c *recording) goOn(ctx, calls context.Context) error {
+	c.started = time.Now()
+	job, err := c.client.Get(calls, c.retry.GetId())
+	if err != nil {
+		return err
+	}
+	c.latest.Store(job)
+	if c.local.Retries == nil && note.StartedOnce.Caused(job.GetFailure()) { // a container that restarts has not asked
+		return refusal(api.Conflict, note.StartedOnce.New("job", job.GetId(), "store", location.Redacted(c.local.Store)))
+	}
+	retry := &pb.RetryJobResponse{Job: job}
+	if api.Ended(job.GetState()) && (job.GetRetriable() || !api.HasResult(job)) {
+		if retry, err = c.client.RetryWith(calls, c.retry); err != nil {
+			return err
+		}
+		c.latest.Store(retry.GetJob())
+	}
+	c.announce(retry)
+	defer context.AfterFunc(ctx, func() { c.cancelAfter(ctx, calls, 0) })()
+	err = c.follow(ctx, calls)
+	if c.summarizeRetry(retry); retry.GetFolder() != "" {
+		if c.summary.Output = nil; err == nil { // it would count the earlier run's files
+			c.notef("%s", view.RetrySummary(c.summary))
+		}
+	}
+	return err
+}
+
+// announce says how a job goes on.
+func (c *recording) announce(retry *pb.RetryJobResponse) {
+	text := "continuing job " + retry.GetJob().GetId()
+	if n := retry.GetRecords(); n > 0 {
+		unit := "failed record"
+		if jobspec.HasRuns(c.spec, jobspec.RunsPerRecord) || jobspec.HasRuns(c.spec, jobspec.RunsPerFile) {
+			unit = "failed run"
+		}
+		text += ": " + view.Count(n, unit+" is", unit+"s are") + " tried again"
+	} else if stats := retry.GetJob().GetStats(); stats.GetBatchesDone() > 0 {
+		text += " after " + view.Items(stats)
+	}
+	if c.printsResult(c.local) {
+		text += "; standard output is printed again from its start"
+	}
+	c.notef("%s", text)
+	code := fingerprintWith(c.spec, nil).Code
+	c.noteNewCode(changedCode(c.header.Code, code))
+	c.header.Code = code
+}
+
+// inputVersion returns a text that changes with the files of a job's input and tables, however they are spelled.
+func inputVersion(ctx context.Context, spec *pb.JobSpec) string {
+	limits := duckdb.DefaultLimits
+	limits.Exceeded = nil // the job reports a query that can't be parsed
+	files := inputFiles(duckdb.WithLimits(ctx, limits), spec)
+	for _, f := range files {
+		f.Path = filepath.Base(f.Path)
+	}
+	return fingerprintWith(nil, files).Input
+}
+
+// MayReplace reports whether a run with a key gets past an output file that exists: the key's job has written that
+// file, or is complete and writes nothing.
+func (l Local) MayReplace(ctx context.Context) bool {
+	if l.Key == "" || FileVersion(l.OutputFile) == "" {
+		return false
+	}
+	s, err := record.Existing(ctx, l.Store)
+	if err != nil { // the run reports a store that it can't open
+		return false
+	}
+	defer s.Close()
+	old, err := s.OfKey(ctx, l.Key)
+	return err == nil && (old.Complete || old.Output.GetReplaces() == FileVersion(l.OutputFile))
+}
+
+// FileVersion returns a text that changes whenever a file is written, also in a bucket. It is "" for a missing file.
+func FileVersion(path string) string {
+	if !location.IsURL(path) {
+		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
+			return fmt.Sprint(info.Size(), info.ModTime().UnixNano())
+		}
+		return ""
+	}
+	var anywhere *roots.Roots
+	b, key, err := anywhere.Bucket(path)
+	if err != nil {
+		return ""
+	}
+	o, _ := b.Stat(context.Background(), key) // without a version, the file is not replaced
+	return o.Version
+}

@@ -5,6 +5,7 @@ import (
 	"math"
 	"slices"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
@@ -201,7 +202,7 @@ func (l *Ledger) setAside(t *task) {
 	case uint64(j.badRecords())+1 <= min(j.maxBad(nil), j.hopeless()):
 		l.changeKind(t, plan.KindSetAside)
 	case t.indivisible:
-		l.failJobBy(t, tooMany(j.badRecords()+1, j.MaxBad()))
+		l.failJobAs(t, tooMany(j.badRecords()+1, j.MaxBad()))
 	default:
 		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)))
 	}
@@ -278,13 +279,14 @@ func (j *job) hopeless() uint64 {
 // fewBad is how many bad records say too little to apply a percentage before the input's end.
 const fewBad = 1000
 
-func tooMany(bad int64, allowed jobspec.MaxBad) string {
-	records := why.Count(int(bad), "record is", "records are")
-	switch {
-	case allowed.None():
-		return "bad record"
-	case allowed.Share > 0:
-		return fmt.Sprintf("%s bad, but --max-bad allows %.10g%%", records, 100*allowed.Share)
+func tooMany(bad int64, allowed jobspec.MaxBad) *pb.Note {
+	limit := fmt.Sprint(allowed.Records)
+	if allowed.Share > 0 {
+		limit = fmt.Sprintf("%.10g%%", 100*allowed.Share)
 	}
-	return fmt.Sprintf("%s bad, but --max-bad allows %d", records, allowed.Records)
+	cause := note.TooManyBad.New("records", why.Count(int(bad), "record is", "records are"), "allowed", limit)
+	if allowed.None() { // the user has set no limit
+		cause.Text = "bad record"
+	}
+	return cause
 }

@@ -16,6 +16,7 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -281,7 +282,8 @@ func (k *work) begun() bool {
 // jobDue fails a job at its deadline, and otherwise checks whether it can run again.
 func (l *Ledger) jobDue(j *job) {
 	if d := j.Settings.Limits.GetDeadline().AsDuration(); d > 0 && l.now >= j.Began().Add(d) && !j.placing() {
-		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassKilledTime, Reason: "the job was not done " + d.String() + " after its submission"})
+		cause := note.MissedDeadline.New("deadline", d.String())
+		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassKilledTime, Reason: cause.Text, Causes: []*pb.Note{cause}})
 		return
 	}
 	if k := j.findWork(func(k *work) bool { return k.tooManyInputs }); k != nil {

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -143,7 +144,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 		o.Plan = nil
 	}
 	if reason := j.whyFatal(o); reason != "" {
-		fault := &facts.Fault{Class: plan.ClassFatal, Reason: reason, Detail: o.Failure}
+		fault := &facts.Fault{Class: plan.ClassFatal, Reason: reason, Causes: note.Add(nil, j.tooManyWith(o)), Detail: o.Failure}
 		if x != nil {
 			x.task.describeIn(fault)
 		}
@@ -258,10 +259,15 @@ func (j *job) whyFatal(o *workpb.Outcome) string {
 	if o.Kind == plan.KindHalve && !cutsInside(o) {
 		return fmt.Sprintf("a batch can't be cut at %v", o.Cuts)
 	}
+	return j.tooManyWith(o).GetText()
+}
+
+// tooManyWith returns the cause if an outcome's bad records exceed the job's limit, or else nil.
+func (j *job) tooManyWith(o *workpb.Outcome) *pb.Note {
 	if bad := j.badRecords() + o.Counters.GetRecordsSkipped(); bad > 0 && uint64(bad) > j.maxBad(o) {
 		return tooMany(bad, j.MaxBad())
 	}
-	return ""
+	return nil
 }
 
 // cutsInside reports whether an outcome has at most two cuts, ascending and inside its batch.

@@ -128,7 +128,7 @@ var missingFile = regexp.MustCompile(`FileNotFoundError|No such file or director
 
 // ForCluster returns the hints for a job that has failed on a cluster. The spec may be nil.
 func ForCluster(job *pb.Job, spec *pb.JobSpec) []*pb.Note {
-	return note.Add(nil, uploadHint(job.GetFailure(), spec), retryHint(job))
+	return note.Add(nil, uploadHint(job.GetFailure(), spec), retryHint(job), ForLimit(job))
 }
 
 // uploadHint suggests an upload if the workers of a cluster lack a file. Otherwise it returns nil. The spec
@@ -151,11 +151,28 @@ func ForHosts(f *pb.Failure) *pb.Note {
 	return nil
 }
 
+// ForLimit names the retry for a job that has failed on one of its own limits. Otherwise it returns nil.
+func ForLimit(job *pb.Job) *pb.Note {
+	raise := func(flag, limit string) *pb.Note {
+		return note.RetryWithLimit.New("job", job.GetId(), "flag", flag, "limit", limit)
+	}
+	switch f := job.GetFailure(); {
+	case !job.GetRetriable():
+	case note.MissedDeadline.Caused(f):
+		return raise("deadline", "TIME")
+	case note.CallTimedOut.Caused(f), job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME:
+		return raise("timeout", "TIME")
+	case note.TooManyBad.Caused(f), note.BadRecord.Caused(f), note.SetAside.Caused(f):
+		return raise("max-bad", "N")
+	}
+	return nil
+}
+
 // retryHint suggests `millrace retry` for a failed job. It returns nil if a retry wouldn't help.
 func retryHint(job *pb.Job) *pb.Note {
 	// A retry can't fix a fatal error, such as a mistake in a query. The user must change the job.
 	isFinal := job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL && !note.PartlySent.Caused(job.GetFailure())
-	if !job.GetRetriable() || isFinal {
+	if !job.GetRetriable() || isFinal || job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME {
 		return nil
 	}
 	return note.Retry.New("job", job.GetId())

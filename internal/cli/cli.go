@@ -441,6 +441,9 @@ func suggestFlag(cmd *cobra.Command, err error) string {
 	if !ok {
 		return ""
 	}
+	if cmd.Name() == retryName && isJobFlag(unknown.GetSpecifiedName()) {
+		return ": " + onlyLimitsChange
+	}
 	for _, typed := range []string{unknown.GetSpecifiedShortnames(), unknown.GetSpecifiedName()} {
 		for _, h := range flagsOfOtherTools {
 			if slices.Contains(strings.Fields(h.typed), typed) && cmd.Flags().Lookup(h.ours) != nil {
@@ -465,7 +468,7 @@ const howToQuery = "a query needs a command: millrace run QUERY, or millrace run
 func (a *app) addCommands(root *cobra.Command) {
 	root.AddGroup(&cobra.Group{ID: groupLocal, Title: "Run a job on this machine:"},
 		&cobra.Group{ID: groupCluster, Title: "Set up a cluster:"},
-		&cobra.Group{ID: groupJobs, Title: "Run jobs on a cluster:"},
+		&cobra.Group{ID: groupJobs, Title: "Submit jobs to a cluster, and manage the jobs there and on this machine:"},
 		&cobra.Group{ID: groupOperate, Title: "Operate a cluster:"})
 	add := func(group string, cmds ...*cobra.Command) {
 		for _, cmd := range cmds {

@@ -14,7 +14,7 @@ func (a *app) cancelCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "cancel [ID…]", Short: "Cancel jobs", SuggestFor: []string{"kill", "stop"},
 		Long: `End jobs before they are done. Running batches are stopped, and no output is
-committed. Name the jobs, or select them with --user or --live.`,
+committed. Name the jobs, or select a cluster's jobs with --user or --live.`,
 		Example: "  millrace cancel k3x9a-7 --reason 'wrong input'\n  millrace cancel --user anna",
 	}
 	user := cmd.Flags().String("user", "", "cancel the live jobs of the user with this `name`")
@@ -32,18 +32,23 @@ committed. Name the jobs, or select them with --user or --live.`,
 		}
 		return nil
 	}
-	return a.connected(cmd, func(ctx context.Context, conn *connection, ids []string) error {
+	return a.inPlaces(cmd, func(ctx context.Context, p *places, ids []string) error {
 		if len(ids) > 0 {
-			return a.cancelJobs(ctx, conn, ids, *reason)
+			return a.cancelJobs(ctx, p, ids, *reason)
+		}
+		conn, err := p.cluster(ctx)
+		if err != nil {
+			return err
 		}
 		return a.cancelLive(ctx, conn, *user, *reason)
 	})
 }
 
-func (a *app) cancelJobs(ctx context.Context, conn *connection, ids []string, reason string) error {
-	return eachJob(ctx, conn, ids, func(ctx context.Context, conn *connection, id string) error {
+func (a *app) cancelJobs(ctx context.Context, p *places, ids []string, reason string) error {
+	cancel := func(ctx context.Context, conn *connection, id string) error {
 		return a.printJobState(conn.Cancel(ctx, id, reason))
-	})
+	}
+	return eachJob(ids, func(id string) error { return p.apply(ctx, id, cancel) })
 }
 
 // cancelLive cancels a user's unfinished jobs. An empty user name selects all users. It skips jobs
@@ -65,7 +70,7 @@ func (a *app) cancelLive(ctx context.Context, conn *connection, user, reason str
 		if len(tried) == 0 {
 			fmt.Fprintln(a.stderr, "millrace: found no live job that you may cancel")
 		}
-		errs = errors.Join(errs, a.cancelJobs(ctx, conn, ids, reason))
+		errs = errors.Join(errs, a.cancelJobs(ctx, &places{conn: conn}, ids, reason))
 		if len(jobs) < maxListed || len(ids) == 0 {
 			return errs
 		}

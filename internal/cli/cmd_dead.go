@@ -71,7 +71,7 @@ record is printed as one line of JSON, in the order of the numbers.`,
 		Example: "  millrace dead list k3x9a-7\n  millrace dead list --json k3x9a-7 | jq -r .file | sort | uniq -c",
 		Args:    exactlyOne(whichJob),
 	}
-	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if a.json {
 			return conn.eachLetter(ctx, args[0], func(_ int, letter *pb.DeadLetter) error { return a.printJSONLine(letter) })
 		}
@@ -106,8 +106,7 @@ the end of standard error. Without a number, the first record is shown.`,
 			return exactlyOne(whichJob)(cmd, args)
 		},
 	}
-	o := addClientFlags(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		number := 1
 		if len(args) > 1 {
 			var err error
@@ -115,9 +114,8 @@ the end of standard error. Without a number, the first record is shown.`,
 				return err
 			}
 		}
-		return a.withConnection(cmd.Context(), o, func(conn *connection) error { return a.showLetter(cmd.Context(), conn, args[0], number) })
-	}
-	return cmd
+		return a.showLetter(ctx, conn, args[0], number)
+	})
 }
 
 func letterNumber(text string) (int, error) {
@@ -191,7 +189,7 @@ Parquet rows are exported as JSON.`,
 	}
 	cmd.Flags().StringVarP(&path, outputFlag, "o", "", "write to this `file` instead of standard output")
 	cmd.Flags().BoolVar(&overwrite, "overwrite", false, "replace the output file if it exists")
-	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		job, err := conn.Get(ctx, args[0])
 		if err != nil {
 			return conn.callError(ctx, err)

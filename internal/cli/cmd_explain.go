@@ -21,7 +21,7 @@ without running a job, use millrace run --explain or millrace submit --explain.`
 		Example: "  millrace explain k3x9a-7\n  millrace explain --json k3x9a-7 | jq .waiting",
 		Args:    cobra.MatchAll(notAJobToRun, exactlyOne(whichJob)),
 	}
-	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		job, err := conn.Get(ctx, args[0])
 		if err != nil {
 			return conn.callError(ctx, err)
@@ -38,7 +38,7 @@ without running a job, use millrace run --explain or millrace submit --explain.`
 // and on where they would run.
 func notAJobToRun(_ *cobra.Command, args []string) error {
 	if len(args) > 0 && (jobflags.IsSQL(args[0]) || jobflags.IsJobFile(args[0])) {
-		return usage("explain takes the ID of a job on a cluster; for a query or a job file, use millrace run --explain or millrace submit --explain")
+		return usage("explain takes the ID of a job; for a query or a job file, use millrace run --explain or millrace submit --explain")
 	}
 	return nil
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/advice"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/rpc"
@@ -29,7 +30,7 @@ batch as one line. millrace explain --json has the reasons for waiting.`,
 		Args:    exactlyOne(whichJob),
 	}
 	leases := cmd.Flags().Bool("leases", false, "list the running batches")
-	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if *leases {
 			running, err := rpc.Running(ctx, conn, args[0])
 			if err != nil {
@@ -41,10 +42,10 @@ batch as one line. millrace explain --json has the reasons for waiting.`,
 		if err != nil {
 			return conn.callError(ctx, err)
 		}
-		if a.json {
+		if job = marked(job, conn.record); a.json {
 			return a.printJSON(job)
 		}
-		return a.print("%s", jobReport(job, conn.waitReasons(ctx, job)))
+		return a.print("%s", jobReport(job, conn.waitReasons(ctx, job), conn.store))
 	})
 }
 
@@ -73,9 +74,22 @@ func (a *app) printRunning(running []*pb.RunningBatch) error {
 	return nil
 }
 
+// lettersHintIn is view.LettersHint for a job that may be in a --store.
+func lettersHintIn(job *pb.Job, store string) string {
+	if store == "" || job.GetDeadLettersDropped() {
+		return view.LettersHint(job)
+	}
+	return view.LettersHint(job) + " " + note.Flag("", "store", store)
+}
+
+// retryHintsIn says how a run on this machine goes on. A coordinator gives that advice for its own jobs.
+func retryHintsIn(job *pb.Job, store string) []*pb.Note {
+	return note.Add(nil, note.RetryRun.New("job", job.GetId(), "store", store), note.With(advice.ForLimit(job), "store", store))
+}
+
 // jobReport returns the text that `get` prints. The text shows the job's status, any failure or bad
 // records, and hints on what to do next.
-func jobReport(job *pb.Job, waiting []string) string {
+func jobReport(job *pb.Job, waiting []string, store string) string {
 	var b strings.Builder
 	b.WriteString(view.Job(job, waiting))
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
@@ -83,6 +97,9 @@ func jobReport(job *pb.Job, waiting []string) string {
 		hints := note.Select(job.GetFailure().GetNotes(), note.Hint)
 		view.WriteHints(&b, note.Texts(hints)...)
 	}
-	view.WriteSetAside(&b, job.GetStats(), view.LettersHint(job))
+	view.WriteSetAside(&b, job.GetStats(), lettersHintIn(job, store))
+	if job.GetLocal() && job.GetRetriable() {
+		view.WriteHints(&b, note.Texts(retryHintsIn(job, store))...)
+	}
 	return b.String()
 }

@@ -1,15 +1,21 @@
 package cli
 
 import (
+	"cmp"
+	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/record"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -18,12 +24,13 @@ const maxListed = 1000
 
 func (a *app) listCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "list", Short: "List jobs, newest first", Aliases: []string{"ls", "jobs"},
+		Use: "list", Short: "List jobs, newest first", Aliases: []string{"ls", "jobs"}, SuggestFor: []string{"history"},
+		Long: `List your runs on this machine and the jobs of the cluster, newest first. With
+--server or --store, only that place is listed.`,
 		Example: "  millrace list\n  millrace list --user anna --live\n  millrace list --live --json | jq -r '.jobs[].id'",
 		Args:    cobra.NoArgs,
 	}
-	o := addClientFlags(cmd)
-	limit := cmd.Flags().IntP("limit", "n", 100, "list at most `N` jobs, up to 1000")
+	limit := cmd.Flags().IntP("limit", "n", 100, "list the newest `N` jobs, up to 1000, and all older ones that have not ended")
 	filter, flags := &pb.ListJobsRequest{}, cmd.Flags()
 	flags.StringVar(&filter.User, "user", "", "list only the jobs of the user with this `name`")
 	flags.BoolVar(&filter.Live, "live", false, "list only jobs that have not ended")
@@ -32,23 +39,115 @@ func (a *app) listCommand() *cobra.Command {
 	flags.StringVar(&filter.Search, "search", "", "list only jobs with this `text` in their ID, name or user")
 	flags.BoolVar(&filter.WithBadRecords, "bad", false, "list only jobs that have set bad records aside")
 	flags.Uint32Var(&filter.Skip, "skip", 0, "leave out the newest `N` jobs that match")
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+	return a.inPlaces(cmd, func(ctx context.Context, p *places, _ []string) error {
 		if *limit < 1 || *limit > maxListed {
 			return usage("--limit is %d, but must be from 1 to 1000", *limit)
 		}
 		filter.Limit = uint32(*limit)
-		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
-			jobs, err := conn.Find(cmd.Context(), filter)
-			if err != nil {
-				return conn.callError(cmd.Context(), err)
-			}
-			if a.json {
-				return a.printJSON(&pb.ListJobsResponse{Jobs: jobs})
-			}
-			return a.printTable(view.JobTable(jobs, time.Now()))
-		})
+		jobs, isCut, err := p.list(ctx, filter)
+		if p.isDown(err) && !p.namedServer {
+			reason, _, _ := strings.Cut(err.Error(), "\n")
+			defer fmt.Fprintf(a.stderr, "millrace: only the runs of this machine are listed: %s\n", view.Plain(reason))
+			err = nil
+		}
+		if err != nil && len(jobs) == 0 {
+			return err
+		}
+		if isCut {
+			defer fmt.Fprintf(a.stderr, "millrace: older jobs are left out: --skip %d lists them\n", filter.Skip+filter.Limit)
+		}
+		if a.json {
+			return cmp.Or(a.printJSON(&pb.ListJobsResponse{Jobs: jobs}), err)
+		}
+		return cmp.Or(a.printTable(view.PlacedJobTable(jobs, time.Now())), err)
+	})
+}
+
+// isDown reports whether an error means that the user has no working cluster. Wrong credentials don't.
+func (p *places) isDown(err error) bool {
+	if errors.Is(err, errNoAnswer) {
+		return !strings.Contains(err.Error(), "tls: ") // gRPC keeps only the text of that error
 	}
-	return cmd
+	isAnotherUsers := err != nil && p.conn != nil && p.conn.owner != nil && p.conn.owner.foreign.Load()
+	return errors.Is(err, errUpIsDown) || isAnotherUsers || api.CodeOf(err) == api.NotLeader
+}
+
+// list returns a page of the jobs in both places, newest first. The first page has all jobs that have not
+// ended. With an error, list still returns the jobs that it has found.
+func (p *places) list(ctx context.Context, filter *pb.ListJobsRequest) (page []*pb.Job, isCut bool, err error) {
+	skip := int(filter.Skip)
+	end := skip + int(filter.Limit)
+	runs, runsErr := p.listRuns(ctx, filter, end+1)
+	jobs, isCut, err := p.listCluster(ctx, filter, end)
+	for i := 0; len(runs)+len(jobs) > 0; i++ {
+		next := &jobs // each place keeps its own order, so that pages don't overlap
+		if len(jobs) == 0 || len(runs) > 0 && runs[0].GetSubmitted().AsTime().After(jobs[0].GetSubmitted().AsTime()) {
+			next = &runs
+		}
+		switch job := (*next)[0]; {
+		case i < skip:
+		case i < end, skip == 0 && isLive(job):
+			page = append(page, job)
+		default:
+			isCut = true
+		}
+		*next = (*next)[1:]
+	}
+	return page, isCut, cmp.Or(runsErr, err)
+}
+
+// listRuns returns the newest n runs that match a filter, and then the older ones that still run.
+func (p *places) listRuns(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, err error) {
+	if p.records == nil || p.namedServer {
+		return nil, nil
+	}
+	seen, user := map[string]bool{}, loginName()
+	add := func(found *record.Record) {
+		job := marked(found.GetJob(), found)
+		if job.User = cmp.Or(job.User, user); isRun(found) && !seen[job.GetId()] && view.Selects(filter, job) {
+			jobs, seen[job.GetId()] = append(jobs, job), true
+		}
+	}
+	running, err := p.records.Running(ctx)
+	for found, readErr := range p.records.All(ctx) {
+		if len(jobs) >= n || filter.Live || ctx.Err() != nil {
+			break
+		}
+		if err = cmp.Or(err, readErr); readErr == nil {
+			add(found)
+		}
+	}
+	for _, found := range running {
+		add(found)
+	}
+	if err != nil {
+		err = failed(fmt.Errorf("list the runs of this machine: %w", err))
+	}
+	return jobs, err
+}
+
+// listCluster is listRuns for the cluster. It also reports whether more jobs match.
+func (p *places) listCluster(ctx context.Context, filter *pb.ListJobsRequest, n int) (jobs []*pb.Job, isCut bool, err error) {
+	if p.store != "" {
+		return nil, false, nil
+	}
+	conn, err := p.cluster(ctx)
+	if err != nil {
+		return nil, false, err
+	}
+	request := proto.CloneOf(filter)
+	for isCut = true; isCut && len(jobs) < n; {
+		request.Skip, request.Limit, request.AllLive = uint32(len(jobs)), uint32(min(n-len(jobs), maxListed)), filter.Skip == 0
+		page, err := conn.Page(ctx, request)
+		if err != nil {
+			return nil, false, conn.callError(ctx, err)
+		}
+		for _, job := range page.GetJobs() {
+			jobs = append(jobs, marked(job, nil))
+		}
+		isCut = len(page.GetJobs()) > 0 && int(page.GetMatching()) > len(jobs)
+	}
+	return jobs, isCut, nil
 }
 
 // stateFlag is a flag whose value is the state of a job or a worker.

@@ -20,7 +20,7 @@ Workers send new lines every second at first, and less often in long jobs.`,
 		Args:    exactlyOne(whichJob),
 	}
 	follow := cmd.Flags().BoolP("follow", "f", false, "keep printing until the job ends")
-	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		return a.logs(ctx, conn, args[0], *follow)
 	})
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"regexp"
 	"strconv"
 	"strings"
@@ -65,29 +66,30 @@ func (a *app) replayCommand() *cobra.Command {
 			return nil
 		},
 	}
-	o := addClientFlags(cmd)
 	addFormatFlag(cmd, &format)
 	cmd.Flags().BoolVar(&trust, "trust", false, "run another person's job here, with your permissions")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		which, err := parseBatch(args)
 		if err != nil {
 			return err
 		}
-		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
-			job, err := conn.Get(cmd.Context(), args[0])
-			if err != nil {
-				return conn.callError(cmd.Context(), err)
+		job, err := conn.Get(ctx, args[0])
+		if err != nil {
+			return conn.callError(ctx, err)
+		}
+		if !trust && conn.isForeign(job) {
+			return failed(fmt.Errorf("job %s belongs to %s, and would run here with access to your files and keys: add --trust if you trust this person", args[0], view.Plain(job.GetUser())))
+		}
+		if isRun(conn.record) {
+			if err := os.Chdir(conn.record.GetWorkDir()); err != nil {
+				return failed(fmt.Errorf("job %s needs its working directory: %w", args[0], err))
 			}
-			if !trust && conn.isForeign(job) {
-				return failed(fmt.Errorf("job %s belongs to %s, and would run here with access to your files and keys: add --trust if you trust this person", args[0], view.Plain(job.GetUser())))
-			}
-			out := newOutput(a.stdout, conn, nil)
-			out.Format = format
-			out.Guard(job)
-			return a.replay(cmd.Context(), conn, which, out)
-		})
-	}
-	return cmd
+		}
+		out := newOutput(a.stdout, conn, nil)
+		out.Format = format
+		out.Guard(job)
+		return a.replay(ctx, conn, which, out)
+	})
 }
 
 // placePattern matches a range of an input file as error messages print it: FILE:FROM-TO or FROM-TO.

@@ -22,14 +22,14 @@ it shows the first rows of the result, bad records and program output.`,
 		Args:    exactlyOne(whichJob),
 	}
 	named := cmd.Flags().StringP(outputFlag, "o", "", "write to this `file`, or - for standard output (default ID.html)")
-	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		path := cmp.Or(*named, filepath.Base(args[0])+".html")
 		file, err := a.openFlagFile(ctx, commandFiles{outputs: map[string]string{outputFlag: path}}, outputFlag, reportRule)
 		if err != nil {
 			return err
 		}
 		defer file.Close()
-		if err := writeReport(ctx, file, conn.webSource(ctx), args[0]); err != nil {
+		if err := writeReport(ctx, file, conn.webSource(ctx, args[0]), args[0]); err != nil {
 			return err
 		}
 		if _, isStream := descriptorOf(path); isStream {

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"context"
+	"fmt"
 
 	"github.com/spf13/cobra"
 
@@ -31,7 +32,7 @@ func (a *app) resultCommand() *cobra.Command {
 	cmd.Flags().StringVarP(&o.file, outputFlag, "o", "", "write the result to this `file`, in the format of its extension")
 	cmd.Flags().BoolVar(&o.overwrite, "overwrite", false, "replace the output file if it exists")
 	a.addReportFlags(cmd, o)
-	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if o.file == jobflags.Stdout {
 			o.file = ""
 		}
@@ -42,6 +43,9 @@ func (a *app) resultCommand() *cobra.Command {
 // result waits for a job to end, and writes the job's result to standard output or the --output file.
 // It also prints a summary if it had to wait for the job, or if --json is set.
 func (a *app) result(ctx context.Context, conn *connection, id string, o *reportOptions) error {
+	if isRun(conn.record) && isLive(conn.record.GetJob()) {
+		return failed(fmt.Errorf("job %s is running, and its result goes to its own millrace run: millrace watch %[1]s waits for it", id))
+	}
 	r, err := a.newReporter(ctx, conn, nil, o)
 	if err != nil {
 		return err

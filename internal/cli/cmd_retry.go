@@ -1,58 +1,256 @@
 package cli
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"os"
+	"slices"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/record"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/view"
 )
 
-const retryLong = `Continue a job that failed, was cancelled, or set records aside. Only failed,
-set-aside and unfinished work runs again. The job keeps its ID, and you can
-retry it as long as it is kept (submit --keep).
+const retryName = "retry"
 
-The retry uses the original queries, Python modules and uploaded files, but the
-programs that are on the workers now. Unread input files must be unchanged.
+const retryLong = `Continue a job that failed, was interrupted, or set records aside. Only the
+missing work runs, where the job ran, and it completes the job's own output. A
+result for standard output is printed again from its start.
 
-If the job already wrote its output, the results of the retried records are
-added to it. If the job combines batches, as a group or a sort does, its own
-files or rows are replaced, and those of other jobs stay. Where that is
-impossible, the retry is refused. If the job was submitted with -o FILE, save
-the new result with millrace result ID -o FILE --overwrite.
+Without an ID, this takes the newest job that run or submit has started in the
+working directory. It does nothing if that job is complete or running.
+
+The flags change the job's limits, variables and hosts. An edited script or
+Python file applies to the rest of the work. Another query, command, input or
+output needs a new job. The retry is refused if a later job has replaced the
+output, or if the same job has succeeded there since.
+
+On a cluster, only the job's owner may change variables, labels or code. Edited
+code is sent, and -o FILE is written, only on the machine that submitted it.
 
 The command waits for the job. The exit status is 1 if the job fails or sets
 records aside again.`
 
+const retryExample = `  # Continue the newest job of this directory
+  millrace retry
+
+  # Give each call more time, and run fewer at once
+  millrace retry k3x9a-7 --timeout 1m -j 4
+
+  # Replace a token that has expired
+  millrace retry k3x9a-7 --env TOKEN=new`
+
+// onlyLimitsChange is the advice for a job flag that `millrace retry` lacks.
+const onlyLimitsChange = "a retry can't change it, because the finished batches depend on it; " +
+	"start a new job with millrace run or millrace submit. To run only the bad records, take them from millrace dead export"
+
+// isJobFlag reports whether a flag, named without dashes, describes a job.
+func isJobFlag(name string) bool {
+	return name == "o" || slices.ContainsFunc(jobflags.Fields(), func(f jobflags.Field) bool { return f.Flag == name })
+}
+
+// retryOptions are the flags and the argument of `millrace retry`.
+type retryOptions struct {
+	request     *pb.RetryJobRequest
+	report      reportOptions
+	machine     *runOptions
+	user        string
+	noWait      bool
+	takesNewest bool // the user gave no ID
+}
+
 func (a *app) retryCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "retry ID", Short: "Continue a job that failed, was cancelled or set records aside", Long: retryLong,
-		Example: "  millrace retry k3x9a-7 && millrace result k3x9a-7\n  millrace retry --no-wait k3x9a-7",
-		Args:    exactlyOne(whichJob),
+		Use: retryName + " [ID]", Short: "Continue a job that failed, was stopped or set records aside", Long: retryLong,
+		Example: retryExample, SuggestFor: []string{"continue"},
+		Args: func(cmd *cobra.Command, args []string) error {
+			if len(args) > 1 || len(args) == 1 && (jobflags.IsSQL(args[0]) || jobflags.IsJobFile(args[0])) {
+				return usage("retry takes only a job's ID; for another query or input, start a new job with millrace run or millrace submit%w", seeHelp{cmd})
+			}
+			return nil
+		},
 	}
-	o := &reportOptions{}
-	noWait := cmd.Flags().Bool("no-wait", false, "do not wait for the job")
-	a.addReportFlags(cmd, o)
-	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
-		if *noWait && o.deadLetters != "" {
-			return usage("--dead-letters doesn't work with --no-wait; read the bad records later with millrace dead")
-		}
-		r, err := a.newReporter(ctx, conn, nil, o)
+	changes := jobflags.AddChanges(cmd)
+	forRuns := &cobra.Command{}
+	o := &retryOptions{machine: addMachineFlags(forRuns)}
+	cmd.Flags().AddFlagSet(forRuns.Flags())
+	cmd.Flags().BoolVar(&o.noWait, "no-wait", false, "on a cluster, do not wait for the job")
+	settings.Flags{FlagSet: cmd.Flags()}.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
+	a.addReportFlags(cmd, &o.report)
+	return a.inPlaces(cmd, func(ctx context.Context, p *places, args []string) error {
+		o.request, o.takesNewest = changes.Changes(), len(args) == 0
+		found, err := a.findRetried(ctx, p, args, o)
 		if err != nil {
 			return err
 		}
-		defer r.close()
-		err = r.finish(runner.Retry(ctx, conn.Client, args[0], !*noWait, r.runnerOptions()), func() error { return a.printRetried(r) })
-		if err != nil || !*noWait {
+		if isRun(found) {
+			return a.retryRun(ctx, found, o)
+		}
+		if name := firstGiven(forRuns.Flags()); name != "" {
+			return usage("--%s is for a job of millrace run, but job %s is on a cluster: leave it out", name, o.request.Id)
+		}
+		return a.retryOnCluster(ctx, p, found, o)
+	})
+}
+
+// firstGiven returns the name of a flag that is on the command line, or "".
+func firstGiven(flags *pflag.FlagSet) (name string) {
+	flags.VisitAll(func(f *pflag.Flag) {
+		if f.Changed {
+			name = cmp.Or(name, f.Name)
+		}
+	})
+	return name
+}
+
+// findRetried sets the ID of the job to retry, and returns its record as places.find does.
+func (a *app) findRetried(ctx context.Context, p *places, args []string, o *retryOptions) (*record.Record, error) {
+	if !o.takesNewest {
+		o.request.Id = args[0]
+		return p.find(ctx, args[0])
+	}
+	workDir, err := os.Getwd()
+	if err != nil {
+		return nil, failed(err)
+	}
+	var found *record.Record
+	if err = record.ErrNotFound; p.records != nil {
+		found, err = p.records.Newest(ctx, workDir)
+	}
+	switch {
+	case errors.Is(err, record.ErrNotFound):
+		return nil, failed(fmt.Errorf("no job is known that started in %s: give an ID from millrace list, or the --store of the run", workDir))
+	case err != nil:
+		return nil, failed(err)
+	case isRun(found) && p.namedServer:
+		return nil, usage("the newest job of this directory ran on this machine: leave out --server, or give an ID")
+	}
+	o.request.Id = found.GetJob().GetId()
+	fmt.Fprintf(a.stderr, "millrace: the newest job of this directory is %s: %s\n", o.request.Id, view.Plain(found.GetJob().GetTitle()))
+	return found, nil
+}
+
+// nothingToRetry says that the newest job is complete or running.
+func (a *app) nothingToRetry(job *pb.Job) error {
+	state := "complete"
+	if isLive(job) {
+		state = "still running"
+	}
+	fmt.Fprintf(a.stderr, "millrace: job %s is %s, so there is nothing to retry\n", view.Plain(job.GetId()), state)
+	if a.json {
+		return a.printJSONLine(&pb.Summary{Job: job})
+	}
+	return nil
+}
+
+// retryRun retries a job of `millrace run`.
+func (a *app) retryRun(ctx context.Context, found *record.Record, o *retryOptions) error {
+	switch {
+	case o.takesNewest && (found.GetComplete() || isLive(found.GetJob())):
+		return a.nothingToRetry(found.GetJob())
+	case o.noWait:
+		return usage("job %s runs in this command's own process: leave out --no-wait", o.request.Id)
+	case len(o.request.GetChanges().GetLabels()) > 0:
+		return usage("--label selects the workers of a cluster, but job %s ran on this machine: leave it out", o.request.Id)
+	}
+	return a.retryLocal(ctx, found, o.request, o.machine, &o.report)
+}
+
+// retryOnCluster retries a cluster's job. The receipt may be nil.
+func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *record.Record, o *retryOptions) error {
+	switch {
+	case o.noWait && o.report.deadLetters != "":
+		return usage("--dead-letters doesn't work with --no-wait; read the bad records later with millrace dead")
+	case o.takesNewest && receipt.GetComplete():
+		return a.nothingToRetry(receipt.GetJob())
+	case receipt != nil && receipt.GetNamedServer() && !p.namedServer:
+		p.client.server = receipt.GetServer()
+	}
+	conn, err := p.cluster(ctx)
+	if err != nil {
+		return err
+	}
+	retry := runner.ClusterRetry{Request: o.request, Wait: !o.noWait}
+	if retry.Job, err = conn.Get(ctx, o.request.Id); err != nil {
+		return conn.callError(ctx, err)
+	}
+	if receipt != nil && conn.matches(receipt, retry.Job, o.user) {
+		retry.Receipt = receipt.Header
+	}
+	o.request.User = cmp.Or(o.user, retry.Receipt.GetJob().GetUser(), loginName())
+	isComplete := retry.Job.GetState() == pb.JobState_JOB_STATE_DONE && !retry.LacksOnlyOutput()
+	if o.takesNewest && (isComplete || isLive(retry.Job)) {
+		return a.nothingToRetry(retry.Job)
+	}
+	if goesOn := retry.Job.GetRetriable() || retry.LacksOnlyOutput(); goesOn && retry.Wait && retry.Receipt != nil {
+		if err := o.report.restore(receipt); err != nil {
 			return err
 		}
-		return a.printRetryStarted(r.summary)
-	})
+	}
+	return a.sendRetry(ctx, conn, retry, &o.report)
+}
+
+// matches reports whether a receipt is for this job, and the caller owns the job. The user is from --user.
+func (conn *connection) matches(receipt *record.Record, job *pb.Job, user string) bool {
+	sameJob := sharesServer(conn.server, receipt.GetServer()) || proto.Equal(job.GetSubmitted(), receipt.GetJob().GetSubmitted())
+	if conn.tls.Set() {
+		return sameJob && !conn.isForeign(job)
+	}
+	return sameJob && job.GetUser() == cmp.Or(user, receipt.GetJob().GetUser())
+}
+
+// restore directs a retry's result to the job's own output, unless that file has been written since.
+func (o *reportOptions) restore(rec *record.Record) error {
+	file := outputFileOf(rec)
+	version := runner.FileVersion(file)
+	if version != "" && version != rec.Output.GetReplaces() {
+		return failed(fmt.Errorf("%s was written since job %s ran, and a retry would replace it: move it away, and retry again", file, rec.Job.GetId()))
+	}
+	o.file, o.overwrite, o.restores = file, version != "", rec.Output
+	return nil
+}
+
+// outputFileOf returns the path of the file that a job's client writes, or "".
+func outputFileOf(rec *record.Record) string {
+	file := rec.Output.GetFile()
+	if file != "" && !location.IsAbs(file) && !rec.RanIn(".") {
+		return location.Join(rec.WorkDir, file)
+	}
+	return file
+}
+
+// sendRetry retries a cluster's job, and reports on it.
+func (a *app) sendRetry(ctx context.Context, conn *connection, retry runner.ClusterRetry, o *reportOptions) error {
+	r, err := a.newReporter(ctx, conn, nil, o)
+	if err != nil {
+		return err
+	}
+	defer r.close()
+	if o.restores != nil {
+		if err := r.openOutput(ctx); err != nil {
+			return err
+		}
+	}
+	if retry.Receipt == nil && retry.Job.GetRetriable() {
+		r.note(note.ClientHint.New("message", "you didn't submit this job from this machine, so it keeps its Python code and uploaded files"))
+	}
+	err = r.finish(runner.Retry(ctx, conn.Client, retry, r.runnerOptions()), func() error { return a.printRetried(r) })
+	if err != nil || retry.Wait {
+		return err
+	}
+	return a.printRetryStarted(r.summary)
 }
 
 // printRetryStarted prints the output of `retry --no-wait`, which confirms that the retry has
@@ -73,19 +271,22 @@ func (a *app) printRetryStarted(summary *pb.Summary) error {
 func (a *app) printRetried(r *reporter) error {
 	job, retry := r.summary.GetJob(), r.summary.GetRetry()
 	switch {
+	case r.out != nil && r.options.file == "": // standard output has the result
+		return r.printOutcome()
 	case a.json:
 		return a.printJSONLine(r.summary)
 	case retry.GetRecords() == 0:
 		// No bad records were retried: the retry continued a failed or cancelled job. Print the same
 		// summary as for a new job.
 		err := r.printOutcome()
-		if api.Finished(job.GetState()) && job.GetKept() && !r.options.quiet {
+		if api.Finished(job.GetState()) && job.GetKept() && r.out == nil && !r.options.quiet {
 			fmt.Fprintf(a.stderr, "for the result, run: millrace result %s [-o FILE]\n", job.GetId())
 		}
 		return err
 	case job.GetHasEarlierResult():
 		if job.GetFailure() != nil {
 			view.WriteFailure(a.stderr, "the retry", job.GetFailure(), jobflags.WithFlagNames)
+			view.WriteHints(a.stderr, note.Texts(r.failureHints(job))...)
 		}
 		fmt.Fprintf(a.stderr, "millrace: job %s is unchanged and still has its bad records\n", job.GetId())
 		return nil

@@ -7,11 +7,15 @@ import (
 )
 
 func (a *app) removeCommand() *cobra.Command {
-	return a.jobCommand("rm", "Remove ended jobs and their stored results",
-		"Remove ended jobs and their stored results. Their output files are kept.",
-		"  millrace rm k3x9a-7\n  millrace list --json |\n    jq -r '.jobs[] | select(.state == \"JOB_STATE_FAILED\") |\n      select(.has_earlier_result | not).id' |\n    xargs millrace rm",
-		func(ctx context.Context, conn *connection, id string) error {
-			if err := conn.Remove(ctx, id); err != nil {
+	cmd := &cobra.Command{
+		Use: "rm ID…", Short: "Remove ended jobs and their stored results",
+		Long:    "Remove ended jobs and their stored results. Their output files are kept.",
+		Example: "  millrace rm k3x9a-7\n  millrace list --json |\n    jq -r '.jobs[] | select(.state == \"JOB_STATE_FAILED\") |\n      select(.has_earlier_result | not).id' |\n    xargs millrace rm",
+		Args:    oneOrMore(whichJobs),
+	}
+	return a.inPlaces(cmd, func(ctx context.Context, p *places, ids []string) error {
+		return eachJob(ids, func(id string) error {
+			if err := p.remove(ctx, id); err != nil {
 				return err
 			}
 			if a.json {
@@ -19,4 +23,13 @@ func (a *app) removeCommand() *cobra.Command {
 			}
 			return a.print("%s removed\n", id)
 		})
+	})
+}
+
+// remove removes a job. It doesn't open a run's log, which may be damaged.
+func (p *places) remove(ctx context.Context, id string) error {
+	if found, _ := p.find(ctx, id); isRun(found) { // apply reports the error
+		return found.Remove(ctx)
+	}
+	return p.apply(ctx, id, func(ctx context.Context, conn *connection, id string) error { return conn.Remove(ctx, id) })
 }

@@ -9,11 +9,14 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/record"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/runner/output"
 	"github.com/millrace/millrace/internal/view"
@@ -49,7 +52,7 @@ const submitExample = `  # Count requests by status, and wait for the result
   # Upload a script and files that the workers don't have
   millrace submit --wait --upload --command ./clean.sh data/*.csv
 
-  # Create only one job, even if this command is repeated
+  # If this command is repeated, it runs only what is missing
   millrace submit --key nightly-2026-01-31 job.yaml
 
   # Use another coordinator, and keep the result for a day
@@ -96,19 +99,24 @@ func (a *app) addClusterJobFlags(cmd *cobra.Command) (*newJob, *submitOptions) {
 // submitOptions are the flags that say how to submit a job, such as --wait and --server.
 type submitOptions struct {
 	runner.Submission
-	client *clientOptions
-	user   string
+	client       *clientOptions
+	user         string
+	temporaryKey bool
+	server       *pflag.Flag
 }
 
 func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	o := &submitOptions{client: addClientFlags(cmd)}
+	o.server = cmd.Flag("server")
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.BoolVar(&o.Wait, "wait", false, "wait for the job and print its result")
 	f.BoolVar(&o.CancelOnInterrupt, "cancel-on-interrupt", false, "with --wait, cancel the job on Ctrl-C or SIGTERM")
 	f.BoolVar(&o.Upload, "upload", false, "upload the input, the tables and the program's files, if the workers can't see them")
 	f.StringArrayVar(&o.Files, "upload-file", nil, "also upload this `file` or folder for the program or function, such as a model; implies --upload (repeatable)")
 	f.StringArrayVar(&o.Tables, "upload-table", nil, "upload only the --table of this `name`, while the workers read the other files (repeatable)")
-	f.StringVar(&o.Key, "key", "", "an idempotency key: submitting again with the same `text` returns the same job")
+	f.StringVar(&o.Key, "key", "", "make the command safe to repeat: the same `name` continues an incomplete job, and does nothing after a success")
+	f.BoolVar(&o.temporaryKey, "temporary-key", false, "the key is made up, and need not outlive its job")
+	f.Lookup("temporary-key").Hidden = true
 	f.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
 	f.VarP(settings.Func("time", func(s string) error {
 		keep, err := settings.Time(0)(s)
@@ -138,9 +146,12 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 	if job.OutputFile != "" && !waits {
 		return usage("this command writes %s itself, so it needs --wait; or submit without --output, and later run: millrace result ID -o %[1]s", job.OutputFile)
 	}
-	o.Request = append(o.Request, api.As(cmp.Or(o.user, loginName())))
+	o.Request = append(o.Request, api.As(cmp.Or(o.user, loginName())), func(r *pb.SubmitJobRequest) {
+		r.TemporaryKey, r.LocalTimeZone = o.temporaryKey, job.LocalTimeZone
+	})
 	formatIsOpen := job.OutputFile == "" && job.report.format == "" && job.Spec.GetSink().GetFormat() == pb.Format_FORMAT_UNSPECIFIED
 	return a.withConnection(ctx, o.client, func(conn *connection) error {
+		o.applyEarlierReceipt(ctx, &job.report)
 		r, err := a.reporterFor(ctx, conn, job)
 		if err != nil {
 			return err
@@ -150,12 +161,39 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 			// Store the result as Arrow, which `millrace result` can later convert to any format. A stream stores none.
 			output.SetJobFormat(job.Spec, pb.Format_FORMAT_ARROW)
 		}
+		o.Receipt = &recordpb.Header{Server: conn.server, NamedServer: o.server.Changed}
+		if o.Wait && !runner.WorkersWriteResult(job.Spec) {
+			o.Receipt.Output = r.out.Describe()
+			o.Receipt.Output.File, o.Receipt.Output.Replaces = job.report.file, runner.FileVersion(job.report.file)
+		}
 		err = r.finish(runner.Submit(ctx, conn.Client, job.Spec, o.Submission, r.runnerOptions()), r.printOutcome)
 		if err != nil || waits {
 			return err
 		}
 		return a.printSubmitted(r.summary.GetJob())
 	})
+}
+
+// applyEarlierReceipt lets a repeated key get past the output file that its job has written.
+func (o *submitOptions) applyEarlierReceipt(ctx context.Context, report *reportOptions) {
+	if o.Key == "" || runner.FileVersion(report.file) == "" {
+		return
+	}
+	records, err := record.Existing(ctx, "")
+	if err != nil {
+		return
+	}
+	defer records.Close()
+	version := runner.FileVersion(report.file)
+	for found, err := range records.All(ctx) {
+		if err != nil || isRun(found) || found.GetKey() != o.Key || runner.FileVersion(outputFileOf(found)) != version {
+			continue
+		}
+		if report.overwrite = report.overwrite || found.GetOutput().GetReplaces() == version; found.GetComplete() {
+			o.Delivered = found.GetJob().GetId()
+		}
+		return
+	}
 }
 
 // printSubmitted prints a new job's ID. With --json, it prints the whole job instead.

@@ -132,7 +132,7 @@ func TestUpKeepsTheSavedLogin(t *testing.T) {
 	reaches(theirs, "--server="+theirs.facts["server"])
 	own.signal(syscall.SIGKILL)
 	own.wait()
-	w.want(guest.run("", "list"), 1, "", "your cluster script is down")
+	w.want(guest.run("", "workers"), 1, "", "your cluster script is down")
 	reaches(theirs, "--server="+theirs.facts["server"])
 	own = guest.serve("up", "script", "true", anyLoopbackPort)
 	own.signal(syscall.SIGINT)
@@ -154,7 +154,7 @@ func TestCommandsReportACrashedCluster(t *testing.T) {
 
 	failToStart := func() { w.want(w.run("", "up", "script", "true", anyLoopbackPort, "--store=a"), 2, "") }
 	failToStart()
-	w.want(w.run("", "list"), 1, "", down)
+	w.want(w.run("", "workers"), 1, "", down)
 
 	if err := os.Remove(filepath.Join(w.dir, lock)); err != nil {
 		t.Fatal(err)

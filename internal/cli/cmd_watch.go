@@ -20,7 +20,7 @@ is printed as one line of JSON. Ctrl-C stops watching; the job keeps running.`,
 	}
 	o := &reportOptions{}
 	a.addReportFlags(cmd, o)
-	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+	return a.onJob(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		o.quiet = o.quiet || a.json // --json hides the progress bar and the summary
 		r, err := a.newReporter(ctx, conn, nil, o)
 		if err != nil {

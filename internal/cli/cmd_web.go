@@ -21,35 +21,42 @@ const defaultWeb = "127.0.0.1:7480"
 
 func (a *app) webCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "web", Short: "Show jobs and workers in a browser",
+		Use: "web [ID]", Short: "Show jobs and workers in a browser",
 		Long: `Serve a web page that shows jobs, streams, workers and bad records, and says why
-a job is slow. It is reachable only from this machine.
+a job is slow. It is reachable only from this machine. With an ID, the link
+leads to that job, which may also be a run on this machine.
 
 Keep the printed link to yourself: it lets a browser pause, cancel and retry
 jobs, and cordon and drain workers, with your permissions. An address that is
 copied from the page shows the same, but grants no action.`,
-		Example: "  millrace web\n  ssh -L 7480:127.0.0.1:7480 gateway millrace web   # for a browser elsewhere",
-		Args:    cobra.NoArgs,
+		Example: "  millrace web\n  millrace web k3x9a7qz-1\n  ssh -L 7480:127.0.0.1:7480 gateway millrace web   # for a browser elsewhere",
+		Args:    cobra.MaximumNArgs(1),
 	}
-	o := addClientFlags(cmd)
 	listen := defaultWeb
 	settings.Flags{FlagSet: cmd.Flags()}.Text(&listen, "page", "host:port", "", "the loopback address for the page; port 0 picks a free port")
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+	return a.inPlaces(cmd, func(ctx context.Context, p *places, args []string) error {
 		if !identity.IsLocal(listen) {
 			return usage("--page %s: use a loopback address such as %s; to reach it from another machine, use ssh -L", listen, defaultWeb)
 		}
-		return a.withConnection(cmd.Context(), o, func(conn *connection) error { return a.serveWeb(cmd.Context(), conn, listen) })
-	}
-	return cmd
+		if len(args) > 0 {
+			return p.withJob(ctx, args[0], func(conn *connection) error { return a.serveWeb(ctx, conn, listen, args[0]) })
+		}
+		conn, err := p.cluster(ctx)
+		if err != nil {
+			return err
+		}
+		return a.serveWeb(ctx, conn, listen, "")
+	})
 }
 
-// serveWeb serves the web page about jobs and workers until ctx is cancelled.
-func (a *app) serveWeb(ctx context.Context, conn *connection, listen string) error {
+// serveWeb serves the web page about jobs and workers until ctx is cancelled. The link leads to the job
+// with the ID, which may be empty.
+func (a *app) serveWeb(ctx context.Context, conn *connection, listen, id string) error {
 	at, err := net.Listen("tcp", listen)
 	if err != nil {
 		return failed(fmt.Errorf("--page: %w", err))
 	}
-	server, link := a.webServer(conn.webSource(ctx), at)
+	server, link := a.webServer(conn.webSource(ctx, id), at)
 	defer context.AfterFunc(ctx, func() { server.Close() })()
 	if err := a.printFact("address", link); err != nil {
 		return err
@@ -60,8 +67,10 @@ func (a *app) serveWeb(ctx context.Context, conn *connection, listen string) err
 	return nil
 }
 
-func (conn *connection) webSource(ctx context.Context) web.Source {
-	return web.NewCluster(conn.Client, func(err error) error { return conn.callError(ctx, err) })
+func (conn *connection) webSource(ctx context.Context, id string) web.Source {
+	source := web.NewCluster(conn.Client, func(err error) error { return conn.callError(ctx, err) })
+	source.First, source.Local = id, isRun(conn.record)
+	return source
 }
 
 // webServer returns a server for a listener, and the link for the user.

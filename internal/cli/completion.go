@@ -28,9 +28,9 @@ const (
 // quotes, and evaluates the line at the next Tab. So a name with shell syntax could run a command.
 var shellSafe = regexp.MustCompile(`^[\pL\pN][\pL\pN._@:+-]*$`)
 
-// nameSource asks a coordinator for tab completion candidates, such as job IDs or worker names. Each
+// nameSource returns tab completion candidates, such as job IDs or worker names. Each
 // candidate comes with a description.
-type nameSource func(context.Context, *connection) ([]cobra.Completion, error)
+type nameSource func(context.Context, *places) ([]cobra.Completion, error)
 
 // jobFilters selects the jobs that tab completion offers. The key is a command's name. A command
 // without an entry offers all jobs.
@@ -58,9 +58,9 @@ func (a *app) addCompletions(cmd *cobra.Command) {
 	case name == "ID":
 		source = jobIDs("", jobFilters[cmd.Name()])
 	case cmd.Name() == "unban":
-		source = bannedNames
+		source = ofCluster(bannedNames)
 	case name == "NAME":
-		source = workerNames
+		source = ofCluster(workerNames)
 	}
 	repeats, takesFiles := strings.Contains(first, "…"), strings.Contains(arguments, "file")
 	cmd.ValidArgsFunction = func(cmd *cobra.Command, args []string, typed string) ([]cobra.Completion, cobra.ShellCompDirective) {
@@ -92,7 +92,7 @@ func (a *app) completeNames(cmd *cobra.Command, source nameSource, args []string
 	return names[:min(len(names), maxCompletions)], directive
 }
 
-// fetchNames connects to a coordinator, and calls the function source to get candidates for tab
+// fetchNames calls the function source to get candidates for tab
 // completion. It first loads cmd's settings, to find the coordinator that cmd would use.
 func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Completion, error) {
 	if err := a.loadSettings(cmd); err != nil {
@@ -102,25 +102,36 @@ func (a *app) fetchNames(cmd *cobra.Command, source nameSource) ([]cobra.Complet
 	a.level = slog.LevelError
 	ctx, cancel := context.WithTimeout(cmd.Context(), completeWithin)
 	defer cancel()
-	conn, err := a.connect(ctx, clientOptionsOf(cmd))
+	p, err := a.openPlaces(ctx, cmd)
 	if err != nil {
 		return nil, err
 	}
-	defer conn.Close()
-	return source(ctx, conn)
+	defer p.close()
+	return source(ctx, p)
 }
 
 // jobIDs returns a nameSource that lists job IDs, newest first. Each ID starts with the given prefix.
 // The given filter selects the jobs; a nil filter selects all jobs.
 func jobIDs(prefix string, filter func(*pb.Job) bool) nameSource {
-	return func(ctx context.Context, conn *connection) (ids []cobra.Completion, err error) {
-		jobs, err := conn.AllowStale().List(ctx, maxListed)
+	return func(ctx context.Context, p *places) (ids []cobra.Completion, err error) {
+		jobs, _, _ := p.list(ctx, &pb.ListJobsRequest{Limit: maxListed, AllowStale: true}) // one place is enough
 		for _, job := range jobs {
 			if filter == nil || filter(job) {
 				ids = append(ids, described(prefix+job.GetId(), view.JobState(job)+" "+job.GetName()))
 			}
 		}
-		return ids, err
+		return ids, nil
+	}
+}
+
+// ofCluster returns a nameSource that needs a cluster.
+func ofCluster(ask func(context.Context, *connection) ([]cobra.Completion, error)) nameSource {
+	return func(ctx context.Context, p *places) ([]cobra.Completion, error) {
+		conn, err := p.cluster(ctx)
+		if err != nil {
+			return nil, err
+		}
+		return ask(ctx, conn)
 	}
 }
 

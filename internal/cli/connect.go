@@ -20,6 +20,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/record"
 	"github.com/millrace/millrace/internal/sameuser"
 )
 
@@ -66,6 +67,9 @@ type connection struct {
 	tls     identity.Files
 	options []api.DialOption // for further connections to these coordinators
 	owner   *ownerCheck      // nil if any user's server will do
+
+	record *record.Record // from places.find, for the job in question
+	store  string         // the --store that has the record
 }
 
 // ownerCheck remembers that a server belongs to another user. gRPC keeps only the text of that error.
@@ -117,7 +121,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error
 	if err != nil {
 		return nil, err
 	}
-	return &connection{client, server, o.tls, options, owner}, nil
+	return &connection{Client: client, server: server, tls: o.tls, options: options, owner: owner}, nil
 }
 
 // dial creates a client for a comma-separated list of coordinators.
@@ -168,6 +172,8 @@ func serverAddress(text string) (string, error) {
 	return net.JoinHostPort(host, port), nil
 }
 
+var errNoAnswer = errors.New("no coordinator answers")
+
 // callError adds an exit status to the error from a coordinator request. If no coordinator answered,
 // callError also adds advice on starting one or setting --server.
 func (conn *connection) callError(ctx context.Context, err error) error {
@@ -175,6 +181,8 @@ func (conn *connection) callError(ctx context.Context, err error) error {
 		return &exitError{status, context.Cause(ctx)}
 	}
 	switch text := err.Error(); {
+	case isRun(conn.record) && api.CodeOf(err) == api.Unavailable:
+		return failed(fmt.Errorf("the job's process has ended: millrace get %s shows how far it came", conn.record.GetJob().GetId()))
 	case strings.Contains(text, "unknown service millrace."):
 		return failed(fmt.Errorf("the server at %s is not a coordinator (%w)", conn.server, err))
 	case conn.owner != nil && conn.owner.foreign.Load() && api.CodeOf(err) == api.Unavailable:
@@ -183,7 +191,7 @@ func (conn *connection) callError(ctx context.Context, err error) error {
 		return failed(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", conn.server, transportMessage(err)))
 	}
 	if e := api.AsError(err); e.Code == api.Unavailable && !e.Answered {
-		err = fmt.Errorf("no coordinator answers at %s: %s\nStart one with millrace coordinator or millrace up, or set the address with --server or MILLRACE_SERVER", conn.server, transportMessage(err))
+		err = fmt.Errorf("%w at %s: %s\nStart one with millrace coordinator or millrace up, or set the address with --server or MILLRACE_SERVER", errNoAnswer, conn.server, transportMessage(err))
 	}
 	if api.CodeOf(err) == api.Invalid {
 		return &exitError{statusUsage, err}

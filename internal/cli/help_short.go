@@ -62,6 +62,17 @@ var commonFlags = map[string][]commonFlag{
 		{"upload", "upload files that the workers can't see"},
 		serverInBrief,
 	}, jobFlagsInBrief),
+	"millrace retry": {
+		{"timeout", "stop a run or call after this time, as in 30s"},
+		{"max-bad", "set up to this many bad records aside"},
+		{"retries", "retry a failure this many times"},
+		{"concurrency", "run this many programs or calls at once"},
+		{"rate", "start at most this many calls or runs"},
+		{"env", "set a variable for the program or function"},
+		{"ssh", "run the rest on these machines"},
+		{"store", "the --store of the run"},
+		serverInBrief,
+	},
 	"millrace update": {
 		{"sql", "the new query"},
 		{"since", "reread the input only from this time on"},

@@ -16,19 +16,28 @@ type jobAction func(ctx context.Context, conn *connection, id string) error
 // jobCommand builds a command that takes job IDs and applies an action to each job.
 func (a *app) jobCommand(use, short, long, example string, action jobAction) *cobra.Command {
 	cmd := &cobra.Command{Use: use + " ID…", Short: short, Long: long, Example: example, Args: oneOrMore(whichJobs)}
-	return a.connected(cmd, func(ctx context.Context, conn *connection, ids []string) error {
-		return eachJob(ctx, conn, ids, action)
+	return a.inPlaces(cmd, func(ctx context.Context, p *places, ids []string) error {
+		return eachJob(ids, func(id string) error { return p.apply(ctx, id, action) })
 	})
 }
 
-// eachJob applies the action to each job, and continues after an error. It joins all errors into one,
+// apply applies an action to a job, wherever the job is.
+func (p *places) apply(ctx context.Context, id string, action jobAction) error {
+	return p.withJob(ctx, id, func(conn *connection) error {
+		if err := action(ctx, conn, id); err != nil {
+			return conn.callError(ctx, err)
+		}
+		return nil
+	})
+}
+
+// eachJob calls a function for each job, and continues after an error. It joins all errors into one,
 // which has the highest of their exit statuses.
-func eachJob(ctx context.Context, conn *connection, ids []string, action jobAction) error {
+func eachJob(ids []string, do func(id string) error) error {
 	var errs []error
 	status := statusFailed
 	for _, id := range ids {
-		if err := action(ctx, conn, id); err != nil {
-			err = conn.callError(ctx, err)
+		if err := do(id); err != nil {
 			if exit, ok := errors.AsType[*exitError](err); ok {
 				status = max(status, exit.status)
 			}

@@ -269,7 +269,7 @@ func TestNotesOnACluster(t *testing.T) {
 }
 
 func TestDocsListEveryNote(t *testing.T) {
-	inRemedies := strings.Fields("$other $other_name $unit $format $types $job")
+	inRemedies := strings.Fields("$other $other_name $unit $format $types $job $flag $limit")
 	table := "| kind | severity | text |\n|---|---|---|\n"
 	for _, k := range note.Kinds {
 		var values []string

@@ -421,9 +421,6 @@ func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
 		if r.readsStdin && hint.Values["input"] != "" {
 			hints[i] = note.With(hint, "input", "standard input")
 		}
-		if note.Retry.Is(hint) && r.options.file != "" { // a retry doesn't know the file's path
-			hints[i] = note.With(hint, "then", fmt.Sprintf(" && millrace result %s -o %q", job.GetId(), r.options.file))
-		}
 	}
 	if missing := advice.ForHosts(f); r.options.onHosts && missing != nil {
 		hints = []*pb.Note{missing}
@@ -438,14 +435,14 @@ func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
 func (r *reporter) retryHints() (hints []*pb.Note) {
 	job, id := r.summary.GetJob(), r.summary.GetLocal().GetRecord()
 	isAccepted := r.summary.GetError() == "" && r.options.allowBad && r.options.quiet
-	failedAtOnce := job.GetFailure() != nil && job.GetStats().GetBatchesDone() == 0
+	failedAtOnce := job.GetFailure() != nil && job.GetStats().GetBatchesDone() == 0 && advice.ForLimit(job) == nil
 	if id == "" || !job.GetRetriable() || isAccepted || failedAtOnce {
 		return nil
 	}
 	if note.InputChanged.Caused(job.GetFailure()) {
 		hints = append(hints, note.EditedInput.New())
 	}
-	return append(hints, note.RetryRun.New("job", id, "store", r.options.store))
+	return append(hints, retryHintsIn(job, r.options.store)...)
 }
 
 func (r *reporter) printHints(hints []*pb.Note) {
@@ -482,10 +479,10 @@ func (r *reporter) lettersHint() string {
 		return "see " + r.options.deadLetters
 	case r.conn == nil && r.summary.GetLocal().GetRecord() == "":
 		return "use --dead-letters FILE to save bad records"
-	case r.options.store != "":
-		return view.LettersHint(job) + " " + note.Flag("", "store", r.options.store)
+	case r.conn != nil:
+		return lettersHintIn(job, r.conn.store)
 	default:
-		return view.LettersHint(job)
+		return lettersHintIn(job, r.options.store)
 	}
 }
 

@@ -3,12 +3,10 @@ package cli
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
-	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/record"
 	"github.com/millrace/millrace/internal/runner"
 )
@@ -30,14 +28,8 @@ func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.Re
 	o.hosts, o.gpuDevices = cmp.Or(o.hosts, had.GetHosts()), cmp.Or(o.gpuDevices, had.GetGpuDevices())
 	o.Files = slices.Concat(had.GetFiles(), o.Files)
 
-	file := rec.Output.GetFile()
-	if file != "" && !location.IsAbs(file) && !rec.RanIn(".") {
-		file = location.Join(rec.WorkDir, file)
+	if err := report.restore(rec); err != nil {
+		return err
 	}
-	version := runner.FileVersion(file)
-	if version != "" && version != rec.Output.GetReplaces() {
-		return failed(fmt.Errorf("%s was written since job %s ran, and a retry would replace it: move it away, and retry again", file, rec.Job.GetId()))
-	}
-	report.file, report.overwrite, report.restores = file, version != "", rec.Output
 	return a.run(ctx, &newJob{Job: &jobflags.Job{Spec: o.Retries.Spec}, report: *report}, o)
 }

@@ -172,12 +172,14 @@ func findOwnCluster(server string) (found clusterFolder, address string, err err
 		}
 	}
 	if found != "" && !found.isUp() {
-		return "", "", failed(fmt.Errorf("your cluster %s is down: its millrace up has crashed or was killed\n"+
+		return "", "", failed(fmt.Errorf("your cluster %s %w\n"+
 			"Run the same millrace up again, and its jobs continue. To stop using this cluster, delete %s",
-			filepath.Base(string(found)), found.path(clusterLockFile)))
+			filepath.Base(string(found)), errUpIsDown, found.path(clusterLockFile)))
 	}
 	return found, address, nil
 }
+
+var errUpIsDown = errors.New("is down: its millrace up has crashed or was killed")
 
 // loginTime returns the time of the last `millrace login`. It is zero without a saved login.
 func loginTime() time.Time {

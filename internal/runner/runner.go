@@ -24,6 +24,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/runner/output"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -76,6 +77,10 @@ type run struct {
 	// unsuccessful retry. That retry was another command's, so it doesn't fail this one.
 	takesEarlierResult bool
 
+	answer      *pb.SubmitJobResponse // nil until a job is submitted
+	receipt     *recordpb.Header      // nil unless this machine has submitted the job to a cluster
+	nothingToDo bool                  // the job of a repeated key is complete, and its result is in place
+
 	observing      sync.Mutex // held during Observe, so that an interruption can't miss its result
 	endObservation func()     // the latest result of Observe
 
@@ -102,28 +107,6 @@ func Follow(ctx context.Context, client *api.Client, id string, o Options) error
 		r.started = r.started.Add(time.Since(job.GetEnded().AsTime()))
 	}
 	return r.end(ctx, r.followOnCluster(ctx, job, false))
-}
-
-// Retry runs the failed or unfinished work of an ended job again. If the parameter wait is true, Retry
-// then waits for the job to end, as Follow does.
-func Retry(ctx context.Context, client *api.Client, id string, wait bool, o Options) error {
-	r := newRun(client, nil, o)
-	r.started = time.Now()
-	if wait && r.WantProgramOutput {
-		r.earlierOutput = logEntries(ctx, client, id)
-	}
-	retry, err := client.Retry(ctx, id)
-	if err != nil {
-		return r.end(ctx, orInterrupted(ctx, err))
-	}
-	r.latest.Store(retry.GetJob())
-	r.summary.Retry = outcomeOf(retry)
-	if !wait {
-		return r.end(ctx, nil)
-	}
-	err = r.followOnCluster(ctx, retry.GetJob(), false)
-	r.summarizeRetry(retry)
-	return r.end(ctx, err)
 }
 
 func outcomeOf(retry *pb.RetryJobResponse) *pb.RetryOutcome {

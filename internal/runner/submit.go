@@ -15,14 +15,19 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
 	"github.com/millrace/millrace/internal/telemetry"
 )
 
 // Submission configures a job that runs on a cluster.
 type Submission struct {
-	// Key is the idempotency key: submitting again with the same key returns the same job. Key may be
-	// empty.
+	// Key makes the submission safe to repeat: it finds the same job, and continues it if it is incomplete.
+	// Key may be empty.
 	Key string
+	// Receipt has the server and the client's output. Submit completes and saves it, unless it is nil.
+	Receipt *recordpb.Header
+	// Delivered is the ID of the complete job whose result the output file already has, if any.
+	Delivered string
 	// Request holds further options for api.Client.Submit, such as the user's name.
 	Request []api.SubmitOption
 	// Upload sends the job's input, tables and programs to the cluster.
@@ -44,11 +49,15 @@ func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submiss
 	if err := r.submitWithInputs(ctx, s); err != nil {
 		return r.end(ctx, orInterrupted(ctx, err))
 	}
-	if !s.Wait && !r.Explain {
+	if s.Wait && r.nothingToDo {
+		r.summarize(r.latest.Load())
+	}
+	if !s.Wait && !r.Explain || r.nothingToDo {
 		return r.end(ctx, nil)
 	}
 	job := r.latest.Load()
 	err := r.followOnCluster(ctx, job, s.CancelOnInterrupt)
+	r.saveReceipt(ctx, err == nil)
 	if (s.Upload || len(s.Files) > 0) && note.OutputUnreachable.Caused(r.latest.Load().GetFailure()) {
 		r.note(note.OutputOnWorkers.New())
 	}
@@ -73,7 +82,7 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 		return err
 	}
 	if !s.Upload && len(s.Tables)+len(resultInputs(r.spec))+len(attachments(r.spec)) == 0 {
-		return r.submitToCluster(ctx, s)
+		return r.submitToCluster(ctx, s, nil)
 	}
 	return temp.With(func(folder string) error {
 		if err := r.copyPipes(ctx, folder); err != nil {
@@ -99,10 +108,19 @@ func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 	})
 }
 
-func (r *run) submitToCluster(ctx context.Context, s Submission, more ...api.SubmitOption) error {
+func (r *run) submitToCluster(ctx context.Context, s Submission, uploads []*pb.Upload) error {
 	ctx, span := telemetry.StartSpan(ctx, "submit")
 	defer span.End()
-	return r.submit(ctx, s.Key, append(more, s.Request...)...)
+	if err := r.submit(ctx, s.Key, append(s.Request, api.With(uploads))...); err != nil {
+		return err
+	}
+	if s.Key != "" && r.answer.GetExisted() {
+		if err := r.joinExisting(ctx, s, r.answer); err != nil || r.nothingToDo || r.onlyPrintsAgain(s) {
+			return err
+		}
+	}
+	r.startReceipt(ctx, s, uploads)
+	return nil
 }
 
 // submit sends r.spec to the coordinator, and stores the returned job in r.latest.
@@ -115,7 +133,8 @@ func (r *run) submit(ctx context.Context, key string, options ...api.SubmitOptio
 	if r.Explain {
 		job, err = r.client.Plan(ctx, r.spec, options...)
 	} else {
-		job, err = r.client.Submit(ctx, r.spec, key, options...)
+		r.answer, err = r.client.Ensure(ctx, r.spec, key, options...)
+		job = r.answer.GetJob()
 	}
 	r.latest.Store(job)
 	return err

@@ -16,7 +16,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
@@ -47,8 +46,16 @@ func (r *run) submitWithUploads(ctx context.Context, s Submission, files []*pb.U
 	// from the response.
 	submitting, stop := withGracePeriod(ctx, cancelTimeout)
 	defer stop()
-	if err := r.submitToCluster(submitting, s, api.With(declared)); err != nil || !r.latest.Load().GetUploading() {
+	if err := r.submitToCluster(submitting, s, declared); err != nil {
 		return err
+	}
+	return r.uploadOrCancel(ctx, files)
+}
+
+// uploadOrCancel sends files if the job waits for them. If that fails, it cancels the job.
+func (r *run) uploadOrCancel(ctx context.Context, files []*pb.Upload) (err error) {
+	if !r.latest.Load().GetUploading() {
+		return nil
 	}
 	if err = orInterrupted(ctx, r.upload(ctx, files)); err == nil {
 		return nil

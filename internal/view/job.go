@@ -35,6 +35,18 @@ func Subject(job *pb.Job) string {
 	return "the job"
 }
 
+// Selects reports whether a list with a filter shows a job whose coordinator can't be asked.
+func Selects(f *pb.ListJobsRequest, job *pb.Job) bool {
+	switch ended := api.Ended(job.GetState()); {
+	case f.Live && ended, f.Ended && !ended,
+		f.State != pb.JobState_JOB_STATE_UNSPECIFIED && f.State != job.GetState(),
+		f.User != "" && f.User != job.GetUser(),
+		f.WithBadRecords && job.GetStats().GetCounters().GetRecordsSkipped() == 0:
+		return false
+	}
+	return strings.Contains(strings.ToLower(job.GetId()+"\n"+job.GetTitle()+"\n"+job.GetUser()), strings.ToLower(f.Search))
+}
+
 // JobTable returns a table with one row for each job. Submission times are shown relative to now, such
 // as "3h ago".
 func JobTable(jobs []*pb.Job, now time.Time) *Table {
@@ -52,6 +64,20 @@ func JobTable(jobs []*pb.Job, now time.Time) *Table {
 		}
 		t.Add(job.GetId(), cmp.Or(job.GetName(), job.GetTitle()), job.GetUser(), JobState(job), percent(stats), batches, records, retries, elapsed,
 			ago(job.GetSubmitted().AsTime(), now))
+	}
+	return t
+}
+
+// PlacedJobTable is JobTable with a last column that says where each job is.
+func PlacedJobTable(jobs []*pb.Job, now time.Time) *Table {
+	t := JobTable(jobs, now)
+	t.Columns = append(t.Columns, Column{Title: "WHERE"})
+	for i, job := range jobs {
+		place := "cluster"
+		if job.GetLocal() {
+			place = "local"
+		}
+		t.Rows[i] = append(t.Rows[i], place)
 	}
 	return t
 }
@@ -86,6 +112,7 @@ func Job(job *pb.Job, waitReasons []string) string {
 	line := func(name, text string) { labelled(&b, name, text) }
 	line("job", job.GetId())
 	line("name", job.GetName())
+	line("key", job.GetKey())
 	line("user", job.GetUser())
 	line("state", JobState(job))
 	for _, reason := range waitReasons {

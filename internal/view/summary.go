@@ -60,6 +60,8 @@ func RetrySummary(summary *pb.Summary) string {
 	switch {
 	case retry.GetSucceeded() == 0:
 		return text
+	case summary.GetOutput() != nil && retry.GetFolder() == "":
+		return text + "; the full result is in " + Plain(summary.GetOutput().GetPath())
 	case retry.GetWhole():
 		return text + "; the job's earlier output in " + Plain(retry.GetFolder()) + " was replaced"
 	case retry.GetFolder() != "":

@@ -94,6 +94,8 @@ func (s *Site) enter(w http.ResponseWriter) {
 	first := s.Root()
 	if run, ok := s.source.(*Run); ok {
 		first = s.jobPath(run.JobID())
+	} else if cluster, ok := s.source.(*Cluster); ok && cluster.First != "" {
+		first = s.jobPath(cluster.First)
 	}
 	script := fmt.Sprintf(`localStorage.setItem("millrace-key", %q)`, s.actionKey)
 	hash := sha256.Sum256([]byte(script))

@@ -31,6 +31,11 @@ const (
 
 // Cluster is the Source for a coordinator. It has the rights of its client.
 type Cluster struct {
+	// First is the ID of the job that the link leads to; empty for the list of jobs.
+	First string
+	// Local means that the coordinator serves a run on this machine.
+	Local bool
+
 	client  *api.Client
 	explain func(error) error
 

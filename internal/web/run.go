@@ -4,7 +4,6 @@ import (
 	"context"
 	"io"
 	"slices"
-	"strings"
 	"sync"
 
 	"google.golang.org/protobuf/proto"
@@ -14,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/mask"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/runner/output"
+	"github.com/millrace/millrace/internal/view"
 	"github.com/millrace/millrace/internal/web/page"
 )
 
@@ -110,23 +110,12 @@ func (r *Run) inspect(ctx context.Context, request *pb.InspectRequest) (*pb.Insp
 	}
 	for _, filter := range request.JobLists {
 		list := &pb.ListJobsResponse{}
-		if job := r.last.Jobs[0].GetJob(); selectsEnded(filter, job) {
+		if job := r.last.Jobs[0].GetJob(); view.Selects(filter, job) {
 			list.Jobs, list.Matching = []*pb.Job{job}, 1
 		}
 		got.JobLists = append(got.JobLists, list)
 	}
 	return got, nil
-}
-
-// selectsEnded reports whether a view's filter selects an ended job.
-func selectsEnded(f *pb.ListJobsRequest, job *pb.Job) bool {
-	switch {
-	case f.Live,
-		f.State != pb.JobState_JOB_STATE_UNSPECIFIED && f.State != job.GetState(),
-		f.WithBadRecords && job.GetStats().GetCounters().GetRecordsSkipped() == 0:
-		return false
-	}
-	return strings.Contains(strings.ToLower(job.GetId()+" "+job.GetTitle()), strings.ToLower(f.Search))
 }
 
 func (r *Run) job(ctx context.Context, detail *pb.JobDetail) page.Job {

@@ -98,6 +98,9 @@ var securityHeaders = map[string]string{
 
 func (s *Site) frame(overview *pb.Overview) page.Frame {
 	_, local := s.source.(*Run)
+	if cluster, ok := s.source.(*Cluster); ok {
+		local = cluster.Local
+	}
 	return page.Frame{Root: s.Root(), Local: local, Overview: overview, Zone: time.Local}
 }
 

@@ -132,7 +132,9 @@ func (l *Live) failure(limit uint64) error {
 	place, reason := format.Where(l.bad[0].GetFile(), l.bad[0].GetOffset()), l.bad[0].GetReason()
 	f := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.BadRecord.New("place", place, "reason", reason))
 	if limit > 0 {
-		f = processor.Fatal("a bad record%s: %s; %d are bad so far, and --max-bad allows only %d more", place, reason, l.nbad, limit)
+		cause := note.TooManyBad.New("records", fmt.Sprint(l.nbad, " are"), "allowed", fmt.Sprint("only ", limit, " more"))
+		f = processor.Fatal("a bad record%s: %s; %s", place, reason, cause.GetText())
+		f.Detail.Notes = []*pb.Note{cause}
 	}
 	f.Detail.BadRecords, f.Detail.Call, f.Detail.Detail = l.bad, l.call, l.trace
 	return f

@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
 )
 
 const (
@@ -80,7 +81,14 @@ func (t *talk) failure(f *fault, bad *processor.BadRecord) *processor.Failure {
 		detail.ExitStatus, detail.Signal = f.exit.GetExitStatus(), f.exit.GetSignal()
 		detail.Notes = f.exit.GetNotes()
 	}
+	if f.kind == faultTimeout || f.kind == faultStuck {
+		detail.Notes = note.Add(detail.Notes, t.timedOut())
+	}
 	return &processor.Failure{Class: f.class, Detail: detail}
+}
+
+func (t *talk) timedOut() *pb.Note {
+	return note.CallTimedOut.New("timeout", t.attempt.Calls.Rules().Timeout.String())
 }
 
 // request sends the block's records before end to the function, and finishes those whose calls
@@ -219,7 +227,7 @@ func (t *talk) explain(f *fault) *fault {
 		t.process.retired.Store(true)
 		fallthrough
 	case faultTimeout:
-		f.reason = fmt.Sprintf("the call ran longer than the %v allowed (raise --timeout)", t.attempt.Calls.Rules().Timeout)
+		f.reason = t.timedOut().GetText()
 	case faultCrash:
 		f.reason = "its process" + strings.TrimPrefix(f.reason, t.called)
 	}

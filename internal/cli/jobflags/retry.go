@@ -1,0 +1,50 @@
+package jobflags
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+)
+
+// AddChanges defines the job flags that a retry may change. After cmd has parsed its command line, call
+// Flags.Changes.
+func AddChanges(cmd *cobra.Command) *Flags {
+	f := Add(&cobra.Command{})
+	f.AddSharing()
+	f.all = slices.DeleteFunc(f.all, func(flag *jobFlag) bool { return flag.name != "env" && !limitsWholeJob(flag.field) })
+	for _, flag := range f.all {
+		defined := f.cmd.Flags().Lookup(flag.name)
+		defined.Usage, _, _ = strings.Cut(defined.Usage, " (default") // the default is the job's value
+		cmd.Flags().AddFlag(defined)
+	}
+	f.cmd = cmd
+	return f
+}
+
+// limitsWholeJob reports whether a field is a limit that belongs neither to a stage nor to a stream.
+func limitsWholeJob(path string) bool {
+	if path == "" || strings.HasPrefix(path, "stages") || strings.HasPrefix(path, "follow") {
+		return false
+	}
+	return jobspec.ClassOf(fieldAt(path)) == pb.OptionClass_OPTION_CLASS_LIMIT
+}
+
+// Changes returns a request with the flags that the user gave.
+func (f *Flags) Changes() *pb.RetryJobRequest {
+	r := &pb.RetryJobRequest{Changes: &pb.JobSpec{}}
+	for _, flag := range f.all {
+		switch {
+		case !f.anyGiven(flag.name):
+		case flag.name == "env":
+			r.Env = flag.parsed.(map[string]string)
+		default:
+			flag.apply(r.Changes, flag.parsed)
+			r.Fields = append(r.Fields, flag.field)
+		}
+	}
+	return r
+}

@@ -1,0 +1,144 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"regexp"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/record"
+)
+
+// places finds jobs in the records of this machine, and on a cluster. Both answer through the same
+// service, so a command needs only a connection.
+type places struct {
+	app         *app
+	client      *clientOptions
+	namedServer bool   // --server is on the command line, so local runs don't count
+	store       string // from --store; the cluster then doesn't count
+
+	records *record.Store // nil if there are none
+	conn    *connection   // nil until the cluster is needed
+}
+
+// inPlaces makes cmd a command for jobs in either place, and returns cmd.
+func (a *app) inPlaces(cmd *cobra.Command, do func(ctx context.Context, p *places, args []string) error) *cobra.Command {
+	cmd.Flags().String("store", "", "look in this `folder` or bucket URL, which millrace run --store has used")
+	addClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		p, err := a.openPlaces(cmd.Context(), cmd)
+		if err != nil {
+			return err
+		}
+		defer p.close()
+		return do(cmd.Context(), p, args)
+	}
+	return cmd
+}
+
+// onJob is inPlaces for a command whose first argument is a job's ID.
+func (a *app) onJob(cmd *cobra.Command, do func(ctx context.Context, conn *connection, args []string) error) *cobra.Command {
+	return a.inPlaces(cmd, func(ctx context.Context, p *places, args []string) error {
+		return p.withJob(ctx, args[0], func(conn *connection) error { return do(ctx, conn, args) })
+	})
+}
+
+// openPlaces applies cmd's flags. A command without the flag --store has only the cluster.
+func (a *app) openPlaces(ctx context.Context, cmd *cobra.Command) (*places, error) {
+	p := &places{app: a, client: clientOptionsOf(cmd), namedServer: cmd.Flags().Changed("server")}
+	if cmd.Flag("store") == nil {
+		return p, nil
+	}
+	if p.store = cmd.Flag("store").Value.String(); p.store != "" && p.namedServer {
+		return nil, usage("--store has the jobs of millrace run, and --server those of a cluster: give only one")
+	}
+	switch records, err := record.Existing(ctx, p.store); {
+	case err == nil:
+		p.records = records
+	case p.store != "":
+		return nil, failed(fmt.Errorf("--store: %w", err))
+	case !errors.Is(err, fs.ErrNotExist): // a cluster works without a home folder
+		a.logger(a.stderr).Info("the runs of this machine can't be read", "error", err)
+	}
+	return p, nil
+}
+
+func (p *places) close() {
+	if p.records != nil {
+		p.records.Close()
+	}
+	if p.conn != nil {
+		p.conn.Close()
+	}
+}
+
+// cluster returns the connection to the cluster.
+func (p *places) cluster(ctx context.Context) (_ *connection, err error) {
+	if p.store != "" {
+		return nil, usage("--store needs the ID of a job: millrace list --store shows them")
+	}
+	if p.conn == nil {
+		p.conn, err = p.app.connect(ctx, p.client)
+	}
+	return p.conn, err
+}
+
+// localID matches the ID of a run. A cluster's IDs are shorter.
+var localID = regexp.MustCompile(`^[a-z0-9]{8}-1$`)
+
+// find returns the record of a run, or the receipt of a cluster's job. It returns nil for a cluster's job
+// that this machine didn't submit.
+func (p *places) find(ctx context.Context, id string) (found *record.Record, err error) {
+	if err = record.ErrNotFound; p.records != nil {
+		found, err = p.records.Find(ctx, id)
+	}
+	switch {
+	case err == nil && p.namedServer && isRun(found):
+		return nil, nil
+	case err == nil:
+		return found, nil
+	case p.namedServer, p.store == "" && !localID.MatchString(id):
+		return nil, nil
+	case errors.Is(err, record.ErrNotFound):
+		err = fmt.Errorf("there is no job %s: it was removed, has expired, or ran with another --store or on another machine; millrace list shows the jobs", id)
+	}
+	return nil, failed(err)
+}
+
+// isRun reports whether a result of find is a job of `millrace run`.
+func isRun(found *record.Record) bool { return found != nil && found.GetServer() == "" }
+
+// withJob calls a function with the connection that serves a job.
+func (p *places) withJob(ctx context.Context, id string, do func(*connection) error) error {
+	found, err := p.find(ctx, id)
+	if err != nil {
+		return err
+	}
+	if !isRun(found) {
+		conn, err := p.cluster(ctx)
+		if err != nil {
+			return err
+		}
+		conn.record = found
+		return do(conn)
+	}
+	client, disconnect, err := found.Connect(ctx)
+	if err != nil {
+		return failed(err)
+	}
+	defer disconnect()
+	return do(&connection{Client: client, record: found, store: location.Redacted(p.store)})
+}
+
+// marked adds what only this machine knows to a job. The record may be nil.
+func marked(job *pb.Job, found *record.Record) *pb.Job {
+	if job.Local = isRun(found); found != nil {
+		job.Key = found.GetKey()
+	}
+	return job
+}

@@ -1,0 +1,145 @@
+package cli
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os/exec"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// noCluster is a variable that names a coordinator that is down.
+const noCluster = "MILLRACE_SERVER=127.0.0.1:1"
+
+// shows checks a command's exit status, and parts of its standard output.
+func (w *world) shows(got outcome, status int, parts ...string) {
+	w.Helper()
+	for _, part := range parts {
+		if got.status != status || !strings.Contains(got.stdout, part) {
+			w.Errorf("want status %d and %q: %+v", status, part, got)
+		}
+	}
+}
+
+// listed returns the IDs that `millrace list` prints.
+func (w *world) listed(args ...string) (ids []string) {
+	w.Helper()
+	list := &pb.ListJobsResponse{}
+	w.decode(w.output(w.run("", append([]string{"list", "--json"}, args...)...)), list)
+	for _, job := range list.GetJobs() {
+		ids = append(ids, job.GetId())
+	}
+	return ids
+}
+
+func TestOnlyFailedDownloadsAreRepeated(t *testing.T) {
+	longtest.Skip(t)
+	if _, err := exec.LookPath("curl"); err != nil {
+		t.Skip(err)
+	}
+	const downloads = 600
+	broken := []string{"/n0007", "/n0300", "/n0599"}
+	var requests atomic.Int64
+	site := httptest.NewServer(http.HandlerFunc(func(to http.ResponseWriter, r *http.Request) {
+		if requests.Add(1) <= downloads && slices.Contains(broken, r.URL.Path) {
+			to.WriteHeader(http.StatusServiceUnavailable)
+		}
+		fmt.Fprintln(to, r.URL.Path[1:])
+	}))
+	defer site.Close()
+	w := newWorld(t, map[string]string{"names.txt": numbers(downloads)})
+	w.env = []string{noCluster}
+	w.want(w.run("", "run", "--each-line", "--command", "curl -fsS --noproxy 127.0.0.1 "+site.URL+"/{}", "names.txt", "-o", "pages.txt"), 1, "", "3 runs failed")
+
+	id := w.listed("--bad")[0]
+	w.shows(w.run("", "list"), 0, id, "partial", "local")
+	w.shows(w.run("", "dead", "list", id), 0, "503")
+	w.shows(w.run("", "dead", "list", "--json", id), 0, "n0007", "n0300", "n0599")
+	w.want(w.run("", "retry"), 0, "", id)
+	w.want(w.run("", "retry"), 0, "", "is complete")
+	w.wantContent("pages.txt", numbers(downloads))
+	if again := requests.Load() - downloads; again != 3 {
+		t.Errorf("the retry made %d requests", again)
+	}
+}
+
+func TestCommandsFindARun(t *testing.T) {
+	for _, store := range []string{"", " --store kept"} {
+		t.Run(store, func(t *testing.T) {
+			w := newWorld(t, map[string]string{"a.txt": "a\nb\n", "s.sh": `echo "saw $1" >&2; [ $1 = a ] && echo $1`})
+			w.env = []string{noCluster}
+			run := func(line string) outcome { return w.run("", w.words(line+store)...) }
+			w.want(run("retry"), 1, "")
+			w.want(run("run --each-line --command 'sh s.sh {}' a.txt --key k"), 1, "a\n")
+			id := w.listed(strings.Fields(store)...)[0]
+			w.shows(run("get "+id), 0, "partial", "key       k", "millrace retry "+id+store)
+			w.shows(run("logs "+id), 0, "saw a")
+			w.shows(run("dead export "+id), 0, "b\n")
+			w.shows(run("explain "+id), 0, "s.sh")
+			w.shows(run("report -o - "+id), 0, "saw b")
+			w.want(run("result "+id), 1, "a\n")
+			w.want(run("watch "+id), 1, "", "dead list "+id+store)
+			w.shows(w.run("", append(w.words("__complete retry"+store), "")...), 0, id)
+			w.want(run("retry --command cat"), 2, "", "start a new job")
+			w.want(run("retry --no-wait"), 2, "", "leave out --no-wait")
+
+			w.write("s.sh", "echo $1")
+			if store == "" {
+				replay := w.command("replay", id, "letter", "1")
+				replay.Dir = t.TempDir()
+				w.want(w.finish(replay), 0, "b\n")
+			}
+			w.want(run("rm "+id), 0, id+" removed\n")
+			w.want(run("get "+id), 1, "", "there is no job")
+		})
+	}
+}
+
+func TestListShowsBothPlacesAndAllRunningJobs(t *testing.T) {
+	c := newWorld(t, map[string]string{"a.txt": "a\n"}).cluster()
+	c.env = c.client().Env
+	c.fifo("started")
+	c.fifo("never")
+	waiting := c.submit("--command", "cat", "a.txt")
+	ended := make(chan outcome, 1)
+	go func() { ended <- c.run("", "run", "--command", "cat started never", "a.txt") }()
+	c.release("started")
+	var live []string
+	for len(live) < 2 {
+		live = c.listed()
+	}
+	c.want(c.ask("retry"), 0, "", live[0], "still running")
+	cancelled := c.submit("--command", "cat", "a.txt")
+	c.output(c.ask("cancel", cancelled))
+	c.output(c.ask("run", "--command", "cat", "a.txt"))
+	done := c.listed("--state", "done")[0]
+
+	for flags, want := range map[string][]string{
+		"":              {done, cancelled, live[0], waiting},
+		"-n 1":          {done, live[0], waiting},
+		"-n 1 --skip 1": {cancelled},
+		"--live":        {live[0], waiting},
+		"--server " + c.coordinator.facts["listen"]: {cancelled, waiting},
+	} {
+		if got := c.listed(strings.Fields(flags)...); !slices.Equal(got, want) {
+			t.Errorf("list %s: %v, want %v", flags, got, want)
+		}
+	}
+	if cut, all := c.ask("list", "-n", "1"), c.ask("list", "-n", "2"); !strings.Contains(cut.stderr, "--skip 1") || all.stderr != "" {
+		t.Errorf("a cut list is %+v, and a whole one %+v", cut, all)
+	}
+	c.want(c.ask("rm", live[0]), 1, "")
+	c.output(c.ask("cancel", live[0]))
+	c.want(<-ended, 1, "", "cancelled")
+
+	c.env = []string{noCluster}
+	down := c.run("", "list")
+	c.shows(down, 0, done)
+	c.want(down, 0, down.stdout, "no coordinator answers")
+}

@@ -1,0 +1,141 @@
+package cli
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"syscall"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// retryCluster starts a cluster that the world's commands use.
+func retryCluster(t *testing.T, files map[string]string) *cluster {
+	c := newWorld(t, files).cluster()
+	c.worker("w1")
+	c.env = c.client().Env
+	return c
+}
+
+func (w *world) line(command string) outcome {
+	w.Helper()
+	return w.run("", w.words(command)...)
+}
+
+// raise follows the advice to retry with a higher limit.
+func (w *world) raise(advice *pb.Note, limit string) outcome {
+	w.Helper()
+	command := advice.GetRemedies()[0].GetCommand()
+	return w.run("", append(command[1:len(command)-1], limit)...)
+}
+
+func TestRetryRaisesTheTimeout(t *testing.T) {
+	longtest.Skip(t)
+	c := retryCluster(t, fourFiles)
+	c.write("s.sh", `cd "$(dirname "$0")"; x=$(echo $(cat)); echo $x >>ran; [ "$x" != 'c d' ] || sleep 4; echo $x`)
+	advice := c.provoke(append(c.words("submit --wait ?.txt -o all.out.txt -j 1 --retries 0 --timeout 3s --command"), c.script("s.sh")), note.RetryWithLimit)
+	c.want(c.raise(advice, "1m"), 0, "")
+	c.wantContent("all.out.txt", "a\nb\nc d\ne\n")
+	wantRuns(t, c.dir)
+}
+
+func TestAdviceNamesTheLimit(t *testing.T) {
+	longtest.Skip(t)
+	needSQL(t)
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip(err)
+	}
+	c := retryCluster(t, map[string]string{"a.txt": "a\n", "a.csv": "v\nx\ny\n1\n", "f.py": "import time\ndef f(x):\n time.sleep(0.3)\n return {'v': 1}\n"})
+	for _, place := range []string{"run ", "submit --wait "} {
+		for _, test := range []struct {
+			cause      *note.Kind
+			job, limit string
+			status     int
+			stdout     string
+		}{
+			{note.MissedDeadline, "--command 'sleep 0.3' a.txt --deadline 100ms", "1m", 0, ""},
+			{note.CallTimedOut, "--python f.py:f a.txt --timeout 10ms --retries 0", "1m", 0, "v\n1\n"},
+			{note.TooManyBad, "'SELECT v::INT v FROM input' a.csv --max-bad 1", "2", 1, "v\n1\n"},
+		} {
+			advice := c.provoke(c.words(place+test.job), note.RetryWithLimit, test.cause)
+			c.want(c.raise(advice, test.limit), test.status, test.stdout)
+		}
+	}
+}
+
+const failsOnB = `--upload --each-line --command 'sh ./s.sh {}' a.txt`
+
+var failsOnBFiles = map[string]string{"a.txt": "a\nb\n", "s.sh": `[ $1 = a ] && echo old $1`}
+
+func TestRetrySendsOnlyTheOwnersCode(t *testing.T) {
+	c := retryCluster(t, failsOnBFiles)
+	c.want(c.line("submit --wait -o out.txt "+failsOnB), 1, "")
+	id := c.listed()[0]
+	c.write("s.sh", "echo $WORD $1")
+	c.want(c.line("retry --user eve --env WORD=evil "+id), 1, "", "owner")
+	c.shows(c.line("retry --user eve "+id), 1, "0 succeeded")
+	c.want(c.line("retry --ssh node1"), 2, "", "on a cluster")
+
+	elsewhere := c.command("retry", id, "--env", "WORD=new")
+	elsewhere.Dir = t.TempDir()
+	got := c.finish(elsewhere)
+	c.want(got, 0, got.stdout, "s.sh has changed")
+	c.wantContent("out.txt", "old a\nnew b\n")
+	c.want(c.line("retry"), 0, "", "is complete")
+}
+
+func TestRetrySendsAnEditedFunction(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip(err)
+	}
+	needSQL(t)
+	c := retryCluster(t, map[string]string{"a.txt": "a\nb\n", "f.py": "def f(x): return {'v': {'a': 'old'}[x]}\n"})
+	c.want(c.line("submit --wait --python f.py:f a.txt --retries 0 --max-bad 1"), 1, "v\nold\n")
+	c.write("f.py", "def f(x): return {'v': 'new'}\n")
+	c.want(c.line("retry"), 0, "v\nold\nnew\n", "f.py has changed", "from its start")
+}
+
+func TestRetryKeepsANewerFile(t *testing.T) {
+	c := retryCluster(t, failsOnBFiles)
+	c.want(c.line("submit --wait -o out.txt "+failsOnB), 1, "")
+	c.write("s.sh", "echo new $1")
+	c.write("out.txt", "newer\n")
+	c.want(c.line("retry"), 1, "", "move it away")
+	c.wantContent("out.txt", "newer\n")
+	if err := os.Remove(filepath.Join(c.dir, "out.txt")); err != nil {
+		t.Fatal(err)
+	}
+	c.output(c.line("retry"))
+	c.wantContent("out.txt", "old a\nnew b\n")
+}
+
+func TestRetryFetchesAResultThatWasNotAwaited(t *testing.T) {
+	c := newWorld(t, failsOnBFiles).cluster()
+	c.interrupted(c.command("submit", "--server", c.coordinator.facts["listen"], "--wait", "--command", "cat", "a.txt", "-o", "out.txt"), "waits", syscall.SIGINT)
+	c.worker("w1")
+	c.output(c.ask("watch", c.jobs()[0].GetId()))
+	c.want(c.line("retry"), 0, "")
+	c.wantContent("out.txt", "a\nb\n")
+}
+
+func TestSubmitWithAKeyIsSafeToRepeat(t *testing.T) {
+	c := retryCluster(t, failsOnBFiles)
+	const toStdout = "submit --wait --key k " + failsOnB
+	const toFile = toStdout + " -o out.txt"
+	c.want(c.line(toFile), 1, "")
+	c.write("s.sh", "echo new $1")
+	c.env = append(c.env, "TZ=Asia/Tokyo")
+	c.want(c.line(toFile+" -j 1"), 0, "", "continues", "s.sh has changed")
+	c.write("s.sh", "echo never $1")
+	c.provoke(c.words(toFile), note.AlreadyComplete)
+	c.want(c.line(toStdout), 0, "old a\nnew b\n", "is complete")
+	c.want(c.line(toStdout+" --shell"), 2, "", "shell")
+
+	c.output(c.ask("rm", c.listed()[0]))
+	c.want(c.line(toFile), 0, "", "is complete")
+	c.want(c.line(toStdout), 1, "", "not kept")
+	c.wantContent("out.txt", "old a\nnew b\n")
+}

@@ -1,0 +1,100 @@
+package runner
+
+import (
+	"cmp"
+	"context"
+	"os"
+	"regexp"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/record"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
+)
+
+// A receipt is the record that a submission leaves on the client: a header with the paths of the job's code
+// and output file. A retry takes local paths only from there, so a coordinator can't make the client read
+// or write other files.
+
+// clusterID matches the IDs that a coordinator gives. Any other could name a run's record, or a path.
+var clusterID = regexp.MustCompile(`^[a-z0-9]{5}-[0-9]{1,20}$`)
+
+// startReceipt saves the receipt of the job that was just submitted.
+func (r *run) startReceipt(ctx context.Context, s Submission, uploads []*pb.Upload) {
+	workDir, err := os.Getwd()
+	if err != nil || s.Receipt == nil || r.Explain || !clusterID.MatchString(r.latest.Load().GetId()) {
+		return
+	}
+	h := s.Receipt
+	h.WorkDir, h.Key, h.Modules = workDir, s.Key, pythonFiles(r.spec, workDir)
+	if slices.ContainsFunc(jobspec.Stages(r.spec), isGenerated) { // the result is for the Python package
+		h.Output = nil
+	}
+	temporary := attachments(r.spec)
+	for _, file := range uploads {
+		if file.GetProgram() && !slices.Contains(temporary, file.GetPath()) {
+			h.Programs = append(h.Programs, file)
+		}
+	}
+	r.receipt, h.Job = h, &pb.Job{Id: r.latest.Load().GetId()}
+	r.saveReceipt(ctx, false)
+}
+
+// saveReceipt updates the job's receipt, if it has one. The parameter succeeded says that the client has
+// followed the job to its end, without an error.
+func (r *run) saveReceipt(ctx context.Context, succeeded bool) {
+	h, job := r.receipt, r.latest.Load()
+	if h == nil {
+		return
+	}
+	h.Job = &pb.Job{Id: h.Job.Id, Title: job.GetTitle(), User: job.GetUser(), Submitted: job.GetSubmitted(), State: job.GetState()}
+	h.Complete = h.Complete || succeeded && job.GetState() == pb.JobState_JOB_STATE_DONE
+	if h.Output != nil && r.Output != nil && r.Output.Saved() != nil {
+		h.Output.Replaces = FileVersion(absolute(h.WorkDir, h.Output.File))
+	}
+	ctx = context.WithoutCancel(ctx)
+	if records, err := record.Open(ctx, ""); err == nil {
+		defer records.Close()
+		_ = records.Put(ctx, h) // a cluster works without a home folder, and a retry says that the receipt is missing
+	}
+}
+
+// maxResent is the most files of programs that a retry lists. Of a longer list, it takes only the files
+// with a new size or time, so that the request stays small.
+const maxResent = 1000
+
+// addCode puts the current versions of a receipt's files into a retry.
+func (r *run) addCode(request *pb.RetryJobRequest, h *recordpb.Header) error {
+	request.Modules = map[string]string{}
+	var unreadable error
+	for stage, path := range h.GetModules() {
+		text, err := readModule(path)
+		if unreadable = cmp.Or(unreadable, err); err == nil {
+			request.Modules[stage] = text
+		}
+	}
+	u := newUploadList(h.GetWorkDir())
+	for _, file := range h.GetPrograms() {
+		var err error
+		switch info, statErr := os.Stat(file.GetPath()); {
+		case statErr != nil:
+			unreadable = statErr
+		case info.Size() != file.GetSizeBytes() || info.ModTime().UnixNano() != file.GetModifiedUnixNanos():
+			err = u.addWithImports(file.GetPath())
+		case len(h.GetPrograms()) <= maxResent:
+			err = u.addProgramFile(file.GetPath())
+		}
+		if err != nil {
+			return err
+		}
+	}
+	if unreadable != nil {
+		r.notef("the job keeps its earlier version of a file: %v", unreadable)
+	}
+	for _, file := range u.files {
+		file.SameAs = 0 // the job's own list has other numbers
+	}
+	request.Programs = u.files
+	return nil
+}

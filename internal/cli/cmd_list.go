@@ -45,7 +45,7 @@ func (a *app) listCommand() *cobra.Command {
 		}
 		filter.Limit = uint32(*limit)
 		jobs, isCut, err := p.list(ctx, filter)
-		if p.isDown(err) && !p.namedServer {
+		if err != nil && p.isDown(err) && !p.namedServer {
 			reason, _, _ := strings.Cut(err.Error(), "\n")
 			defer fmt.Fprintf(a.stderr, "millrace: only the runs of this machine are listed: %s\n", view.Plain(reason))
 			err = nil
@@ -68,7 +68,7 @@ func (p *places) isDown(err error) bool {
 	if errors.Is(err, errNoAnswer) {
 		return !strings.Contains(err.Error(), "tls: ") // gRPC keeps only the text of that error
 	}
-	isAnotherUsers := err != nil && p.conn != nil && p.conn.owner != nil && p.conn.owner.foreign.Load()
+	isAnotherUsers := p.conn != nil && p.conn.owner != nil && p.conn.owner.foreign.Load()
 	return errors.Is(err, errUpIsDown) || isAnotherUsers || api.CodeOf(err) == api.NotLeader
 }
 

@@ -192,10 +192,8 @@ func neededUploads(ctx context.Context, s store.Store, job *state.Job) (objects 
 		return nil, nil
 	}
 	listed, err := overflow.NewReader(s).Context(ctx, &workpb.JobContext{Uploads: wire.Uploads(job.Uploads), Overflow: job.StoredSpec()})
-	for i, f := range listed.GetUploads() {
-		if f.GetSameAs() == 0 {
-			objects = append(objects, &workpb.Output{Object: output.UploadName(uint64(job.ID), i), ObjectBytes: output.UploadObjectBytes(f.GetSizeBytes())})
-		}
+	for _, i := range usedUploads(listed.GetUploads()) {
+		objects = append(objects, &workpb.Output{Object: output.UploadName(uint64(job.ID), i), ObjectBytes: output.UploadObjectBytes(listed.Uploads[i].GetSizeBytes())})
 	}
 	return objects, err
 }

@@ -127,6 +127,10 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	if stage == 0 && old != nil && old.Plan != nil { // the new job keeps the old one's column types
 		c.Plan = wire.Shared(old.Plan, nil)
 	}
+	if limits := sj.Settings.PlannedLimits; limits != nil && (stage == 0 || sj.StagePlan(stage).Replans) {
+		c.Spec = plan.Copy(c.Spec)
+		c.Spec.Limits = limits
+	}
 	if stage == 0 && len(sj.Commits) > 0 { // the folder has changed, but the retry's stages must not
 		c.Plan = &workpb.Plan{FileEncoding: sj.Plan.GetFileEncoding()}
 	}

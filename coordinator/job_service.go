@@ -3,6 +3,7 @@ package coordinator
 import (
 	"cmp"
 	"context"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -18,6 +19,8 @@ import (
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/sqlsecret"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -64,8 +67,8 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err != nil {
 		return nil, err
 	}
-	if caller, secured := identity.PeerOf(ctx); secured && r.GetSpec().GetPriority() > 0 && !caller.Has(identity.Operator) {
-		return nil, rpc.Errorf(api.Forbidden, "a priority of %d needs an operator's certificate: use 0 or less", r.GetSpec().GetPriority())
+	if err := checkPriority(ctx, r.GetSpec()); err != nil {
+		return nil, err
 	}
 	l, old, err := s.replacing(ctx, r)
 	if err != nil {
@@ -77,17 +80,27 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	e.Settings.Replaces, e.Settings.RetainBytes = uint64(old), s.c.config.RetainBytes
 	large := wire.Shorten(&e, r)
 	response, err := l.submit(ctx, e, fits)
-	if err != nil || large == nil || !response.GetJob().GetUploading() {
+	if err != nil || response.Forgotten {
 		return response, err
 	}
 	id, err := l.names.number(response.GetJob().GetId())
-	if err == nil {
-		err = l.storeSpec(ctx, id, large)
+	if err == nil && large != nil && response.Job.GetState() != pb.JobState_JOB_STATE_DONE {
+		err = l.storeSpec(ctx, id, large) // an earlier call may have failed to
 	}
-	if err == nil && len(r.GetUploads()) == 0 { // otherwise the client starts the job
+	if err == nil && response.Existed && !r.GetTemporaryKey() && !e.Settings.Stream {
+		err = l.repeat(ctx, id, r, response)
+	}
+	if err == nil && response.Job.GetUploading() && len(r.GetUploads()) == 0 { // otherwise the client starts the job
 		response.Job, err = s.start(ctx, response.GetJob().GetId())
 	}
 	return response, err
+}
+
+func checkPriority(ctx context.Context, spec *pb.JobSpec) error {
+	if caller, secured := identity.PeerOf(ctx); secured && spec.GetPriority() > 0 && !caller.Has(identity.Operator) {
+		return rpc.Errorf(api.Forbidden, "a priority of %d needs an operator's certificate: use 0 or less", spec.GetPriority())
+	}
+	return nil
 }
 
 // SubmitLargeJob adds a job whose request arrives in pieces.
@@ -97,7 +110,9 @@ func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) e
 		if err != nil {
 			return err
 		}
-		return stream.SendAndClose(&pb.SubmitLargeJobResponse{Job: response.GetJob(), Existed: response.GetExisted()})
+		return stream.SendAndClose(&pb.SubmitLargeJobResponse{
+			Job: response.Job, Existed: response.Existed, Retry: response.Retry, Forgotten: response.Forgotten, ChangesIgnored: response.ChangesIgnored,
+		})
 	})
 }
 
@@ -114,6 +129,10 @@ func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, fits bool) (
 		e.Settings.Writer = uint64(writer)
 		var a *ledger.Answer
 		l.traced(ctx, func() { a = l.step(e) })
+		if a.Code == ledger.AnswerForgotten && l.ledger.State().Key(e.Settings.User, e.Key).Complete {
+			job := &pb.Job{Id: l.names.name(a.Job), User: e.Settings.User, State: pb.JobState_JOB_STATE_DONE}
+			return &pb.SubmitJobResponse{Job: job, Existed: true, Forgotten: true}, nil
+		}
 		if err := l.refusal(a, e.Key); err != nil {
 			return nil, err
 		}
@@ -187,6 +206,10 @@ func checkSubmission(r *pb.SubmitJobRequest, loneWorker bool) error {
 	return rpc.RequireSink(r.GetSpec())
 }
 
+func refused(code api.Code, n *pb.Note) error {
+	return &api.Error{Code: code, Message: n.Text, Note: n}
+}
+
 // refusal converts the ledger's answer into an error, or nil.
 func (l *leader) refusal(a *ledger.Answer, key string) error {
 	name := l.names.name(a.Job)
@@ -196,9 +219,11 @@ func (l *leader) refusal(a *ledger.Answer, key string) error {
 	case ledger.AnswerNotFound:
 		return l.unknown(a.Job)
 	case ledger.AnswerKeyTaken:
-		return rpc.Errorf(api.Invalid, "the key %q belongs to job %s, which differs from this one; choose another key", key, name)
+		return refused(api.Invalid, note.KeyTaken.New("key", key, "job", name, "fields", protocol.Clip(strings.Join(a.Differences, ", "), maxReason)))
 	case ledger.AnswerForgotten:
-		return rpc.Errorf(api.Conflict, "the key %q belongs to job %s, which has run and is not kept any more; choose another key to run it again", key, name)
+		return refused(api.Conflict, note.KeyExpired.New("key", key, "job", name))
+	case ledger.AnswerStale:
+		return refused(api.Conflict, note.StaleRetry.New("job", name, "later", l.names.name(l.ledger.State().Job(a.Job).SupersededBy)))
 	case ledger.AnswerRunning:
 		return rpc.Errorf(api.Conflict, "job %s has not ended; cancel it first", name)
 	case ledger.AnswerEnded:

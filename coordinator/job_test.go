@@ -84,7 +84,7 @@ func TestSubmissionIsIdempotentByItsKey(t *testing.T) {
 		if first.GetId() != again.GetId() || first.GetId() == other.GetId() {
 			t.Errorf("got the jobs %s, %s and %s, want only the first two to be equal", first.GetId(), again.GetId(), other.GetId())
 		}
-		_, err := w.client.Submit(w.ctx, spec(), "k")
+		_, err := w.client.Submit(w.ctx, spec(program("")), "k")
 		if e := w.wantError("another job with the same key", err, api.Invalid); !strings.Contains(e.Message, first.GetId()) {
 			t.Errorf("the refusal does not name the job: %v", e)
 		}

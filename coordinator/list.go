@@ -39,7 +39,8 @@ func (l *leader) findJobs(ctx context.Context, r *pb.ListJobsRequest, most int) 
 		if !l.passes(ctx, j, r) || search != "" && !l.mentions(ctx, j, search) {
 			continue
 		}
-		if matching++; matching > r.GetSkip() && len(page) < limit {
+		fits := len(page) < limit || r.GetAllLive() && !j.Phase.Over() && len(page) < limit+most
+		if matching++; matching > r.GetSkip() && fits {
 			page = append(page, j)
 		}
 	}

@@ -119,6 +119,9 @@ func (r *reading) run(ctx context.Context, sub *subscriber) error {
 		if err := r.l.readable(sj); err != nil {
 			return found{}, err
 		}
+		if r.peeks && sj.Settings.VariablesForgotten {
+			return found{}, rpc.Errorf(api.Forbidden, "it may contain a value of --env, which pages don't show; millrace result prints it")
+		}
 		return r.find()
 	})
 	for err == nil {

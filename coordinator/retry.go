@@ -3,6 +3,8 @@ package coordinator
 import (
 	"context"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
@@ -10,6 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -18,17 +21,59 @@ import (
 // RetryJob continues a job that has ended.
 func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.RetryJobResponse, error) {
 	l, id, err := s.c.jobOf(ctx, r.GetId(), toChange)
-	if err == nil && store.Spare(s.c.config.Store) <= 0 {
+	if err != nil {
+		return nil, err
+	}
+	change, err := l.revise(ctx, id, r)
+	if err != nil {
+		return nil, err
+	}
+	if change.lacksUploads && len(r.GetPrograms()) == 0 {
+		return nil, rpc.Errorf(api.Conflict, "job %s has ended before all of its files had arrived: repeat the command that was sending them", r.GetId())
+	}
+	return l.retry(ctx, change)
+}
+
+// repeat goes on with the job of a used key, and completes the response.
+func (l *leader) repeat(ctx context.Context, id plan.JobID, r *pb.SubmitJobRequest, response *pb.SubmitJobResponse) error {
+	job := response.Job
+	if job.State == pb.JobState_JOB_STATE_DONE || api.HasResult(job) && !job.Retriable {
+		return nil
+	}
+	if cause := note.StartedOnce.In(job.Failure.GetNotes()); cause != nil { // a script's repetition is no decision of its user
+		return refused(api.Conflict, cause)
+	}
+	change, err := l.revise(ctx, id, &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser()})
+	if err != nil {
+		return err
+	}
+	if change.live || !api.Ended(job.State) {
+		response.ChangesIgnored = change.Revision != nil
+		return nil
+	}
+	response.Retry, err = l.retry(ctx, change)
+	response.Job = response.Retry.GetJob()
+	return err
+}
+
+// retry stores the large fields of a change, and reopens the job when the cleanup after its end is complete.
+func (l *leader) retry(ctx context.Context, c *change) (*pb.RetryJobResponse, error) {
+	fits, release := l.c.reserveSpace(proto.Size(c.Revision) + len(c.large))
+	defer release()
+	var err error
+	if !fits || store.Spare(l.c.config.Store) <= 0 {
 		err = errStoreFull
+	} else if c.large != nil && !c.live {
+		err = l.storeSpec(ctx, c.Job, c.large)
 	}
 	for err == nil {
 		var response *pb.RetryJobResponse
 		var cleanedUp <-chan struct{}
-		response, err = askJob(ctx, l, id, func(sj *state.Job) (*pb.RetryJobResponse, error) {
-			if cleanedUp = l.cleanedUp(id); cleanedUp != nil {
+		response, err = askJob(ctx, l, c.Job, func(sj *state.Job) (*pb.RetryJobResponse, error) {
+			if cleanedUp = l.cleanedUp(c.Job); cleanedUp != nil {
 				return nil, nil
 			}
-			return l.retry(sj)
+			return l.reopen(sj, c)
 		})
 		if err != nil || response != nil {
 			return response, err
@@ -55,21 +100,27 @@ func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
 	return l.housekeeping.deleting(id)
 }
 
-// retry has the ledger reopen a job. Asking again while the retry runs changes nothing.
-func (l *leader) retry(sj *state.Job) (*pb.RetryJobResponse, error) {
+// reopen has the ledger reopen a job. Asking again while the retry runs changes nothing.
+func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) {
+	if hasRunSince := c.live || sj.Basis != c.basis; hasRunSince && c.Revision != nil && sj.Phase.Over() {
+		return nil, rpc.Errorf(api.Conflict, "job %s has just ended: look at it with millrace get %[1]s, and retry again", l.names.name(sj.ID))
+	}
 	if err := checkRepair(sj); err != nil {
 		return nil, err
 	}
-	switch a := l.step(ledger.JobRetried{Job: sj.ID}); {
+	switch a := l.step(c.JobRetried); {
+	case a.Code == ledger.AnswerOK:
+		l.job(sj.ID).decoded = decoded{}
+	case a.Code == ledger.AnswerRunning && l.c.config.LoneWorker: // it finishes the commit of an earlier process
 	case a.Code == ledger.AnswerNothing:
 		return nil, l.nothingToRetry(sj)
-	case a.Code == ledger.AnswerRunning && sj.Reopened == 0:
+	case a.Code == ledger.AnswerRunning && (sj.Reopened == 0 || c.Revision != nil):
 		return nil, rpc.Errorf(api.Conflict, "job %s has not ended: millrace watch %[1]s waits for it", l.names.name(sj.ID))
-	case a.Code != ledger.AnswerOK && a.Code != ledger.AnswerRunning:
+	case a.Code != ledger.AnswerRunning:
 		return nil, l.refusal(a, "")
 	}
 	view, err := l.view(sj.ID)
-	response := &pb.RetryJobResponse{Job: view}
+	response := &pb.RetryJobResponse{Job: view, ChangedCode: c.code}
 	if sj.Before != nil {
 		response.Folder = jobspec.Destination(wire.Spec(sj.Spec).GetSink())
 		response.Whole = response.GetFolder() != "" && sj.Combines()
@@ -103,7 +154,7 @@ func checkRepair(sj *state.Job) error {
 
 // keepsFiles says whether an ended job has uncommitted output files that a retry needs.
 func keepsFiles(sj *state.Job) bool {
-	return sj != nil && sj.Resumable && sj.SourceBatches() > 0 && wire.HasCommit(sj.Spec)
+	return sj != nil && (sj.Suspended != nil || sj.Resumable && sj.SourceBatches() > 0) && wire.HasCommit(sj.Spec)
 }
 
 // release informs a worker that a job has ended, if the worker holds data for it.
@@ -124,17 +175,21 @@ func (l *leader) release(s *session, id plan.JobID) {
 // nothingToRetry says why an ended job can't be retried.
 func (l *leader) nothingToRetry(sj *state.Job) error {
 	name, left := l.names.name(sj.ID), sj.Letters.Width-sj.Gone.Size
+	again := "submit it again"
+	if key := l.ledger.State().Key(sj.Settings.User, sj.Key); key != nil && !key.Temporary {
+		again += " with another --key"
+	}
 	switch {
 	case wire.Spec(sj.Spec).GetFollow() != nil:
 		return rpc.Errorf(api.Conflict, "job %s follows its input: millrace update %[1]s continues it", name)
 	case sj.Phase != state.PhaseDone && sj.Settings.Once:
-		return rpc.Errorf(api.Conflict, "job %s has kept no results (--keep 0): submit it again", name)
+		return rpc.Errorf(api.Conflict, "job %s has kept no results (--keep 0): %s", name, again)
 	case sj.Phase != state.PhaseDone:
-		return rpc.Errorf(api.Conflict, "job %s can't be continued (it ended during its upload or its commit, or was only to be planned): submit it again", name)
+		return rpc.Errorf(api.Conflict, "job %s can't be continued (it ended during its upload or its commit, or was only to be planned): %s", name, again)
 	case sj.Letters.Width == 0:
 		return rpc.Errorf(api.Conflict, "job %s has set no record aside: there is nothing to try again", name)
 	case sj.LettersDropped():
-		return rpc.Errorf(api.Conflict, "the records that job %s had set aside were dropped: submit it again", name)
+		return rpc.Errorf(api.Conflict, "the records that job %s had set aside were dropped: %s", name, again)
 	case sj.Settings.Once:
 		return rpc.Errorf(api.Conflict, "the result of job %s was streamed and is not kept (--keep 0), so a retry can't add to it: save the bad "+
 			"records with millrace dead export, and run them as a new job", name)

@@ -1,8 +1,24 @@
 package coordinator
 
 import (
+	"bytes"
+	"errors"
+	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/store/overflow"
+	workpb "github.com/millrace/millrace/internal/workv1"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -32,4 +48,168 @@ func TestOutputsAreKeptForARetry(t *testing.T) {
 			t.Errorf("objects remain in the store: %v", left)
 		}
 	})
+}
+
+// program makes a job run a program with a variable, and append to a folder.
+func program(token string) func(*pb.JobSpec) {
+	return func(s *pb.JobSpec) {
+		s.Stages = []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}, CommandOptions: &pb.CommandOptions{Env: map[string]string{"TOKEN": token}}}}
+		s.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out", IfExists: pb.IfExists_IF_EXISTS_APPEND}}
+	}
+}
+
+func (w *world) kept(key string, change ...func(*pb.JobSpec)) *pb.Job {
+	job, err := w.client.Submit(w.ctx, spec(change...), key)
+	w.must(err)
+	return job
+}
+
+func (w *world) cancelled(job *pb.Job) string {
+	_, err := w.client.Cancel(w.ctx, job.GetId(), "")
+	w.must(err)
+	return job.GetId()
+}
+
+// complete runs the only live job.
+func (w *world) complete(id string) {
+	f := w.attach("w1", 1)
+	f.credit(10)
+	f.plan(planOf(1))
+	f.done(f.grant(), "x")
+	w.waitForState(id, pb.JobState_JOB_STATE_DONE)
+}
+
+func TestChangesReachTheUnfinishedBatches(t *testing.T) {
+	for _, token := range []string{"new-token", strings.Repeat("x", wire.InlineSpecBytes)} {
+		objects := store.NewMemory()
+		inWorld(t, Config{Store: objects}, func(w *world) {
+			f, job, p := w.attach("w1", 1), w.kept("k", program("old-token")), planOf(2)
+			p.Stages[0].Calls = &workpb.Calls{Positions: 1, Retries: 3}
+			f.credit(2)
+			f.plan(p)
+			f.done(f.grant(), "x")
+			id := w.cancelled(job)
+			_, err := w.client.Submit(w.ctx, spec(program(token), func(s *pb.JobSpec) { s.Stages[0].Cpus = 2 }), "k")
+			w.wantError("a change of the plan", err, api.Invalid)
+			_, err = w.client.RetryWith(w.ctx, &pb.RetryJobRequest{
+				Id: id, Env: map[string]string{"TOKEN": token},
+				Changes: &pb.JobSpec{Retries: new(uint32(7)), Limits: &pb.Limits{BatchTimeout: durationpb.New(time.Hour)}},
+			})
+			w.must(err)
+			f.credit(1)
+			lease := f.grant()
+			c, err := overflow.NewReader(objects).Context(w.ctx, f.contexts[lease.GetContext()])
+			w.must(err)
+			if lease.Range.From == 0 || lease.Timeout.AsDuration() != time.Hour || c.Stage.Calls.Retries != 7 || c.Spec.Stages[0].CommandOptions.Env["TOKEN"] != token {
+				t.Errorf("the retry has the lease %v in the stage %v, or the old token", lease, c.Stage)
+			}
+			_, err = w.client.RetryWith(w.ctx, &pb.RetryJobRequest{Id: id, Fields: []string{"retries"}})
+			w.wantError("a change of a running job", err, api.Conflict)
+		})
+	}
+}
+
+func TestRefusedChanges(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		id := w.cancelled(w.kept("", program("old-token")))
+		script := func(name string) []*pb.Upload {
+			return []*pb.Upload{{Path: "/a", Name: name, Program: true, Sha256: make([]byte, 32)}}
+		}
+		for r, code := range map[*pb.RetryJobRequest]api.Code{
+			{Changes: &pb.JobSpec{Retries: new(uint32(101))}}: api.Invalid,
+			{Changes: spec()}:                                                             api.Invalid,
+			{Fields: []string{"sink.files.if_exists"}}:                                    api.Invalid,
+			{Env: map[string]string{"A=B": "1"}}:                                          api.Invalid,
+			{Modules: map[string]string{"f.py:f": "pass"}}:                                api.Invalid,
+			{Programs: script("../a")}:                                                    api.Invalid,
+			{User: "eve", Env: map[string]string{"A": "1"}}:                               api.Forbidden,
+			{User: "eve", Like: spec(program("other"))}:                                   api.Forbidden,
+			{User: "eve", Programs: script("a")}:                                          api.Forbidden,
+			{User: "eve", Changes: &pb.JobSpec{Labels: map[string]string{"host": "eve"}}}: api.Forbidden,
+		} {
+			r.Id = id
+			_, err := w.client.RetryWith(w.ctx, r)
+			w.wantError(r.String(), err, code)
+		}
+		_, err := w.client.RetryWith(w.ctx, &pb.RetryJobRequest{Id: id, User: "eve", Changes: &pb.JobSpec{Limits: &pb.Limits{Concurrency: 1}}})
+		w.must(err)
+	})
+}
+
+func TestAKeyContinuesItsJobAndOutlivesIt(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		id := w.cancelled(w.kept("k", program("old-token")))
+		repeat := func(token string) *pb.SubmitJobResponse {
+			r, err := w.client.Ensure(w.ctx, spec(program(token)), "k")
+			w.must(err)
+			return r
+		}
+		if r := repeat("new-token"); r.Retry == nil || r.Job.Id != id || repeat("new-token").ChangesIgnored || !repeat("third").ChangesIgnored {
+			t.Fatalf("the key didn't continue its job once: %v", r)
+		}
+		w.complete(id)
+		w.must(w.client.Remove(w.ctx, id))
+		if r := repeat("third"); !r.Forgotten || r.Job.State != pb.JobState_JOB_STATE_DONE {
+			t.Errorf("after its job's removal, the key gives %v", r)
+		}
+		_, err := w.client.Submit(w.ctx, spec(program(""), func(s *pb.JobSpec) { s.Sink.Files.Folder = "/new" }), "k")
+		if n := w.wantError("another job", err, api.Invalid).Note; !note.KeyTaken.Is(n) || n.Values["fields"] != "sink.files.folder" {
+			t.Errorf("the refusal is %v", n)
+		}
+		w.must(w.client.Remove(w.ctx, w.cancelled(w.kept("gone"))))
+		if _, err = w.client.Submit(w.ctx, spec(), "gone"); !note.KeyExpired.Is(w.wantError("an incomplete job", err, api.Conflict).Note) {
+			t.Errorf("the refusal is %v", err)
+		}
+	})
+}
+
+func TestARetryStaysStaleWhenTheLaterJobIsGone(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		same := w.cancelled(w.kept("", program("old-token")))
+		other := w.cancelled(w.kept("", program("old-token"), func(s *pb.JobSpec) { s.Stages[0].CommandOptions.Warm = true }))
+		later := w.kept("", program("new-token")).GetId()
+		w.complete(later)
+		w.must(w.client.Remove(w.ctx, later))
+		_, err := w.client.Retry(w.ctx, same)
+		if n := w.wantError("a stale retry", err, api.Conflict).Note; !note.StaleRetry.Is(n) || n.Values["later"] != later {
+			t.Errorf("the refusal is %v", err)
+		}
+		_, err = w.client.Retry(w.ctx, other)
+		w.must(err)
+	})
+}
+
+func TestACutListHasTheRunningJobs(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		running, _, newest := w.kept("").GetId(), w.cancelled(w.kept("")), w.cancelled(w.kept(""))
+		page, err := w.client.Page(w.ctx, &pb.ListJobsRequest{Limit: 1, AllLive: true})
+		if w.must(err); page.Matching != 3 || len(page.Jobs) != 2 || page.Jobs[0].Id != newest || page.Jobs[1].Id != running {
+			t.Errorf("got %v", page)
+		}
+	})
+}
+
+func TestForgottenVariablesLeaveNoTrace(t *testing.T) {
+	ctx, objects := t.Context(), store.NewMemory()
+	large := spec(program("new-token"), func(s *pb.JobSpec) {
+		s.Source = &pb.Source{Records: []string{strings.Repeat("x", wire.InlineSpecBytes)}}
+	})
+	settings := wire.Settings(large)
+	settings.FormerSecrets = formerSecrets(nil, spec(program("old-token")), large)
+	r, encoded := wire.Revision(settings, large, nil)
+	j := &state.Job{ID: 1, Settings: r.Settings, Spec: r.Spec}
+	page := output.Single(plan.Marshal(&pb.LogPage{Entries: []*pb.LogEntry{{Text: "got old-token and new-token"}}}))
+	_, err := overflow.Write(ctx, objects, output.JobPrefix(1), encoded)
+	if err = errors.Join(err, objects.Create(ctx, output.LogPrefix(1)+"a", bytes.NewReader(page)), forgetVariables(ctx, objects, j)); err != nil {
+		t.Fatal(err)
+	}
+	all := append(plan.Marshal(j.Settings), j.Spec...)
+	for object := range objects.List(ctx, "", "") {
+		content, _ := store.ReadAll(ctx, objects, object.Name, 0, object.Size)
+		all = append(all, content...)
+	}
+	_, err = overflow.NewReader(objects).Context(ctx, definitionOf(j))
+	if err != nil || bytes.Contains(all, []byte("-token")) || !bytes.Contains(all, []byte("got (hidden)")) {
+		t.Errorf("a token is left, or the log or the spec is lost: %v", err)
+	}
 }

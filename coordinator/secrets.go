@@ -1,7 +1,10 @@
 package coordinator
 
 import (
+	"bytes"
+	"cmp"
 	"context"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -10,8 +13,13 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/mask"
 	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/store/overflow"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -20,12 +28,13 @@ import (
 
 // specRef leads to a job's spec outside the owner.
 type specRef struct {
-	id     plan.JobID
-	inline []byte
-	stored *workpb.Overflow // the large fields; nil for a small spec
+	id       plan.JobID
+	inline   []byte
+	stored   *workpb.Overflow // the large fields; nil for a small spec
+	settings *facts.Settings  // a retry that changes the spec replaces them
 }
 
-func specRefOf(j *state.Job) specRef { return specRef{j.ID, j.Spec, j.StoredSpec()} }
+func specRefOf(j *state.Job) specRef { return specRef{j.ID, j.Spec, j.StoredSpec(), j.Settings} }
 
 // readSpec returns a job's spec, which must not be changed.
 func (l *leader) readSpec(ctx context.Context, ref specRef) (*pb.JobSpec, error) {
@@ -35,17 +44,23 @@ func (l *leader) readSpec(ctx context.Context, ref specRef) (*pb.JobSpec, error)
 	return whole.GetSpec(), err
 }
 
+// knownSecrets are the secrets of one version of a job.
+type knownSecrets struct {
+	settings *facts.Settings
+	secrets  mask.Secrets
+}
+
 // secretsOf returns a job's secrets. It reads the spec only the first time.
 func (l *leader) secretsOf(ctx context.Context, ref specRef) (mask.Secrets, error) {
-	if known, ok := l.jobSecrets.Load(ref.id); ok {
-		return known.(mask.Secrets), nil
+	if known, ok := l.jobSecrets.Load(ref.id); ok && known.(knownSecrets).settings == ref.settings {
+		return known.(knownSecrets).secrets, nil
 	}
 	spec, err := l.readSpec(ctx, ref)
 	if err != nil {
 		return nil, unread(err)
 	}
-	secrets := mask.Of(spec)
-	l.jobSecrets.Store(ref.id, secrets)
+	secrets := mask.Of(spec).With(ref.settings.FormerSecrets)
+	l.jobSecrets.Store(ref.id, knownSecrets{ref.settings, secrets})
 	if _, kept := l.jobOwners.Load(ref.id); !kept { // the job was forgotten meanwhile
 		l.jobSecrets.Delete(ref.id)
 	}
@@ -86,4 +101,63 @@ func forDisplay[M proto.Message](ctx context.Context, l *leader, id plan.JobID, 
 		}
 		return send(mask.Message(secrets, m))
 	}
+}
+
+// maxFormerSecrets limits the bytes of Settings.former_secrets. The latest ones stay.
+const maxFormerSecrets = 16 << 10
+
+// formerSecrets adds the secrets that a change of a job has replaced to a list.
+func formerSecrets(former []string, before, after *pb.JobSpec) []string {
+	current, left := mask.Of(after), maxFormerSecrets
+	var kept []string
+	for _, secret := range slices.Concat([]string(mask.Of(before)), former) {
+		if len(secret) <= left && !slices.Contains(current, secret) {
+			kept, left = append(kept, secret), left-len(secret)
+		}
+	}
+	return kept
+}
+
+// forgetVariables removes the variables from a job that can't run again, and from its objects.
+// The caller must then replace the log, which still has them, by a snapshot.
+func forgetVariables(ctx context.Context, in store.Store, j *state.Job) error {
+	whole, err := overflow.NewReader(in).Context(ctx, definitionOf(j))
+	if err != nil {
+		return err
+	}
+	secrets, found := mask.Of(whole.Spec).With(j.Settings.FormerSecrets), len(j.Settings.FormerSecrets)
+	for _, stage := range jobspec.Stages(whole.Spec) {
+		found += len(jobspec.Variables(stage))
+		clear(jobspec.Variables(stage))
+	}
+	if found == 0 {
+		return nil
+	}
+	r, large := wire.Revision(j.Settings, whole.Spec, nil)
+	r.Settings.FormerSecrets, r.Settings.VariablesForgotten = nil, len(secrets) > 0
+	j.Settings, j.Spec = r.Settings, r.Spec
+	prefix := output.JobPrefix(uint64(j.ID))
+	err = cmp.Or(maskLogs(ctx, in, j.ID, secrets), store.DeleteAll(ctx, in, output.OverflowName(prefix, nil)))
+	if err == nil && large != nil {
+		_, err = overflow.Write(ctx, in, prefix, large)
+	}
+	return err
+}
+
+// maskLogs replaces the pages of a job's log that have a secret.
+func maskLogs(ctx context.Context, in store.Store, id plan.JobID, secrets mask.Secrets) error {
+	for object, err := range in.List(ctx, output.LogPrefix(uint64(id)), "") {
+		if err != nil {
+			return err
+		}
+		encoded, err := output.ReadSingle(ctx, in, object.Name, maxLogPage)
+		if page := (&pb.LogPage{}); err == nil && secrets.In(encoded) && proto.Unmarshal(encoded, page) == nil {
+			masked := output.Single(plan.Marshal(mask.Message(secrets, page)))
+			err = cmp.Or(in.Delete(ctx, object.Name), in.Create(ctx, object.Name, bytes.NewReader(masked)))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -13,7 +13,6 @@ import (
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/store/overflow"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Stored is the only job of a store that no coordinator uses, as in the record of a local run.
@@ -57,7 +56,7 @@ func storedOf(in store.Store, place consensus.Place, s *state.State) *Stored {
 
 // Spec returns the job's spec, with the changes of its retries.
 func (s *Stored) Spec(ctx context.Context) (*pb.JobSpec, error) {
-	whole, err := overflow.NewReader(s.store).Context(ctx, &workpb.JobContext{Spec: wire.Spec(s.job.Spec), Overflow: s.job.StoredSpec()})
+	whole, err := overflow.NewReader(s.store).Context(ctx, definitionOf(s.job))
 	return whole.GetSpec(), err
 }
 
@@ -89,7 +88,7 @@ func (s *Stored) Bytes() (n int64) {
 // Release forgets what only a retry needs: the finished batches and the variables. Write deletes them.
 func (s *Stored) Release(ctx context.Context, keepsResult bool) error {
 	s.job.Release(keepsResult)
-	return nil
+	return forgetVariables(ctx, s.store, s.job)
 }
 
 // Write leaves a log of one snapshot in a store, with the objects that the job needs. The store is empty, or is the

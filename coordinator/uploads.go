@@ -1,11 +1,13 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
 	"io"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -67,7 +69,7 @@ func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileR
 	if err != nil {
 		return err
 	}
-	u := &upload{l: l, job: id, at: first.GetUpload(), stream: stream, rest: first.GetData()}
+	u := &upload{l: l, job: id, at: first.GetUpload(), program: first.GetProgram(), stream: stream, rest: first.GetData()}
 	if err := l.subscribe(stream.Context(), id, l.uploaders, u.take, u.jobEnds); err != nil {
 		return err
 	}
@@ -76,25 +78,31 @@ func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileR
 
 // upload copies one file from a client into the store.
 type upload struct {
-	l      *leader
-	job    plan.JobID
-	at     uint32 // its index in the job's uploads
-	file   *pb.Upload
-	stream grpc.ClientStreamingServer[pb.UploadFileRequest, pb.UploadFileResponse]
-	rest   []byte // received, and not yet read
-	read   int64
-	heard  time.Time // the last report to the ledger
+	l       *leader
+	job     plan.JobID
+	at      uint32 // its index in the job's uploads
+	program string // if set, it decides on at
+	file    *pb.Upload
+	stream  grpc.ClientStreamingServer[pb.UploadFileRequest, pb.UploadFileResponse]
+	rest    []byte // received, and not yet read
+	read    int64
+	heard   time.Time // the last report to the ledger
 }
 
 // take stores the file.
 func (u *upload) take(ctx context.Context, _ *subscriber) error {
 	u.reportAlive()
 	files, err := u.l.uploads(ctx, u.job)
+	if u.program != "" {
+		u.at = programIndex(files, u.program)
+	}
 	switch {
 	case err != nil:
 		return err
 	case files == nil:
 		return rpc.Errorf(api.Conflict, "job %s waits for no files: it has them all, or has ended", u.l.names.name(u.job))
+	case u.program != "" && int(u.at) < len(files) && files[u.at].GetSameAs() > 0: // another upload has its content
+		return nil
 	case int(u.at) >= len(files) || files[u.at].GetSameAs() > 0:
 		return rpc.Errorf(api.Invalid, "job %s waits for no upload %d", u.l.names.name(u.job), u.at)
 	}
@@ -105,7 +113,7 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 	}
 	err = in.Create(ctx, name, output.FrameUpload(output.VerifyUpload(u.file, u)))
 	u.l.later(func() { // the job's cleanup may have run before the object existed
-		if j := u.l.ledger.State().Job(u.job); j == nil || j.Phase.Over() {
+		if j := u.l.ledger.State().Job(u.job); j == nil || j.Phase.Over() && !j.CanReopen() {
 			u.l.housekeeping.remove(deletion{objects: []string{name}})
 		}
 	})
@@ -118,6 +126,28 @@ func (u *upload) take(ctx context.Context, _ *subscriber) error {
 		return rpc.Errorf(api.Full, "there is no room for %s in the coordinator's store: %v", u.file.GetPath(), err)
 	}
 	return err
+}
+
+// programIndex returns the index of a program's latest upload, or the number of uploads if it has none.
+func programIndex(files []*pb.Upload, name string) uint32 {
+	for i, f := range slices.Backward(files) {
+		if f.GetProgram() && f.GetName() == name {
+			return uint32(i)
+		}
+	}
+	return uint32(len(files))
+}
+
+// usedUploads returns the indexes of the uploads whose objects a job reads, ascending.
+func usedUploads(files []*pb.Upload) (used []int) {
+	latest := output.LatestPrograms(files)
+	for i, f := range files {
+		if !f.GetProgram() || latest[f.GetName()] == i {
+			used = append(used, cmp.Or(int(f.GetSameAs()), i+1)-1)
+		}
+	}
+	slices.Sort(used)
+	return slices.Compact(used)
 }
 
 // stored reports whether an earlier call, whose answer was lost, has stored the file.
@@ -186,7 +216,7 @@ func (u *upload) changed() error {
 // uploads returns the files that a job waits for, or nil if it doesn't wait.
 func (l *leader) uploads(ctx context.Context, id plan.JobID) ([]*pb.Upload, error) {
 	listed, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
-		if !sj.Uploading {
+		if !sj.Uploading || sj.Phase.Over() {
 			return nil, nil
 		}
 		l.job(id).learnUploads(sj)
@@ -235,9 +265,9 @@ func (c *Coordinator) arrived(ctx context.Context, id plan.JobID, files []*pb.Up
 			}
 		}
 	}
-	for i, f := range files {
-		if f.GetSameAs() == 0 && !stored[i] {
-			return rpc.Errorf(api.Conflict, "%s is not uploaded yet", f.GetPath())
+	for _, i := range usedUploads(files) {
+		if !stored[i] {
+			return rpc.Errorf(api.Conflict, "%s is not uploaded yet", files[i].GetPath())
 		}
 	}
 	return nil

@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {
@@ -15,7 +16,7 @@ func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {
 		At: int64(l.now), Key: e.Key, TemporaryKey: e.TemporaryKey, Settings: e.Settings, Spec: e.Spec, PlanOnly: e.PlanOnly, Uploads: e.Uploads,
 	}
 	if k := l.state.Key(e.Settings.User, e.Key); e.Key != "" && k != nil {
-		return answerKnown(state.SumOf(added), k)
+		return l.answerKnown(e, k)
 	}
 	if code := l.checkRoom(&e); code != AnswerOK {
 		return &Answer{Code: code}
@@ -38,10 +39,21 @@ func (l *Ledger) checkRoom(e *JobSubmitted) AnswerCode {
 	if l.pinned(e.Settings) && !plan.Fair(l.memory.ownPinned[user], l.memory.pinned, 1, int64(l.cfg.MaxJobs)) {
 		return AnswerKept
 	}
-	if !plan.Fair(l.memory.own[user], l.memory.all+min(l.memory.plans, l.cfg.MaxHeld/2), submittedBytes(e.Settings, e.Spec, e.Uploads), l.cfg.MaxHeld) {
+	if !l.roomForBytes(user, submittedBytes(e.Settings, e.Spec, e.Uploads)) {
 		return AnswerHeavy
 	}
 	return AnswerOK
+}
+
+// roomForBytes reports whether a user's job definitions may take more memory.
+func (l *Ledger) roomForBytes(user string, more int64) bool {
+	return plan.Fair(l.memory.own[user], l.memory.all+min(l.memory.plans, l.cfg.MaxHeld/2), more, l.cfg.MaxHeld)
+}
+
+// roomForRevision is roomForBytes for the changes of a retry.
+func (l *Ledger) roomForRevision(j *state.Job, r *facts.Revision) bool {
+	more := submittedBytes(r.Settings, r.Spec, r.Uploads) - submittedBytes(j.Settings, j.Spec, j.Uploads)
+	return more <= 0 || l.roomForBytes(j.Settings.User, more)
 }
 
 // submittedBytes returns the memory that a user is charged for a submission.
@@ -104,15 +116,18 @@ func (h *memoryUse) add(j *state.Job, n int64) {
 }
 
 // answerKnown answers a submission whose key is in use. It succeeds if the job is the same.
-func answerKnown(sum uint64, k *state.Key) *Answer {
-	code := AnswerOK
-	switch {
-	case k.Sum != sum:
-		code = AnswerKeyTaken
-	case k.Gone != 0:
-		code = AnswerForgotten
+func (l *Ledger) answerKnown(e JobSubmitted, k *state.Key) *Answer {
+	a, identity := &Answer{Code: AnswerForgotten, Job: k.Job, Existed: true}, k.Identity
+	if j := l.state.Job(k.Job); j != nil {
+		a.Code, identity = AnswerOK, j.Settings.Identity
 	}
-	return &Answer{Code: code, Job: k.Job, Existed: true}
+	if e.TemporaryKey && k.Temporary {
+		return a
+	}
+	if a.Differences = jobspec.Compare(identity, e.Settings.Identity); len(a.Differences) > 0 {
+		a.Code = AnswerKeyTaken
+	}
+	return a
 }
 
 func (l *Ledger) jobCancelled(e JobCancelled) AnswerCode {
@@ -157,6 +172,7 @@ func (l *Ledger) jobRemoved(e JobRemoved) AnswerCode {
 }
 
 func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
+	l.countMemory()
 	switch j := l.state.Job(e.Job); {
 	case j == nil:
 		return AnswerNotFound
@@ -164,10 +180,16 @@ func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
 		return AnswerRunning
 	case !j.CanReopen():
 		return AnswerNothing
+	case j.SupersededBy != 0:
+		return AnswerStale
+	case e.Revision != nil && !l.roomForRevision(j, e.Revision):
+		return AnswerHeavy
 	case !l.roomForLive(j.Settings.User):
 		return AnswerFull
 	default:
-		l.record(&facts.JobReopened{At: int64(l.now), Job: uint64(e.Job)})
+		l.memory.add(j, -1)
+		l.record(&facts.JobReopened{At: int64(l.now), Job: uint64(e.Job), Revision: e.Revision, DiscardFailedRetry: e.DiscardFailedRetry})
+		l.memory.add(j, 1)
 		l.countEnded(j, -1)
 		delete(l.findings, j.ID)
 		l.startJob(j)

@@ -72,7 +72,7 @@ type Config struct {
 	KeepKey, KeepTemporaryKey time.Duration
 	// KeepJobs limits ended jobs, MaxJobs live jobs, and MaxCordoned cordoned names.
 	KeepJobs, MaxJobs, MaxCordoned int
-	// MaxKeys limits the keys of forgotten jobs. Each takes about 300 bytes.
+	// MaxKeys limits the keys of forgotten jobs. Each takes about 700 bytes.
 	MaxKeys int
 
 	// MaxHeld limits the memory of live and kept jobs, in bytes.
@@ -115,7 +115,7 @@ func DefaultConfig() Config {
 		MergeFanIn: 64, MergeBytes: 8 << 20,
 		InlineBytes: 16 << 10, MaxInline: 8 << 20, MaxOutputs: 500_000, UnreadBytes: 1 << 30, UnreadOutputs: 2_000,
 		KeepFor: time.Hour, KeepAfterRead: 15 * time.Minute, MaxReadDelay: 24 * time.Hour,
-		KeepKey: 24 * time.Hour, KeepTemporaryKey: 10 * time.Minute,
+		KeepKey: 30 * 24 * time.Hour, KeepTemporaryKey: 10 * time.Minute,
 		KeepJobs: 1_000, MaxJobs: 20_000, MaxCordoned: 100_000, MaxKeys: 200_000,
 		MaxHeld: 256 << 20, WaitForWorker: 24 * time.Hour, UploadGone: 10 * time.Minute,
 	}

@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // ending is why a lease ends.
@@ -74,9 +75,12 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 		j.time.Refused += took
 	case x.duplicate:
 	case t.runsOnce() && how == crashed:
-		l.interrupt(x, crashOf(w))
+		l.interrupt(t, w.Worker, crashOf(w))
 	case t.runsOnce() && how != returned && how != stuck:
-		l.interrupt(x, cmp.Or(reason, "worker "+string(w.Worker)+" was stopped or lost"))
+		l.interrupt(t, w.Worker, cmp.Or(reason, "worker "+string(w.Worker)+" was stopped or lost"))
+	case t.runsOnce() && how == returned:
+		l.record(&facts.RangeStarted{Range: t.rangeOf().Proto()})
+		l.makeReady(t)
 	case how == crashed && !waited:
 		x.noteCalled()
 		l.isolate(x, took)

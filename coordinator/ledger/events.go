@@ -49,7 +49,12 @@ type (
 	// LettersDropped: a client asked to delete a job's dead letters.
 	LettersDropped struct{ Job plan.JobID }
 	// JobRetried: a client wants an ended job to continue.
-	JobRetried struct{ Job plan.JobID }
+	JobRetried struct {
+		Job plan.JobID
+		// The other fields are as in facts.JobReopened.
+		Revision           *facts.Revision
+		DiscardFailedRetry bool
+	}
 	// ReaderOpened: a client began to read a job's result, dead letters or logs.
 	ReaderOpened struct{ Job plan.JobID }
 	// ReaderClosed: such a read has ended or broken off.

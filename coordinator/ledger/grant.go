@@ -193,8 +193,12 @@ func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 	x.gpus = gpus
 	l.takeProcess(x)
 	g := Grant{Worker: w.Worker, Session: w.Session, Lease: l.describe(x)}
-	if k.commits() || t.runsOnce() { // neither can be undone
+	if k.commits() { // it can't be undone
 		g.After = k.basis // its effects are visible outside
+	}
+	if t.runsOnce() {
+		l.logStart(x)
+		g.After = l.state.Facts
 	}
 	if t.kind == plan.KindProcess {
 		l.handOut(t)

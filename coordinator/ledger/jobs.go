@@ -299,25 +299,57 @@ func (l *Ledger) jobDue(j *job) {
 
 // endJob ends a job as failed or cancelled.
 func (l *Ledger) endJob(j *job, phase state.Phase, why *facts.Fault) {
-	l.record(&facts.JobEnded{At: int64(l.now), Job: uint64(j.ID), Phase: pb.JobState(phase), Fault: why, Time: l.takeSlotTime(j), Resumable: j.resumable(), Numbered: j.batches})
+	l.record(&facts.JobEnded{
+		At: int64(l.now), Job: uint64(j.ID), Phase: pb.JobState(phase), Fault: why, Time: l.takeSlotTime(j),
+		Resumable: l.resumable(j), Suspends: j.suspends(why), Numbered: j.batches,
+	})
 	l.closeJob(j)
 }
 
 // resumable reports whether a job could be continued if it failed now.
-func (j *job) resumable() bool {
+func (l *Ledger) resumable(j *job) bool {
 	switch {
 	case j.Consumed():
 		return false
 	case j.oldest().endless(): // a new job continues from its checkpoint instead
 		return false
-	case j.PlanOnly || j.Uploading: // it has no batches
+	case j.PlanOnly: // it has no batches
 		return false
+	case j.Uploading && j.Reopened == 0: // only the same submission can bring the files
+		key := l.state.Key(j.Settings.User, j.Key)
+		return key != nil && !key.Temporary && !j.Settings.Stream
 	case j.Sending(): // even a retry of dead letters can't take its messages back
 		return true
 	case j.Before != nil: // it returns to its earlier result
 		return false
 	}
 	return j.oldest().role != rolePlace // that step follows a listing of the output folder, which would be stale by then
+}
+
+// suspends reports whether a retry of dead letters keeps its progress if it fails now.
+func (j *job) suspends(why *facts.Fault) bool {
+	switch {
+	case j.Before == nil, j.Consumed(), j.Sending(), j.oldest().role == rolePlace: // see resumable
+		return false
+	case why.Interrupted: // no worker is left to remove its staged files
+		return true
+	case why.Class == plan.ClassInputGone, why.Class == plan.ClassUnable: // its staged files may be lost
+		return false
+	}
+	return j.Stages[0].Complete() && slices.ContainsFunc(j.Plan.Stages, plan.RunsUsersCode)
+}
+
+// endInterrupted ends a job that an earlier process of a lone worker has left running. It goes on by a retry,
+// which may change it before any batch runs.
+func (l *Ledger) endInterrupted(j *job) {
+	hasStarted := func(k *work) bool { return k.runsOnce() && len(k.durable.Started.List)+len(k.durable.Failed.List) > 0 }
+	switch {
+	case j.Settings.Stream, j.oldest().endless(), j.oldest().role == rolePlace, j.Uploading, j.PlanOnly: // no retry could continue it
+	case j.findWork(hasStarted) != nil:
+		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassExpired, Reason: noSecondAttempt, Interrupted: true})
+	default:
+		l.endJob(j, state.PhaseCancelled, &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted", Interrupted: true})
+	}
 }
 
 // closeJob releases the leases and outputs of an ended job, and schedules its expiry.

@@ -2,6 +2,8 @@ package ledger
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/internal/slow"
@@ -30,9 +32,10 @@ type Ledger struct {
 	woken   []*workers.Worker // workers to feed at the end of the step
 	newWork bool              // a batch may have become available to any worker
 	awaited map[plan.WorkerID]bool
-	awaitBy plan.Time         // the end of the grace period for awaited
-	pools   []*pool           // in the order of plainerFirst
-	samples []*workers.Worker // the latest worker with each set of labels, the oldest first
+	awaitBy plan.Time             // the end of the grace period for awaited
+	starts  []*facts.RangeStarted // of earlier leaders, until the grace period ends
+	pools   []*pool               // in the order of plainerFirst
+	samples []*workers.Worker     // the latest worker with each set of labels, the oldest first
 
 	jobs       map[plan.JobID]*job // live jobs
 	past       []pastJob           // the latest ended jobs, the oldest first
@@ -106,6 +109,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 			live := l.startJob(j)
 			live.rate.inherit(at)
 			l.withhold(live)
+			l.inheritStarts(live)
 		}
 	}
 	if len(l.awaited) > 0 {
@@ -113,6 +117,14 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 	}
 	l.record(&facts.TermBegan{Term: uint64(term)}) // late, so that the leases of existing jobs don't depend on it
 	l.closeOldReaders()
+	if cfg.LoneWorker {
+		for _, id := range slices.Sorted(maps.Keys(l.jobs)) {
+			l.endInterrupted(l.jobs[id])
+		}
+	}
+	if len(l.awaited) == 0 {
+		l.interruptUnreported()
+	}
 	l.initial, l.decision = l.decision, Decision{}
 	return l
 }
@@ -141,7 +153,7 @@ func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
 func (l *Ledger) begin(at plan.Time, seed uint64) {
 	clear(l.decision.Orders)
 	clear(l.decision.Promises)
-	l.decision = Decision{Orders: append(l.decision.Orders[:0], l.initial.Orders...), Promises: l.decision.Promises[:0], Facts: l.initial.Facts} // the log still uses the previous Facts slice
+	l.decision = Decision{Orders: append(l.decision.Orders[:0], l.initial.Orders...), Promises: append(l.decision.Promises[:0], l.initial.Promises...), Facts: l.initial.Facts} // the log still uses the previous Facts slice
 	l.initial, l.changed = Decision{}, 0
 	if wake := max(l.timers.next(), l.now); l.cfg.StandStill > 0 && at.Sub(wake) > l.cfg.StandStill { // a timer may be set in the past
 		l.resumedAt = at // the workers' heartbeats are still unread

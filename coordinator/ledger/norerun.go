@@ -1,16 +1,22 @@
 package ledger
 
 import (
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // With --retries 0, a user's program is not started twice on the same batch. Every way to
-// another attempt leads through makeReady, which passes such a batch to abandon instead.
+// another attempt leads through makeReady, which passes such a batch to abandon instead. Each start is in
+// the log before its grant leaves, so this also holds if the leader and the worker are lost together.
+
+const noSecondAttempt = "a batch was interrupted, and --retries 0 forbids a second attempt"
 
 // runsOnce reports whether the stage runs a user's program or function, and has no retries.
 // A stream is exempt: it replays its input from the last checkpoint by design.
@@ -30,9 +36,8 @@ func (t *task) runsOnce() bool { return t.kind == plan.KindProcess && t.work.run
 func (t *task) usedUp() bool { return t.ran && t.kind == plan.KindProcess }
 
 // interrupt records that a batch's only attempt was stopped from outside.
-func (l *Ledger) interrupt(x *lease, reason string) {
-	t := x.task
-	t.ran, t.lastErr = true, attemptError{class: plan.ClassExpired, reason: reason, worker: x.worker.Worker, attempt: t.tries}
+func (l *Ledger) interrupt(t *task, worker plan.WorkerID, reason string) {
+	t.ran, t.lastErr = true, attemptError{class: plan.ClassExpired, reason: reason, worker: worker, attempt: t.tries}
 	l.logFailure(t, &facts.RangeFailed{Class: plan.ClassExpired, Spends: true})
 	l.makeReady(t)
 }
@@ -47,7 +52,7 @@ func (l *Ledger) abandon(t *task) {
 	case interrupted && j.leases > 0:
 		l.delay(t, time.Second)
 	case interrupted:
-		l.failJobBy(t, strings.TrimSuffix("a batch was interrupted, and --retries 0 forbids a second attempt: "+t.lastErr.reason, ": "))
+		l.failJobBy(t, strings.TrimSuffix(noSecondAttempt+": "+t.lastErr.reason, ": "))
 	case !j.allowsBad() || !failures[t.lastErr.class].spends:
 		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)))
 	case t.divisible():
@@ -55,4 +60,60 @@ func (l *Ledger) abandon(t *task) {
 	default:
 		l.giveUp(t)
 	}
+}
+
+// logStart logs the lease of a batch that may run only once.
+func (l *Ledger) logStart(x *lease) {
+	l.record(&facts.RangeStarted{Range: x.task.rangeOf().Proto(), Worker: string(x.worker.Worker), Incarnation: x.worker.Incarnation, Fence: x.fence.Proto()})
+}
+
+// inheritStarts collects the starts that earlier leaders have logged for a job.
+func (l *Ledger) inheritStarts(j *job) {
+	for _, k := range j.works {
+		for _, x := range k.durable.Started.List {
+			l.starts = append(l.starts, x.Value)
+		}
+	}
+}
+
+// unreported reports whether an inherited start has neither a lease nor an outcome.
+func (l *Ledger) unreported(s *facts.RangeStarted) bool {
+	r := plan.RangeOf(s.Range)
+	if l.jobs[r.Job] == nil || l.workOf(r) == nil || l.leases[plan.FenceOf(s.Fence)] != nil {
+		return false
+	}
+	x := l.workOf(r).durable.Started.Get(r.From, r.To)
+	return x != nil && x.Value == s
+}
+
+// settleStarts looks at the inherited starts of a worker that attaches. A finished lease is adopted, so
+// that its failure counts. If the same process doesn't know a lease, its grant has never arrived.
+func (l *Ledger) settleStarts(w *workers.Worker, e WorkerAttached) {
+	for _, s := range l.starts {
+		if plan.WorkerID(s.Worker) != w.Worker || !l.unreported(s) {
+			continue
+		}
+		switch fence := plan.FenceOf(s.Fence); {
+		case slices.ContainsFunc(e.Outcomes, func(o *workpb.Outcome) bool { return plan.FenceOf(o.Fence) == fence }):
+			l.adopt(w, &workpb.HeldLease{Fence: s.Fence, Kind: plan.KindProcess, Range: s.Range, Started: true})
+		case slices.ContainsFunc(e.Leases, func(h *workpb.HeldLease) bool { return plan.FenceOf(h.Fence) == fence }):
+		case s.Incarnation == w.Incarnation:
+			l.record(&facts.RangeStarted{Range: s.Range})
+		}
+	}
+}
+
+// interruptUnreported gives up the inherited starts that no worker has reported.
+func (l *Ledger) interruptUnreported() {
+	for _, s := range l.starts {
+		if !l.unreported(s) {
+			continue
+		}
+		r := plan.RangeOf(s.Range)
+		k := l.workOf(r)
+		l.cancelRange(k, r.From, r.To, noSecondAttempt)
+		l.interrupt(l.addTask(k, r.From, r.To), plan.WorkerID(s.Worker), "worker "+s.Worker+" was lost with its coordinator")
+		l.requeue(k.job)
+	}
+	l.starts = nil
 }

@@ -88,6 +88,8 @@ type Answer struct {
 	Job plan.JobID
 	// Existed: the submission's key was known.
 	Existed bool
+	// Differences are the options in which a submission differs from the job of its key.
+	Differences []string
 }
 
 // AnswerCode says what the client can do next.
@@ -106,6 +108,7 @@ const (
 	AnswerHeavy                       // live and kept jobs take too much memory
 	AnswerPlacing                     // the job's files are being put in place
 	AnswerKept                        // too many jobs have a keep time of their own
+	AnswerStale                       // a later job has written the job's output
 )
 
 // Orders for the store, and for workers that keep data of a job.

@@ -394,6 +394,11 @@ func labels(words []string) map[string]string {
 	return out
 }
 
+func identityOf(a args) *workpb.JobIdentity {
+	spec := &pb.JobSpec{Stages: []*pb.Stage{{Name: a.named["spec"] + a.named["uploads"]}}}
+	return jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: spec, PlanOnly: a.has("plan-only")})
+}
+
 func (h *harness) submitted(a args) ledger.Event {
 	weight, _ := strconv.ParseFloat(a.named["weight"], 64)
 	return ledger.JobSubmitted{
@@ -407,6 +412,7 @@ func (h *harness) submitted(a args) ledger.Event {
 				Deadline: plan.Limit(a.time("deadline")), BatchTimeout: plan.Limit(a.time("timeout")),
 				RetryBudget: uint64(a.num("budget")), Concurrency: uint32(a.num("limit")), Rate: rateOf(a.named["rate"]),
 			},
+			Identity: identityOf(a),
 			FinishBy: int64(a.time("by")), Stream: a.has("stream"), Restartable: a.has("sql"), Rereads: a.has("rereads"),
 			Replaces: uint64(a.num("replaces")), Writer: uint64(a.num("replaces")),
 		},

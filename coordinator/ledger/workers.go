@@ -40,6 +40,7 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 		}
 	}
 	l.order(a)
+	l.settleStarts(w, e)
 	for _, o := range e.Outcomes {
 		held[plan.FenceOf(o.Fence)] = true
 		l.outcome(w, o)
@@ -167,6 +168,7 @@ func (l *Ledger) stopAwaiting(id plan.WorkerID) {
 // leases, or had the time to.
 func (l *Ledger) endGrace() {
 	clear(l.awaited)
+	l.interruptUnreported()
 	for _, sj := range l.state.Jobs {
 		if j := l.jobs[sj.ID]; j != nil {
 			for _, k := range j.works {

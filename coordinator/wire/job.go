@@ -11,7 +11,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/raw"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/jobspec"
@@ -23,7 +22,7 @@ import (
 func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.JobSubmitted {
 	settings := Settings(r.GetSpec())
 	settings.User, settings.Groups = user, groups
-	settings.Summary = Summary(r.GetSpec())
+	settings.Summary, settings.Identity = Summary(r.GetSpec()), jobspec.IdentityOf(r)
 	settings.KeepFor = plan.Limit(r.GetKeepFor().AsDuration())
 	if r.GetFinishBy() != nil {
 		settings.FinishBy = r.GetFinishBy().AsTime().UnixNano()
@@ -43,24 +42,34 @@ func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.Jo
 // InlineSpecBytes is the largest spec, with its list of uploads, that the ledger holds.
 const InlineSpecBytes = 64 << 10
 
-// Shorten takes the large fields out of a large request and its event. It returns them as an
+// Shorten takes the large fields out of the event of a large request. It returns them as an
 // encoded JobContext, or nil for a small request. The coordinator needs none of these fields,
 // except for the uploads.
 func Shorten(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
 	if len(e.Spec)+len(e.Uploads) <= InlineSpecBytes {
 		return nil
 	}
-	rest := r.GetSpec()
+	rest := plan.Copy(r.GetSpec())
 	large := &pb.JobSpec{Source: rest.Source, Stages: rest.Stages, Tables: rest.Tables, TableOptions: rest.TableOptions}
 	rest.Source, rest.Stages, rest.Tables, rest.TableOptions = nil, nil, nil, nil
 	encoded := plan.Marshal(&workpb.JobContext{Spec: large, Uploads: r.GetUploads()})
 	sum := sha256.Sum256(encoded)
 	e.Settings.Overflow = &facts.StoredSpec{
-		ObjectBytes: int64(len(encoded)), Sha256: sum[:], Submission: state.Sum(e.Spec, e.Uploads, e.PlanOnly),
-		StageBytes: int64(proto.Size(&pb.JobSpec{Stages: large.Stages})),
+		ObjectBytes: int64(len(encoded)), Sha256: sum[:], StageBytes: int64(proto.Size(&pb.JobSpec{Stages: large.Stages})),
 	}
 	e.Spec, e.Uploads = plan.Marshal(rest), nil
 	return encoded
+}
+
+// Revision converts a job's changed spec and uploads for the ledger. Large is as for Shorten.
+func Revision(old *facts.Settings, spec *pb.JobSpec, files []*pb.Upload) (r *facts.Revision, large []byte) {
+	s, now := plan.Copy(old), Settings(spec)
+	s.Priority, s.Weight, s.Delay, s.Labels = now.Priority, now.Weight, now.Delay, now.Labels
+	s.Limits, s.MaxAttempts, s.MaxBad, s.Speculate = now.Limits, now.MaxAttempts, now.MaxBad, now.Speculate
+	s.Summary, s.Overflow = Summary(spec), nil
+	e := ledger.JobSubmitted{Settings: s, Spec: plan.Marshal(spec), Uploads: uploads(files)}
+	large = Shorten(&e, &pb.SubmitJobRequest{Spec: spec, Uploads: files})
+	return &facts.Revision{Settings: s, Spec: e.Spec, Uploads: e.Uploads, Retries: spec.Retries}, large
 }
 
 // uploads encodes a job's uploads for the ledger.

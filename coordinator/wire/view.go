@@ -44,12 +44,12 @@ func Job(v why.Job, id string) *pb.Job {
 		Follows:   v.Settings.Stream,
 		State:     v.PublicState(),
 		Paused:    v.Paused,
-		Uploading: v.Uploading,
+		Uploading: v.Uploading && !v.Phase.Over(),
 		Stats:     stats(v),
 		Submitted: Timestamp(v.Submitted.Add(v.Skew)),
 		Notes:     notes(v),
 		User:      v.Settings.User,
-		Retriable: v.CanReopen(),
+		Retriable: v.CanReopen() && v.SupersededBy == 0,
 		Kept:      !v.Settings.Once && !v.PlanOnly && !HasCommit(v.Spec),
 
 		FileFormat:         fileFormat(v),
@@ -71,6 +71,9 @@ func Job(v why.Job, id string) *pb.Job {
 	}
 	if v.Fault != nil && j.State == pb.JobState_JOB_STATE_FAILED {
 		j.Failure, j.FailureClass = failure(v.Fault), outcomeClass(v.Fault.Class)
+		if v.LostOnlyAttempt() {
+			j.Failure.Notes = append(j.Failure.Notes, note.StartedOnce.New("job", id))
+		}
 	}
 	return j
 }

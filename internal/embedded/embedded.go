@@ -85,8 +85,7 @@ type Config struct {
 	GPUs []string
 	// RetainBytes is as in coordinator.Config.
 	RetainBytes int64
-	// Modules, ReadsEdited and Increment are as in agent.Config.
-	Modules     map[string]string
+	// ReadsEdited and Increment are as in agent.Config.
 	ReadsEdited bool
 	Increment   *agent.Increment
 	// Hosts is the number of hosts for which the worker plans. If Origin is set, it starts them, and the worker only
@@ -294,7 +293,7 @@ func (c *Cluster) join(config Config) error {
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
 		Console: config.Console, ProgramOutput: config.ProgramOutput,
-		Modules: config.Modules, ReadsEdited: config.ReadsEdited, Increment: config.Increment,
+		ReadsEdited: config.ReadsEdited, Increment: config.Increment,
 		Dial: func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
 	}
 	if config.Outlives {

@@ -861,7 +861,7 @@ type Settings struct {
 	RetainBytes int64 `protobuf:"varint,30,opt,name=retain_bytes,json=retainBytes" json:"retain_bytes,omitempty"`
 	// The title of a job without a name. Lists can't take it from a spec that is in the store.
 	Summary string `protobuf:"bytes,31,opt,name=summary" json:"summary,omitempty"`
-	// Absent if the job has neither an output nor a key of its user's choice.
+	// It serves the job's key, and finds stale retries.
 	Identity *workv1.JobIdentity `protobuf:"bytes,32,opt,name=identity" json:"identity,omitempty"`
 	// The limits that shaped the job's plan, if a retry has changed the job since. Later planning gets these, so
 	// that its stages fit the finished batches.
@@ -1145,8 +1145,6 @@ type StoredSpec struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	ObjectBytes int64                  `protobuf:"varint,1,opt,name=object_bytes,json=objectBytes" json:"object_bytes,omitempty"`
 	Sha256      []byte                 `protobuf:"bytes,2,opt,name=sha256" json:"sha256,omitempty"`
-	// The hash of the whole submission, to recognize a repeated one.
-	Submission uint64 `protobuf:"fixed64,3,opt,name=submission" json:"submission,omitempty"`
 	// The size of the spec's stages. The job's plan repeats them, so they take memory.
 	StageBytes    int64 `protobuf:"varint,4,opt,name=stage_bytes,json=stageBytes" json:"stage_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1195,13 +1193,6 @@ func (x *StoredSpec) GetSha256() []byte {
 		return x.Sha256
 	}
 	return nil
-}
-
-func (x *StoredSpec) GetSubmission() uint64 {
-	if x != nil {
-		return x.Submission
-	}
-	return 0
 }
 
 func (x *StoredSpec) GetStageBytes() int64 {
@@ -2705,14 +2696,11 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\";\n" +
 	"\tAllowance\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x04R\arecords\x12\x14\n" +
-	"\x05share\x18\x02 \x01(\x01R\x05share\"\x88\x01\n" +
+	"\x05share\x18\x02 \x01(\x01R\x05share\"h\n" +
 	"\n" +
 	"StoredSpec\x12!\n" +
 	"\fobject_bytes\x18\x01 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x02 \x01(\fR\x06sha256\x12\x1e\n" +
-	"\n" +
-	"submission\x18\x03 \x01(\x06R\n" +
-	"submission\x12\x1f\n" +
+	"\x06sha256\x18\x02 \x01(\fR\x06sha256\x12\x1f\n" +
 	"\vstage_bytes\x18\x04 \x01(\x03R\n" +
 	"stageBytes\"!\n" +
 	"\rFilesUploaded\x12\x10\n" +

@@ -212,7 +212,6 @@ type Key struct {
 	Name          string                 `protobuf:"bytes,1,opt,name=name" json:"name,omitempty"`
 	User          string                 `protobuf:"bytes,2,opt,name=user" json:"user,omitempty"`
 	Job           uint64                 `protobuf:"varint,3,opt,name=job" json:"job,omitempty"`
-	Sum           uint64                 `protobuf:"fixed64,4,opt,name=sum" json:"sum,omitempty"`
 	Gone          int64                  `protobuf:"varint,5,opt,name=gone" json:"gone,omitempty"`
 	Temporary     bool                   `protobuf:"varint,6,opt,name=temporary" json:"temporary,omitempty"`
 	Identity      *workv1.JobIdentity    `protobuf:"bytes,7,opt,name=identity" json:"identity,omitempty"`
@@ -268,13 +267,6 @@ func (x *Key) GetUser() string {
 func (x *Key) GetJob() uint64 {
 	if x != nil {
 		return x.Job
-	}
-	return 0
-}
-
-func (x *Key) GetSum() uint64 {
-	if x != nil {
-		return x.Sum
 	}
 	return 0
 }
@@ -1290,12 +1282,11 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\tskewed_at\x18\v \x01(\x03R\bskewedAt\"4\n" +
 	"\x04Term\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
-	"\x05facts\x18\x02 \x01(\x04R\x05facts\"\xda\x01\n" +
+	"\x05facts\x18\x02 \x01(\x04R\x05facts\"\xc8\x01\n" +
 	"\x03Key\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x10\n" +
-	"\x03job\x18\x03 \x01(\x04R\x03job\x12\x10\n" +
-	"\x03sum\x18\x04 \x01(\x06R\x03sum\x12\x12\n" +
+	"\x03job\x18\x03 \x01(\x04R\x03job\x12\x12\n" +
 	"\x04gone\x18\x05 \x01(\x03R\x04gone\x12\x1c\n" +
 	"\ttemporary\x18\x06 \x01(\bR\ttemporary\x129\n" +
 	"\bidentity\x18\a \x01(\v2\x1d.millrace.work.v1.JobIdentityR\bidentity\x12\x1a\n" +

@@ -67,10 +67,18 @@ func Supersedes(other, job *workpb.JobIdentity, later, committed bool) bool {
 	if later && (other.GetOverwrites() || wouldDeleteOther) {
 		return true
 	}
-	changesRows := func(path string) bool {
-		return path != "time_zone" && !strings.HasPrefix(path, "sink.") && !strings.HasPrefix(path, "batch.")
+	return hasRowsOf(job, other) && hasRowsOf(other, job)
+}
+
+// hasRowsOf reports whether a job has all options of another that decide on its rows.
+func hasRowsOf(job, other *workpb.JobIdentity) bool {
+	for path, sum := range other.GetFields() {
+		decidesRows := path != "time_zone" && !strings.HasPrefix(path, "sink.") && !strings.HasPrefix(path, "batch.")
+		if decidesRows && job.GetFields()[path] != sum {
+			return false
+		}
 	}
-	return !slices.ContainsFunc(Compare(job, other), changesRows)
+	return true
 }
 
 // mayChange reports whether a job stays the same when an option changes.

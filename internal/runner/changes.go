@@ -146,17 +146,6 @@ func fileVersion(path string) string {
 	return fmt.Sprint(info.Size(), info.ModTime().UnixNano())
 }
 
-// modulesOf returns the source code of a job's Python functions, by FILE.py:FUNCTION.
-func modulesOf(spec *pb.JobSpec) map[string]string {
-	modules := map[string]string{}
-	for _, stage := range jobspec.Stages(spec) {
-		if stage.GetPython() != "" {
-			modules[stage.GetPython()] = stage.GetPythonOptions().GetModule()
-		}
-	}
-	return modules
-}
-
 // withoutCode returns a copy of a spec without its Python source code. The copy only says whether each
 // function shares a process, because the plan depends on that.
 func withoutCode(spec *pb.JobSpec) *pb.JobSpec {

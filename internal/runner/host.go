@@ -72,7 +72,7 @@ func hostConfig(ctx context.Context, c agent.Config, client *origin.Client) agen
 	slots, _ := slotsForConcurrency(spec, local)
 	c.Slots, c.Cores = max(slots, slotsForNeeds(spec, local)), c.Slots
 	c.SingleUser, c.AllowCommands, c.Roots, c.Labels = true, command.Allowed{command.Any}, roots.OfHost(client), spec.GetLabels()
-	c.Modules, c.ReadsEdited = modulesOf(spec), setup.GetReadsEdited()
+	c.ReadsEdited = setup.GetReadsEdited()
 	c.ProgramOutput = func(entry *pb.LogEntry) { client.Output(ctx, entry) }
 	if slices.ContainsFunc(jobspec.Stages(spec), runsUsersCode) {
 		c.AfterAttempt = func() { client.CheckWritten(ctx) }

@@ -209,6 +209,10 @@ func (n *incrementalRun) retryBad(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		if now := n.input.definition; in.Definition.Stages != now.Stages || in.Definition.Sink != now.Sink {
+			return invalid("the run %s had another query, command or output, which a retry can't change: repeat that run's command with --retry-bad, "+
+				"leave out --retry-bad, or "+history.Rebuild, name)
+		}
 		if err := n.journal.Append(ctx, n.journal.Begin(history.Job{Name: newJobName(), Retries: name, Sink: in.RetrySink})); err != nil {
 			return err
 		}

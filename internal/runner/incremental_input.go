@@ -152,7 +152,7 @@ func (in *growingInput) leaveOut(folder, what string) error {
 // define finds the job's definition. The input's entries are no part of it, because a shell may expand them.
 func (n *incrementalRun) define() {
 	d := &n.input.definition
-	d.Stages = hashOf(encode(&pb.JobSpec{Stages: withoutCode(n.target).GetStages()}))
+	d.Stages = hashOf(encode(&pb.JobSpec{Stages: withoutVariables(n.target).GetStages()}))
 	if WorkersWriteResult(n.target) {
 		d.Sink = hashOf(encode(withMode(n.target.GetSink(), false)))
 	}
@@ -205,8 +205,8 @@ type jobInput struct {
 // inputOf describes a new job over some files.
 func (n *incrementalRun) inputOf(ctx context.Context, files []*workpb.Fragment) *jobInput {
 	tables := slices.DeleteFunc(catalog.Tables(ctx, n.spec), func(t *workpb.Table) bool { return t.GetName() == n.input.table })
-	settings := withoutCode(n.spec)
-	settings.Source.Files = nil
+	settings := withoutVariables(n.spec)
+	settings.Source.Files, settings.Limits, settings.Retries, settings.Speculate = nil, nil, nil, nil // a retry brings the limits
 	return &jobInput{
 		Files: encode(&workpb.Plan{Fragments: files}), Columns: n.past().Columns, Table: n.input.table, Folders: n.input.folders,
 		Definition: n.input.definition, RetrySink: encode(withMode(n.spec.GetSink(), false)),
@@ -249,4 +249,15 @@ func decode[M any, P interface {
 		panic(err)
 	}
 	return m
+}
+
+// withoutVariables is withoutCode, and also leaves out the variables.
+func withoutVariables(spec *pb.JobSpec) *pb.JobSpec {
+	spec = withoutCode(spec)
+	for _, stage := range jobspec.Stages(spec) {
+		if clear(jobspec.Variables(stage)); proto.Size(stage.CommandOptions) == 0 {
+			stage.CommandOptions = nil
+		}
+	}
+	return spec
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/runner/history"
 	"github.com/millrace/millrace/internal/runner/journal"
@@ -68,7 +69,7 @@ func (n *incrementalRun) runJob(ctx context.Context, in *jobInput) error {
 				": put it back as it was, or " + history.Rebuild
 		}
 		return j.endRetry(ctx, reason)
-	case j.Retries != "" && api.CodeOf(err) == api.Conflict:
+	case j.Retries != "" && (api.CodeOf(err) == api.Conflict || api.CodeOf(err) == api.Invalid):
 		return j.endRetry(ctx, err.Error())
 	case n.journal.IsOvertaken(ctx): // the other run has removed the staged output
 		n.summary.WallTime = nil
@@ -112,7 +113,7 @@ func (j *incrementalJob) canContinue(job *pb.Job, err error) bool {
 func (j *incrementalJob) execute(ctx context.Context, in *jobInput) (err error) {
 	config := j.config
 	config.Logged = true
-	config.Store, config.Modules = store.Under(j.store, j.folder), modulesOf(j.spec)
+	config.Store = store.Under(j.store, j.folder)
 	config.Increment = &agent.Increment{Input: in.increment(), Name: j.Name, Sink: decode[pb.Sink](j.Sink), Replaceable: j.replaceable(in), Staged: j.saveOutput}
 	config.Increment.Input.Guessed = func(ctx context.Context, guesses *workpb.Plan) error {
 		return j.replace(ctx, j.folder+columnsSuffix, encode(guesses))
@@ -171,7 +172,10 @@ func (j *incrementalJob) begin(ctx context.Context) error {
 	if !reopens {
 		return nil
 	}
-	retry, err := j.client.Retry(ctx, job.GetId())
+	retry, err := j.client.RetryWith(ctx, &pb.RetryJobRequest{
+		Id: job.GetId(), Like: jobspec.Changeable(j.spec),
+		DiscardFailedRetry: job.GetState() == pb.JobState_JOB_STATE_FAILED, // endRetry has removed its staged files
+	})
 	if err != nil {
 		return err
 	}

@@ -98,9 +98,6 @@ type Config struct {
 	// KeepsFiles reports whether a SingleUser worker leaves its uncommitted output files to a later process.
 	// If it is nil, the worker removes them when it exits.
 	KeepsFiles func() bool
-	// Modules replaces the source code of Python functions, by FILE.py:FUNCTION. A continued job's plan has
-	// the code of its first run.
-	Modules map[string]string
 	// ReadsEdited is as in attempt.Config.
 	ReadsEdited bool
 	// Increment is set if the worker's only job is part of an incremental run.

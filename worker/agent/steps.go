@@ -6,8 +6,6 @@ import (
 	"maps"
 	"slices"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner"
@@ -108,10 +106,7 @@ func (a *Agent) processors() []string {
 
 // makeStep makes the processor for a step of a plan.
 func (a *Agent) makeStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
-	if module, ok := a.config.Modules[step.GetPython().GetFunction()]; ok {
-		step = proto.CloneOf(step)
-		step.GetPython().Options.Module = module
-	}
+	step = planner.WithCurrentCode(step, job.GetSpec())
 	made, err := a.makeProcessor(job, step)
 	if err != nil || len(step.GetTables()) == 0 {
 		return made, err

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
@@ -78,7 +79,16 @@ func (s *State) applyToJob(f Fact) error {
 	case *facts.HandedOut:
 		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.handedOut(f) })
 	case *facts.RangeDone:
-		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeDone(f, s.Facts+1) })
+		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error {
+			repairs := j.Before != nil
+			err := j.rangeDone(f, s.Facts+1)
+			if j.Phase == PhaseDone {
+				s.supersede(j, repairs)
+			}
+			return err
+		})
+	case *facts.RangeStarted:
+		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeStarted(f) })
 	case *facts.RangeFailed:
 		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeFailed(f) })
 	case *facts.RangeCrashed:
@@ -89,6 +99,9 @@ func (s *State) applyToJob(f Fact) error {
 		return s.updateLiveJob(f.Job, func(j *Job) error {
 			j.Time.Add(plan.SlotTimeOf(f.Time))
 			j.Resumable, j.Numbered = f.Resumable, f.Numbered
+			if f.Suspends {
+				j.Suspended = j.progress()
+			}
 			j.end(Phase(f.Phase), plan.Time(f.At), f.Fault)
 			return nil
 		})
@@ -160,7 +173,7 @@ func (s *State) jobAdded(f *facts.JobAdded) error {
 	s.Jobs = append(s.Jobs, j)
 	s.jobs[j.ID] = j
 	if f.Key != "" {
-		k := &Key{Name: f.Key, User: j.Settings.User, Job: j.ID, Sum: SumOf(f), Temporary: f.TemporaryKey}
+		k := &Key{Name: f.Key, User: j.Settings.User, Job: j.ID, Temporary: f.TemporaryKey}
 		s.Keys = append(s.Keys, k)
 		s.keys[keyOf{k.User, k.Name}] = k
 	}
@@ -172,7 +185,10 @@ func (s *State) forget(j *Job, at plan.Time) error {
 		return fmt.Errorf("job %d is forgotten, and has not ended", j.ID)
 	}
 	if k := s.keys[keyOf{j.Settings.User, j.Key}]; k != nil {
-		k.Gone = at
+		k.Gone, k.Complete = at, j.PublicState() == pb.JobState_JOB_STATE_DONE
+		if !k.Temporary {
+			k.Identity = j.Settings.Identity
+		}
 	}
 	delete(s.jobs, j.ID)
 	i, _ := slices.BinarySearchFunc(s.Jobs, j.ID, func(x *Job, id plan.JobID) int { return cmp.Compare(x.ID, id) })
@@ -224,7 +240,10 @@ func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 		j.Retries-- // the last failure was not retried
 	}
 	j.setPaused(false, at)
-	j.Phase, j.Ended, j.Fault, j.Uploading = p, max(at, j.Submitted), why, false
+	j.Phase, j.Ended, j.Fault = p, max(at, j.Submitted), why
+	for _, g := range j.Stages {
+		g.Failed, g.Started = cut.Spans[Failure]{}, cut.Spans[*facts.RangeStarted]{}
+	}
 	if j.Before != nil && p != PhaseDone && !j.Resumable {
 		j.restore()
 	}
@@ -236,7 +255,6 @@ func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 	}
 	result, again := j.Result(), j.mayRun()
 	for i, g := range j.Stages {
-		g.Failed = cut.Spans[Failure]{}
 		isResult := g == result && j.Phase == PhaseDone
 		isCheckpoint := i > 0 && j.StagePlan(i).Cut.GetSerial()
 		if !isResult && !isCheckpoint && !again {
@@ -244,7 +262,7 @@ func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 		}
 	}
 	if !again {
-		j.Uploads = nil
+		j.Uploads, j.Uploading = nil, false
 	}
 	j.setPlan(j.Plan) // trims the plan if the job can't run again
 }

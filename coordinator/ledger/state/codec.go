@@ -3,7 +3,6 @@ package state
 import (
 	"errors"
 	"fmt"
-	"hash/fnv"
 	"sync"
 
 	"google.golang.org/protobuf/encoding/protowire"
@@ -81,23 +80,4 @@ func checkKnown(m protoreflect.Message) (err error) {
 		return err == nil
 	})
 	return err
-}
-
-// SumOf returns the hash of a job's whole submission.
-func SumOf(f *facts.JobAdded) uint64 {
-	if o := f.Settings.Overflow; o != nil {
-		return o.Submission
-	}
-	return Sum(f.Spec, f.Uploads, f.PlanOnly)
-}
-
-// Sum is a hash that distinguishes submissions with the same key.
-func Sum(spec, uploads []byte, planOnly bool) uint64 {
-	h := fnv.New64a()
-	h.Write(spec)    //nolint:errcheck // it has no errors
-	h.Write(uploads) //nolint:errcheck
-	if planOnly {
-		h.Write([]byte{1}) //nolint:errcheck
-	}
-	return h.Sum64()
 }

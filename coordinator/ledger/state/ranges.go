@@ -1,6 +1,7 @@
 package state
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -82,7 +83,7 @@ func (s *State) stageOf(r plan.Range) *Stage {
 }
 
 // Holds reports whether an object is the output of a done range. That includes outputs from before
-// a retry, which count again if the retry fails.
+// a retry, which count again if the retry fails, and those of a suspended retry.
 func (s *State) Holds(r plan.Range, object string) bool {
 	if g := s.stageOf(r); g != nil && g.holds(r.From, object) {
 		return true
@@ -94,7 +95,8 @@ func (s *State) Holds(r plan.Range, object string) bool {
 	if step := plan.IterationOf(j.Plan, r.Stage); step != nil && j.Stages[step.Before].holds(r.From, object) {
 		return true // it has become the state of the next round
 	}
-	return j.Before != nil && r.Stage < len(j.Before.Stages) && j.Before.Stages[r.Stage].holds(r.From, object)
+	others := cmp.Or(j.Before, j.Suspended).stages()
+	return r.Stage < len(others) && others[r.Stage].holds(r.From, object)
 }
 
 func (g *Stage) holds(at plan.Position, object string) bool {
@@ -142,6 +144,7 @@ func (j *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 		return fmt.Errorf("positions %d to %d of stage %d of job %d are done twice", r.From, r.To, r.Stage, j.ID)
 	}
 	g.Failed.RemoveOverlapping(r.From, r.To)
+	g.Started.RemoveOverlapping(r.From, r.To)
 	j.Time.Add(plan.SlotTimeOf(f.Time))
 	letters := j.Letters.add(f.Letters)
 	g.Letters.Add(letters, j.Letters.Width)
@@ -323,6 +326,7 @@ func (j *Job) takeFailure(r plan.Range) (g *Stage, known Failure, err error) {
 		known = x.Value
 	}
 	g.Failed.RemoveOverlapping(r.From, r.To)
+	g.Started.RemoveOverlapping(r.From, r.To)
 	return g, known, nil
 }
 
@@ -354,6 +358,18 @@ func (j *Job) rangeFailed(f *facts.RangeFailed) error {
 		if most := max((to-from)/2, 1); g.Most == 0 || most < g.Most {
 			g.Most = most
 		}
+	}
+	return nil
+}
+
+func (j *Job) rangeStarted(f *facts.RangeStarted) error {
+	r := plan.RangeOf(f.Range)
+	g, err := j.stage(r)
+	if err != nil {
+		return err
+	}
+	if g.Started.RemoveOverlapping(r.From, r.To); f.Worker != "" {
+		g.Started.Put(r.From, r.To, f)
 	}
 	return nil
 }

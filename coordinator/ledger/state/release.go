@@ -13,7 +13,7 @@ func (j *Job) Release(keepsResult bool) {
 	if !j.Phase.Over() {
 		j.end(PhaseCancelled, j.Began(), &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted"})
 	}
-	j.Before = nil
+	j.Before, j.Suspended = nil, nil
 	for _, g := range j.Stages {
 		g.Aside, g.PastRounds.AsideSum = cut.Set{}, nil
 		if g != j.Result() || !keepsResult {

@@ -11,10 +11,11 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Before is a done job's state before a retry of its dead letters.
+// Before is a done job's state before a retry of its dead letters, or the state of that retry when it failed.
 type Before struct {
 	Plan   *workpb.Plan
 	Stages []*Stage
@@ -24,6 +25,21 @@ type Before struct {
 	Ended  plan.Time
 	Rested plan.Duration
 	Pauses Pauses
+}
+
+// progress returns the state that a retry of dead letters replaces.
+func (j *Job) progress() *Before {
+	return &Before{
+		Plan: j.Plan, Stages: slices.Clone(j.Stages), Gone: j.Gone, Width: j.Letters.Width,
+		Breaks: j.Breaks, Ended: j.Ended, Rested: j.Rested, Pauses: j.Pauses,
+	}
+}
+
+func (b *Before) stages() []*Stage {
+	if b == nil {
+		return nil
+	}
+	return b.Stages
 }
 
 // Retriable reports whether the job has dead letters that can be retried. Such a job keeps the
@@ -90,13 +106,20 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 	if !j.CanReopen() {
 		return fmt.Errorf("job %d is reopened, and has nothing to try again", j.ID)
 	}
-	if j.Phase == PhaseDone {
-		j.Again++
-		j.Before = &Before{
-			Plan: j.Plan, Stages: slices.Clone(j.Stages), Gone: j.Gone, Width: j.Letters.Width,
-			Breaks: j.Breaks, Ended: j.Ended, Rested: j.Rested, Pauses: j.Pauses,
-		}
+	if f.Revision != nil && f.Revision.Settings == nil {
+		return fmt.Errorf("job %d is revised without settings", j.ID)
 	}
+	j.revise(f.Revision)
+	committed, interrupted := false, j.Fault.GetInterrupted()
+	switch retry := j.Suspended; {
+	case retry != nil && !f.DiscardFailedRetry: // its staging area stays, and so does RetryNumber
+		j.Before = j.progress()
+		j.Plan, j.Stages, j.Gone, j.Breaks = retry.Plan, retry.Stages, retry.Gone, retry.Breaks
+	case j.Phase == PhaseDone:
+		j.Again++
+		j.Before, committed = j.progress(), len(j.Commits) > 0
+	}
+	j.Suspended = nil
 	at := plan.Time(f.At)
 	j.Rested += at.Sub(j.Ended)
 	j.Phase, j.Reopened, j.Ended, j.Fault, j.Resumable = PhaseRunning, at, 0, nil, false
@@ -105,14 +128,16 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 		j.Phase = PhaseCommitting
 		return nil
 	}
-	if j.SourceBatches() == 0 {
-		j.Replanned++
+	if j.SourceBatches() == 0 && j.Before == nil {
+		if !interrupted { // then no worker has cleaned up, and the same staging area serves again
+			j.Replanned++
+		}
 		j.setPlan(nil)
 		j.Phase, j.Fragments, j.Stages = PhasePlanning, 0, []*Stage{{Width: 1, HandedOut: 1}}
 		return nil
 	}
 	if j.Retriable() {
-		j.undoSetAside()
+		j.undoSetAside(committed)
 	}
 	for n, g := range j.Stages {
 		if plan.HasRecords(j.StagePlan(n)) {
@@ -120,6 +145,56 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 		}
 	}
 	return nil
+}
+
+// revise applies the changes of a retry. Workers take variables and modules from the spec, so only the
+// retries of calls must reach the plan.
+func (j *Job) revise(r *facts.Revision) {
+	if r == nil {
+		return
+	}
+	j.Settings, j.Spec, j.Uploads, j.Uploading = r.Settings, r.Spec, r.Uploads, r.Uploading
+	j.setPlan(withCallRetries(j.Plan, r.Retries))
+	if j.Suspended != nil {
+		j.Suspended.Plan = withCallRetries(j.Suspended.Plan, r.Retries)
+	}
+}
+
+func withCallRetries(p *workpb.Plan, retries *uint32) *workpb.Plan {
+	if p == nil {
+		return nil
+	}
+	revised := func(s *workpb.StagePlan) *workpb.StagePlan {
+		if s.Calls != nil {
+			s = plan.Copy(s)
+			s.Calls = plan.Copy(s.Calls)
+			s.Calls.Retries = jobspec.CallRetries(retries, s.Calls.Final)
+		}
+		return s
+	}
+	p = plan.Copy(p)
+	p.Stages, p.Original = convert(p.Stages, revised), convert(p.Original, revised)
+	return p
+}
+
+// supersede marks the jobs whose retries are stale, now that a job has committed. The mark outlasts that
+// job. Repairs means that it has only completed its earlier output.
+func (s *State) supersede(by *Job, repairs bool) {
+	if by.Settings.Identity.GetOutput() == 0 {
+		return
+	}
+	for _, j := range s.Jobs {
+		later := by.ID > j.ID && !repairs
+		if j.SupersededBy == 0 && j.mayRun() && jobspec.Supersedes(by.Settings.Identity, j.Settings.Identity, later, len(j.Commits) > 0) {
+			j.SupersededBy = by.ID
+		}
+	}
+	by.SupersededBy = 0
+}
+
+// LostOnlyAttempt reports whether the job has failed because a batch without retries was interrupted.
+func (j *Job) LostOnlyAttempt() bool {
+	return j.Fault.GetClass() == plan.ClassExpired && j.Settings.MaxAttempts == 1 && slices.ContainsFunc(j.Plan.GetStages(), plan.RunsUsersCode)
 }
 
 // retryFrom returns the first stage that a retry of dead letters runs. That is stage 1, unless the first
@@ -139,8 +214,7 @@ func (j *Job) retryFrom(stages []*Stage) int {
 
 // undoSetAside marks the set-aside ranges of each scan as not done. Stages that depend on other
 // stages run again in full. A job that has committed is also planned again, for a new staging area.
-func (j *Job) undoSetAside() {
-	committed := j.Repair() != workpb.Repair_REPAIR_UNSPECIFIED
+func (j *Job) undoSetAside(committed bool) {
 	old, whole, gone := slices.Clone(j.Stages), j.Combines(), slices.Clone(j.Broken.List)
 	from := j.retryFrom(old)
 	j.setPlan(plan.AsPlanned(j.Plan))
@@ -248,7 +322,7 @@ func (j *Job) LettersDropped() bool { return j.Letters.Width > 0 && len(j.Letter
 // still be being packed.
 func (j *Job) dropLetters() error {
 	n := j.Letters.Width
-	j.Letters, j.Broken, j.Gone = Stage{Width: n, Front: n}, cut.Set{}, cut.Set{}
+	j.Letters, j.Broken, j.Gone, j.Suspended = Stage{Width: n, Front: n}, cut.Set{}, cut.Set{}, nil
 	if j.Phase.Over() && !j.Resumable && j.Plan != nil {
 		for i, g := range j.Stages {
 			g.Aside, g.PastRounds.AsideSum = cut.Set{}, nil

@@ -38,7 +38,7 @@ func Restore(snapshot []byte) (*State, error) {
 func termFrom(m *facts.Term) Term { return Term{Number: plan.Term(m.Number), Facts: m.Facts} }
 
 func keyFrom(m *facts.Key) *Key {
-	return &Key{Name: m.Name, User: m.User, Job: plan.JobID(m.Job), Sum: m.Sum, Gone: plan.Time(m.Gone), Temporary: m.Temporary}
+	return &Key{Name: m.Name, User: m.User, Job: plan.JobID(m.Job), Gone: plan.Time(m.Gone), Temporary: m.Temporary, Identity: m.Identity, Complete: m.Complete}
 }
 
 func certifiedFrom(m *facts.Certified) Certified {
@@ -97,6 +97,8 @@ func (r *restorer) job(m *facts.Job) *Job {
 		Rested:         plan.Duration(m.Rested),
 		Basis:          m.Basis,
 		Before:         r.before(m.Before),
+		Suspended:      r.before(m.Suspended),
+		SupersededBy:   plan.JobID(m.SupersededBy),
 		Commits:        m.Commits,
 
 		Reading:  m.Reading,
@@ -131,6 +133,7 @@ func (r *restorer) stage(m *facts.Stage) *Stage {
 		Done:           r.done(m.Done),
 		Apart:          m.Apart,
 		Failed:         failuresFrom(m.Failed),
+		Started:        startsFrom(m.Started),
 		Front:          plan.Position(m.Front),
 		Records:        m.Records,
 		Bytes:          m.Bytes,
@@ -198,6 +201,13 @@ func failuresFrom(list []*facts.FailedRange) (s cut.Spans[Failure]) {
 	for _, m := range list {
 		f := Failure{Spent: m.Spent, Reported: convert(m.Reported, plan.FenceOf), Class: m.Class, Detail: m.Detail, Isolated: m.Isolated, Calls: m.Calls}
 		s.Put(plan.Position(m.From), plan.Position(m.To), f)
+	}
+	return s
+}
+
+func startsFrom(list []*facts.RangeStarted) (s cut.Spans[*facts.RangeStarted]) {
+	for _, m := range list {
+		s.Put(plan.Position(m.Range.GetFrom()), plan.Position(m.Range.GetTo()), m)
 	}
 	return s
 }

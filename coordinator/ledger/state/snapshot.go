@@ -36,7 +36,7 @@ func (s *State) Freeze() (snapshot func() []byte) {
 func (t Term) stored() *facts.Term { return &facts.Term{Number: uint64(t.Number), Facts: t.Facts} }
 
 func (k *Key) stored() *facts.Key {
-	return &facts.Key{Name: k.Name, User: k.User, Job: uint64(k.Job), Sum: k.Sum, Gone: int64(k.Gone), Temporary: k.Temporary}
+	return &facts.Key{Name: k.Name, User: k.User, Job: uint64(k.Job), Gone: int64(k.Gone), Temporary: k.Temporary, Identity: k.Identity, Complete: k.Complete}
 }
 
 func (c Certified) stored() *facts.Certified {
@@ -84,6 +84,8 @@ func (j *Job) stored() *facts.Job {
 		Rested:         int64(j.Rested),
 		Basis:          j.Basis,
 		Before:         j.Before.stored(),
+		Suspended:      j.Suspended.stored(),
+		SupersededBy:   uint64(j.SupersededBy),
 		Commits:        j.Commits,
 
 		Reading:  j.Reading,
@@ -120,6 +122,7 @@ func (g *Stage) stored() *facts.Stage {
 		Done:           storedDone(g.Done),
 		Apart:          g.Apart,
 		Failed:         convert(g.Failed.List, storedFailure),
+		Started:        convert(g.Started.List, func(x cut.Span[*facts.RangeStarted]) *facts.RangeStarted { return x.Value }),
 		Front:          int64(g.Front),
 		Records:        g.Records,
 		Bytes:          g.Bytes,

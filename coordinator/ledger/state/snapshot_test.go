@@ -87,7 +87,7 @@ func fill(t *testing.T, r *rand.Rand, v reflect.Value) {
 func fillMessage(t *testing.T, r *rand.Rand, m proto.Message) {
 	v := reflect.ValueOf(m).Elem()
 	for i := range v.NumField() {
-		if field := v.Field(i); field.CanSet() && (field.Kind() == reflect.String || field.Kind() == reflect.Int64) {
+		if field := v.Field(i); field.CanSet() && (field.Kind() == reflect.String || field.Kind() == reflect.Int64 || field.Kind() == reflect.Uint64) {
 			fill(t, r, field)
 			return
 		}
@@ -103,7 +103,9 @@ func orderSpans(r *rand.Rand, spans reflect.Value) {
 		at, size = from+length, size+length
 		span.FieldByName("From").SetInt(from)
 		span.FieldByName("To").SetInt(at)
-		if r.IntN(3) == 0 {
+		if start, ok := span.FieldByName("Value").Interface().(*facts.RangeStarted); ok {
+			start.Range = &pb.Range{From: from, To: at}
+		} else if r.IntN(3) == 0 {
 			span.FieldByName("Value").SetZero()
 		}
 	}

@@ -61,10 +61,12 @@ type Key struct {
 	Name string
 	User string
 	Job  plan.JobID
-	Sum  uint64    // the hash of the submission
 	Gone plan.Time // when the job was forgotten; 0 before
 	// Temporary: the client made up the key, only to repeat its call.
 	Temporary bool
+	// Identity and Complete describe the job once it is forgotten. A temporary key keeps no identity.
+	Identity *workpb.JobIdentity
+	Complete bool
 }
 
 // keyOf identifies a key.
@@ -128,7 +130,11 @@ type Job struct {
 	Commits []*workpb.Commit
 	// Before is set while dead letters are being retried.
 	Before *Before
-	Time   plan.SlotTime // the slot time spent on it
+	// Suspended is the progress of a retry of dead letters that has failed. The next retry continues it.
+	Suspended *Before
+	// SupersededBy is a job whose result makes a retry of this one stale; 0 for none.
+	SupersededBy plan.JobID
+	Time         plan.SlotTime // the slot time spent on it
 	// Read is the position up to which a read-once result was read. ReadOutputs counts those
 	// outputs.
 	Read        plan.Position
@@ -162,6 +168,8 @@ type Stage struct {
 	Apart bool
 	// Failed holds the unfinished ranges that have failed. They keep their bounds.
 	Failed cut.Spans[Failure]
+	// Started holds the leases of batches that may run only once, until their outcome is logged.
+	Started cut.Spans[*facts.RangeStarted]
 	// Front is the end of the finished prefix. Records counts that prefix's output.
 	Front   plan.Position
 	Records int64
@@ -326,7 +334,7 @@ func (j *Job) Checkpoint() *workpb.Output {
 // letters.
 func (j *Job) Keeps() (result, letters bool) {
 	done := j.Phase == PhaseDone && j.ResultStage() > 0 || j.keepsScans()
-	return j.Resumable || done || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
+	return j.Resumable || j.Suspended != nil || done || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
 }
 
 // keepsScans reports whether a done job keeps the outputs of its scans, which a retry of its dead
@@ -367,8 +375,8 @@ func (j *Job) Objects() iter.Seq[*workpb.Output] {
 				return
 			}
 		}
-		for i, g := range j.Stages {
-			if !j.keepsOutputs(i) {
+		for i, g := range slices.Concat(j.Stages, j.Suspended.stages()) {
+			if i < len(j.Stages) && !j.keepsOutputs(i) {
 				continue
 			}
 			for _, x := range g.Done.List {

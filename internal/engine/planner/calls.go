@@ -54,20 +54,13 @@ func (b *builder) prepareCalls(how caller) error {
 	if calls == nil {
 		divisible := direct && !b.isOneBatch()
 		calls = &workpb.Calls{
-			Step: uint32(len(stage.GetSteps())), MayStop: divisible && !how.wholeBatch, Retries: b.callRetries(how),
+			Step: uint32(len(stage.GetSteps())), MayStop: divisible && !how.wholeBatch, Retries: jobspec.CallRetries(b.spec.Retries, how.final),
 			Final: how.final, Shared: how.shared, Timed: true,
 		}
 		stage.Calls, b.numbered = calls, b.numbered || how.numbered && scansInput(stage)
 	}
 	calls.Positions, calls.Timed = max(calls.GetPositions(), int64(how.records), 1), calls.GetTimed() && how.timed
 	return nil
-}
-
-func (b *builder) callRetries(how caller) uint32 {
-	if b.spec.Retries == nil && !how.final {
-		return jobspec.DefaultRetries
-	}
-	return b.spec.GetRetries()
 }
 
 // readsSourceDirectly reports whether the next step gets the source's own records, each of which has a

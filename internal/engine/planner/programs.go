@@ -4,7 +4,10 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
+
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -74,7 +77,7 @@ func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.Comma
 	if b.deps.Uploads.HasPrograms() {
 		program = command.Any // the program may be an upload, or run one
 	}
-	b.add(&workpb.Step{Needs: needs.OfSpec(s), Processor: &workpb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
+	b.add(&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
 	return nil
 }
 
@@ -105,7 +108,7 @@ func commandOptions(given *pb.CommandOptions, input pb.Format) *pb.CommandOption
 	}
 	o := &pb.CommandOptions{
 		InputFormat: cmp.Or(given.GetInputFormat(), input), OutputFormat: cmp.Or(given.GetOutputFormat(), pb.Format_FORMAT_LINES),
-		OkExit: given.GetOkExit(), Shell: given.GetShell(), Warm: given.GetWarm(), Env: given.GetEnv(),
+		OkExit: given.GetOkExit(), Shell: given.GetShell(), Warm: given.GetWarm(),
 	}
 	if o.GetWarm() {
 		o.InputFormat, o.OutputFormat = pb.Format_FORMAT_ARROW, pb.Format_FORMAT_ARROW
@@ -113,9 +116,46 @@ func commandOptions(given *pb.CommandOptions, input pb.Format) *pb.CommandOption
 	return o
 }
 
+// pythonOptions returns a stage's options for its step. Plans have no variables: see WithCurrentCode.
+func pythonOptions(s *pb.Stage) *pb.PythonOptions {
+	o := proto.CloneOf(cmp.Or(s.GetPythonOptions(), &pb.PythonOptions{}))
+	o.Env = nil
+	return o
+}
+
+// numberOf returns the value of Step.job_stage.
+func (b *builder) numberOf(s *pb.Stage) uint32 {
+	stages := jobspec.Stages(b.spec)
+	equal := slices.IndexFunc(stages, func(other *pb.Stage) bool { return proto.Equal(s, other) }) // b.spec may be a copy
+	return uint32(max(slices.Index(stages, s), equal) + 1)
+}
+
+// WithCurrentCode returns a step with the variables and the module that its job has now.
+func WithCurrentCode(step *workpb.Step, spec *pb.JobSpec) *workpb.Step {
+	s := jobStageOf(step, spec)
+	if s == nil {
+		return step
+	}
+	step = proto.CloneOf(step)
+	if function := step.GetPython(); function != nil {
+		function.Options = s.GetPythonOptions()
+	} else if options := step.GetCommand().GetOptions(); options != nil {
+		options.Env = jobspec.Variables(s)
+	}
+	return step
+}
+
+// jobStageOf returns the stage that Step.job_stage names, or nil.
+func jobStageOf(step *workpb.Step, spec *pb.JobSpec) *pb.Stage {
+	if stages, n := jobspec.Stages(spec), int(step.GetJobStage()); n > 0 && n <= len(stages) {
+		return stages[n-1]
+	}
+	return nil
+}
+
 // addPython adds a Python function to the current stage.
 func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
-	step := &workpb.PythonStep{Function: s.GetPython(), Options: s.GetPythonOptions()}
+	step := &workpb.PythonStep{Function: s.GetPython(), Options: pythonOptions(s)}
 	if err := python.Check(step); err != nil {
 		return processor.Fatal("stage %s: %v", b.name, err)
 	}
@@ -142,7 +182,7 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if steps := b.current.GetSteps(); b.flow.varies && len(steps) > 0 && lastOf(steps).GetUnite() != nil {
 		b.current.Steps = steps[:len(steps)-1] // this function takes the tables as they come, so the two overlap
 	}
-	b.add(&workpb.Step{Needs: needs.OfSpec(s), Processor: &workpb.Step_Python{Python: step}}, jobspec.PythonProcessor(step.GetOptions()), out)
+	b.add(&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Python{Python: step}}, jobspec.PythonProcessor(step.GetOptions()), out)
 	if err := b.addSideTables(ctx, true); err != nil {
 		return err
 	}

@@ -68,11 +68,14 @@ func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps 
 		return verifyStage(p, spec)
 	case *workpb.Window:
 		return verifyWindow(ctx, p, deps)
-	case *workpb.CommandStep, *workpb.PythonStep, *workpb.FunctionStep:
+	case *workpb.FunctionStep:
 		if !slices.ContainsFunc(jobspec.Stages(spec), func(s *pb.Stage) bool { return asksFor(spec, s, p) }) {
 			return Forged("it runs a program or function that the job does not have")
 		}
 	case *workpb.Step:
+		if takesCode := p.GetCommand() != nil || p.GetPython() != nil; takesCode && !asksFor(spec, jobStageOf(p, spec), usersCodeOf(p)) {
+			return Forged("it runs a program or function that the job does not have")
+		}
 		return verifyNeeds(p, spec)
 	case *workpb.RepeatStep:
 		return verifyRepeat(p, spec)
@@ -167,7 +170,9 @@ func asksFor(spec *pb.JobSpec, s *pb.Stage, step proto.Message) bool {
 		options := commandOptions(s.GetCommandOptions(), p.GetOptions().GetInputFormat())
 		return s.GetCommand() != "" && err == nil && slices.Equal(argv, p.GetArgv()) && proto.Equal(options, p.GetOptions())
 	case *workpb.PythonStep:
-		return s.GetPython() != "" && s.GetPython() == p.GetFunction() && proto.Equal(s.GetPythonOptions(), p.GetOptions())
+		options := pythonOptions(s)
+		options.Module = p.GetOptions().GetModule() // the spec's module runs in its place
+		return s.GetPython() != "" && s.GetPython() == p.GetFunction() && proto.Equal(options, p.GetOptions())
 	case *workpb.FunctionStep:
 		return s.GetFunction() != "" && s.GetFunction() == p.GetName()
 	}

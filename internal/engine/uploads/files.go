@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"sync"
 	"syscall"
@@ -47,7 +48,7 @@ func (f *Files) Table(t *workpb.Table) *Files {
 }
 
 // HasPrograms reports whether any upload is for the job's programs.
-func (f *Files) HasPrograms() bool { return f != nil && f.programs }
+func (f *Files) HasPrograms() bool { return f != nil && len(f.programs) > 0 }
 
 // Has reports whether a path is that of an uploaded input or table.
 func (f *Files) Has(path string) (there bool) {
@@ -120,12 +121,12 @@ func (f *Files) Programs() (string, error) {
 	if !f.HasPrograms() {
 		return "", nil
 	}
-	folder := filepath.Join(f.folder, "programs")
+	folder := filepath.Join(f.folder, "version-"+strconv.Itoa(len(f.files)), "programs") // a retry appends changed files
 	f.mu.Lock()
 	f.names = append(f.names, folder+"/", "")
 	f.mu.Unlock()
 	for i, file := range f.files {
-		if !file.GetProgram() {
+		if !file.GetProgram() || f.programs[file.GetName()] != i {
 			continue
 		}
 		if !filepath.IsLocal(file.GetName()) {

@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -38,7 +39,7 @@ type job struct {
 	files    []*pb.Upload
 	inputs   []*pb.Upload
 	tables   map[string][]*pb.Upload // by name
-	programs bool                    // some files are for programs
+	programs map[string]int          // see output.LatestPrograms
 	at       map[string]int          // index into files by client path, for inputs and tables
 }
 
@@ -62,7 +63,7 @@ func (u *Uploads) Of(ctx context.Context, of *workpb.JobContext) *Files {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	j := u.jobs[of.GetJob()]
-	if j == nil {
+	if j == nil || len(j.files) != len(of.GetUploads()) { // the worker may have missed the end before a retry
 		j = newJob(of, u.folder)
 		u.jobs[j.number] = j
 	}
@@ -76,13 +77,12 @@ func (u *Uploads) Of(ctx context.Context, of *workpb.JobContext) *Files {
 func newJob(of *workpb.JobContext, folder string) *job {
 	j := &job{
 		number: of.GetJob(), folder: filepath.Join(folder, "uploads-"+strconv.FormatUint(of.GetJob(), 10)),
-		files: of.GetUploads(), at: map[string]int{}, tables: map[string][]*pb.Upload{},
+		files: of.GetUploads(), programs: output.LatestPrograms(of.GetUploads()), at: map[string]int{}, tables: map[string][]*pb.Upload{},
 	}
 	for i, file := range j.files {
 		if !file.GetProgram() {
 			j.at[file.GetPath()] = i
 		}
-		j.programs = j.programs || file.GetProgram()
 		if IsInput(file) {
 			j.inputs = append(j.inputs, file)
 		} else if file.GetTable() {
@@ -108,7 +108,7 @@ func (u *Uploads) End(number uint64) error {
 	}
 	delete(u.jobs, number)
 	for _, c := range u.copies {
-		if c.job == j {
+		if c.job.number == number {
 			u.drop(c)
 		}
 	}

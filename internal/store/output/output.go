@@ -51,6 +51,18 @@ func UploadPrefix(job uint64) string { return JobPrefix(job) + "upload/" }
 // UploadName returns the name of the upload with the given index in a job's list.
 func UploadName(job uint64, index int) string { return UploadPrefix(job) + strconv.Itoa(index) }
 
+// LatestPrograms returns the index of each program's file in a job's uploads, by name. A retry appends the
+// files that have changed.
+func LatestPrograms(files []*pb.Upload) map[string]int {
+	latest := map[string]int{}
+	for i, f := range files {
+		if f.GetProgram() {
+			latest[f.GetName()] = i
+		}
+	}
+	return latest
+}
+
 // BatchPrefix returns the prefix of a job's batch outputs and dead letters.
 func BatchPrefix(job uint64) string { return JobPrefix(job) + "stage-" }
 

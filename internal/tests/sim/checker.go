@@ -9,6 +9,8 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -52,6 +54,7 @@ type jobModel struct {
 	done       bool // it succeeded
 	took       time.Duration
 	before     []stageModel // the stages before a retry of dead letters
+	suspended  *jobModel    // the job when a retry of dead letters failed, if the next one continues it
 	planBefore *workpb.Plan
 	results    []uint64 // of the finished scan, if a stage is over its records
 	restarted  bool
@@ -188,6 +191,12 @@ func (b *checker) checkFact(f state.Fact) {
 		}
 	case *facts.JobReopened:
 		job := b.durable.Job(id)
+		if f.Revision != nil && !proto.Equal(job.Settings, f.Revision.Settings) {
+			b.fail("job %d lacks the changes of its retry", id)
+		}
+		if f.DiscardFailedRetry {
+			b.jobs[id].suspended = nil
+		}
 		b.reopened(b.jobs[id], job.Before != nil && job.ResultStage() == 0)
 		for i, t := range b.jobs[id].stages {
 			b.jobs[id].stages[i].earlier = len(t.done)
@@ -201,6 +210,9 @@ func (b *checker) checkFact(f state.Fact) {
 	case *facts.JobEnded:
 		j := b.jobs[id]
 		j.overlong = j.inputCount() > b.w.params.ledger.MaxOutputs
+		if f.Suspends {
+			j.suspended = new(*j)
+		}
 		if j.before != nil && !j.sending() {
 			j.stages, j.plan = j.before, j.planBefore
 			j.results = j.def.resultsIn(j.stages[0].between(0, j.stages[0].width))
@@ -438,7 +450,7 @@ func (b *checker) checkEnd(id plan.JobID) {
 			b.fail("job %d fails for no reason: %+v", id, job.Fault)
 		}
 	case state.PhaseCancelled:
-		if j.def.cancelAt == 0 && !b.replaced(id) {
+		if j.def.cancelAt == 0 && !b.replaced(id) && !b.w.params.ledger.LoneWorker {
 			b.fail("job %d is cancelled without a request", id)
 		}
 	}

@@ -5,9 +5,12 @@ import (
 	"encoding/binary"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // client submits one job, and repeats every request that gets no answer.
@@ -17,7 +20,7 @@ type client struct {
 	id          plan.JobID // 0 before it is accepted
 	over        bool
 	resubmitted bool
-	retried     bool
+	retries     int
 	pending     bool // its retry, removal or second submission is not answered yet
 	readTo      plan.Position
 	result      []piece
@@ -183,9 +186,9 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 	if to == from && !over {
 		return
 	}
-	retried := c.retried
+	retries := c.retries
 	leader.promise(func() {
-		if c.readTo != from || c.over || c.pending || c.retried != retried {
+		if c.readTo != from || c.over || c.pending || c.retries != retries {
 			return // another poll has read it
 		}
 		c.readTo, c.result = to, append(c.result, list...)
@@ -201,12 +204,12 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 func (c *client) finish() {
 	c.pending = true
 	switch j := c.w.checker.durable.Job(c.id); {
-	case j != nil && j.CanReopen() && (!c.retried || j.Sending()) && c.w.chance(0.7):
-		c.retried, c.readTo, c.result = true, 0, nil
+	case j != nil && j.CanReopen() && (c.retries == 0 || j.Sending() || j.Suspended != nil && c.retries == 1) && c.w.chance(0.7):
+		c.retries, c.readTo, c.result = c.retries+1, 0, nil
 		if c.w.chance(0.7) {
 			c.def.flaws, c.def.fixed = nil, true
 		}
-		c.request(ledger.JobRetried{Job: c.id}, func(ledger.Answer) { c.pending = false })
+		c.retry(j)
 	case c.w.chance(0.2):
 		c.w.checker.jobs[c.id].removed = true
 		c.request(ledger.JobRemoved{Job: c.id}, func(ledger.Answer) { c.over = true })
@@ -219,6 +222,31 @@ func (c *client) finish() {
 	default:
 		c.over = true
 	}
+}
+
+// retry retries the job, often with other limits or new uploads. It sometimes cancels a first retry.
+func (c *client) retry(j *state.Job) {
+	w, e := c.w, ledger.JobRetried{Job: c.id, DiscardFailedRetry: c.w.chance(0.2)}
+	if w.chance(0.5) {
+		s := proto.CloneOf(j.Settings)
+		s.Priority, s.Limits.Concurrency = int32(w.pick(-1, 1)), uint32(w.pick(0, 4))
+		s.Limits.Deadline, s.Limits.RetryBudget = nil, 0
+		if w.chance(0.5) {
+			s.MaxBad = &facts.Allowance{Records: uint64(c.def.records)}
+		}
+		e.Revision = &facts.Revision{
+			Settings: s, Spec: j.Spec, Uploads: j.Uploads, Uploading: j.Uploading || w.chance(0.3), Retries: new(cmp.Or(s.MaxAttempts, 4) - 1),
+		}
+	}
+	cancels := c.retries == 1 && j.Phase == state.PhaseDone && w.chance(0.4)
+	c.request(e, func(ledger.Answer) {
+		c.pending = false
+		w.after(w.between(0, time.Second), c.uploaded)
+		if cancels {
+			c.def.cancelAt = w.between(1, 3*time.Second)
+			w.after(c.def.cancelAt, func() { c.request(ledger.JobCancelled{Job: c.id}, c.checkFound) })
+		}
+	})
 }
 
 // slowRead is how long a slow reader takes. That is longer than the short keep times.

@@ -270,9 +270,9 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	if once && a.Kind != plan.KindSetAside && slices.ContainsFunc(b.validRuns(job), needless) {
 		b.fail("%v runs twice", a.Range)
 	}
-	rerun := func(r *run) bool { // by the same leader, in the same run of the job
+	rerun := func(r *run) bool { // by any leader, in the same run of the job
 		started := r.class != plan.ClassInputGone && r.class != plan.ClassUnable
-		return again(r) && r.fence.Term == a.Fence.Term && r.fence.Basis >= logged.Basis && started
+		return again(r) && r.fence.Basis >= logged.Basis && started
 	}
 	usersCode := n > 0 && len(a.plan.Stages[n-1].Requires) > 0
 	if a.def.runsOnce() && usersCode && logged != nil && logged.MaxBad().None() && !before && slices.ContainsFunc(b.validRuns(job), rerun) {

@@ -22,7 +22,7 @@ func (w *world) makeLarge(d *jobDef) {
 	s := d.settings
 	if w.chance(0.2) {
 		sum := sha256.Sum256([]byte(d.key))
-		s.Overflow = &facts.StoredSpec{ObjectBytes: 1 << 20, Sha256: sum[:], Submission: dice(uint64(d.number)), StageBytes: int64(w.pick(0, 1<<20))}
+		s.Overflow = &facts.StoredSpec{ObjectBytes: 1 << 20, Sha256: sum[:], StageBytes: int64(w.pick(0, 1<<20))}
 	}
 	d.listed = !d.plan.Stages[0].Cut.GetSerial() && w.chance(0.2)
 	if !w.chance(0.2) {

@@ -76,6 +76,13 @@ func (j *jobModel) sending() bool {
 func (b *checker) reopened(j *jobModel, committed bool) {
 	j.over = false
 	switch {
+	case j.suspended != nil:
+		b.w.note("continued retry")
+		retry := j.suspended
+		j.stages, j.plan, j.results, j.suspended, committed = retry.stages, retry.plan, retry.results, nil, false
+		if !slices.ContainsFunc(j.stages, stageModel.hasAside) {
+			return
+		}
 	case j.done:
 		j.before, j.planBefore = j.stages, j.plan
 	case j.sending(): // some of its result may be sent

@@ -1,0 +1,152 @@
+package coordinator
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/wire"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// change is a checked request for a retry. It is made outside the owner, because the job's spec may be in the
+// store.
+type change struct {
+	ledger.JobRetried
+	large []byte   // see wire.Shorten
+	code  []string // see RetryJobResponse.changed_code
+
+	// The job when the change was made.
+	basis        uint64
+	settings     *facts.Settings
+	live         bool
+	keepsPlan    bool // it has ended with finished batches
+	lacksUploads bool // it has ended during an upload
+}
+
+// revise applies a request's changes to a copy of a job's definition, and checks the result.
+func (l *leader) revise(ctx context.Context, id plan.JobID, r *pb.RetryJobRequest) (*change, error) {
+	c := &change{JobRetried: ledger.JobRetried{Job: id, DiscardFailedRetry: r.GetDiscardFailedRetry()}}
+	old, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
+		c.basis, c.settings, c.live = sj.Basis, sj.Settings, !sj.Phase.Over()
+		if !c.live && !sj.CanReopen() {
+			return nil, l.nothingToRetry(sj)
+		}
+		c.keepsPlan, c.lacksUploads = !c.live && sj.SourceBatches() > 0, !c.live && sj.Uploading
+		return definitionOf(sj), nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	if old, err = l.c.overflows.Context(ctx, old); err != nil {
+		return nil, unread(err)
+	}
+	spec, faults := jobspec.Retried(old.Spec, r)
+	if err := cmp.Or(rpc.Invalid(faults), checkUploads(r.GetPrograms(), l.c.config.MaxUpload)); err != nil {
+		return nil, err
+	}
+	files, replaced := withPrograms(old.Uploads, r.GetPrograms())
+	addsFiles := len(files) > len(old.Uploads)
+	if !addsFiles && proto.Equal(spec, old.Spec) {
+		return c, nil
+	}
+	if err := l.checkChange(ctx, c, old, &pb.SubmitJobRequest{Spec: spec, Uploads: files, User: r.GetUser()}); err != nil {
+		return nil, err
+	}
+	c.code = slices.Compact(slices.Sorted(slices.Values(append(replaced, changedModules(old.Spec, spec)...))))
+	c.Revision, c.large = wire.Revision(c.settings, spec, files)
+	c.Revision.Uploading = addsFiles || c.lacksUploads
+	s := c.Revision.Settings
+	s.FormerSecrets, s.PlannedLimits = formerSecrets(s.FormerSecrets, old.Spec, spec), nil
+	if c.keepsPlan {
+		s.PlannedLimits = cmp.Or(c.settings.PlannedLimits, old.Spec.Limits, &pb.Limits{})
+	}
+	return c, nil
+}
+
+// definitionOf returns a job's spec and uploads, which an overflow.Reader must complete.
+func definitionOf(sj *state.Job) *workpb.JobContext {
+	return &workpb.JobContext{Spec: wire.Spec(sj.Spec), Uploads: wire.Uploads(sj.Uploads), Overflow: sj.StoredSpec()}
+}
+
+// checkChange gives a changed job the checks of a new submission, and those of a retry.
+func (l *leader) checkChange(ctx context.Context, c *change, old *workpb.JobContext, r *pb.SubmitJobRequest) error {
+	caller, err := submitter(ctx, r)
+	if err = cmp.Or(err, checkSubmission(r, l.c.config.LoneWorker), checkUploads(r.Uploads, l.c.config.MaxUpload)); err != nil {
+		return err
+	}
+	name, isOwner := l.names.name(c.Job), caller.user == c.settings.User || l.c.config.LoneWorker
+	needsOwner := len(r.Uploads) > len(old.Uploads) || len(jobspec.OwnersChanges(old.Spec, r.Spec)) > 0
+	switch planned := jobspec.PlanChanges(old.Spec, r.Spec); {
+	case needsOwner && !isOwner:
+		return rpc.Errorf(api.Forbidden, "only its owner, %q, may change the variables, the code or the labels of job %s: retry it without these changes", c.settings.User, name)
+	case len(planned) > 0 && c.keepsPlan:
+		return rpc.Errorf(api.Invalid, "job %s has finished batches, whose plan depends on %s: leave that as it was, or start a new job", name, strings.Join(planned, ", "))
+	case proto.Size(r) > protocol.MaxMessageBytes:
+		return rpc.Errorf(api.Invalid, "with these changes, job %s has more than %d bytes: put large values in files", name, protocol.MaxMessageBytes)
+	case r.Spec.Priority > old.Spec.Priority:
+		return checkPriority(ctx, r.Spec)
+	}
+	return nil
+}
+
+// withPrograms appends the new and the changed programs to a job's uploads, and names the changed ones. An
+// object never changes, so each version of a file has its own index, and the last one counts.
+func withPrograms(files, current []*pb.Upload) (all []*pb.Upload, replaced []string) {
+	all, latest := slices.Clip(files), output.LatestPrograms(files)
+	for n, f := range current {
+		i, known := latest[f.GetName()]
+		if !f.GetProgram() || known && sameContent(contentOf(files, i), contentOf(current, n)) {
+			continue
+		}
+		f = proto.CloneOf(f)
+		f.Sha256, f.SameAs = contentOf(current, n).GetSha256(), 0
+		if all = append(all, f); known {
+			replaced = append(replaced, f.GetName())
+		}
+	}
+	return all, replaced
+}
+
+// contentOf returns the upload that carries the content of file i.
+func contentOf(files []*pb.Upload, i int) *pb.Upload {
+	return files[cmp.Or(int(files[i].GetSameAs()), i+1)-1]
+}
+
+func sameContent(a, b *pb.Upload) bool {
+	return len(a.GetSha256()) > 0 && bytes.Equal(a.GetSha256(), b.GetSha256()) || proto.Equal(a, b)
+}
+
+// changedModules names the Python files whose code differs between two versions of a job.
+func changedModules(before, after *pb.JobSpec) (paths []string) {
+	old := jobspec.Stages(before)
+	for i, stage := range jobspec.Stages(after) {
+		if path, _, _ := jobspec.SplitPython(stage.GetPython()); moduleVersion(stage) != moduleVersion(old[i]) {
+			paths = append(paths, path)
+		}
+	}
+	return paths
+}
+
+// moduleVersion returns a module's text, or the version that it declares. A generated text differs in each run.
+func moduleVersion(stage *pb.Stage) string {
+	text := stage.GetPythonOptions().GetModule()
+	if _, rest, found := strings.Cut(text, "# millrace-version:"); found && strings.HasPrefix(stage.GetPython(), "<") {
+		text, _, _ = strings.Cut(rest, "\n")
+	}
+	return text
+}

@@ -37,6 +37,11 @@ func isFileName(path string) bool {
 	return uncompressed != path || source.FormatCalled(path) != pb.Format_FORMAT_UNSPECIFIED || source.Unwritable(path) != ""
 }
 
+// namesFolder reports whether a value of --output is a folder, or a pattern for the files of one.
+func namesFolder(path string) bool {
+	return strings.Contains(location.Base(path), "*") || path != Stdout && !isFileName(path)
+}
+
 // ifExistsPath is the field of --overwrite, --append and --overwrite-partitions.
 const ifExistsPath = "sink.files.if_exists"
 
@@ -71,12 +76,13 @@ func (f *Flags) checkIfExists() error {
 // resolveOutput removes that folder.
 func (f *Flags) resolveOutput(job *Job) error {
 	spec, to := job.Spec, job.Spec.GetSink().GetFiles()
+	overwrites := f.anyGiven("overwrite") && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
 	switch path := to.GetFolder(); {
 	case isKafka(path):
 		return resolveTopic(spec.GetSink())
 	case jobspec.IsPostgres(path), path == "" && spec.GetSink().GetPostgres() != nil:
 		return resolveTable(spec.GetSink())
-	case !f.anyGiven("output") || path != Stdout && !isFileName(path), strings.Contains(location.Base(path), "*"):
+	case !f.anyGiven("output"), namesFolder(path):
 		return f.resolveFolder(spec.GetSink())
 	case f.anyGiven("output-name"):
 		return errors.New("--output-name writes many files, so --output must be a folder, such as out/")
@@ -84,14 +90,14 @@ func (f *Flags) resolveOutput(job *Job) error {
 		return errors.New("--partition-by writes many files, so --output must be a folder, such as out/")
 	case f.anyGiven("append", "overwrite-partitions"):
 		return errors.New("--append and --overwrite-partitions add files to a folder, so --output must be one, such as out/")
-	case path == Stdout && f.anyGiven("overwrite") && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE:
+	case path == Stdout && overwrites:
 		return errors.New("--overwrite can't replace standard output: leave it out, or give --output a file")
 	case path == Stdout:
 		spec.Sink = &pb.Sink{Format: spec.GetSink().GetFormat(), Parquet: spec.GetSink().GetParquet()}
 	case spec.GetFollow() != nil:
 		return fmt.Errorf("a stream adds a file at each checkpoint, so it can't write just the file %s: use a folder (-o out/), or redirect standard output", path)
 	default:
-		job.OutputFile, job.Overwrite = path, f.anyGiven("overwrite") && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
+		job.OutputFile, job.Overwrite = path, overwrites
 		if spec.Sink = (&pb.Sink{Parquet: spec.GetSink().GetParquet()}); spec.Sink.Parquet == nil || repeatsName(spec.Sink.Parquet, path) {
 			spec.Sink = nil
 		}
@@ -116,7 +122,8 @@ func (f *Flags) resolveFolder(sink *pb.Sink) error {
 		files.Folder, files.Extension = location.Dir(files.GetFolder()), name[1:]
 	}
 	number, suitsText := jobspec.ParseEnum(pb.Compression(0).Descriptor(), jobspec.ShortName(sink.GetParquet().GetCompression()))
-	if isNumbered := files != nil && files.GetName() == ""; isNumbered && f.anyGiven("compression") && suitsText {
+	isNumbered := files != nil && files.GetName() == ""
+	if isNumbered && f.anyGiven("compression") && suitsText {
 		files.Compression, sink.Parquet.Compression = pb.Compression(number), pb.ParquetCodec_PARQUET_CODEC_UNSPECIFIED
 		if proto.Size(sink.GetParquet()) == 0 {
 			sink.Parquet = nil

@@ -101,8 +101,10 @@ func mayConvert(from, to arrow.Field) bool {
 		return arrow.IsInteger(from.Type.ID()) || slices.Contains([]string{"HUGEINT", "UUID", "ENUM"}, kindOf(own))
 	case theirs == "UUID":
 		return own == "VARCHAR"
+	case isNumberType(to.Type):
+		return isNumberType(from.Type)
 	}
-	return isNumberType(from.Type) && isNumberType(to.Type) || isLocalTime(from.Type) && isLocalTime(to.Type)
+	return isLocalTime(from.Type) && isLocalTime(to.Type)
 }
 
 // convertExactly converts values to the result of fittedField. Its error describes a value that doesn't fit. The
@@ -159,7 +161,8 @@ func unlessChanged(col, converted arrow.Array, same func(row int) bool) (arrow.A
 func convertNumbers(col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 	from := col.DataType().ID()
 	isChecked := arrow.IsInteger(from) && !arrow.IsDecimal(to.ID()) // by Arrow, which is faster
-	if isChecked || from == arrow.FLOAT32 && to.ID() == arrow.FLOAT64 {
+	widensFloat := from == arrow.FLOAT32 && to.ID() == arrow.FLOAT64
+	if isChecked || widensFloat {
 		if converted, err := compute.CastToType(context.Background(), col, to); err == nil {
 			return converted, nil
 		}

@@ -34,7 +34,8 @@ func AppendFolder(to []byte, column string, value []byte, null bool) []byte {
 	for i := 0; i < len(value); {
 		c := value[i]
 		r, size := utf8.DecodeRune(value[i:])
-		if isUnreserved(c) && (i > 0 || !spellsNull) || size > 1 && unicode.IsGraphic(r) {
+		isPlain := isUnreserved(c) || size > 1 && unicode.IsGraphic(r)
+		if beginsNull := spellsNull && i == 0; isPlain && !beginsNull {
 			to, i = append(to, value[i:i+size]...), i+size
 			continue
 		}
@@ -45,7 +46,8 @@ func AppendFolder(to []byte, column string, value []byte, null bool) []byte {
 }
 
 func isUnreserved(c byte) bool {
-	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || c == '-' || c == '_' || c == '.' || c == '~'
+	isLetter, isDigit := 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z', '0' <= c && c <= '9'
+	return isLetter || isDigit || strings.IndexByte("-_.~", c) >= 0
 }
 
 // FolderValues yields the name and the escaped value of each folder such as country=AT in a path of
@@ -55,7 +57,8 @@ func FolderValues(folders string) iter.Seq2[string, string] {
 		for rest := folders; strings.Contains(rest, "="); {
 			slash := strings.LastIndexByte(rest, '/')
 			name, value, found := strings.Cut(rest[slash+1:], "=")
-			if found && name != "" && !strings.Contains(value, "=") && !yield(name, value) {
+			isPartition := found && name != "" && !strings.Contains(value, "=")
+			if isPartition && !yield(name, value) {
 				return
 			}
 			rest = rest[:max(slash, 0)]

@@ -44,10 +44,8 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		return processor.Unable("this worker can't follow an input")
 	}
 	of := p.spec.GetSource()
-	if text, err := source.Decoded(strings.NewReader("\n"), of); err == nil {
-		if line, err := io.ReadAll(text); err != nil || string(line) != "\n" {
-			return processor.Fatal("text in %s can't be followed, because its newline has several bytes: pipe it through iconv -f %[1]s -t utf-8", of.GetEncoding())
-		}
+	if err := checkNewline(of); err != nil {
+		return err
 	}
 	start, err := p.deps.Begin(ctx, p.spec)
 	if err != nil {
@@ -56,9 +54,52 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	defer os.RemoveAll(filepath.Dir(start.Path))
 	rename := strings.NewReplacer(start.Path, start.Name).Replace // messages must not name the temporary file
 	defer func() { err = reword(failure(err), rename) }()
+	p.useSample(ctx, start.Path, rename)
+	if err := p.readSample(ctx); err != nil {
+		return err
+	}
+	if err := p.look(ctx); err != nil {
+		return err
+	}
+	b, err := p.build(ctx)
+	if err != nil {
+		return err
+	}
+	if err := cmp.Or(b.checkFollow(), p.checkOptions()); err != nil {
+		return err
+	}
+	resultFormat, err := b.results(ctx)
+	if err != nil {
+		return err
+	}
+	stage := b.streamStage()
+	step := stage.Steps[0].GetStream()
+	step.Folders, step.Start, step.WholeFiles = p.followedFolders(), start.Positions, b.needsWholeFiles(of)
+	if !start.Since.IsZero() {
+		step.Since = new(start.Since.UnixMicro())
+	}
+	p.plan.Stages = []*workpb.StagePlan{stage}
+	p.plan.ResultColumns, p.plan.ResultFormat = b.flow.columns, resultFormat
+	p.plan.Fragments = []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: checkpoints, Records: -1}}
+	return nil
+}
+
+// checkNewline refuses an encoding in which a stream can't find the ends of lines.
+func checkNewline(of *pb.Source) error {
+	if text, err := source.Decoded(strings.NewReader("\n"), of); err == nil {
+		if line, err := io.ReadAll(text); err != nil || string(line) != "\n" {
+			return processor.Fatal("text in %s can't be followed, because its newline has several bytes: pipe it through iconv -f %[1]s -t utf-8", of.GetEncoding())
+		}
+	}
+	return nil
+}
+
+// useSample replaces a stream's source by the file with its first records. Rename keeps that file's path out of notes.
+func (p *planner) useSample(ctx context.Context, path string, rename func(string) string) {
+	of := p.spec.GetSource()
 	p.spec = proto.CloneOf(p.spec)
 	p.spec.Source = &pb.Source{
-		Files: []string{start.Path}, Format: of.GetFormat(), Csv: of.GetCsv(), MaxRecordBytes: of.MaxRecordBytes, Encoding: of.GetEncoding(), Types: of.GetTypes(),
+		Files: []string{path}, Format: of.GetFormat(), Csv: of.GetCsv(), MaxRecordBytes: of.MaxRecordBytes, Encoding: of.GetEncoding(), Types: of.GetTypes(),
 		RecordStart: of.GetRecordStart(), AllText: of.GetAllText(), IgnoreErrors: of.GetIgnoreErrors(),
 		HivePartitioning: of.HivePartitioning, Filename: of.GetFilename(),
 	}
@@ -77,6 +118,10 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if p.spec.GetLimits().GetMaxBad() == nil { // a stream has no limit by default
 		proto.Merge(p.spec, &pb.JobSpec{Limits: &pb.Limits{MaxBad: jobspec.BadPercent(100)}})
 	}
+}
+
+// readSample is readSource for a stream. It refuses formats that can't be followed.
+func (p *planner) readSample(ctx context.Context) error {
 	if err := p.readSource(ctx); err != nil {
 		return err
 	}
@@ -86,30 +131,6 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if f := p.plan.GetFormat(); formats.Of(f).Binary() {
 		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s: remove `follow` (--follow, --until)", jobspec.ShortName(f))
 	}
-	if err := p.look(ctx); err != nil {
-		return err
-	}
-	b, err := p.build(ctx)
-	if err != nil {
-		return err
-	}
-	if err := cmp.Or(b.checkFollow(), p.checkOptions()); err != nil {
-		return err
-	}
-	resultFormat, err := b.results(ctx)
-	if err != nil {
-		return err
-	}
-	stage := b.streamStage()
-	stage.Steps[0].GetStream().Folders = p.followedFolders()
-	stage.Steps[0].GetStream().Start = start.Positions
-	stage.Steps[0].GetStream().WholeFiles = b.needsWholeFiles(of)
-	if !start.Since.IsZero() {
-		stage.Steps[0].GetStream().Since = new(start.Since.UnixMicro())
-	}
-	p.plan.Stages = []*workpb.StagePlan{stage}
-	p.plan.ResultColumns, p.plan.ResultFormat = b.flow.columns, resultFormat
-	p.plan.Fragments = []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: checkpoints, Records: -1}}
 	return nil
 }
 

@@ -52,8 +52,8 @@ func (p *planner) onlyQuery() string {
 	return p.graph.stages[0].stage.GetSql()
 }
 
-// allFiles returns the plan's fragments, and those that are held back. For a stream, it returns the files that
-// its sample stands for.
+// allFiles returns the input files whose paths give the folder columns. The plan's fragments are not enough: they
+// lack the objects that are held back, and a stream's only fragment is a temporary file with its first records.
 func (p *planner) allFiles() []*workpb.Fragment {
 	if len(p.followedFiles) > 0 {
 		return p.followedFiles

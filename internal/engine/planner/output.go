@@ -229,7 +229,8 @@ func (b *builder) convertsText(step *workpb.EncodeStep) bool {
 		sharesColumns = b.before.GetFileEncoding().GetExisting() != nil
 	}
 	isDeclared := b.flow.isProgramTable() && len(b.flow.columns) > 0 && step.GetFormat() == b.flow.format
-	return isDeclared && (b.spec.GetFollow() != nil || step.GetDelimiter() != 0 || sharesColumns)
+	needsRecords := b.spec.GetFollow() != nil || step.GetDelimiter() != 0 || sharesColumns
+	return isDeclared && needsRecords
 }
 
 // extension returns the job's extension for numbered files, or that of the folder's files, of the folder's own
@@ -268,11 +269,12 @@ func (b *builder) compress(step *workpb.EncodeStep, ext string) (string, error) 
 	}
 	own = cmp.Or(own, named)
 	has := func(f *workpb.Fragment) bool { return f.GetCompression() == own }
+	needsProgram := own == pb.Compression_COMPRESSION_BZIP2 && !b.passesText(row.ID) // Millrace only reads bzip2
 	switch {
 	case own == pb.Compression_COMPRESSION_UNSPECIFIED:
 	case b.held != nil && !slices.ContainsFunc(b.held.Files, has):
 		return "", otherCompression(jobspec.ShortName(b.held.Files[0].GetCompression()), jobspec.ShortName(own))
-	case own == pb.Compression_COMPRESSION_BZIP2 && !b.passesText(row.ID), jobspec.Compresses(own) && !row.WritesCompressed:
+	case needsProgram, jobspec.Compresses(own) && !row.WritesCompressed:
 		return "", processor.Fatal("Millrace can't compress files of %s by %s: choose another compression, name or folder", row.Title, jobspec.ShortName(own))
 	case own != named:
 		return plain + jobspec.CompressionSuffix(own), nil

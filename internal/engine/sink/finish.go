@@ -45,7 +45,7 @@ func (f *bucketFolder) FinishCommits(ctx context.Context) ([]string, error) {
 
 // finishBeforeList finishes the commits that began while the job ran, unless the job's list can't depend on them.
 func (f *layout) finishBeforeList(ctx context.Context, in finisher) (err error) {
-	if onlyAdds := f.mode == appends && f.pattern == "" && len(f.repair.files) == 0; !onlyAdds {
+	if onlyAdds := f.mode == appends && f.pattern == "" && !f.repair.isRetry(); !onlyAdds {
 		_, err = f.finishAll(ctx, in, f.job)
 	}
 	return err

@@ -45,7 +45,7 @@ func (m mode) shares() bool { return m == appends || m == overwritesPartitions }
 func (m mode) removes() bool { return m == overwrites || m == overwritesPartitions }
 
 // layout has the rules that folders and buckets share: the names of a job's files, and which other files its
-// commit may touch. It does no I/O.
+// commit may touch. It changes no file.
 type layout struct {
 	path        string
 	mode        mode

@@ -16,13 +16,21 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// repair is what a retry knows about its job's earlier commits. It finds their files by name.
+// repair lets a retry find the files of its job's earlier commits, whose names have the commitName.
 type repair struct {
-	id       string           // the job's
-	files    map[string]int64 // how many each commit has written, by commitName; empty unless this is a retry
-	replaces bool             // the retry's result is whole
-	// mayFollow means that a later retry may have to recognize this commit.
-	mayFollow bool
+	id        string           // the job's ID
+	files     map[string]int64 // the number of files of each commit that the coordinator knows, by commitName
+	replaces  bool             // the retry writes the whole result again, and not only the missing rows
+	mayFollow bool             // a later retry may have to recognize this commit
+}
+
+// isRetry reports whether the job has committed before.
+func (r repair) isRetry() bool { return len(r.files) > 0 }
+
+// knows reports whether the coordinator has learned of a commit. It hasn't if a retry failed after its commit.
+func (r repair) knows(commit string) bool {
+	_, known := r.files[commit]
+	return known
 }
 
 func repairOf(job *workpb.JobContext) repair {
@@ -57,7 +65,7 @@ func modeOf(job *workpb.JobContext) mode {
 // doesn't know them. The count shows the next retry whether they are complete. The marker keeps its names
 // apart, because it has the same number if a power failure has undone the end of a run's log.
 func (f *layout) repairSuffix(n int) string {
-	if len(f.repair.files) == 0 {
+	if !f.repair.isRetry() {
 		return ""
 	}
 	return fmt.Sprintf("-of-%d-%.4s", n, f.marker)
@@ -70,21 +78,20 @@ var partPattern = sync.OnceValue(func() *regexp.Regexp {
 
 // owns reports whether this is a retry, and a commitName is one of its job's.
 func (r repair) owns(commit string) bool {
-	_, known := r.files[commit]
-	return known || len(r.files) > 0 && (commit == r.id || strings.HasPrefix(commit, r.id+retryInfix))
+	hasJobID := commit == r.id || strings.HasPrefix(commit, r.id+retryInfix)
+	return r.knows(commit) || r.isRetry() && hasJobID
 }
 
 // mayRemove reports whether a retry removes a file: one that it replaces, or that a failed retry has left.
 func (r repair) mayRemove(name string) bool {
-	if len(r.files) == 0 {
+	if !r.isRetry() {
 		return false
 	}
 	part := partPattern().FindStringSubmatch(filepath.Base(name))
 	if part == nil {
 		return name == SuccessMark
 	}
-	_, known := r.files[part[1]]
-	return r.owns(part[1]) && (r.replaces || !known)
+	return r.owns(part[1]) && (r.replaces || !r.knows(part[1]))
 }
 
 // retryNeedsReceipt reports whether a commit's files can't tell a retry that the output is still the job's, or
@@ -93,41 +100,52 @@ func (f *layout) retryNeedsReceipt(files int64) bool {
 	return f.pattern != "" || files == 0 || f.mode == overwritesPartitions
 }
 
-// walkFunc calls visit with each file below a folder, except staged ones.
+// walkFunc calls visit with each file below a folder, except staged ones. Unlike source.Entries, it follows no
+// links, because a retry deletes some of these files.
 type walkFunc func(ctx context.Context, visit func(name string, modified time.Time)) error
 
-// ownOutput is what a folder holds of a job's earlier commits.
-type ownOutput struct {
-	parts []string  // the numbered files
-	since time.Time // of the oldest receipt; zero if there is none
+// earlierFiles are the files of a job's earlier commits that its folder still holds.
+type earlierFiles struct {
+	parts  []string         // the numbered files
+	counts map[string]int64 // of parts, by commitName
+	since  time.Time        // the time of the oldest receipt; zero if there is none
+	// hasUnknownCommit means that the folder has all files of a retry that failed after its commit.
+	hasUnknownCommit bool
 }
 
-// ownOutput finds the job's earlier output, if this is a retry. It fails if some of that is gone. A later job
-// may have replaced it, or a reader may have taken it, so the retry's rows would be stale or doubled.
-func (f *layout) ownOutput(ctx context.Context, walk walkFunc) (own ownOutput, err error) {
-	if len(f.repair.files) == 0 {
+// add takes a file of the folder, if it is a receipt or a numbered file of the job.
+func (e *earlierFiles) add(r repair, name string, modified time.Time) {
+	commit, isReceipt := strings.CutPrefix(name, SuccessMark+"-")
+	isOldest := e.since.IsZero() || modified.Before(e.since)
+	if isReceipt && r.owns(commit) && isOldest {
+		e.since = modified
+	}
+	part := partPattern().FindStringSubmatch(filepath.Base(name))
+	if part == nil || !r.owns(part[1]) || wasMoved(name) {
+		return
+	}
+	commit, total := part[1], part[2]
+	e.parts = append(e.parts, name)
+	e.counts[commit]++
+	if !r.knows(commit) && total == strconv.FormatInt(e.counts[commit], 10) {
+		e.hasUnknownCommit = true
+	}
+}
+
+// ownOutput finds the files that a retry's job wrote earlier, and fails if some are gone. If a later job has
+// replaced them, the retry would bring old rows back. If a consumer has moved them, it would get their rows twice.
+func (f *layout) ownOutput(ctx context.Context, walk walkFunc) (own earlierFiles, err error) {
+	if !f.repair.isRetry() {
 		return own, nil
 	}
-	found, rewritten := map[string]int64{}, false
-	err = walk(ctx, func(name string, modified time.Time) {
-		if part := partPattern().FindStringSubmatch(filepath.Base(name)); part != nil && f.repair.owns(part[1]) && !wasMoved(name) {
-			own.parts = append(own.parts, name)
-			found[part[1]]++
-			if _, known := f.repair.files[part[1]]; !known && part[2] == strconv.FormatInt(found[part[1]], 10) {
-				rewritten = f.repair.replaces // by a retry that failed after its commit
-			}
-		} else if commit, ok := strings.CutPrefix(name, SuccessMark+"-"); ok && f.repair.owns(commit) {
-			if own.since.IsZero() || modified.Before(own.since) {
-				own.since = modified
-			}
-		}
-	})
-	if err != nil || rewritten {
+	own.counts = map[string]int64{}
+	err = walk(ctx, func(name string, modified time.Time) { own.add(f.repair, name, modified) })
+	if replacedByRetry := own.hasUnknownCommit && f.repair.replaces; err != nil || replacedByRetry {
 		return own, err
 	}
 	for commit, written := range f.repair.files {
-		if f.pattern == "" && found[commit] != written {
-			return own, f.stale(fmt.Sprintf("it has %d files named part-%s-…, and the job wrote %d", found[commit], commit, written))
+		if found := own.counts[commit]; f.pattern == "" && found != written {
+			return own, f.stale(fmt.Sprintf("it has %d files named part-%s-…, and the job wrote %d", found, commit, written))
 		} else if f.retryNeedsReceipt(written) && own.since.IsZero() {
 			return own, f.stale("the job's " + SuccessMark + "-… is gone")
 		}
@@ -149,7 +167,7 @@ func (f *layout) stale(change string) error {
 // listRepair makes a retry's list remove the job's own files, and keep those of later jobs.
 func (f *layout) listRepair(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
 	own, err := f.ownOutput(ctx, walk)
-	if err != nil || len(f.repair.files) == 0 {
+	if err != nil || !f.repair.isRetry() {
 		return err
 	}
 	if list.Remove, err = f.inNewPartitions(ctx, walk, own, list.GetRemove()); err != nil {
@@ -168,7 +186,7 @@ func (f *layout) listRepair(ctx context.Context, walk walkFunc, list *workpb.Com
 
 // inNewPartitions returns the files among some entries that lie in partitions which the job hasn't overwritten
 // yet, because all their records were set aside. It fails if a later job has written one.
-func (f *layout) inNewPartitions(ctx context.Context, walk walkFunc, own ownOutput, entries [][]byte) (old [][]byte, err error) {
+func (f *layout) inNewPartitions(ctx context.Context, walk walkFunc, own earlierFiles, entries [][]byte) (old [][]byte, err error) {
 	if len(entries) == 0 {
 		return nil, nil
 	}

@@ -91,7 +91,7 @@ func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 		}
 	}
 	if err := t.write(ctx, r.Records, r.Note); err != nil {
-		return describe("write to the table "+t.to.GetTable(), err)
+		return t.describe(err)
 	}
 	if err := tx.Commit(ctx); err != nil {
 		return describe("write to PostgreSQL", err)

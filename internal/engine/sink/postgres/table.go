@@ -161,32 +161,39 @@ const restartSuffix = "-restarted"
 func (t *Table) Mark(ctx context.Context) (marker string, err error) {
 	err = t.with(ctx, 0, func(s *session) error {
 		return s.locked(ctx, receipts, func() (err error) {
-			if err := s.lock(ctx, t.staging); err != nil { // an attempt of the first plan may be adding its columns
-				return err
-			}
-			marker, err = t.readMarker(ctx, s)
-			if outdated := t.restarted && !strings.HasSuffix(marker, restartSuffix); err != nil || marker != "" && !outdated {
-				return err
-			}
-			if marker = rand.Text(); t.restarted {
-				marker += restartSuffix
-				if err := t.drop(ctx, s); err != nil {
-					return err
-				}
-			}
-			if columns, _ := s.columns(ctx, s.beside(receipts)); len(columns) > 0 && !slices.Contains(namesOf(columns), "transactions") {
-				return processor.Fatal("another version of Millrace has created %s: drop that table while no job runs", s.beside(receipts))
-			}
-			// The SELECT fails now, and not at the commit, if the receipts belong to another user.
-			// Row security hides the staged rows from users who get the schema's default privileges.
-			return s.exec(ctx, `CREATE TABLE IF NOT EXISTS %[1]s (%[4]s);
-				SELECT FROM %[1]s LIMIT 0;
-				CREATE TABLE %[2]s (_millrace_attempt bigint, _millrace_row bigint) WITH (autovacuum_enabled = false);
-				ALTER TABLE %[2]s ENABLE ROW LEVEL SECURITY;
-				COMMENT ON TABLE %[2]s IS '%[3]s'`, s.beside(receipts), s.beside(t.staging), marker, receiptColumns)
+			marker, err = t.mark(ctx, s)
+			return err
 		})
 	})
 	return marker, err
+}
+
+// mark is Mark within its transaction.
+func (t *Table) mark(ctx context.Context, s *session) (string, error) {
+	if err := s.lock(ctx, t.staging); err != nil { // an attempt of the first plan may be adding its columns
+		return "", err
+	}
+	marker, err := t.readMarker(ctx, s)
+	outdated := t.restarted && !strings.HasSuffix(marker, restartSuffix)
+	if err != nil || marker != "" && !outdated {
+		return marker, err
+	}
+	if marker = rand.Text(); t.restarted {
+		marker += restartSuffix
+		if err := t.drop(ctx, s); err != nil {
+			return "", err
+		}
+	}
+	if columns, _ := s.columns(ctx, s.beside(receipts)); len(columns) > 0 && !slices.Contains(namesOf(columns), "transactions") {
+		return "", processor.Fatal("another version of Millrace has created %s: drop that table while no job runs", s.beside(receipts))
+	}
+	// The SELECT fails now, and not at the commit, if the receipts belong to another user.
+	// Row security hides the staged rows from users who get the schema's default privileges.
+	return marker, s.exec(ctx, `CREATE TABLE IF NOT EXISTS %[1]s (%[4]s);
+		SELECT FROM %[1]s LIMIT 0;
+		CREATE TABLE %[2]s (_millrace_attempt bigint, _millrace_row bigint) WITH (autovacuum_enabled = false);
+		ALTER TABLE %[2]s ENABLE ROW LEVEL SECURITY;
+		COMMENT ON TABLE %[2]s IS '%[3]s'`, s.beside(receipts), s.beside(t.staging), marker, receiptColumns)
 }
 
 // readMarker returns the staging table's marker; "" if the table is missing.

@@ -38,24 +38,27 @@ func (t *Table) rehearse(ctx context.Context, s *session, files []*workpb.Output
 // Place moves the winners' rows into the table, unless the job has a receipt. Then it drops the staging table.
 func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 	return t.with(ctx, outage, func(s *session) error {
-		err := s.locked(ctx, s.table(), func() error {
-			if t.repair == workpb.Repair_REPAIR_ADD && len(list.GetFiles()) == 0 { // the job doesn't count it as a commit
-				return nil
-			}
-			if done, err := s.finds(ctx, "FROM "+s.beside(receipts)+" WHERE marker = $1", t.marker); err != nil || done {
-				return err
-			}
-			written, err := t.move(ctx, s, list.GetFiles())
-			if err != nil {
-				return err
-			}
-			return t.addReceipt(ctx, s, written)
-		})
+		err := s.locked(ctx, s.table(), func() error { return t.moveOnce(ctx, s, list.GetFiles()) })
 		if err == nil {
 			_ = t.drop(ctx, s) // the rows are committed, so the job must succeed; Discard tries again
 		}
 		return err
 	})
+}
+
+// moveOnce moves the winners' rows and stores their receipt, unless an earlier try has done so.
+func (t *Table) moveOnce(ctx context.Context, s *session, files []*workpb.OutputFile) error {
+	if t.repair == workpb.Repair_REPAIR_ADD && len(files) == 0 { // the job doesn't count it as a commit
+		return nil
+	}
+	if done, err := s.finds(ctx, "FROM "+s.beside(receipts)+" WHERE marker = $1", t.marker); err != nil || done {
+		return err
+	}
+	written, err := t.move(ctx, s, files)
+	if err != nil {
+		return err
+	}
+	return t.addReceipt(ctx, s, written)
 }
 
 // move writes the winners' rows, within the commit's transaction. It returns the receipt for all rows of the job.

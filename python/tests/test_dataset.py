@@ -239,3 +239,30 @@ def test_a_folder_keeps_its_format(tmp_path):
     for folder, suffix in ((new, ".parquet"), (old, ".csv")):
         mill.read(old / "a.csv").write(folder, append=True)
         assert [part.suffix for part in folder.glob("part-*")] == [suffix]
+
+
+@pytest.mark.parametrize("output", ["", "day=2"])
+def test_polars_reads_its_folder_after_an_addition(tmp_path, output):
+    noon = dt.datetime(2026, 1, 31, 12, tzinfo=dt.timezone.utc)
+    schema = {"n": pl.Float64, "c": pl.Categorical, "ms": pl.Datetime("ms", "UTC"), "ns": pl.Datetime("ns", "UTC")}
+    (tmp_path / "day=1").mkdir()
+    pl.DataFrame([(1.5, "a", noon, noon)], schema, orient="row").write_parquet(tmp_path / "day=1" / "a.parquet")
+
+    def add(seconds):
+        day = "" if output else ", 2 AS day"
+        query = f"SELECT 'b' AS c, 2 AS n, TIMESTAMPTZ '2026-01-31 12:00:{seconds}Z' AS ms, ms AS ns{day}"
+        mill.sql(query).write(f"{tmp_path / output}/", append=True, time_zone="UTC")
+
+    with pytest.raises(mill.JobError, match="in milliseconds"):
+        add("00.0001")
+    add("00")
+    assert pl.read_parquet(tmp_path).rows() == [(1.5, "a", noon, noon, 1), (2, "b", noon, noon, 2)]
+
+
+def test_one_partition_must_fit_the_others(tmp_path):
+    mill.sql("SELECT 1 AS v").write(f"{tmp_path}/day=1/")
+    for columns, says in (("2 AS w", "the same columns"), ("2 AS v, 2 AS day", "EXCLUDE")):
+        with pytest.raises(mill.JobError, match=says):
+            mill.sql(f"SELECT {columns}").write(f"{tmp_path}/day=2/")
+    mill.sql("SELECT 2 AS w").write(tmp_path / "day=2" / "*.parquet")
+    assert pl.read_parquet(tmp_path / "day=2" / "*.parquet").to_dicts() == [{"w": 2}]

@@ -59,9 +59,9 @@ func (e *parquetEncoder) noteNullArrays(batch arrow.RecordBatch) {
 	}
 }
 
-// recordArrays puts the sizes of arrays and the shapes of tensors into the footer.
-func (e *parquetEncoder) recordArrays() error {
-	if len(e.arrays) == 0 {
+// recordTypes puts the sizes of arrays, the shapes of tensors and the categories into the footer.
+func (e *parquetEncoder) recordTypes() error {
+	if len(e.arrays) == 0 && len(e.categories) == 0 {
 		return nil
 	}
 	recorded := RecordedSchema(e.footer.KeyValueMetadata())
@@ -71,6 +71,11 @@ func (e *parquetEncoder) recordArrays() error {
 	}
 	for k, given := range e.arrays {
 		fields[k] = withSizesOf(fields[k], given)
+	}
+	for k, field := range fields {
+		if slices.Contains(e.categories, field.Name) {
+			fields[k].Type = &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int32, ValueType: arrow.BinaryTypes.String}
+		}
 	}
 	var stream bytes.Buffer
 	err := ipc.NewWriter(&stream, ipc.WithSchema(arrow.NewSchema(fields, new(recorded.Metadata())))).Close()

@@ -48,6 +48,9 @@ type EncoderOptions struct {
 	// Note gets a note for each column whose type or values change; may be nil. It may get a
 	// note several times.
 	Note func(*pb.Note)
+
+	// categories are the text columns that a Parquet file declares as categories.
+	categories []string
 }
 
 // OptionsOf returns the options of a step. Tell becomes their Note.

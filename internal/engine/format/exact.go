@@ -59,6 +59,9 @@ func jsonKindOf(f arrow.Field) string {
 // its new fields, after those of the files.
 func fittedField(own, theirs arrow.Field) arrow.Field {
 	own.Name, own.Nullable = theirs.Name, true
+	if t, ok := own.Type.(*arrow.TimestampType); ok && t.TimeZone != "" && hasOtherUnit(theirs) {
+		own.Type = &arrow.TimestampType{Unit: theirs.Type.(*arrow.TimestampType).Unit, TimeZone: t.TimeZone}
+	}
 	switch nesting := nestingOf(own.Type); {
 	case theirs.Type.ID() == arrow.NULL, FieldType(own) == FieldType(theirs):
 		return own
@@ -112,7 +115,7 @@ func mayConvert(from, to arrow.Field) bool {
 func convertExactly(col arrow.Array, from, to arrow.Field) (arrow.Array, error) {
 	ctx := context.Background()
 	switch {
-	case FieldType(from) == FieldType(to):
+	case FieldType(from) == FieldType(to) && !hasOtherUnit(to):
 		return Cast(ctx, col, to.Type)
 	case col.NullN() == col.Len():
 		return nullsOf(to.Type, col.Len()), nil
@@ -128,7 +131,7 @@ func convertExactly(col arrow.Array, from, to arrow.Field) (arrow.Array, error) 
 		return convertNumbers(col, to.Type)
 	}
 	converted, err := Cast(ctx, col, to.Type)
-	if err != nil || !isLocalTime(to.Type) {
+	if isTime := isLocalTime(to.Type) || hasOtherUnit(to); err != nil || !isTime {
 		return converted, err
 	}
 	before, after := Times(col), Times(converted)

@@ -29,24 +29,30 @@ func typeMisfit(own, theirs arrow.Field, cause error) error {
 	if cause != nil {
 		detail, advice = " ("+cause.Error()+")", "CAST it if such values may change, copy the folder's rows to a new folder with the result's type"
 	}
-	return Misfit("the column %.60q is %.200s in the folder, but %.200s in the result%s; %s", theirs.Name, FieldType(theirs), FieldType(own), detail, advice)
+	wanted := FieldType(theirs)
+	if cause != nil && hasOtherUnit(theirs) && wanted == FieldType(own) {
+		wanted, advice = wanted+inUnit(theirs.Type.(*arrow.TimestampType).Unit), "round it with date_trunc()"
+	}
+	return Misfit("the column %.60q is %.200s in the folder, but %.200s in the result%s; %s", theirs.Name, wanted, FieldType(own), detail, advice)
 }
 
 // fitting says how records of one schema get the columns of a folder's files: their names, order and types.
 type fitting struct {
 	own, fitted *arrow.Schema
-	from        []int // for each fitted column, its index in own; -1 if the records lack it
-	headerless  bool  // the files are CSV without a header, so columns are matched by position
+	from        []int    // for each fitted column, its index in own; -1 if the records lack it
+	categories  []string // see EncoderOptions
+	headerless  bool     // the files are CSV without a header, so columns are matched by position
 }
 
 // newFitting matches columns by name. A column may be missing or new, but both together look like a mistake.
 func newFitting(file pb.Format, own *arrow.Schema, o EncoderOptions) (*fitting, error) {
-	fields, theirs := own.Fields(), SchemaOf(o.Existing.GetColumns()).Fields()
+	fields := own.Fields()
+	theirs, categories := existingFields(o.Existing)
 	unmatched := map[string]int{}
 	for i, name := range Distinct(own) {
 		fields[i].Name, unmatched[columnKey(name)] = name, i
 	}
-	f := &fitting{own: own}
+	f := &fitting{own: own, categories: categories}
 	var fitted []arrow.Field
 	var missing, added []string
 	for _, field := range theirs {
@@ -220,7 +226,7 @@ func (e *fittingEncoder) Write(batch arrow.RecordBatch) (err error) {
 	defer fitted.Release()
 	if e.encoder == nil {
 		o := e.options
-		o.Existing, o.Header = nil, o.Header && !e.fitting.headerless
+		o.Existing, o.Header, o.categories = nil, o.Header && !e.fitting.headerless, e.fitting.categories
 		if e.encoder, err = NewEncoder(e.file, e.to, fitted.Schema(), o); err != nil {
 			return err
 		}

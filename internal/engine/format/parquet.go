@@ -66,14 +66,15 @@ const parquetMagic = "PAR1"
 // Arrow's writer has one thread. To use several, each row group is encoded as a file of its own
 // in memory, and these files are joined.
 type parquetEncoder struct {
-	w        io.Writer
-	schema   *arrow.Schema
-	leaves   [][]*schema.Column  // the Parquet columns of each field
-	arrays   map[int]arrow.Field // the given fields whose arrays keep their sizes, by index
-	threads  int
-	codec    compress.Compression
-	maxRows  int64  // of a row group
-	maxBytes uint64 // of a row group, in memory
+	w          io.Writer
+	schema     *arrow.Schema
+	leaves     [][]*schema.Column  // the Parquet columns of each field
+	arrays     map[int]arrow.Field // the given fields whose arrays keep their sizes, by index
+	categories []string            // see EncoderOptions
+	threads    int
+	codec      compress.Compression
+	maxRows    int64  // of a row group
+	maxBytes   uint64 // of a row group, in memory
 
 	batches  []arrow.RecordBatch // of the next row group
 	rows     int64               // in batches
@@ -88,7 +89,7 @@ func newParquetEncoder(w io.Writer, given, stored *arrow.Schema, o EncoderOption
 		stored = arrow.NewSchema(stored.Fields(), new(arrow.NewMetadata(append([]string{"geo"}, own.Keys()...), append([]string{geo}, own.Values()...))))
 	}
 	e := &parquetEncoder{
-		w: w, schema: stored, leaves: make([][]*schema.Column, stored.NumFields()), threads: o.Threads,
+		w: w, schema: stored, leaves: make([][]*schema.Column, stored.NumFields()), threads: o.Threads, categories: o.categories,
 		codec: codecs[o.Parquet.GetCompression()], maxRows: rowGroupRows, maxBytes: rowGroupBytes, arrays: map[int]arrow.Field{},
 	}
 	for k, field := range given.Fields() {
@@ -283,7 +284,7 @@ func (e *parquetEncoder) Close() error {
 	if err := e.drain(0); err != nil {
 		return err
 	}
-	if err := e.recordArrays(); err != nil {
+	if err := e.recordTypes(); err != nil {
 		return err
 	}
 	e.annotateIntervals()

@@ -57,7 +57,7 @@ func (s storage) field(f arrow.Field) arrow.Field {
 		children[i] = s.field(children[i])
 	}
 	if fixed, ok := f.Type.(*arrow.FixedSizeListType); ok && s.parquet { // the writer can't write a NULL array
-		f.Type, f.Metadata = arrow.ListOfField(children[0]), arrow.Metadata{} // see recordArrays
+		f.Type, f.Metadata = arrow.ListOfField(children[0]), arrow.Metadata{} // see recordTypes
 		if IsLargeArray(fixed) {
 			return f
 		}

@@ -109,33 +109,10 @@ func (b *builder) resultFormat(ctx context.Context) (pb.Format, error) {
 	if err := b.checkFormat(want); err != nil {
 		return 0, err
 	}
-	if err := b.checkOtherPartitions(ctx, want); err != nil {
-		return 0, err
+	if lake, others := b.otherPartitions(ctx, want); others != nil {
+		return want, b.planPartition(ctx, want, lake, others)
 	}
 	return want, b.planFiles(ctx, want)
-}
-
-// checkOtherPartitions refuses a default format for an output such as lake/day=2, if the partitions of lake have another.
-func (b *builder) checkOtherPartitions(ctx context.Context, want pb.Format) error {
-	to := b.spec.GetSink()
-	isNamed := to.GetFormat() != pb.Format_FORMAT_UNSPECIFIED || to.GetFiles().GetExtension() != "" || to.GetFiles().GetName() != ""
-	if isDecided := isNamed || b.held != nil || b.before != nil; isDecided || b.passesText(want) {
-		return nil
-	}
-	lake, column := location.Clean(to.GetFiles().GetFolder()), ""
-	for strings.Contains(location.Base(lake), "=") && location.Dir(lake) != lake {
-		column, _, _ = strings.Cut(location.Base(lake), "=")
-		lake = location.Dir(lake)
-	}
-	if column == "" {
-		return nil
-	}
-	held, _ := source.Survey{Roots: b.deps.Roots, Folder: lake, Adds: true}.Look(ctx) // the job needs no access to that folder
-	if held == nil || held.Format == want || !slices.Contains(held.PartitionBy, column) {
-		return nil
-	}
-	return processor.Fatal("the partitions of %s are %s, and this one would be %s: add --output-format %s",
-		lake, formats.Of(held.Format).Title, formats.Of(want).Title, jobspec.ShortName(held.Format))
 }
 
 // impliedFormat returns the format of a folder's new files, if the job names none. A program's lines stay

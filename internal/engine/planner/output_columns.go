@@ -40,6 +40,7 @@ func (b *builder) fitTo(ctx context.Context, step *workpb.EncodeStep) (err error
 		}
 	}
 	files.describeExisting(ctx, step)
+	b.takeVariants(files, step.GetExisting())
 	noLines := b.plan.GetFormat() == pb.Format_FORMAT_CSV && len(b.detected) == 0 // the columns are made up
 	if len(b.flow.columns) == 0 || noLines {
 		return nil
@@ -52,6 +53,19 @@ func (b *builder) fitTo(ctx context.Context, step *workpb.EncodeStep) (err error
 	}
 	b.noteZones(files)
 	return format.CheckFit(step, b.flow.columns, b.mayBeNull)
+}
+
+// takeVariants adds to each column's type the variant that all files of the folder have: see format.VariantOf.
+func (b *builder) takeVariants(files *planner, existing *workpb.ExistingFiles) {
+	for _, c := range existing.GetColumns() {
+		switch variant := files.recorded(func(s *source.Shape) string { return s.Variants[c.GetName()] }); {
+		case variant == format.OtherVariant:
+			b.addNote(note.ChangedOnWrite.New("column", c.GetName(), "change", "has categories or a unit of time in the output folder that the new files "+
+				"can't get: the values are right, but Polars and pyarrow may have to read the old and the new files separately"))
+		case c.GetType() == "VARCHAR", c.GetType() == reader.TimestampTZ:
+			c.Type += variant
+		}
+	}
 }
 
 // noteZones notes the timestamp columns whose time zone in the folder's files is not the job's.

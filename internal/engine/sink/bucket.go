@@ -223,6 +223,13 @@ func (f *bucketFolder) checkFiles(ctx context.Context, files []*workpb.OutputFil
 			return processor.InputGone("the output file %s that worker %s wrote is gone from %s, or has changed: run the job again",
 				file.GetAside(), file.GetWorker(), f.path)
 		}
+	}
+	return f.checkKeys(files)
+}
+
+// checkKeys fails if a file's key would be too long.
+func (f *bucketFolder) checkKeys(files []*workpb.OutputFile) error {
+	for _, file := range files {
 		if key := f.prefix + file.GetName(); len(key) > maxKeyBytes {
 			return processor.Fatal("the output file %.100s… in %s would have a key of %d bytes, and at most %d are possible: use shorter names",
 				file.GetName(), f.path, len(key), maxKeyBytes)

@@ -154,8 +154,7 @@ func (e *epochs) commitManifest(ctx context.Context, m *manifest, newFiles bool)
 	return e.progress.remove(ctx, found.obsoleteAt(e.current))
 }
 
-// stageEpoch writes the current epoch's files into the progress folder, and names them. The names have the writer's
-// tag, so that a stream that has lost its progress folder replaces no file.
+// stageEpoch writes the current epoch's files into the progress folder, and names them.
 func (e *epochs) stageEpoch(ctx context.Context, r *Results) ([]*workpb.OutputFile, error) {
 	name := e.current.entryName(stagedEntry, 0, "")
 	w := &fileWriter{folder: e.output, staging: e.progress.stager(ctx), attempt: name, info: &workpb.OutputFile{Aside: name}}
@@ -166,17 +165,26 @@ func (e *epochs) stageEpoch(ctx context.Context, r *Results) ([]*workpb.OutputFi
 	if _, err := w.Finish(); err != nil {
 		return nil, err
 	}
-	if err := cmp.Or(e.checkFirstFiles(ctx, w.files), e.matchFolders(ctx, w.files)); err != nil {
+	if err := e.nameFiles(ctx, w.files); err != nil {
 		w.Abandon()
 		return nil, err
 	}
 	if n := w.Misnamed(); n != nil && r.Note != nil {
 		r.Note(n)
 	}
-	for i, file := range w.files {
+	return w.files, nil
+}
+
+// nameFiles gives staged files their final names, if they fit the folder. The names have the writer's tag, so that
+// a stream that has lost its progress folder replaces no file.
+func (e *epochs) nameFiles(ctx context.Context, files []*workpb.OutputFile) error {
+	if err := cmp.Or(e.checkFirstFiles(ctx, files), e.matchFolders(ctx, files)); err != nil {
+		return err
+	}
+	for i, file := range files {
 		file.Name = filepath.Join(file.GetName(), fmt.Sprintf("part-%s-%08d-%s-%d%s", e.output.job, e.current.number, e.current.tag, i, e.output.extension))
 	}
-	return w.files, nil
+	return e.progress.checkNames(files)
 }
 
 // checkFirstFiles compares a new stream's first files with the folder's, as a job's commit does.

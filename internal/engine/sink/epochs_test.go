@@ -282,3 +282,25 @@ func TestAStreamUsesTheExistingSpellingOfAPartition(t *testing.T) {
 		t.Errorf("there are %s", there)
 	}
 }
+
+func TestAnEpochWithImpossibleNamesIsNotCommitted(t *testing.T) {
+	onBothKinds(t, func(empty func() *streamOutput) {
+		s, says := empty(), "would have a key of"
+		w := s.writer(undisturbed)
+		switch f := w.(type) {
+		case *Folder:
+			fill(s.T, s.path, "k=A/.old")
+			f.roots, says = caseless{f.roots}, "k=A and k=a would be one folder"
+		case *bucketFolder:
+			f.extension = strings.Repeat("x", maxKeyBytes)
+		}
+		_, err := w.Fence(s.Context())
+		must(s.T, err)
+		if err := w.Commit(s.Context(), s.epoch(1), []byte("1")); !strings.Contains(fmt.Sprint(err), says) {
+			s.Error(err)
+		}
+		if mark, err := w.Fence(s.Context()); mark != nil || err != nil {
+			s.Errorf("the mark is %q: %v", mark, err)
+		}
+	})
+}

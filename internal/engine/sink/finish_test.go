@@ -197,3 +197,20 @@ func TestACommitThatAnotherJobUndoesFails(t *testing.T) {
 		}
 	}
 }
+
+func TestTheAdviceForADamagedRecordWorks(t *testing.T) {
+	out := inMemory(t)
+	fill(t, out, "old", "_millrace-j/commit", "_millrace-j/marker/m")
+	if _, err := FinishCommits(t.Context(), out); !strings.Contains(fmt.Sprint(err), "move _millrace-j* out of "+out) {
+		t.Error(err)
+	}
+	must(t, os.Rename(out+"/_millrace-j", inMemory(t)+"/kept"))
+	_, err := FinishCommits(t.Context(), out)
+	must(t, err)
+}
+
+func TestAPlantedMarkerIsRefused(t *testing.T) {
+	if _, _, err := new(layout).decodeRecord([]byte(`{"Marker": "/../../../x"}`), isBelow); !isOf(err, fatal) {
+		t.Error(err)
+	}
+}

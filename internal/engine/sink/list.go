@@ -20,7 +20,7 @@ func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.
 	if err := f.checkFiles(ctx, staging, files); err != nil {
 		return nil, err
 	}
-	if err := f.checkPartitions(staging, files); err != nil {
+	if err := f.checkFolders(files); err != nil {
 		return nil, err
 	}
 	if !f.appears(staging) {
@@ -34,6 +34,9 @@ func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.
 	}
 	names, err := f.names(files)
 	if err != nil {
+		return nil, err
+	}
+	if err := f.checkCase(filepath.Join(staging, markerName), files); err != nil {
 		return nil, err
 	}
 	list := &workpb.CommitList{Files: files}

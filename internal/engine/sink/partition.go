@@ -190,17 +190,19 @@ func (f *layout) checkFolders(files []*workpb.OutputFile) error {
 	return nil
 }
 
-// checkPartitions is checkFolders, and also checks that each partition has a folder of its own on this file system.
-func (f *Folder) checkPartitions(staging string, files []*workpb.OutputFile) error {
-	if err := f.checkFolders(files); err != nil || len(f.partitionBy) == 0 {
-		return err
+// checkCase fails if the file system ignores case, and so would mix a file's partition with another, new or old.
+// Probe is a path that exists, and whose name has lower-case letters.
+func (f *Folder) checkCase(probe string, files []*workpb.OutputFile) error {
+	if len(f.partitionBy) == 0 || !f.exists(filepath.Join(filepath.Dir(probe), strings.ToUpper(filepath.Base(probe)))) {
+		return nil
 	}
-	if _, err := f.roots.Lstat(filepath.Join(staging, strings.ToUpper(markerName))); err != nil {
-		return nil // the file system distinguishes upper and lower case
-	}
-	spellings := map[string]string{}
+	spellings, listed := map[string]string{}, map[string]bool{}
 	for _, file := range files {
-		for folder := filepath.Clean(file.GetName()); folder != "."; folder = filepath.Dir(folder) {
+		for folder := filepath.Dir(file.GetName()); folder != "."; folder = filepath.Dir(folder) {
+			if parent := filepath.Dir(folder); f.mode.shares() && !listed[parent] {
+				listed[parent] = true
+				f.addSpellings(spellings, parent)
+			}
 			if other, seen := spellings[strings.ToLower(folder)]; seen && other != folder {
 				return processor.Fatal("the file system of %s ignores case, so %s and %s would be one folder: apply lower() to the values of "+
 					"the job's sink.files.partition_by", f.path, other, folder)
@@ -209,6 +211,15 @@ func (f *Folder) checkPartitions(staging string, files []*workpb.OutputFile) err
 		}
 	}
 	return nil
+}
+
+// addSpellings stores the paths of a subfolder's entries under their lower-case forms.
+func (f *Folder) addSpellings(spellings map[string]string, parent string) {
+	entries, _ := f.roots.ReadDir(filepath.Join(f.path, parent)) // a new folder has none
+	for _, entry := range entries {
+		name := filepath.Join(parent, entry.Name())
+		spellings[strings.ToLower(name)] = name
+	}
 }
 
 func (f *layout) tooManyPartitions() error {

@@ -83,14 +83,8 @@ func (c caseless) Lstat(path string) (fs.FileInfo, error) {
 func TestPartitionsThatAFileSystemWouldMixAreRefused(t *testing.T) {
 	f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", PartitionBy: []string{"a", "b"}})
 	files := partitionFiles(t, f, "x", "a=at/b=1", "a=at/b=2", "a=AT/b=3")
-	staging, err := f.find()
-	if err != nil {
-		t.Fatal(err)
-	}
 	f.roots = caseless{f.roots}
-	if err := f.checkPartitions(staging, files[:2]); err != nil {
-		t.Error(err)
-	}
+	listed(t, f, partitionFiles(t, f, "y", "a=at/b=1", "a=at/b=2")...)
 	if _, err := f.List(t.Context(), files); !isOf(err, fatal) || !strings.Contains(err.Error(), "a=at and a=AT would be one folder") {
 		t.Error(err)
 	}
@@ -100,7 +94,7 @@ func TestTheNumberOfPartitionsIsLimited(t *testing.T) {
 	f := planned(t, "j", &pb.FileSink{Folder: t.TempDir() + "/out", PartitionBy: []string{"k"}})
 	files := slices.Repeat([]*workpb.OutputFile{{Name: "k=1"}}, maxPartitions+1)
 	for n, refused := range map[int]bool{maxPartitions: false, maxPartitions + 1: true} {
-		if err := f.checkPartitions(f.path, files[:n]); isOf(err, fatal) != refused {
+		if err := f.checkFolders(files[:n]); isOf(err, fatal) != refused {
 			t.Errorf("a commit of %d files: %v", n, err)
 		}
 		w := &fileWriter{folder: &f.layout, files: files[:n-1]}

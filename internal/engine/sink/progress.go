@@ -32,6 +32,8 @@ type progressFolder interface {
 	// list returns the files' names. It includes each file that exists for the whole call.
 	list(ctx context.Context) ([]string, error)
 	read(ctx context.Context, name string) (io.ReadCloser, error)
+	// checkNames fails if files can't have their names in the output folder.
+	checkNames(files []*workpb.OutputFile) error
 	// place durably moves or copies staged files into the output folder. It skips those that are gone.
 	place(ctx context.Context, files []*workpb.OutputFile) error
 	// remove deletes the files that exist.
@@ -85,6 +87,10 @@ func (d diskProgress) list(context.Context) (names []string, _ error) {
 
 func (d diskProgress) read(_ context.Context, name string) (io.ReadCloser, error) {
 	return d.folder.roots.Open(d.path(name))
+}
+
+func (d diskProgress) checkNames(files []*workpb.OutputFile) error {
+	return d.folder.checkCase(d.path(""), files)
 }
 
 func (d diskProgress) place(_ context.Context, files []*workpb.OutputFile) error {
@@ -157,6 +163,10 @@ func (b bucketProgress) list(ctx context.Context) (names []string, _ error) {
 
 func (b bucketProgress) read(ctx context.Context, name string) (io.ReadCloser, error) {
 	return b.folder.bucket.Read(ctx, bucket.Object{Key: b.key(name)}, 0, -1)
+}
+
+func (b bucketProgress) checkNames(files []*workpb.OutputFile) error {
+	return b.folder.checkKeys(files)
 }
 
 func (b bucketProgress) place(ctx context.Context, files []*workpb.OutputFile) error {

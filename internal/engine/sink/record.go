@@ -49,7 +49,11 @@ func (f *layout) decodeRecord(text []byte, isInside func(string) bool) (layout, 
 	isOutput := func(name string) bool { return isInside(name) && !liesIn(own, strings.ToLower(filepath.Dir(name))) }
 	list := &workpb.CommitList{}
 	if json.Unmarshal(text, &r) != nil || proto.Unmarshal(r.List, list) != nil {
-		return layout{}, nil, processor.Fatal("%s/%s in %s is damaged", f.hidden(), source.RecordName, f.path)
+		return layout{}, nil, processor.Fatal("the record of the commit is damaged, so rows may be missing or doubled: move %s* out of %s, "+
+			"and keep it, because it may hold previous files; then check the folder, or write all of it again with --overwrite", f.hidden(), f.path)
+	}
+	if strings.ContainsAny(r.Marker, `/\`) { // it becomes a part of names
+		return layout{}, nil, f.forged(r.Marker)
 	}
 	for _, file := range list.GetFiles() {
 		if staged, name := file.GetAside(), file.GetName(); !isPlainName(staged) || !isInside(staged) || !isOutput(name) {

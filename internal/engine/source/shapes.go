@@ -40,6 +40,8 @@ type Shape struct {
 	Losses map[string]string
 	// Zones has the time zones of timestamp columns, by name, unless they are UTC.
 	Zones map[string]string
+	// Variants has the results of format.VariantOf, by column.
+	Variants map[string]string
 	// Metadata has the keys of other programs' metadata, by column. The file's own are under "".
 	Metadata map[string][]string
 }
@@ -136,7 +138,7 @@ func columnAt(columns []*workpb.Column, name string) int {
 func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape {
 	shape := &Shape{
 		Columns: columnsOf(schema), Folders: format.FolderTypes(recorded), Metadata: map[string][]string{"": format.ForeignKeys(keys)},
-		Marked: map[string]string{}, Losses: map[string]string{}, Zones: map[string]string{},
+		Marked: map[string]string{}, Losses: map[string]string{}, Zones: map[string]string{}, Variants: map[string]string{},
 	}
 	for i, c := range shape.Columns {
 		stored, name := schema.Field(i), c.GetName()
@@ -157,6 +159,9 @@ func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape 
 		if t, ok := own.Type.(*arrow.TimestampType); ok && t.TimeZone != "" && t.TimeZone != "UTC" {
 			shape.Zones[name] = t.TimeZone
 		}
+		if variant := format.VariantOf(stored, own, s.Format); variant != "" {
+			shape.Variants[name] = variant
+		}
 		if foreign := format.ForeignKeys(own.Metadata.Keys()); len(foreign) > 0 {
 			shape.Metadata[name] = foreign
 		}
@@ -166,7 +171,7 @@ func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape 
 
 // shared returns the one Shape of all files that are described alike. Stored tells their schemas apart.
 func (s *sniffer) shared(stored string, shape *Shape) *Shape {
-	known, _ := s.shapes.LoadOrStore(fmt.Sprintf("%s%q", stored, []any{shape.Marked, shape.Folders, shape.Losses, shape.Zones, shape.Metadata}), shape)
+	known, _ := s.shapes.LoadOrStore(fmt.Sprintf("%s%q", stored, []any{shape.Marked, shape.Folders, shape.Losses, shape.Zones, shape.Variants, shape.Metadata}), shape)
 	return known.(*Shape)
 }
 

@@ -71,13 +71,36 @@ func conversionOf(f arrow.Field, to column, inKey bool) *conversion {
 	if c.lists {
 		name = strings.TrimSuffix(name, "[]")
 	}
-	switch {
-	case name == c.from && !c.nanoseconds, name == "text" && !c.spellsBytes():
-		return nil
-	case families[c.from] == numbers && (isInteger(name) || name == "numeric"):
+	if c.keepsAll(f.Type, name) {
 		return nil
 	}
 	return c
+}
+
+// widerTypes has, for a type, further types that hold all its values.
+var widerTypes = map[string][]string{
+	"smallint": {"real", "double precision"}, "integer": {"double precision"}, "real": {"double precision"}, "jsonb": {"json"},
+	"date": {timestamp}, timestamp: {"timestamp(6) without time zone"}, timestampTZ: {"timestamp(6) with time zone"},
+}
+
+// keepsAll reports whether the named type stores each value unchanged, or else refuses it.
+func (c *conversion) keepsAll(values arrow.DataType, name string) bool {
+	var precision, scale int32
+	if _, err := fmt.Sscanf(name, "numeric(%d,%d)", &precision, &scale); err == nil {
+		if decimals, ok := values.(arrow.DecimalType); ok {
+			return scale >= decimals.GetScale()
+		}
+		return isInteger(c.from) && scale >= 0
+	}
+	switch {
+	case name == "text":
+		return !c.spellsBytes()
+	case name == "numeric", isInteger(name):
+		return families[c.from] == numbers
+	case name == c.from, slices.Contains(widerTypes[c.from], name):
+		return !c.nanoseconds
+	}
+	return false
 }
 
 // spellsBytes reports whether the column gets hexadecimal digits in place of bytes.

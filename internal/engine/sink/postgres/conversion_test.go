@@ -16,6 +16,7 @@ import (
 func conversions(t *testing.T, db *Table) {
 	text, integer, double := arrow.BinaryTypes.String, arrow.PrimitiveTypes.Int64, arrow.PrimitiveTypes.Float64
 	local, zoned := &arrow.TimestampType{Unit: arrow.Nanosecond}, arrow.FixedWidthTypes.Timestamp_us
+	cents := &arrow.Decimal128Type{Precision: 9, Scale: 2}
 	query(t, db, "CREATE DOMAIN price AS numeric(5,2)")
 	for _, c := range []struct {
 		from                arrow.DataType
@@ -28,6 +29,7 @@ func conversions(t *testing.T, db *Table) {
 		{text, `"true"`, "boolean", "t"}, {text, `"10.0.0.1"`, "inet", "10.0.0.1"}, {text, `"{1, 2}"`, "int[]", "{1,2}"},
 		{text, `"2026-01-06 10:00"`, "date", "2026-01-06 noted"}, {arrow.BinaryTypes.Binary, `"QQ=="`, "text", `\x41 noted`},
 		{integer, "16777217", "real", "refused"}, {integer, "150", "price", "150.00"}, {integer, "100", "smallint", "100"},
+		{cents, `"1.25"`, "numeric(5,1)", "1.3 noted"}, {cents, `"1.25"`, "numeric(5,2)", "1.25"}, {cents, `"1.25"`, "numeric(2,2)", "refused"},
 		{integer, "1", "boolean", "t noted"}, {integer, "7", "json", "7"},
 		{double, "100", "int", "100"}, {double, "1.5", "int", "refused"}, {double, "0.1", "real", "0.1"},
 		{double, "0.123456789", "real", "0.12345679 noted"}, {double, "1.234", "price", "1.23 noted"},

@@ -79,7 +79,7 @@ func (c *copier) run(ctx context.Context, note func(*pb.Note)) (err error) {
 	}
 	if d := c.rows.destination; len(d.key) > 0 {
 		c.into = "pg_temp.millrace_rows"
-		c.afterSQL = fmt.Sprintf("%s; TRUNCATE %s; %s", c.merge(c.into, d, "ctid DESC", false), c.into, c.afterSQL)
+		c.afterSQL = fmt.Sprintf("%s; TRUNCATE %s; %s", c.merge(c.into, d, "ctid DESC"), c.into, c.afterSQL)
 		err = c.exec(ctx, "DROP TABLE IF EXISTS %s; CREATE TEMP TABLE %[1]s ON COMMIT DROP AS SELECT %s FROM %s LIMIT 0", c.into, nameList(d.columns), c.table())
 		if err == nil && c.refusesNull {
 			err = c.exec(ctx, "ALTER TABLE %s %s", c.into, d.addKeyNotNull())

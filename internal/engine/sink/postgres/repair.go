@@ -8,6 +8,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // receipt describes the rows that a job has in its table. PostgreSQL labels each row with the transaction that
@@ -16,7 +17,7 @@ import (
 type receipt struct {
 	transactions []int64
 	rows         int64
-	updated      bool // some of the rows took the place of other writers' rows
+	updated      bool // some of the rows may have taken the place of other writers' rows
 }
 
 const (
@@ -134,9 +135,12 @@ func (t *Table) replace(ctx context.Context, s *session, d destination, winners 
 	return receipt{rows: written, updated: both.updated}, err
 }
 
-// hasOthersRows reports whether the table may have a row of another writer under one of the winners' keys. IN finds
-// no key with a NULL, so all such keys count as one.
-func (s *session) hasOthersRows(ctx context.Context, key []column, winners string, own receipt) (bool, error) {
+// mayUpdateOthers returns receipt.updated for a commit of the winners' rows. Only a retry needs the answer, which
+// costs a join. IN finds no key with a NULL, so all such keys count as one.
+func (t *Table) mayUpdateOthers(ctx context.Context, s *session, key []column, winners string, own receipt) (bool, error) {
+	if isNeeded := t.retriable || t.repair == workpb.Repair_REPAIR_REPLACE; own.updated || !isNeeded {
+		return true, nil
+	}
 	isOthers, args := "true", []any{} // a first commit needs no xmin, which a view lacks
 	if len(own.transactions) > 0 {
 		isOthers, args = "NOT "+isOwn, []any{own.transactions}

@@ -34,6 +34,7 @@ func restart(t *testing.T, db *Table) {
 // A job writes a and b, and its retry writes b and c.
 func repairs(t *testing.T, db *Table) {
 	const add, replace, other = workpb.Repair_REPAIR_ADD, workpb.Repair_REPAIR_REPLACE, "INSERT INTO t VALUES ('x')"
+	const laterJob = "-- another job writes a"
 	const keyed = "CREATE TABLE t (v text UNIQUE, n int);"
 	const partitioned = "CREATE TABLE t (v text UNIQUE) PARTITION BY LIST (v); CREATE TABLE part PARTITION OF t DEFAULT"
 	for i, c := range []struct {
@@ -50,6 +51,7 @@ func repairs(t *testing.T, db *Table) {
 		{replace, keyed + other, "", "bcx", ""},
 		{replace, partitioned, other, "bcx", ""},
 		{replace, keyed, "UPDATE t SET n = 1", "ab", "were changed"},
+		{replace, keyed, laterJob, "ab", "were changed"},
 		{replace, keyed, "DELETE FROM millrace_commits", "ab", "is gone"},
 		{replace, keyed + "INSERT INTO t VALUES ('b')", "", "ab", "can't be restored"},
 		{replace, keyed, "CREATE TABLE u (v text REFERENCES t (v) ON DELETE CASCADE)", "ab", "foreign key"},
@@ -66,6 +68,9 @@ func repairs(t *testing.T, db *Table) {
 		job := jobOf(to, fmt.Sprint("repair-", i))
 		check(t, commit(t, plan(t, job), "a", "b"))
 		check(t, db.exec(t.Context(), "%s", c.between))
+		if c.between == laterJob {
+			check(t, commit(t, planned(t, to, "later"), "a"))
+		}
 		job.Retry, job.Repair, job.Commits = 1, c.repair, []*workpb.Commit{{}}
 		if err := commit(t, plan(t, job), "b", "c"); c.refusal != "" {
 			wantError(t, err, c.refusal)

@@ -84,20 +84,21 @@ func (s *session) columns(ctx context.Context, table string) ([]column, error) {
 }
 
 // merge returns the statement that upserts each key's first row in the given order. It sorts by key, so that
-// concurrent jobs don't deadlock. With renews, it also rewrites a row that has only key columns.
-func (s *session) merge(from string, d destination, order string, renews bool) string {
+// concurrent jobs don't deadlock. A row with only key columns is rewritten too, so that an earlier job's retry no
+// longer takes it for its own: see receipt.
+func (s *session) merge(from string, d destination, order string) string {
 	var set []string
 	for _, c := range d.columns {
-		if !slices.Contains(d.key, c) || renews && len(d.key) == len(d.columns) {
+		if !slices.Contains(d.key, c) || d.hasOnlyKey() {
 			set = append(set, quote(c.Name)+" = excluded."+quote(c.Name))
 		}
 	}
-	do := "NOTHING"
-	if len(set) > 0 {
-		do = "UPDATE SET " + strings.Join(set, ", ")
-	}
-	return fmt.Sprintf("INSERT INTO %[1]s (%[2]s) SELECT DISTINCT ON (%[3]s) %[2]s FROM %[4]s ORDER BY %[3]s, %[5]s ON CONFLICT (%[3]s) DO %[6]s",
-		s.table(), nameList(d.columns), nameList(d.key), from, order, do)
+	return fmt.Sprintf("INSERT INTO %[1]s (%[2]s) SELECT DISTINCT ON (%[3]s) %[2]s FROM %[4]s ORDER BY %[3]s, %[5]s ON CONFLICT (%[3]s) DO UPDATE SET %[6]s",
+		s.table(), nameList(d.columns), nameList(d.key), from, order, strings.Join(set, ", "))
+}
+
+func (d destination) hasOnlyKey() bool {
+	return !slices.ContainsFunc(d.columns, func(c column) bool { return !slices.Contains(d.key, c) })
 }
 
 // create creates the output table if it is missing.

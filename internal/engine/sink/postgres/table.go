@@ -34,6 +34,7 @@ type Table struct {
 	marker    string // see Mark
 
 	commits     int  // the number of the job's earlier commits
+	retriable   bool // a retry of dead letters may follow this commit
 	incremental bool // the retry belongs to an incremental run
 }
 
@@ -51,6 +52,7 @@ func NewTable(rules *network.Rules, job *workpb.JobContext) *Table {
 		marker:    job.GetPlan().GetSinkMarker(),
 
 		commits:     len(job.GetCommits()),
+		retriable:   job.GetRetriable() || job.GetStage() == nil, // an incremental run commits outside any stage
 		incremental: job.GetWriter() != "",
 	}
 }

@@ -93,12 +93,11 @@ func (t *Table) insert(ctx context.Context, s *session, d destination, winners s
 	}
 	statement := fmt.Sprintf("INSERT INTO %s (%s) SELECT %[2]s FROM %s", s.table(), nameList(d.columns), winners)
 	if len(d.key) > 0 {
-		updates, err := s.hasOthersRows(ctx, d.key, winners, r)
-		if err != nil {
+		var err error
+		if r.updated, err = t.mayUpdateOthers(ctx, s, d.key, winners, r); err != nil {
 			return r, err
 		}
-		r.updated = r.updated || updates
-		statement = s.merge(winners, d, "_millrace_batch DESC, _millrace_row DESC", t.repair == workpb.Repair_REPAIR_REPLACE)
+		statement = s.merge(winners, d, "_millrace_batch DESC, _millrace_row DESC")
 	}
 	written, err := s.conn.Exec(ctx, statement)
 	r.rows += written.RowsAffected()

@@ -112,7 +112,7 @@ func nullKeys(t *testing.T, db *Table) {
 	_, err = w.Finish()
 	wantError(t, err, "NULL in its key")
 	query(t, db, "INSERT INTO t VALUES (NULL)")
-	if found, err := db.hasOthersRows(t.Context(), []column{{Name: "v"}}, "t", receipt{}); !found {
+	if found, err := db.mayUpdateOthers(t.Context(), &db.session, []column{{Name: "v"}}, "t", receipt{}); !found {
 		t.Errorf("another writer's row with a NULL in its key is not found: %v", err)
 	}
 	query(t, db, "TRUNCATE t")

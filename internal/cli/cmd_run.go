@@ -8,6 +8,7 @@ import (
 	"runtime/debug"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/advice"
@@ -160,6 +161,7 @@ type runOptions struct {
 	dryRun     bool
 	web        bool
 	hosts      string
+	hostsFlag  *pflag.Flag
 }
 
 func addRunFlags(cmd *cobra.Command) *runOptions {
@@ -181,6 +183,7 @@ func addMachineFlags(cmd *cobra.Command) *runOptions {
 	o, f := addResourceFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
 	addGPUFlag(f, &o.gpuDevices)
 	f.StringVar(&o.hosts, "ssh", "", "run the batches on these `hosts`, such as node1,ada@node2; 4/node1 runs four at once there")
+	o.hostsFlag = f.Lookup("ssh")
 	f.StringArrayVar(&o.Files, "upload-file", nil, "with --ssh, also send this `file` or folder for the program or function, such as a model (repeatable)")
 	f.Var(settings.Func("action", func(s string) error {
 		if o.IfChanged = s; s != runner.Keep && s != runner.Restart {

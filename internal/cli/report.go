@@ -442,7 +442,17 @@ func (r *reporter) retryHints() (hints []*pb.Note) {
 	if note.InputChanged.Caused(job.GetFailure()) {
 		hints = append(hints, note.EditedInput.New())
 	}
-	return append(hints, retryHintsIn(job, r.options.store)...)
+	for _, hint := range retryHintsIn(job, r.options.store) {
+		if slices.ContainsFunc(jobspec.Stages(r.spec), func(s *pb.Stage) bool { return s.GetFunction() != "" }) { // only this program has it
+			hint.Text = strings.Replace(hint.Text, "millrace", shellQuoted(os.Args[0]), 1)
+		}
+		hints = append(hints, hint)
+	}
+	class := job.GetFailureClass()
+	if lacksFile := class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE; lacksFile && !api.HasResult(job) {
+		hints = append(hints, note.ClientHint.New("message", "if a file that the job needs can't be put back, start a new job; one with --key needs another key"))
+	}
+	return hints
 }
 
 func (r *reporter) printHints(hints []*pb.Note) {

@@ -25,7 +25,10 @@ func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.Re
 	}
 	had := rec.Resources
 	o.Slots, o.MemoryBytes = cmp.Or(o.Slots, int(had.GetSlots())), cmp.Or(o.MemoryBytes, had.GetMemoryBytes())
-	o.hosts, o.gpuDevices = cmp.Or(o.hosts, had.GetHosts()), cmp.Or(o.gpuDevices, had.GetGpuDevices())
+	if !o.hostsFlag.Changed { // an empty value brings the job back to this machine
+		o.hosts = had.GetHosts()
+	}
+	o.gpuDevices = cmp.Or(o.gpuDevices, had.GetGpuDevices())
 	o.Files = slices.Concat(had.GetFiles(), o.Files)
 
 	if err := report.restore(rec); err != nil {

@@ -31,9 +31,9 @@ func looksRandom(text string) bool {
 
 // form is one way to write a password.
 type form struct {
-	hints   []string       // each match contains one of them; they are much faster to find
-	pattern *regexp.Regexp // its group is the password
-	vague   bool           // harmless text has this form too, so the password must look random
+	hints   []string              // each match contains one of them; they are much faster to find
+	pattern func() *regexp.Regexp // its group is the password
+	vague   bool                  // harmless text has this form too, so the password must look random
 }
 
 var forms = sync.OnceValue(func() []form {
@@ -45,7 +45,10 @@ var forms = sync.OnceValue(func() []form {
 	words, word := secretEndings, `(?:`+strings.Join(secretEndings, "|")+`)`
 	// The keys of well-known services begin with these prefixes.
 	prefixes := "sk- sk_live_ sk_test_ rk_live_ gsk_ hf_ ghp_ gho_ ghs_ ghu_ ghr_ github_pat_ glpat- xoxb- xoxp- xapp- npm_ pypi- AKIA ASIA AIza"
-	hints, re := strings.Fields, regexp.MustCompile
+	hints := strings.Fields
+	re := func(pattern string) func() *regexp.Regexp { // every run masks its record, and most need no pattern
+		return sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(pattern) })
+	}
 	return []form{
 		{hints: hints("@ …"), pattern: re(`://[^\s:/'"]*:(\d+|\d*[^\s'"/\d][^\s'"]*)[@…]`)}, // digits and a slash are a port
 		{hints: words, pattern: re(`(?i)(?:` + word + `=|--[\w-]*` + word + ` +|(?:\w-[\w-]*` + word + `|api[-_]?key|subscription-key): *)` + value)},
@@ -84,7 +87,7 @@ func withoutPasswords(text string) string {
 func (f form) hide(text string) string {
 	var shown strings.Builder
 	done := 0
-	for _, match := range f.pattern.FindAllStringSubmatchIndex(text, -1) {
+	for _, match := range f.pattern().FindAllStringSubmatchIndex(text, -1) {
 		if from, to := match[2], match[3]; !f.vague || looksRandom(text[from:to]) {
 			shown.WriteString(text[done:from] + Hidden)
 			done = to

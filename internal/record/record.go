@@ -71,7 +71,7 @@ func (s *Store) Create(ctx context.Context, h *recordpb.Header) (r *Record, err 
 		return nil, err
 	}
 	err = r.Save(ctx)
-	if err == nil && h.Identity.GetOutput() != 0 {
+	if err == nil && h.Identity.GetOutput() != 0 && !h.Repeats {
 		err = s.create(ctx, r.outputEntry(), []byte(r.id()))
 	}
 	if err == nil && h.Key != "" {
@@ -175,8 +175,8 @@ type Ending struct {
 	Stored *coordinator.Stored
 	// Detail is the job's last one, or nil.
 	Detail *pb.JobDetail
-	// KeepsResult keeps the result of a complete job, to print it again.
-	KeepsResult bool
+	// Printed means that the result went to standard output.
+	Printed bool
 }
 
 // End stores the outcome of a run. Only a job that the header calls retriable keeps its batches and variables.
@@ -185,7 +185,7 @@ func (r *Record) End(ctx context.Context, e Ending) (err error) {
 	switch r.Socket = ""; {
 	case !r.Job.Retriable && hasLog: // after a kill, the header must not promise batches that are gone
 		if err = r.Save(ctx); err == nil {
-			err = r.release(ctx, e.Stored, e.KeepsResult)
+			err = r.release(ctx, e.Stored, e.Printed && r.keepsResult() && !e.Stored.Consumed())
 		}
 	case !r.Job.Retriable:
 		err = r.release(ctx, e.Stored, false)

@@ -45,6 +45,9 @@ func (r *Record) expires() time.Time {
 	return r.Updated.AsTime().Add(cmp.Or(r.Keep.AsDuration(), DefaultKeep))
 }
 
+// keepsResult reports whether a repeated key may want the job's result.
+func (r *Record) keepsResult() bool { return r.Complete && r.Key != "" && !r.TemporaryKey }
+
 // IsGone reports whether the record was removed, or has expired.
 func (r *Record) IsGone() bool { return r.Removed || !r.runs() && time.Now().After(r.expires()) }
 
@@ -163,9 +166,15 @@ func (r *Record) measure(ctx context.Context) {
 // pruneIfDue prunes the store now and then. A run has just added some bytes to it. Chance takes the place of a
 // counter, for which runs would have to wait. Errors are left to a later run.
 func (s *Store) pruneIfDue(ctx context.Context, addedBytes int64) {
+	hasPruned := false
 	for o := range s.objects.List(ctx, prunedName, "") {
-		if time.Since(o.Changed).Abs() < pruneEvery && rand.Int64N(pruneEveryBytes) >= addedBytes {
+		if hasPruned = true; time.Since(o.Changed).Abs() < pruneEvery && rand.Int64N(pruneEveryBytes) >= addedBytes {
 			return
+		}
+	}
+	if hasPruned && s.isHome {
+		if swept, err := store.OpenFolder(s.at); err == nil { // it removes the half-written objects of killed runs
+			swept.Close()
 		}
 	}
 	if s.replace(ctx, prunedName, timestamppb.Now()) == nil && !s.prune(ctx, time.Now(), homeBudget) {
@@ -185,7 +194,7 @@ func (s *Store) prune(ctx context.Context, now time.Time, left budget) bool {
 		case r.Removed && r.WorkDir == "": // only its key is left
 		case r.Removed, now.After(r.expires()), !r.HasBatches && left.others <= 0:
 			change = r.remove
-		case r.HasBatches && !r.Complete && age > keepBatches:
+		case r.HasBatches && !r.keepsResult() && age > keepBatches:
 			change = func(ctx context.Context) error {
 				return r.giveUp(ctx, "its finished batches were kept for only 7 days")
 			}

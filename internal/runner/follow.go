@@ -26,6 +26,9 @@ import (
 func (r *run) follow(ctx, calls context.Context) error {
 	job := r.latest.Load()
 	id := job.GetId()
+	if r.whileFollowing != nil {
+		defer r.whileFollowing()()
+	}
 	defer r.observe(calls, id)()
 	watching, stopWatching := context.WithCancelCause(calls)
 	defer stopWatching(nil)

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"math"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -118,10 +119,13 @@ func (r *run) runLocal(ctx context.Context, local Local) error {
 	default:
 		return r.runRecorded(ctx, local)
 	}
-	if local.Keep > 0 && !r.Explain {
-		defer r.remember(context.WithoutCancel(ctx), r.newHeader(local))
-	}
-	return r.runEmbedded(ctx, local, func(ctx context.Context, config embedded.Config) error { return runOn(ctx, local, config) })
+	return r.runEmbedded(ctx, local, func(ctx context.Context, config embedded.Config) error {
+		if local.Keep > 0 && !r.Explain {
+			config.Socket = filepath.Join(config.Folder, socketName)
+			r.whileFollowing = func() func() { return r.remember(context.WithoutCancel(ctx), local, config.Socket) }
+		}
+		return runOn(ctx, local, config)
+	})
 }
 
 // checkStore refuses a job that would lose its store, or that needs one.

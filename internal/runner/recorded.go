@@ -39,6 +39,8 @@ const (
 	maxQueryResult = 128 << 20
 	// minSpareBytes is the free space that the state folder needs to take a job's batches while it runs.
 	minSpareBytes = 256 << 20
+	// socketName is the coordinator's socket in the run's temporary folder.
+	socketName = "socket"
 )
 
 // recording connects a local run with its record.
@@ -150,7 +152,7 @@ func (c *recording) runOn(ctx context.Context, config embedded.Config) error {
 	} else if err == nil {
 		err = c.runOnce(ctx, cluster.Alive())
 	}
-	ending := record.Ending{Detail: c.inspect(cluster.Alive())}
+	ending := record.Ending{Detail: c.inspect(cluster.Alive()), Printed: c.printsResult(c.local)}
 	err = cmp.Or(err, cluster.Close())
 	if errors.Is(context.Cause(cluster.Alive()), embedded.ErrTakenOver) { // the lock has expired
 		return embedded.ErrTakenOver
@@ -170,7 +172,7 @@ func (c *recording) begin(ctx context.Context, config *embedded.Config) (err err
 		return nil
 	}
 	h.Job.State, h.Job.Ended, h.Job.Expires, h.Job.Failure, h.Job.Retriable = pb.JobState_JOB_STATE_RUNNING, nil, nil, nil, false
-	h.Job.Notes, h.Resources, h.Socket = nil, c.local.Resources, filepath.Join(config.Folder, "socket")
+	h.Job.Notes, h.Resources, h.Socket = nil, c.local.Resources, filepath.Join(config.Folder, socketName)
 	if c.retry != nil {
 		err = c.record.Save(ctx)
 	} else {
@@ -260,7 +262,6 @@ func (c *recording) end(ctx context.Context, e record.Ending) error {
 	}
 	h.Job = c.forHeader(cmp.Or(e.Detail.GetJob(), job))
 	h.Job.Retriable = !h.Complete && h.Obstacle == ""
-	e.KeepsResult = h.Complete && h.Key != "" && !h.TemporaryKey && c.printsResult(c.local) && !e.Stored.Consumed()
 	err := c.record.End(ctx, e)
 
 	job = proto.CloneOf(job)
@@ -312,21 +313,26 @@ func (r *run) forHeader(job *pb.Job) *pb.Job {
 	return job
 }
 
-// remember adds a header to the state folder for a run that keeps its own progress in --store.
-func (r *run) remember(ctx context.Context, h *recordpb.Header) {
-	job := r.latest.Load()
-	if job == nil {
-		return
-	}
+// remember gives the current job a header in the state folder, although the run keeps its own progress in --store.
+// Errors are ignored, because --store works without a home.
+func (r *run) remember(ctx context.Context, local Local, socket string) (end func()) {
 	home, err := record.Open(ctx, "")
-	if err != nil { // --store works without a home
-		return
+	if err != nil {
+		return func() {}
 	}
-	defer home.Close()
-	h.Job, h.Key, h.Folder = r.forHeader(job), "", ""
-	h.Job.Retriable, h.Repeats, h.Complete = false, true, job.GetState() == pb.JobState_JOB_STATE_DONE
-	if api.Finished(job.GetState()) {
-		h.Committed = timestamppb.Now()
+	h := r.newHeader(local)
+	h.Job, h.Key, h.Folder, h.Repeats, h.Socket = r.forHeader(r.latest.Load()), "", "", true, socket
+	rec, err := home.Create(ctx, h)
+	return func() {
+		defer home.Close()
+		if err != nil {
+			return
+		}
+		defer rec.Unlock()
+		if h.Job = r.forHeader(r.latest.Load()); api.Finished(h.Job.GetState()) {
+			h.Committed = timestamppb.Now()
+		}
+		h.Job.Retriable, h.Complete = false, h.Job.GetState() == pb.JobState_JOB_STATE_DONE
+		_ = rec.End(ctx, record.Ending{})
 	}
-	_ = home.Put(ctx, h)
 }

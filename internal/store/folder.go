@@ -42,7 +42,7 @@ const (
 func OpenFolder(path string) (*Folder, error) { return openFolder(path, true) }
 
 // OpenScratch is OpenFolder without syncs. Its objects survive a crash of the process, but not
-// of the machine.
+// of the machine. To open quickly, it neither checks the file system nor removes leftovers.
 func OpenScratch(path string) (*Folder, error) { return openFolder(path, false) }
 
 // ViewFolder opens an existing folder for Read and List. Opening it writes nothing.
@@ -80,6 +80,9 @@ func openFolder(path string, synced bool) (*Folder, error) {
 func (f *Folder) prepare() error {
 	if err := f.root.Mkdir(tempFolder, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
+	}
+	if !f.synced {
+		return nil
 	}
 	probe, err := f.writeTemp(context.Background(), strings.NewReader(""))
 	if err != nil {

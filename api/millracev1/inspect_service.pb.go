@@ -804,8 +804,8 @@ type ItemTable struct {
 	Rows []*Item `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
 	// The items that have no row, by state.
 	Unlisted []*ItemCount `protobuf:"bytes,2,rep,name=unlisted,proto3" json:"unlisted,omitempty"`
-	// The job has an earlier history, such as before a retry or a failover. The attempts and times of that
-	// history are missing, and its retried items count as done.
+	// The job has an earlier history, such as before a retry or a failover. Of that history, the table
+	// has only the items that still count as failed, without their times.
 	LacksHistory  bool `protobuf:"varint,3,opt,name=lacks_history,json=lacksHistory,proto3" json:"lacks_history,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -126,11 +126,13 @@ func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	k := l.workOf(plan.RangeOf(o.Range))
 	from, to := plan.Position(o.Stop.At), plan.Position(o.Stop.FailedTo)
 	var failed *task
+	callRetries := o.CallRetries
 	switch {
 	case o.Stop.At > o.Range.From:
 		done := plan.Copy(o)
 		done.Range = reportedRange(o).Proto()
 		l.batchDone(x, w, done)
+		callRetries = 0
 	case x == nil:
 	case x.duplicate:
 		l.end(x, returned, "")
@@ -151,9 +153,10 @@ func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *workpb.Outcome) {
 		failed.tries = max(failed.tries, 1)
 	}
 	if failed != nil {
+		k.job.chronicle.CallFailed(failed.rangeOf(), w.Worker, o.Stop)
 		l.callFailed(failed, w, attemptError{
 			class: plan.ClassRetryable, failure: o.Stop.Failure, reason: reasonOf(o.Stop.Failure),
-			fence: plan.FenceOf(o.Fence), worker: w.Worker, attempt: failed.tries,
+			fence: plan.FenceOf(o.Fence), worker: w.Worker, attempt: failed.tries, callRetries: callRetries,
 		})
 	}
 	l.requeue(k.job)
@@ -178,7 +181,7 @@ func (l *Ledger) callFailed(t *task, w *workers.Worker, e attemptError) {
 	l.remember(t, e)
 	t.lastErr = e
 	l.totals.countFailure(e.class)
-	l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: true, Call: true})
+	l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: true, Call: true, CallRetries: e.callRetries})
 	if t.ran || t.work.job.overBudget() {
 		l.giveUpCall(t)
 	} else {

@@ -28,7 +28,7 @@ type pastJob struct {
 	chronicle *chronicle.Chronicle
 }
 
-// Detail returns a new message with a job's strip, stages, timeline and errors, or nil for an unknown job.
+// Detail returns a new message with a job's strip, stages, timeline, items and errors, or nil for an unknown job.
 // A job that ended long ago, or under another leader, has no timeline and no times of steps.
 func (l *Ledger) Detail(id plan.JobID, at plan.Time) *pb.JobDetail {
 	if j := l.jobs[id]; j != nil {
@@ -36,7 +36,7 @@ func (l *Ledger) Detail(id plan.JobID, at plan.Time) *pb.JobDetail {
 		var running []chronicle.Running
 		for _, x := range l.leasesOf(j) {
 			if x.attempt.Begun() {
-				running = append(running, chronicle.Running{Attempt: &x.attempt, Worker: x.worker.Worker, Range: x.task.rangeOf()})
+				running = append(running, x.forChronicle())
 			}
 		}
 		return j.chronicle.Detail(running, l.slotsWanted(j, at), at, l.state.Skew)
@@ -49,6 +49,11 @@ func (l *Ledger) Detail(id plan.JobID, at plan.Time) *pb.JobDetail {
 		return l.past[i].chronicle.Detail(nil, 0, sj.Ended, l.state.Skew)
 	}
 	return chronicle.New(sj, 0).Detail(nil, 0, sj.Ended, l.state.Skew)
+}
+
+func (x *lease) forChronicle() chronicle.Running {
+	hasItems := x.kind == plan.KindProcess && !x.duplicate && x.task.work.role != roleStream
+	return chronicle.Running{Attempt: &x.attempt, Worker: x.worker.Worker, Range: x.task.rangeOf(), HasItems: hasItems}
 }
 
 // openChronicle gives a job a new chronicle, also if it is retried.
@@ -84,6 +89,7 @@ func (l *Ledger) chronicleProgress(x *lease, p *workpb.Progress) {
 	j := x.task.work.job
 	l.chronicleBegin(x)
 	l.chronicleRead(x, p.Records)
+	x.attempt.Report(p)
 	if p.Stream != nil {
 		j.chronicle.Stream(&x.attempt, p.Stream, l.now)
 	}
@@ -108,11 +114,13 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 	c, o, outcome := x.task.work.job.chronicle, x.report, pb.SpanOutcome_SPAN_OUTCOME_FAILED
 	switch {
 	case how == crashed:
-		c.Failed(nil, crashOf(x.worker), l.now)
+		reason = crashOf(x.worker)
+		c.Failed(nil, reason, l.now)
 	case how == stuck:
 		c.Failed(nil, reason, l.now)
 	case how == lost || how == expired:
-		c.Failed(nil, "the worker died or stopped responding", l.now)
+		reason = "the worker died or stopped responding"
+		c.Failed(nil, reason, l.now)
 	case x.executes() && how != reported: // its answers have counted
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
 	case how != reported || o == nil:
@@ -121,21 +129,29 @@ func (l *Ledger) chronicleEnd(x *lease, how ending, reason string) {
 		c.Failed(cmp.Or(o.Stop.GetFailure(), o.Failure), "", l.now)
 	default:
 		outcome = pb.SpanOutcome_SPAN_OUTCOME_DONE
-		if o.RetriedError != "" {
-			c.Retried(o, l.now)
-		}
+	}
+	if o.GetRetriedError() != "" && o.CallRetries > 0 {
+		c.Retried(o, l.now)
 	}
 	if x.kind == plan.KindProcess {
 		l.chronicleRead(x, o.GetCounters().GetRecordsIn())
+	}
+	cutShort := how == stopped || how == preempted || how == superseded && x.started && x.task.work.job.Fault != nil
+	switch running := x.forChronicle(); {
+	case !running.HasItems:
+	case cutShort:
+		c.Unfinished(running, nil, "", l.now)
+	case outcome == pb.SpanOutcome_SPAN_OUTCOME_FAILED && o.GetStop() == nil: // batchStopped notes a stop
+		c.Unfinished(running, o, reason, l.now)
 	}
 	c.End(&x.attempt, outcome, l.now)
 }
 
 // chronicleDone notes a batch that counts. It marks the places of its skipped records if the report has
 // them all, and otherwise the whole batch.
-func (l *Ledger) chronicleDone(k *work, o *workpb.Outcome) {
+func (l *Ledger) chronicleDone(k *work, worker plan.WorkerID, o *workpb.Outcome) {
 	c, skipped := k.job.chronicle, o.Counters.GetRecordsSkipped()
-	c.Done(o, l.now)
+	c.Done(o, worker, l.now)
 	if skipped == 0 || !k.scans() || k.role == roleStream {
 		return
 	}

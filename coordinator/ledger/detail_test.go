@@ -48,6 +48,19 @@ func formatDetail(d *pb.JobDetail) (lines []string) {
 	return lines
 }
 
+func formatItems(table *pb.ItemTable) (lines []string) {
+	for _, it := range table.GetRows() {
+		lines = append(lines, fmt.Sprintf("%s is %s: %d attempts in %v on %q, error %q", it.Name, jobspec.ShortName(it.State), it.Attempts, it.Time.AsDuration(), it.Worker, it.Error))
+	}
+	for _, rest := range table.GetUnlisted() {
+		lines = append(lines, fmt.Sprintf("%d more are %s", rest.Items, jobspec.ShortName(rest.State)))
+	}
+	if table.GetLacksHistory() {
+		lines = append(lines, "without earlier history")
+	}
+	return lines
+}
+
 func formatTopSpeed(d *pb.JobDetail) []string {
 	var top float32
 	for _, s := range d.Timeline.GetSamples() {

@@ -74,6 +74,8 @@ type attemptError struct {
 	fence   plan.Fence  // set if the worker reported the failure
 	worker  plan.WorkerID
 	attempt uint32 // the attempt that reported failure
+
+	callRetries uint32 // of the attempt, unless another fact has them
 }
 
 // reasonOf returns the start of a worker's message, for the ledger's own messages.
@@ -106,7 +108,7 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 	switch {
 	case !counted || k.breaker.until == 0:
 		spends := row.spends && (!row.free || t.lost > l.cfg.MaxLost)
-		l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: spends})
+		l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: spends, CallRetries: e.callRetries})
 		l.decide(t, e.class, spends)
 	case t.phase == taskUndecided: // an outage costs no attempt; the breaker may have failed the job
 		l.makeReady(t)

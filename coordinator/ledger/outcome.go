@@ -94,7 +94,7 @@ func (l *Ledger) batchFailed(x *lease, o *workpb.Outcome) {
 		l.restart(x, o)
 	default:
 		l.end(x, reported, "")
-		l.fail(x, attemptError{class: o.Class, failure: o.Failure, reason: reasonOf(o.Failure), fence: x.fence}, x.slotTime(elapsed))
+		l.fail(x, attemptError{class: o.Class, failure: o.Failure, reason: reasonOf(o.Failure), fence: x.fence, callRetries: o.CallRetries}, x.slotTime(elapsed))
 	}
 }
 
@@ -169,7 +169,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	k.free.Cut(r.From, r.To)
 	f := &facts.RangeDone{
 		At: int64(l.now), Kind: o.Kind, Range: o.Range, Output: o.Output, Counters: k.withRepeats(o), Elapsed: o.Elapsed, Plan: o.Plan,
-		Letters: o.Letters, Last: o.Last && (k.role == roleStream || plan.RepeatOf(k.plan) != nil),
+		Letters: o.Letters, CallRetries: o.CallRetries, Last: o.Last && (k.role == roleStream || plan.RepeatOf(k.plan) != nil),
 	}
 	if k.role == roleStream {
 		l.dropOutputs(k.durable.Done.List, 0, r.From)
@@ -183,7 +183,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	if o.Class == plan.ClassDoneWithSkips {
 		f.Skips = o.Failure
 	}
-	l.chronicleDone(k, o)
+	l.chronicleDone(k, w.Worker, o)
 	l.record(f)
 	if k.role == roleStream {
 		k.basis = l.state.Facts // the next batch depends on this one's output

@@ -1,6 +1,8 @@
 package ledger
 
 import (
+	"cmp"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/internal/slow"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -61,7 +63,14 @@ func (l *Ledger) meterSlots(k *work) { k.meter.Slots = min(l.slotsFor(k), l.core
 
 // measured describes a lease for the meter.
 func (x *lease) measured(to plan.Position, records int64, took plan.Duration) slow.Batch {
-	return slow.Batch{Number: x.task.number, Worker: x.worker.Worker, From: x.task.from, To: to, Slots: x.slots, Records: records, Took: took}
+	b := slow.Batch{Number: x.task.number, Worker: x.worker.Worker, From: x.task.from, To: to, Slots: x.slots, Records: records, Took: took}
+	b.Input = cmp.Or(x.report.GetInput(), x.attempt.Input())
+	for _, call := range x.report.GetCalls() {
+		if call.Time.AsDuration() > took/2 {
+			b.SlowRecord = cmp.Or(call.Name, call.File)
+		}
+	}
+	return b
 }
 
 // withStage adds the findings of an open stage to earlier ones.

@@ -191,6 +191,8 @@ func (h *harness) run(line string) []string {
 		}
 	case "detail":
 		h.output = formatDetail(h.l.Detail(h.job(a), h.at))
+	case "items":
+		h.output = formatItems(h.l.Detail(h.job(a), h.at).Items)
 	case "top-speed":
 		h.output = formatTopSpeed(h.l.Detail(h.job(a), h.at))
 	case "remaining":
@@ -358,6 +360,9 @@ func (h *harness) workerEvent(a args) ledger.Event {
 		for _, name := range a.list("runs") {
 			e.Progress = append(e.Progress, &workpb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read"), Status: a.named["status"], Records: a.num("records"), SlowRecord: a.named["slow"], ShareDone: float32(a.num("share")) / 100})
 		}
+		for _, p := range e.Progress {
+			p.Input, p.Call = a.named["input"], callOf(a)
+		}
 		if wanted := a.num("wants"); wanted > 0 {
 			e.Progress[0].Stream = &pb.StreamStatus{WantedSlots: uint32(wanted)}
 		}
@@ -493,6 +498,16 @@ func (h *harness) outcome(a args, lease string) *workpb.Outcome {
 	if a.named["stop"] != "" { // with why, the record there has failed
 		o.Stop, o.Failure = &workpb.Stop{At: a.num("stop"), FailedTo: a.num("stop") + 1, Failure: o.Failure}, nil
 	}
+	o.Input = a.named["input"]
+	switch call := callOf(a); {
+	case call == nil:
+	case o.Stop != nil:
+		o.Stop.Call, o.Stop.Failure.BadRecords = call, []*pb.BadRecord{{Record: call.Name, Reason: call.Error}}
+	case o.Failure != nil:
+		o.Class, o.Failure.BadRecords = plan.ClassDoneWithSkips, []*pb.BadRecord{{Record: call.Name, Reason: call.Error}}
+	default:
+		o.Calls = []*pb.Item{call}
+	}
 	o.Last = a.has("last")
 	o.Loading = plan.Limit(a.time("loading"))
 	if value := a.named["letters"]; value != "" {
@@ -506,6 +521,13 @@ func (h *harness) outcome(a args, lease string) *workpb.Outcome {
 		o.Cuts = append(o.Cuts, at)
 	}
 	return o
+}
+
+func callOf(a args) *pb.Item {
+	if a.named["item"] == "" {
+		return nil
+	}
+	return &pb.Item{Name: a.named["item"], Attempts: 1, Time: durationpb.New(a.time("took")), Error: a.named["why"]}
 }
 
 // speculate returns a job's setting; nil if the script gives none.

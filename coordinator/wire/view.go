@@ -168,7 +168,7 @@ func stats(v why.Job) *pb.JobStats {
 		PositionsDone:  int64(s.Done),
 		PositionsTotal: int64(s.Total),
 		Counters:       s.Counters,
-		Retries:        v.Retries,
+		Retries:        v.Repeats,
 		Wasted:         s.Wasted,
 		BatchRecords:   s.BatchRecords,
 		BatchTime:      durationpb.New(s.BatchTime),

@@ -72,6 +72,7 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 				Fence: plan.FenceOf(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes,
 				Status: protocol.Clip(p.Status, protocol.MaxProgressBytes), SlowRecord: protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
 				ShareDone: clipFloat(p.ShareDone, 1), Stream: clipStream(p.Stream),
+				Input: protocol.Clip(p.Input, protocol.MaxProgressBytes), Call: protocol.ClipItem(p.Call),
 			}
 		}
 		events = append(events, ledger.Heartbeat{
@@ -121,6 +122,10 @@ func checkOutcome(o *workpb.Outcome) {
 	o.RateWait = clipDuration(o.RateWait, o.Elapsed.AsDuration())
 	o.RetryTime = clipDuration(o.RetryTime, o.Elapsed.AsDuration()-o.Loading.AsDuration())
 	o.RetriedError = protocol.Clip(o.RetriedError, protocol.MaxProgressBytes)
+	o.Input, o.Calls = protocol.Clip(o.Input, protocol.MaxProgressBytes), o.Calls[:min(len(o.Calls), protocol.MaxCallItems)]
+	for i, call := range o.Calls {
+		o.Calls[i] = protocol.ClipItem(call)
+	}
 	o.Seeking = clipDuration(o.Seeking, o.Elapsed.AsDuration()-o.Loading.AsDuration())
 	if o.Counters != nil {
 		clipCounters(o.Counters)
@@ -162,7 +167,7 @@ func clipDuration(part *durationpb.Duration, whole time.Duration) *durationpb.Du
 // checkStop rejects a stop that lies outside its batch, or that brings the job no further.
 func checkStop(o *workpb.Outcome) error {
 	s, from, to := o.Stop, o.Range.GetFrom(), o.Range.GetTo()
-	s.Failure = protocol.ClipFailure(s.Failure)
+	s.Failure, s.Call = protocol.ClipFailure(s.Failure), protocol.ClipItem(s.Call)
 	valid := from < s.At && s.At < to
 	if s.Failure != nil {
 		valid = from <= s.At && s.At < s.FailedTo && s.FailedTo <= to

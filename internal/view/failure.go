@@ -63,13 +63,13 @@ func WriteFailedRuns(to io.Writer, stats *pb.JobStats, hint string) {
 	}
 	fmt.Fprintf(to, "millrace: %s failed; %s\n", Count(failed, "run", "runs"), Plain(hint))
 	for _, bad := range stats.GetSkipped() {
-		fmt.Fprintf(to, "  %s: %s\n", Plain(cmp.Or(bad.GetRecord(), `""`)), Plain(withoutCommand(bad.GetReason())))
+		fmt.Fprintf(to, "  %s: %s\n", Plain(cmp.Or(bad.GetRecord(), `""`)), Plain(WithoutCommand(bad.GetReason())))
 	}
 	writeUnlisted(to, stats)
 }
 
-// withoutCommand removes the command from the start of a program's failure.
-func withoutCommand(reason string) string {
+// WithoutCommand removes the command from the start of a program's failure.
+func WithoutCommand(reason string) string {
 	rest, labelled := strings.CutPrefix(reason, protocol.CommandLabel)
 	if command, err := strconv.QuotedPrefix(rest); labelled && err == nil {
 		return strings.TrimSpace(rest[len(command):])

@@ -42,7 +42,7 @@ func Summary(summary *pb.Summary) string {
 	fmt.Fprintf(&b, "%s in %s", word, Duration(summary.GetWallTime().AsDuration().Round(time.Millisecond)))
 	if stats.GetBatchesDone() > 0 || stats.GetRetries() > 0 {
 		fmt.Fprintf(&b, ": %s", inputDone(stats))
-		if stats.GetRetries() > 0 || repeated(stats) == "" { // a repeated call is no retry of a batch
+		if stats.GetRetries() > 0 || repeated(stats) == "" { // a lost batch runs again without a retry
 			fmt.Fprintf(&b, ", %s", Count(stats.GetRetries(), "retry", "retries"))
 		}
 		if text := repeated(stats); text != "" {

@@ -313,6 +313,8 @@ func checkPlan(plan *workpb.Plan) error {
 
 // process runs the steps of a stage over the lease's input.
 func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files, live *Live, outcome *workpb.Outcome) error {
+	outcome.Input = protocol.Clip(inputOf(lease.GetSplits(), givenName), protocol.MaxProgressBytes)
+	live.setInput(outcome.Input)
 	stage, err := r.stage(lease, job)
 	if err != nil {
 		return err

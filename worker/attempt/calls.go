@@ -45,10 +45,15 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	if c.attempt.Calls = calls.Later(); rules.MayStop {
 		links = c.stoppable(links, int(planned.GetStep()), calls)
 	}
-	if err := c.runSteps(ctx, links, in, out); err != nil {
+	err := c.runSteps(ctx, links, in, out)
+	report := calls.Report()
+	c.outcome.Calls, c.outcome.CallRetries, c.outcome.Recovered = calls.Items(), report.Retries, report.Recovered
+	if c.lease.GetLastCall() {
+		c.outcome.CallRetries++
+	}
+	if err != nil {
 		return err
 	}
-	report := calls.Report()
 	if report.RetryTime > 0 {
 		c.outcome.RetryTime, c.outcome.RetriedError = durationpb.New(report.RetryTime), protocol.Clip(report.RetriedError, protocol.MaxProgressBytes)
 	}
@@ -126,7 +131,7 @@ func (c *calling) settle(report processor.CallReport, in processor.Input) error 
 		start := c.lease.GetRange().GetFrom()
 		bytes, c.outcome.Stop = at.BytesBefore, &workpb.Stop{At: start + at.From}
 		if report.Failure != nil {
-			c.outcome.Stop.Failure, c.outcome.Stop.FailedTo = report.Failure.Detail, start+at.To
+			c.outcome.Stop.Failure, c.outcome.Stop.FailedTo, c.outcome.Stop.Call = report.Failure.Detail, start+at.To, report.StopItem
 		}
 	}
 	c.live.bytes.Store(bytes)

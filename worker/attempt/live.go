@@ -28,6 +28,7 @@ type Live struct {
 	gauge atomic.Pointer[gauge]           // see addGauge
 
 	mu     sync.Mutex
+	input  string // see Outcome.input
 	status string
 	stream *pb.StreamStatus
 	custom map[string]int64
@@ -46,7 +47,7 @@ func (l *Live) Progress(fence *workpb.Fence) *workpb.Progress {
 	records, bytes := l.records.Load(), l.bytes.Load()
 	return &workpb.Progress{
 		Fence: fence, Records: records, Bytes: bytes, ShareDone: l.gauge.Load().share(records, bytes),
-		Status: l.status, SlowRecord: slow, Stream: l.stream,
+		Status: l.status, SlowRecord: slow, Stream: l.stream, Input: l.input, Call: l.calls.Load().Running(),
 	}
 }
 
@@ -65,6 +66,12 @@ func (l *Live) setStatus(text string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.status = protocol.Clip(text, protocol.MaxProgressBytes)
+}
+
+func (l *Live) setInput(name string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.input = name
 }
 
 func (l *Live) setStream(status *pb.StreamStatus) {

@@ -1,6 +1,7 @@
 package attempt
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -8,6 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -15,7 +17,7 @@ import (
 // withInput adds the attempt's input to a failure's message, unless the message already names the input or
 // doesn't depend on it.
 func withInput(f *pb.Failure, err error, lease *workpb.Lease) *pb.Failure {
-	where := inputOf(lease.GetSplits())
+	where := inputOf(lease.GetSplits(), (*workpb.Fragment).GetPath)
 	cause, known := errors.AsType[*processor.Failure](err)
 	if f == nil || where == "" || len(f.GetBadRecords()) > 0 && f.GetBadRecords()[0].GetFile() != "" || temp.IsFull(err) || known && cause.InTable {
 		return f
@@ -30,18 +32,18 @@ func withInput(f *pb.Failure, err error, lease *workpb.Lease) *pb.Failure {
 }
 
 // inputOf names the input of a batch.
-func inputOf(splits []*workpb.Split) string {
+func inputOf(splits []*workpb.Split, name func(*workpb.Fragment) string) string {
 	switch len(splits) {
 	case 0:
 		return ""
 	case 1:
-		return splitName(splits[0])
+		return splitName(splits[0], name(splits[0].GetSource()))
 	}
-	return fmt.Sprintf("%d files, from %s to %s", len(splits), splits[0].GetSource().GetPath(), splits[len(splits)-1].GetSource().GetPath())
+	return fmt.Sprintf("%d files, from %s to %s", len(splits), name(splits[0].GetSource()), name(splits[len(splits)-1].GetSource()))
 }
 
 // splitName returns a split's file, with its range unless it is the whole file.
-func splitName(s *workpb.Split) string {
+func splitName(s *workpb.Split, file string) string {
 	source, unit := s.GetSource(), "bytes"
 	switch {
 	case source.GetUnit() == workpb.Unit_UNIT_ROWS:
@@ -54,9 +56,12 @@ func splitName(s *workpb.Split) string {
 	case source.GetPath() == "":
 		return span
 	case s.GetFrom() == 0 && s.GetTo() >= source.GetExtent():
-		return source.GetPath()
+		return file
 	case source.GetWhole() && unit == "bytes": // the offsets may count decompressed bytes
-		return "a part of " + source.GetPath()
+		return "a part of " + file
 	}
-	return source.GetPath() + ", " + span
+	return file + ", " + span
 }
+
+// givenName returns a file's name as the user wrote it, without the secrets of a URL.
+func givenName(f *workpb.Fragment) string { return location.Redacted(cmp.Or(f.GetName(), f.GetPath())) }

@@ -1,4 +1,4 @@
-// Package chronicle remembers how a job's work went: its timeline, the time of its stages, and its
+// Package chronicle remembers how a job's work went: its timeline, the time of its stages, its items and
 // errors. Its memory, and its time for an attempt, don't depend on the number of batches or workers.
 // It is only for display: nothing in it is logged, and no decision depends on it.
 //
@@ -21,6 +21,9 @@ type Chronicle struct {
 	line   timeline
 	stages []stage // by index, as far as they have begun
 	errors errorCounts
+	ended  ended
+
+	lacksHistory bool // as in pb.ItemTable
 }
 
 // Attempt is a lease that has a slot. Its zero value has not begun.
@@ -31,6 +34,10 @@ type Attempt struct {
 	records      int64 // that the timeline has, up to counted
 	counted      plan.Time
 	earlier      int64 // see ReadEarlier
+
+	reported bool // its worker has sent a Progress, with input and call
+	input    string
+	call     *pb.Item
 }
 
 // Begun reports whether the attempt comes from Begin.
@@ -44,11 +51,12 @@ func (a *Attempt) ReadEarlier(records int64, at plan.Time) { a.earlier, a.counte
 func New(j *state.Job, columns int) *Chronicle {
 	c := &Chronicle{job: j, line: timeline{columns: columns}}
 	c.errors.inherit(j)
+	c.inheritItems()
 	return c
 }
 
-// Restart forgets the stages and errors of a job that starts again. It keeps the timeline.
-func (c *Chronicle) Restart() { c.stages, c.errors = nil, nil }
+// Restart forgets the stages, items and errors of a job that starts again. It keeps the timeline.
+func (c *Chronicle) Restart() { c.stages, c.errors, c.ended = nil, nil, ended{} }
 
 // Begin notes that a lease has got its slots.
 func (c *Chronicle) Begin(worker plan.WorkerID, stage, slots int, at plan.Time) Attempt {
@@ -96,14 +104,18 @@ func (c *Chronicle) End(a *Attempt, how pb.SpanOutcome, at plan.Time) {
 }
 
 // Done notes the outcome of a batch that counts.
-func (c *Chronicle) Done(o *workpb.Outcome, at plan.Time) {
+func (c *Chronicle) Done(o *workpb.Outcome, worker plan.WorkerID, at plan.Time) {
 	n := int(o.Range.Stage)
 	if bad := o.Counters.GetRecordsSkipped(); bad > 0 {
 		c.errors.setAside(bad, reasonsOf(o.Failure), at)
 	}
+	if o.Kind == plan.KindSetAside {
+		c.itemsSetAside(o)
+	}
 	if o.Kind != plan.KindProcess {
 		return
 	}
+	c.itemsDone(o, worker)
 	p := c.job.StagePlan(n)
 	c.stage(n).addSteps(p, o)
 	if !p.Commits && !p.Cut.GetSerial() {
@@ -117,9 +129,9 @@ func (c *Chronicle) Failed(f *pb.Failure, fallback string, at plan.Time) {
 	c.errors.of(cmp.Or(reasonsOf(f)[0], fallback), at).failures++
 }
 
-// Retried counts the repeated calls of a successful attempt. Its latest error stands for all.
+// Retried counts the repeated calls of an attempt. Its latest error stands for all.
 func (c *Chronicle) Retried(o *workpb.Outcome, at plan.Time) {
-	c.errors.of(o.RetriedError, at).failures += max(o.Counters.GetRecordsRepeated(), 1)
+	c.errors.of(o.RetriedError, at).failures += int64(o.CallRetries)
 }
 
 // MostFailures returns the error with which the most attempts and calls have failed, and their number.
@@ -137,14 +149,17 @@ type Running struct {
 	*Attempt
 	Worker plan.WorkerID
 	Range  plan.Range
+	// HasItems is false for a stream, a speculative attempt, and a lease that runs no steps.
+	HasItems bool
 }
 
-// Detail returns a new message with the job's strip, stages, timeline and errors. It changes nothing.
+// Detail returns a new message with the job's strip, stages, timeline, items and errors. It changes nothing.
 // Wanted is the slots that the job wants now, and skew converts times to the wall clock's.
 func (c *Chronicle) Detail(running []Running, wanted int, at plan.Time, skew time.Duration) *pb.JobDetail {
 	d := &pb.JobDetail{Timeline: c.timeline(running, wanted, at, skew), Errors: c.errors.mostFrequent(skew)}
 	if p := c.job.Plan; p != nil {
 		d.Strip, d.Stages, d.StageCount = c.strip(running, at), c.stageStats(running, at), uint32(len(p.Stages))
+		d.Items = c.itemTable(running, at)
 	}
 	return d
 }

@@ -57,7 +57,7 @@ func TestTenMillionBatches(t *testing.T) {
 		if a := &attempts[w]; a.Begun() {
 			c.Read(a, 7, at)
 			c.End(a, how, at)
-			c.Done(o, at)
+			c.Done(o, names[w], at)
 		} else {
 			names[w] = plan.WorkerID(fmt.Sprint("w", w))
 		}
@@ -180,6 +180,42 @@ func TestStagesHaveTheUsersWords(t *testing.T) {
 	for i, want := range []string{"curl", "query", "revenue", "revenue (merge)"} {
 		if got := stageName(p, i+1); got != want {
 			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
+func TestItemsAreBoundedAndAllCounted(t *testing.T) {
+	const each = 1500
+	for errorBytes, wantRows := range map[int]int{10: 1000, 400: 500} {
+		c := ofScan(3 * each)
+		c.job.Plan.Stages[0].Calls, c.job.Stages[1].Sum = &workpb.Calls{}, &pb.Counters{RecordsSkipped: each}
+		for i := range int64(3 * each) {
+			call := &pb.Item{State: itemDone, Attempts: 1, Time: durationpb.New(time.Duration(i * 7 % each))}
+			o := &workpb.Outcome{Kind: plan.KindProcess, Range: &pb.Range{Stage: 1, From: i, To: i + 1}, Counters: &pb.Counters{RecordsIn: 1}, Calls: []*pb.Item{call}}
+			switch i / each {
+			case 1:
+				call.State, call.Attempts, o.Recovered = itemRetried, 2, 1
+			case 2:
+				call.State, call.Error, o.Counters.RecordsSkipped = itemFailed, strings.Repeat("x", errorBytes), 1
+			}
+			if c.Done(o, "w1", 0); i == each-1 {
+				if rows := c.itemTable(nil, 0).Rows; len(rows) != 50 || rows[49].Time.Nanos != each-50 {
+					t.Errorf("the slowest items are %v", rows)
+				}
+			}
+		}
+		table, all := c.itemTable(nil, 0), map[pb.ItemState]int64{}
+		for _, row := range table.Rows {
+			all[row.State]++
+		}
+		if len(table.Rows) > 1000 || all[itemFailed] != int64(wantRows) {
+			t.Errorf("got the rows %v, want %d failed ones", all, wantRows)
+		}
+		for _, rest := range table.Unlisted {
+			all[rest.State] += rest.Items
+		}
+		if all[itemFailed] != each || all[itemRetried] != each || all[itemDone] != each {
+			t.Errorf("counted %v, want %d of each", all, each)
 		}
 	}
 }

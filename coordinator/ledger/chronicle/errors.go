@@ -101,12 +101,17 @@ func (list *errorCounts) setAside(records int64, reasons []string, at plan.Time)
 	}
 }
 
-// inherit counts the bad records in a job's durable state.
-func (list *errorCounts) inherit(j *state.Job) {
-	var all, broken int64
+// badRecords counts a job's bad records, and those of them that have failed a stage.
+func badRecords(j *state.Job) (all, broken int64) {
 	for _, g := range j.Stages {
 		all, broken = all+g.Total().Sum.GetRecordsSkipped(), broken+g.Total().AsideSum.GetRecordsSkipped()
 	}
+	return all, broken
+}
+
+// inherit counts the bad records in a job's durable state.
+func (list *errorCounts) inherit(j *state.Job) {
+	all, broken := badRecords(j)
 	add := func(records int64, reports []*pb.Failure) {
 		var reasons []string
 		for _, f := range reports {

@@ -23,6 +23,7 @@ type stage struct {
 	slotTime    time.Duration
 	steps       []time.Duration
 	bad         cut.Set // where its bad records are
+	histories   histories
 }
 
 func (c *Chronicle) stage(n int) *stage {

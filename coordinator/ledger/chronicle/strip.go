@@ -139,9 +139,12 @@ func (c *Chronicle) drawFiles(s section, stage int) {
 
 // fileName returns the end of a file's name. Secrets go first, because a part of a URL can't be masked.
 func fileName(f *workpb.Fragment) string {
-	name := location.Redacted(cmp.Or(f.Name, f.Path))
+	name := givenName(f)
 	if extra := len(name) - maxNameBytes; extra > 0 {
 		return "…" + strings.ToValidUTF8(name[extra+len("…"):], "")
 	}
 	return name
 }
+
+// givenName returns a file's name as the user wrote it, without the secrets of a URL.
+func givenName(f *workpb.Fragment) string { return location.Redacted(cmp.Or(f.GetName(), f.GetPath())) }

@@ -238,6 +238,7 @@ func (j *Job) handedOut(f *facts.HandedOut) error {
 func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 	if why != nil && why.Spent {
 		j.Retries-- // the last failure was not retried
+		j.notRepeated(plan.RangeOf(why.Range))
 	}
 	j.setPaused(false, at)
 	j.Phase, j.Ended, j.Fault = p, max(at, j.Submitted), why

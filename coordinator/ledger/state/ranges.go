@@ -143,6 +143,9 @@ func (j *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 	if g.Done.Overlaps(r.From, r.To) {
 		return fmt.Errorf("positions %d to %d of stage %d of job %d are done twice", r.From, r.To, r.Stage, j.ID)
 	}
+	if j.Repeats += int64(f.CallRetries); f.Kind == plan.KindSetAside {
+		j.notRepeated(r)
+	}
 	g.Failed.RemoveOverlapping(r.From, r.To)
 	g.Started.RemoveOverlapping(r.From, r.To)
 	j.Time.Add(plan.SlotTimeOf(f.Time))
@@ -346,8 +349,10 @@ func (j *Job) rangeFailed(f *facts.RangeFailed) error {
 			known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 		}
 	}
-	if f.Call {
+	if j.Repeats += int64(f.CallRetries); f.Call {
 		known.Calls++
+	} else if f.Spends {
+		j.Repeats++
 	}
 	if known.Detail == nil || f.Call || plan.Replaces(known.Class, f.Spends) {
 		known.Class, known.Detail = f.Class, f.Detail
@@ -372,6 +377,17 @@ func (j *Job) rangeStarted(f *facts.RangeStarted) error {
 		g.Started.Put(r.From, r.To, f)
 	}
 	return nil
+}
+
+// notRepeated corrects Repeats for a batch that is given up. Calls count only once they are repeated.
+func (j *Job) notRepeated(r plan.Range) {
+	g, err := j.stage(r)
+	if err != nil {
+		return
+	}
+	if x := g.Failed.Get(r.From, r.To); x != nil && x.Value.Spent > 0 && x.Value.Calls == 0 {
+		j.Repeats = max(j.Repeats-1, 0)
+	}
 }
 
 // rangeCrashed isolates a range. A merge has no failure record, because its range is done.

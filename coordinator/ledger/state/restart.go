@@ -35,7 +35,7 @@ func (j *Job) restart(f *facts.JobRestarted, basis uint64) error {
 	*j = Job{
 		ID: j.ID, Key: j.Key, Settings: j.Settings, Spec: j.Spec, Uploads: j.Uploads, Paused: j.Paused,
 		Submitted: j.Submitted, Reopened: j.Reopened, Rested: j.Rested, Pauses: j.Pauses, Replanned: j.Replanned,
-		Retries: j.Retries, EarlierRetries: j.Retries, Time: spent, Reading: j.Reading, LastRead: j.LastRead,
+		Retries: j.Retries, EarlierRetries: j.Retries, Repeats: j.Repeats, Time: spent, Reading: j.Reading, LastRead: j.LastRead,
 		RestartedBy: f.Cause, Numbered: f.Numbered, Basis: basis, SupersededBy: j.SupersededBy,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}

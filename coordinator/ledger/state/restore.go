@@ -76,6 +76,7 @@ func (r *restorer) job(m *facts.Job) *Job {
 		Fragments:   int(m.Fragments),
 		Stages:      convert(m.Stages, r.stage),
 		Retries:     m.Retries,
+		Repeats:     m.Repeats,
 		Time:        plan.SlotTimeOf(m.Time),
 		Read:        plan.Position(m.Read),
 		ReadOutputs: m.ReadOutputs,

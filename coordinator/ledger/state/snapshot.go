@@ -63,6 +63,7 @@ func (j *Job) stored() *facts.Job {
 		Fragments:   int64(j.Fragments),
 		Stages:      convert(j.Stages, (*Stage).stored),
 		Retries:     j.Retries,
+		Repeats:     j.Repeats,
 		Time:        j.Time.Proto(),
 		Read:        int64(j.Read),
 		ReadOutputs: j.ReadOutputs,

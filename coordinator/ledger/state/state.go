@@ -120,6 +120,7 @@ type Job struct {
 	Fragments int           // the plan's original number of fragments
 	Stages    []*Stage      // planning, then those of the plan
 	Retries   int64         // attempts that failed, and were or will be tried again
+	Repeats   int64         // Retries for display: it counts each call, and omits an item's last failure
 	Skips     []*pb.Failure // workers' reports on the first unreadable records
 	Breaks    []*pb.Failure // reports on the first records that failed a stage
 	// Letters holds the dead letters, numbered by position. Broken marks the letters that failed a

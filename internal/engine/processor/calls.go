@@ -20,6 +20,7 @@ import (
 //     and returns nil.
 //  3. It reports a call that Failed, drops its output, and repeats it up to Retries times, after a Pause.
 //     Then it calls Retried and, if no call succeeded, GiveUp.
+//  4. It adds the calls of a failed or slow record to an Item.
 //
 // A step counts a record with Attempt.Read, or skips it, only when the records before it are finished.
 type Calls struct {
@@ -54,6 +55,10 @@ type callNotes struct {
 	report  CallReport
 	retryAt time.Time   // the end of the latest pause
 	refused atomic.Bool // Locate has refused a record
+
+	items     []*pb.Item // see Items
+	current   *Item      // nil if no step follows a record
+	slowSince time.Time  // the start of the call of SlowRecord
 }
 
 // CallReport says how the calls of a batch went so far.
@@ -64,6 +69,8 @@ type CallReport struct {
 	Loading, LoadingFirst time.Duration
 	// Repeated is the number of records with more than one call.
 	Repeated int64
+	// Retries is the number of calls that repeated a failed one. Recovered counts the records that then succeeded.
+	Retries, Recovered uint32
 	// RetryTime is the time of failed calls and of the pauses after them. RetriedError is the latest error.
 	RetryTime    time.Duration
 	RetriedError string
@@ -71,8 +78,9 @@ type CallReport struct {
 	SlowRecord string
 	// Stop is the first record that is not finished; nil unless the batch ended early.
 	Stop *Mark
-	// Failure is set if that record has failed.
-	Failure *Failure
+	// Failure and StopItem are set if that record has failed.
+	Failure  *Failure
+	StopItem *pb.Item
 }
 
 // Mark locates a record of a step's input.
@@ -175,7 +183,13 @@ func (c *Calls) Repeated(records int64) { c.locked(func() { c.report.Repeated +=
 const SlowCall = time.Second
 
 // Slow describes the record of a call that has run for SlowCall. An empty text ends the report.
-func (c *Calls) Slow(record string) { c.locked(func() { c.report.SlowRecord = record }) }
+func (c *Calls) Slow(record string) {
+	c.locked(func() {
+		if c.report.SlowRecord = record; record != "" {
+			c.slowSince = time.Now().Add(-SlowCall)
+		}
+	})
+}
 
 // Failed notes a failed call, unless the job repeats no calls.
 func (c *Calls) Failed(took time.Duration, message string) {
@@ -195,7 +209,10 @@ func (c *Calls) Pause(retry int) time.Duration {
 		pause >>= futile.Load()
 	}
 	pause -= rand.N(pause/2 + 1)
-	c.locked(func() { c.retryAt, c.report.RetryTime = time.Now().Add(pause), c.report.RetryTime+pause })
+	c.locked(func() {
+		c.retryAt, c.report.RetryTime = time.Now().Add(pause), c.report.RetryTime+pause
+		c.report.Retries++
+	})
 	return pause
 }
 

@@ -37,7 +37,7 @@ func TestEstimatesOfBadRecordsSaySo(t *testing.T) {
 // longest has the lengths of the API's longest lists. Other lists get 3 entries.
 var longest = map[string]int{
 	"Overview.attention": 20, "Overview.history": 120, "Overview.pools": 20, "WorkerList.workers": 100, "ListJobsResponse.jobs": Rows,
-	"JobDetail.running": 20, "JobDetail.strip": 400, "JobDetail.stages": 100, "JobDetail.errors": 10, "StageStats.steps": 10,
+	"JobDetail.strip": 400, "JobDetail.stages": 100, "JobDetail.errors": 10, "StageStats.steps": 10,
 	"Timeline.samples": 240, "Timeline.rows": 24, "TimelineRow.spans": 240,
 	"JobStats.skipped": 20, "StreamStatus.partitions": 20, "StreamStatus.windows": 10,
 }

@@ -22,8 +22,8 @@ import (
 	"github.com/millrace/millrace/internal/view"
 )
 
-// maxBytes is the size above which a page is drawn again with shorter texts.
-const maxBytes = 195_000
+// maxBytes is the size above which a page is drawn again with shorter texts. Each item adds itemBytes.
+const maxBytes, itemBytes = 195_000, 400
 
 var (
 	//go:embed assets/*.html
@@ -55,13 +55,15 @@ func hash(text string) string {
 func Render(f Frame, v View) ([]byte, error) {
 	d := document{Frame: f, View: v}
 	d.Name, d.Title = v.names()
+	job, _ := v.(Job)
+	limit := maxBytes + itemBytes*len(job.Detail.GetItems().GetRows())
 	var b bytes.Buffer
 	for _, parsed := range templates {
 		b.Reset()
 		if err := parsed().ExecuteTemplate(&b, d.Name, d); err != nil {
 			return nil, err
 		}
-		if b.Len() <= maxBytes {
+		if b.Len() <= limit {
 			break
 		}
 	}
@@ -94,7 +96,7 @@ func (r room) functions() template.FuncMap {
 
 		"title": title, "state": view.JobState, "percent": percent, "sentence": sentence, "pace": pace, "figures": figures,
 		"ended": api.Ended, "failureHint": failureHint, "warnings": warnings, "clusterSentence": clusterSentence,
-		"eventTime": eventTime, "badRecords": badRecords,
+		"eventTime": eventTime, "badRecords": badRecords, "items": itemsOf, "failures": failures, "reason": view.WithoutCommand,
 
 		"strip": r.strip, "timeline": timelineOf, "plan": r.plan, "slots": slotsOf,
 		"jobCharts": jobCharts, "slotChart": slotChart, "workerChart": workerChart,

@@ -36,8 +36,8 @@ func sentence(d *pb.JobDetail) string {
 	case stats == nil:
 		return word + "."
 	case api.Finished(job.GetState()):
-		if bad := stats.GetCounters().GetRecordsSkipped(); bad > 0 {
-			return "Done in " + elapsed + ", with " + count(bad, "bad record", "bad records") + " set aside."
+		if failures(stats) != "" {
+			return "Partly done in " + elapsed + "."
 		}
 		return "Done in " + elapsed + "."
 	case api.Ended(job.GetState()):
@@ -56,6 +56,18 @@ func sentence(d *pb.JobDetail) string {
 		return word + progress + ", about " + timeLeft(stats) + "."
 	}
 	return word + progress + "."
+}
+
+// failures says how many records a job has set aside. It returns "" for none.
+func failures(stats *pb.JobStats) string {
+	switch bad := stats.GetCounters().GetRecordsSkipped(); {
+	case bad == 0:
+		return ""
+	case stats.GetItems().GetUnit() == protocol.UnitRun:
+		return count(bad, "run", "runs") + " failed."
+	default:
+		return count(bad, "item", "items") + " failed."
+	}
 }
 
 func lag(s *pb.StreamStatus) string { return seconds(s.GetLag().AsDuration().Seconds()) }

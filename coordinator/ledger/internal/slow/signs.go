@@ -206,6 +206,8 @@ func straggler(e *evidence) finding {
 	switch {
 	case b.SlowRecord != "":
 		place = ", at " + quote(b.SlowRecord)
+	case b.Input != "":
+		place = ", in " + quote(b.Input)
 	case e.readsFiles():
 		split := e.Layout.Ends(b.From, b.To)[0]
 		place = fmt.Sprintf(", in the file %s from offset %d", e.fileName(split), split.From)

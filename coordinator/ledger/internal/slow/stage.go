@@ -53,6 +53,8 @@ type Batch struct {
 	Records  int64
 	Took     time.Duration
 	Running  bool
+	// Input is the name that its worker has reported, if any.
+	Input string
 	// SlowRecord is the record of a call that takes long, if any.
 	SlowRecord string
 }

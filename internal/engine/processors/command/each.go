@@ -94,11 +94,13 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 	if mayHandBack && a.Calls.Overdue() && r.handBack(it) {
 		return processor.ErrStopped
 	}
-	err := r.runWithRetries(ctx, it)
+	shown := a.Calls.Item(format.ReportOf(it.record()))
+	err := r.runWithRetries(ctx, it, shown)
 	switch failed, ok := errors.AsType[failedRun](err); {
 	case ok:
-		err = r.giveUp(it, failed.Failure)
+		err = shown.GaveUp(failed.Error(), r.giveUp(it, failed.Failure))
 	case err == nil:
+		shown.Succeeded()
 		err = r.output.pass()
 	case mayHandBack && ctx.Err() == nil && r.handBack(it): // keep the finished runs, and let the next batch meet the error
 		return processor.ErrStopped
@@ -124,7 +126,7 @@ func (r *runs) giveUp(it item, failure *processor.Failure) error {
 }
 
 // runWithRetries runs the program for a record until a run succeeds, or the retries are used up.
-func (r *runs) runWithRetries(ctx context.Context, it item) error {
+func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Item) error {
 	values, err := it.values()
 	if err != nil {
 		return err
@@ -135,15 +137,22 @@ func (r *runs) runWithRetries(ctx context.Context, it item) error {
 	}
 	calls, a := r.attempt.Calls, *r.attempt
 	for retries := 0; ; retries++ {
-		began := time.Now()
+		if err := permit(ctx, &a); err != nil {
+			return err
+		}
+		began, reason := time.Now(), ""
 		err := r.runOnce(ctx, &a, values)
+		if err != nil {
+			reason = err.Error()
+		}
+		shown.Called(time.Since(began), reason)
 		if _, failed := errors.AsType[failedRun](err); !failed || retries >= calls.Rules().Retries {
 			if retries > 0 {
 				calls.Retried(1, err == nil)
 			}
 			return err
 		}
-		calls.Failed(time.Since(began), err.Error())
+		calls.Failed(time.Since(began), reason)
 		if a.Log != nil && !r.logged.Swap(true) {
 			a.Log(fmt.Appendf(nil, "%v (input: %s); trying again\n", err, format.Excerpt([]byte(values.Describe()), slowBytes)))
 		}
@@ -158,9 +167,6 @@ func (r *runs) runWithRetries(ctx context.Context, it item) error {
 
 // runOnce runs one process, and leaves its output in r.output.
 func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeholder.Values) error {
-	if err := permit(ctx, a); err != nil {
-		return err
-	}
 	r.output.reset()
 	proc, err := r.startWith(a, r.in, r.launch)
 	if errors.Is(err, syscall.E2BIG) {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/mask"
 	"github.com/millrace/millrace/internal/protocol"
 )
 
@@ -23,7 +24,7 @@ type caller[R any] struct {
 	ctx     context.Context
 	f       func(R) error
 	results results
-	began   time.Time // of the latest careful call
+	took    time.Duration // of the latest call; 0 unless it was careful
 
 	slow     *time.Timer
 	mu       sync.Mutex
@@ -47,10 +48,10 @@ func (c *caller[R]) call(record R) error {
 		return processor.ErrStopped
 	}
 	err := c.try(record)
-	if err == nil {
+	if err == nil && c.took < processor.NotableCall {
 		return c.results.keep()
 	}
-	return c.retry(record, err)
+	return c.settle(record, err)
 }
 
 func (c *caller[R]) mark() processor.Mark {
@@ -61,12 +62,14 @@ func (c *caller[R]) mark() processor.Mark {
 // try makes one call. Its error is a *BadRecord or a *processor.Failure.
 func (c *caller[R]) try(record R) (err error) {
 	must(c.permit(c.ctx))
-	if c.each = true; c.careful {
-		c.began = time.Now()
+	var began time.Time
+	if c.each, c.took = true, 0; c.careful {
+		began = time.Now()
 		c.watch(true)
 	}
 	defer func() {
 		if c.careful {
+			c.took = time.Since(began)
 			c.watch(false)
 		}
 		if c.each { // the call has not returned
@@ -84,30 +87,36 @@ func (c *caller[R]) try(record R) (err error) {
 	return err
 }
 
-// retry repeats a call that has failed with err, and gives its record up if no call succeeds.
-func (c *caller[R]) retry(record R, err error) error {
+// settle follows a call that was slow, or has failed with err. It repeats a failed call, and gives its
+// record up if no call succeeds.
+func (c *caller[R]) settle(record R, err error) error {
+	shown := c.Calls.Item(format.ReportOf(c.bad("")))
 	for retry := 1; ; retry++ {
 		failure, failed := err.(*processor.Failure)
+		var reason string
+		if failed {
+			reason = failure.Detail.GetBadRecords()[0].GetReason()
+		} else if bad, is := errors.AsType[*BadRecord](err); is {
+			reason = mask.Own().Whole(bad.Reason)
+		}
+		shown.Called(c.took, reason)
 		last := !failed || retry > c.Calls.Rules().Retries
 		if last && retry > 1 {
 			c.Calls.Retried(1, !failed)
 		}
 		switch {
 		case err == nil:
+			shown.Succeeded()
 			return c.results.keep()
 		case !failed: // a bad record keeps what it has emitted
 			must(c.results.keep())
-			return err
+			return shown.GaveUp(reason, err)
 		case !c.results.drop():
 			return failure // the batch runs again
 		case last:
-			return c.guarded().GiveUp(c.mark(), c.bad(failure.Detail.GetBadRecords()[0].GetReason()), failure)
+			return shown.GaveUp(reason, c.guarded().GiveUp(c.mark(), c.bad(reason), failure))
 		}
-		var took time.Duration // the other calls are too short to be timed
-		if c.careful {
-			took = time.Since(c.began)
-		}
-		c.Calls.Failed(took, failure.Detail.GetBadRecords()[0].GetReason())
+		c.Calls.Failed(c.took, reason)
 		if retry == 1 && c.Log != nil && !c.logged.Swap(true) {
 			c.Log(fmt.Appendf(nil, "%v; trying again\n", failure))
 		}

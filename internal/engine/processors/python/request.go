@@ -44,8 +44,9 @@ type fault struct {
 	reason, traceback string
 	printed           string      // the end of the process's standard error
 	exit              *pb.Failure // set after a crash
-	lost              int         // good calls before this one whose results ended with the process
-	shared            bool        // a shared process has ended or hangs, and another call may be the cause
+	took              time.Duration
+	lost              int  // good calls before this one whose results ended with the process
+	shared            bool // a shared process has ended or hangs, and another call may be the cause
 }
 
 func newFault(kind faultKind, reason, traceback string) *fault {
@@ -99,8 +100,9 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 	}
 	a, began := t.process.expect(t.attempt), time.Now()
 	f, err := t.exchange(a, b, end)
+	took := time.Since(began)
 	if f != nil {
-		t.attempt.Calls.Failed(time.Since(began), f.reason)
+		t.callFailed(f, took)
 	}
 	if f != nil || err != nil {
 		t.abandon(a)
@@ -114,13 +116,44 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 	} else if a.fault != nil {
 		finished = max(0, min(finished, end-b.next-1))
 	}
+	if a.fault == nil {
+		t.callsSucceeded(b, finished, took)
+	}
 	if err := t.finish(b, finished); err != nil || a.fault == nil {
 		return nil, err
 	}
-	if f = t.explain(a.fault); f.kind != faultBad {
-		t.attempt.Calls.Failed(time.Since(began)/time.Duration(finished+1), f.reason) // the calls are not timed one by one
-	}
+	f = t.explain(a.fault)
+	t.callFailed(f, lastCall(took, finished+1))
 	return f, nil
+}
+
+// lastCall estimates the time of a request's last call. The calls are not timed one by one, but all
+// others have ended within the window.
+func lastCall(request time.Duration, calls int) time.Duration {
+	return max(request/time.Duration(calls), request-window)
+}
+
+func (t *talk) callFailed(f *fault, took time.Duration) {
+	f.took = took
+	t.retried.Called(took, f.reason)
+	if f.kind != faultBad {
+		t.attempt.Calls.Failed(took, f.reason)
+	}
+}
+
+// callsSucceeded reports the last call for the block's next n records, if it was a retry or slow.
+func (t *talk) callsSucceeded(b *block, n int, took time.Duration) {
+	switch {
+	case t.retried != nil:
+		t.retried.Called(took, "").Succeeded()
+	case took < processor.NotableCall || n == 0:
+	case n == 1 || !t.options.GetBatches():
+		record := &processor.BadRecord{}
+		if record.File, _ = b.place(b.next + n - 1); !t.in.Files || record.File == "" { // a file's content is large
+			record = b.bad(b.next+n-1, "")
+		}
+		t.attempt.Calls.Item(format.ReportOf(record)).Called(lastCall(took, n), "").Succeeded()
+	}
 }
 
 // setPace sizes later requests. Records that a request doesn't finish are sent again.

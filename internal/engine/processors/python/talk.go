@@ -26,6 +26,7 @@ type talk struct {
 	tables   processor.Output // for the results of a function of batches
 	held     *spool           // results of finished calls that are not passed on yet
 	finished int64            // records of the input, including bad ones
+	retried  *processor.Item  // the record that settle handles, or nil
 }
 
 // Run calls the function for the records of one batch.
@@ -169,6 +170,8 @@ func (t *talk) callBatch(b *block, end int) error {
 
 // settle handles the failed call of the block's next record: it retries, skips or gives up.
 func (t *talk) settle(b *block, f *fault) error {
+	t.retried = t.attempt.Calls.Item(format.ReportOf(b.bad(b.next, ""))).Called(f.took, f.reason)
+	defer func() { t.retried = nil }()
 	f, err := t.retry(b, b.next+1, f)
 	if f == nil {
 		return err
@@ -178,7 +181,7 @@ func (t *talk) settle(b *block, f *fault) error {
 	} else {
 		err = t.attempt.GiveUp(t.mark(b), bad, t.failure(f, bad))
 	}
-	if err == nil {
+	if t.retried.GaveUp(f.reason, err) == nil {
 		return t.finish(b, 1)
 	}
 	if b.next < b.repeats {

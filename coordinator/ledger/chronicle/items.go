@@ -1,0 +1,264 @@
+package chronicle
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Workers name the items. An attempt without a result adds to the history of its positions. The batch
+// that finishes those positions turns their history into rows, so each item ends exactly once.
+
+const (
+	// A table has at most maxItems rows, with maxItemBytes of text.
+	maxItems, maxItemBytes = 1000, 200_000
+	// The limits on its running items, and on the items that were done at once.
+	maxRunning, maxSlowest = 100, 50
+
+	itemFailed     = pb.ItemState_ITEM_STATE_FAILED
+	itemRunning    = pb.ItemState_ITEM_STATE_RUNNING
+	itemUnfinished = pb.ItemState_ITEM_STATE_UNFINISHED
+	itemRetried    = pb.ItemState_ITEM_STATE_RETRIED
+	itemDone       = pb.ItemState_ITEM_STATE_DONE
+)
+
+// label names a record, or else a batch's input.
+type label struct {
+	name, file string
+	offset     int64
+	isRecord   bool
+	isPart     bool // of the named input
+}
+
+// item is a row of the table, or the history of unfinished positions.
+type item struct {
+	label
+	stage    int
+	attempts uint32
+	took     time.Duration
+	err      string
+	worker   plan.WorkerID
+	badData  bool // the latest error belongs to one record, and not to its neighbours
+}
+
+func ofCall(m *pb.Item) item {
+	return item{label: label{name: m.Name, file: m.File, offset: m.Offset, isRecord: true}, attempts: m.Attempts, took: m.Time.AsDuration(), err: m.Error}
+}
+
+func ofBadRecord(b *pb.BadRecord) item {
+	return item{label: label{name: b.Record, file: clip(b.File), offset: b.Offset, isRecord: true}, err: clip(b.Reason)}
+}
+
+func clip(text string) string { return protocol.Clip(text, protocol.MaxProgressBytes) }
+
+func (it item) bytes() int { return len(it.name) + len(it.file) + len(it.err) }
+
+// then adds later attempts to a history. A record's name says more than its batch's.
+func (it item) then(later item) item {
+	if later.isRecord || !it.isRecord && later.name != "" {
+		it.label = later.label
+	}
+	it.attempts, it.took = it.attempts+later.attempts, it.took+later.took
+	it.err, it.badData = cmp.Or(later.err, it.err), later.badData
+	return it
+}
+
+// part returns the history of a part of a batch, whose share of the time is unknown.
+func (it item) part() item {
+	it.took, it.isPart = 0, true
+	return it
+}
+
+// histories are the earlier attempts at a stage's unfinished positions.
+type histories struct{ cut.Spans[item] }
+
+// of returns the history of a range.
+func (h histories) of(r plan.Range) item {
+	switch i := h.After(r.From); {
+	case !h.Overlaps(r.From, r.To):
+		return item{stage: r.Stage}
+	case h.List[i].From == r.From && h.List[i].To == r.To:
+		return h.List[i].Value
+	default:
+		return h.List[i].Value.part()
+	}
+}
+
+// take removes the history of a range, and returns it for a worker's next attempt.
+func (h *histories) take(r plan.Range, worker plan.WorkerID) item {
+	it := h.of(r)
+	for h.Overlaps(r.From, r.To) {
+		i := h.After(r.From)
+		x := h.List[i]
+		h.Remove(i, i+1)
+		h.put(x.From, r.From, x.Value.part())
+		h.put(r.To, x.To, x.Value.part())
+	}
+	it.worker = cmp.Or(worker, it.worker)
+	return it
+}
+
+func (h *histories) put(from, to plan.Position, it item) {
+	if from < to && len(h.List) < maxItems {
+		h.Put(from, to, it)
+	}
+}
+
+func (h *histories) add(r plan.Range, worker plan.WorkerID, later item) {
+	h.put(r.From, r.To, h.take(r, worker).then(later))
+}
+
+// ended holds the notable items of finished batches. The job's counters have the number of failed ones.
+type ended struct {
+	failed, retried     []item // the first ones
+	bytes               int    // of their texts
+	slowest             []item // the slowest first
+	allRetried, allDone int64
+}
+
+func (e *ended) hasRoom(it item) bool {
+	return len(e.failed)+len(e.retried) < maxItems && e.bytes+it.bytes() <= maxItemBytes
+}
+
+// addFailed adds an item, if necessary in place of retried ones.
+func (e *ended) addFailed(it item) {
+	for n := len(e.retried); n > 0 && !e.hasRoom(it); n-- {
+		e.bytes -= e.retried[n-1].bytes()
+		e.retried = slices.Delete(e.retried, n-1, n)
+	}
+	if e.hasRoom(it) {
+		e.failed, e.bytes = append(e.failed, it), e.bytes+it.bytes()
+	}
+}
+
+func (e *ended) addSucceeded(it item) {
+	switch {
+	case it.attempts > 1:
+		if e.hasRoom(it) {
+			e.retried, e.bytes = append(e.retried, it), e.bytes+it.bytes()
+		}
+	case len(e.slowest) < maxSlowest || it.took > e.slowest[maxSlowest-1].took:
+		at, _ := slices.BinarySearchFunc(e.slowest, it, func(a, b item) int { return cmp.Compare(b.took, a.took) })
+		e.slowest = slices.Insert(e.slowest[:min(len(e.slowest), maxSlowest-1)], at, it)
+	}
+}
+
+// Report notes what a running attempt works on.
+func (a *Attempt) Report(p *workpb.Progress) { a.reported, a.input, a.call = true, p.Input, p.Call }
+
+// Input returns the name of the attempt's input, or "" before its worker has reported it.
+func (a *Attempt) Input() string { return a.input }
+
+// item describes an attempt as far as its worker has reported it.
+func (a *Attempt) item(at plan.Time) item {
+	if a.call != nil {
+		return ofCall(a.call)
+	}
+	return item{label: label{name: a.input}, attempts: 1, took: at.Sub(a.began)}
+}
+
+// Unfinished notes an attempt that has ended without a result. The outcome is nil unless the worker has
+// reported a failure.
+func (c *Chronicle) Unfinished(x Running, o *workpb.Outcome, reason string, at plan.Time) {
+	it := x.item(at)
+	if ownsBatch := x.Range.To-x.Range.From == 1 || c.job.Phase.Over(); !ownsBatch || o != nil {
+		it = item{label: label{name: cmp.Or(o.GetInput(), x.input)}, attempts: 1, took: cmp.Or(o.GetElapsed().AsDuration(), at.Sub(x.began))}
+	}
+	if bad := o.GetFailure().GetBadRecords(); len(bad) == 1 && o.Class == plan.ClassFatal {
+		if call := failedCall(o, bad[0]); call != nil {
+			it = ofCall(call)
+		}
+	}
+	it.err = clip(cmp.Or(protocol.WithoutInput(o.GetFailure()), reason, it.err))
+	it.badData = o.GetClass() == plan.ClassBadData
+	c.stage(x.Range.Stage).histories.add(x.Range, x.Worker, it)
+}
+
+// CallFailed notes the record at which a batch has stopped.
+func (c *Chronicle) CallFailed(r plan.Range, worker plan.WorkerID, stop *workpb.Stop) {
+	it := item{attempts: 1, err: clip(stop.Failure.GetMessage())}
+	if stop.Call != nil {
+		it = ofCall(stop.Call)
+	}
+	c.stage(r.Stage).histories.add(r, worker, it)
+}
+
+// failedCall returns the calls of a bad record, or nil if the outcome doesn't have them.
+func failedCall(o *workpb.Outcome, bad *pb.BadRecord) *pb.Item {
+	for _, call := range o.Calls {
+		if call.State == itemFailed && ofCall(call).label == ofBadRecord(bad).label {
+			return call
+		}
+	}
+	return nil
+}
+
+// itemsSetAside ends the items of a batch that has become dead letters.
+func (c *Chronicle) itemsSetAside(o *workpb.Outcome) {
+	r := plan.RangeOf(o.Range)
+	history := c.stage(r.Stage).histories.take(r, "")
+	for _, bad := range o.Failure.GetBadRecords() {
+		it := history.then(ofBadRecord(bad))
+		if history.isRecord {
+			it.label = history.label
+		}
+		c.ended.addFailed(it)
+	}
+}
+
+// itemsDone ends the items of a successful batch.
+func (c *Chronicle) itemsDone(o *workpb.Outcome, worker plan.WorkerID) {
+	r, e := plan.RangeOf(o.Range), &c.ended
+	p, history := c.job.StagePlan(r.Stage), c.stage(r.Stage).histories.take(r, worker)
+	fresh := item{stage: r.Stage, worker: worker}
+	for _, bad := range o.Failure.GetBadRecords() {
+		if failedCall(o, bad) == nil {
+			e.addFailed(fresh.then(ofBadRecord(bad)))
+		}
+	}
+	if history.badData {
+		history = fresh
+	}
+	switch repeated := history.attempts > 0; {
+	case p.Cut.GetSerial():
+		return
+	case p.Calls != nil:
+		e.addCalls(o, history)
+		return
+	case repeated:
+		e.allRetried++
+	case plan.Scans(p):
+		e.allDone++
+	default: // the batch has no input that a user knows
+		return
+	}
+	e.addSucceeded(history.then(item{label: label{name: o.Input}, attempts: 1, took: o.Elapsed.AsDuration()}))
+}
+
+// addCalls adds the records of a batch of calls. An earlier attempt at the batch counts for each of them.
+func (e *ended) addCalls(o *workpb.Outcome, history item) {
+	good := max(o.Counters.GetRecordsIn()-o.Counters.GetRecordsSkipped(), 0)
+	retried := min(int64(o.Recovered), good)
+	if history.attempts > 0 {
+		retried = good
+	}
+	e.allRetried, e.allDone = e.allRetried+retried, e.allDone+good-retried
+	if o.Counters.GetRecordsIn() > 1 {
+		history = history.part()
+	} else if history.isRecord && len(o.Calls) == 0 && good > 0 { // the call was too fast to be reported
+		e.addSucceeded(history.then(item{attempts: 1}))
+	}
+	for _, call := range o.Calls {
+		if it := history.then(ofCall(call)); call.State == itemFailed {
+			e.addFailed(it)
+		} else {
+			e.addSucceeded(it)
+		}
+	}
+}

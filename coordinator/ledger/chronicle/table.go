@@ -1,0 +1,153 @@
+package chronicle
+
+import (
+	"cmp"
+	"path"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// inheritItems adds the failures that the job's durable state has.
+func (c *Chronicle) inheritItems() {
+	j := c.job
+	c.lacksHistory = j.Plan != nil || j.Reopened > 0
+	add := func(records int64, reports []*pb.Failure) {
+		for _, f := range reports {
+			for _, bad := range f.BadRecords {
+				if records--; records >= 0 { // reports outlive a stage that runs again
+					c.ended.addFailed(ofBadRecord(bad))
+				}
+			}
+		}
+	}
+	all, broken := badRecords(j)
+	add(broken, j.Breaks)
+	add(all-broken, j.Skips)
+	for n := 1; n < len(j.Stages) && !j.StagePlan(n).Cut.GetSerial(); n++ {
+		for _, x := range j.Stages[n].Failed.List {
+			f := x.Value.Detail
+			it := item{stage: n, attempts: x.Value.Spent, err: clip(f.GetMessage()), badData: x.Value.Class == plan.ClassBadData}
+			if x.Value.Calls > 0 && len(f.GetBadRecords()) > 0 {
+				it = it.then(ofBadRecord(f.BadRecords[0]))
+				it.attempts += j.StagePlan(n).Calls.GetRetries()
+			}
+			c.stage(n).histories.put(x.From, x.To, it)
+		}
+	}
+}
+
+// itemTable returns a new message with the job's items.
+func (c *Chronicle) itemTable(running []Running, at plan.Time) *pb.ItemTable {
+	fatal := c.fatalItems()
+	if c.job.HasEarlierResult() { // the retry was undone, so even its successes are still set aside
+		c, fatal = New(c.job, 0), nil
+	}
+	table, bytes := &pb.ItemTable{LacksHistory: c.lacksHistory}, 0
+	files := map[string]*workpb.Fragment{}
+	for _, f := range c.job.Plan.Fragments[:min(len(c.job.Plan.Fragments), maxItems)] {
+		files[f.Path] = f
+	}
+	add := func(state pb.ItemState, items []item, all int64) {
+		all = max(all, int64(len(items)))
+		for _, it := range items {
+			if f := files[it.file]; f != nil && it.file != "" {
+				it.file = clip(givenName(f))
+			}
+			if bytes += it.bytes(); len(table.Rows) == maxItems || bytes > maxItemBytes {
+				break
+			}
+			table.Rows, all = append(table.Rows, c.row(it, state)), all-1
+		}
+		if all > 0 {
+			table.Unlisted = append(table.Unlisted, &pb.ItemCount{State: state, Items: all})
+		}
+	}
+	bad, _ := badRecords(c.job)
+	active, busy := c.runningItems(running, at)
+	add(itemRunning, active[:min(len(active), maxRunning)], int64(len(active))) // first, so that a hanging item has room
+	add(itemFailed, slices.Concat(fatal, c.ended.failed), bad+int64(len(fatal)))
+	add(itemUnfinished, c.unfinishedItems(busy), 0)
+	add(itemRetried, c.ended.retried, c.ended.allRetried)
+	add(itemDone, c.ended.slowest, c.ended.allDone)
+	slices.SortStableFunc(table.Rows, protocol.CompareItems)
+	return table
+}
+
+// fatalItems returns the items that have failed the job.
+func (c *Chronicle) fatalItems() (items []item) {
+	fault := c.job.Fault
+	r := plan.RangeOf(fault.GetRange())
+	if r.Stage == 0 || r.Stage >= len(c.job.Stages) {
+		return nil
+	}
+	history, bad := c.peek(r.Stage).histories.of(r), fault.Detail.GetBadRecords()
+	for _, b := range bad {
+		items = append(items, history.then(ofBadRecord(b)))
+	}
+	if len(bad) > 0 || c.job.StagePlan(r.Stage).Cut.GetSerial() {
+		return items
+	}
+	if history.name == "" && len(fault.Inputs) == 1 {
+		history.name = clip(givenName(fault.Inputs[0].Source))
+	}
+	history.err = clip(cmp.Or(history.err, fault.Detail.GetMessage(), fault.Reason))
+	return []item{history}
+}
+
+// runningItems returns the items that workers have reported, the oldest first, and their positions by stage.
+func (c *Chronicle) runningItems(running []Running, at plan.Time) (items []item, busy []cut.Set) {
+	busy = make([]cut.Set, len(c.job.Stages))
+	for _, x := range running {
+		if !x.HasItems {
+			continue
+		}
+		if history := c.peek(x.stage).histories.of(x.Range); x.reported || history.attempts > 0 {
+			history.worker = x.Worker
+			items = append(items, history.then(x.item(at)))
+			busy[x.stage].Add(x.Range.From, x.Range.To)
+		}
+	}
+	slices.SortStableFunc(items, func(a, b item) int { return cmp.Compare(b.took, a.took) })
+	return items, busy
+}
+
+// unfinishedItems returns the histories of positions that have no other row.
+func (c *Chronicle) unfinishedItems(busy []cut.Set) (items []item) {
+	fault := plan.RangeOf(c.job.Fault.GetRange())
+	for n, g := range c.job.Stages[:min(len(c.stages), len(c.job.Stages))] {
+		if n == fault.Stage {
+			busy[n].Add(fault.From, fault.To)
+		}
+		for _, x := range c.stages[n].histories.List {
+			if !g.Complete() && !busy[n].Overlaps(x.From, x.To) { // a LIMIT completes a stage early
+				items = append(items, x.Value)
+			}
+		}
+	}
+	return items
+}
+
+func (c *Chronicle) row(it item, state pb.ItemState) *pb.Item {
+	switch {
+	case it.file != "" && c.job.Plan.GetFormat() == pb.Format_FORMAT_FILES:
+		if path.Base(it.name) != path.Base(it.file) || strings.HasPrefix(it.name, `{"`) { // a function gets more than the name
+			it.name = it.file
+		}
+		it.file, it.offset = "", 0
+	case it.isRecord:
+	case it.name == "":
+		it.name = "a batch of stage " + stageName(c.job.Plan, it.stage)
+	case it.isPart:
+		it.name = clip("a part of " + it.name)
+	}
+	return &pb.Item{
+		Name: it.name, File: it.file, Offset: it.offset, State: state, Stage: uint32(it.stage),
+		Attempts: it.attempts, Time: plan.Limit(it.took), Error: it.err, Worker: string(it.worker),
+	}
+}

@@ -1,0 +1,50 @@
+package cli
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+)
+
+var itemRow = regexp.MustCompile(`<td><span class="state (\w+)">.*?<b>\D*(\d+).*?<td class="n">([^<]*)`)
+
+// The report agrees with the log that the user's code keeps of its calls.
+func TestReportListsItemsWithTheirAttempts(t *testing.T) {
+	t.Parallel()
+	const script = `read n; echo $n >>calls; case $n in 500|501) exit 3;; 507) ! mkdir seen;; esac`
+	files := map[string]string{"moody.sh": script, "each.sh": `echo $1 | sh moody.sh`}
+	for _, n := range []string{"499", "500", "501", "502", "507"} {
+		files["in"+n+".txt"] = n + "\n"
+	}
+	for _, stage := range []string{
+		"function: moody", "python: moody.py:each", "python: moody.py:waits",
+		"{command: 'sh each.sh {}', command_options: {each_line: true}}", "command: sh moody.sh\nbatch: {files: 1}",
+	} {
+		t.Run(stage, func(t *testing.T) {
+			w := moodyWorld(t, "source: {files: ['in*']}\nstages:\n- "+stage+"\n", files)
+			got := w.run("", "run", "job.yaml", "--retries", "2", "--max-bad", "2", "--report", "job.html")
+			html, _ := os.ReadFile(filepath.Join(w.dir, "job.html"))
+			top, _, _ := strings.Cut(string(html), `id="timeline"`)
+			calls, states, retries := w.loggedCalls(), map[int]string{}, 0
+			for _, row := range itemRow.FindAllStringSubmatch(top, -1) {
+				n, _ := strconv.Atoi(row[2])
+				if states[n] += row[1]; row[3] != strconv.Itoa(calls[n]) {
+					t.Errorf("%d shows %s attempts, and had %d", n, row[3], calls[n])
+				}
+				retries += calls[n] - 1
+			}
+			if states[500] != "failed" || states[501] != "failed" || states[507] != "retried" {
+				t.Fatalf("the rows are %v\n%s", states, got.stderr)
+			}
+			for _, want := range []string{"Partly done", "2 failed, 1 retried, 2 done.", fmt.Sprintf(`Retries<dd class="value">%d `, retries)} {
+				if !strings.Contains(top, want) {
+					t.Errorf("the report lacks %q\n%s", want, got.stderr)
+				}
+			}
+		})
+	}
+}

@@ -1,0 +1,120 @@
+package processor
+
+import (
+	"errors"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
+)
+
+// NotableCall is the duration from which a function's successful call gets an Item. Describing the
+// record of a faster call could slow the job.
+const NotableCall = 100 * time.Millisecond
+
+// Item follows the calls of one record, for the job's table of items. Nil ignores all calls.
+type Item struct {
+	calls    *Calls
+	record   *pb.BadRecord
+	attempts uint32
+	took     time.Duration
+	reason   string    // of the latest failed call
+	since    time.Time // the end of the latest call, or else the item's start
+}
+
+// Item begins to follow a record. The record counts as running until Succeeded or GaveUp.
+func (c *Calls) Item(record *pb.BadRecord) (it *Item) {
+	c.locked(func() {
+		it = &Item{calls: c, record: record, since: time.Now()}
+		c.current = it
+	})
+	return it
+}
+
+// Called adds a call. The reason is empty if the call has succeeded.
+func (it *Item) Called(took time.Duration, reason string) *Item {
+	it.locked(func() {
+		if it.attempts, it.took, it.since = it.attempts+1, it.took+took, time.Now(); reason != "" {
+			it.reason = reason
+		}
+	})
+	return it
+}
+
+// Succeeded ends an item whose last call has succeeded.
+func (it *Item) Succeeded() {
+	it.locked(func() {
+		state := pb.ItemState_ITEM_STATE_DONE
+		if it.attempts > 1 {
+			state = pb.ItemState_ITEM_STATE_RETRIED
+			it.calls.report.Recovered++
+		}
+		it.calls.keep(it.end(state))
+	})
+}
+
+// GaveUp ends a failed item. It takes and returns the result of Attempt.GiveUp or Attempt.Skip.
+func (it *Item) GaveUp(reason string, err error) error {
+	it.locked(func() {
+		it.reason = reason
+		if failed := it.end(pb.ItemState_ITEM_STATE_FAILED); errors.Is(err, ErrStopped) {
+			it.calls.report.StopItem = failed
+		} else {
+			it.calls.keep(failed)
+		}
+	})
+	return err
+}
+
+func (it *Item) locked(f func()) {
+	if it != nil {
+		it.calls.locked(f)
+	}
+}
+
+func (it *Item) end(state pb.ItemState) *pb.Item {
+	if it.calls.current == it {
+		it.calls.current = nil
+	}
+	return it.message(state)
+}
+
+func (it *Item) message(state pb.ItemState) *pb.Item {
+	return protocol.ClipItem(&pb.Item{
+		Name: it.record.Record, File: it.record.File, Offset: it.record.Offset,
+		State: state, Attempts: it.attempts, Time: durationpb.New(it.took), Error: it.reason,
+	})
+}
+
+// keep adds an ended item, and drops the least notable one if there are too many.
+func (n *callNotes) keep(item *pb.Item) {
+	at, _ := slices.BinarySearchFunc(n.items, item, protocol.CompareItems)
+	n.items = slices.Insert(n.items, at, item)
+	n.items = n.items[:min(len(n.items), protocol.MaxCallItems)]
+}
+
+// Items returns the failed, retried and slowest items that have ended.
+func (c *Calls) Items() (items []*pb.Item) {
+	c.locked(func() { items = slices.Clone(c.items) })
+	return items
+}
+
+// Running returns the item whose call runs or waits for its retry, or nil if that is unknown.
+func (c *Calls) Running() (running *pb.Item) {
+	c.locked(func() {
+		it := Item{record: &pb.BadRecord{Record: c.report.SlowRecord}, since: c.slowSince}
+		if c.current != nil {
+			it = *c.current
+		} else if c.report.SlowRecord == "" {
+			return
+		}
+		if age := min(time.Since(it.since), time.Since(c.retryAt)); age >= 0 { // otherwise the step pauses
+			it.attempts, it.took = it.attempts+1, it.took+age
+		}
+		running = it.message(pb.ItemState_ITEM_STATE_RUNNING)
+	})
+	return running
+}

@@ -264,7 +264,7 @@ func TestNotesOnACluster(t *testing.T) {
 		t.Errorf("another client gets no advice: %v", f)
 	}
 	c.write("s.sh", "cat")
-	c.output(c.ask(retry.GetRemedies()[0].GetCommand()[1:]...))
+	c.want(c.ask(retry.GetRemedies()[0].GetCommand()[1:]...), 0, "a\nb\n", "s.sh has changed")
 	c.want(c.ask("result", retry.GetValues()["job"]), 0, "a\nb\n")
 }
 

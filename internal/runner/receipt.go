@@ -3,9 +3,13 @@ package runner
 import (
 	"cmp"
 	"context"
+	"fmt"
+	"maps"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
+	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
@@ -28,9 +32,10 @@ func (r *run) startReceipt(ctx context.Context, s Submission, uploads []*pb.Uplo
 	}
 	h := s.Receipt
 	h.WorkDir, h.Key, h.Modules = workDir, s.Key, pythonFiles(r.spec, workDir)
-	if slices.ContainsFunc(jobspec.Stages(r.spec), isGenerated) { // the result is for the Python package
-		h.Output = nil
+	if slices.ContainsFunc(jobspec.Stages(r.spec), isGenerated) && s.Key != "" {
+		h.Output, h.Obstacle = nil, fmt.Sprintf("runs a function of a Python session: repeat that call with key=%q", s.Key)
 	}
+	h.Code = sharedScripts(r.spec)
 	temporary := attachments(r.spec)
 	for _, file := range uploads {
 		if file.GetProgram() && !slices.Contains(temporary, file.GetPath()) {
@@ -39,6 +44,29 @@ func (r *run) startReceipt(ctx context.Context, s Submission, uploads []*pb.Uplo
 	}
 	r.receipt, h.Job = h, &pb.Job{Id: r.latest.Load().GetId()}
 	r.saveReceipt(ctx, false)
+}
+
+// sharedScripts returns the versions of the scripts that commands name by an absolute path. Workers read these
+// themselves.
+func sharedScripts(spec *pb.JobSpec) map[string]string {
+	versions := map[string]string{}
+	for _, stage := range jobspec.Stages(spec) {
+		for _, path := range codeFiles(stage) {
+			if filepath.IsAbs(path) && strings.Contains(stage.GetCommand(), path) {
+				versions[path] = FileVersion(path)
+			}
+		}
+	}
+	return versions
+}
+
+// editedScripts updates the versions of sharedScripts in a receipt, and returns the paths that have changed.
+func editedScripts(h *recordpb.Header) []string {
+	before := maps.Clone(h.GetCode())
+	for path := range before {
+		h.Code[path] = FileVersion(path)
+	}
+	return changedCode(before, h.GetCode())
 }
 
 // saveReceipt updates the job's receipt, if it has one. The parameter succeeded says that the client has

@@ -53,6 +53,9 @@ func (r *run) reopen(ctx context.Context, c ClusterRetry) (*pb.RetryJobResponse,
 	if c.LacksOnlyOutput() {
 		return &pb.RetryJobResponse{Job: c.Job}, nil
 	}
+	if obstacle := c.Receipt.GetObstacle(); obstacle != "" {
+		return nil, rpc.Errorf(api.Conflict, "job %s %s", c.Request.GetId(), obstacle)
+	}
 	if err := r.addCode(c.Request, c.Receipt); err != nil {
 		return nil, err
 	}
@@ -62,7 +65,7 @@ func (r *run) reopen(ctx context.Context, c ClusterRetry) (*pb.RetryJobResponse,
 	}
 	r.latest.Store(retry.GetJob())
 	r.summary.Retry = outcomeOf(retry)
-	r.noteNewCode(retry.GetChangedCode())
+	r.noteNewCode(append(retry.GetChangedCode(), editedScripts(c.Receipt)...))
 	return retry, r.uploadOrCancel(ctx, c.Request.GetPrograms())
 }
 
@@ -92,7 +95,8 @@ func (r *run) joinExisting(ctx context.Context, s Submission, answer *pb.SubmitJ
 	case answer.GetChangesIgnored() && !api.Ended(job.GetState()):
 		r.notef("job %s has this key and still runs, with its earlier limits and code: to change them, run millrace cancel %[1]s, and repeat this command", job.GetId())
 	case job.GetState() == pb.JobState_JOB_STATE_DONE:
-		r.note(note.AlreadyComplete.New("job", job.GetId(), "key", s.Key))
+		r.note(note.AlreadyComplete.New("job", job.GetId(), "key", s.Key,
+			"detail", "; if its code or input has changed since, choose another --key to run it again"))
 		r.WantProgramOutput = false
 		r.nothingToDo = !s.Wait || !r.readsResult() || s.Delivered == job.GetId()
 		if !r.nothingToDo && (answer.GetForgotten() || !job.GetKept()) {

@@ -15,7 +15,7 @@ import (
 // retryCluster starts a cluster that the world's commands use.
 func retryCluster(t *testing.T, files map[string]string) *cluster {
 	c := newWorld(t, files).cluster()
-	c.worker("w1")
+	c.worker("w1", "--sandbox", "off") // Python may be in a home folder
 	c.env = c.client().Env
 	return c
 }

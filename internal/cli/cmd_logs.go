@@ -6,6 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -31,6 +32,9 @@ func (a *app) logs(ctx context.Context, conn *connection, id string, follow bool
 		write = func(to io.Writer, e *pb.LogEntry) error { return view.WriteJSONLine(to, e) }
 	}
 	for page, err := range conn.Logs(ctx, id, follow) {
+		if err != nil && follow && isRun(conn.record) && api.CodeOf(err) == api.Unavailable {
+			return a.logs(ctx, conn, id, false) // the run has ended before its first line; after one, the client reconnects
+		}
 		if err != nil {
 			return conn.callError(ctx, err)
 		}

@@ -89,8 +89,11 @@ func (a *app) retryCommand() *cobra.Command {
 	cmd.Flags().BoolVar(&o.noWait, "no-wait", false, "on a cluster, do not wait for the job")
 	settings.Flags{FlagSet: cmd.Flags()}.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
 	a.addReportFlags(cmd, &o.report)
-	return a.inPlaces(cmd, func(ctx context.Context, p *places, args []string) error {
-		o.request, o.takesNewest = changes.Changes(), len(args) == 0
+	return a.inPlaces(cmd, func(ctx context.Context, p *places, args []string) (err error) {
+		if o.request, err = changes.Changes(); err != nil {
+			return &exitError{statusUsage, err}
+		}
+		o.takesNewest = len(args) == 0
 		found, err := a.findRetried(ctx, p, args, o)
 		if err != nil {
 			return err

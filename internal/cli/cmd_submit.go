@@ -146,9 +146,10 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 	if job.OutputFile != "" && !waits {
 		return usage("this command writes %s itself, so it needs --wait; or submit without --output, and later run: millrace result ID -o %[1]s", job.OutputFile)
 	}
-	o.Request = append(o.Request, api.As(cmp.Or(o.user, loginName())), func(r *pb.SubmitJobRequest) {
-		r.TemporaryKey, r.LocalTimeZone = o.temporaryKey, job.LocalTimeZone
-	})
+	o.Request = append(o.Request, api.As(cmp.Or(o.user, loginName())), func(r *pb.SubmitJobRequest) { r.TemporaryKey = o.temporaryKey })
+	if job.LocalTimeZone {
+		o.Request = append(o.Request, api.InLocalTimeZone())
+	}
 	formatIsOpen := job.OutputFile == "" && job.report.format == "" && job.Spec.GetSink().GetFormat() == pb.Format_FORMAT_UNSPECIFIED
 	return a.withConnection(ctx, o.client, func(conn *connection) error {
 		o.applyEarlierReceipt(ctx, &job.report)

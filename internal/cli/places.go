@@ -60,6 +60,8 @@ func (a *app) openPlaces(ctx context.Context, cmd *cobra.Command) (*places, erro
 	switch records, err := record.Existing(ctx, p.store); {
 	case err == nil:
 		p.records = records
+	case p.store != "" && errors.Is(err, fs.ErrNotExist):
+		return nil, failed(fmt.Errorf("--store %s has no jobs of millrace run; for those of a coordinator, use --server", location.Redacted(p.store)))
 	case p.store != "":
 		return nil, failed(fmt.Errorf("--store: %w", err))
 	case !errors.Is(err, fs.ErrNotExist): // a cluster works without a home folder

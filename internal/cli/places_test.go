@@ -1,7 +1,10 @@
 package cli
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"os/exec"
@@ -87,7 +90,8 @@ func TestCommandsFindARun(t *testing.T) {
 			w.want(run("watch "+id), 1, "", "dead list "+id+store)
 			w.shows(w.run("", append(w.words("__complete retry"+store), "")...), 0, id)
 			w.want(run("retry --command cat"), 2, "", "start a new job")
-			w.want(run("retry --no-wait"), 2, "", "leave out --no-wait")
+			w.want(run("retry --timeout -1s"), 2, "", "--timeout is -1s")
+			w.want(run("retry --no-wait --rate 1/s --speculate --partitions 2 --max-record 1MB --delay 1s --weight 2 -j 3"), 2, "", "leave out --no-wait")
 
 			w.write("s.sh", "echo $1")
 			if store == "" {
@@ -142,4 +146,31 @@ func TestListShowsBothPlacesAndAllRunningJobs(t *testing.T) {
 	down := c.run("", "list")
 	c.shows(down, 0, done)
 	c.want(down, 0, down.stdout, "no coordinator answers")
+}
+
+// A watch outlives the process of its run.
+func TestWatchSeesARunKilled(t *testing.T) {
+	w := newWorld(t, nil)
+	w.env = []string{noCluster}
+	w.fifo("started")
+	w.fifo("never")
+	run := w.command("run", "--command", "cat started {}", ":::", "never")
+	if err := run.Start(); err != nil {
+		t.Fatal(err)
+	}
+	w.release("started")
+	watch := w.command("watch", "--json", w.listed()[0])
+	states, err := watch.StdoutPipe()
+	if err = cmp.Or(err, watch.Start()); err != nil {
+		t.Fatal(err)
+	}
+	_, err = states.Read(make([]byte, 1))
+	if err = errors.Join(err, run.Process.Kill()); err != nil || run.Wait() == nil {
+		t.Fatal("the run was not killed", err)
+	}
+	rest, _ := io.ReadAll(states)
+	if err := watch.Wait(); watch.ProcessState.ExitCode() != 1 || !strings.Contains(string(rest), "interrupted") {
+		t.Errorf("the watch ends with %v after %s", err, rest)
+	}
+	w.output(w.run("", "run", "--command", "echo {}", ":::", "a")) // removes the killed run's temporary files
 }

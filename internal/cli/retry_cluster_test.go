@@ -42,13 +42,22 @@ func TestRetryRaisesTheTimeout(t *testing.T) {
 	wantRuns(t, c.dir)
 }
 
+// slowOnce is a function that hangs in its first call, and removes the folder $MARK.
+const slowOnce = `import os, threading
+def f(x):
+    if os.path.exists(os.environ["MARK"]):
+        os.rmdir(os.environ["MARK"])
+        threading.Event().wait()
+    return {"v": 1}
+`
+
 func TestAdviceNamesTheLimit(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)
 	}
-	c := retryCluster(t, map[string]string{"a.txt": "a\n", "a.csv": "v\nx\ny\n1\n", "f.py": "import time\ndef f(x):\n time.sleep(0.3)\n return {'v': 1}\n"})
+	c := retryCluster(t, map[string]string{"a.txt": "a\n", "a.csv": "v\nx\ny\n1\n", "f.py": slowOnce})
 	for _, place := range []string{"run ", "submit --wait "} {
 		for _, test := range []struct {
 			cause      *note.Kind
@@ -57,7 +66,7 @@ func TestAdviceNamesTheLimit(t *testing.T) {
 			stdout     string
 		}{
 			{note.MissedDeadline, "--command 'sleep 0.3' a.txt --deadline 100ms", "1m", 0, ""},
-			{note.CallTimedOut, "--python f.py:f a.txt --timeout 10ms --retries 0", "1m", 0, "v\n1\n"},
+			{note.CallTimedOut, "--python f.py:f a.txt --timeout 2s --retries 0 --env MARK=" + t.TempDir(), "1m", 0, "v\n1\n"},
 			{note.TooManyBad, "'SELECT v::INT v FROM input' a.csv --max-bad 1", "2", 1, "v\n1\n"},
 		} {
 			advice := c.provoke(c.words(place+test.job), note.RetryWithLimit, test.cause)

@@ -24,8 +24,15 @@ import (
 // answers itself. Otherwise a coordinator without a worker reads the record.
 func (r *Record) Connect(ctx context.Context) (client *api.Client, disconnect func(), err error) {
 	if conn, _ := r.dial(ctx); conn != nil {
-		return api.NewClient(conn), func() { conn.Close() }, nil
+		live := &liveConn{process: conn, record: r}
+		return api.NewClient(live), live.close, nil
 	}
+	v, stop, err := r.view(ctx)
+	return api.NewClient(v), stop, err
+}
+
+// view starts a coordinator that reads the record.
+func (r *Record) view(ctx context.Context) (_ *viewer, stop func(), _ error) {
 	stored, err := r.Stored(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -34,7 +41,7 @@ func (r *Record) Connect(ctx context.Context) (client *api.Client, disconnect fu
 	if err != nil {
 		return nil, nil, err
 	}
-	return api.NewClient(&viewer{cluster.Client.Conn(), r, stored != nil}), func() { cluster.Close() }, nil
+	return &viewer{cluster.Client.Conn(), r, stored != nil}, func() { cluster.Close() }, nil
 }
 
 // answerWithin is how long a running job may take to answer. Its process may be suspended.

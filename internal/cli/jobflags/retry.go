@@ -33,8 +33,8 @@ func limitsWholeJob(path string) bool {
 	return jobspec.ClassOf(fieldAt(path)) == pb.OptionClass_OPTION_CLASS_LIMIT
 }
 
-// Changes returns a request with the flags that the user gave.
-func (f *Flags) Changes() *pb.RetryJobRequest {
+// Changes returns a request with the flags that the user gave. The coordinator checks them against the job.
+func (f *Flags) Changes() (*pb.RetryJobRequest, error) {
 	r := &pb.RetryJobRequest{Changes: &pb.JobSpec{}}
 	for _, flag := range f.all {
 		switch {
@@ -42,9 +42,20 @@ func (f *Flags) Changes() *pb.RetryJobRequest {
 		case flag.name == "env":
 			r.Env = flag.parsed.(map[string]string)
 		default:
+			if faults := flag.checkAlone(); len(faults) > 0 {
+				return nil, f.translate(faults)
+			}
 			flag.apply(r.Changes, flag.parsed)
 			r.Fields = append(r.Fields, flag.field)
 		}
 	}
-	return r
+	return r, nil
+}
+
+// checkAlone checks a flag's value in a job to which every limit applies.
+func (flag *jobFlag) checkAlone() jobspec.Faults {
+	spec := queryOver([]string{"input"}, "FROM input")
+	spec.Stages = append(spec.Stages, &pb.Stage{Processor: &pb.Stage_Command{Command: "cat"}})
+	flag.apply(spec, flag.parsed)
+	return jobspec.Check(spec)
 }

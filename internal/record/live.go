@@ -1,0 +1,80 @@
+package record
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// A run closes its socket before it writes its record. A reader looks for that record every pollEvery, for up to
+// recordedWithin.
+const pollEvery, recordedWithin = 50 * time.Millisecond, time.Minute
+
+// liveConn is a connection to a running job. When the job's process ends, its record answers instead.
+type liveConn struct {
+	process *grpc.ClientConn
+	record  *Record
+
+	mu    sync.Mutex
+	ended *viewer // nil until the process has ended
+	stop  func()  // stops that viewer
+}
+
+// Invoke implements grpc.ClientConnInterface.
+func (c *liveConn) Invoke(ctx context.Context, method string, request, reply any, options ...grpc.CallOption) error {
+	if err := c.process.Invoke(ctx, method, request, reply, options...); status.Code(err) != codes.Unavailable {
+		return err
+	}
+	ended, err := c.awaitEnd(ctx)
+	if err != nil {
+		return err
+	}
+	return ended.Invoke(ctx, method, request, reply, options...)
+}
+
+// NewStream implements grpc.ClientConnInterface. An api.Client opens a broken stream again.
+func (c *liveConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
+	if stream, err := c.process.NewStream(ctx, desc, method, options...); status.Code(err) != codes.Unavailable {
+		return stream, err
+	}
+	ended, err := c.awaitEnd(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return ended.NewStream(ctx, desc, method, options...)
+}
+
+// awaitEnd returns the viewer of the record that the process leaves.
+func (c *liveConn) awaitEnd(ctx context.Context) (*viewer, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for until := time.Now().Add(recordedWithin); c.ended == nil; {
+		now, err := c.record.store.Find(ctx, c.record.id())
+		if err != nil {
+			return nil, err
+		}
+		if !now.runs() || time.Now().After(until) {
+			c.ended, c.stop, err = now.view(ctx)
+			return c.ended, err
+		}
+		select {
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		case <-time.After(pollEvery):
+		}
+	}
+	return c.ended, nil
+}
+
+func (c *liveConn) close() {
+	c.process.Close()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.ended != nil {
+		c.stop()
+	}
+}

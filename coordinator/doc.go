@@ -23,7 +23,9 @@
 //   - May this caller read or change this job? allows in access.go.
 //   - How is a name banned? Ban in bans.go.
 //   - Was this lease sealed for this worker? valid in seal.go.
-//   - What does `millrace retry` rerun? retry in retry.go.
+//   - What does `millrace retry` rerun? reopen in retry.go.
+//   - What may a retry change, and who may? checkChange in revise.go.
+//   - What does a used key do? repeat in retry.go.
 //   - When is a leader taken for hung? watchOwner in health.go.
 //   - May a drained leader hand over? awaitFollower in handover.go.
 package coordinator

@@ -24,6 +24,9 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	if err != nil {
 		return nil, err
 	}
+	if len(r.GetChanges().GetStages()) > 0 { // they are unchecked, and may be nested to any depth
+		return nil, rpc.Errorf(api.Invalid, "a retry can't change the stages of a job: leave them out, or start a new job")
+	}
 	change, err := l.revise(ctx, id, r)
 	if err != nil {
 		return nil, err

@@ -176,7 +176,7 @@ var (
 		run("get", "$later"))
 	StartedOnce = row("started_once", Error,
 		"job $job was interrupted, and --retries 0 forbids starting its runs twice: check what they have done, then $1 runs the unfinished ones",
-		run("retry", "$job"))
+		remedy{command: run("retry", "$job").command, settings: option("store", "$store").settings})
 )
 
 // The advice about likely mistakes.

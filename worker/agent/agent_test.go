@@ -192,7 +192,7 @@ func work(lease uint64, argv ...string) *workpb.SessionResponse {
 			Plan: &workpb.Plan{Format: pb.Format_FORMAT_LINES},
 			Stage: &workpb.StagePlan{
 				Name: "stage", Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
-				Steps: []*workpb.Step{{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{
+				Steps: []*workpb.Step{{JobStage: 1, Processor: &workpb.Step_Command{Command: &workpb.CommandStep{
 					Argv: argv, Options: &pb.CommandOptions{InputFormat: pb.Format_FORMAT_LINES, OutputFormat: pb.Format_FORMAT_LINES},
 				}}}},
 			},

@@ -97,7 +97,7 @@ func checkNewline(of *pb.Source) error {
 // useSample replaces a stream's source by the file with its first records. Rename keeps that file's path out of notes.
 func (p *planner) useSample(ctx context.Context, path string, rename func(string) string) {
 	of := p.spec.GetSource()
-	p.spec = proto.CloneOf(p.spec)
+	p.copySpec()
 	p.spec.Source = &pb.Source{
 		Files: []string{path}, Format: of.GetFormat(), Csv: of.GetCsv(), MaxRecordBytes: of.MaxRecordBytes, Encoding: of.GetEncoding(), Types: of.GetTypes(),
 		RecordStart: of.GetRecordStart(), AllText: of.GetAllText(), IgnoreErrors: of.GetIgnoreErrors(),

@@ -56,7 +56,7 @@ func (p *planner) takePartitions() error {
 	case len(theirs) > 0 && files.GetSingle():
 		return format.Misfit("they are %s; leave out --single", how)
 	}
-	p.spec = proto.CloneOf(p.spec)
+	p.copySpec()
 	p.spec.Sink.Files.PartitionBy = theirs
 	return nil
 }
@@ -279,4 +279,11 @@ func (b *builder) chooseCodec(step *workpb.EncodeStep) error {
 
 func otherCompression(theirs, own string) error {
 	return format.Misfit("their compression is %s, and the job asks for %s; name no compression", theirs, own)
+}
+
+// copySpec lets the planner change its spec. The stages stay shared, because they are told apart by address.
+func (p *planner) copySpec() {
+	stages := p.spec.Stages
+	p.spec = proto.CloneOf(p.spec)
+	p.spec.Stages = stages
 }

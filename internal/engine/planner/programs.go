@@ -125,9 +125,7 @@ func pythonOptions(s *pb.Stage) *pb.PythonOptions {
 
 // numberOf returns the value of Step.job_stage.
 func (b *builder) numberOf(s *pb.Stage) uint32 {
-	stages := jobspec.Stages(b.spec)
-	equal := slices.IndexFunc(stages, func(other *pb.Stage) bool { return proto.Equal(s, other) }) // b.spec may be a copy
-	return uint32(max(slices.Index(stages, s), equal) + 1)
+	return uint32(slices.Index(jobspec.Stages(b.spec), s) + 1)
 }
 
 // WithCurrentCode returns a step with the variables and the module that its job has now.

@@ -38,7 +38,7 @@ func TestOnlyTheJobDecidesWhetherAProgramGetsArguments(t *testing.T) {
 		s := &pb.Stage{Processor: &pb.Stage_Command{Command: "sort"}, CommandOptions: &pb.CommandOptions{EachLine: asked}}
 		for _, planned := range []bool{false, true} {
 			step := &workpb.CommandStep{Argv: []string{"sort"}, Options: commandOptions(s.CommandOptions, pb.Format_FORMAT_LINES), Each: planned}
-			err := verifyPart(t.Context(), step, &pb.JobSpec{Stages: []*pb.Stage{s}}, Deps{})
+			err := verifyPart(t.Context(), &workpb.Step{JobStage: 1, Processor: &workpb.Step_Command{Command: step}}, &pb.JobSpec{Stages: []*pb.Stage{s}}, Deps{})
 			if (err == nil) != (asked == planned) {
 				t.Errorf("asked %v, planned %v: %v", asked, planned, err)
 			}

@@ -1,0 +1,61 @@
+package cli
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// upToOK logs each run, and fails for the values above $OK.
+var upToOK = []string{"-j", "1", "--shell", "--command", "echo {} >>ran; test {} -le $OK && echo {}", "-o", "out/"}
+
+// wantRunsAndRows checks the values in the log of upToOK, and in its output.
+func (w *world) wantRunsAndRows(runs, rows string) {
+	w.Helper()
+	w.wantText("ran", strings.ReplaceAll(runs, " ", "\n")+"\n")
+	var got []string
+	parts, _ := filepath.Glob(filepath.Join(w.dir, "out/part*"))
+	for _, part := range parts {
+		text, _ := os.ReadFile(part)
+		got = append(got, strings.Fields(string(text))...)
+	}
+	if slices.Sort(got); strings.Join(got, " ") != rows {
+		w.Errorf("the output has %q, want %s", got, rows)
+	}
+}
+
+func TestAFailedRetryKeepsItsCalls(t *testing.T) {
+	w := newWorld(t, nil)
+	w.want(w.run("", append(runArgs(upToOK...), "--env", "OK=1", ":::", "1", "2", "3", "4")...), 1, "")
+	w.want(w.run("", "retry", "--env", "OK=2", "--max-bad", "1"), 1, "", "the retry failed")
+	w.wantRunsAndRows("1 2 3 4 2 3 4", "1")
+	w.want(w.run("", "retry", "--env", "OK=4"), 0, "")
+	w.wantRunsAndRows("1 2 3 4 2 3 4 3 4", "1 2 3 4")
+}
+
+func TestIncrementalRunsTakeNewLimitsAndVariables(t *testing.T) {
+	w := newWorld(t, map[string]string{"in/a.txt": "1\n2\n"})
+	run := func(flags string) outcome {
+		return w.run("", append(runArgs(upToOK...), strings.Fields("--incremental --store s --each-line in "+flags)...)...)
+	}
+	w.want(run("--env OK=1 --max-bad 0"), 1, "")
+	w.want(run("--env OK=1 --max-bad 1"), 1, "", "continuing")
+	w.want(run("--env OK=2 --retry-bad --if-changed keep --ok-exit 0,1"), 2, "", "a retry can't change")
+	w.want(run("--env OK=2 --retry-bad"), 0, "")
+	w.wantRunsAndRows("1 2 2 2", "1 2")
+}
+
+func TestOnlyARetryRestartsAKilledRunWithoutRetries(t *testing.T) {
+	w := newWorld(t, map[string]string{"a.txt": "1\n2\n3\n"})
+	args := runArgs("--key=k", "--store=s", "--retries=0", "-j=1", "-o=out/", "--shell", "--command",
+		"echo {} >>ran; test {} = 1 -o -e killed || { touch killed; kill -9 $PPID; }; echo {}", "--each-line", "a.txt")
+	if w.command(args...).Run() == nil {
+		t.Fatal("the run was not killed")
+	}
+	w.want(w.run("", args...), 1, "", "forbids starting its runs twice", "--store s runs the unfinished ones")
+	w.wantRunsAndRows("1 2", "")
+	w.want(w.run("", "retry", "--store=s"), 0, "")
+	w.wantRunsAndRows("1 2 2 3", "1 2 3")
+}

@@ -109,6 +109,7 @@ var fitCases = map[string]fitCase{
 	},
 	"a program's header":  {files: texts{"o/a.csv": "v\n1\n", "n.csv": "w\n2\n"}, adds: "--command cat n.csv --append", says: "the result has w"},
 	"a new column in CSV": {files: texts{"o/a.csv": "v\n1\n"}, adds: "'SELECT 1 v, 2 w' --append", says: "the same header"},
+	"a time among dates":  {files: texts{"o/a.json": `{"v":"2026-01-06"}` + "\n"}, adds: `"SELECT TIMESTAMP '2026-01-06 10:00' v" --append`, says: "is DATE in the folder"},
 	"a string in JSON":    {files: texts{"o/a.json": `{"v":1}` + "\n"}, adds: `"SELECT 'x' v" --append`, says: "is BIGINT in the folder"},
 	"another format":      {files: texts{"o/a.csv": "v\n1\n"}, adds: "'SELECT 1 v' --append --output-format json", says: "they are CSV"},
 	"another compression": {files: texts{"o/a.csv": "v\n1\n"}, adds: "'SELECT 1 v' --append --output-format csv.gz", says: "compression is none"},

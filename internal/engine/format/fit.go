@@ -103,9 +103,11 @@ func needsColumn(file pb.Format, f arrow.Field) bool {
 // columnKey is equal for names that readers take for one column.
 func columnKey(name string) string { return sqlname.Fold(strings.TrimSpace(name)) }
 
-// fittedColumn is fittedField for a format. JSON has only kinds of values.
+// fittedColumn is fittedField for a format. JSON has only kinds of values, but its readers fail on a column with
+// both dates and timestamps.
 func fittedColumn(file pb.Format, own, theirs arrow.Field) arrow.Field {
-	if file != pb.Format_FORMAT_JSON || theirs.Type.ID() == arrow.NULL {
+	mixesTimes := isLocalTime(own.Type) && isLocalTime(theirs.Type) && own.Type.ID() != theirs.Type.ID()
+	if file != pb.Format_FORMAT_JSON || theirs.Type.ID() == arrow.NULL || mixesTimes {
 		return fittedField(own, theirs)
 	}
 	if one, other := jsonKindOf(own), jsonKindOf(theirs); one == other || one == "" || other == "" {

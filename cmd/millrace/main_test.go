@@ -93,6 +93,7 @@ func place(t *testing.T, files map[string]string) *world {
 	t.Helper()
 	dir := awkward.Folder(t)
 	w := &world{T: t, dir: dir, temp: filepath.Join(dir, "..", "temp"), program: millrace}
+	w.env = []string{"XDG_STATE_HOME=" + t.TempDir()} // list and retry must not see the runs of other tests
 	if err := os.Mkdir(w.temp, 0o777); err != nil {
 		t.Fatal(err)
 	}

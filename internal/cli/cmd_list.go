@@ -66,7 +66,8 @@ func (a *app) listCommand() *cobra.Command {
 // isDown reports whether an error means that the user has no working cluster. Wrong credentials don't.
 func (p *places) isDown(err error) bool {
 	if errors.Is(err, errNoAnswer) {
-		return !strings.Contains(err.Error(), "tls: ") // gRPC keeps only the text of that error
+		text := err.Error() // gRPC keeps only the text of the cause
+		return !strings.Contains(text, "tls: ") && !strings.Contains(text, "certificate")
 	}
 	isAnotherUsers := p.conn != nil && p.conn.owner != nil && p.conn.owner.foreign.Load()
 	return errors.Is(err, errUpIsDown) || isAnotherUsers || api.CodeOf(err) == api.NotLeader

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -26,13 +27,13 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(0.02)
 
 
-@pytest.fixture(scope="session", autouse=True)
-def own_settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME"):
-            patch.setenv(name, str(tmp_path_factory.mktemp("home")))
-        patch.setenv("PYTHONPATH", str(Path(_program.__file__).resolve().parent.parent))
-        yield
+def pytest_configure(config: pytest.Config) -> None:
+    """Sets the environment. A fixture wouldn't apply to the examples in docstrings."""
+    for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME"):
+        folder = tempfile.TemporaryDirectory()
+        config.add_cleanup(folder.cleanup)
+        os.environ[name] = folder.name
+    os.environ["PYTHONPATH"] = str(Path(_program.__file__).resolve().parent.parent)
 
 
 @dataclass(frozen=True)

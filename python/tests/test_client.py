@@ -20,7 +20,7 @@ pathlib.Path("helper.py").write_text("def invert(n): return 6 // n")
 pathlib.Path("in.csv").write_text("n\\n1\\n2\\n0\\n3\\n")
 import helper
 
-results = client.map(lambda n: helper.invert(n), [1, 2, 0, 3], max_bad=1, retries=0, store="state")
+results = client.map(lambda n: helper.invert(n), [1, 2, 0, 3], max_bad=1, retries=0)
 assert list(results) == [6, 3, 2]
 assert results.bad[0].input == 0
 

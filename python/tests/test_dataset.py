@@ -4,6 +4,7 @@ import dataclasses
 import datetime as dt
 import subprocess
 import sys
+import tracemalloc
 import uuid
 from decimal import Decimal
 from pathlib import Path
@@ -121,6 +122,26 @@ def test_large_file_replays(tmp_path):
         data.bad[0].replay()
 
 
+@pytest.mark.parametrize("size", [40_000, 400_000])
+def test_bad_inputs_stay_out_of_memory(size, tmp_path):
+    def refuse(_):
+        raise mill.BadRecord("no")
+
+    for n in range(40):
+        (tmp_path / f"{n}.bin").write_bytes(b"x" * size)
+    (tmp_path / "good.bin").touch()
+    data = mill.read(tmp_path, format="files").map(lambda f: refuse(f) if f["size"] else "ok", max_bad=40)
+    list(numbers(1).map(str))  # for the imports
+    tracemalloc.start()
+    try:
+        results = mill.map(lambda text: text and refuse(text), ["", *["x" * size] * 40], max_bad=40)
+        assert len([*data, *results]) == 2
+        assert tracemalloc.get_traced_memory()[0] < 30 * size
+    finally:
+        tracemalloc.stop()
+    assert len(data.bad[39].input["content"]) == len(results.bad[39].input) == size
+
+
 @pytest.mark.parametrize(("form", "kind"), [("numpy", dict), ("polars", pl.DataFrame)])
 def test_map_batches(form, kind):
     class Divide:
@@ -179,24 +200,6 @@ def test_batches_are_equal_and_shuffled_by_seed():
     assert list(next(data.batches(10, shuffle=1))["n"]) != order[:10]
 
 
-def test_store_continues_with_a_frame(tmp_path):
-    def once(record):
-        if record["n"] == 5:
-            (tmp_path / "fixed").stat()
-        (tmp_path / str(record["n"])).touch(exist_ok=False)
-        return record
-
-    def write():
-        data = mill.read(pa.table({"n": range(6)})).map(once)
-        data.write(tmp_path / "out.parquet", store=tmp_path / "state", retries=0, slots=1)
-
-    with pytest.raises(mill.JobError, match="fixed"):
-        write()
-    (tmp_path / "fixed").touch()
-    write()
-    assert pq.read_table(tmp_path / "out.parquet")["n"].to_pylist() == list(range(6))
-
-
 def test_same_lines_on_a_cluster(cluster):
     frame = pa.table({"n": [2, 0, 4], "day": [DAY] * 3})
     data = mill.connect(cluster.server).read(frame).map(lambda r: {"x": 4 // r["n"]}, max_bad=1, retries=0)
@@ -244,9 +247,16 @@ def test_a_folder_keeps_its_format(tmp_path):
 @pytest.mark.parametrize("output", ["", "day=2"])
 def test_polars_reads_its_folder_after_an_addition(tmp_path, output):
     noon = dt.datetime(2026, 1, 31, 12, tzinfo=dt.timezone.utc)
-    schema = {"n": pl.Float64, "c": pl.Categorical, "ms": pl.Datetime("ms", "UTC"), "ns": pl.Datetime("ns", "UTC")}
+    schema = {
+        "n": pl.Float64,
+        "c": pl.Categorical,
+        "ms": pl.Datetime("ms", "UTC"),
+        "ns": pl.Datetime("ns", "UTC"),
+    }
     (tmp_path / "day=1").mkdir()
-    pl.DataFrame([(1.5, "a", noon, noon)], schema, orient="row").write_parquet(tmp_path / "day=1" / "a.parquet")
+    pl.DataFrame([(1.5, "a", noon, noon)], schema, orient="row").write_parquet(
+        tmp_path / "day=1" / "a.parquet"
+    )
 
     def add(seconds):
         day = "" if output else ", 2 AS day"

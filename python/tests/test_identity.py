@@ -1,4 +1,4 @@
-"""What `store=` takes for the same function."""
+"""What a key takes for the same function."""
 
 from __future__ import annotations
 
@@ -34,7 +34,16 @@ class Base(abc.ABC, typing.Generic[typing.TypeVar("T")]):
 
 RULES = {Rule("x"), Rule("y"), Rule("14"), Color.RED}
 VALUES = [numpy.array([15]), re.compile("16"), collections.deque([17]), collections.OrderedDict(a=18)]
-VALUES.append(VALUES)
+
+class Words(set):
+    pass
+
+class Vectorizer:
+    def __init__(self):
+        self._stop_words_id = id(self)  # as in scikit-learn
+        vars(self).update(dict.fromkeys({"s", "t", "u", "v"}, 24))
+
+VALUES += [VALUES, Vectorizer(), Words({"k", "l", "m", "25"}), [{"a": 26}] * 500]
 
 @functools.cache
 def helper(n, add=19, *, more=20):
@@ -65,7 +74,7 @@ def test_each_run_has_the_same_identity():
         ).strip() == digest_of(CELL)
 
 
-@pytest.mark.parametrize("number", range(10, 24))
+@pytest.mark.parametrize("number", range(10, 27))
 def test_each_value_is_part_of_the_identity(number):
     assert digest_of(CELL.replace(str(number), "99")) != digest_of(CELL)
 
@@ -88,7 +97,7 @@ class Scale:
         return {"n": helper.times(n, FACTOR) + len(WORDS)}
 
 scaled = mill.read("in.csv").map(Scale, columns="n BIGINT")
-scaled.write("out/", output_format="json", store="state", batch_records=10, slots=1)
+scaled.write("out/", output_format="json", key="scaled", batch_records=10, slots=1)
 """
 
 
@@ -109,11 +118,12 @@ def test_the_same_line_finishes_after_kill_9(tmp_path, monkeypatch):
     until(lambda: not list(temp.glob("headrace-*")))
     calls.unlink()
 
+    again = subprocess.run([*command, "2"], capture_output=True, text=True)
+    assert again.returncode == 0 and "changed" not in again.stderr, again.stderr
     for result, factor in [("a", "2"), ("a * b", "3")]:
         helper.write_text(f"def times(a, b): return {result}")
-        assert "has changed" in subprocess.run([*command, factor], capture_output=True, text=True).stderr
+        assert "changed" in subprocess.run([*command, factor], capture_output=True, text=True).stderr
 
-    subprocess.run([*command, "2"], check=True)
     lines = [line for file in tmp_path.glob("out/part*") for line in file.read_text().splitlines()]
     assert sorted(json.loads(line)["n"] for line in lines) == [2 * n + 3 for n in range(200)]
     assert 50 <= len(calls.read_text().split()) < 200

@@ -86,7 +86,7 @@ def test_a_dropped_job_stops():
 
 def test_an_error_has_the_trace_the_input_and_advice():
     def restore(letter):
-        return int(letter["record"]), lambda: "again"
+        return int(letter["record"]), lambda _: "again"
 
     with started("return 1 / int(x)", restore=restore) as job, pytest.raises(mill.JobError) as caught:
         job.wait()
@@ -120,22 +120,6 @@ def test_every_option_is_a_flag():
     helps = b"".join(subprocess.check_output([_program.find(), name, "--help"]) for name in ("run", "submit"))
     flags = re.findall(r"--(\w+)", re.sub(r"\b-\b", "_", helps.decode()))
     assert set(mill.Options.__annotations__) <= set(flags)
-
-
-def test_a_store_compares_temporary_inputs_by_content(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    body = "x == 'z' and open('fixed'); os.mkdir(x); return x"  # a second call for an item fails
-    flags = {"store": "state", "slots": 1, "batch_records": 1, "output_format": "lines"}
-    earlier = started(body, "a\nb\nz\n", **flags)
-    with pytest.raises(mill.JobError, match="fixed"):
-        earlier.wait()
-    with started(body, "c\nd\ne\n", **flags) as job:
-        assert job.output.read() == b"c\nd\ne\n"
-    Path("fixed").touch()
-    stable = earlier.folder.resolve()
-    with started(body, "a\nb\nz\n", **flags) as job:
-        assert job.output.read() == b"a\nb\nz\n"
-    assert not stable.exists() and not os.path.lexists(job.folder)
 
 
 def test_only_an_abandoned_folder_is_vacated(tmp_path):

@@ -168,7 +168,7 @@ def test_unusable_items_are_refused() -> None:
         mill.map(repr, itertools.count())
 
 
-def test_a_store_continues_only_with_the_same_items(tmp_path: Path) -> None:
+def test_a_key_continues_only_with_the_same_items(tmp_path: Path) -> None:
     script = """
 import dataclasses, os, sys
 import headrace as mill
@@ -179,13 +179,16 @@ class Item:
     tags: set
 
 def check(item):
+    if not isinstance(item, Item):
+        return item
     assert item.n != 9 or os.path.exists("fixed")
     os.mkdir(str(item.n))  # fails in a second call
     return item
 
 first = int(sys.argv[1])
 items = [Item(n, set("abcdef")) for n in range(first, first + 10)]
-assert list(mill.map(check, items, store="state", retries=0, slots=1)) == items
+items += [{"tags": set("abcdef")}, frozenset("abcdef")]
+assert list(mill.map(check, items, key="items", retries=0, slots=1)) == items
 """
 
     def run(first: int) -> subprocess.CompletedProcess[str]:
@@ -194,9 +197,9 @@ assert list(mill.map(check, items, store="state", retries=0, slots=1)) == items
 
     assert "JobError" in run(0).stderr
     (tmp_path / "fixed").touch()
-    for first in (10, 0):
-        done = run(first)
-        assert done.returncode == 0, done.stderr
+    assert "the items" in run(10).stderr
+    done = run(0)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
@@ -233,8 +236,8 @@ def test_endless_items_leave_room_on_the_disk(monkeypatch: Any, capsys: Any) -> 
 
 def test_stored_results_keep_their_class_after_a_change(tmp_path: Path) -> None:
     Area, Box = collections.namedtuple("Area", "n"), collections.namedtuple("Box", "n")
-    options: Any = {"store": tmp_path, "retries": 0, "slots": 1, "batch_records": 1}
+    options: Any = {"store": tmp_path, "key": "boxes", "retries": 0, "slots": 1, "batch_records": 1}
     with pytest.raises(mill.JobError):
         list(mill.map(lambda n: Box(1 // n), [1, 0], **options))
-    results = mill.map(lambda n: Box(1 // n) if n else Area(0), [1, 0], if_changed="keep", **options)
+    results = mill.map(lambda n: Box(1 // n) if n else Area(0), [1, 0], **options)
     assert list(map(type, results)) == [Box, Area]

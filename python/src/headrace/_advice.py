@@ -70,3 +70,12 @@ def for_unknown_flag(flag: str) -> str:
         advice or f"see help(headrace.Options), or pass it to your function with kwargs={{{name!r}: ...}}"
     )
     return f"unknown option {name}: {advice}"
+
+
+def for_taken_key(values: dict[str, str]) -> str:
+    """Returns the message for a key that belongs to another job."""
+    fields = values["fields"].replace("source.files", "the items, DataFrames or files")
+    return (
+        f"the key {values['key']!r} belongs to job {values['job']}, which differs from this one in {fields}: "
+        "repeat that job's line, or choose another key"
+    )

@@ -97,7 +97,7 @@ class Client:
             threads: Runs the calls in threads of one process, for a function that mostly waits.
             cpus: The cores of each process.
             gpus: The GPUs of each process, or a share of one such as 0.5.
-            **options: The job's options, such as `concurrency`, `rate`, `max_bad` and `store`.
+            **options: The job's options, such as `concurrency`, `rate`, `max_bad` and `key`.
 
         Examples:
             >>> import headrace as mill

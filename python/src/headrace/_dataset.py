@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from ._job import Options, Run, Target
 
 _SHOWN_SOURCES = 3
-# head() and count() ignore these, so that they can't replace a saved job or mark files as read.
+# head() and count() ignore these, so that they can't use up a key or mark files as read.
 _STORE_OPTIONS = ("store", "key", "if_changed", "incremental", "retry_bad")
 
 
@@ -174,7 +174,8 @@ class Dataset:
             output: A file such as `out.parquet`, a folder such as `out/` or `s3://bucket/out/`, a
                 PostgreSQL table or a Kafka topic. A new folder gets Parquet files, unless you set
                 `output_format`.
-            **options: The job's options. With `store`, the same line continues after a crash.
+            **options: The job's options. With `key`, the same line continues after a crash, and does
+                nothing after a success.
         """
         path = os.path.expanduser(output)
         if path in ("", "-"):
@@ -190,7 +191,7 @@ class Dataset:
 
     def explain(self) -> str:
         """Returns the job's plan, and calls no function."""
-        with self._pipeline.started(explain=True) as job:
+        with self._pipeline.started(explain=True, key="") as job:
             plan = job.output.read().decode()
             job.wait()
         return _Text(plan)
@@ -221,8 +222,8 @@ class Dataset:
         return int(record["n"])
 
     def _without_store(self) -> Pipeline:
-        given = self._pipeline.options
-        return replace(self._pipeline, options={k: given[k] for k in given if k not in _STORE_OPTIONS})
+        kept = {name: value for name, value in self._pipeline.options.items() if name not in _STORE_OPTIONS}
+        return replace(self._pipeline, options={**kept, "key": ""})
 
     def __iter__(self) -> Generator[dict[str, Any], None, None]:
         """Yields each record as a `dict`. Leaving the loop stops the job."""

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import binascii
+import json
 import re
 import reprlib
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import Any
 
-from ._advice import for_unknown_flag
+from ._advice import for_taken_key, for_unknown_flag
 from ._options import note_text
+from ._program import retain
 
-# A Restore gets a DeadLetter as JSON; a job's failure is put into the same form. It returns the input, and
-# a function without arguments that repeats the call. It returns None if no Python call has failed.
-Restore = Callable[[dict[str, Any]], tuple[Any, Callable[[], Any] | None] | None]
+# An input, and the function that has failed on it.
+Restored = tuple[Any, Callable[[Any], Any] | None]
+# A Restore gets a DeadLetter as JSON; a job's failure is put into the same form. It returns None if no
+# Python call has failed. It may be called after the job's folder is gone.
+Restore = Callable[[dict[str, Any]], Restored | None]
 
 _brief = reprlib.Repr()
 _brief.maxstring, _brief.maxother, _brief.maxdict = 200, 200, 12
@@ -33,47 +40,65 @@ class BadInput:
         offset: The input's position in that file; -1 if unknown.
     """
 
-    def __init__(self, letter: dict[str, Any], restore: Restore | None = None) -> None:
+    def __init__(self, letter: dict[str, Any], load: Callable[[], Restored]) -> None:
         self.error: str = letter["failure"]["message"]
         self.trace: str = letter["failure"]["detail"]
         self.file: str = letter.get("file", "")
         self.offset = int(letter.get("offset", -1))
-        self._input: Any = letter.get("record")
-        self._repeat: Callable[[], Any] | None = None
-        self._problem: Exception | None = None
-        if "binary_record" in letter:
-            import base64
-
-            self._input = base64.b64decode(letter["binary_record"])
-        try:
-            if restore and (restored := restore(letter)):
-                self._input, self._repeat = restored
-        except Exception as problem:  # an input that is refused must not hide the job's outcome
-            self._problem = problem
+        self._load = load
 
     @property
     def input(self) -> Any:
-        """The function's argument. If no function has failed, it is the record's text."""
-        if self._problem:
-            raise self._problem
-        return self._input
+        """The function's argument, read at each use. If no function has failed, it is the record's text."""
+        return self._load()[0]
 
     def replay(self) -> Any:
         """Repeats the call in this process, where a debugger can follow it, and returns its result."""
-        if self._problem:
-            raise self._problem
-        if not self._repeat:
+        argument, function = self._load()
+        if not function:
             raise ValueError(f"there is no Python call to repeat: {plain(self.error)}")
-        return self._repeat()
+        return function(argument)
 
     def _shown(self) -> str:
-        return f"<{self._problem}>" if self._problem else _brief.repr(self._input)
+        try:
+            return _brief.repr(self.input)
+        except Exception as problem:  # an input that is refused must not hide the job's outcome
+            return f"<{problem}>"
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_repeat": None}
+        try:
+            return {**vars(self), "_load": partial(tuple, [self.input, None])}
+        except Exception as problem:
+            return {**vars(self), "_load": partial(_raise, problem)}
 
     def __repr__(self) -> str:
         return f"BadInput(input={plain(self._shown())}, error={self.error!r})"
+
+
+def _raise(problem: Exception) -> None:
+    raise problem
+
+
+def _restored(letter: dict[str, Any], restore: Restore | None) -> Restored:
+    if restore and (restored := restore(letter)):
+        return restored
+    if "binary_record" in letter:
+        return binascii.a2b_base64(letter["binary_record"]), None
+    return letter.get("record"), None
+
+
+def bad_inputs(path: Path, restore: Restore | None) -> list[BadInput]:
+    """Returns the inputs in a file of `dead_letter` events. Their records stay in the file."""
+    events, bad = retain(path), []
+
+    def load(start: int, end: int) -> Restored:
+        return _restored(json.loads(events[start:end])["dead_letter"], restore)
+
+    with path.open("rb") as lines:
+        for line in lines:
+            end = lines.tell()
+            bad.append(BadInput(json.loads(line)["dead_letter"], partial(load, end - len(line), end)))
+    return bad
 
 
 class Run:
@@ -145,9 +170,11 @@ def error_of(run: Run, message: str, hints: list[str], restore: Restore | None) 
             message = message.replace(note["text"], note_text(note))
     if (refusal := run.stats.get("refusal")) and refusal["kind"] == "unknown_flag":
         message = for_unknown_flag(refusal["values"]["flag"])
+    elif refusal and refusal["kind"] == "key_taken":
+        message = for_taken_key(refusal["values"])
     parts = [message, failure.get("detail", "").rstrip()]
     if failure.get("bad_records") or failure.get("call"):
-        record = (failure["bad_records"] or [{}])[0]
-        culprit = BadInput({**record, "failure": failure}, restore)
+        letter = {**(failure["bad_records"] or [{}])[0], "failure": failure}
+        culprit = BadInput(letter, partial(_restored, letter, restore))
         parts.append(f"input: {culprit._shown()}")
-    return JobError("\n\n".join(filter(None, [*parts, "\n".join(hints)])), run, culprit)
+    return JobError("\n\n".join(filter(None, [*parts, "\n".join(hints).strip()])), run, culprit)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -15,17 +16,19 @@ from ._errors import plain
 from ._options import note_text, with_option_names
 
 _LOG_LINES = 40  # kept for the error of a program that has crashed
+_END_SECONDS = 2  # for reading the last events of a program that has stopped
 
 
 class Events:
     """Shows the events of one job, and collects its outcome."""
 
-    def __init__(self, quiet: bool, trusted: bool) -> None:
+    def __init__(self, quiet: bool, trusted: bool, advice: str) -> None:
         self.summary: dict[str, Any] | None = None
-        self.letters: list[dict[str, Any]] = []
         self.hints: list[str] = []  # the advice for a failed job
         self.log: deque[str] = deque(maxlen=_LOG_LINES)
         self._quiet, self._trusted = quiet, trusted
+        self._advice = advice  # how the caller continues the job
+        self._ended = threading.Event()
         self._failed = False
         self._waiting = ""
         self._progress = _progress.for_caller(quiet)
@@ -44,6 +47,17 @@ class Events:
         for thread in self._threads:
             thread.join()
 
+    def take_advice(self) -> str:
+        """Returns the way to continue the job, once. It is empty if the job can't continue."""
+        advice, self._advice = self._advice, ""
+        can_continue = self.summary is None or self.summary.get("job", {}).get("retriable")
+        return f"to keep the finished work and do the rest, {advice}" if advice and can_continue else ""
+
+    def stopped(self) -> None:
+        """Says how to continue a job that the caller has stopped. `quiet=True` hides that after a `break`."""
+        if self._ended.wait(_END_SECONDS) and self.summary and (advice := self.take_advice()):
+            self.note(f"the job was stopped; {advice}", hint=sys.exc_info()[0] in (None, GeneratorExit))
+
     def note(self, text: str, hint: bool = False) -> None:
         """Prints a message. `quiet=True` hides a hint."""
         if not (hint and self._quiet):
@@ -57,12 +71,15 @@ class Events:
                 if line.startswith(b"time="):
                     self._progress.print(plain(self.log[-1].rstrip()))
 
-    def read_events(self, pipe: IO[bytes]) -> None:
+    def read_events(self, letters: IO[bytes], pipe: IO[bytes]) -> None:
         """Reads up to the last event. A function's own child may keep the pipe open beyond that."""
-        with pipe:
+        with pipe, letters:
             while self.summary is None and (line := pipe.readline()).endswith(b"\n"):
-                self._handle(json.loads(line))
+                if "dead_letter" in (event := json.loads(line)):
+                    letters.write(line)
+                self._handle(event)
         self._progress.close()
+        self._ended.set()
 
     def _handle(self, event: dict[str, Any]) -> None:
         match event:
@@ -75,13 +92,13 @@ class Events:
                 earlier, self._waiting = self._waiting, re.sub(r"\d[\d.hms]*", "", reason)
                 if self._waiting != earlier:  # more than a time or a count has changed
                     self.note(f"the job waits: {with_option_names(reason)}", hint=True)
+            case {"note": {"kind": "retry" | "retry_run" | "retry_with_limit"}}:
+                pass  # `millrace retry` lacks the caller's items, and can't return results to it
             case {"note": note} if self._failed and note["severity"] != "SEVERITY_NOTICE":
                 self.hints.append(note_text(note))
             case {"note": note}:
                 self.note(note_text(note), hint=note["severity"] != "SEVERITY_NOTICE")
             case {"program_output": {"text": text}}:
                 self._progress.print(text if self._trusted else plain(text))
-            case {"dead_letter": letter}:
-                self.letters.append(letter)
             case {"end": summary}:
                 self.summary = summary

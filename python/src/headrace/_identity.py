@@ -1,4 +1,4 @@
-"""Hashes a function with all that it captures, for `store=`.
+"""Hashes a function with all that it captures, so that a later run can tell whether it has changed.
 
 A pickle can't serve: it has random IDs of classes, sets in the order of PYTHONHASHSEED, and the names of
 notebook cells. The hash covers the same parts without these, and ignores comments and line numbers.
@@ -11,6 +11,7 @@ import marshal
 import pickle
 from collections import ChainMap
 from collections.abc import Sequence
+from itertools import chain
 from types import CodeType, FunctionType
 from typing import Any, TypeVar
 
@@ -18,6 +19,7 @@ from ._pack import PROTOCOL, Pickler, variables
 
 _ATOMS = {type(None), type(...), bool, int, float, complex, str, bytes}
 _MARSHAL_VERSION = 2  # later versions depend on which equal values are one object
+_TABLE_SIZE = 100  # a table has at least this many rows, and at most this many columns
 _CODE = (
     *("co_code", "co_consts", "co_names", "co_varnames", "co_freevars", "co_cellvars", "co_exceptiontable"),
     *("co_argcount", "co_posonlyargcount", "co_kwonlyargcount", "co_flags"),
@@ -28,6 +30,8 @@ _DERIVED = {
     *("__pydantic_core_schema__", "__pydantic_validator__", "__pydantic_serializer__"),
     *("__pydantic_parent_namespace__", "__pydantic_decorators__", "__pydantic_setattr_handlers__"),
 }
+# These attributes of objects are caches, which hold addresses or fill with use.
+_CACHES = {"_stop_words_id", "_has_canonical_format", "_has_sorted_indices"}  # scikit-learn, scipy
 
 
 def digest(value: object) -> bytes:
@@ -46,7 +50,7 @@ def _digest(root: object, seen: ChainMap[int, tuple[str, object]], pickler: Pick
     while waiting:
         value = waiting.pop()
         kind = type(value)
-        if _is_flat(value):
+        if _is_flat(value) or _is_table(value):
             result.update(marshal.dumps(value, _MARSHAL_VERSION))
         elif kind in (set, frozenset):
             members = sorted(_digest(member, seen.new_child(), pickler) for member in value)
@@ -64,6 +68,17 @@ def _digest(root: object, seen: ChainMap[int, tuple[str, object]], pickler: Pick
 
 def _is_flat(value: Any) -> bool:
     return _ATOMS.issuperset(map(type, value if type(value) in (list, tuple) else [value]))
+
+
+def _is_table(value: Any) -> bool:
+    """Reports whether a value is a long list of short, flat rows. Visiting each would delay the job."""
+    if type(value) not in (list, tuple) or len(value) < _TABLE_SIZE:
+        return False
+    kinds = set(map(type, value))
+    if kinds not in ({list}, {tuple}, {dict}) or max(map(len, value)) > _TABLE_SIZE:
+        return False
+    rows = chain(value, map(dict.values, value)) if dict in kinds else value
+    return _ATOMS.issuperset(map(type, chain.from_iterable(rows)))
 
 
 def _parts(value: Any, pickler: Pickler) -> Sequence[object]:
@@ -87,7 +102,16 @@ def _parts(value: Any, pickler: Pickler) -> Sequence[object]:
         reduced = reduce(value) if reduce else value.__reduce_ex__(PROTOCOL)
     if isinstance(reduced, str):  # the name of a global
         return getattr(value, "__module__", None), reduced
-    return [*reduced[:3], *(tuple(items or ()) for items in reduced[3:5])]
+    arguments = frozenset(value) if isinstance(value, (set, frozenset)) else reduced[1]
+    state = reduced[2] if len(reduced) > 2 else None
+    if type(state) is dict:
+        state = _attributes(state)
+    return [reduced[0], arguments, state, *(tuple(items or ()) for items in reduced[3:5])]
+
+
+def _attributes(state: dict[Any, Any]) -> dict[Any, Any]:
+    """Returns an object's attributes without caches, in an order that doesn't depend on its history."""
+    return {name: state[name] for name in sorted(state, key=str) if name not in _CACHES}
 
 
 def _definition(value: Any, reduced: Any) -> Sequence[object]:

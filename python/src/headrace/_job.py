@@ -7,19 +7,18 @@ import os
 import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Literal
 
-from ._errors import BadInput, JobError, Restore, Run, error_of
+from ._errors import JobError, Restore, Run, bad_inputs, error_of
 from ._events import Events
 from ._options import Options, note_text, to_flags, with_option_names
 from ._program import Process
 
 __all__ = ["Job", "Options", "Run", "Target"]
 
-_NEVER = "876000h"
-
-_stored_jobs: weakref.WeakValueDictionary[Path, Job] = weakref.WeakValueDictionary()  # by folder
+_keyed_jobs: weakref.WeakValueDictionary[Path, Job] = weakref.WeakValueDictionary()  # by folder
 
 
 @dataclass(frozen=True)
@@ -42,7 +41,7 @@ class Job:
 
     Attributes:
         target: Where the job runs.
-        folder: A private folder. Inputs and tables in it travel to a cluster, and `store=` compares
+        folder: A private folder. Inputs and tables in it travel to a cluster, and a key compares
             them by content.
         output: The result.
         versions: For the `python` of each stage, a function that hashes its code and captured values.
@@ -67,31 +66,43 @@ class Job:
         self._close()
 
     def start(self, spec: dict[str, Any], /, *, restore: Restore | None = None, **flags: Any) -> None:
-        """Starts the job of a job file. `wait` calls `restore` for each bad input."""
+        """Starts the job of a job file. A bad input calls `restore` when it is used."""
         if flags.get("env") and not any("python" in stage for stage in spec.get("stages", [])):
             raise TypeError("env= can only be used with a function: give it to map or map_batches")
         flags = {**self.target.options, **{name: value for name, value in flags.items() if value is not None}}
         if "ssh" in flags and self.target.kind == "local":  # it would trust the hosts like this machine
             raise TypeError("ssh= is not an option of a job: use mill.ssh(hosts).map, .read or .sql")
-        self._restore = restore
+        self._restore: Restore | None = restore
         if env := flags.pop("env", None):  # it often has keys, and other users can read a command line
             for stage in spec.get("stages", []):
                 if "python" in stage:
                     stage["python_options"]["env"] = {name: str(value) for name, value in env.items()}
-        self._events = events = Events(bool(flags.get("quiet")), self.target.trusted)
+        advice = self._choose_key(flags)
+        if flags.get("key"):
+            spec = self._with_stable_inputs(spec, flags["key"])
+        if flags.get("key") or flags.get("incremental"):
+            self._add_versions(spec)
+        self._events = events = Events(bool(flags.get("quiet")), self.target.trusted, advice)
         if self.target.kind == "cluster":
             command, flags = "submit", self._for_cluster(spec, flags)
-        else:  # `run --continue` would need the folder, so nothing is saved for it
-            command, flags = "run", {**flags, "save_after": _NEVER, "upload": None}
-            if flags.get("store"):
-                spec = self._with_stable_inputs(spec, flags)
-            if flags.get("store") or flags.get("incremental"):
-                self._add_versions(spec)
+        else:
+            command, flags = "run", {**flags, "upload": None}
         path = self.folder / "job.json"
         path.write_text(json.dumps(spec, ensure_ascii=False), encoding="utf-8")
         arguments = to_flags({**flags, "quiet": True, "allow_bad": True, "log_format": "text"})
-        with events.pipe_to(events.read_events) as pipe, events.pipe_to(events.read_log) as log:
+        read_events = partial(events.read_events, (self.folder / "letters").open("wb"))
+        with events.pipe_to(read_events) as pipe, events.pipe_to(events.read_log) as log:
             self._process.start([command, *arguments, str(path)], pipe.fileno(), log.fileno())
+        self._process.on_stop = events.stopped
+
+    def _choose_key(self, flags: dict[str, Any]) -> str:
+        """Makes up a key for a job of functions, unless its key is "". Returns how the job goes on."""
+        if flags.get("key") or flags.get("incremental"):
+            return "run the same line again"
+        if flags.pop("key", None) == "" or not self.versions:
+            return ""
+        flags.update(key=f"py-{os.urandom(6).hex()}", temporary_key=True)
+        return f"run the same line with key={flags['key']!r} among its options"
 
     def _add_versions(self, spec: dict[str, Any]) -> None:
         """Gives the engine a version to compare for each function, whose pickle differs in each run."""
@@ -101,28 +112,27 @@ class Job:
                 options["module"] = f"# millrace-version: {version()}\n{options['module']}"
 
     def _holds(self, path: str) -> bool:
-        return path.startswith(f"{self.folder}/")
+        return path.startswith((f"{self.folder}/", f"{self.folder.resolve()}/"))
 
-    def _with_stable_inputs(self, spec: dict[str, Any], flags: dict[str, Any]) -> dict[str, Any]:
-        """Names the folder after the inputs in it, because a store knows a file by its path and its time."""
+    def _with_stable_inputs(self, spec: dict[str, Any], key: str) -> dict[str, Any]:
+        """Names the folder after the inputs in it, because a job knows a file by its path and its time."""
         import hashlib
 
         files, tables = spec.get("source", {}).get("files", []), spec.get("tables", {})
         if not (inputs := list(filter(self._holds, [*files, *tables.values()]))):
             return spec
-        stages = [stage.get("sql") or Path(stage["python"]).name for stage in spec.get("stages", [])]
-        job = (os.getuid(), os.getcwd(), flags["store"], flags.get("output"), flags.get("key") or stages)
-        digest = hashlib.sha256(json.dumps(job, default=str).encode())
+        # With the kind, a local job, which trusts its results, never continues that of a distrusted host.
+        digest = hashlib.sha256(f"{os.getuid()} {self.target.kind} {key}\n".encode())
         for path in inputs:
             os.utime(path, (1, 1))
             with open(path, "rb") as file:
                 while block := file.read(1 << 20):
                     digest.update(block)
         stable = self.folder.with_name(f"headrace-{digest.hexdigest()[:32]}")
-        if earlier := _stored_jobs.get(stable):  # a notebook's cell runs again
+        if earlier := _keyed_jobs.get(stable):  # a notebook's cell runs again
             earlier.close()
         self._process.move_folder(stable)
-        _stored_jobs[stable] = self
+        _keyed_jobs[stable] = self
         moved = {path: str(stable / Path(path).relative_to(self.folder)) for path in inputs}
         if files:
             spec = {**spec, "source": {**spec["source"], "files": [moved.get(path, path) for path in files]}}
@@ -144,17 +154,22 @@ class Job:
         """
         status, events = self._process.wait(), self._events
         events.join()
+        restore, self._restore = self._restore, None  # it may keep a large file alive
+        advice = events.take_advice()
         if events.summary is None:
             how = f"was killed by signal {-status}" if status < 0 else f"ended with status {status}"
-            raise JobError(f"the millrace program {how}\n{''.join(events.log)}".rstrip())
-        run = Run(events.summary, [BadInput(letter, self._restore) for letter in events.letters])
+            raise JobError(f"the millrace program {how}\n{''.join(events.log)}{advice}".rstrip())
+        run = Run(events.summary, bad_inputs(self.folder / "letters", restore))
         if status:
             message = run.stats["error"] or "".join(events.log)
             if refusal := run.stats.get("refusal"):
                 message = note_text(refusal)
             elif not run.id:  # a job's own error may quote flags of the user's programs
                 message = with_option_names(message)
-            raise error_of(run, message.replace(f"{self.folder.resolve()}/", ""), events.hints, self._restore)
+            message = message.replace(f"{self.folder.resolve()}/", "")
+            raise error_of(run, message, [*events.hints, advice], restore)
         if run.bad:
-            events.note(f"bad inputs set aside: {len(run.bad):,}; see .bad", hint=True)
+            events.note(
+                f"bad inputs set aside: {len(run.bad):,}; see .bad{advice and '; '}{advice}", hint=True
+            )
         return run

@@ -5,17 +5,20 @@ from __future__ import annotations
 import binascii
 import inspect
 import itertools
+import re
 import shutil
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence, Sized
 from functools import lru_cache, partial
+from mmap import mmap
 from pathlib import Path
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _codec
-from ._errors import BadInput
+from ._errors import BadInput, Restored
 from ._job import Job, Target
+from ._program import retain
 
 if TYPE_CHECKING:
     from ._function import Function
@@ -25,6 +28,7 @@ T = TypeVar("T", covariant=True)
 _RANGE_CHUNK = 4096  # numbers that are formatted at once
 _CHECK_CHARACTERS = 64 << 20  # of items, between two looks at the free space
 _READS_ALL = "map reads all items before it starts: limit endless ones with itertools.islice"
+_PICKLED_SET = re.compile(rb"[\x8f\x91]\x94")  # EMPTY_SET or FROZENSET, and then MEMOIZE
 _LONG_LINE = 1 << 20  # characters from which the job sets its own limit on records
 
 
@@ -122,20 +126,20 @@ def _decode(lines: Iterable[bytes], trusted: bool, shared: Sequence[object]) -> 
 
 
 class _ItemWriter(_codec.Codec):
-    """Writes items, and collects the caller's own classes and functions among them."""
+    """Writes items, and collects the caller's own classes and functions among them.
 
-    def __init__(self, stable: bool) -> None:
-        super().__init__()
-        self.stable = stable  # equal items must give the same file in each run
+    Equal items must give the same file in each run, so that a key can continue their job.
+    """
 
     def dumps(self, value: object) -> bytes:
-        return self.dumps_any(value) if self.stable else super().dumps(value)
+        data = super().dumps(value)
+        return self.dumps_any(value) if _PICKLED_SET.search(data) else data
 
     def persistent_id(self, value: Any) -> object:
         if isinstance(value, (type, FunctionType)):
             if id(value) not in self.labels and _is_own(value):
                 self.share(value)
-        elif self.stable and type(value) in (set, frozenset) and set(map(type, value)) == {str}:
+        elif type(value) in (set, frozenset) and set(map(type, value)) == {str}:
             return type(value), sorted(value)
         return super().persistent_id(value)
 
@@ -175,16 +179,14 @@ def _is_own(value: type | FunctionType) -> bool:
     return value.__module__ == "__main__" or is_own((value.__module__ or "").partition(".")[0])
 
 
-def _restore(function: Function, path: Path, letter: dict[str, Any]) -> tuple[Any, Callable[[], Any]] | None:
+def _restore(function: Function, items: bytes | mmap, letter: dict[str, Any]) -> Restored | None:
     """Finds a failed item in the caller's own file, so its size and the workers' honesty don't matter."""
     if (offset := int(letter.get("offset", -1))) < 0:
         return None
-    with open(path, "rb") as file:
-        file.seek(max(offset - 1, 0))
-        if offset and file.read(1) != b"\n":  # the middle of an item could be any pickle
-            return None
-        item = partial(_codec.Codec(function.shared).item, file.readline()[:-1].decode())
-    return item(), lambda: function.local()(item())
+    if offset and items[offset - 1 : offset] != b"\n":  # the middle of an item could be any pickle
+        return None
+    line = items[offset : items.find(b"\n", offset)].decode()
+    return _codec.Codec(function.shared).item(line), function.local()
 
 
 def _stage(function: Function, job: Job, threads: bool) -> dict[str, Any]:
@@ -218,13 +220,13 @@ def start(
     try:
         path = job.folder / "items"
         given = {**target.options, **options}
-        writer = _ItemWriter(stable=bool(given.get("store") or given.get("key")))
+        writer = _ItemWriter()
         source: dict[str, Any] = {"files": [str(path)], "format": "lines"}
         if (longest := writer.write(items, path, bool(given.get("quiet")))) > _LONG_LINE:
             source["max_record_bytes"] = min(4 * longest, 1 << 30)  # a character has up to 4 bytes
         function = Function(call, args, kwargs, shared=writer.shared)
         spec = {"source": source, "stages": [_stage(function, job, threads)]}
-        job.start(spec, restore=partial(_restore, function, path), output_format="lines", **options)
+        job.start(spec, restore=partial(_restore, function, retain(path)), output_format="lines", **options)
         return Results(job, function.shared)
     except BaseException:
         job.close()

@@ -114,9 +114,9 @@ def _nested(code: CodeType) -> Iterator[CodeType]:
             yield from _nested(constant)
 
 
-def _operands(code: CodeType, *operations: str) -> set[str]:
-    steps = (step for part in _nested(code) for step in dis.get_instructions(part))
-    return {step.argval for step in steps if step.opname in operations}
+def _operands(code: CodeType, operation: str) -> set[str]:
+    parts = (part for part in _nested(code) if dis.opmap[operation] in part.co_code[::2])  # dis is slow
+    return {step.argval for part in parts for step in dis.get_instructions(part) if step.opname == operation}
 
 
 def imported(code: CodeType) -> set[str]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import binascii
 import contextlib
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
+from ._errors import Restored
 from ._frames import Frame, need
 from ._function import Function
 from ._job import Job, Run, Target
@@ -109,19 +110,17 @@ class Pipeline:
             job.start(spec, restore=partial(self._restore, calls), **{**self.options, **flags})
             yield job
 
-    def _restore(
-        self, calls: dict[str, Call], letter: dict[str, Any]
-    ) -> tuple[Any, Callable[[], Any]] | None:
+    def _restore(self, calls: dict[str, Call], letter: dict[str, Any]) -> Restored | None:
         failed = letter["failure"].get("call", {})
         if not (call := calls.get(failed.get("function", ""))):
             return None
         if failed["argument"]:
-            argument = partial(call.argument, binascii.a2b_base64(failed["argument"]), self.target.trusted)
-        elif self._gets_own_files(call) and os.path.isfile(letter["file"]):
-            argument = partial(call.file_argument, letter["file"])
+            argument = call.argument(binascii.a2b_base64(failed["argument"]), self.target.trusted)
+        elif self._gets_own_files(call) and os.path.isabs(letter["file"]):
+            argument = call.file_argument(letter["file"])
         else:
             return letter.get("record"), _refuse_large
-        return argument(), lambda: call.function.local()(argument())
+        return argument, call.function.local()
 
     def _gets_own_files(self, call: Call) -> bool:
         """Reports whether a function's records are files, which its failures may name for reading."""
@@ -164,5 +163,5 @@ def _path(source: str | Frame, spare: Path) -> str:
     return str(spare)
 
 
-def _refuse_large() -> None:
+def _refuse_large(_: object) -> None:
     raise ValueError("the call can't be repeated: its input is so large that only its text was kept")

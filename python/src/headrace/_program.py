@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import mmap
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 _STOP_SECONDS = 20  # the program is killed if it takes longer to stop
+_COPIED_BYTES = 1 << 20  # `retain` maps a larger file, which costs a descriptor
 
 # The guard is a shell that cleans up when the caller tells it to, or dies. Its input is the lifeline: a
 # line with the program's process ID, and then a line that is empty unless the program has ended. Its
@@ -78,11 +80,20 @@ def _vacate(folder: Path, owner: int) -> bool:
     return not folder.exists()
 
 
+def retain(path: Path) -> bytes | mmap.mmap:
+    """Returns the content of a file that will be removed. A large one is read only where it is used."""
+    with path.open("rb") as file:
+        if path.stat().st_size <= _COPIED_BYTES:
+            return file.read()
+        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+
+
 class Process:
     """One run of the program, with a private folder. Both end at `close`, or when the caller dies."""
 
     def __init__(self) -> None:
         self._program, self._owner = find(), os.getpid()
+        self.on_stop: Callable[[], None] = lambda: None  # `close` calls it last
         self._child: subprocess.Popen[bytes] | None = None
         self.folder = Path(tempfile.mkdtemp(prefix="headrace-")).resolve()
         reader, writer = os.pipe()
@@ -107,7 +118,7 @@ class Process:
         deadline = time.monotonic() + _STOP_SECONDS
         while not _vacate(to, self.folder.stat().st_uid):
             if time.monotonic() > deadline:
-                raise FileExistsError(f"another process runs this job in {to}: wait, or use another store=")
+                raise FileExistsError(f"another process runs this job in {to}: wait, or use another key=")
             time.sleep(0.05)
         self.folder.rename(to)
         self.folder.symlink_to(to)
@@ -150,3 +161,4 @@ class Process:
                 self._child.wait()
         self._guard.wait()
         self.output.close()
+        self.on_stop()

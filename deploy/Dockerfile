@@ -4,8 +4,9 @@
 #   docker build -f deploy/Dockerfile -t millrace .
 #   docker run millrace coordinator --help
 #
-# The home of its user is where a coordinator keeps jobs and results unless
+# The home of its user is where a coordinator or a run keeps its jobs unless
 # --store says otherwise: give it a volume (-v millrace:/var/lib/millrace).
+# With that, `run --key NAME` is safe to restart.
 # Programs that jobs run must be in the worker's image: build your own FROM it. They
 # run in sandboxes if the container may make some:
 #

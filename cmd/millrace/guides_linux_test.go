@@ -50,7 +50,7 @@ var noise = []struct {
 	{regexp.MustCompile(`(?m)[ \r]+$`), ""},
 	{regexp.MustCompile(`(?m)^  \| +[~^]+\n`), ""}, // the carets that some Python versions add to a trace
 	{regexp.MustCompile(`\b[0-9][0-9.m]*[mµ]?s\b`), "DURATION"},
-	{regexp.MustCompile(`(?m)(^| |part-)[a-z0-9]{5}-([0-9]+)\b`), "${1}JOB-$2"},
+	{regexp.MustCompile(`(?m)(^| |part-)[a-z0-9]{5,8}-([0-9]+)\b`), "${1}JOB-$2"},
 	{regexp.MustCompile(` 0\.[0-9]+\.[0-9]+\S*`), " VERSION"},
 	{regexp.MustCompile(`(\S)  +`), "$1  "}, // the width of a column
 }
@@ -62,9 +62,10 @@ func withoutNoise(output string) string {
 	return output
 }
 
-// showsError reports whether the guide shows an error message, and no summary of a finished job.
+// showsError reports whether the guide shows an error message, and neither a summary nor the note of a retry or key.
 func (s guideStep) showsError() bool {
-	return regexp.MustCompile(`^(millrace|\S+:\d+:\d+): `).MatchString(s.output) && !strings.Contains(s.output, "\ndone in ")
+	succeeds := regexp.MustCompile(`\ndone in |continuing job |so nothing runs`)
+	return regexp.MustCompile(`^(millrace|\S+:\d+:\d+): `).MatchString(s.output) && !succeeds.MatchString(s.output)
 }
 
 // matches reports whether a command printed what the guide shows, and failed only if the

@@ -179,6 +179,24 @@ func TestARetryStaysStaleWhenTheLaterJobIsGone(t *testing.T) {
 	})
 }
 
+func TestAKeyDoesNotRestartAnInterruptedRun(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		once := func(s *pb.JobSpec) { s.Retries = new(uint32(0)) }
+		f, id, p := w.attach("w1", 1), w.kept("k", once).GetId(), planOf(1)
+		p.Stages[0].Requires = []string{"command:cat"}
+		f.credit(2)
+		f.plan(p)
+		f.report(&workpb.Outcome{Fence: f.grant().Fence, Class: plan.ClassCancelled, Elapsed: durationpb.New(time.Second)})
+		w.waitForState(id, pb.JobState_JOB_STATE_FAILED)
+		_, err := w.client.Submit(w.ctx, spec(once), "k")
+		if !note.StartedOnce.Is(w.wantError("the same key", err, api.Conflict).Note) {
+			t.Errorf("the refusal is %v", err)
+		}
+		_, err = w.client.Retry(w.ctx, id)
+		w.must(err)
+	})
+}
+
 func TestACutListHasTheRunningJobs(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		running, _, newest := w.kept("").GetId(), w.cancelled(w.kept("")), w.cancelled(w.kept(""))

@@ -128,7 +128,7 @@ var mayImport = map[string][]string{
 
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist", "internal/mask"}, base...),
 	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
-	"internal/engine": {"internal/store", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "internal/workv1", "api"},
+	"internal/engine": {"internal/store", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
 	"internal/engine/processor": {"internal/needs", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},
@@ -152,7 +152,7 @@ var mayImport = map[string][]string{
 	"internal/sqlname":     {},
 	"internal/sqlsecret":   {"internal/location", "api"},
 	"api":                  {"internal/mtls", "internal/jobspec", "internal/protocol"},
-	"internal/jobspec":     {"internal/formats", "internal/location", "internal/sqlname", "internal/placeholder", "internal/needs", "api/millracev1"},
+	"internal/jobspec":     {"internal/formats", "internal/location", "internal/sqlname", "internal/placeholder", "internal/needs", "internal/workv1", "api/millracev1"},
 	"internal/note":        {"internal/jobspec", "api/millracev1"},
 	"internal/advice":      {"internal/note", "internal/jobspec", "api/millracev1"},
 	"internal/protocol":    {"internal/note", "internal/jobspec", "internal/workv1", "api/millracev1"},

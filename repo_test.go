@@ -123,7 +123,7 @@ var mayImport = map[string][]string{
 	"internal/view":     {"api"},
 	"internal/runner":   append([]string{"internal/record", "internal/recordv1", "internal/mask", "internal/embedded", "internal/view", "internal/origin", "internal/originv1", "internal/pool/ssh"}, processes...),
 	"internal/record":   append([]string{"internal/recordv1", "internal/embedded"}, processes...),
-	"internal/embedded": append([]string{"internal/origin", "internal/pool/ssh"}, processes...),
+	"internal/embedded": append([]string{"internal/joblog", "internal/origin", "internal/pool/ssh"}, processes...),
 	"internal/origin":   append([]string{"internal/originv1", "internal/pool/ssh"}, processes...),
 
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist", "internal/mask"}, base...),

@@ -135,7 +135,12 @@ func forgetVariables(ctx context.Context, in store.Store, j *state.Job) error {
 	}
 	r, large := wire.Revision(j.Settings, whole.Spec, nil)
 	r.Settings.FormerSecrets, r.Settings.VariablesForgotten = nil, len(secrets) > 0
-	j.Settings, j.Spec = r.Settings, r.Spec
+	j.Settings, j.Spec, j.Fault = r.Settings, r.Spec, mask.Message(secrets, j.Fault)
+	for _, reports := range [][]*pb.Failure{j.Skips, j.Breaks} {
+		for i, f := range reports {
+			reports[i] = mask.Message(secrets, f)
+		}
+	}
 	prefix := output.JobPrefix(uint64(j.ID))
 	err = cmp.Or(maskLogs(ctx, in, j.ID, secrets), store.DeleteAll(ctx, in, output.OverflowName(prefix, nil)))
 	if err == nil && large != nil {

@@ -7,7 +7,9 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -149,7 +151,7 @@ func TestRunSSHContinues(t *testing.T) {
 		t.Run(flag, func(t *testing.T) {
 			w := withStandIns(t, map[string]string{"in/1": "", "in/2": ""})
 			w.env = append(w.env, "XDG_STATE_HOME="+t.TempDir())
-			args := []string{"run", flag, "--retries=0", "--shell", "--command", "[ $HOST{/} != a2 ] && echo $HOST", "in", "-o", "out", "--output-name", "{name}"}
+			args := []string{"run", flag, "--retries=0", "--shell", "--command", "echo on $HOST >&2; [ $HOST{/} != a2 ] && echo $HOST", "in", "-o", "out", "--output-name", "{name}"}
 			first := w.run(append(args, "--ssh=1/a")...)
 			w.fails(first, "exited with status 1")
 			if flag == "--key=" {
@@ -157,6 +159,9 @@ func TestRunSSHContinues(t *testing.T) {
 				w.fails(w.run(args...), "exited with status 1") // on host a again
 			}
 			w.done(w.run(append(args, "--ssh=b")...), "", "continuing job")
+			if logs := w.run("logs", regexp.MustCompile(`\w{8}-1`).FindString(first.stderr)); !strings.Contains(logs.stdout, "on b") {
+				t.Errorf("the record lacks the last host's output: %+v", logs)
+			}
 			if got := w.written("out"); !slices.Equal(got, []string{"a\n", "b\n"}) {
 				t.Errorf("the files are from %q", got)
 			}

@@ -211,9 +211,11 @@ func TestRetryAfterAChange(t *testing.T) {
 
 func TestRetryRepeatsOnlyFailedRuns(t *testing.T) {
 	w := newWorld(t, nil)
-	first := w.run("", runArgs("-j", "1", "--shell", "--command", "echo {} >>ran; test {} != 2 -o -e fixed", ":::", "1", "2", "3")...)
-	w.write("fixed", "")
-	w.want(w.run("", w.continuing(first, "-j", "2")...), 0, "", ": 3 runs")
+	first := w.run("", runArgs("-j", "1", "--shell", "--command", "echo {} >>ran; echo $T >&2; test {} != 2 -o $T = new", "--env=T=old-token", ":::", "1", "2", "3")...)
+	w.want(w.run("", w.continuing(first, "-j", "2", "--env=T=new")...), 0, "", ": 3 runs")
+	if w.holds("state/millrace", "old-token") {
+		t.Error("the record has the variable that the program has printed")
+	}
 	w.wantText("ran", "1\n2\n3\n2\n")
 }
 

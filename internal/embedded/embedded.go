@@ -26,6 +26,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/joblog"
 	"github.com/millrace/millrace/internal/origin"
 	"github.com/millrace/millrace/internal/pool/ssh"
 	"github.com/millrace/millrace/internal/protocol"
@@ -119,6 +120,7 @@ type Cluster struct {
 	coordinator *coordinator.Coordinator
 	store       store.Store
 	hosts       *origin.Server // nil without Config.Origin
+	hostLogs    *joblog.Writer // likewise
 
 	listener *bufconn.Listener
 	server   *grpc.Server
@@ -242,7 +244,14 @@ func (c *Cluster) startHosts(config Config) (err error) {
 	if n := config.Increment; n != nil {
 		setup.Increment, setup.IncrementSink = n.Name, n.Sink
 	}
-	c.hosts, err = origin.Start(*config.Origin, c.coordinator, c.store)
+	c.hostLogs = joblog.New(workerName, c.store, config.Logger)
+	hosts := *config.Origin
+	hosts.Output = func(entry *pb.LogEntry) {
+		if c.hostLogs.Relay(1, entry); config.ProgramOutput != nil { // hosts run only one job
+			config.ProgramOutput(entry)
+		}
+	}
+	c.hosts, err = origin.Start(hosts, c.coordinator, c.store)
 	return err
 }
 
@@ -340,6 +349,7 @@ func (c *Cluster) start(name string, part func() error) {
 func (c *Cluster) Close() error {
 	if c.hosts != nil { // first, because the worker may remove the staging folder
 		c.hosts.Close()
+		c.hostLogs.Close()
 	}
 	c.cancel(errClosed)
 	if c.Client != nil {

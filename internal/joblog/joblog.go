@@ -79,9 +79,17 @@ func New(worker string, in store.Store, log *slog.Logger) *Writer {
 
 // Append logs text from a batch's program. The text must be whole lines.
 func (w *Writer) Append(lease *workpb.LeaseProof, stage string, batch uint64, attempt uint32, text []byte) {
-	if w == nil {
-		return
+	if w != nil {
+		w.append(lease, &pb.LogEntry{Worker: w.worker, Stage: stage, Batch: batch, Attempt: attempt}, text)
 	}
+}
+
+// Relay logs another worker's entry, in a store that asks for no lease.
+func (w *Writer) Relay(job uint64, e *pb.LogEntry) {
+	w.append(&workpb.LeaseProof{Range: &pb.Range{Job: job}}, proto.CloneOf(e), []byte(e.GetText()))
+}
+
+func (w *Writer) append(lease *workpb.LeaseProof, e *pb.LogEntry, text []byte) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	job := lease.GetRange().GetJob()
@@ -100,7 +108,8 @@ func (w *Writer) Append(lease *workpb.LeaseProof, stage string, batch uint64, at
 	if c.kept += len(text); c.kept > maxKept {
 		text = fmt.Appendf(nil, "millrace: log truncated: the job's programs wrote over %d MiB on this worker\n", maxKept>>20)
 	}
-	c.add(&pb.LogEntry{Time: timestamppb.Now(), Worker: w.worker, Stage: stage, Batch: batch, Attempt: attempt}, text)
+	e.Time = timestamppb.Now()
+	c.add(e, text)
 	if c.size > maxWaiting {
 		w.write(c)
 	} else {

@@ -34,7 +34,7 @@ func (r *run) runOnHosts(ctx context.Context, local Local, config embedded.Confi
 	running, giveUp := context.WithCancelCause(ctx)
 	defer giveUp(nil)
 	config.Origin = &origin.Config{
-		Hosts: local.Hosts, Args: local.HostArgs, Logger: local.Logger, Setup: setup, Programs: programs, Output: config.ProgramOutput,
+		Hosts: local.Hosts, Args: local.HostArgs, Logger: local.Logger, Setup: setup, Programs: programs,
 		Inputs: sync.OnceValue(func() []*source.Scope { return inputScopes(ctx, r.spec) }),
 		Notef:  r.notef, Hintf: r.hintf, GiveUp: giveUp,
 	}

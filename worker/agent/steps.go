@@ -49,7 +49,9 @@ func (a *Agent) makeRunner() {
 	if !c.SingleUser { // the plans of `run` are the user's own
 		a.runner.Verify = a.verify
 	}
-	a.runner.Logs = joblog.New(c.Name, a.store, a.log)
+	if c.Roots.Origin() == nil { // a host stops at its job's end, so its origin keeps the log
+		a.runner.Logs = joblog.New(c.Name, a.store, a.log)
+	}
 }
 
 // openSandbox opens the sandbox for programs, if the worker runs any.

@@ -14,6 +14,9 @@ func (j *Job) Release(keepsResult bool) {
 		j.end(PhaseCancelled, j.Began(), &facts.Fault{Class: plan.ClassCancelled, Reason: "interrupted"})
 	}
 	j.Before, j.Suspended = nil, nil
+	if j.Gone.Size == j.Letters.Width { // all were retried, and their errors may quote variables
+		j.Letters, j.Broken, j.Gone = Stage{}, cut.Set{}, cut.Set{}
+	}
 	for _, g := range j.Stages {
 		g.Aside, g.PastRounds.AsideSum = cut.Set{}, nil
 		if g != j.Result() || !keepsResult {

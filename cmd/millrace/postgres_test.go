@@ -235,7 +235,7 @@ func tableKills(s *schema) {
 		s.query("DELETE FROM t; INSERT INTO t VALUES ('old', 0)")
 		started := make(chan *os.Process, 1)
 		proxy := s.tripwire(func() { _ = (<-started).Kill() }, step.texts...)
-		args := []string{"run", "--store", "store", "--key", fmt.Sprint(step.texts), "FROM input", "*.csv", "--batch-files", "1", "--append", "-o", s.url(proxy, "t")}
+		args := []string{"run", "--store", "store", "--key", fmt.Sprintf("%q", step.texts), "FROM input", "*.csv", "--batch-files", "1", "--append", "-o", s.url(proxy, "t")}
 		cmd := s.command(args...)
 		if err := cmd.Start(); err != nil {
 			s.Fatal(err)

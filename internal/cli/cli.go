@@ -160,8 +160,7 @@ func forParser(root *cobra.Command, args []string) ([]string, error) {
 	return protectComments(args), err
 }
 
-// checkRepeats refuses a flag that takes one value and is typed twice. A flag still overrides that of a
-// saved run.
+// checkRepeats refuses a flag that takes one value and is typed twice.
 func (a *app) checkRepeats(cmd *cobra.Command) error {
 	args, err := forParser(cmd.Root(), a.typed)
 	if err != nil {

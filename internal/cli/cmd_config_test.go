@@ -57,7 +57,7 @@ func TestSettingsInForce(t *testing.T) {
 	if got := read(nil, "config", "--config", "json.yaml")["log-format"]; got != (settingJSON{"run", "log-format", "text", "default", ""}) {
 		t.Errorf("another command's setting applies: %+v", got)
 	}
-	if all := read(nil, "config"); all["slots"].Command != "run" || all["keep"].Command != "submit" {
+	if all := read(nil, "config"); all["slots"].Command != "run" || all["user"].Command != "submit" {
 		t.Errorf("%+v", all)
 	}
 	w.want(w.run("", "list", "--config", "bad.yaml"), 2, "", "bad.yaml:1:1: wroker is not a setting", "bad.yaml:2:1: slots can't be used")

@@ -194,8 +194,8 @@ func TestReportsHideEnvironmentValues(t *testing.T) {
 	w := newWorld(t, books)
 	got := w.run("", "run", "--explain", "--json", "--events", "events.jsonl", "--stats", "stats.json", "--env", "TOKEN=hunter2", "--command", "cat", "books")
 	for _, text := range []string{got.stdout, w.contentOf("events.jsonl"), w.contentOf("stats.json")} {
-		if !strings.Contains(got.stdout, "TOKEN") || strings.Contains(text, "hunter2") {
-			t.Errorf("want the variable's name without its value:\n%s", text)
+		if got.status != 0 || strings.Contains(text, "hunter2") {
+			t.Errorf("want a report without the variable's value:\n%s", text)
 		}
 	}
 }

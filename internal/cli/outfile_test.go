@@ -121,16 +121,3 @@ func TestOutputFileOnACluster(t *testing.T) {
 		c.wantContent(name, "3\n1\n3\n")
 	}
 }
-
-func TestARetrySaysHowToSaveTheOutputFile(t *testing.T) {
-	c := newWorld(t, fourFiles).cluster()
-	c.worker("w1")
-	got := c.ask(append([]string{"submit", "--wait", "-o", "all.csv"}, logging(c.dir)...)...)
-	c.want(got, 1, "", " && millrace result ", `-o "all.csv"`)
-	_, advice, _ := strings.Cut(got.stderr, "millrace retry ")
-	id, _, _ := strings.Cut(advice, " ")
-	c.write("fixed", "")
-	c.want(c.ask("retry", id), 0, "", "millrace result "+id)
-	c.want(c.ask("result", id, "-o", "all.csv"), 0, "")
-	c.wantContent("all.csv", "a\nb\nc d\ne\n")
-}

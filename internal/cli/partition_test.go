@@ -142,7 +142,7 @@ func TestImpossiblePartitionsWriteNothing(t *testing.T) {
 		"n,k":     "names all columns of the result",
 		"k":       "would have a name of 302 bytes",
 	} {
-		w.want(w.run("", "run", "--sql", "SELECT repeat(k, n) AS k, n FROM input", "a.csv", "-o", "out", "--partition-by", columns), 1, "", message)
+		w.want(w.run("", "run", "--sql", "SELECT repeat(k, n) AS k, n FROM input", "a.csv", "-o", "out", "--partition-by", columns, "--keep=0"), 1, "", message)
 		if left := w.list("."); len(left) != 1 {
 			t.Errorf("%s: the folder has %q", columns, left)
 		}

@@ -147,7 +147,7 @@ func (c *recording) runOn(ctx context.Context, config embedded.Config) error {
 	if err != nil {
 		return errors.Join(err, c.end(ctx, record.Ending{}))
 	}
-	if err = cluster.Wait(cluster.Alive()); err == nil && c.retry != nil {
+	if err = cluster.Wait(ctx); err == nil && c.retry != nil {
 		err = c.goOn(ctx, cluster.Alive())
 	} else if err == nil {
 		err = c.runOnce(ctx, cluster.Alive())

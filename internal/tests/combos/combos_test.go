@@ -34,7 +34,7 @@ func TestMain(m *testing.M) {
 	if procs.IsMember() {
 		cli.Main(Functions()...)
 	}
-	os.Setenv("XDG_STATE_HOME", os.DevNull) // no run is saved, and the user's saved runs stay
+	os.Setenv("XDG_STATE_HOME", os.DevNull) // no run leaves a record
 	os.Exit(m.Run())
 }
 

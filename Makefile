@@ -43,9 +43,10 @@ combos: ## Compare SEEDS random jobs with DuckDB.
 
 SEQUENCES = LONG_TESTS=1 go test ./internal/tests/sequences -v -timeout 0 -rapid.seed=0
 BRIEFLY = awk '!/^ *(=== |--- PASS)|rapid. draw/; /^FAIL/ {failed = 1} END {exit failed}'
-sequences: ## Compare 2,400 sequences of writes, retries and kills with a model, and run every input into every output.
+sequences: ## Compare 2,800 sequences of writes, retries and kills with a model, and run every input into every output.
 	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestFolder -lanes=8 -rapid.checks=250 | $(BRIEFLY)
 	$(SEQUENCES) -run 'TestBucket|TestPostgres|TestMatrix' -lanes=2 -rapid.checks=100 -all-cells | $(BRIEFLY)
+	$(SEQUENCES) -run TestStories -lanes=4 -rapid.checks=50 | $(BRIEFLY)
 
 attacks: ## Try to read a file outside the data roots with 20,000 hostile SQL jobs.
 	go test ./internal/tests/attacks -v -jobs=20000 -timeout 0

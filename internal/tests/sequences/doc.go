@@ -12,6 +12,14 @@
 //   - lab_test.go runs the processes, and tripwire_test.go kills them.
 //   - matrix_test.go has the matrix, and the list of its allowed refusals.
 //
+// A story is a sequence about one job. The job fails, is interrupted or is killed, and goes on by `retry` or
+// by its key. The rule: the output ends with every record once, and only calls of unfinished batches are repeated.
+//
+//   - story_test.go has the steps, and checks the output.
+//   - user_test.go draws the commands, and the changes between them.
+//   - service_test.go answers and counts the job's calls, and has the table of faults.
+//   - attempt_test.go runs one command, and has the table of ways to stop it.
+//
 // `make sequences` runs the full size. A failure prints its commands, and the -rapid.seed that repeats it.
 // The tests need Linux.
 package sequences

@@ -29,6 +29,8 @@ import (
 const (
 	// patience is how long a command may take before it counts as hanging.
 	patience = 3 * time.Minute
+	// processVariable has the number of a process. Its programs inherit it.
+	processVariable = "SEQUENCES_PROCESS"
 	// commandsPerShell bounds a shell's memory, because each command leaves its flags behind.
 	commandsPerShell = 100
 )
@@ -36,15 +38,15 @@ const (
 // lab has the long-lived processes of one lane: a coordinator, a worker, a shell and Python. They save the
 // start of a process for most commands. A lab runs one command at a time.
 type lab struct {
-	t                *testing.T
-	root             string
-	env              []string
-	workerFlags      []string
-	wire             tripwire
-	folders, workers int // how many there have been
+	t                  *testing.T
+	root               string
+	env                []string
+	workerFlags        []string
+	wire               tripwire
+	folders, processes int // how many there have been
 
-	gossip                string
-	worker, shell, python *process
+	listen, gossip, store              string // of the coordinator
+	coordinator, worker, shell, python *process
 }
 
 func newLab(t *testing.T) *lab {
@@ -65,16 +67,17 @@ func (l *lab) newFolder() string {
 // process is a child with pipes, in a process group of its own.
 type process struct {
 	*exec.Cmd
-	in    io.Writer
-	out   *bufio.Reader
-	calls int
+	in            io.Writer
+	out           *bufio.Reader
+	number, calls int
 }
 
 func (l *lab) newProcess(role, program string, args ...string) *process {
+	l.processes++
 	cmd := exec.Command(program, args...)
-	cmd.Env, cmd.Stderr = append(slices.Clone(l.env), roleVariable+"="+role), os.Stderr
+	cmd.Env, cmd.Stderr = append(slices.Clone(l.env), roleVariable+"="+role, fmt.Sprint(processVariable, "=", l.processes)), os.Stderr
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	return &process{Cmd: cmd, in: sure(cmd.StdinPipe()), out: bufio.NewReader(sure(cmd.StdoutPipe()))}
+	return &process{Cmd: cmd, number: l.processes, in: sure(cmd.StdinPipe()), out: bufio.NewReader(sure(cmd.StdoutPipe()))}
 }
 
 // start starts the test's own binary in a role.
@@ -84,8 +87,10 @@ func (l *lab) start(role string, args ...string) *process {
 	return p
 }
 
-// kill sends SIGKILL to the process and its children.
-func (p *process) kill() { syscall.Kill(-p.Process.Pid, syscall.SIGKILL) }
+// signal sends a signal to the process and its children.
+func (p *process) signal(s syscall.Signal) { syscall.Kill(-p.Process.Pid, s) }
+
+func (p *process) kill() { p.signal(syscall.SIGKILL) }
 
 func (p *process) stop() {
 	if p != nil && p.ProcessState == nil {
@@ -115,21 +120,27 @@ func (p *process) call(request, reply any) error {
 }
 
 func (l *lab) startCluster() {
-	coordinator := l.newProcess("program", sure(os.Executable()), "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0",
-		"--store", l.t.TempDir(), "--keep-jobs", "50", "--log", "error")
-	must(coordinator.Start())
-	l.t.Cleanup(coordinator.stop)
-	l.env = append(l.env, "MILLRACE_SERVER="+coordinator.await("listen"))
-	l.gossip = coordinator.await("gossip")
+	l.listen, l.store = "127.0.0.1:0", l.t.TempDir()
+	l.t.Cleanup(func() { l.coordinator.stop() })
+	l.restartCluster()
+	l.env = append(l.env, "MILLRACE_SERVER="+l.listen)
+}
+
+func (l *lab) restartCluster() {
+	l.coordinator.stop()
+	l.worker.stop()
+	l.coordinator = l.newProcess("program", sure(os.Executable()), "coordinator", "--listen", l.listen, "--gossip", "127.0.0.1:0",
+		"--store", l.store, "--keep-jobs", "50", "--log", "error")
+	must(l.coordinator.Start())
+	l.listen, l.gossip = l.coordinator.await("listen"), l.coordinator.await("gossip")
 	l.restartWorker()
 }
 
 func (l *lab) restartWorker() {
 	l.worker.stop()
-	l.workers++
 	l.worker = l.start("program", append([]string{
-		"worker", "--name", fmt.Sprint("w", l.workers), "--join", l.gossip, "--gossip", "127.0.0.1:0", "--slots", "2", "--log", "error",
-		"--data-root", l.root, "--allow-connect", "*", "--allow-command", "*", "--sandbox", "off",
+		"worker", "--name", fmt.Sprint("w", l.processes), "--join", l.gossip, "--gossip", "127.0.0.1:0", "--slots", "2", "--log", "error",
+		"--data-root", l.root, "--allow-connect", "*", "--allow-command", "*", "--allow-env", processVariable, "--sandbox", "off",
 	}, l.workerFlags...)...)
 	l.worker.await("name")
 }
@@ -168,9 +179,6 @@ func (p *process) run(c command) (o outcome) {
 	if err := p.call(c, &o); err != nil {
 		p.stop()
 		return outcome{Status: -1, Stderr: "the command was killed, has crashed, or hangs"}
-	}
-	if slices.Contains(c.Args, "--continue") { // it holds a lock until its process exits
-		p.stop()
 	}
 	return o
 }

@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 
 	"github.com/millrace/millrace/internal/supervisor"
@@ -35,6 +36,9 @@ func TestMain(m *testing.M) {
 	case "program":
 		if !supervisor.IsChild() { // end with the test, even if that is killed
 			go func() { io.Copy(io.Discard, os.Stdin); os.Exit(1) }()
+		}
+		if host := os.Getenv(hostVariable); host != "" {
+			must(syscall.Sethostname([]byte(host)))
 		}
 		cli.Main(functions...)
 	case "shell":
@@ -70,6 +74,18 @@ func TestPostgres(t *testing.T) { runSequences(t, tables) }
 type site func(*lab) func(t *rapid.T, name string) destination
 
 func runSequences(t *testing.T, prepare site) {
+	inLanes(t, func(l *lab, counts *tally) func(*rapid.T, string) {
+		create := prepare(l)
+		l.startCluster()
+		return func(t *rapid.T, dir string) {
+			s := &sequence{T: t, lab: l, dir: dir, counts: counts, to: create(t, filepath.Base(dir))}
+			s.run()
+		}
+	})
+}
+
+// inLanes prepares a lab for each lane, and runs sequences there, each in a new directory.
+func inLanes(t *testing.T, prepare func(*lab, *tally) func(t *rapid.T, dir string)) {
 	longtest.Skip(t)
 	t.Parallel()
 	counts := newTally(t)
@@ -77,13 +93,11 @@ func runSequences(t *testing.T, prepare site) {
 		t.Run(fmt.Sprint(lane), func(t *testing.T) {
 			t.Parallel()
 			l := newLab(t)
-			create := prepare(l)
-			l.startCluster()
+			run := prepare(l, counts)
 			rapid.Check(t, func(t *rapid.T) {
 				dir := l.newFolder()
 				defer os.RemoveAll(dir)
-				s := &sequence{T: t, lab: l, dir: dir, counts: counts, to: create(t, filepath.Base(dir))}
-				s.run()
+				run(t, dir)
 				counts.add("sequences")
 			})
 		})

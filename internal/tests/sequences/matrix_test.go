@@ -147,20 +147,23 @@ func cells() (all []cell) {
 	return all
 }
 
-// sample returns a cell for each pair of an input and an output that runs, and one for each allowed refusal.
+// sample returns cells that run, with each input, step and mode, and each output on one machine and on a cluster.
+// It adds one cell for each allowed refusal.
 func sample(all []cell) []cell {
 	rand.New(rand.NewPCG(1, 1)).Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	covered := map[string]bool{}
 	return slices.DeleteFunc(all, func(c cell) bool {
-		covers, refusals := c.input+" "+c.output, c.refusals()
+		covers, refusals := []string{c.input, c.step, c.mode, fmt.Sprint(c.output, c.mode == "submit")}, c.refusals()
 		if len(refusals) > 1 {
 			return true
 		} else if len(refusals) == 1 {
-			covers = refusals[0].reason
+			covers = []string{refusals[0].reason}
 		}
-		isCovered := covered[covers]
-		covered[covers] = true
-		return isCovered
+		before := len(covered)
+		for _, name := range covers {
+			covered[name] = true
+		}
+		return len(covered) == before
 	})
 }
 

@@ -114,8 +114,8 @@ func (s *sequence) write(name string, w *write) bool {
 	}
 	writeFile(filepath.Join(s.dir, w.name+".csv"), input)
 	a := attempt{name: name, write: w, args: s.commandLine(w), verdict: s.judge(w), want: s.after(w, w.mode, good)}
-	if a.kills = a.verdict == mustAccept && w.canResume() && chance(s.T, killPercent); a.kills && w.isLocal {
-		a.args = append(a.args, "--store", w.name+".store")
+	if a.kills = a.verdict == mustAccept && chance(s.T, killPercent); a.kills && w.isLocal {
+		a.args = append(a.args, "--key", filepath.Base(s.dir)+w.name)
 	}
 	earlier := s.layout
 	if !s.try(a) {
@@ -131,10 +131,6 @@ func (s *sequence) write(name string, w *write) bool {
 	return true
 }
 
-// canResume reports whether the job can go on after a kill, and still be retried. A local run needs --store
-// for the first, and --continue for the second.
-func (w *write) canResume() bool { return !w.isLocal || len(w.locked) == 0 }
-
 func (s *sequence) commandLine(w *write) []string {
 	args := []string{"submit", "--wait"}
 	if w.isLocal {
@@ -146,9 +142,7 @@ func (s *sequence) commandLine(w *write) []string {
 		job := fmt.Sprintf("source: {files: [%s.csv]}\nstages: [{function: gate}, {sql: %q}]", w.name, w.query())
 		s.Logf("%s.yaml, which sets %v aside:\n%s", w.name, w.locked, job)
 		writeFile(filepath.Join(s.dir, w.name+".yaml"), job)
-		if args = append(args, w.name+".yaml", "--max-bad=1", "--retries=1"); w.isLocal {
-			args = append(args, "--save-after=1ns")
-		}
+		args = append(args, w.name+".yaml", "--max-bad=1", "--retries=1")
 	}
 	if w.mode != create {
 		args = append(args, "--"+string(w.mode))
@@ -193,13 +187,10 @@ func (s *sequence) retry() {
 	s.partial = nil
 	must(os.Remove(filepath.Join(s.dir, w.name+".lock")))
 	a := attempt{name: "retry", write: w, args: []string{"retry", w.summary.GetJob().GetId()}, verdict: s.judgeRetry(w), want: s.afterRetry(w)}
-	if w.isLocal {
-		a.args = []string{"run", "--continue", w.summary.GetLocal().GetSavedAs()}
-	}
 	if s.hasKey && a.verdict != mustAccept {
 		return // two jobs have written one key, and the rule doesn't say which of them wins
 	}
-	a.kills = a.verdict == mustAccept && w.canResume() && chance(s.T, 2*killPercent)
+	a.kills = a.verdict == mustAccept && chance(s.T, 2*killPercent)
 	s.try(a)
 }
 
@@ -297,7 +288,7 @@ func (s *sequence) killAndResume(a *attempt) outcome {
 	if !a.write.isLocal {
 		return o
 	}
-	if w := a.write; chance(s.T, 30) {
+	if w := a.write; len(w.locked) == 0 && chance(s.T, 30) {
 		w.mode = overwrite
 		a.name, a.args, a.want = "overwrite after a kill", s.commandLine(w), s.after(w, overwrite, w.rows)
 	}

@@ -190,14 +190,14 @@ func (l *leader) nothingToRetry(sj *state.Job) error {
 	case sj.Phase != state.PhaseDone:
 		return rpc.Errorf(api.Conflict, "job %s can't be continued (it ended during its upload or its commit, or was only to be planned): %s", name, again)
 	case sj.Letters.Width == 0:
-		return rpc.Errorf(api.Conflict, "job %s has set no record aside: there is nothing to try again", name)
+		return rpc.Errorf(api.Conflict, "job %s is complete, and has set no record aside: there is nothing to retry", name)
 	case sj.LettersDropped():
 		return rpc.Errorf(api.Conflict, "the records that job %s had set aside were dropped: %s", name, again)
 	case sj.Settings.Once:
 		return rpc.Errorf(api.Conflict, "the result of job %s was streamed and is not kept (--keep 0), so a retry can't add to it: save the bad "+
 			"records with millrace dead export, and run them as a new job", name)
 	case left == 0:
-		return rpc.Errorf(api.Conflict, "all records that job %s had set aside were tried again, and are in its result", name)
+		return rpc.Errorf(api.Conflict, "all records that job %s had set aside were tried again, so it is complete", name)
 	}
 	return rpc.Errorf(api.Conflict, "job %s set aside only records that are unreadable or marked as bad (%d), which a retry doesn't run: save them with millrace dead export, and correct them", name, left)
 }

@@ -124,10 +124,12 @@ func (r *run) runReopened(ctx context.Context, local Local) error {
 // adopt makes this run continue an earlier one. It changes the working directory of the process to that run's.
 func (c *recording) adopt(o *Reopened) error {
 	c.spec, c.record, c.header, c.retry = o.Spec, o.record, o.record.Header, o.request
-	if o.record.RanIn(".") {
+	if workDir, _ := os.Getwd(); workDir == c.header.WorkDir { // the plan's paths have this spelling
 		return nil
 	}
-	c.hintf("job %s goes on in %s", c.header.Job.GetId(), c.header.WorkDir)
+	if !o.record.RanIn(".") {
+		c.hintf("job %s goes on in %s", c.header.Job.GetId(), c.header.WorkDir)
+	}
 	if err := errors.Join(os.Chdir(c.header.WorkDir), os.Setenv("PWD", c.header.WorkDir)); err != nil {
 		return fmt.Errorf("job %s needs its working directory: %w; put it back, or start a new job", c.header.Job.GetId(), err)
 	}

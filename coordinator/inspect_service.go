@@ -106,7 +106,7 @@ func (in *inspection) detail(name string) *pb.JobDetail {
 		if files != nil {
 			in.c.nameRunning(in.call, batches.Running, files, leases)
 		}
-		secrets, job := mask.Of(spec), view()
+		secrets, job := ref.secrets(spec), view()
 		if job.Failure != nil {
 			job.Failure.Call = nil // only Python can read it
 		}

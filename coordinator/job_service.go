@@ -13,6 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
 	facts "github.com/millrace/millrace/internal/factsv1"
@@ -84,14 +85,25 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 		return response, err
 	}
 	id, err := l.names.number(response.GetJob().GetId())
-	if err == nil && large != nil && response.Job.GetState() != pb.JobState_JOB_STATE_DONE {
-		err = l.storeSpec(ctx, id, large) // an earlier call may have failed to
+	stores := large != nil
+	if err == nil && stores && response.Existed { // an earlier call may have failed to store this same spec
+		stores, err = askJob(ctx, l, id, func(sj *state.Job) (bool, error) {
+			return sj.Uploading && proto.Equal(sj.Settings.Overflow, e.Settings.Overflow), nil
+		})
+	}
+	if err == nil && stores {
+		err = l.storeSpec(ctx, id, large)
 	}
 	if err == nil && response.Existed && !r.GetTemporaryKey() && !e.Settings.Stream {
 		err = l.repeat(ctx, id, r, response)
 	}
 	if err == nil && response.Job.GetUploading() && len(r.GetUploads()) == 0 { // otherwise the client starts the job
-		response.Job, err = s.start(ctx, response.GetJob().GetId())
+		if response.Existed { // an earlier call may have declared programs
+			err = l.checkArrived(ctx, id)
+		}
+		if err == nil {
+			response.Job, err = s.start(ctx, response.GetJob().GetId())
+		}
 	}
 	return response, err
 }

@@ -109,6 +109,37 @@ func TestChangesReachTheUnfinishedBatches(t *testing.T) {
 	}
 }
 
+func TestAPageHidesAReplacedSecret(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		id := w.cancelled(w.kept("", program("old-token"), func(s *pb.JobSpec) { s.Name = "with old-token" }))
+		_, err := w.client.RetryWith(w.ctx, &pb.RetryJobRequest{Id: id, Env: map[string]string{"TOKEN": "new-token"}})
+		w.must(err)
+		if page := w.inspect(id).String(); strings.Contains(page, "-token") {
+			t.Errorf("got %s", page)
+		}
+	})
+}
+
+func TestAKeyStoresNoIgnoredSpec(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		for _, letter := range []string{"a", "b"} {
+			w.kept("k", program(strings.Repeat(letter, wire.InlineSpecBytes)))
+		}
+		if got := w.objects(); len(got) != 1 {
+			t.Errorf("the store has %v", got)
+		}
+	})
+}
+
+func TestAKeyDoesNotStartAJobWithoutItsPrograms(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		_, err := w.client.Submit(w.ctx, spec(), "k", api.With([]*pb.Upload{{Path: "/a", Name: "a", Program: true, Sha256: make([]byte, 32)}}))
+		w.must(err)
+		_, err = w.client.Submit(w.ctx, spec(), "k")
+		w.wantError("the key without the program", err, api.Conflict)
+	})
+}
+
 func TestRefusedChanges(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		id := w.cancelled(w.kept("", program("old-token")))

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -36,6 +37,11 @@ type specRef struct {
 
 func specRefOf(j *state.Job) specRef { return specRef{j.ID, j.Spec, j.StoredSpec(), j.Settings} }
 
+// secrets returns the secrets of the job's spec, and those that its retries have replaced.
+func (r specRef) secrets(spec *pb.JobSpec) mask.Secrets {
+	return mask.Of(spec).With(r.settings.FormerSecrets)
+}
+
 // readSpec returns a job's spec, which must not be changed.
 func (l *leader) readSpec(ctx context.Context, ref specRef) (*pb.JobSpec, error) {
 	ctx, cancel := context.WithTimeout(ctx, namesWithin)
@@ -59,7 +65,7 @@ func (l *leader) secretsOf(ctx context.Context, ref specRef) (mask.Secrets, erro
 	if err != nil {
 		return nil, unread(err)
 	}
-	secrets := mask.Of(spec).With(ref.settings.FormerSecrets)
+	secrets := ref.secrets(spec)
 	l.jobSecrets.Store(ref.id, knownSecrets{ref.settings, secrets})
 	if _, kept := l.jobOwners.Load(ref.id); !kept { // the job was forgotten meanwhile
 		l.jobSecrets.Delete(ref.id)
@@ -108,11 +114,14 @@ const maxFormerSecrets = 16 << 10
 
 // formerSecrets adds the secrets that a change of a job has replaced to a list.
 func formerSecrets(former []string, before, after *pb.JobSpec) []string {
-	current, left := mask.Of(after), maxFormerSecrets
+	current, left := map[string]bool{}, maxFormerSecrets
+	for _, secret := range mask.Of(after) { // each line of a value is a secret, so there may be millions
+		current[secret] = true
+	}
 	var kept []string
 	for _, secret := range slices.Concat([]string(mask.Of(before)), former) {
-		if len(secret) <= left && !slices.Contains(current, secret) {
-			kept, left = append(kept, secret), left-len(secret)
+		if len(secret) <= left && !current[secret] {
+			kept, left = append(kept, strings.Clone(secret)), left-len(secret) // a line would keep its whole value in memory
 		}
 	}
 	return kept

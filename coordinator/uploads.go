@@ -237,12 +237,8 @@ func (s *jobService) StartJob(ctx context.Context, r *pb.StartJobRequest) (*pb.S
 	if err != nil {
 		return nil, err
 	}
-	files, err := l.uploads(ctx, id)
-	if err == nil {
-		err = s.c.arrived(ctx, id, files)
-	}
-	if err != nil {
-		return nil, clientError(err)
+	if err := l.checkArrived(ctx, id); err != nil {
+		return nil, err
 	}
 	view, err := s.start(ctx, r.GetId())
 	return &pb.StartJobResponse{Job: view}, err
@@ -252,13 +248,17 @@ func (s *jobService) start(ctx context.Context, name string) (*pb.Job, error) {
 	return s.order(ctx, name, func(id plan.JobID) ledger.Event { return ledger.FilesUploaded{Job: id} })
 }
 
-// arrived returns an error if an upload of a job is missing in the store.
-func (c *Coordinator) arrived(ctx context.Context, id plan.JobID, files []*pb.Upload) error {
+// checkArrived returns an error if an upload of a job is missing in the store.
+func (l *leader) checkArrived(ctx context.Context, id plan.JobID) error {
+	files, err := l.uploads(ctx, id)
+	if err != nil {
+		return clientError(err)
+	}
 	stored, prefix := make([]bool, len(files)), output.UploadPrefix(uint64(id))
 	if len(files) > 0 {
-		for object, err := range c.config.Store.List(ctx, prefix, "") {
+		for object, err := range l.c.config.Store.List(ctx, prefix, "") {
 			if err != nil {
-				return err
+				return clientError(err)
 			}
 			if at, err := strconv.Atoi(strings.TrimPrefix(object.Name, prefix)); err == nil && at >= 0 && at < len(stored) {
 				stored[at] = true

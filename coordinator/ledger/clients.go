@@ -62,6 +62,9 @@ func submittedBytes(s *facts.Settings, spec, uploads []byte) int64 {
 	if s.Overflow != nil {
 		n += s.Overflow.StageBytes
 	}
+	for _, secret := range s.FormerSecrets {
+		n += int64(len(secret))
+	}
 	return n
 }
 

@@ -26,10 +26,13 @@ func IdentityOf(r *pb.SubmitJobRequest) *workpb.JobIdentity {
 	realPath := func(path string) string { return cmp.Or(r.GetRealPaths()[path], path) }
 	spec, isStream := resolved(r.GetSpec(), realPath), r.GetSpec().GetFollow() != nil
 	id := &workpb.JobIdentity{
-		Fields:        hashOptions(spec, func(field protoreflect.FieldDescriptor) bool { return isStream || !mayChange(field) }),
+		Fields:        map[string]uint64{},
 		Output:        outputOf(spec.GetSink()),
 		Overwrites:    IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_OVERWRITE,
 		LocalTimeZone: r.GetLocalTimeZone() && !isStream,
+	}
+	for path, sum := range hashOptions(spec, func(field protoreflect.FieldDescriptor) bool { return isStream || !mayChange(field) }) {
+		id.Fields[entryOf(path)] += sum
 	}
 	for _, u := range r.GetUploads() {
 		version := cmp.Or(string(u.GetSha256()), fmt.Sprint(u.GetModifiedUnixNanos()))
@@ -116,8 +119,7 @@ func eachOption(path string, m protoreflect.Message, visit func(string, protoref
 	}
 }
 
-// hashOptions returns a hash of each wanted option that is set, by path. The options of all tables are one
-// entry, and so are those of all later stages, which bounds the result's size.
+// hashOptions returns a hash of each wanted option that is set, by path.
 func hashOptions(spec *pb.JobSpec, wanted func(protoreflect.FieldDescriptor) bool) map[string]uint64 {
 	sums := map[string]uint64{}
 	eachOption("", spec.ProtoReflect(), func(path string, m protoreflect.Message, field protoreflect.FieldDescriptor) {
@@ -127,11 +129,13 @@ func hashOptions(spec *pb.JobSpec, wanted func(protoreflect.FieldDescriptor) boo
 		alone := m.New()
 		alone.Set(field, m.Get(field))
 		encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(alone.Interface()) // Check refuses invalid text
-		sums[entryOf(path)] += hash(path, string(encoded))
+		sums[path] += hash(path, string(encoded))
 	})
 	return sums
 }
 
+// entryOf returns an option's entry in an identity. All tables share one, and so do all later stages, which
+// bounds its size. A sum of hashes is easy to forge, so an identity must not decide on access.
 func entryOf(path string) string {
 	const namedStages = "01234"
 	if strings.HasPrefix(path, "table_options.") {

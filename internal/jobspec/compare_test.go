@@ -2,6 +2,7 @@ package jobspec
 
 import (
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -44,6 +45,26 @@ func TestCompare(t *testing.T) {
 		if got := strings.Join(Compare(identityWith(t), identityWith(t, c[1:]...)), " "); got != c[0] {
 			t.Errorf("%q: got %q, want %q", c[1:], got, c[0])
 		}
+	}
+}
+
+func TestTheFirstUseOfContentNeedsANewPlan(t *testing.T) {
+	job := func(module string) *pb.JobSpec {
+		stage := &pb.Stage{Processor: &pb.Stage_Python{Python: "f.py:f"}, PythonOptions: &pb.PythonOptions{Module: module}}
+		return &pb.JobSpec{Source: &pb.Source{Format: pb.Format_FORMAT_FILES}, Stages: []*pb.Stage{stage}}
+	}
+	without, with := job("r['path']"), job("r['content']")
+	if added, removed := PlanChanges(without, with), PlanChanges(with, without); len(added) != 1 || len(removed) != 0 {
+		t.Errorf("adding the word changes %q, and removing it %q", added, removed)
+	}
+}
+
+func TestOwnersChangesAreNotSummed(t *testing.T) {
+	job := func(token string) *pb.JobSpec {
+		return &pb.JobSpec{Stages: slices.Repeat([]*pb.Stage{{CommandOptions: &pb.CommandOptions{Env: map[string]string{"A": token}}}}, 8)}
+	}
+	if got := OwnersChanges(job("a"), job("b")); len(got) != 8 {
+		t.Errorf("got %q", got)
 	}
 }
 

@@ -2,7 +2,6 @@ package planner
 
 import (
 	"context"
-	"regexp"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -54,13 +53,11 @@ func (b *builder) dropUnusedContent(s *pb.Stage) {
 	}
 }
 
-var contentWord = regexp.MustCompile(`\b` + source.Content + `\b`)
-
 // usesContent reports whether a stage may use the column content.
 func (b *builder) usesContent(s *pb.Stage) bool {
 	switch {
 	case s.GetPython() != "":
-		return contentWord.MatchString(s.GetPythonOptions().GetModule())
+		return jobspec.NamesContent(s)
 	case s.GetCommand() != "": // text has no place for bytes
 		return commandOptions(s.GetCommandOptions(), b.flow.format).GetInputFormat() == pb.Format_FORMAT_ARROW
 	case s.GetFunction() != "":

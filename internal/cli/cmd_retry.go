@@ -99,6 +99,7 @@ func (a *app) retryCommand() *cobra.Command {
 			return err
 		}
 		if isRun(found) {
+			o.machine.Store = p.store
 			return a.retryRun(ctx, found, o)
 		}
 		if name := firstGiven(forRuns.Flags()); name != "" {

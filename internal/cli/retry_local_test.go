@@ -127,6 +127,49 @@ func TestASuccessEndsEarlierAttempts(t *testing.T) {
 	}
 }
 
+func TestASuccessInAStoreEndsEarlierAttempts(t *testing.T) {
+	w := newWorld(t, twoFiles)
+	args := w.words("run -j 1 --retries 0 --shell --command 'grep a || cat fixed' ?.txt -o out/ --append")
+	first, stored := w.run("", args...), w.run("", append(args, "--store", "s")...)
+	stored = w.run("", w.continuing(stored)...) // its advice names the store again
+	w.write("fixed", "")
+	w.want(w.run("", w.continuing(stored)...), 0, "")
+	w.want(w.run("", w.continuing(first)...), 1, "", "has written its output since")
+}
+
+func TestNoRetryWhileTheSameJobRuns(t *testing.T) {
+	w := newWorld(t, nil)
+	args := runArgs("--shell", "--command", "test {} = 1 -a -e running || exit 1; "+hangs, "--append", "-o", "out/", ":::", "1")
+	first := w.run("", args...)
+	cmd, _, _ := w.started(args...)
+	w.want(w.run("", w.continuing(first)...), 1, "", "let it finish")
+	w.stop(cmd, syscall.SIGINT)
+}
+
+func TestAMistakenRunKeepsFinishedBatches(t *testing.T) {
+	w := newWorld(t, texts{"1.txt": "a\n", "2.txt": "b\n", "f.sh": "grep a", "out/old.txt": "x\n"})
+	first := w.run("", w.words("run -j 1 --retries 0 --command 'sh f.sh' ?.txt -o out/ --append")...)
+	w.want(w.run("", w.words("run --command cat ?.txt -o out/")...), 1, "")
+	w.want(w.run("", w.words("run --command cat typo.txt -o out/ --overwrite")...), 1, "", "typo.txt")
+	w.write("f.sh", "cat")
+	w.want(w.run("", w.continuing(first)...), 0, "", "after 1 of 2")
+}
+
+func TestAnEndedJobForgetsTheVariablesInItsErrors(t *testing.T) {
+	for _, end := range []string{"retry", "drop"} {
+		t.Run(end, func(t *testing.T) {
+			w := newWorld(t, texts{"1.txt": "a\n", "2.txt": "b\n", "f.sh": "echo $T >&2; grep a"})
+			args := w.words("run --retries 1 --max-bad 1 --env T=top-secret --command 'sh f.sh' ?.txt -o out/ --overwrite")
+			retry := w.continuing(w.run("", args...))
+			w.write("f.sh", "cat")
+			w.output(w.run("", map[string][]string{"retry": retry, "drop": {"dead", "drop", retry[1]}}[end]...))
+			if w.holds("state/millrace", "top-secret") {
+				t.Error("the record has the variable")
+			}
+		})
+	}
+}
+
 func TestThePlainCommandStartsAgain(t *testing.T) {
 	w := newWorld(t, fourFiles)
 	if err := os.Mkdir(filepath.Join(w.dir, "out"), 0o755); err != nil {

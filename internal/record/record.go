@@ -145,6 +145,11 @@ func (r *Record) reread(ctx context.Context) error {
 	}
 	if *r = *now; r.runs() {
 		r.killed, r.Socket, r.SizeBytes = true, "", 0
+		for o := range r.Objects().List(ctx, "log/", "") { // the record's time starts at the run's last sign of life
+			if o.Changed.After(r.Updated.AsTime()) {
+				r.Updated = timestamppb.New(o.Changed)
+			}
+		}
 		r.Job.State, r.Job.Ended, r.Job.Retriable = pb.JobState_JOB_STATE_CANCELLED, r.Updated, r.HasBatches
 		r.Job.Notes = append(r.Job.Notes, note.Cancelled.New("reason", "interrupted"))
 	}

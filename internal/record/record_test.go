@@ -85,6 +85,17 @@ func TestRetention(t *testing.T) {
 	}
 }
 
+func TestAKilledRunMayHaveRunLongerThanItIsKept(t *testing.T) {
+	s, ctx := newHome(t), t.Context()
+	r := add(t, s, pb.JobState_JOB_STATE_RUNNING, &recordpb.Header{HasBatches: true, Keep: durationpb.New(time.Hour)})
+	r.Updated.Seconds -= int64(day.Seconds())
+	err := errors.Join(r.write(ctx), r.Objects().Create(ctx, "log/1", strings.NewReader("")))
+	r.Unlock()
+	if _, missing := s.Find(ctx, r.id()); err != nil || missing != nil {
+		t.Error(err, missing)
+	}
+}
+
 // watched calls a function after each deletion, and before each listing.
 type watched struct {
 	store.Store

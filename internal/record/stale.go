@@ -29,8 +29,14 @@ func (r *Record) diedInCommit(ctx context.Context) bool {
 }
 
 // Supersede gives up the incomplete jobs whose retries a job's commit has made stale. Successor finds the commit
-// later for a job that runs now, or after an error.
+// later for a job that runs now, or after an error. It looks in the state folder too.
 func (s *Store) Supersede(ctx context.Context, by *recordpb.Header) {
+	if !s.isHome && by.Identity.GetOutput() != 0 {
+		if home, err := Existing(ctx, ""); err == nil {
+			defer home.Close()
+			home.Supersede(ctx, by)
+		}
+	}
 	s.eachIncomplete(ctx, by, func(r *Record) {
 		if r.isSupersededBy(ctx, by) {
 			r.SupersededBy = by.Job.GetId()
@@ -40,10 +46,11 @@ func (s *Store) Supersede(ctx context.Context, by *recordpb.Header) {
 }
 
 // ClearOutput gives up the jobs that have only uncommitted files in a new job's output folder, where these would
-// block it. It returns their IDs.
-func (s *Store) ClearOutput(ctx context.Context, of *recordpb.Header) (ids []string) {
+// block it. It returns their IDs. Finished batches stay if the new job fails anyway.
+func (s *Store) ClearOutput(ctx context.Context, of *recordpb.Header, failsAnyway bool) (ids []string) {
 	s.eachIncomplete(ctx, of, func(r *Record) {
-		if !r.HasCommitted(ctx) && r.giveUp(ctx, "job "+of.Job.GetId()+" has taken over its output folder") == nil {
+		stays := failsAnyway && r.HasBatches || r.HasCommitted(ctx)
+		if !stays && r.giveUp(ctx, "job "+of.Job.GetId()+" has taken over its output folder") == nil {
 			ids = append(ids, r.id())
 		}
 	})
@@ -65,6 +72,17 @@ func (s *Store) eachIncomplete(ctx context.Context, h *recordpb.Header, visit fu
 			r.Unlock()
 		}
 	}
+}
+
+// RunningSuccessor returns the ID of a running job whose commit will make a retry stale, or "".
+func (r *Record) RunningSuccessor(ctx context.Context) string {
+	entries, _ := r.store.entries(ctx, outputPrefix(r.Identity.GetOutput())) // Successor reports a store that fails
+	for _, entry := range entries {
+		if other, err := r.store.Find(ctx, entry.Name); err == nil && other.runs() && r.isSupersededBy(ctx, other.Header) {
+			return other.id()
+		}
+	}
+	return ""
 }
 
 // Successor returns the ID of a job that makes a retry stale, or "". It looks in the state folder too.

@@ -26,6 +26,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -80,7 +81,15 @@ func Existing(ctx context.Context, at string) (_ *Store, err error) {
 			return nil, err
 		}
 	}
-	return OpenSynced(ctx, at)
+	s, err := OpenSynced(ctx, at)
+	if at != "" || !errors.Is(err, syscall.EROFS) {
+		return s, err
+	}
+	objects, err := store.ViewFolder(folder)
+	if err != nil {
+		return nil, err
+	}
+	return &Store{objects: objects, at: folder, isHome: true}, nil
 }
 
 func openStore(ctx context.Context, at string, synced bool) (s *Store, err error) {

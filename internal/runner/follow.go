@@ -262,6 +262,9 @@ func (r *run) cancel(calls context.Context, reason string) {
 	_, err := r.client.Cancel(calls, id, reason)
 	if err != nil && api.CodeOf(err) != api.Conflict && r.latest.Load().GetEnded() == nil {
 		r.notef("job %s could not be cancelled: %v", id, err)
+		if r.abandon != nil && api.CodeOf(err) == api.Unavailable {
+			r.abandon()
+		}
 	}
 }
 

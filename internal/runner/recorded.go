@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"syscall"
 
 	"google.golang.org/protobuf/proto"
@@ -21,6 +22,7 @@ import (
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/internal/embedded"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/mask"
@@ -29,6 +31,7 @@ import (
 	"github.com/millrace/millrace/internal/record"
 	recordpb "github.com/millrace/millrace/internal/recordv1"
 	"github.com/millrace/millrace/internal/runner/output"
+	"github.com/millrace/millrace/internal/store"
 )
 
 const (
@@ -147,6 +150,7 @@ func (c *recording) runOn(ctx context.Context, config embedded.Config) error {
 	if err != nil {
 		return errors.Join(err, c.end(ctx, record.Ending{}))
 	}
+	c.abandon = func() { c.interrupt(cluster, context.Cause(ctx)) }
 	if err = cluster.Wait(ctx); err == nil && c.retry != nil {
 		err = c.goOn(ctx, cluster.Alive())
 	} else if err == nil {
@@ -192,7 +196,7 @@ func (c *recording) begin(ctx context.Context, config *embedded.Config) (err err
 func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 	h := c.header
 	if h.Folder != "" && !sharesFolder(c.spec) && sink.HasStaging(ctx, h.Folder) {
-		for _, id := range c.store.ClearOutput(ctx, h) {
+		for _, id := range c.store.ClearOutput(ctx, h, c.failsAnyway(ctx)) {
 			c.hintf("starting anew: the unfinished job %s had the same output folder, and can't be retried any more", id)
 		}
 	}
@@ -216,6 +220,18 @@ func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 		return 0, nil
 	}
 	return retainBytes, err
+}
+
+// failsAnyway reports whether the job's input is missing, or its output folder has files that it may not replace.
+func (c *recording) failsAnyway(ctx context.Context) bool {
+	all := source.Options{Uncommitted: true}
+	if len(c.spec.GetSource().GetFiles()) > 0 && c.spec.GetFollow() == nil {
+		if _, err := source.List(ctx, c.spec.GetSource(), all); err != nil {
+			return true
+		}
+	}
+	files, _ := source.List(ctx, &pb.Source{Files: []string{c.header.Folder + "/"}}, all) // an empty folder is an error
+	return len(files) > 0 && !c.header.Identity.GetOverwrites()
 }
 
 // sharesFolder reports whether other jobs may write to the job's output folder, too.
@@ -253,6 +269,9 @@ func (c *recording) end(ctx context.Context, e record.Ending) error {
 	case e.Stored == nil || job == nil: // the record is like that of a killed run
 		return nil
 	}
+	if c.local.Store == "" && fillsRecord(job) {
+		c.notef("the state folder has no room for this job's batches: run it with --store FOLDER on a larger disk, or with --keep 0")
+	}
 	lacksRecords := job.GetRetriable() || e.Stored.Consumed() && recordsSetAside(job) > 0
 	if h.Complete = delivered && !lacksRecords; !h.Complete {
 		h.Obstacle = cmp.Or(h.Obstacle, c.obstacle(job, e.Stored, interrupted))
@@ -272,6 +291,12 @@ func (c *recording) end(ctx context.Context, e record.Ending) error {
 		c.hintf("this run can't be retried, because %s", h.Obstacle)
 	}
 	return err
+}
+
+// fillsRecord reports whether a job has failed because the disk of its record is full.
+func fillsRecord(job *pb.Job) bool {
+	_, cause, _ := strings.Cut(job.GetFailure().GetMessage(), store.RunsPrefix+job.GetId())
+	return strings.Contains(cause, syscall.ENOSPC.Error()) || strings.Contains(cause, syscall.EDQUOT.Error())
 }
 
 func (r *run) sendsAtEnd() bool {

@@ -78,6 +78,7 @@ func specToRetry(ctx context.Context, rec *record.Record) (*pb.JobSpec, error) {
 	cannot := func(reason string) error {
 		return rpc.Errorf(api.Conflict, "job %s can't be retried, because %s: %s", id, reason, wayOut)
 	}
+	running := rec.RunningSuccessor(ctx) // first, because it may commit at any time
 	switch later, err := rec.Successor(ctx); {
 	case rec.Complete:
 		return nil, rpc.Errorf(api.Conflict, "job %s is complete: there is nothing to try again", id)
@@ -87,6 +88,8 @@ func specToRetry(ctx context.Context, rec *record.Record) (*pb.JobSpec, error) {
 		return nil, err
 	case later != "":
 		return nil, refusal(api.Conflict, note.StaleRetry.New("job", id, "later", later))
+	case running != "":
+		return nil, rpc.Errorf(api.Conflict, "job %s is writing the output of job %s now: let it finish, or cancel it", running, id)
 	case rec.IsGone():
 		return nil, refusal(api.Conflict, note.KeyExpired.New("key", rec.Key, "job", id))
 	case !rec.Job.GetRetriable():

@@ -148,3 +148,30 @@ func TestSubmitWithAKeyIsSafeToRepeat(t *testing.T) {
 	c.want(c.line(toStdout), 1, "", "not kept")
 	c.wantContent("out.txt", "old a\nnew b\n")
 }
+
+func TestRetryAfterOtherSpellings(t *testing.T) {
+	longtest.Skip(t)
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip(err)
+	}
+	c := retryCluster(t, map[string]string{"a.txt": "0\n1\n"})
+	link := filepath.Join(c.dir, "link")
+	if err := os.Symlink(".", link); err != nil {
+		t.Fatal(err)
+	}
+	in := func(dir string, args ...string) outcome {
+		cmd := c.command(args...)
+		cmd.Dir, cmd.Env = dir, append(cmd.Env, "PWD="+dir)
+		return c.finish(cmd)
+	}
+	for place, output := range map[string]string{"run": "out/", "submit --wait": "out.json"} {
+		job := func(prefix string) []string {
+			return append(c.words(place+" --key k --max-bad 1 --retries 0 -f lines --python"), prefix+"f.py:f", prefix+"a.txt", "-o", prefix+output)
+		}
+		c.write("f.py", "def f(x): return {'v': 1 // int(x)}")
+		c.want(in(c.dir, job("")...), 1, "", "set aside")
+		c.want(in(t.TempDir(), job(link+"/")...), 1, "", "continu")
+		c.write("f.py", "def f(x): return {'v': 1}")
+		c.shows(in(link, "retry"), 0, "")
+	}
+}

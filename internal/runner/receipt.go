@@ -11,6 +11,8 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/record"
@@ -43,7 +45,32 @@ func (r *run) startReceipt(ctx context.Context, s Submission, uploads []*pb.Uplo
 		}
 	}
 	r.receipt, h.Job = h, &pb.Job{Id: r.latest.Load().GetId()}
+	if s.Key != "" {
+		keepFirstPaths(ctx, h, r.latest.Load())
+	}
 	r.saveReceipt(ctx, false)
+}
+
+// keepFirstPaths gives the receipt of a repeated key the paths of the job's first command. The job still names
+// its Python stages in that way, and `millrace retry` finds it in that directory.
+func keepFirstPaths(ctx context.Context, h *recordpb.Header, job *pb.Job) {
+	records, err := record.Existing(ctx, "")
+	if err != nil {
+		return
+	}
+	defer records.Close()
+	first, err := records.Find(ctx, job.GetId())
+	if err != nil || first.Key != h.Key || !proto.Equal(first.Job.GetSubmitted(), job.GetSubmitted()) {
+		return
+	}
+	h.Modules = first.Modules
+	if first.RanIn(h.WorkDir) || len(h.Programs) > 0 { // the names of uploads start at the new directory
+		return
+	}
+	if h.Output.GetFile() != "" {
+		h.Output.File = absolute(h.WorkDir, h.Output.File)
+	}
+	h.WorkDir = first.WorkDir
 }
 
 // sharedScripts returns the versions of the scripts that commands name by an absolute path. Workers read these

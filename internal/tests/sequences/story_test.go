@@ -17,10 +17,11 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func TestStoriesOnOneMachine(t *testing.T) { runStories(t, true) }
-func TestStoriesOnACluster(t *testing.T)   { runStories(t, false) }
+// The default seed draws only the first two targets, so their orders differ.
+func TestStoriesOnOneMachine(t *testing.T) { runStories(t, true, toFile, toTable, toFolder) }
+func TestStoriesOnACluster(t *testing.T)   { runStories(t, false, toFolder, toFile, toTable) }
 
-func runStories(t *testing.T, isLocal bool) {
+func runStories(t *testing.T, isLocal bool, targets ...target) {
 	inLanes(t, func(l *lab, counts *tally) func(*rapid.T, string) {
 		l.wire.watchesFiles = true
 		conn, address := l.startPostgres()
@@ -28,7 +29,7 @@ func runStories(t *testing.T, isLocal bool) {
 			l.startCluster()
 		}
 		return func(t *rapid.T, dir string) {
-			s := &story{T: t, lab: l, dir: dir, counts: counts, isLocal: isLocal}
+			s := &story{T: t, lab: l, dir: dir, counts: counts, isLocal: isLocal, targets: targets}
 			s.table = &table{conn: conn, address: address, name: filepath.Base(dir)}
 			s.run()
 		}
@@ -56,6 +57,7 @@ type story struct {
 	dir     string
 	counts  *tally
 	isLocal bool
+	targets []target
 	to      target
 	table   *table
 
@@ -263,7 +265,7 @@ func allRecords() (ids []int) {
 func (s *story) begin() {
 	s.service = service{answers: map[int][]string{}, faults: map[int]*fault{}}
 	s.drawUser()
-	s.to = pick(s.T, toFile, toFolder, toTable)
+	s.to = pick(s.T, s.targets...)
 	var input strings.Builder
 	for _, id := range allRecords() {
 		fmt.Fprintln(&input, id)

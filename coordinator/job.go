@@ -27,7 +27,8 @@ type job struct {
 	id          plan.JobID
 	name        string
 	names       jobNames
-	phase       state.Phase // the last logged phase
+	phase       state.Phase   // the last logged phase
+	skew        plan.Duration // of the ledger's time, when this leader first saw the job
 	trace       jobTrace
 	watchers    watchers
 	subscribers map[*subscriber]struct{}
@@ -66,7 +67,7 @@ func (l *leader) unknown(id plan.JobID) error {
 func (l *leader) job(id plan.JobID) *job {
 	j := l.jobs[id]
 	if j == nil {
-		j = &job{id: id, name: l.names.name(id), names: l.names, subscribers: make(map[*subscriber]struct{})}
+		j = &job{id: id, name: l.names.name(id), names: l.names, skew: l.ledger.State().Skew, subscribers: make(map[*subscriber]struct{})}
 		l.jobs[id] = j
 	}
 	return j
@@ -143,6 +144,9 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	} else {
 		c.Plan, c.Stage = wire.Shared(sj.Plan, nil), sj.StagePlan(stage)
 		c.Retriable = c.Stage.GetCommits() && sj.Retriable()
+	}
+	if c.Stage.GetCommits() && sj.Reopened != 0 {
+		c.SubmittedUnixNanos = int64(sj.Submitted.Add(j.skew))
 	}
 	if step := plan.RepeatOf(c.Stage); step != nil {
 		c.Stage = proto.CloneOf(c.Stage)

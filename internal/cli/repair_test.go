@@ -95,6 +95,26 @@ func TestAStaleRetryIsRefused(t *testing.T) {
 	}
 }
 
+func TestAFailedJobKeepsNewerPartitions(t *testing.T) {
+	longtest.Skip(t)
+	needSQL(t)
+	const to = "-o out/ --partition-by k --overwrite-partitions"
+	for _, c := range []struct {
+		later, says, want string
+		status            int
+	}{{"a", "is newer than this job", "wx", 1}, {"z", "", "abcx", 0}} {
+		t.Run(c.later, func(t *testing.T) {
+			w := newWorld(t, nil)
+			w.writeRow("b", "w", to)
+			run := w.repairs("--max-bad 0 --store s --key k " + to)
+			run("c", 1)
+			w.writeRow(c.later, "x", to)
+			run("", c.status, c.says)
+			w.wantValues("out", c.want)
+		})
+	}
+}
+
 // The record is put back, as if the retry was killed right after its commit.
 func TestARepeatedRetryDoublesNothing(t *testing.T) {
 	longtest.Skip(t)

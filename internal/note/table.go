@@ -172,7 +172,8 @@ var (
 		"the key \"$key\" belongs to job $job, which was incomplete and is not kept any more: check its output, and choose another $1 to run all of it again",
 		choose(option("key", "")))
 	StaleRetry = row("stale_retry", Error,
-		"job $job can't go on: job $later has written its output since, so a retry would double rows or bring old ones back; $1 shows that job",
+		"job $job can't go on: job $later has written its output since, so a retry would double rows or bring old ones back; $1 shows that job; "+
+			"if it lacks rows that you need, run those as a new job",
 		run("get", "$later"))
 	StartedOnce = row("started_once", Error,
 		"job $job was interrupted, and --retries 0 forbids starting its runs twice: check what they have done, then $1 runs the unfinished ones",

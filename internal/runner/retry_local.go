@@ -165,12 +165,13 @@ func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
 	if inputChanged {
 		changed = append(changed, "the input")
 	}
+	plansAgain := old.Job.GetStats() != nil && old.Job.GetStats().GetBatchesDone() == 0
 	switch {
 	case old.Complete:
 		return true, c.repeatResult(ctx, old, changed)
 	case len(changed) > 0 && c.local.IfChanged == Restart:
 		return false, c.restart(ctx, changed)
-	case inputChanged:
+	case inputChanged && !plansAgain:
 		c.notef("the input has changed since job %s began: new files and changes to finished records are ignored", old.Job.GetId())
 	}
 	spec, err := specToRetry(ctx, old)

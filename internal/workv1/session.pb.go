@@ -1730,9 +1730,11 @@ type JobContext struct {
 	// With `repair`: the earlier commits whose results the output should hold.
 	Commits []*Commit `protobuf:"bytes,30,rep,name=commits,proto3" json:"commits,omitempty"`
 	// In a stage that commits: the job has set records aside, so a retry may follow.
-	Retriable     bool `protobuf:"varint,31,opt,name=retriable,proto3" json:"retriable,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Retriable bool `protobuf:"varint,31,opt,name=retriable,proto3" json:"retriable,omitempty"`
+	// In a stage that commits, after a retry: when the job was submitted. Newer files are another job's.
+	SubmittedUnixNanos int64 `protobuf:"varint,32,opt,name=submitted_unix_nanos,json=submittedUnixNanos,proto3" json:"submitted_unix_nanos,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *JobContext) Reset() {
@@ -1896,6 +1898,13 @@ func (x *JobContext) GetRetriable() bool {
 		return x.Retriable
 	}
 	return false
+}
+
+func (x *JobContext) GetSubmittedUnixNanos() int64 {
+	if x != nil {
+		return x.SubmittedUnixNanos
+	}
+	return 0
 }
 
 // Commit is a commit that a job has completed.
@@ -2681,7 +2690,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
 	"storeProbe\x12#\n" +
 	"\rstore_private\x18\n" +
-	" \x01(\bR\fstorePrivate\"\xca\x05\n" +
+	" \x01(\bR\fstorePrivate\"\xfc\x05\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -2703,7 +2712,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x04user\x18\x10 \x01(\tR\x04user\x120\n" +
 	"\x06repair\x18\x11 \x01(\x0e2\x18.millrace.work.v1.RepairR\x06repair\x122\n" +
 	"\acommits\x18\x1e \x03(\v2\x18.millrace.work.v1.CommitR\acommits\x12\x1c\n" +
-	"\tretriable\x18\x1f \x01(\bR\tretriable\"K\n" +
+	"\tretriable\x18\x1f \x01(\bR\tretriable\x120\n" +
+	"\x14submitted_unix_nanos\x18  \x01(\x03R\x12submittedUnixNanos\"K\n" +
 	"\x06Commit\x12\x14\n" +
 	"\x05retry\x18\x01 \x01(\rR\x05retry\x12\x14\n" +
 	"\x05files\x18\x02 \x01(\x03R\x05files\x12\x15\n" +

@@ -22,6 +22,7 @@ type repair struct {
 	files     map[string]int64 // the number of files of each commit that the coordinator knows, by commitName
 	replaces  bool             // the retry writes the whole result again, and not only the missing rows
 	mayFollow bool             // a later retry may have to recognize this commit
+	submitted int64            // see JobContext.submitted_unix_nanos
 }
 
 // isRetry reports whether the job has committed before.
@@ -36,7 +37,7 @@ func (r repair) knows(commit string) bool {
 func repairOf(job *workpb.JobContext) repair {
 	r := repair{
 		id: job.GetJobId(), files: map[string]int64{}, replaces: job.GetRepair() == workpb.Repair_REPAIR_REPLACE,
-		mayFollow: job.GetRetriable() && job.GetRepair() != workpb.Repair_REPAIR_ADD,
+		mayFollow: job.GetRetriable() && job.GetRepair() != workpb.Repair_REPAIR_ADD, submitted: job.GetSubmittedUnixNanos(),
 	}
 	for _, c := range job.GetCommits() {
 		r.files[commitName(cmp.Or(c.GetJobId(), r.id), c.GetRetry())] = c.GetFiles()
@@ -166,8 +167,11 @@ func (f *layout) stale(change string) error {
 
 // listRepair makes a retry's list remove the job's own files, and keep those of later jobs.
 func (f *layout) listRepair(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
+	if !f.repair.isRetry() {
+		return f.checkNoneNewer(ctx, walk, list.GetRemove())
+	}
 	own, err := f.ownOutput(ctx, walk)
-	if err != nil || !f.repair.isRetry() {
+	if err != nil {
 		return err
 	}
 	if list.Remove, err = f.inNewPartitions(ctx, walk, own, list.GetRemove()); err != nil {
@@ -184,16 +188,40 @@ func (f *layout) listRepair(ctx context.Context, walk walkFunc, list *workpb.Com
 	return nil
 }
 
+// checkNoneNewer fails if the first commit of a retried job would remove partitions that a later job has written.
+// The coordinator can't tell, because it doesn't know the partitions of either job.
+func (f *layout) checkNoneNewer(ctx context.Context, walk walkFunc, entries [][]byte) error {
+	if f.repair.submitted == 0 || f.mode != overwritesPartitions {
+		return nil
+	}
+	listed := entrySet(entries)
+	var newer error
+	err := walk(ctx, func(name string, modified time.Time) {
+		isOwn := strings.HasPrefix(filepath.Base(name), "part-"+f.repair.id+"-")
+		if liesIn(listed, name) && !isOwn && modified.UnixNano() > f.repair.submitted {
+			newer = processor.InputGone("%s in %s is newer than this job, so a retry would bring old rows back: "+
+				"to replace it anyway, start a new job", name, f.path)
+		}
+	})
+	return cmp.Or(err, newer)
+}
+
+// entrySet returns the names that a commit removes, without the success mark.
+func entrySet(entries [][]byte) map[string]bool {
+	set := map[string]bool{}
+	for _, name := range entries {
+		set[string(name)] = string(name) != SuccessMark
+	}
+	return set
+}
+
 // inNewPartitions returns the files among some entries that lie in partitions which the job hasn't overwritten
 // yet, because all their records were set aside. It fails if a later job has written one.
 func (f *layout) inNewPartitions(ctx context.Context, walk walkFunc, own earlierFiles, entries [][]byte) (old [][]byte, err error) {
 	if len(entries) == 0 {
 		return nil, nil
 	}
-	listed, overwritten := map[string]bool{}, map[string]bool{}
-	for _, name := range entries {
-		listed[string(name)] = string(name) != SuccessMark
-	}
+	listed, overwritten := entrySet(entries), map[string]bool{}
 	for _, name := range own.parts {
 		overwritten[filepath.Dir(name)] = true
 	}

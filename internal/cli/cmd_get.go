@@ -82,9 +82,14 @@ func lettersHintIn(job *pb.Job, store string) string {
 	return view.LettersHint(job) + " " + note.Flag("", "store", store)
 }
 
-// retryHintsIn says how a run on this machine goes on. A coordinator gives that advice for its own jobs.
+// retryHintsIn says how a job goes on. A coordinator gives that advice for its own failed jobs.
 func retryHintsIn(job *pb.Job, store string) []*pb.Note {
 	return note.Add(nil, note.RetryRun.New("job", job.GetId(), "store", store), note.With(advice.ForLimit(job), "store", store))
+}
+
+// canRetryBad reports whether a job has finished with bad records that a retry can run again.
+func canRetryBad(job *pb.Job) bool {
+	return job.GetState() == pb.JobState_JOB_STATE_PARTIAL && job.GetRetriable()
 }
 
 // jobReport returns the text that `get` prints. The text shows the job's status, any failure or bad
@@ -98,7 +103,7 @@ func jobReport(job *pb.Job, waiting []string, store string) string {
 		view.WriteHints(&b, note.Texts(hints)...)
 	}
 	view.WriteSetAside(&b, job.GetStats(), lettersHintIn(job, store))
-	if job.GetLocal() && job.GetRetriable() {
+	if job.GetLocal() && job.GetRetriable() || canRetryBad(job) {
 		view.WriteHints(&b, note.Texts(retryHintsIn(job, store))...)
 	}
 	return b.String()

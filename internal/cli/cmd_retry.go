@@ -34,8 +34,9 @@ working directory. It does nothing if that job is complete or running.
 
 The flags change the job's limits, variables and hosts. An edited script or
 Python file applies to the rest of the work. Another query, command, input or
-output needs a new job. The retry is refused if a later job has replaced the
-output, or if the same job has succeeded there since.
+output needs a new job: a job file or a .sql file is not read again. The retry
+is refused if a later job has replaced the output, or if the same job has
+succeeded there since.
 
 On a cluster, only the job's owner may change variables, labels or code. Edited
 code is sent, and -o FILE is written, only on the machine that submitted it.
@@ -74,7 +75,7 @@ type retryOptions struct {
 func (a *app) retryCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: retryName + " [ID]", Short: "Continue a job that failed, was stopped or set records aside", Long: retryLong,
-		Example: retryExample, SuggestFor: []string{"continue"},
+		Example: retryExample, SuggestFor: []string{"continue", "rerun", "resubmit"},
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) > 1 || len(args) == 1 && (jobflags.IsSQL(args[0]) || jobflags.IsJobFile(args[0])) {
 				return usage("retry takes only a job's ID; for another query or input, start a new job with millrace run or millrace submit%w", seeHelp{cmd})
@@ -85,6 +86,7 @@ func (a *app) retryCommand() *cobra.Command {
 	changes := jobflags.AddChanges(cmd)
 	forRuns := &cobra.Command{}
 	o := &retryOptions{machine: addMachineFlags(forRuns)}
+	forRuns.Flag(ifChangedFlag).Usage = "with keep, read corrected input files as they are now; each record must still be at its place"
 	cmd.Flags().AddFlagSet(forRuns.Flags())
 	cmd.Flags().BoolVar(&o.noWait, "no-wait", false, "on a cluster, do not wait for the job")
 	settings.Flags{FlagSet: cmd.Flags()}.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")

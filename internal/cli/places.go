@@ -24,6 +24,8 @@ type places struct {
 
 	records *record.Store // nil if there are none
 	conn    *connection   // nil until the cluster is needed
+
+	unknownID string // an argument that no record has, such as a job's name or key
 }
 
 // inPlaces makes cmd a command for jobs in either place, and returns cmd.
@@ -36,7 +38,11 @@ func (a *app) inPlaces(cmd *cobra.Command, do func(ctx context.Context, p *place
 			return err
 		}
 		defer p.close()
-		return do(cmd.Context(), p, args)
+		err = do(cmd.Context(), p, args)
+		if p.unknownID != "" && errors.Is(err, errNoAnswer) {
+			return failed(fmt.Errorf("%q is not the ID of a run on this machine (see millrace list), and %w", p.unknownID, err))
+		}
+		return err
 	}
 	return cmd
 }
@@ -104,7 +110,12 @@ func (p *places) find(ctx context.Context, id string) (found *record.Record, err
 		return nil, nil
 	case err == nil:
 		return found, nil
-	case p.namedServer, p.store == "" && !localID.MatchString(id):
+	case p.namedServer:
+		return nil, nil
+	case p.store == "" && !localID.MatchString(id):
+		if p.records != nil {
+			p.unknownID = id
+		}
 		return nil, nil
 	case errors.Is(err, record.ErrNotFound):
 		err = fmt.Errorf("there is no job %s: it was removed, has expired, or ran with another --store or on another machine; millrace list shows the jobs", id)

@@ -94,7 +94,10 @@ func TestCommandsFindARun(t *testing.T) {
 			w.want(run("retry --no-wait --rate 1/s --speculate --partitions 2 --max-record 1MB --delay 1s --weight 2 -j 3"), 2, "", "leave out --no-wait")
 
 			w.write("s.sh", "echo $1")
+			w.want(run("retry --key k"), 2, "", "repeat the command")
+			w.want(run("run --retry-failed"), 2, "", "use millrace retry")
 			if store == "" {
+				w.want(run("retry k"), 1, "", `"k" is not the ID of a run`)
 				replay := w.command("replay", id, "letter", "1")
 				replay.Dir = t.TempDir()
 				w.want(w.finish(replay), 0, "b\n")

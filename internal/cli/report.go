@@ -406,6 +406,8 @@ func (r *reporter) printOutcome() error {
 		return r.app.printJSON(r.summary)
 	case r.summary.GetJob() == nil: // an incremental run has said that nothing is new
 		return nil
+	case r.spec != nil && r.summary.GetLocal() == nil && canRetryBad(r.summary.GetJob()): // submit --wait
+		defer view.WriteHints(r.app.stderr, note.Texts(retryHintsIn(r.summary.GetJob(), ""))...)
 	}
 	job := r.summary.GetJob()
 	job.Notes = slices.DeleteFunc(slices.Clone(job.Notes), func(n *pb.Note) bool { return note.Contains(r.guesses, n) })

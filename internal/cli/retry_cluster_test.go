@@ -42,6 +42,14 @@ func TestRetryRaisesTheTimeout(t *testing.T) {
 	wantRuns(t, c.dir)
 }
 
+func TestPartialJobAdvisesARetry(t *testing.T) {
+	c := retryCluster(t, nil)
+	got := c.run("", c.words("submit --wait --command 'test {} = a' ::: a b")...)
+	id := c.listed()[0]
+	c.want(got, 1, "", "millrace retry "+id)
+	c.shows(c.run("", "get", id), 0, "millrace retry "+id)
+}
+
 // slowOnce is a function that hangs in its first call, and removes the folder $MARK.
 const slowOnce = `import os, threading
 def f(x):

@@ -53,7 +53,7 @@ func TestFullOutputFolder(t *testing.T) {
 			w := parallel(t, map[string]string{"a.csv": "k,v\nx,1\ny,2\nz,3\n"})
 			w.write("b.csv", "k,v\n"+strings.Repeat("x,1\n", 600_000))
 			w.small("disk", diskBytes)
-			got := w.run(append([]string{"run", "--output", "disk/out", "--retries", "1", "a.csv", "b.csv"}, args...)...)
+			got := w.run(append([]string{"run", "--keep", "0", "--output", "disk/out", "--retries", "1", "a.csv", "b.csv"}, args...)...)
 			w.fails(got, "no space left on device", "disk/")
 		})
 	}
@@ -61,7 +61,7 @@ func TestFullOutputFolder(t *testing.T) {
 
 func TestFullTemporaryFolder(t *testing.T) {
 	for name, args := range map[string][]string{
-		"results": {"--max-memory", "64MiB", "--shell", "--command", muchText}, // outputs get an eighth of it
+		"results": {"--keep", "0", "--max-memory", "64MiB", "--shell", "--command", muchText}, // outputs get an eighth of it
 		"a sort":  {"--max-memory", "64MiB", "--sql", "SELECT r, hash(r) AS h FROM input, range(4000000) t(r) ORDER BY h"},
 		"stdin":   {"--command", "wc -c"},
 	} {

@@ -19,6 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/record"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -171,7 +172,25 @@ func (a *app) retryRun(ctx context.Context, found *record.Record, o *retryOption
 	case len(o.request.GetChanges().GetLabels()) > 0:
 		return usage("--label selects the workers of a cluster, but job %s ran on this machine: leave it out", o.request.Id)
 	}
+	if err := a.checkDefinition(found.Header); err != nil {
+		return err
+	}
 	return a.retryLocal(ctx, found, o.request, o.machine, &o.report)
+}
+
+// checkDefinition refuses the retry of a job whose query file was edited. An edited job file gets a note, because it
+// may differ only in its limits. The header may be nil.
+func (a *app) checkDefinition(h *recordpb.Header) error {
+	now := runner.DefinitionIn(h.GetDefinition().GetPath())
+	if now == nil || now.Version == h.Definition.Version || h.Complete {
+		return nil
+	}
+	path, id := view.Plain(now.Path), h.Job.GetId()
+	if !jobflags.IsJobFile(now.Path) {
+		return usage("%s has changed since job %s began, but a retry can't change the query: undo the change, or start a new job", path, id)
+	}
+	fmt.Fprintf(a.stderr, "millrace: %s has changed, but job %s goes on as it was: give new limits as flags; other changes need a new job\n", path, id)
+	return nil
 }
 
 // retryOnCluster retries a cluster's job. The receipt may be nil.
@@ -199,6 +218,9 @@ func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *record.Rec
 	isComplete := retry.Job.GetState() == pb.JobState_JOB_STATE_DONE && !retry.LacksOnlyOutput()
 	if o.takesNewest && (isComplete || isLive(retry.Job)) {
 		return a.nothingToRetry(retry.Job)
+	}
+	if err := a.checkDefinition(retry.Receipt); err != nil {
+		return err
 	}
 	if goesOn := retry.Job.GetRetriable() || retry.LacksOnlyOutput(); goesOn && retry.Wait && retry.Receipt != nil {
 		if err := o.report.restore(receipt); err != nil {

@@ -272,14 +272,14 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 		return usage("--incremental adds files to its output, so it can't write the one file %s: name a folder, such as -o out/", job.OutputFile)
 	}
 	o.Resources = &recordpb.Resources{Slots: int32(o.Slots), MemoryBytes: o.MemoryBytes, Hosts: o.hosts, GpuDevices: o.gpuDevices, Files: o.Files}
-	o.OutputFile, o.FilledTimeZone = job.report.file, job.LocalTimeZone
+	o.OutputFile, o.FilledTimeZone, o.Definition = job.report.file, job.LocalTimeZone, runner.DefinitionIn(job.File)
 	job.report.onHosts, job.report.store = len(o.Hosts) > 0, location.Redacted(o.Store)
 	job.report.overwrite = job.report.overwrite || o.MayReplace(ctx)
 	ctx, stop := untilHangup(ctx)
 	defer stop()
 	r, err := a.reporterFor(ctx, nil, job)
 	if err != nil {
-		return err
+		return withRetryAdvice(ctx, err, o)
 	}
 	defer r.close()
 	if o.web || r.pageFile != nil {

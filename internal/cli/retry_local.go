@@ -3,10 +3,14 @@ package cli
 import (
 	"cmp"
 	"context"
+	"errors"
+	"fmt"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/record"
 	"github.com/millrace/millrace/internal/runner"
 )
@@ -35,4 +39,25 @@ func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.Re
 		return err
 	}
 	return a.run(ctx, &newJob{Job: &jobflags.Job{Spec: o.Retries.Spec}, report: *report}, o)
+}
+
+// withRetryAdvice adds the retry to a run's refusal if the run's output file has the partial result of this
+// directory's newest job. With --overwrite, all of its calls would be repeated.
+func withRetryAdvice(ctx context.Context, refusal error, o *runOptions) error {
+	version := runner.FileVersion(o.OutputFile)
+	exit, isExit := errors.AsType[*exitError](refusal)
+	if version == "" || !isExit {
+		return refusal
+	}
+	records, err := record.Existing(ctx, o.Store)
+	if err != nil {
+		return refusal
+	}
+	defer records.Close()
+	last, err := records.Newest(ctx, ".")
+	if err != nil || !last.Job.GetRetriable() || last.Output.GetReplaces() != version {
+		return refusal
+	}
+	hint := note.RetryRun.New("job", last.Job.GetId(), "store", location.Redacted(o.Store))
+	return &exitError{exit.status, fmt.Errorf("%w\n  its job is incomplete; %s", refusal, hint.GetText())}
 }

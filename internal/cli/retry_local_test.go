@@ -334,3 +334,30 @@ func TestAFailedRunIsNoRetry(t *testing.T) {
 	w := newWorld(t, twoFiles)
 	w.want(w.run("", "run", "-j", "1", "--retries", "0", "--command", "grep -q a {}", "?.txt"), 1, "", ", 0 retries")
 }
+
+func TestRetryNoticesAnEditedDefinition(t *testing.T) {
+	needSQL(t)
+	const job = "source: {files: [a.csv]}\nretries: 0\nstages: [{command: cat ok}]\n"
+	w := newWorld(t, texts{"a.csv": "v\nx\n", "q.sql": "SELECT v::INT FROM input", "job.yaml": job})
+	w.want(w.run("", "run", "q.sql", "a.csv"), 1, "")
+	w.write("q.sql", "SELECT v FROM input")
+	w.want(w.run("", "retry"), 2, "", "q.sql has changed")
+	w.want(w.run("", "run", "job.yaml"), 1, "")
+	w.write("job.yaml", strings.Replace(job, "ok", "other", 1))
+	w.write("ok", "yes\n")
+	w.want(w.run("", "retry"), 0, "yes\n", "job.yaml has changed")
+}
+
+func TestARepeatedCommandSaysWhatBecameOfItsFile(t *testing.T) {
+	w := newWorld(t, texts{"a": "a\n"})
+	const job = "--command 'cat {}' -o o.txt ::: a b"
+	w.want(w.run("", w.words("run --key k "+job)...), 1, "")
+	w.write("b", "b\n")
+	refused := w.run("", w.words("run "+job)...)
+	w.want(refused, 1, "", "already exists")
+	w.want(w.run("", w.continuing(refused)...), 0, "")
+	if err := os.Remove(filepath.Join(w.dir, "o.txt")); err != nil {
+		t.Fatal(err)
+	}
+	w.want(w.run("", w.words("run --key k "+job)...), 0, "", "o.txt is gone")
+}

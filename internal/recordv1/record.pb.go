@@ -76,6 +76,8 @@ type Header struct {
 	Durable bool `protobuf:"varint,22,opt,name=durable" json:"durable,omitempty"`
 	// The run was incremental or a stream, and has its progress in its own --store. The record has only a header.
 	Repeats bool `protobuf:"varint,23,opt,name=repeats" json:"repeats,omitempty"`
+	// The query file or job file that the command named, if any.
+	Definition *Definition `protobuf:"bytes,24,opt,name=definition" json:"definition,omitempty"`
 	// The coordinator's address, if the job was submitted to a cluster. The record then has only a header.
 	Server string `protobuf:"bytes,30,opt,name=server" json:"server,omitempty"`
 	// The files of code that were uploaded to the cluster.
@@ -279,6 +281,13 @@ func (x *Header) GetRepeats() bool {
 	return false
 }
 
+func (x *Header) GetDefinition() *Definition {
+	if x != nil {
+		return x.Definition
+	}
+	return nil
+}
+
 func (x *Header) GetServer() string {
 	if x != nil {
 		return x.Server
@@ -480,11 +489,66 @@ func (x *Output) GetParquet() *millracev1.ParquetOptions {
 	return nil
 }
 
+// Definition is a file from which a job was read.
+type Definition struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The absolute path.
+	Path string `protobuf:"bytes,1,opt,name=path" json:"path,omitempty"`
+	// A text that changes with the file's content.
+	Version       string `protobuf:"bytes,2,opt,name=version" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Definition) Reset() {
+	*x = Definition{}
+	mi := &file_millrace_record_v1_record_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Definition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Definition) ProtoMessage() {}
+
+func (x *Definition) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_record_v1_record_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Definition.ProtoReflect.Descriptor instead.
+func (*Definition) Descriptor() ([]byte, []int) {
+	return file_millrace_record_v1_record_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Definition) GetPath() string {
+	if x != nil {
+		return x.Path
+	}
+	return ""
+}
+
+func (x *Definition) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
+}
+
 var File_millrace_record_v1_record_proto protoreflect.FileDescriptor
 
 const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/record/v1/record.proto\x12\x12millrace.record.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\xf2\b\n" +
+	"\x1fmillrace/record/v1/record.proto\x12\x12millrace.record.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\xb2\t\n" +
 	"\x06Header\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x124\n" +
 	"\aupdated\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\aupdated\x12-\n" +
@@ -511,7 +575,10 @@ const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\rsuperseded_by\x18\x14 \x01(\tR\fsupersededBy\x12\x16\n" +
 	"\x06folder\x18\x15 \x01(\tR\x06folder\x12\x18\n" +
 	"\adurable\x18\x16 \x01(\bR\adurable\x12\x18\n" +
-	"\arepeats\x18\x17 \x01(\bR\arepeats\x12\x16\n" +
+	"\arepeats\x18\x17 \x01(\bR\arepeats\x12>\n" +
+	"\n" +
+	"definition\x18\x18 \x01(\v2\x1e.millrace.record.v1.DefinitionR\n" +
+	"definition\x12\x16\n" +
 	"\x06server\x18\x1e \x01(\tR\x06server\x12/\n" +
 	"\bprograms\x18\x1f \x03(\v2\x13.millrace.v1.UploadR\bprograms\x12A\n" +
 	"\amodules\x18  \x03(\v2'.millrace.record.v1.Header.ModulesEntryR\amodules\x12!\n" +
@@ -535,7 +602,11 @@ const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\x06format\x18\x03 \x01(\tR\x06format\x12#\n" +
 	"\rcsv_delimiter\x18\x04 \x01(\rR\fcsvDelimiter\x12\"\n" +
 	"\rcsv_no_header\x18\x05 \x01(\bR\vcsvNoHeader\x125\n" +
-	"\aparquet\x18\x06 \x01(\v2\x1b.millrace.v1.ParquetOptionsR\aparquetB@Z7github.com/millrace/millrace/internal/recordv1;recordv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
+	"\aparquet\x18\x06 \x01(\v2\x1b.millrace.v1.ParquetOptionsR\aparquet\":\n" +
+	"\n" +
+	"Definition\x12\x12\n" +
+	"\x04path\x18\x01 \x01(\tR\x04path\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\tR\aversionB@Z7github.com/millrace/millrace/internal/recordv1;recordv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
 
 var (
 	file_millrace_record_v1_record_proto_rawDescOnce sync.Once
@@ -549,37 +620,39 @@ func file_millrace_record_v1_record_proto_rawDescGZIP() []byte {
 	return file_millrace_record_v1_record_proto_rawDescData
 }
 
-var file_millrace_record_v1_record_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_millrace_record_v1_record_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_millrace_record_v1_record_proto_goTypes = []any{
 	(*Header)(nil),                    // 0: millrace.record.v1.Header
 	(*Resources)(nil),                 // 1: millrace.record.v1.Resources
 	(*Output)(nil),                    // 2: millrace.record.v1.Output
-	nil,                               // 3: millrace.record.v1.Header.CodeEntry
-	nil,                               // 4: millrace.record.v1.Header.ModulesEntry
-	(*millracev1.Job)(nil),            // 5: millrace.v1.Job
-	(*timestamppb.Timestamp)(nil),     // 6: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),       // 7: google.protobuf.Duration
-	(*workv1.JobIdentity)(nil),        // 8: millrace.work.v1.JobIdentity
-	(*millracev1.Upload)(nil),         // 9: millrace.v1.Upload
-	(*millracev1.ParquetOptions)(nil), // 10: millrace.v1.ParquetOptions
+	(*Definition)(nil),                // 3: millrace.record.v1.Definition
+	nil,                               // 4: millrace.record.v1.Header.CodeEntry
+	nil,                               // 5: millrace.record.v1.Header.ModulesEntry
+	(*millracev1.Job)(nil),            // 6: millrace.v1.Job
+	(*timestamppb.Timestamp)(nil),     // 7: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),       // 8: google.protobuf.Duration
+	(*workv1.JobIdentity)(nil),        // 9: millrace.work.v1.JobIdentity
+	(*millracev1.Upload)(nil),         // 10: millrace.v1.Upload
+	(*millracev1.ParquetOptions)(nil), // 11: millrace.v1.ParquetOptions
 }
 var file_millrace_record_v1_record_proto_depIdxs = []int32{
-	5,  // 0: millrace.record.v1.Header.job:type_name -> millrace.v1.Job
-	6,  // 1: millrace.record.v1.Header.updated:type_name -> google.protobuf.Timestamp
-	7,  // 2: millrace.record.v1.Header.keep:type_name -> google.protobuf.Duration
+	6,  // 0: millrace.record.v1.Header.job:type_name -> millrace.v1.Job
+	7,  // 1: millrace.record.v1.Header.updated:type_name -> google.protobuf.Timestamp
+	8,  // 2: millrace.record.v1.Header.keep:type_name -> google.protobuf.Duration
 	1,  // 3: millrace.record.v1.Header.resources:type_name -> millrace.record.v1.Resources
 	2,  // 4: millrace.record.v1.Header.output:type_name -> millrace.record.v1.Output
-	3,  // 5: millrace.record.v1.Header.code:type_name -> millrace.record.v1.Header.CodeEntry
-	8,  // 6: millrace.record.v1.Header.identity:type_name -> millrace.work.v1.JobIdentity
-	6,  // 7: millrace.record.v1.Header.committed:type_name -> google.protobuf.Timestamp
-	9,  // 8: millrace.record.v1.Header.programs:type_name -> millrace.v1.Upload
-	4,  // 9: millrace.record.v1.Header.modules:type_name -> millrace.record.v1.Header.ModulesEntry
-	10, // 10: millrace.record.v1.Output.parquet:type_name -> millrace.v1.ParquetOptions
-	11, // [11:11] is the sub-list for method output_type
-	11, // [11:11] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	4,  // 5: millrace.record.v1.Header.code:type_name -> millrace.record.v1.Header.CodeEntry
+	9,  // 6: millrace.record.v1.Header.identity:type_name -> millrace.work.v1.JobIdentity
+	7,  // 7: millrace.record.v1.Header.committed:type_name -> google.protobuf.Timestamp
+	3,  // 8: millrace.record.v1.Header.definition:type_name -> millrace.record.v1.Definition
+	10, // 9: millrace.record.v1.Header.programs:type_name -> millrace.v1.Upload
+	5,  // 10: millrace.record.v1.Header.modules:type_name -> millrace.record.v1.Header.ModulesEntry
+	11, // 11: millrace.record.v1.Output.parquet:type_name -> millrace.v1.ParquetOptions
+	12, // [12:12] is the sub-list for method output_type
+	12, // [12:12] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_millrace_record_v1_record_proto_init() }
@@ -593,7 +666,7 @@ func file_millrace_record_v1_record_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_record_v1_record_proto_rawDesc), len(file_millrace_record_v1_record_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -127,6 +128,16 @@ func interpreted(words, folders []string) (files []string) {
 		awaitsScript = interpreter.MatchString(filepath.Base(word))
 	}
 	return files
+}
+
+// DefinitionIn returns the current version of a job file or a query file. It is nil if the path is no regular file.
+func DefinitionIn(path string) *recordpb.Definition {
+	version := fileVersion(path)
+	path, err := filepath.Abs(path)
+	if version == "" || err != nil {
+		return nil
+	}
+	return &recordpb.Definition{Path: path, Version: version}
 }
 
 // maxHashedBytes is the size of the largest file of code that is compared by its content.

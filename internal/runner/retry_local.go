@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -184,7 +185,7 @@ func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	old.Keep, old.TemporaryKey = h.Keep, old.TemporaryKey && h.TemporaryKey
+	old.Keep, old.Definition, old.TemporaryKey = h.Keep, h.Definition, old.TemporaryKey && h.TemporaryKey
 	return false, c.adopt(reopened)
 }
 
@@ -212,6 +213,11 @@ func (c *recording) repeatResult(ctx context.Context, old *record.Record, change
 	var detail string
 	if len(changed) > 0 {
 		detail = ", although " + haveChanged(changed) + " since: choose another --key to run the job again"
+	}
+	if to := cmp.Or(c.local.OutputFile, c.header.Folder); to != "" && !location.IsURL(to) {
+		if _, err := os.Stat(to); errors.Is(err, os.ErrNotExist) {
+			detail = ", although " + to + " is gone: choose another --key to run the job again"
+		}
 	}
 	c.note(note.AlreadyComplete.New("key", old.Key, "job", id, "detail", detail))
 	c.started = time.Now()
@@ -275,7 +281,7 @@ func (c *recording) announce(retry *pb.RetryJobResponse) {
 	} else if stats := retry.GetJob().GetStats(); stats.GetBatchesDone() > 0 {
 		text += " after " + view.Items(stats)
 	}
-	if c.printsResult(c.local) {
+	if fromPython := slices.ContainsFunc(jobspec.Stages(c.spec), isGenerated); c.printsResult(c.local) && !fromPython {
 		text += "; standard output is printed again from its start"
 	}
 	c.notef("%s", text)

@@ -25,6 +25,8 @@ type Job struct {
 	Spec *pb.JobSpec
 	// Query is the query from the command line. It is empty if the job has none, or comes from a job file.
 	Query Query
+	// File is the path of the job file or the query file, or empty.
+	File string
 	// OutputFile is the path of a single output file, as in -o out.parquet. The client writes this file.
 	// The path is empty if the result goes to a folder or to standard output.
 	OutputFile string
@@ -55,12 +57,12 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 	if err != nil {
 		return nil, err
 	}
-	spec := &pb.JobSpec{}
+	spec, file := &pb.JobSpec{}, query.File
 	if !f.anyGiven(Processors...) && len(args) > 0 && IsJobFile(args[0]) {
 		if spec, err = readJob(args[0]); err != nil {
 			return nil, err
 		}
-		f.fromFile, args = true, args[1:]
+		f.fromFile, file, args = true, args[0], args[1:]
 	}
 	if len(args) > 0 && len(lists) > 0 {
 		return nil, fmt.Errorf("%q comes before :::, but a job has either files or lists: put the whole command in quotes, as in --command 'gzip {}' ::: a b", args[0])
@@ -73,7 +75,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 			return nil, err
 		}
 	}
-	return f.finish(&Job{Spec: spec, Query: query, Warning: f.jobFileAsInput(args)})
+	return f.finish(&Job{Spec: spec, Query: query, File: file, Warning: f.jobFileAsInput(args)})
 }
 
 // ParseInput builds the job that reads all records of the given paths. The flags come from AddInput.

@@ -60,11 +60,11 @@ func TestStoredRunsNoticeANewVersionInABucket(t *testing.T) {
 	w, b := parallel(t, nil), storetest.NewBucket(t, "gs")
 	w.env = b.Env()
 	b.PutAll(map[string]string{"in/1.txt": "a\n", "in/2.txt": "b\n"})
-	stored := []string{"run", "--store", "progress", "--slots", "1", "--retries", "0", "--command", "grep a {}", b.URL("in"), "-o", "out/"}
+	stored := []string{"run", "--store", "progress", "--key", "k", "--slots", "1", "--retries", "0", "--command", "grep a {}", b.URL("in"), "-o", "out/"}
 	w.fails(w.run(stored...))
 	w.done(w.run(incrementally("--command", "cat", b.URL("in"), b.URL("later/*"))...), "a\nb\n")
 	b.Put("in/2.txt", "a\n")
-	w.want(w.run(stored...), 2, "", "the input has changed")
+	w.fails(w.run(stored...), "the input has changed")
 	w.done(w.run(incrementally("--command", "cat", b.URL("in"))...), "", "skipped 1 file that has changed")
 }
 

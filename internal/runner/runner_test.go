@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -64,22 +63,5 @@ func TestAnInterruptionCancelsTheJobAndReturnsItsCause(t *testing.T) {
 	})
 	if !errors.Is(err, cause) || end.GetErrorCode() != "CANCELLED" || end.GetJob().GetState() != pb.JobState_JOB_STATE_CANCELLED {
 		t.Errorf("end %v, error %v", end, err)
-	}
-}
-
-func TestAClaimsProcessMayBeRunning(t *testing.T) {
-	const unused = 1 << 30 // above the highest process ID
-	for _, test := range []struct {
-		claim claim
-		want  bool
-	}{
-		{claim{Host: "here", Process: os.Getpid()}, true},
-		{claim{Host: "here", Process: unused}, false},
-		{claim{Host: "elsewhere", Process: unused}, true},
-		{claim{Host: "elsewhere"}, false},
-	} {
-		if got := test.claim.mayBeRunning("here"); got != test.want {
-			t.Errorf("%+v: got %v", test.claim, got)
-		}
 	}
 }

@@ -194,7 +194,7 @@ func tableRestart(s *schema) {
 	s.done(s.load("z", query, "z.csv", "--batches", "4", "--slots", "1"), "", "started again")
 	s.is("SELECT zip, pg_typeof(zip) FROM z", "01234|text")
 	s.query("CREATE TABLE n (id int, zip bigint)")
-	s.fails(s.load("n", query, "z.csv"), `would change "01234" to "1234"`)
+	s.fails(s.load("n", query, "z.csv", "--keep", "0"), `would change "01234" to "1234"`)
 	s.done(s.load("n", "-q", "SELECT CAST('01234' AS INT) AS zip"), "")
 	s.is("SELECT zip FROM n", "1234")
 }

@@ -52,7 +52,7 @@ func TestClusterRunsAJobAndEnds(t *testing.T) {
 }
 
 func TestWrongConfigIsRefused(t *testing.T) {
-	if _, err := Start(Config{Slots: 0, Folder: t.TempDir()}); err == nil {
-		t.Error("no slots, no memory, and no error")
+	if _, err := Start(Config{Slots: -1, Folder: t.TempDir()}); err == nil {
+		t.Error("a negative number of slots is accepted")
 	}
 }

@@ -209,15 +209,15 @@ func TestIncrementalRetriesBadRecordsAfterLaterRuns(t *testing.T) {
 
 func TestStoredAppendAddsGoodRecordsOnce(t *testing.T) {
 	w := parallel(t, map[string]string{"list.txt": "a\nb\n", "a": "a\n"})
-	args := []string{"run", "--store", "state", "--append", "-o", "out/", "--retries", "0", "--max-bad", "1", "--each-line", "--command", "cat {}", "list.txt"}
+	args := []string{"run", "--store", "state", "--key", "k", "--append", "-o", "out/", "--retries", "0", "--max-bad", "1", "--each-line", "--command", "cat {}", "list.txt"}
 	for range 2 {
 		w.want(w.run(args...), 1, "")
 		w.holds("out", "a")
 	}
 	w.write("b", "b\n")
 	w.done(w.run(args...), "", "1 succeeded")
+	w.done(w.run(args...), "", "is complete")
 	w.holds("out", "a b")
-	w.keepsNoJob()
 }
 
 func TestIncrementalLimitNeedsAnOrder(t *testing.T) {

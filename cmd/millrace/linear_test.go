@@ -203,7 +203,8 @@ func (v *caller) call(ctx context.Context, at pb.JobServiceClient, r request) (*
 			Source: &pb.Source{Records: []string{"a"}},
 			Stages: []*pb.Stage{{Processor: &pb.Stage_Function{Function: "same"}}},
 		}
-		response, err := at.SubmitJob(ctx, &pb.SubmitJobRequest{Spec: spec, Key: r.key}, wait)
+		// A lasting key would also retry a cancelled job, which is a second operation.
+		response, err := at.SubmitJob(ctx, &pb.SubmitJobRequest{Spec: spec, Key: r.key, TemporaryKey: true}, wait)
 		return response.GetJob(), err
 	case "get":
 		response, err := at.GetJob(ctx, &pb.GetJobRequest{Id: r.job}, wait)

@@ -129,8 +129,8 @@ func TestLargeMessagesGoThroughTheStore(t *testing.T) {
 	first.signal(syscall.SIGTERM)
 	first.wait()
 	objects, err := filepath.Glob(filepath.Join(c.dir, "store/jobs/2/overflow-*"))
-	if err != nil || len(objects) != 2 {
-		t.Fatalf("the stored spec and context are %v, %v", objects, err)
+	if err != nil || len(objects) != 1 {
+		t.Fatalf("the stored spec is %v, %v", objects, err)
 	}
 	for _, object := range objects {
 		if err := os.Truncate(object, 1000); err != nil {

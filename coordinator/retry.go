@@ -37,7 +37,7 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	return l.retry(ctx, change)
 }
 
-// repeat goes on with the job of a used key, and completes the response.
+// repeat continues the job of a used key, and completes the response.
 func (l *leader) repeat(ctx context.Context, id plan.JobID, r *pb.SubmitJobRequest, response *pb.SubmitJobResponse) error {
 	job := response.Job
 	if job.State == pb.JobState_JOB_STATE_DONE || api.HasResult(job) && !job.Retriable {

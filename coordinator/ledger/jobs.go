@@ -339,7 +339,7 @@ func (j *job) suspends(why *facts.Fault) bool {
 	return j.Stages[0].Complete() && slices.ContainsFunc(j.Plan.Stages, plan.RunsUsersCode)
 }
 
-// endInterrupted ends a job that an earlier process of a lone worker has left running. It goes on by a retry,
+// endInterrupted ends a job that an earlier process of a lone worker has left running. A retry continues it,
 // which may change it before any batch runs.
 func (l *Ledger) endInterrupted(j *job) {
 	hasStarted := func(k *work) bool { return k.runsOnce() && len(k.durable.Started.List)+len(k.durable.Failed.List) > 0 }

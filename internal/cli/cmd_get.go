@@ -82,7 +82,7 @@ func lettersHintIn(job *pb.Job, store string) string {
 	return view.LettersHint(job) + " " + note.Flag("", "store", store)
 }
 
-// retryHintsIn says how a job goes on. A coordinator gives that advice for its own failed jobs.
+// retryHintsIn says how a job continues. A coordinator gives that advice for its own failed jobs.
 func retryHintsIn(job *pb.Job, store string) []*pb.Note {
 	return note.Add(nil, note.RetryRun.New("job", job.GetId(), "store", store), note.With(advice.ForLimit(job), "store", store))
 }

@@ -433,7 +433,7 @@ func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
 	return hints
 }
 
-// retryHints says how a local run goes on. A job that has failed before its first batch is simply started again.
+// retryHints says how a local run continues. A job that has failed before its first batch is simply started again.
 func (r *reporter) retryHints() (hints []*pb.Note) {
 	job, id := r.summary.GetJob(), r.summary.GetLocal().GetRecord()
 	isAccepted := r.summary.GetError() == "" && r.options.allowBad && r.options.quiet

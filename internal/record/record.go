@@ -174,7 +174,7 @@ func (r *Record) write(ctx context.Context) error {
 	return r.store.objects.Delete(ctx, headerName(r.id(), 1-r.slot))
 }
 
-// Ending is what a run leaves for its record, beside the header.
+// Ending holds the data that a run leaves for its record, beside the header.
 type Ending struct {
 	// Stored is the job of the run's stopped coordinator.
 	Stored *coordinator.Stored

@@ -27,7 +27,7 @@ const (
 
 	// A run prunes after pruneEvery, and on average once for every pruneEveryBytes that runs add.
 	pruneEvery, pruneEveryBytes = day, 256 << 20
-	// maxPruned is how many records one run changes. The next run goes on.
+	// maxPruned is how many records one run changes. The next run does the rest.
 	maxPruned = 2_000
 	// blockBytes is the disk space of a small file or folder.
 	blockBytes = 4 << 10

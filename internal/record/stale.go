@@ -24,7 +24,7 @@ func (r *Record) diedInCommit(ctx context.Context) bool {
 	if !r.killed {
 		return false
 	}
-	stored, _ := r.Stored(ctx) // a job with a damaged log never goes on
+	stored, _ := r.Stored(ctx) // a job with a damaged log is never retried
 	return stored != nil && stored.MayHaveCommitted()
 }
 

@@ -59,7 +59,7 @@ type recording struct {
 // isDurable reports whether the user has asked for a record, so that the run fails without one.
 func (l Local) isDurable() bool { return l.Store != "" || l.Key != "" && !l.TemporaryKey }
 
-// runRecorded runs a new job, or goes on with the job of its key.
+// runRecorded runs a new job, or continues the job of its key.
 func (r *run) runRecorded(ctx context.Context, local Local) (err error) {
 	if local.TemporaryKey && (local.Keep == 0 || r.readsPipe()) {
 		local.Key = ""

@@ -116,7 +116,7 @@ func refusal(code api.Code, n *pb.Note) error {
 	return &api.Error{Code: code, Message: n.GetText(), Note: n}
 }
 
-// runReopened goes on with the job of Local.Retries.
+// runReopened continues the job of Local.Retries.
 func (r *run) runReopened(ctx context.Context, local Local) error {
 	c := &recording{run: r, local: local, store: local.Retries.record.Store()}
 	if err := c.adopt(local.Retries); err != nil {
@@ -269,7 +269,7 @@ func (c *recording) goOn(ctx, calls context.Context) error {
 	return err
 }
 
-// announce says how a job goes on.
+// announce says how a job continues.
 func (c *recording) announce(retry *pb.RetryJobResponse) {
 	text := "continuing job " + retry.GetJob().GetId()
 	if n := retry.GetRecords(); n > 0 {

@@ -8,7 +8,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release image test long race sim combos sequences attacks tpc rounds buckets pools streams large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
+.PHONY: help build release image test long race sim combos sequences routines attacks tpc rounds buckets pools streams large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -47,6 +47,10 @@ sequences: ## Compare 2,800 sequences of writes, retries and kills with a model,
 	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestFolder -lanes=8 -rapid.checks=250 | $(BRIEFLY)
 	$(SEQUENCES) -run 'TestBucket|TestPostgres|TestMatrix' -lanes=2 -rapid.checks=100 -all-cells | $(BRIEFLY)
 	$(SEQUENCES) -run TestStories -lanes=4 -rapid.checks=50 | $(BRIEFLY)
+
+routines: ## Compare 2,200 sequences of incremental runs with DuckDB.
+	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestRoutinesOnOneMachine -lanes=4 -rapid.checks=500 | $(BRIEFLY)
+	$(SEQUENCES) -run TestRoutinesOnACluster -lanes=2 -rapid.checks=100 | $(BRIEFLY)
 
 attacks: ## Try to read a file outside the data roots with 20,000 hostile SQL jobs.
 	go test ./internal/tests/attacks -v -jobs=20000 -timeout 0

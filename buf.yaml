@@ -9,6 +9,7 @@ breaking:
     - FILE
   # Only millrace.v1 is a promise to clients. `make upgrade` tests the private packages between two releases.
   ignore:
+    - proto/millrace/bookmark
     - proto/millrace/facts
     - proto/millrace/origin
     - proto/millrace/record

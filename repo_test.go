@@ -59,7 +59,7 @@ func TestPurePackagesTouchNothing(t *testing.T) {
 		"context", "sync", "sync/atomic", "net", "os", "log", "log/slog",
 		"math/rand", "math/rand/v2", "crypto/rand", "io/fs", "syscall",
 	}
-	pure := []string{"coordinator/dispatch", "coordinator/ledger", "coordinator/ledger/chronicle", "coordinator/ledger/internal/slow", "coordinator/log/consensus", "worker/session", "internal/runner/history", "internal/engine/stream/clock", "internal/engine/stream/pace", "internal/engine/stream/queue"}
+	pure := []string{"coordinator/dispatch", "coordinator/ledger", "coordinator/ledger/chronicle", "coordinator/ledger/internal/slow", "coordinator/log/consensus", "worker/session", "internal/engine/stream/clock", "internal/engine/stream/pace", "internal/engine/stream/queue"}
 	seen := 0
 	for _, p := range list(t) {
 		if !slices.Contains(pure, p.ImportPath) {
@@ -128,11 +128,13 @@ var mayImport = map[string][]string{
 
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist", "internal/mask"}, base...),
 	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
-	"internal/engine": {"internal/store", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
+	"internal/engine": {"internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
 	"internal/engine/processor": {"internal/needs", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},
 
+	"internal/bookmark":    {"internal/bookmarkv1", "internal/store", "api"},
+	"internal/bookmarkv1":  {"api"},
 	"internal/relay":       {"api"},
 	"internal/joblog":      {"internal/store", "api"},
 	"internal/store":       {"internal/bucket", "internal/location", "internal/private", "api"},
@@ -166,7 +168,7 @@ var mayImport = map[string][]string{
 }
 
 var (
-	base = []string{"internal/store", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
+	base = []string{"internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
 	// contract may be imported wherever api may.
 	contract  = []string{"internal/formats", "internal/note", "internal/advice", "internal/jobspec", "internal/protocol", "internal/rpc", "internal/workv1"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)

@@ -23,6 +23,7 @@ import (
 //	jobs/N/stage-S/overflow-…     writeOverflow           with the stage's folder, or when the job is forgotten
 //	jobs/N/files/…                a planning worker       when the job is forgotten
 //	jobs/N/log/…                  a worker                when the job is forgotten
+//	bookmarks/ID/…                a worker, ConfirmResult by a later commit, or RemoveBookmark
 //	log/…                         the leader's log        by log's sweep, two snapshots later
 //	probe/…                       createProbe             by createProbe, at the next start
 //

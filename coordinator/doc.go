@@ -26,6 +26,8 @@
 //   - What does `millrace retry` rerun? reopen in retry.go.
 //   - What may a retry change, and who may? checkChange in revise.go.
 //   - What does a used key do? repeat in retry.go.
+//   - Does an incremental job continue an earlier one? continuation in incremental.go.
+//   - Which bookmarks may a worker reach? coversBookmark, checkBookmarkOwner in bookmarks.go.
 //   - When is a leader taken for hung? watchOwner in health.go.
 //   - May a drained leader hand over? awaitFollower in handover.go.
 package coordinator

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"time"
+	"unicode/utf8"
 
 	"google.golang.org/protobuf/proto"
 
@@ -16,6 +17,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/rpc"
@@ -80,6 +82,7 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 		return nil, l.unknown(id)
 	}
 	view := wire.Job(v, l.names.name(id))
+	l.describeEarlier(view, v.Job)
 	if reasons := l.ledger.Hopeless(id); reasons != nil {
 		view.Notes = append(view.Notes, note.Scheduling.New("detail", "No attached worker can run it: "+why.Sentence(reasons)+"."))
 	}
@@ -133,19 +136,27 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 		c.Spec.Limits = limits
 	}
 	if stage == 0 && len(sj.Commits) > 0 { // the folder has changed, but the retry's stages must not
-		c.Plan = &workpb.Plan{FileEncoding: sj.Plan.GetFileEncoding()}
+		c.Plan = &workpb.Plan{FileEncoding: sj.Plan.GetFileEncoding(), Bookmark: sj.Plan.GetBookmark()}
+		if p := sj.Plan; len(p.GetPartitions()) > 0 { // the topics have changed too
+			c.Plan.Partitions, c.Plan.Format, c.Plan.Columns = p.Partitions, p.Format, p.Columns
+		}
 	}
 	if stage == 0 || plan.Scans(sj.StagePlan(stage)) {
 		c.FileList = wire.FileList(sj.Plan)
 	}
 	if stage == 0 {
 		c.Widenings = sj.RestartedBy.GetWidenings()
+		c.Groups = slices.DeleteFunc(slices.Clone(sj.Settings.Groups), func(name string) bool { return !utf8.ValidString(name) })
 		c.MayListFiles = sj.Plan == nil || sj.Plan.FileList != nil // a retry must be comparable with the first plan
 	} else {
 		c.Plan, c.Stage = wire.Shared(sj.Plan, nil), sj.StagePlan(stage)
 		c.Retriable = c.Stage.GetCommits() && sj.Retriable()
 	}
-	if c.Stage.GetCommits() && sj.Reopened != 0 {
+	if c.Stage.GetCommits() {
+		c.FailedValues = failedValues(sj)
+	}
+	readsValues := stage == 1 && bookmark.HasValues(sj.Plan.GetBookmark()) // it checks their files when it continues
+	if (c.Stage.GetCommits() || readsValues) && sj.Reopened != 0 {
 		c.SubmittedUnixNanos = int64(sj.Submitted.Add(j.skew))
 	}
 	if step := plan.RepeatOf(c.Stage); step != nil {
@@ -158,6 +169,16 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	sum := sha256.Sum256(body)
 	c.Digest, c.Trace = hex.EncodeToString(sum[:]), j.trace.name
 	return c, body
+}
+
+// failedValues returns JobContext.failed_values.
+func failedValues(sj *state.Job) (bounds []int64) {
+	if bookmark.HasValues(sj.Plan.GetBookmark()) {
+		for _, x := range sj.Stages[1].Aside.List {
+			bounds = append(bounds, int64(x.From), int64(x.To))
+		}
+	}
+	return bounds
 }
 
 // learnUploads decodes the files that the job's client uploads.

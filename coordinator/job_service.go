@@ -80,7 +80,11 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	e := wire.Submission(r, owned.user, owned.groups...)
 	e.Settings.Replaces, e.Settings.RetainBytes = uint64(old), s.c.config.RetainBytes
 	large := wire.Shorten(&e, r)
-	response, err := l.submit(ctx, e, fits)
+	earlier, err := l.continuation(ctx, e, r)
+	if err != nil {
+		return nil, err
+	}
+	response, err := l.submit(ctx, e, earlier, fits)
 	if err != nil || response.Forgotten {
 		return response, err
 	}
@@ -128,8 +132,9 @@ func (s *jobService) SubmitLargeJob(stream pb.JobService_SubmitLargeJobServer) e
 	})
 }
 
-// submit adds a job to the ledger. Fits means that the store has room for it.
-func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, fits bool) (*pb.SubmitJobResponse, error) {
+// submit adds a job to the ledger. Fits means that the store has room for it. Earlier is the retry of the
+// job that it continues, or nil.
+func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, earlier *change, fits bool) (*pb.SubmitJobResponse, error) {
 	return ask(ctx, l, func() (*pb.SubmitJobResponse, error) {
 		if !fits && l.ledger.State().Key(e.Settings.User, e.Key) == nil { // a repeated submission takes no space
 			return nil, errStoreFull
@@ -139,6 +144,9 @@ func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, fits bool) (
 			return nil, err
 		}
 		e.Settings.Writer = uint64(writer)
+		if earlier != nil && l.isCurrent(earlier) {
+			e.Continues, l.job(earlier.Job).decoded = &earlier.JobRetried, decoded{}
+		}
 		var a *ledger.Answer
 		l.traced(ctx, func() { a = l.step(e) })
 		if a.Code == ledger.AnswerForgotten && l.ledger.State().Key(e.Settings.User, e.Key).Complete {
@@ -236,6 +244,8 @@ func (l *leader) refusal(a *ledger.Answer, key string) error {
 		return refused(api.Conflict, note.KeyExpired.New("key", key, "job", name))
 	case ledger.AnswerStale:
 		return refused(api.Conflict, note.StaleRetry.New("job", name, "later", l.names.name(l.ledger.State().Job(a.Job).SupersededBy)))
+	case ledger.AnswerBusy:
+		return refused(api.Conflict, note.BookmarkBusy.New("job", name))
 	case ledger.AnswerRunning:
 		return rpc.Errorf(api.Conflict, "job %s has not ended; cancel it first", name)
 	case ledger.AnswerEnded:

@@ -27,18 +27,19 @@ import (
 // leader is the state of one term. Any goroutine may use the first group of fields, and the
 // budgets. The others belong to the owner.
 type leader struct {
-	c            *Coordinator
-	logger       *slog.Logger
-	ctx          context.Context // ends with the term; its cause is the error for calls
-	end          context.CancelCauseFunc
-	names        jobNames
-	jobOwners    sync.Map // the ownership of each plan.JobID
-	jobSecrets   sync.Map // the mask.Secrets of each plan.JobID that a page has shown
-	housekeeping *housekeeping
-	fence        plan.Fence // the log and the term, without a lease
-	logName      gossip.LogName
-	healthy      atomic.Pointer[healthyPeriod]
-	relayed      relay.Pairs
+	c              *Coordinator
+	logger         *slog.Logger
+	ctx            context.Context // ends with the term; its cause is the error for calls
+	end            context.CancelCauseFunc
+	names          jobNames
+	jobOwners      sync.Map // the ownership of each plan.JobID
+	bookmarkOwners sync.Map // the user of each bookmark that a worker has reached, by ID
+	jobSecrets     sync.Map // the mask.Secrets of each plan.JobID that a page has shown
+	housekeeping   *housekeeping
+	fence          plan.Fence // the log and the term, without a lease
+	logName        gossip.LogName
+	healthy        atomic.Pointer[healthyPeriod]
+	relayed        relay.Pairs
 
 	ledger *ledger.Ledger
 	now    plan.Time // the ledger's time

@@ -7,6 +7,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store/output"
@@ -14,7 +15,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// permitObject authorizes a call of StoreService. A client reads the objects of jobs that
+// permitObject authorizes a call of StoreService. A client reads the objects of jobs and bookmarks that
 // it may see. A worker needs a sealed lease that covers the object.
 func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
 	peer, secured := identity.PeerOf(ctx)
@@ -28,14 +29,21 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 	case peer.Has(identity.Worker) && c.sealer(ctx, lease.GetWorker()).valid(lease):
 		return l.permitLease(ctx, lease, op, object)
 	case op == remote.Read && peer.Has(identity.Client):
+		if id := bookmark.IDOf(object); id != "" {
+			return c.permitBookmark(ctx, id, toRead)
+		}
 		return l.permit(ctx, plan.JobID(output.JobOf(object)), toRead)
 	}
 	return rpc.Errorf(api.Forbidden, "%s needs a lease with a valid seal to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
 }
 
-// permitLease runs leaseCovers in the owner.
+// permitLease runs leaseCovers in the owner, and checks whose bookmark the object is part of.
 func (l *leader) permitLease(ctx context.Context, lease *workpb.LeaseProof, op remote.Op, object string) error {
-	return l.authorize(ctx, func() error { return l.leaseCovers(lease, op, object) })
+	err := l.authorize(ctx, func() error { return l.leaseCovers(lease, op, object) })
+	if id := bookmark.IDOf(object); id != "" && err == nil {
+		return l.checkBookmarkOwner(ctx, id, plan.JobID(lease.GetRange().GetJob()))
+	}
+	return err
 }
 
 // authorize runs a check of a worker's call in the owner.
@@ -63,14 +71,16 @@ func (l *leader) leaseCovers(lease *workpb.LeaseProof, op remote.Op, object stri
 	own := object == output.Name(lease.GetRange(), lease.GetFence()) ||
 		object == output.Name(output.Letters(lease.GetRange()), lease.GetFence())
 	var covered bool
-	switch op {
-	case remote.Read: // a stream starts from the checkpoint of the job that it replaces
+	switch {
+	case bookmark.IDOf(object) != "":
+		covered = running && coversBookmark(job, batch.Stage, op, object)
+	case op == remote.Read: // a stream starts from the checkpoint of the job that it replaces
 		owner := plan.JobID(output.JobOf(object))
 		covered = running && (owner == batch.Job || owner != 0 && uint64(owner) == job.Settings.Replaces && job.Checkpoint() == nil)
-	case remote.Create: // the last page of logs comes after the job's end
+	case op == remote.Create: // the last page of logs comes after the job's end
 		list := lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN && object == output.FileListName(lease.GetRange(), lease.GetFence())
 		covered = running && (own || list) || known && path.Dir(object)+"/" == output.LogPrefix(uint64(batch.Job))
-	case remote.Delete:
+	case op == remote.Delete:
 		covered = own && !state.Holds(batch, object) && !state.HoldsLetters(batch.Job, object)
 	}
 	if !covered {

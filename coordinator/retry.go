@@ -59,8 +59,14 @@ func (l *leader) repeat(ctx context.Context, id plan.JobID, r *pb.SubmitJobReque
 	return err
 }
 
-// retry stores the large fields of a change, and reopens the job when the cleanup after its end is complete.
+// retry reopens a job with a change.
 func (l *leader) retry(ctx context.Context, c *change) (*pb.RetryJobResponse, error) {
+	return whenReady(ctx, l, c, func(sj *state.Job) (*pb.RetryJobResponse, error) { return l.reopen(sj, c) })
+}
+
+// whenReady stores the large fields of a change. The owner then calls do, once the cleanup after the job's end is
+// complete.
+func whenReady[T any](ctx context.Context, l *leader, c *change, do func(*state.Job) (*T, error)) (*T, error) {
 	fits, release := l.c.reserveSpace(proto.Size(c.Revision) + len(c.large))
 	defer release()
 	var err error
@@ -70,13 +76,13 @@ func (l *leader) retry(ctx context.Context, c *change) (*pb.RetryJobResponse, er
 		err = l.storeSpec(ctx, c.Job, c.large)
 	}
 	for err == nil {
-		var response *pb.RetryJobResponse
+		var response *T
 		var cleanedUp <-chan struct{}
-		response, err = askJob(ctx, l, c.Job, func(sj *state.Job) (*pb.RetryJobResponse, error) {
+		response, err = askJob(ctx, l, c.Job, func(sj *state.Job) (*T, error) {
 			if cleanedUp = l.cleanedUp(c.Job); cleanedUp != nil {
 				return nil, nil
 			}
-			return l.reopen(sj, c)
+			return do(sj)
 		})
 		if err != nil || response != nil {
 			return response, err
@@ -126,7 +132,7 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 	response := &pb.RetryJobResponse{Job: view, ChangedCode: c.code}
 	if sj.Before != nil {
 		response.Folder = jobspec.Destination(wire.Spec(sj.Spec).GetSink())
-		response.Whole = response.GetFolder() != "" && sj.Combines()
+		response.Whole = response.GetFolder() != "" && sj.Combines() && !sj.Incremental()
 		for _, g := range sj.Before.Stages {
 			response.Records += g.Total().AsideSum.GetRecordsSkipped()
 		}
@@ -185,6 +191,15 @@ func (l *leader) nothingToRetry(sj *state.Job) error {
 	switch {
 	case wire.Spec(sj.Spec).GetFollow() != nil:
 		return rpc.Errorf(api.Conflict, "job %s follows its input: millrace update %[1]s continues it", name)
+	case sj.Incremental() && sj.Phase != state.PhaseDone:
+		return rpc.Errorf(api.Conflict, "job %s can't be continued: repeat its command, which reads all input that is still new", name)
+	case sj.Incremental() && sj.Retriable() && sj.SetAsideOnlyTotals():
+		return rpc.Errorf(api.Conflict, "job %s has set rows of its totals aside: the next run with new input tries all totals again", name)
+	case sj.Incremental() && sj.Retriable():
+		return rpc.Errorf(api.Conflict, "a retry can't add the records that job %s has set aside without changing or doubling other rows: "+
+			"save them with millrace dead export and deliver them as new input, or use --overwrite, which deletes the output and builds it again", name)
+	case sj.LeavesInput() && sj.Letters.Width == 0:
+		return rpc.Errorf(api.Conflict, "job %s has set no record aside: millrace get %[1]s says which input it lacks, and how to add that", name)
 	case sj.Phase != state.PhaseDone && sj.Settings.Once:
 		return rpc.Errorf(api.Conflict, "job %s has kept no results (--keep 0): %s", name, again)
 	case sj.Phase != state.PhaseDone:

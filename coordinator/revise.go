@@ -41,17 +41,22 @@ type change struct {
 // revise applies a request's changes to a copy of a job's definition, and checks the result.
 func (l *leader) revise(ctx context.Context, id plan.JobID, r *pb.RetryJobRequest) (*change, error) {
 	c := &change{JobRetried: ledger.JobRetried{Job: id, DiscardFailedRetry: r.GetDiscardFailedRetry()}}
+	var suspended *workpb.BookmarkDraft
 	old, err := askJob(ctx, l, id, func(sj *state.Job) (*workpb.JobContext, error) {
 		c.basis, c.settings, c.live = sj.Basis, sj.Settings, !sj.Phase.Over()
 		if !c.live && !sj.CanReopen() {
 			return nil, l.nothingToRetry(sj)
 		}
 		c.keepsPlan, c.lacksUploads = !c.live && sj.SourceBatches() > 0, !c.live && sj.Uploading
+		if sj.Suspended != nil {
+			suspended = sj.Suspended.Plan.GetBookmark()
+		}
 		return definitionOf(sj), nil
 	})
 	if err != nil {
 		return nil, err
 	}
+	c.DiscardFailedRetry = c.DiscardFailedRetry || suspended != nil && l.c.isOvertaken(ctx, suspended)
 	if old, err = l.c.overflows.Context(ctx, old); err != nil {
 		return nil, unread(err)
 	}

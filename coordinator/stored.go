@@ -42,7 +42,7 @@ func (c *Coordinator) Stored() *Stored {
 	if c.config.Lasting {
 		place.Log, place.Number = c.owner.position()
 	}
-	return storedOf(c.config.Store, place, c.owner.replica.State)
+	return storedOf(store.Unmount(c.config.Store), place, c.owner.replica.State)
 }
 
 func storedOf(in store.Store, place consensus.Place, s *state.State) *Stored {

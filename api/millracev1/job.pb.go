@@ -25,56 +25,64 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// When a stream ends.
-type Until int32
+// What a job does about a change since the earlier runs of its bookmark.
+type IfChanged int32
 
 const (
-	// Never.
-	Until_UNTIL_UNSPECIFIED Until = 0
-	// After the data that exists when the job starts.
-	Until_UNTIL_NOW Until = 1
+	// Not valid.
+	IfChanged_IF_CHANGED_UNSPECIFIED IfChanged = 0
+	// Keep the earlier output, and apply the changed job to new input only.
+	IfChanged_IF_CHANGED_KEEP IfChanged = 1
+	// Add all of a changed file's new content to the output.
+	IfChanged_IF_CHANGED_ADD IfChanged = 2
+	// Ignore a changed file until it changes again.
+	IfChanged_IF_CHANGED_SKIP IfChanged = 3
 )
 
-// Enum value maps for Until.
+// Enum value maps for IfChanged.
 var (
-	Until_name = map[int32]string{
-		0: "UNTIL_UNSPECIFIED",
-		1: "UNTIL_NOW",
+	IfChanged_name = map[int32]string{
+		0: "IF_CHANGED_UNSPECIFIED",
+		1: "IF_CHANGED_KEEP",
+		2: "IF_CHANGED_ADD",
+		3: "IF_CHANGED_SKIP",
 	}
-	Until_value = map[string]int32{
-		"UNTIL_UNSPECIFIED": 0,
-		"UNTIL_NOW":         1,
+	IfChanged_value = map[string]int32{
+		"IF_CHANGED_UNSPECIFIED": 0,
+		"IF_CHANGED_KEEP":        1,
+		"IF_CHANGED_ADD":         2,
+		"IF_CHANGED_SKIP":        3,
 	}
 )
 
-func (x Until) Enum() *Until {
-	p := new(Until)
+func (x IfChanged) Enum() *IfChanged {
+	p := new(IfChanged)
 	*p = x
 	return p
 }
 
-func (x Until) String() string {
+func (x IfChanged) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (Until) Descriptor() protoreflect.EnumDescriptor {
+func (IfChanged) Descriptor() protoreflect.EnumDescriptor {
 	return file_millrace_v1_job_proto_enumTypes[0].Descriptor()
 }
 
-func (Until) Type() protoreflect.EnumType {
+func (IfChanged) Type() protoreflect.EnumType {
 	return &file_millrace_v1_job_proto_enumTypes[0]
 }
 
-func (x Until) Number() protoreflect.EnumNumber {
+func (x IfChanged) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use Until.Descriptor instead.
-func (Until) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use IfChanged.Descriptor instead.
+func (IfChanged) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_job_proto_rawDescGZIP(), []int{0}
 }
 
-// What a stream does if unread messages have been deleted.
+// What a job does if unread messages have been deleted.
 type Gap int32
 
 const (
@@ -636,7 +644,17 @@ type JobSpec struct {
 	Speculate *bool `protobuf:"varint,15,opt,name=speculate,proto3,oneof" json:"speculate,omitempty"`
 	// Format options by table: a name from `tables`, or a path as a query has it. The fields are
 	// those of `source`, without its input.
-	TableOptions  map[string]*Source `protobuf:"bytes,20,rep,name=table_options,json=tableOptions,proto3" json:"table_options,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	TableOptions map[string]*Source `protobuf:"bytes,20,rep,name=table_options,json=tableOptions,proto3" json:"table_options,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Read only the input that is new since the earlier runs, and add the result to theirs.
+	Incremental bool `protobuf:"varint,21,opt,name=incremental,proto3" json:"incremental,omitempty"`
+	// The name of the bookmark that says what is done; `--key` sets it. Default: the output names
+	// its bookmark.
+	Bookmark string `protobuf:"bytes,22,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
+	// What to do about changes since the earlier runs: keep accepts a changed query or input, add
+	// reads changed files again, and skip ignores them.
+	IfChanged []IfChanged `protobuf:"varint,23,rep,packed,name=if_changed,json=ifChanged,proto3,enum=millrace.v1.IfChanged" json:"if_changed,omitempty"`
+	// Forget the earlier runs, and read all input. For a folder or a table, `overwrite` does that.
+	StartOver     bool `protobuf:"varint,24,opt,name=start_over,json=startOver,proto3" json:"start_over,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -783,6 +801,34 @@ func (x *JobSpec) GetTableOptions() map[string]*Source {
 	return nil
 }
 
+func (x *JobSpec) GetIncremental() bool {
+	if x != nil {
+		return x.Incremental
+	}
+	return false
+}
+
+func (x *JobSpec) GetBookmark() string {
+	if x != nil {
+		return x.Bookmark
+	}
+	return ""
+}
+
+func (x *JobSpec) GetIfChanged() []IfChanged {
+	if x != nil {
+		return x.IfChanged
+	}
+	return nil
+}
+
+func (x *JobSpec) GetStartOver() bool {
+	if x != nil {
+		return x.StartOver
+	}
+	return false
+}
+
 // The options of a stream: a job whose input never ends.
 type Follow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -795,13 +841,6 @@ type Follow struct {
 	Idle *durationpb.Duration `protobuf:"bytes,3,opt,name=idle,proto3" json:"idle,omitempty"`
 	// When groups are written. Default: final for windows, otherwise changes.
 	Results Results `protobuf:"varint,4,opt,name=results,proto3,enum=millrace.v1.Results" json:"results,omitempty"`
-	// Skip data before this time: 2026-01-31T07:00:00Z, a date, an age such as 7d, or `now`.
-	Since *Since `protobuf:"bytes,5,opt,name=since,proto3" json:"since,omitempty"`
-	// With `now`, stop after the existing data, and print alerts instead of sending them.
-	Until Until `protobuf:"varint,6,opt,name=until,proto3,enum=millrace.v1.Until" json:"until,omitempty"`
-	// What to do if input is gone that the stream still needs, such as messages that Kafka has
-	// deleted. Default: fail.
-	OnGap Gap `protobuf:"varint,7,opt,name=on_gap,json=onGap,proto3,enum=millrace.v1.Gap" json:"on_gap,omitempty"`
 	// Set late records aside. By default they are only counted.
 	KeepLate      bool `protobuf:"varint,8,opt,name=keep_late,json=keepLate,proto3" json:"keep_late,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -866,27 +905,6 @@ func (x *Follow) GetResults() Results {
 	return Results_RESULTS_UNSPECIFIED
 }
 
-func (x *Follow) GetSince() *Since {
-	if x != nil {
-		return x.Since
-	}
-	return nil
-}
-
-func (x *Follow) GetUntil() Until {
-	if x != nil {
-		return x.Until
-	}
-	return Until_UNTIL_UNSPECIFIED
-}
-
-func (x *Follow) GetOnGap() Gap {
-	if x != nil {
-		return x.OnGap
-	}
-	return Gap_GAP_UNSPECIFIED
-}
-
 func (x *Follow) GetKeepLate() bool {
 	if x != nil {
 		return x.KeepLate
@@ -894,7 +912,7 @@ func (x *Follow) GetKeepLate() bool {
 	return false
 }
 
-// The time at which a stream starts to read. A job file has it as one value, such as 7d.
+// The time at which a job starts to read. A job file has it as one value, such as 7d.
 type Since struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Exactly one.
@@ -1011,8 +1029,14 @@ type Source struct {
 	// The base of relative paths in `files`, in `tables` and in queries. Default: the worker's working directory;
 	// `submit` fills in its own.
 	Folder string `protobuf:"bytes,12,opt,name=folder,proto3" json:"folder,omitempty"`
-	// The topics of a stream. Each message is a record.
+	// Topics, in which each message is a record. Without `follow`, the job reads them to their
+	// current end.
 	Kafka *Kafka `protobuf:"bytes,13,opt,name=kafka,proto3" json:"kafka,omitempty"`
+	// Skip data before this time: 2026-01-31T07:00:00Z, a date, an age such as 7d, or `now`.
+	Since *Since `protobuf:"bytes,16,opt,name=since,proto3" json:"since,omitempty"`
+	// What to do if input is gone that the job still needs, such as messages that Kafka has
+	// deleted. Default: fail.
+	OnGap Gap `protobuf:"varint,17,opt,name=on_gap,json=onGap,proto3,enum=millrace.v1.Gap" json:"on_gap,omitempty"`
 	// Overrides detected CSV and JSON types: `price DOUBLE, seen TIMESTAMP`.
 	Types string `protobuf:"bytes,14,opt,name=types,proto3" json:"types,omitempty"`
 	// A regular expression that matches the first line of each record, such as `^>`. It implies the format lines.
@@ -1152,6 +1176,20 @@ func (x *Source) GetKafka() *Kafka {
 		return x.Kafka
 	}
 	return nil
+}
+
+func (x *Source) GetSince() *Since {
+	if x != nil {
+		return x.Since
+	}
+	return nil
+}
+
+func (x *Source) GetOnGap() Gap {
+	if x != nil {
+		return x.OnGap
+	}
+	return Gap_GAP_UNSPECIFIED
 }
 
 func (x *Source) GetTypes() string {
@@ -2850,7 +2888,7 @@ var File_millrace_v1_job_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
-	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19millrace/v1/options.proto\"\xff\a\n" +
+	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19millrace/v1/options.proto\"\xc3\t\n" +
 	"\aJobSpec\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x05R\x04name\x121\n" +
 	"\x06source\x18\x02 \x01(\v2\x13.millrace.v1.SourceB\x04\xc8\xf3\x18\x01R\x06source\x120\n" +
@@ -2868,7 +2906,15 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x06follow\x18\r \x01(\v2\x13.millrace.v1.FollowB\x04\xc8\xf3\x18\x01R\x06follow\x12>\n" +
 	"\x06tables\x18\x0e \x03(\v2 .millrace.v1.JobSpec.TablesEntryB\x04\xc8\xf3\x18\x01R\x06tables\x12'\n" +
 	"\tspeculate\x18\x0f \x01(\bB\x04\xc8\xf3\x18\x04H\x02R\tspeculate\x88\x01\x01\x12Q\n" +
-	"\rtable_options\x18\x14 \x03(\v2&.millrace.v1.JobSpec.TableOptionsEntryB\x04\xc8\xf3\x18\x01R\ftableOptions\x1a9\n" +
+	"\rtable_options\x18\x14 \x03(\v2&.millrace.v1.JobSpec.TableOptionsEntryB\x04\xc8\xf3\x18\x01R\ftableOptions\x12+\n" +
+	"\vincremental\x18\x15 \x01(\bB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\x01R\vincremental\x12&\n" +
+	"\bbookmark\x18\x16 \x01(\tB\n" +
+	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x04\x02R\bbookmark\x12A\n" +
+	"\n" +
+	"if_changed\x18\x17 \x03(\x0e2\x16.millrace.v1.IfChangedB\n" +
+	"\xc8\xf3\x18\x04\xd2\xf3\x18\x02\x04\x02R\tifChanged\x12*\n" +
+	"\n" +
+	"start_over\x18\x18 \x01(\bB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x04\x02(R\tstartOver\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
@@ -2882,7 +2928,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\b_retriesB\t\n" +
 	"\a_weightB\f\n" +
 	"\n" +
-	"_speculate\"\xa9\x03\n" +
+	"_speculate\"\x9a\x02\n" +
 	"\x06Follow\x129\n" +
 	"\alatency\x18\x01 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\alatency\x128\n" +
 	"\x04late\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\n" +
@@ -2890,16 +2936,13 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x04idle\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\n" +
 	"R\x04idle\x129\n" +
 	"\aresults\x18\x04 \x01(\x0e2\x14.millrace.v1.ResultsB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\n" +
-	"R\aresults\x12.\n" +
-	"\x05since\x18\x05 \x01(\v2\x12.millrace.v1.SinceB\x04\xc8\xf3\x18\x01R\x05since\x12.\n" +
-	"\x05until\x18\x06 \x01(\x0e2\x12.millrace.v1.UntilB\x04\xc8\xf3\x18\x01R\x05until\x12-\n" +
-	"\x06on_gap\x18\a \x01(\x0e2\x10.millrace.v1.GapB\x04\xc8\xf3\x18\x01R\x05onGap\x12&\n" +
+	"R\aresults\x12&\n" +
 	"\tkeep_late\x18\b \x01(\bB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\n" +
 	"R\bkeepLate\"}\n" +
 	"\x05Since\x126\n" +
 	"\x04time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampB\x04\xc8\xf3\x18\x01H\x00R\x04time\x123\n" +
 	"\x03age\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x01H\x00R\x03ageB\a\n" +
-	"\x05start\"\xf3\a\n" +
+	"\x05start\"\xe1\b\n" +
 	"\x06Source\x12\x1f\n" +
 	"\x05files\x18\x01 \x03(\tB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\x05files\x12\x1f\n" +
 	"\x05stdin\x18\x02 \x01(\bB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\x05stdin\x12$\n" +
@@ -2915,9 +2958,10 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\bencoding\x18\n" +
 	" \x01(\tB\x0e\xc8\xf3\x18\x01\xd2\xf3\x18\x06\x14\x15\x18\x1e\x1f R\bencoding\x12;\n" +
 	"\x11hive_partitioning\x18\v \x01(\bB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x01\x14H\x01R\x10hivePartitioning\x88\x01\x01\x12!\n" +
-	"\x06folder\x18\f \x01(\tB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\x06folder\x124\n" +
-	"\x05kafka\x18\r \x01(\v2\x12.millrace.v1.KafkaB\n" +
-	"\xc8\xf3\x18\x01\xd2\xf3\x18\x02\x022R\x05kafka\x12\"\n" +
+	"\x06folder\x18\f \x01(\tB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\x06folder\x123\n" +
+	"\x05kafka\x18\r \x01(\v2\x12.millrace.v1.KafkaB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\x05kafka\x126\n" +
+	"\x05since\x18\x10 \x01(\v2\x12.millrace.v1.SinceB\f\xc8\xf3\x18\x01\xd2\xf3\x18\x04\x02\x96\x012R\x05since\x125\n" +
+	"\x06on_gap\x18\x11 \x01(\x0e2\x10.millrace.v1.GapB\f\xc8\xf3\x18\x04\xd2\xf3\x18\x04\x02\x96\x012R\x05onGap\x12\"\n" +
 	"\x05types\x18\x0e \x01(\tB\f\xc8\xf3\x18\x01\xd2\xf3\x18\x04\x14\x15\x16\x18R\x05types\x12.\n" +
 	"\frecord_start\x18\x0f \x01(\tB\v\xc8\xf3\x18\x01\xd2\xf3\x18\x03\x14\x15\x1eR\vrecordStart\x12*\n" +
 	"\ball_text\x18\x14 \x01(\bB\x0f\xc8\xf3\x18\x01\xd2\xf3\x18\a\x14\x15\x16\x18\x1e\x1f R\aallText\x12&\n" +
@@ -2930,11 +2974,12 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x11_max_record_bytesB\x14\n" +
 	"\x12_hive_partitioning\")\n" +
 	"\tValueList\x12\x1c\n" +
-	"\x06values\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x01R\x06values\"\x84\x02\n" +
+	"\x06values\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x01R\x06values\"\x85\x02\n" +
 	"\x05Kafka\x12\x1e\n" +
 	"\abrokers\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x06R\abrokers\x12\x1c\n" +
-	"\x06topics\x18\x02 \x03(\tB\x04\xc8\xf3\x18\x06R\x06topics\x12\x1f\n" +
-	"\x05group\x18\x03 \x01(\tB\t\xc8\xf3\x18\x05\xd2\xf3\x18\x012R\x05group\x12\x16\n" +
+	"\x06topics\x18\x02 \x03(\tB\x04\xc8\xf3\x18\x06R\x06topics\x12 \n" +
+	"\x05group\x18\x03 \x01(\tB\n" +
+	"\xc8\xf3\x18\x05\xd2\xf3\x18\x02\x022R\x05group\x12\x16\n" +
 	"\x03tls\x18\x04 \x01(\bB\x04\xc8\xf3\x18\x06R\x03tls\x12\x18\n" +
 	"\x04user\x18\x05 \x01(\tB\x04\xc8\xf3\x18\x06R\x04user\x12\"\n" +
 	"\tmechanism\x18\x06 \x01(\tB\x04\xc8\xf3\x18\x06R\tmechanism\x12\x1b\n" +
@@ -3071,12 +3116,11 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\vcompression\x18\b \x01(\x0e2\x18.millrace.v1.CompressionB\x04\xc8\xf3\x18\x03R\vcompression\x12\"\n" +
 	"\textension\x18\t \x01(\tB\x04\xc8\xf3\x18\x03R\textension\x12@\n" +
 	"\x0edefault_format\x18\n" +
-	" \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x03R\rdefaultFormat\"\xc7\x01\n" +
+	" \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x03R\rdefaultFormat\"\xc6\x01\n" +
 	"\bBatching\x12#\n" +
 	"\abatches\x18\x01 \x01(\x04B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\abatches\x12#\n" +
-	"\arecords\x18\x02 \x01(\x04B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\arecords\x12 \n" +
-	"\x05bytes\x18\x03 \x01(\x03B\n" +
-	"\xc8\xf3\x18\x02\xd2\xf3\x18\x02\x01\x03R\x05bytes\x12!\n" +
+	"\arecords\x18\x02 \x01(\x04B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\arecords\x12\x1f\n" +
+	"\x05bytes\x18\x03 \x01(\x03B\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x01R\x05bytes\x12!\n" +
 	"\x05files\x18\x04 \x01(\rB\v\xc8\xf3\x18\x02\xd2\xf3\x18\x03\x01\x14\x15R\x05files\x12,\n" +
 	"\n" +
 	"partitions\x18\x05 \x01(\rB\f\xc8\xf3\x18\x04\xd2\xf3\x18\x04\x01\n" +
@@ -3096,10 +3140,12 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x05limit\"U\n" +
 	"\x04Rate\x12\x1a\n" +
 	"\x05calls\x18\x01 \x01(\x01B\x04\xc8\xf3\x18\x04R\x05calls\x121\n" +
-	"\x03per\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\x03per*-\n" +
-	"\x05Until\x12\x15\n" +
-	"\x11UNTIL_UNSPECIFIED\x10\x00\x12\r\n" +
-	"\tUNTIL_NOW\x10\x01*6\n" +
+	"\x03per\x18\x02 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\x03per*e\n" +
+	"\tIfChanged\x12\x1a\n" +
+	"\x16IF_CHANGED_UNSPECIFIED\x10\x00\x12\x13\n" +
+	"\x0fIF_CHANGED_KEEP\x10\x01\x12\x12\n" +
+	"\x0eIF_CHANGED_ADD\x10\x02\x12\x13\n" +
+	"\x0fIF_CHANGED_SKIP\x10\x03*6\n" +
 	"\x03Gap\x12\x13\n" +
 	"\x0fGAP_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bGAP_FAIL\x10\x01\x12\f\n" +
@@ -3166,7 +3212,7 @@ func file_millrace_v1_job_proto_rawDescGZIP() []byte {
 var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
 var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_millrace_v1_job_proto_goTypes = []any{
-	(Until)(0),                    // 0: millrace.v1.Until
+	(IfChanged)(0),                // 0: millrace.v1.IfChanged
 	(Gap)(0),                      // 1: millrace.v1.Gap
 	(Results)(0),                  // 2: millrace.v1.Results
 	(Format)(0),                   // 3: millrace.v1.Format
@@ -3218,20 +3264,20 @@ var file_millrace_v1_job_proto_depIdxs = []int32{
 	11, // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
 	32, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
 	33, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
-	38, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
-	38, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
-	38, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
-	2,  // 13: millrace.v1.Follow.results:type_name -> millrace.v1.Results
-	12, // 14: millrace.v1.Follow.since:type_name -> millrace.v1.Since
-	0,  // 15: millrace.v1.Follow.until:type_name -> millrace.v1.Until
-	1,  // 16: millrace.v1.Follow.on_gap:type_name -> millrace.v1.Gap
-	39, // 17: millrace.v1.Since.time:type_name -> google.protobuf.Timestamp
-	38, // 18: millrace.v1.Since.age:type_name -> google.protobuf.Duration
-	16, // 19: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
-	3,  // 20: millrace.v1.Source.format:type_name -> millrace.v1.Format
-	4,  // 21: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
-	17, // 22: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
-	15, // 23: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
+	0,  // 10: millrace.v1.JobSpec.if_changed:type_name -> millrace.v1.IfChanged
+	38, // 11: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
+	38, // 12: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
+	38, // 13: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
+	2,  // 14: millrace.v1.Follow.results:type_name -> millrace.v1.Results
+	39, // 15: millrace.v1.Since.time:type_name -> google.protobuf.Timestamp
+	38, // 16: millrace.v1.Since.age:type_name -> google.protobuf.Duration
+	16, // 17: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
+	3,  // 18: millrace.v1.Source.format:type_name -> millrace.v1.Format
+	4,  // 19: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
+	17, // 20: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
+	15, // 21: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
+	12, // 22: millrace.v1.Source.since:type_name -> millrace.v1.Since
+	1,  // 23: millrace.v1.Source.on_gap:type_name -> millrace.v1.Gap
 	14, // 24: millrace.v1.Source.lists:type_name -> millrace.v1.ValueList
 	19, // 25: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
 	6,  // 26: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange

@@ -40,7 +40,8 @@ const (
 	JobState_JOB_STATE_COMMITTING JobState = 3
 	// The job has ended, and its result is complete.
 	JobState_JOB_STATE_DONE JobState = 4
-	// The job has ended, and its result lacks the bad records that it has set aside.
+	// The job has ended, and its result lacks the bad records that it has set aside, or other input: see
+	// JobBookmark.leaves_input.
 	JobState_JOB_STATE_PARTIAL JobState = 7
 	// The job, or its latest retry, failed.
 	JobState_JOB_STATE_FAILED JobState = 5
@@ -126,7 +127,7 @@ type Job struct {
 	User string `protobuf:"bytes,11,opt,name=user,proto3" json:"user,omitempty"`
 	// The result is kept, and can be read repeatedly.
 	Kept bool `protobuf:"varint,12,opt,name=kept,proto3" json:"kept,omitempty"`
-	// When the ended job and its result are deleted.
+	// When the ended job and its result are deleted; absent while its bookmark keeps it.
 	Expires *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=expires,proto3" json:"expires,omitempty"`
 	// The size of the kept result.
 	ResultBytes int64 `protobuf:"varint,14,opt,name=result_bytes,json=resultBytes,proto3" json:"result_bytes,omitempty"`
@@ -151,7 +152,12 @@ type Job struct {
 	// The job is a run on the client's own machine. Only the command line sets this.
 	Local bool `protobuf:"varint,50,opt,name=local,proto3" json:"local,omitempty"`
 	// The job's key. Only the command line sets this, for the jobs that this machine has started.
-	Key           string `protobuf:"bytes,51,opt,name=key,proto3" json:"key,omitempty"`
+	Key string `protobuf:"bytes,51,opt,name=key,proto3" json:"key,omitempty"`
+	// The job's bookmark; absent if it has none, or is not planned yet.
+	Bookmark *JobBookmark `protobuf:"bytes,60,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
+	// The ID of an unfinished run of the same incremental job, which the submission has continued. This
+	// job waits for it, and fails with it unless its input has changed.
+	EarlierJob    string `protobuf:"bytes,61,opt,name=earlier_job,json=earlierJob,proto3" json:"earlier_job,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -354,6 +360,138 @@ func (x *Job) GetKey() string {
 	return ""
 }
 
+func (x *Job) GetBookmark() *JobBookmark {
+	if x != nil {
+		return x.Bookmark
+	}
+	return nil
+}
+
+func (x *Job) GetEarlierJob() string {
+	if x != nil {
+		return x.EarlierJob
+	}
+	return ""
+}
+
+// JobBookmark describes a job's commit to its bookmark.
+type JobBookmark struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The bookmark's ID.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// Identifies the commit. It changes whenever the job is planned again.
+	Commit string `protobuf:"bytes,2,opt,name=commit,proto3" json:"commit,omitempty"`
+	// The receipt of the bookmark's last confirmed result.
+	Receipt []byte `protobuf:"bytes,3,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	// The input has nothing new, so the earlier results stay as they are.
+	NothingNew bool `protobuf:"varint,4,opt,name=nothing_new,json=nothingNew,proto3" json:"nothing_new,omitempty"`
+	// The result has totals, which replace the earlier results.
+	ReplacesResult bool `protobuf:"varint,5,opt,name=replaces_result,json=replacesResult,proto3" json:"replaces_result,omitempty"`
+	// The job reads all input, so its result replaces the earlier ones.
+	StartsOver bool `protobuf:"varint,6,opt,name=starts_over,json=startsOver,proto3" json:"starts_over,omitempty"`
+	// The result goes to the client, and counts only after ConfirmResult. That call doesn't clear this field.
+	NeedsConfirmation bool `protobuf:"varint,7,opt,name=needs_confirmation,json=needsConfirmation,proto3" json:"needs_confirmation,omitempty"`
+	// The output lacks some input, such as changed files that wait for `if_changed`. The job's notes name it.
+	LeavesInput bool `protobuf:"varint,8,opt,name=leaves_input,json=leavesInput,proto3" json:"leaves_input,omitempty"`
+	// The job doesn't expire, because the bookmark waits for the records that it has set aside.
+	KeepsJob      bool `protobuf:"varint,9,opt,name=keeps_job,json=keepsJob,proto3" json:"keeps_job,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobBookmark) Reset() {
+	*x = JobBookmark{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobBookmark) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobBookmark) ProtoMessage() {}
+
+func (x *JobBookmark) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobBookmark.ProtoReflect.Descriptor instead.
+func (*JobBookmark) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *JobBookmark) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *JobBookmark) GetCommit() string {
+	if x != nil {
+		return x.Commit
+	}
+	return ""
+}
+
+func (x *JobBookmark) GetReceipt() []byte {
+	if x != nil {
+		return x.Receipt
+	}
+	return nil
+}
+
+func (x *JobBookmark) GetNothingNew() bool {
+	if x != nil {
+		return x.NothingNew
+	}
+	return false
+}
+
+func (x *JobBookmark) GetReplacesResult() bool {
+	if x != nil {
+		return x.ReplacesResult
+	}
+	return false
+}
+
+func (x *JobBookmark) GetStartsOver() bool {
+	if x != nil {
+		return x.StartsOver
+	}
+	return false
+}
+
+func (x *JobBookmark) GetNeedsConfirmation() bool {
+	if x != nil {
+		return x.NeedsConfirmation
+	}
+	return false
+}
+
+func (x *JobBookmark) GetLeavesInput() bool {
+	if x != nil {
+		return x.LeavesInput
+	}
+	return false
+}
+
+func (x *JobBookmark) GetKeepsJob() bool {
+	if x != nil {
+		return x.KeepsJob
+	}
+	return false
+}
+
 // JobStats is a job's progress in numbers.
 type JobStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -410,7 +548,7 @@ type JobStats struct {
 
 func (x *JobStats) Reset() {
 	*x = JobStats{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[1]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -422,7 +560,7 @@ func (x *JobStats) String() string {
 func (*JobStats) ProtoMessage() {}
 
 func (x *JobStats) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[1]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -435,7 +573,7 @@ func (x *JobStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobStats.ProtoReflect.Descriptor instead.
 func (*JobStats) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{1}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *JobStats) GetBatchesDone() int64 {
@@ -607,7 +745,7 @@ type SlowReason struct {
 
 func (x *SlowReason) Reset() {
 	*x = SlowReason{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[2]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -619,7 +757,7 @@ func (x *SlowReason) String() string {
 func (*SlowReason) ProtoMessage() {}
 
 func (x *SlowReason) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[2]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -632,7 +770,7 @@ func (x *SlowReason) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlowReason.ProtoReflect.Descriptor instead.
 func (*SlowReason) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *SlowReason) GetKind() string {
@@ -671,7 +809,7 @@ type Items struct {
 
 func (x *Items) Reset() {
 	*x = Items{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -683,7 +821,7 @@ func (x *Items) String() string {
 func (*Items) ProtoMessage() {}
 
 func (x *Items) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -696,7 +834,7 @@ func (x *Items) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Items.ProtoReflect.Descriptor instead.
 func (*Items) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Items) GetUnit() string {
@@ -741,7 +879,7 @@ type SlotTime struct {
 
 func (x *SlotTime) Reset() {
 	*x = SlotTime{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -753,7 +891,7 @@ func (x *SlotTime) String() string {
 func (*SlotTime) ProtoMessage() {}
 
 func (x *SlotTime) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -766,7 +904,7 @@ func (x *SlotTime) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlotTime.ProtoReflect.Descriptor instead.
 func (*SlotTime) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SlotTime) GetUseful() *durationpb.Duration {
@@ -856,7 +994,7 @@ type SubmitJobRequest struct {
 
 func (x *SubmitJobRequest) Reset() {
 	*x = SubmitJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -868,7 +1006,7 @@ func (x *SubmitJobRequest) String() string {
 func (*SubmitJobRequest) ProtoMessage() {}
 
 func (x *SubmitJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -881,7 +1019,7 @@ func (x *SubmitJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitJobRequest.ProtoReflect.Descriptor instead.
 func (*SubmitJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SubmitJobRequest) GetSpec() *JobSpec {
@@ -987,7 +1125,7 @@ type SubmitJobResponse struct {
 
 func (x *SubmitJobResponse) Reset() {
 	*x = SubmitJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -999,7 +1137,7 @@ func (x *SubmitJobResponse) String() string {
 func (*SubmitJobResponse) ProtoMessage() {}
 
 func (x *SubmitJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1012,7 +1150,7 @@ func (x *SubmitJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitJobResponse.ProtoReflect.Descriptor instead.
 func (*SubmitJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SubmitJobResponse) GetJob() *Job {
@@ -1063,7 +1201,7 @@ type SubmitLargeJobRequest struct {
 
 func (x *SubmitLargeJobRequest) Reset() {
 	*x = SubmitLargeJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1075,7 +1213,7 @@ func (x *SubmitLargeJobRequest) String() string {
 func (*SubmitLargeJobRequest) ProtoMessage() {}
 
 func (x *SubmitLargeJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1088,7 +1226,7 @@ func (x *SubmitLargeJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitLargeJobRequest.ProtoReflect.Descriptor instead.
 func (*SubmitLargeJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SubmitLargeJobRequest) GetSizeBytes() int64 {
@@ -1124,7 +1262,7 @@ type SubmitLargeJobResponse struct {
 
 func (x *SubmitLargeJobResponse) Reset() {
 	*x = SubmitLargeJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1136,7 +1274,7 @@ func (x *SubmitLargeJobResponse) String() string {
 func (*SubmitLargeJobResponse) ProtoMessage() {}
 
 func (x *SubmitLargeJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1149,7 +1287,7 @@ func (x *SubmitLargeJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubmitLargeJobResponse.ProtoReflect.Descriptor instead.
 func (*SubmitLargeJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SubmitLargeJobResponse) GetJob() *Job {
@@ -1204,7 +1342,7 @@ type UploadFileRequest struct {
 
 func (x *UploadFileRequest) Reset() {
 	*x = UploadFileRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1216,7 +1354,7 @@ func (x *UploadFileRequest) String() string {
 func (*UploadFileRequest) ProtoMessage() {}
 
 func (x *UploadFileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1229,7 +1367,7 @@ func (x *UploadFileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadFileRequest.ProtoReflect.Descriptor instead.
 func (*UploadFileRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *UploadFileRequest) GetId() string {
@@ -1269,7 +1407,7 @@ type UploadFileResponse struct {
 
 func (x *UploadFileResponse) Reset() {
 	*x = UploadFileResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1281,7 +1419,7 @@ func (x *UploadFileResponse) String() string {
 func (*UploadFileResponse) ProtoMessage() {}
 
 func (x *UploadFileResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1294,7 +1432,7 @@ func (x *UploadFileResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UploadFileResponse.ProtoReflect.Descriptor instead.
 func (*UploadFileResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{11}
 }
 
 // StartJobRequest names a job.
@@ -1308,7 +1446,7 @@ type StartJobRequest struct {
 
 func (x *StartJobRequest) Reset() {
 	*x = StartJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1320,7 +1458,7 @@ func (x *StartJobRequest) String() string {
 func (*StartJobRequest) ProtoMessage() {}
 
 func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1333,7 +1471,7 @@ func (x *StartJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobRequest.ProtoReflect.Descriptor instead.
 func (*StartJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *StartJobRequest) GetId() string {
@@ -1354,7 +1492,7 @@ type StartJobResponse struct {
 
 func (x *StartJobResponse) Reset() {
 	*x = StartJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1366,7 +1504,7 @@ func (x *StartJobResponse) String() string {
 func (*StartJobResponse) ProtoMessage() {}
 
 func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1379,7 +1517,7 @@ func (x *StartJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJobResponse.ProtoReflect.Descriptor instead.
 func (*StartJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StartJobResponse) GetJob() *Job {
@@ -1403,7 +1541,7 @@ type GetJobRequest struct {
 
 func (x *GetJobRequest) Reset() {
 	*x = GetJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1415,7 +1553,7 @@ func (x *GetJobRequest) String() string {
 func (*GetJobRequest) ProtoMessage() {}
 
 func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1428,7 +1566,7 @@ func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobRequest.ProtoReflect.Descriptor instead.
 func (*GetJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *GetJobRequest) GetId() string {
@@ -1456,7 +1594,7 @@ type GetJobResponse struct {
 
 func (x *GetJobResponse) Reset() {
 	*x = GetJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1468,7 +1606,7 @@ func (x *GetJobResponse) String() string {
 func (*GetJobResponse) ProtoMessage() {}
 
 func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1481,7 +1619,7 @@ func (x *GetJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobResponse.ProtoReflect.Descriptor instead.
 func (*GetJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GetJobResponse) GetJob() *Job {
@@ -1522,7 +1660,7 @@ type ListJobsRequest struct {
 
 func (x *ListJobsRequest) Reset() {
 	*x = ListJobsRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1534,7 +1672,7 @@ func (x *ListJobsRequest) String() string {
 func (*ListJobsRequest) ProtoMessage() {}
 
 func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1547,7 +1685,7 @@ func (x *ListJobsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsRequest.ProtoReflect.Descriptor instead.
 func (*ListJobsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListJobsRequest) GetLimit() uint32 {
@@ -1640,7 +1778,7 @@ type ListJobsResponse struct {
 
 func (x *ListJobsResponse) Reset() {
 	*x = ListJobsResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1652,7 +1790,7 @@ func (x *ListJobsResponse) String() string {
 func (*ListJobsResponse) ProtoMessage() {}
 
 func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1665,7 +1803,7 @@ func (x *ListJobsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobsResponse.ProtoReflect.Descriptor instead.
 func (*ListJobsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListJobsResponse) GetJobs() []*Job {
@@ -1693,7 +1831,7 @@ type WatchJobRequest struct {
 
 func (x *WatchJobRequest) Reset() {
 	*x = WatchJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1705,7 +1843,7 @@ func (x *WatchJobRequest) String() string {
 func (*WatchJobRequest) ProtoMessage() {}
 
 func (x *WatchJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1718,7 +1856,7 @@ func (x *WatchJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchJobRequest.ProtoReflect.Descriptor instead.
 func (*WatchJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WatchJobRequest) GetId() string {
@@ -1739,7 +1877,7 @@ type WatchJobResponse struct {
 
 func (x *WatchJobResponse) Reset() {
 	*x = WatchJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1751,7 +1889,7 @@ func (x *WatchJobResponse) String() string {
 func (*WatchJobResponse) ProtoMessage() {}
 
 func (x *WatchJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1764,7 +1902,7 @@ func (x *WatchJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchJobResponse.ProtoReflect.Descriptor instead.
 func (*WatchJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *WatchJobResponse) GetJob() *Job {
@@ -1787,7 +1925,7 @@ type CancelJobRequest struct {
 
 func (x *CancelJobRequest) Reset() {
 	*x = CancelJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1799,7 +1937,7 @@ func (x *CancelJobRequest) String() string {
 func (*CancelJobRequest) ProtoMessage() {}
 
 func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1812,7 +1950,7 @@ func (x *CancelJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobRequest.ProtoReflect.Descriptor instead.
 func (*CancelJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CancelJobRequest) GetId() string {
@@ -1840,7 +1978,7 @@ type CancelJobResponse struct {
 
 func (x *CancelJobResponse) Reset() {
 	*x = CancelJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1852,7 +1990,7 @@ func (x *CancelJobResponse) String() string {
 func (*CancelJobResponse) ProtoMessage() {}
 
 func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1865,7 +2003,7 @@ func (x *CancelJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelJobResponse.ProtoReflect.Descriptor instead.
 func (*CancelJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CancelJobResponse) GetJob() *Job {
@@ -1886,7 +2024,7 @@ type PauseJobRequest struct {
 
 func (x *PauseJobRequest) Reset() {
 	*x = PauseJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1898,7 +2036,7 @@ func (x *PauseJobRequest) String() string {
 func (*PauseJobRequest) ProtoMessage() {}
 
 func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1911,7 +2049,7 @@ func (x *PauseJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobRequest.ProtoReflect.Descriptor instead.
 func (*PauseJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PauseJobRequest) GetId() string {
@@ -1932,7 +2070,7 @@ type PauseJobResponse struct {
 
 func (x *PauseJobResponse) Reset() {
 	*x = PauseJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1944,7 +2082,7 @@ func (x *PauseJobResponse) String() string {
 func (*PauseJobResponse) ProtoMessage() {}
 
 func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[22]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1957,7 +2095,7 @@ func (x *PauseJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseJobResponse.ProtoReflect.Descriptor instead.
 func (*PauseJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *PauseJobResponse) GetJob() *Job {
@@ -1978,7 +2116,7 @@ type ResumeJobRequest struct {
 
 func (x *ResumeJobRequest) Reset() {
 	*x = ResumeJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1990,7 +2128,7 @@ func (x *ResumeJobRequest) String() string {
 func (*ResumeJobRequest) ProtoMessage() {}
 
 func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[23]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2003,7 +2141,7 @@ func (x *ResumeJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobRequest.ProtoReflect.Descriptor instead.
 func (*ResumeJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ResumeJobRequest) GetId() string {
@@ -2024,7 +2162,7 @@ type ResumeJobResponse struct {
 
 func (x *ResumeJobResponse) Reset() {
 	*x = ResumeJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2036,7 +2174,7 @@ func (x *ResumeJobResponse) String() string {
 func (*ResumeJobResponse) ProtoMessage() {}
 
 func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[24]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2049,7 +2187,7 @@ func (x *ResumeJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeJobResponse.ProtoReflect.Descriptor instead.
 func (*ResumeJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ResumeJobResponse) GetJob() *Job {
@@ -2094,7 +2232,7 @@ type RunningBatch struct {
 
 func (x *RunningBatch) Reset() {
 	*x = RunningBatch{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2106,7 +2244,7 @@ func (x *RunningBatch) String() string {
 func (*RunningBatch) ProtoMessage() {}
 
 func (x *RunningBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[25]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2119,7 +2257,7 @@ func (x *RunningBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunningBatch.ProtoReflect.Descriptor instead.
 func (*RunningBatch) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RunningBatch) GetBatch() uint32 {
@@ -2231,7 +2369,7 @@ type ReadResultRequest struct {
 
 func (x *ReadResultRequest) Reset() {
 	*x = ReadResultRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2243,7 +2381,7 @@ func (x *ReadResultRequest) String() string {
 func (*ReadResultRequest) ProtoMessage() {}
 
 func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[26]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2256,7 +2394,7 @@ func (x *ReadResultRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultRequest.ProtoReflect.Descriptor instead.
 func (*ReadResultRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{26}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReadResultRequest) GetId() string {
@@ -2295,7 +2433,7 @@ type ReadResultResponse struct {
 
 func (x *ReadResultResponse) Reset() {
 	*x = ReadResultResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2307,7 +2445,7 @@ func (x *ReadResultResponse) String() string {
 func (*ReadResultResponse) ProtoMessage() {}
 
 func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[27]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2320,7 +2458,7 @@ func (x *ReadResultResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResultResponse.ProtoReflect.Descriptor instead.
 func (*ReadResultResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{27}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReadResultResponse) GetHeader() *ResultHeader {
@@ -2357,7 +2495,7 @@ type ResultHeader struct {
 
 func (x *ResultHeader) Reset() {
 	*x = ResultHeader{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2369,7 +2507,7 @@ func (x *ResultHeader) String() string {
 func (*ResultHeader) ProtoMessage() {}
 
 func (x *ResultHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[28]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2382,7 +2520,7 @@ func (x *ResultHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResultHeader.ProtoReflect.Descriptor instead.
 func (*ResultHeader) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{28}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ResultHeader) GetFormat() Format {
@@ -2410,7 +2548,7 @@ type RemoveJobRequest struct {
 
 func (x *RemoveJobRequest) Reset() {
 	*x = RemoveJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2422,7 +2560,7 @@ func (x *RemoveJobRequest) String() string {
 func (*RemoveJobRequest) ProtoMessage() {}
 
 func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[29]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2435,7 +2573,7 @@ func (x *RemoveJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobRequest.ProtoReflect.Descriptor instead.
 func (*RemoveJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{29}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RemoveJobRequest) GetId() string {
@@ -2454,7 +2592,7 @@ type RemoveJobResponse struct {
 
 func (x *RemoveJobResponse) Reset() {
 	*x = RemoveJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2466,7 +2604,7 @@ func (x *RemoveJobResponse) String() string {
 func (*RemoveJobResponse) ProtoMessage() {}
 
 func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[30]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2479,7 +2617,419 @@ func (x *RemoveJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveJobResponse.ProtoReflect.Descriptor instead.
 func (*RemoveJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{30}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
+}
+
+// ConfirmResultRequest names a result.
+type ConfirmResultRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The job's ID.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// JobBookmark.commit of the job when it ended.
+	Commit string `protobuf:"bytes,2,opt,name=commit,proto3" json:"commit,omitempty"`
+	// Any data of the client, such as the size of its output file; at most 4 KiB. The next job shows it.
+	Receipt       []byte `protobuf:"bytes,3,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConfirmResultRequest) Reset() {
+	*x = ConfirmResultRequest{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConfirmResultRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConfirmResultRequest) ProtoMessage() {}
+
+func (x *ConfirmResultRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConfirmResultRequest.ProtoReflect.Descriptor instead.
+func (*ConfirmResultRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *ConfirmResultRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *ConfirmResultRequest) GetCommit() string {
+	if x != nil {
+		return x.Commit
+	}
+	return ""
+}
+
+func (x *ConfirmResultRequest) GetReceipt() []byte {
+	if x != nil {
+		return x.Receipt
+	}
+	return nil
+}
+
+// ConfirmResultResponse answers ConfirmResult.
+type ConfirmResultResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConfirmResultResponse) Reset() {
+	*x = ConfirmResultResponse{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConfirmResultResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConfirmResultResponse) ProtoMessage() {}
+
+func (x *ConfirmResultResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConfirmResultResponse.ProtoReflect.Descriptor instead.
+func (*ConfirmResultResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
+}
+
+// Bookmark says what the runs of an incremental job or a stream have done.
+type Bookmark struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The bookmark's ID.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// JobSpec.bookmark; empty if only the output names the bookmark.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// The owner, as in Job.user.
+	User string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
+	// The output of the last commit; empty for a client.
+	Output string `protobuf:"bytes,4,opt,name=output,proto3" json:"output,omitempty"`
+	// The number of commits.
+	Commits uint64 `protobuf:"varint,5,opt,name=commits,proto3" json:"commits,omitempty"`
+	// The time of the last commit; absent before the first.
+	Updated *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=updated,proto3" json:"updated,omitempty"`
+	// The size in the store.
+	SizeBytes int64 `protobuf:"varint,7,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
+	// The newest jobs whose set-aside records it waits for, at most 20.
+	KeptJobs []string `protobuf:"bytes,8,rep,name=kept_jobs,json=keptJobs,proto3" json:"kept_jobs,omitempty"`
+	// The bookmark can't be read. Only `id` and `size_bytes` are set.
+	Damaged bool `protobuf:"varint,9,opt,name=damaged,proto3" json:"damaged,omitempty"`
+	// The bookmark is in a store of the client's own machine. Only the command line sets this.
+	Local         bool `protobuf:"varint,10,opt,name=local,proto3" json:"local,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Bookmark) Reset() {
+	*x = Bookmark{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Bookmark) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Bookmark) ProtoMessage() {}
+
+func (x *Bookmark) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Bookmark.ProtoReflect.Descriptor instead.
+func (*Bookmark) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *Bookmark) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Bookmark) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Bookmark) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *Bookmark) GetOutput() string {
+	if x != nil {
+		return x.Output
+	}
+	return ""
+}
+
+func (x *Bookmark) GetCommits() uint64 {
+	if x != nil {
+		return x.Commits
+	}
+	return 0
+}
+
+func (x *Bookmark) GetUpdated() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Updated
+	}
+	return nil
+}
+
+func (x *Bookmark) GetSizeBytes() int64 {
+	if x != nil {
+		return x.SizeBytes
+	}
+	return 0
+}
+
+func (x *Bookmark) GetKeptJobs() []string {
+	if x != nil {
+		return x.KeptJobs
+	}
+	return nil
+}
+
+func (x *Bookmark) GetDamaged() bool {
+	if x != nil {
+		return x.Damaged
+	}
+	return false
+}
+
+func (x *Bookmark) GetLocal() bool {
+	if x != nil {
+		return x.Local
+	}
+	return false
+}
+
+// ListBookmarksRequest asks for a page of bookmarks.
+type ListBookmarksRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The last ID of the previous page, if any.
+	After         string `protobuf:"bytes,1,opt,name=after,proto3" json:"after,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListBookmarksRequest) Reset() {
+	*x = ListBookmarksRequest{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListBookmarksRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListBookmarksRequest) ProtoMessage() {}
+
+func (x *ListBookmarksRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListBookmarksRequest.ProtoReflect.Descriptor instead.
+func (*ListBookmarksRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *ListBookmarksRequest) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
+}
+
+// ListBookmarksResponse answers ListBookmarks.
+type ListBookmarksResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 500 bookmarks.
+	Bookmarks []*Bookmark `protobuf:"bytes,1,rep,name=bookmarks,proto3" json:"bookmarks,omitempty"`
+	// Another page follows.
+	More          bool `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListBookmarksResponse) Reset() {
+	*x = ListBookmarksResponse{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListBookmarksResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListBookmarksResponse) ProtoMessage() {}
+
+func (x *ListBookmarksResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListBookmarksResponse.ProtoReflect.Descriptor instead.
+func (*ListBookmarksResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *ListBookmarksResponse) GetBookmarks() []*Bookmark {
+	if x != nil {
+		return x.Bookmarks
+	}
+	return nil
+}
+
+func (x *ListBookmarksResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
+// RemoveBookmarkRequest names a bookmark.
+type RemoveBookmarkRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The bookmark's ID.
+	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemoveBookmarkRequest) Reset() {
+	*x = RemoveBookmarkRequest{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemoveBookmarkRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemoveBookmarkRequest) ProtoMessage() {}
+
+func (x *RemoveBookmarkRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemoveBookmarkRequest.ProtoReflect.Descriptor instead.
+func (*RemoveBookmarkRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *RemoveBookmarkRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+// RemoveBookmarkResponse answers RemoveBookmark.
+type RemoveBookmarkResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RemoveBookmarkResponse) Reset() {
+	*x = RemoveBookmarkResponse{}
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RemoveBookmarkResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RemoveBookmarkResponse) ProtoMessage() {}
+
+func (x *RemoveBookmarkResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RemoveBookmarkResponse.ProtoReflect.Descriptor instead.
+func (*RemoveBookmarkResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
 }
 
 // ReadDeadLettersRequest names a job.
@@ -2498,7 +3048,7 @@ type ReadDeadLettersRequest struct {
 
 func (x *ReadDeadLettersRequest) Reset() {
 	*x = ReadDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2510,7 +3060,7 @@ func (x *ReadDeadLettersRequest) String() string {
 func (*ReadDeadLettersRequest) ProtoMessage() {}
 
 func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[31]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2523,7 +3073,7 @@ func (x *ReadDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{31}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ReadDeadLettersRequest) GetId() string {
@@ -2560,7 +3110,7 @@ type ReadDeadLettersResponse struct {
 
 func (x *ReadDeadLettersResponse) Reset() {
 	*x = ReadDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2572,7 +3122,7 @@ func (x *ReadDeadLettersResponse) String() string {
 func (*ReadDeadLettersResponse) ProtoMessage() {}
 
 func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[32]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2585,7 +3135,7 @@ func (x *ReadDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*ReadDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ReadDeadLettersResponse) GetLetters() []*DeadLetter {
@@ -2613,7 +3163,7 @@ type DropDeadLettersRequest struct {
 
 func (x *DropDeadLettersRequest) Reset() {
 	*x = DropDeadLettersRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2625,7 +3175,7 @@ func (x *DropDeadLettersRequest) String() string {
 func (*DropDeadLettersRequest) ProtoMessage() {}
 
 func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2638,7 +3188,7 @@ func (x *DropDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DropDeadLettersRequest) GetId() string {
@@ -2657,7 +3207,7 @@ type DropDeadLettersResponse struct {
 
 func (x *DropDeadLettersResponse) Reset() {
 	*x = DropDeadLettersResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2669,7 +3219,7 @@ func (x *DropDeadLettersResponse) String() string {
 func (*DropDeadLettersResponse) ProtoMessage() {}
 
 func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2682,7 +3232,7 @@ func (x *DropDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*DropDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
 }
 
 // RetryJobRequest names a job, and the changes for the rest of its work. They also hold for later retries.
@@ -2715,7 +3265,7 @@ type RetryJobRequest struct {
 
 func (x *RetryJobRequest) Reset() {
 	*x = RetryJobRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2727,7 +3277,7 @@ func (x *RetryJobRequest) String() string {
 func (*RetryJobRequest) ProtoMessage() {}
 
 func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[35]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2740,7 +3290,7 @@ func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobRequest.ProtoReflect.Descriptor instead.
 func (*RetryJobRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{35}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RetryJobRequest) GetId() string {
@@ -2827,7 +3377,7 @@ type RetryJobResponse struct {
 
 func (x *RetryJobResponse) Reset() {
 	*x = RetryJobResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2839,7 +3389,7 @@ func (x *RetryJobResponse) String() string {
 func (*RetryJobResponse) ProtoMessage() {}
 
 func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[36]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2852,7 +3402,7 @@ func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryJobResponse.ProtoReflect.Descriptor instead.
 func (*RetryJobResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{36}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RetryJobResponse) GetJob() *Job {
@@ -2905,7 +3455,7 @@ type ReadLogsRequest struct {
 
 func (x *ReadLogsRequest) Reset() {
 	*x = ReadLogsRequest{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2917,7 +3467,7 @@ func (x *ReadLogsRequest) String() string {
 func (*ReadLogsRequest) ProtoMessage() {}
 
 func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[37]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2930,7 +3480,7 @@ func (x *ReadLogsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsRequest.ProtoReflect.Descriptor instead.
 func (*ReadLogsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{37}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ReadLogsRequest) GetId() string {
@@ -2967,7 +3517,7 @@ type ReadLogsResponse struct {
 
 func (x *ReadLogsResponse) Reset() {
 	*x = ReadLogsResponse{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2979,7 +3529,7 @@ func (x *ReadLogsResponse) String() string {
 func (*ReadLogsResponse) ProtoMessage() {}
 
 func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[38]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2992,7 +3542,7 @@ func (x *ReadLogsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLogsResponse.ProtoReflect.Descriptor instead.
 func (*ReadLogsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{38}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ReadLogsResponse) GetPage() *LogPage {
@@ -3020,7 +3570,7 @@ type LogPage struct {
 
 func (x *LogPage) Reset() {
 	*x = LogPage{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3032,7 +3582,7 @@ func (x *LogPage) String() string {
 func (*LogPage) ProtoMessage() {}
 
 func (x *LogPage) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[39]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3045,7 +3595,7 @@ func (x *LogPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogPage.ProtoReflect.Descriptor instead.
 func (*LogPage) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{39}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *LogPage) GetEntries() []*LogEntry {
@@ -3076,7 +3626,7 @@ type LogEntry struct {
 
 func (x *LogEntry) Reset() {
 	*x = LogEntry{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3088,7 +3638,7 @@ func (x *LogEntry) String() string {
 func (*LogEntry) ProtoMessage() {}
 
 func (x *LogEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[40]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3101,7 +3651,7 @@ func (x *LogEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogEntry.ProtoReflect.Descriptor instead.
 func (*LogEntry) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{40}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *LogEntry) GetTime() *timestamppb.Timestamp {
@@ -3161,7 +3711,7 @@ type Place struct {
 
 func (x *Place) Reset() {
 	*x = Place{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3173,7 +3723,7 @@ func (x *Place) String() string {
 func (*Place) ProtoMessage() {}
 
 func (x *Place) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[41]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3186,7 +3736,7 @@ func (x *Place) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Place.ProtoReflect.Descriptor instead.
 func (*Place) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{41}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Place) GetFile() string {
@@ -3240,7 +3790,7 @@ type Upload struct {
 
 func (x *Upload) Reset() {
 	*x = Upload{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3252,7 +3802,7 @@ func (x *Upload) String() string {
 func (*Upload) ProtoMessage() {}
 
 func (x *Upload) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[42]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3265,7 +3815,7 @@ func (x *Upload) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Upload.ProtoReflect.Descriptor instead.
 func (*Upload) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{42}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Upload) GetPath() string {
@@ -3344,7 +3894,7 @@ type Column struct {
 
 func (x *Column) Reset() {
 	*x = Column{}
-	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3356,7 +3906,7 @@ func (x *Column) String() string {
 func (*Column) ProtoMessage() {}
 
 func (x *Column) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_service_proto_msgTypes[43]
+	mi := &file_millrace_v1_job_service_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3369,7 +3919,7 @@ func (x *Column) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Column.ProtoReflect.Descriptor instead.
 func (*Column) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{43}
+	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Column) GetName() string {
@@ -3390,7 +3940,7 @@ var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xef\x06\n" +
+	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\"\xc6\a\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12+\n" +
@@ -3417,7 +3967,22 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\vfile_format\x18( \x01(\tR\n" +
 	"fileFormat\x12\x14\n" +
 	"\x05local\x182 \x01(\bR\x05local\x12\x10\n" +
-	"\x03key\x183 \x01(\tR\x03key\"\xb1\a\n" +
+	"\x03key\x183 \x01(\tR\x03key\x124\n" +
+	"\bbookmark\x18< \x01(\v2\x18.millrace.v1.JobBookmarkR\bbookmark\x12\x1f\n" +
+	"\vearlier_job\x18= \x01(\tR\n" +
+	"earlierJob\"\xa9\x02\n" +
+	"\vJobBookmark\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
+	"\x06commit\x18\x02 \x01(\tR\x06commit\x12\x18\n" +
+	"\areceipt\x18\x03 \x01(\fR\areceipt\x12\x1f\n" +
+	"\vnothing_new\x18\x04 \x01(\bR\n" +
+	"nothingNew\x12'\n" +
+	"\x0freplaces_result\x18\x05 \x01(\bR\x0ereplacesResult\x12\x1f\n" +
+	"\vstarts_over\x18\x06 \x01(\bR\n" +
+	"startsOver\x12-\n" +
+	"\x12needs_confirmation\x18\a \x01(\bR\x11needsConfirmation\x12!\n" +
+	"\fleaves_input\x18\b \x01(\bR\vleavesInput\x12\x1b\n" +
+	"\tkeeps_job\x18\t \x01(\bR\bkeepsJob\"\xb1\a\n" +
 	"\bJobStats\x12!\n" +
 	"\fbatches_done\x18\x01 \x01(\x03R\vbatchesDone\x12'\n" +
 	"\x0fbatches_running\x18\x02 \x01(\x03R\x0ebatchesRunning\x12%\n" +
@@ -3576,7 +4141,33 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\acolumns\x18\x02 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\"\"\n" +
 	"\x10RemoveJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x13\n" +
-	"\x11RemoveJobResponse\"t\n" +
+	"\x11RemoveJobResponse\"X\n" +
+	"\x14ConfirmResultRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
+	"\x06commit\x18\x02 \x01(\tR\x06commit\x12\x18\n" +
+	"\areceipt\x18\x03 \x01(\fR\areceipt\"\x17\n" +
+	"\x15ConfirmResultResponse\"\x96\x02\n" +
+	"\bBookmark\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
+	"\x04user\x18\x03 \x01(\tR\x04user\x12\x16\n" +
+	"\x06output\x18\x04 \x01(\tR\x06output\x12\x18\n" +
+	"\acommits\x18\x05 \x01(\x04R\acommits\x124\n" +
+	"\aupdated\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\aupdated\x12\x1d\n" +
+	"\n" +
+	"size_bytes\x18\a \x01(\x03R\tsizeBytes\x12\x1b\n" +
+	"\tkept_jobs\x18\b \x03(\tR\bkeptJobs\x12\x18\n" +
+	"\adamaged\x18\t \x01(\bR\adamaged\x12\x14\n" +
+	"\x05local\x18\n" +
+	" \x01(\bR\x05local\",\n" +
+	"\x14ListBookmarksRequest\x12\x14\n" +
+	"\x05after\x18\x01 \x01(\tR\x05after\"`\n" +
+	"\x15ListBookmarksResponse\x123\n" +
+	"\tbookmarks\x18\x01 \x03(\v2\x15.millrace.v1.BookmarkR\tbookmarks\x12\x12\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"'\n" +
+	"\x15RemoveBookmarkRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"\x18\n" +
+	"\x16RemoveBookmarkResponse\"t\n" +
 	"\x16ReadDeadLettersRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
 	"\aversion\x18\x02 \x01(\x06H\x00R\aversion\x88\x01\x01\x12\x1f\n" +
@@ -3656,7 +4247,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x0eJOB_STATE_DONE\x10\x04\x12\x15\n" +
 	"\x11JOB_STATE_PARTIAL\x10\a\x12\x14\n" +
 	"\x10JOB_STATE_FAILED\x10\x05\x12\x17\n" +
-	"\x13JOB_STATE_CANCELLED\x10\x062\xf6\t\n" +
+	"\x13JOB_STATE_CANCELLED\x10\x062\x81\f\n" +
 	"\n" +
 	"JobService\x12J\n" +
 	"\tSubmitJob\x12\x1d.millrace.v1.SubmitJobRequest\x1a\x1e.millrace.v1.SubmitJobResponse\x12[\n" +
@@ -3676,7 +4267,10 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x0fReadDeadLetters\x12#.millrace.v1.ReadDeadLettersRequest\x1a$.millrace.v1.ReadDeadLettersResponse0\x01\x12\\\n" +
 	"\x0fDropDeadLetters\x12#.millrace.v1.DropDeadLettersRequest\x1a$.millrace.v1.DropDeadLettersResponse\x12G\n" +
 	"\bRetryJob\x12\x1c.millrace.v1.RetryJobRequest\x1a\x1d.millrace.v1.RetryJobResponse\x12I\n" +
-	"\bReadLogs\x12\x1c.millrace.v1.ReadLogsRequest\x1a\x1d.millrace.v1.ReadLogsResponse0\x01B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\bReadLogs\x12\x1c.millrace.v1.ReadLogsRequest\x1a\x1d.millrace.v1.ReadLogsResponse0\x01\x12V\n" +
+	"\rConfirmResult\x12!.millrace.v1.ConfirmResultRequest\x1a\".millrace.v1.ConfirmResultResponse\x12V\n" +
+	"\rListBookmarks\x12!.millrace.v1.ListBookmarksRequest\x1a\".millrace.v1.ListBookmarksResponse\x12Y\n" +
+	"\x0eRemoveBookmark\x12\".millrace.v1.RemoveBookmarkRequest\x1a#.millrace.v1.RemoveBookmarkResponseB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_job_service_proto_rawDescOnce sync.Once
@@ -3691,168 +4285,185 @@ func file_millrace_v1_job_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 55)
 var file_millrace_v1_job_service_proto_goTypes = []any{
 	(JobState)(0),                   // 0: millrace.v1.JobState
 	(*Job)(nil),                     // 1: millrace.v1.Job
-	(*JobStats)(nil),                // 2: millrace.v1.JobStats
-	(*SlowReason)(nil),              // 3: millrace.v1.SlowReason
-	(*Items)(nil),                   // 4: millrace.v1.Items
-	(*SlotTime)(nil),                // 5: millrace.v1.SlotTime
-	(*SubmitJobRequest)(nil),        // 6: millrace.v1.SubmitJobRequest
-	(*SubmitJobResponse)(nil),       // 7: millrace.v1.SubmitJobResponse
-	(*SubmitLargeJobRequest)(nil),   // 8: millrace.v1.SubmitLargeJobRequest
-	(*SubmitLargeJobResponse)(nil),  // 9: millrace.v1.SubmitLargeJobResponse
-	(*UploadFileRequest)(nil),       // 10: millrace.v1.UploadFileRequest
-	(*UploadFileResponse)(nil),      // 11: millrace.v1.UploadFileResponse
-	(*StartJobRequest)(nil),         // 12: millrace.v1.StartJobRequest
-	(*StartJobResponse)(nil),        // 13: millrace.v1.StartJobResponse
-	(*GetJobRequest)(nil),           // 14: millrace.v1.GetJobRequest
-	(*GetJobResponse)(nil),          // 15: millrace.v1.GetJobResponse
-	(*ListJobsRequest)(nil),         // 16: millrace.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),        // 17: millrace.v1.ListJobsResponse
-	(*WatchJobRequest)(nil),         // 18: millrace.v1.WatchJobRequest
-	(*WatchJobResponse)(nil),        // 19: millrace.v1.WatchJobResponse
-	(*CancelJobRequest)(nil),        // 20: millrace.v1.CancelJobRequest
-	(*CancelJobResponse)(nil),       // 21: millrace.v1.CancelJobResponse
-	(*PauseJobRequest)(nil),         // 22: millrace.v1.PauseJobRequest
-	(*PauseJobResponse)(nil),        // 23: millrace.v1.PauseJobResponse
-	(*ResumeJobRequest)(nil),        // 24: millrace.v1.ResumeJobRequest
-	(*ResumeJobResponse)(nil),       // 25: millrace.v1.ResumeJobResponse
-	(*RunningBatch)(nil),            // 26: millrace.v1.RunningBatch
-	(*ReadResultRequest)(nil),       // 27: millrace.v1.ReadResultRequest
-	(*ReadResultResponse)(nil),      // 28: millrace.v1.ReadResultResponse
-	(*ResultHeader)(nil),            // 29: millrace.v1.ResultHeader
-	(*RemoveJobRequest)(nil),        // 30: millrace.v1.RemoveJobRequest
-	(*RemoveJobResponse)(nil),       // 31: millrace.v1.RemoveJobResponse
-	(*ReadDeadLettersRequest)(nil),  // 32: millrace.v1.ReadDeadLettersRequest
-	(*ReadDeadLettersResponse)(nil), // 33: millrace.v1.ReadDeadLettersResponse
-	(*DropDeadLettersRequest)(nil),  // 34: millrace.v1.DropDeadLettersRequest
-	(*DropDeadLettersResponse)(nil), // 35: millrace.v1.DropDeadLettersResponse
-	(*RetryJobRequest)(nil),         // 36: millrace.v1.RetryJobRequest
-	(*RetryJobResponse)(nil),        // 37: millrace.v1.RetryJobResponse
-	(*ReadLogsRequest)(nil),         // 38: millrace.v1.ReadLogsRequest
-	(*ReadLogsResponse)(nil),        // 39: millrace.v1.ReadLogsResponse
-	(*LogPage)(nil),                 // 40: millrace.v1.LogPage
-	(*LogEntry)(nil),                // 41: millrace.v1.LogEntry
-	(*Place)(nil),                   // 42: millrace.v1.Place
-	(*Upload)(nil),                  // 43: millrace.v1.Upload
-	(*Column)(nil),                  // 44: millrace.v1.Column
-	nil,                             // 45: millrace.v1.SubmitJobRequest.RealPathsEntry
-	nil,                             // 46: millrace.v1.RetryJobRequest.EnvEntry
-	nil,                             // 47: millrace.v1.RetryJobRequest.ModulesEntry
-	(*Failure)(nil),                 // 48: millrace.v1.Failure
-	(OutcomeClass)(0),               // 49: millrace.v1.OutcomeClass
-	(*timestamppb.Timestamp)(nil),   // 50: google.protobuf.Timestamp
-	(*Note)(nil),                    // 51: millrace.v1.Note
-	(*Counters)(nil),                // 52: millrace.v1.Counters
-	(*durationpb.Duration)(nil),     // 53: google.protobuf.Duration
-	(*BadRecord)(nil),               // 54: millrace.v1.BadRecord
-	(*StreamStatus)(nil),            // 55: millrace.v1.StreamStatus
-	(*JobSpec)(nil),                 // 56: millrace.v1.JobSpec
-	(LeaseKind)(0),                  // 57: millrace.v1.LeaseKind
-	(Format)(0),                     // 58: millrace.v1.Format
-	(*DeadLetter)(nil),              // 59: millrace.v1.DeadLetter
+	(*JobBookmark)(nil),             // 2: millrace.v1.JobBookmark
+	(*JobStats)(nil),                // 3: millrace.v1.JobStats
+	(*SlowReason)(nil),              // 4: millrace.v1.SlowReason
+	(*Items)(nil),                   // 5: millrace.v1.Items
+	(*SlotTime)(nil),                // 6: millrace.v1.SlotTime
+	(*SubmitJobRequest)(nil),        // 7: millrace.v1.SubmitJobRequest
+	(*SubmitJobResponse)(nil),       // 8: millrace.v1.SubmitJobResponse
+	(*SubmitLargeJobRequest)(nil),   // 9: millrace.v1.SubmitLargeJobRequest
+	(*SubmitLargeJobResponse)(nil),  // 10: millrace.v1.SubmitLargeJobResponse
+	(*UploadFileRequest)(nil),       // 11: millrace.v1.UploadFileRequest
+	(*UploadFileResponse)(nil),      // 12: millrace.v1.UploadFileResponse
+	(*StartJobRequest)(nil),         // 13: millrace.v1.StartJobRequest
+	(*StartJobResponse)(nil),        // 14: millrace.v1.StartJobResponse
+	(*GetJobRequest)(nil),           // 15: millrace.v1.GetJobRequest
+	(*GetJobResponse)(nil),          // 16: millrace.v1.GetJobResponse
+	(*ListJobsRequest)(nil),         // 17: millrace.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),        // 18: millrace.v1.ListJobsResponse
+	(*WatchJobRequest)(nil),         // 19: millrace.v1.WatchJobRequest
+	(*WatchJobResponse)(nil),        // 20: millrace.v1.WatchJobResponse
+	(*CancelJobRequest)(nil),        // 21: millrace.v1.CancelJobRequest
+	(*CancelJobResponse)(nil),       // 22: millrace.v1.CancelJobResponse
+	(*PauseJobRequest)(nil),         // 23: millrace.v1.PauseJobRequest
+	(*PauseJobResponse)(nil),        // 24: millrace.v1.PauseJobResponse
+	(*ResumeJobRequest)(nil),        // 25: millrace.v1.ResumeJobRequest
+	(*ResumeJobResponse)(nil),       // 26: millrace.v1.ResumeJobResponse
+	(*RunningBatch)(nil),            // 27: millrace.v1.RunningBatch
+	(*ReadResultRequest)(nil),       // 28: millrace.v1.ReadResultRequest
+	(*ReadResultResponse)(nil),      // 29: millrace.v1.ReadResultResponse
+	(*ResultHeader)(nil),            // 30: millrace.v1.ResultHeader
+	(*RemoveJobRequest)(nil),        // 31: millrace.v1.RemoveJobRequest
+	(*RemoveJobResponse)(nil),       // 32: millrace.v1.RemoveJobResponse
+	(*ConfirmResultRequest)(nil),    // 33: millrace.v1.ConfirmResultRequest
+	(*ConfirmResultResponse)(nil),   // 34: millrace.v1.ConfirmResultResponse
+	(*Bookmark)(nil),                // 35: millrace.v1.Bookmark
+	(*ListBookmarksRequest)(nil),    // 36: millrace.v1.ListBookmarksRequest
+	(*ListBookmarksResponse)(nil),   // 37: millrace.v1.ListBookmarksResponse
+	(*RemoveBookmarkRequest)(nil),   // 38: millrace.v1.RemoveBookmarkRequest
+	(*RemoveBookmarkResponse)(nil),  // 39: millrace.v1.RemoveBookmarkResponse
+	(*ReadDeadLettersRequest)(nil),  // 40: millrace.v1.ReadDeadLettersRequest
+	(*ReadDeadLettersResponse)(nil), // 41: millrace.v1.ReadDeadLettersResponse
+	(*DropDeadLettersRequest)(nil),  // 42: millrace.v1.DropDeadLettersRequest
+	(*DropDeadLettersResponse)(nil), // 43: millrace.v1.DropDeadLettersResponse
+	(*RetryJobRequest)(nil),         // 44: millrace.v1.RetryJobRequest
+	(*RetryJobResponse)(nil),        // 45: millrace.v1.RetryJobResponse
+	(*ReadLogsRequest)(nil),         // 46: millrace.v1.ReadLogsRequest
+	(*ReadLogsResponse)(nil),        // 47: millrace.v1.ReadLogsResponse
+	(*LogPage)(nil),                 // 48: millrace.v1.LogPage
+	(*LogEntry)(nil),                // 49: millrace.v1.LogEntry
+	(*Place)(nil),                   // 50: millrace.v1.Place
+	(*Upload)(nil),                  // 51: millrace.v1.Upload
+	(*Column)(nil),                  // 52: millrace.v1.Column
+	nil,                             // 53: millrace.v1.SubmitJobRequest.RealPathsEntry
+	nil,                             // 54: millrace.v1.RetryJobRequest.EnvEntry
+	nil,                             // 55: millrace.v1.RetryJobRequest.ModulesEntry
+	(*Failure)(nil),                 // 56: millrace.v1.Failure
+	(OutcomeClass)(0),               // 57: millrace.v1.OutcomeClass
+	(*timestamppb.Timestamp)(nil),   // 58: google.protobuf.Timestamp
+	(*Note)(nil),                    // 59: millrace.v1.Note
+	(*Counters)(nil),                // 60: millrace.v1.Counters
+	(*durationpb.Duration)(nil),     // 61: google.protobuf.Duration
+	(*BadRecord)(nil),               // 62: millrace.v1.BadRecord
+	(*StreamStatus)(nil),            // 63: millrace.v1.StreamStatus
+	(*JobSpec)(nil),                 // 64: millrace.v1.JobSpec
+	(LeaseKind)(0),                  // 65: millrace.v1.LeaseKind
+	(Format)(0),                     // 66: millrace.v1.Format
+	(*DeadLetter)(nil),              // 67: millrace.v1.DeadLetter
 }
 var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Job.state:type_name -> millrace.v1.JobState
-	48, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
-	49, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
-	2,  // 3: millrace.v1.Job.stats:type_name -> millrace.v1.JobStats
-	50, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
-	50, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
-	51, // 6: millrace.v1.Job.notes:type_name -> millrace.v1.Note
-	50, // 7: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
-	50, // 8: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
-	52, // 9: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
-	53, // 10: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
-	53, // 11: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
-	53, // 12: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
-	53, // 13: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
-	54, // 14: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
-	5,  // 15: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
-	4,  // 16: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
-	26, // 17: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
-	3,  // 18: millrace.v1.JobStats.reasons:type_name -> millrace.v1.SlowReason
-	55, // 19: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
-	53, // 20: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
-	53, // 21: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
-	53, // 22: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
-	53, // 23: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
-	53, // 24: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
-	53, // 25: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
-	56, // 26: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	53, // 27: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
-	43, // 28: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	50, // 29: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
-	45, // 30: millrace.v1.SubmitJobRequest.real_paths:type_name -> millrace.v1.SubmitJobRequest.RealPathsEntry
-	1,  // 31: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
-	37, // 32: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
-	1,  // 33: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
-	37, // 34: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
-	1,  // 35: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 36: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
-	0,  // 37: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
-	1,  // 38: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
-	1,  // 39: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 40: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 41: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 42: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	57, // 43: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	42, // 44: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	53, // 45: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	53, // 46: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	53, // 47: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	29, // 48: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	58, // 49: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	44, // 50: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	59, // 51: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	56, // 52: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
-	46, // 53: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
-	47, // 54: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
-	43, // 55: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
-	56, // 56: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
-	1,  // 57: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	40, // 58: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	41, // 59: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	50, // 60: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
-	6,  // 61: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
-	8,  // 62: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
-	10, // 63: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
-	12, // 64: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	14, // 65: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	16, // 66: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	18, // 67: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	20, // 68: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	22, // 69: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	24, // 70: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	27, // 71: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	30, // 72: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	32, // 73: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	34, // 74: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	36, // 75: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	38, // 76: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	7,  // 77: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	9,  // 78: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
-	11, // 79: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	13, // 80: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	15, // 81: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	17, // 82: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	19, // 83: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	21, // 84: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	23, // 85: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	25, // 86: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	28, // 87: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	31, // 88: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	33, // 89: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	35, // 90: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	37, // 91: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	39, // 92: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	77, // [77:93] is the sub-list for method output_type
-	61, // [61:77] is the sub-list for method input_type
-	61, // [61:61] is the sub-list for extension type_name
-	61, // [61:61] is the sub-list for extension extendee
-	0,  // [0:61] is the sub-list for field type_name
+	56, // 1: millrace.v1.Job.failure:type_name -> millrace.v1.Failure
+	57, // 2: millrace.v1.Job.failure_class:type_name -> millrace.v1.OutcomeClass
+	3,  // 3: millrace.v1.Job.stats:type_name -> millrace.v1.JobStats
+	58, // 4: millrace.v1.Job.submitted:type_name -> google.protobuf.Timestamp
+	58, // 5: millrace.v1.Job.ended:type_name -> google.protobuf.Timestamp
+	59, // 6: millrace.v1.Job.notes:type_name -> millrace.v1.Note
+	58, // 7: millrace.v1.Job.expires:type_name -> google.protobuf.Timestamp
+	58, // 8: millrace.v1.Job.finish_by:type_name -> google.protobuf.Timestamp
+	2,  // 9: millrace.v1.Job.bookmark:type_name -> millrace.v1.JobBookmark
+	60, // 10: millrace.v1.JobStats.counters:type_name -> millrace.v1.Counters
+	61, // 11: millrace.v1.JobStats.batch_time:type_name -> google.protobuf.Duration
+	61, // 12: millrace.v1.JobStats.delay_time:type_name -> google.protobuf.Duration
+	61, // 13: millrace.v1.JobStats.elapsed:type_name -> google.protobuf.Duration
+	61, // 14: millrace.v1.JobStats.remaining:type_name -> google.protobuf.Duration
+	62, // 15: millrace.v1.JobStats.skipped:type_name -> millrace.v1.BadRecord
+	6,  // 16: millrace.v1.JobStats.slot_time:type_name -> millrace.v1.SlotTime
+	5,  // 17: millrace.v1.JobStats.items:type_name -> millrace.v1.Items
+	27, // 18: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
+	4,  // 19: millrace.v1.JobStats.reasons:type_name -> millrace.v1.SlowReason
+	63, // 20: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
+	61, // 21: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
+	61, // 22: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
+	61, // 23: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
+	61, // 24: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
+	61, // 25: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
+	61, // 26: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
+	64, // 27: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	61, // 28: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	51, // 29: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
+	58, // 30: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	53, // 31: millrace.v1.SubmitJobRequest.real_paths:type_name -> millrace.v1.SubmitJobRequest.RealPathsEntry
+	1,  // 32: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
+	45, // 33: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	1,  // 34: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
+	45, // 35: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	1,  // 36: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 37: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
+	0,  // 38: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
+	1,  // 39: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
+	1,  // 40: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 41: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 42: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 43: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
+	65, // 44: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	50, // 45: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	61, // 46: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	61, // 47: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	61, // 48: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	30, // 49: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	66, // 50: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	52, // 51: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	58, // 52: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
+	35, // 53: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
+	67, // 54: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	64, // 55: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
+	54, // 56: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
+	55, // 57: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
+	51, // 58: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
+	64, // 59: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
+	1,  // 60: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
+	48, // 61: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	49, // 62: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	58, // 63: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	7,  // 64: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
+	9,  // 65: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
+	11, // 66: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
+	13, // 67: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
+	15, // 68: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	17, // 69: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	19, // 70: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	21, // 71: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	23, // 72: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	25, // 73: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	28, // 74: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	31, // 75: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	40, // 76: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	42, // 77: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	44, // 78: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	46, // 79: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	33, // 80: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
+	36, // 81: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
+	38, // 82: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
+	8,  // 83: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	10, // 84: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	12, // 85: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	14, // 86: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	16, // 87: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	18, // 88: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	20, // 89: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	22, // 90: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	24, // 91: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	26, // 92: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	29, // 93: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	32, // 94: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	41, // 95: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	43, // 96: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	45, // 97: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	47, // 98: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	34, // 99: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
+	37, // 100: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
+	39, // 101: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
+	83, // [83:102] is the sub-list for method output_type
+	64, // [64:83] is the sub-list for method input_type
+	64, // [64:64] is the sub-list for extension type_name
+	64, // [64:64] is the sub-list for extension extendee
+	0,  // [0:64] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_service_proto_init() }
@@ -3863,14 +4474,14 @@ func file_millrace_v1_job_service_proto_init() {
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_note_proto_init()
 	file_millrace_v1_status_proto_init()
-	file_millrace_v1_job_service_proto_msgTypes[31].OneofWrappers = []any{}
+	file_millrace_v1_job_service_proto_msgTypes[39].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_service_proto_rawDesc), len(file_millrace_v1_job_service_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   47,
+			NumMessages:   55,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

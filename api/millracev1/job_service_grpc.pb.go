@@ -37,6 +37,9 @@ const (
 	JobService_DropDeadLetters_FullMethodName = "/millrace.v1.JobService/DropDeadLetters"
 	JobService_RetryJob_FullMethodName        = "/millrace.v1.JobService/RetryJob"
 	JobService_ReadLogs_FullMethodName        = "/millrace.v1.JobService/ReadLogs"
+	JobService_ConfirmResult_FullMethodName   = "/millrace.v1.JobService/ConfirmResult"
+	JobService_ListBookmarks_FullMethodName   = "/millrace.v1.JobService/ListBookmarks"
+	JobService_RemoveBookmark_FullMethodName  = "/millrace.v1.JobService/RemoveBookmark"
 )
 
 // JobServiceClient is the client API for JobService service.
@@ -48,6 +51,9 @@ type JobServiceClient interface {
 	// SubmitJob adds a job. A repeated key returns the existing job, and retries it if it is incomplete, with
 	// the new limits, labels, variables, Python modules and uploaded programs. INVALID_ARGUMENT: the key's job
 	// differs in another field, or is a stream and differs in any.
+	//
+	// A bookmark has one job at a time: FAILED_PRECONDITION names the job that still runs. See also
+	// Job.earlier_job.
 	//
 	// The request may have 1 MiB, and about 8,000 messages or 60,000 strings in its lists. Send a
 	// larger one with SubmitLargeJob. Above 4 MiB, gRPC itself refuses any request with
@@ -102,6 +108,15 @@ type JobServiceClient interface {
 	// ReadLogs streams the standard error of a job's programs, roughly in time order. Logs are kept
 	// as long as the job.
 	ReadLogs(ctx context.Context, in *ReadLogsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadLogsResponse], error)
+	// ConfirmResult tells an incremental job that its client has stored the whole result. Only then does its
+	// input count as done. The call may be repeated. FAILED_PRECONDITION: the job was retried, or another
+	// job has changed the bookmark; discard the result.
+	ConfirmResult(ctx context.Context, in *ConfirmResultRequest, opts ...grpc.CallOption) (*ConfirmResultResponse, error)
+	// ListBookmarks returns the bookmarks that the caller may see, by ID.
+	ListBookmarks(ctx context.Context, in *ListBookmarksRequest, opts ...grpc.CallOption) (*ListBookmarksResponse, error)
+	// RemoveBookmark deletes a bookmark and the jobs that it keeps, but not its output.
+	// FAILED_PRECONDITION: a job that uses it has not ended.
+	RemoveBookmark(ctx context.Context, in *RemoveBookmarkRequest, opts ...grpc.CallOption) (*RemoveBookmarkResponse, error)
 }
 
 type jobServiceClient struct {
@@ -314,6 +329,36 @@ func (c *jobServiceClient) ReadLogs(ctx context.Context, in *ReadLogsRequest, op
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type JobService_ReadLogsClient = grpc.ServerStreamingClient[ReadLogsResponse]
 
+func (c *jobServiceClient) ConfirmResult(ctx context.Context, in *ConfirmResultRequest, opts ...grpc.CallOption) (*ConfirmResultResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ConfirmResultResponse)
+	err := c.cc.Invoke(ctx, JobService_ConfirmResult_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *jobServiceClient) ListBookmarks(ctx context.Context, in *ListBookmarksRequest, opts ...grpc.CallOption) (*ListBookmarksResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListBookmarksResponse)
+	err := c.cc.Invoke(ctx, JobService_ListBookmarks_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *jobServiceClient) RemoveBookmark(ctx context.Context, in *RemoveBookmarkRequest, opts ...grpc.CallOption) (*RemoveBookmarkResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RemoveBookmarkResponse)
+	err := c.cc.Invoke(ctx, JobService_RemoveBookmark_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // JobServiceServer is the server API for JobService service.
 // All implementations must embed UnimplementedJobServiceServer
 // for forward compatibility.
@@ -323,6 +368,9 @@ type JobServiceServer interface {
 	// SubmitJob adds a job. A repeated key returns the existing job, and retries it if it is incomplete, with
 	// the new limits, labels, variables, Python modules and uploaded programs. INVALID_ARGUMENT: the key's job
 	// differs in another field, or is a stream and differs in any.
+	//
+	// A bookmark has one job at a time: FAILED_PRECONDITION names the job that still runs. See also
+	// Job.earlier_job.
 	//
 	// The request may have 1 MiB, and about 8,000 messages or 60,000 strings in its lists. Send a
 	// larger one with SubmitLargeJob. Above 4 MiB, gRPC itself refuses any request with
@@ -377,6 +425,15 @@ type JobServiceServer interface {
 	// ReadLogs streams the standard error of a job's programs, roughly in time order. Logs are kept
 	// as long as the job.
 	ReadLogs(*ReadLogsRequest, grpc.ServerStreamingServer[ReadLogsResponse]) error
+	// ConfirmResult tells an incremental job that its client has stored the whole result. Only then does its
+	// input count as done. The call may be repeated. FAILED_PRECONDITION: the job was retried, or another
+	// job has changed the bookmark; discard the result.
+	ConfirmResult(context.Context, *ConfirmResultRequest) (*ConfirmResultResponse, error)
+	// ListBookmarks returns the bookmarks that the caller may see, by ID.
+	ListBookmarks(context.Context, *ListBookmarksRequest) (*ListBookmarksResponse, error)
+	// RemoveBookmark deletes a bookmark and the jobs that it keeps, but not its output.
+	// FAILED_PRECONDITION: a job that uses it has not ended.
+	RemoveBookmark(context.Context, *RemoveBookmarkRequest) (*RemoveBookmarkResponse, error)
 	mustEmbedUnimplementedJobServiceServer()
 }
 
@@ -434,6 +491,15 @@ func (UnimplementedJobServiceServer) RetryJob(context.Context, *RetryJobRequest)
 }
 func (UnimplementedJobServiceServer) ReadLogs(*ReadLogsRequest, grpc.ServerStreamingServer[ReadLogsResponse]) error {
 	return status.Error(codes.Unimplemented, "method ReadLogs not implemented")
+}
+func (UnimplementedJobServiceServer) ConfirmResult(context.Context, *ConfirmResultRequest) (*ConfirmResultResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ConfirmResult not implemented")
+}
+func (UnimplementedJobServiceServer) ListBookmarks(context.Context, *ListBookmarksRequest) (*ListBookmarksResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListBookmarks not implemented")
+}
+func (UnimplementedJobServiceServer) RemoveBookmark(context.Context, *RemoveBookmarkRequest) (*RemoveBookmarkResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RemoveBookmark not implemented")
 }
 func (UnimplementedJobServiceServer) mustEmbedUnimplementedJobServiceServer() {}
 func (UnimplementedJobServiceServer) testEmbeddedByValue()                    {}
@@ -694,6 +760,60 @@ func _JobService_ReadLogs_Handler(srv interface{}, stream grpc.ServerStream) err
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type JobService_ReadLogsServer = grpc.ServerStreamingServer[ReadLogsResponse]
 
+func _JobService_ConfirmResult_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ConfirmResultRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(JobServiceServer).ConfirmResult(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: JobService_ConfirmResult_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(JobServiceServer).ConfirmResult(ctx, req.(*ConfirmResultRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _JobService_ListBookmarks_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListBookmarksRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(JobServiceServer).ListBookmarks(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: JobService_ListBookmarks_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(JobServiceServer).ListBookmarks(ctx, req.(*ListBookmarksRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _JobService_RemoveBookmark_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RemoveBookmarkRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(JobServiceServer).RemoveBookmark(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: JobService_RemoveBookmark_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(JobServiceServer).RemoveBookmark(ctx, req.(*RemoveBookmarkRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // JobService_ServiceDesc is the grpc.ServiceDesc for JobService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -740,6 +860,18 @@ var JobService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RetryJob",
 			Handler:    _JobService_RetryJob_Handler,
+		},
+		{
+			MethodName: "ConfirmResult",
+			Handler:    _JobService_ConfirmResult_Handler,
+		},
+		{
+			MethodName: "ListBookmarks",
+			Handler:    _JobService_ListBookmarks_Handler,
+		},
+		{
+			MethodName: "RemoveBookmark",
+			Handler:    _JobService_RemoveBookmark_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -102,10 +102,12 @@ const (
 	Scope_SCOPE_UNSPECIFIED Scope = 0
 	// A job without `follow`. A stream reads its tables in this way too.
 	Scope_SCOPE_JOB_FINITE Scope = 1
+	// A job with `source.kafka`.
+	Scope_SCOPE_JOB_TOPICS Scope = 150
+	// A job with `incremental`.
+	Scope_SCOPE_JOB_INCREMENTAL Scope = 4
 	// A job with `follow`.
 	Scope_SCOPE_JOB_STREAM Scope = 2
-	// A stream with `follow.until`.
-	Scope_SCOPE_JOB_STREAM_UNTIL Scope = 3
 	// A query. In this group, a field outside `stages` needs one such stage in the job.
 	Scope_SCOPE_STEP_SQL Scope = 10
 	// A program.
@@ -149,35 +151,37 @@ const (
 // Enum value maps for Scope.
 var (
 	Scope_name = map[int32]string{
-		0:  "SCOPE_UNSPECIFIED",
-		1:  "SCOPE_JOB_FINITE",
-		2:  "SCOPE_JOB_STREAM",
-		3:  "SCOPE_JOB_STREAM_UNTIL",
-		10: "SCOPE_STEP_SQL",
-		11: "SCOPE_STEP_COMMAND",
-		12: "SCOPE_STEP_FUNCTION",
-		13: "SCOPE_STEP_PYTHON",
-		14: "SCOPE_STEP_PYTHON_BATCHES",
-		15: "SCOPE_STEP_SORTED",
-		20: "SCOPE_INPUT_FILES",
-		21: "SCOPE_INPUT_STDIN",
-		22: "SCOPE_INPUT_RECORDS",
-		23: "SCOPE_INPUT_RANGE",
-		24: "SCOPE_INPUT_KAFKA",
-		30: "SCOPE_FORMAT_LINES",
-		31: "SCOPE_FORMAT_CSV",
-		32: "SCOPE_FORMAT_JSON",
-		40: "SCOPE_OUTPUT_CLIENT",
-		41: "SCOPE_OUTPUT_FILES",
-		42: "SCOPE_OUTPUT_KAFKA",
-		50: "SCOPE_UNDER_SOURCE",
-		51: "SCOPE_UNDER_SINK",
+		0:   "SCOPE_UNSPECIFIED",
+		1:   "SCOPE_JOB_FINITE",
+		150: "SCOPE_JOB_TOPICS",
+		4:   "SCOPE_JOB_INCREMENTAL",
+		2:   "SCOPE_JOB_STREAM",
+		10:  "SCOPE_STEP_SQL",
+		11:  "SCOPE_STEP_COMMAND",
+		12:  "SCOPE_STEP_FUNCTION",
+		13:  "SCOPE_STEP_PYTHON",
+		14:  "SCOPE_STEP_PYTHON_BATCHES",
+		15:  "SCOPE_STEP_SORTED",
+		20:  "SCOPE_INPUT_FILES",
+		21:  "SCOPE_INPUT_STDIN",
+		22:  "SCOPE_INPUT_RECORDS",
+		23:  "SCOPE_INPUT_RANGE",
+		24:  "SCOPE_INPUT_KAFKA",
+		30:  "SCOPE_FORMAT_LINES",
+		31:  "SCOPE_FORMAT_CSV",
+		32:  "SCOPE_FORMAT_JSON",
+		40:  "SCOPE_OUTPUT_CLIENT",
+		41:  "SCOPE_OUTPUT_FILES",
+		42:  "SCOPE_OUTPUT_KAFKA",
+		50:  "SCOPE_UNDER_SOURCE",
+		51:  "SCOPE_UNDER_SINK",
 	}
 	Scope_value = map[string]int32{
 		"SCOPE_UNSPECIFIED":         0,
 		"SCOPE_JOB_FINITE":          1,
+		"SCOPE_JOB_TOPICS":          150,
+		"SCOPE_JOB_INCREMENTAL":     4,
 		"SCOPE_JOB_STREAM":          2,
-		"SCOPE_JOB_STREAM_UNTIL":    3,
 		"SCOPE_STEP_SQL":            10,
 		"SCOPE_STEP_COMMAND":        11,
 		"SCOPE_STEP_FUNCTION":       12,
@@ -272,12 +276,13 @@ const file_millrace_v1_options_proto_rawDesc = "" +
 	"\x13OPTION_CLASS_OUTPUT\x10\x03\x12\x16\n" +
 	"\x12OPTION_CLASS_LIMIT\x10\x04\x12\x16\n" +
 	"\x12OPTION_CLASS_LABEL\x10\x05\x12\x1a\n" +
-	"\x16OPTION_CLASS_INHERITED\x10\x06*\xa9\x04\n" +
+	"\x16OPTION_CLASS_INHERITED\x10\x06*\xbf\x04\n" +
 	"\x05Scope\x12\x15\n" +
 	"\x11SCOPE_UNSPECIFIED\x10\x00\x12\x14\n" +
-	"\x10SCOPE_JOB_FINITE\x10\x01\x12\x14\n" +
-	"\x10SCOPE_JOB_STREAM\x10\x02\x12\x1a\n" +
-	"\x16SCOPE_JOB_STREAM_UNTIL\x10\x03\x12\x12\n" +
+	"\x10SCOPE_JOB_FINITE\x10\x01\x12\x15\n" +
+	"\x10SCOPE_JOB_TOPICS\x10\x96\x01\x12\x19\n" +
+	"\x15SCOPE_JOB_INCREMENTAL\x10\x04\x12\x14\n" +
+	"\x10SCOPE_JOB_STREAM\x10\x02\x12\x12\n" +
 	"\x0eSCOPE_STEP_SQL\x10\n" +
 	"\x12\x16\n" +
 	"\x12SCOPE_STEP_COMMAND\x10\v\x12\x17\n" +

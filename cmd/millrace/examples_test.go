@@ -250,13 +250,13 @@ func TestExampleSensors(t *testing.T) {
 	if lines := strings.Count(want.stdout, "\n"); lines != 1+2*4 {
 		t.Fatalf("two sensors in 20 minutes have %d lines", lines)
 	}
-	w.done(w.run("run", "-q", "--until", "now", "examples/sensors/job.yaml"), want.stdout)
+	w.done(w.run("run", "-q", "--dry-run", "examples/sensors/job.yaml"), want.stdout)
 }
 
 func TestExampleAlert(t *testing.T) {
 	needSQL(t)
 	w := atRoot(t)
-	got := w.run("run", "-q", "--until", "now", "examples/alert/job.yaml")
+	got := w.run("run", "-q", "--dry-run", "examples/alert/job.yaml")
 	alerts := regexp.MustCompile(`"status":"(\w+)".*?"service":"(\w+)".*?"since":"(.*?)"`).FindAllStringSubmatch(got.stdout, -1)
 	if len(alerts) != 2 || alerts[0][1] != "firing" || alerts[1][1] != "resolved" || alerts[0][2] != "search" || alerts[1][3] != "2026-03-01T08:03:00Z" {
 		t.Errorf("%+v", got)

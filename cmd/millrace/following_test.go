@@ -8,7 +8,6 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 )
 
 // A query gives the same result over a pipe that ends, a growing file, and fixed files.
@@ -23,7 +22,7 @@ func TestFollowedInput(t *testing.T) {
 	query := "SELECT time_bucket(INTERVAL '1 min', ts) AS t, count(*) AS n, sum(n) AS sum FROM input GROUP BY t ORDER BY t"
 	want := w.run("run", "-q", "--sql", query, "log.json")
 	for name, args := range map[string][]string{
-		"files": {"--until", "now", "log.json"},
+		"files": {"--follow", "--dry-run", "log.json"},
 		"pipe":  {"--follow", "--format", "json", "-"},
 	} {
 		cmd := w.command(append([]string{"run", "-q", "--sql", query}, args...)...)
@@ -49,11 +48,11 @@ func TestFollowedSurprises(t *testing.T) {
 	}{
 		"columns in another order": {
 			files: map[string]string{"a.csv": "x,y\n1,2\n", "b.csv": "y,x\n20,10\n"},
-			args:  []string{"--until", "now", "--sql", "SELECT sum(x) AS x, sum(y) AS y FROM input", "--results", "final", "a.csv", "b.csv"}, stdout: "x,y\n11,22\n",
+			args:  []string{"--follow", "--dry-run", "--sql", "SELECT sum(x) AS x, sum(y) AS y FROM input", "--results", "final", "a.csv", "b.csv"}, stdout: "x,y\n11,22\n",
 		},
 		"the file's name": {
 			files: map[string]string{"a.json": "{\"n\":1}\n{\"n\":2}\n", "b.json": "{\"n\":3}\n"},
-			args:  []string{"--until", "now", "--sql", "SELECT filename, sum(n) AS n FROM input GROUP BY filename ORDER BY filename", "--results", "final", "a.json", "b.json"}, stdout: "filename,n\na.json,3\nb.json,3\n",
+			args:  []string{"--follow", "--dry-run", "--sql", "SELECT filename, sum(n) AS n FROM input GROUP BY filename ORDER BY filename", "--results", "final", "a.json", "b.json"}, stdout: "filename,n\na.json,3\nb.json,3\n",
 		},
 		"a record that is too long": {
 			args: []string{"--follow", "--format", "json", "--max-record", "1MiB", "--sql", "SELECT a FROM input", "-"}, stdin: "{\"a\":1}\n" + long + "\n{\"a\":2}\n",
@@ -61,24 +60,24 @@ func TestFollowedSurprises(t *testing.T) {
 		},
 		"a rotated log, of which some is packed": {
 			files: map[string]string{"a.json.1": gzipped(t, `{"n":1}`+"\n"+`{"n":2}`), "a.json": `{"n":3}` + "\n"},
-			args:  []string{"--until", "now", "--format", "json", "--sql", "SELECT sum(n) AS n FROM input", "--results", "final", "a.json.1", "a.json"}, stdout: "n\n6\n",
+			args:  []string{"--follow", "--dry-run", "--format", "json", "--sql", "SELECT sum(n) AS n FROM input", "--results", "final", "a.json.1", "a.json"}, stdout: "n\n6\n",
 		},
 		"no newline at the end": {
-			files: map[string]string{"a.json": `{"n":7}`}, args: []string{"--until", "now", "--sql", "SELECT n FROM input", "a.json"}, stdout: "n\n7\n",
+			files: map[string]string{"a.json": `{"n":7}`}, args: []string{"--follow", "--dry-run", "--sql", "SELECT n FROM input", "a.json"}, stdout: "n\n7\n",
 		},
 		"byte order marks": {
 			files: map[string]string{"a.csv": "\ufeffid,n\r\n1,1\r\n", "b.csv": "\ufeffn,id\r\n2,20\r\n"},
-			args:  []string{"--until", "now", "--sql", "SELECT id, n FROM input", "a.csv", "b.csv"}, stdout: "id,n\n1,1\n20,2\n",
+			args:  []string{"--follow", "--dry-run", "--sql", "SELECT id, n FROM input", "a.csv", "b.csv"}, stdout: "id,n\n1,1\n20,2\n",
 		},
 		"a byte order mark in a pipe": {
 			args: []string{"--follow", "--format", "lines", "--sql", "SELECT length(line) AS n FROM input", "-"}, stdin: "\ufeffa\nbc", stdout: "n\n1\n2\n",
 		},
 		"another encoding": {
 			files: map[string]string{"a.csv": "gr\xf6\xdfe,n\n\xe4,1\n", "b.csv": "gr\xf6\xdfe,n\n\xfc,2\n"},
-			args:  []string{"--until", "now", "--encoding", "latin-1", "--sql", "SELECT größe AS g, n FROM input", "a.csv", "b.csv"}, stdout: "g,n\nä,1\nü,2\n",
+			args:  []string{"--follow", "--dry-run", "--encoding", "latin-1", "--sql", "SELECT größe AS g, n FROM input", "a.csv", "b.csv"}, stdout: "g,n\nä,1\nü,2\n",
 		},
 		"an encoding with long newlines": {
-			files: map[string]string{"a.csv": "a\x00\n\x00"}, args: []string{"--until", "now", "--encoding", "utf-16", "--sql", "SELECT 1 FROM input", "a.csv"},
+			files: map[string]string{"a.csv": "a\x00\n\x00"}, args: []string{"--follow", "--dry-run", "--encoding", "utf-16", "--sql", "SELECT 1 FROM input", "a.csv"},
 			status: 1, said: []string{"text in utf-16 can't be followed"},
 		},
 		"a pipe without a format": {
@@ -86,17 +85,17 @@ func TestFollowedSurprises(t *testing.T) {
 			status: 1, said: []string{"standard input was read as lines of text: set its format with --format csv"},
 		},
 		"JSON in a log": {
-			files: map[string]string{"a.log": "{\"id\":1}\n"}, args: []string{"--until", "now", "--sql", "SELECT id FROM input", "a.log"},
+			files: map[string]string{"a.log": "{\"id\":1}\n"}, args: []string{"--follow", "--dry-run", "--sql", "SELECT id FROM input", "a.log"},
 			status: 1, said: []string{"the input was read as lines of text"},
 		},
 		"windows that overlap": {
 			files: map[string]string{"a.json": `{"t":"2026-01-01 00:00:05"}` + "\n" + `{"t":"2026-01-01 00:00:15"}` + "\n", "hop.yaml": `
 source: {files: [a.json]}
-follow: {until: now, late: 11s}
+follow: {late: 11s}
 stages:
   - sql: SELECT *, unnest([time_bucket(INTERVAL '10 s', t), time_bucket(INTERVAL '10 s', t) - INTERVAL '10 s']) AS starts FROM input
   - sql: SELECT time_bucket(INTERVAL '10 s', starts) AS start, count(*) AS n FROM input GROUP BY start ORDER BY start
-`}, args: []string{"hop.yaml"}, stdout: "start,n\n2025-12-31 23:59:50,1\n2026-01-01 00:00:00,2\n2026-01-01 00:00:10,1\n",
+`}, args: []string{"--dry-run", "hop.yaml"}, stdout: "start,n\n2025-12-31 23:59:50,1\n2026-01-01 00:00:00,2\n2026-01-01 00:00:10,1\n",
 		},
 	}
 	for name, test := range tests {
@@ -128,21 +127,6 @@ func (w *world) parts(folder string) []string {
 	return all
 }
 
-// A stream that has failed or changed continues after its last results.
-func TestFollowingGoesOn(t *testing.T) {
-	needSQL(t)
-	good := "{\"a\":1}\n{\"a\":2}\n"
-	w := parallel(t, map[string]string{"in.json": good + strings.Repeat("{\"a\":3}\n", 300_000) + "{\"a\":oh}\n{\"a\":4}\n"})
-	again := func(sql string, more ...string) outcome {
-		return w.run(append([]string{"run", "-q", "--store", "store", "--until", "now", "-o", "out", "--output-format", "json", "--sql", sql, "in.json"}, more...)...)
-	}
-	w.fails(again("SELECT a FROM input WHERE a <> 3", "--max-bad", "0"), "a bad record in in.json at offset 2400016")
-	w.done(again("SELECT a, 'new' AS b FROM input WHERE a <> 3", "--allow-bad"), "")
-	if got, want := fmt.Sprint(w.parts("out")), `[{"a":1,"b":"new"} {"a":2,"b":"new"} {"a":4,"b":"new"}]`; got != want {
-		t.Errorf("%s, want %s", got, want)
-	}
-}
-
 // When a job replaces another on a cluster, each window is emitted once, with all of its records.
 func TestUpdate(t *testing.T) {
 	needSQL(t)
@@ -164,12 +148,13 @@ sink: {format: csv, files: {folder: out, every: 1s}}
 	}
 	old := c.begin("old.yaml")
 	c.eventually("the first windows are emitted", func() bool { return len(w.parts("out")) > 0 })
-	next := c.run("update", old, "new.yaml", "--until", "now")
+	next := c.run("update", old, "new.yaml")
 	if next.status != 0 {
 		t.Fatalf("update: %+v", next)
 	}
-	c.ends(strings.TrimSpace(next.stdout), "done")
 	c.ends(old, "cancelled")
+	w.shell(`echo '{"ts":"2026-01-01 02:00:00"}' >> log.json`)
+	c.eventually("the last window is emitted", func() bool { return slices.Contains(w.parts("out"), "01:39:00,60") })
 	lines := slices.DeleteFunc(w.parts("out"), func(word string) bool { return word == "t,n" || word == "2026-01-01" })
 	if len(lines) != 100 || lines[0] != "00:00:00,60" || lines[99] != "01:39:00,60" || len(slices.Compact(lines)) != 100 {
 		t.Errorf("%d windows: %q", len(lines), lines)
@@ -193,104 +178,22 @@ func TestWorkersConnectOnlyWhereAllowed(t *testing.T) {
 	}
 }
 
-// Each run with --until now and --store reads only the records that earlier runs have not.
-func TestRunsReadOnlyNewRecords(t *testing.T) {
-	needSQL(t)
-	w := parallel(t, map[string]string{"a.json": "{\"n\":1}\n"})
-	run := func(column string) outcome {
-		return w.run("run", "-q", "--store", "store", "--until", "now", "--sql", "SELECT "+column+" FROM input", "*.json")
-	}
-	w.done(run("n"), "n\n1\n")
-	w.done(run("n"), "")
-	w.fails(run("typo"), "typo")
-	w.write("b.json", "{\"n\":2}\n{\"n\":")
-	w.want(run("n"), 0, "n\n2\n", "left for a later run")
-	w.write("b.json", "{\"n\":2}\n{\"n\":3}\n")
-	w.done(run("n"), "n\n3\n")
-	w.write("b.json", "{\"n\":2}\n{\"n\":4}\n") // overwritten in place
-	w.done(run("n"), "n\n2\n4\n")
-}
-
-// Only the first run starts at --since. Later runs keep its totals.
-func TestRunsApplySinceOnce(t *testing.T) {
-	needSQL(t)
-	const record = `{"k":"a"}` + "\n"
-	w := parallel(t, map[string]string{"a.json": record})
-	args := []string{"run", "-q", "--store", "store", "--since", "1h", "--until", "now", "--sql", "SELECT k, count(*) AS n FROM input GROUP BY k", "*.json"}
-	w.done(w.run(args...), "k,n\na,1\n")
-	w.write("b.json", record)
-	w.done(w.run(args...), "k,n\na,2\n")
-}
-
-// A record for a window that an earlier run wrote is late, and the run reports it.
-func TestRunsReportLateRecords(t *testing.T) {
-	needSQL(t)
-	const record = `{"ts":"2020-01-01 00:00:01"}` + "\n"
-	w := parallel(t, map[string]string{"a.json": record})
-	args := []string{"run", "-q", "--store", "store", "--until", "now", "--sql", "SELECT time_bucket(INTERVAL '1 min', ts) AS t, count(*) AS n FROM input GROUP BY t", "*.json"}
-	w.done(w.run(args...), "t,n\n2020-01-01 00:00:00,1\n")
-	w.write("b.json", record)
-	w.want(w.run(args...), 0, "", "1 late record was dropped")
-}
-
-// A program runs once for each file, and gets exactly the bytes that earlier runs have not had.
-func TestRunsGiveProgramsWholeFiles(t *testing.T) {
-	log := strings.Repeat("line\n", 2_000_000)
-	w := parallel(t, map[string]string{"in/a": "abc", "in/b": log + "unfin", "in/c": "\xff\xd8\xff\xe0\x00\n\x01"})
-	run := func() outcome {
-		return w.run("run", "-q", "--store", "store", "--until", "now", "--shell", "--command", "wc -c | tr -d ' '", "in/*")
-	}
-	w.want(run(), 0, "10000000\n", "left for a later run")
-	w.write("in/b", log+"unfinished\n")
-	for _, name := range []string{"in/a", "in/c"} {
-		if err := os.Chtimes(w.path(name), time.Time{}, time.Now().Add(-time.Hour)); err != nil {
-			t.Fatal(err)
-		}
-	}
-	w.done(run(), "3\n11\n7\n")
-	w.done(run(), "")
-}
-
-// A fresh binary file waits, even if it ends with much text, as a PDF does.
-func TestRunsCutNoBinaryFile(t *testing.T) {
-	w := parallel(t, map[string]string{"a": "line\n", "b": "\x00" + strings.Repeat("line\n", 20_000) + "end"})
-	w.want(w.run("run", "-q", "--store", "store", "--until", "now", "--shell", "--command", "wc -c | tr -d ' '", "a", "b"), 0, "5\n", "left for a later run")
-}
-
-func TestRunsRepeatEachFilesOwnHeader(t *testing.T) {
-	w := parallel(t, map[string]string{"a.csv": "k,v\n1,a\n", "b.csv": "v,k\nb,2\n"})
-	args := []string{"run", "-q", "--store", "store", "--until", "now", "--command", "cat", "*.csv"}
-	w.done(w.run(args...), "k,v\n1,a\nv,k\nb,2\n")
-	w.write("a.csv", "k,v\n1,a\n3,c\n")
-	w.write("b.csv", "v,k\nb,2\nd,4\n")
-	w.done(w.run(args...), "k,v\n3,c\nv,k\nd,4\n")
-}
-
 func TestCutFilesKeepTheirOwnHeaders(t *testing.T) {
 	w := parallel(t, map[string]string{"a.csv": "k,v\n1,a\n", "b.csv": "v,k\nb,2\n"})
-	got := w.run("run", "-q", "--until", "now", "--batch-bytes", "1MiB", "--command", "cat", "*.csv")
+	got := w.run("run", "-q", "--follow", "--dry-run", "--command", "cat", "*.csv")
 	if !strings.Contains(got.stdout, w.read("a.csv")) || !strings.Contains(got.stdout, w.read("b.csv")) {
 		t.Errorf("%+v", got)
 	}
-}
-
-// Each run adds a file to the partitions that it has rows for, and reports only its own files.
-func TestRunsWritePartitions(t *testing.T) {
-	needSQL(t)
-	w := parallel(t, map[string]string{"a.csv": "k,n\na,1\nb,2\na,3\n"})
-	args := []string{"run", "--store", "store", "--until", "now", "--sql", "FROM input", "*.csv", "-o", "out", "--partition-by", "k"}
-	w.want(w.run(args...), 0, "", "wrote 2 files (10 B)")
-	w.want(w.run(args...), 0, "", "wrote 0 B")
-	w.write("b.csv", "k,n\nb,4\n")
-	w.want(w.run(args...), 0, "", "wrote 1 file (4 B)")
-	w.done(w.run("run", "-q", "SELECT k, n FROM input ORDER BY n", "out"), "k,n\na,1\nb,2\na,3\nb,4\n")
 }
 
 // A stream says why it waits, also with --quiet.
 func TestStreamExplainsAnUnreachableSink(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, map[string]string{"a.json": "{\"id\":1}\n"})
-	cmd := w.command("run", "-q", "--follow", "SELECT id FROM input", "a.json", "-o", "postgres://me@127.0.0.1:1/db?table=t")
+	args := []string{"run", "-q", "--follow", "--format=json", "SELECT id FROM input", "-o", "postgres://me@127.0.0.1:1/db?table=t"}
+	w.fails(w.run(append(args, "a.json")...), "connect to PostgreSQL") // it can't find its bookmark
+	cmd := w.command(append(args, "-")...)
+	cmd.Stdin = strings.NewReader("{\"id\":1}\n")
 	said, err := cmd.StderrPipe()
 	if err == nil {
 		err = cmd.Start()

@@ -108,7 +108,7 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 			}
 			b.Put("in/1.csv", threeRecords(1))
 			killed = w.killAtRequest(b, slices.Concat(args, flags), at.text, at.n)
-			if at.text == "-entry-" { // no copy is under way
+			if at.text == "/state-" { // no copy is under way
 				for _, key := range b.Keys("out/k=") {
 					w.write(key, b.Get(key))
 					b.Remove(key)
@@ -125,7 +125,7 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 			w.take()
 			w.holds("taken", recordsOf(3))
 			w.holds("out", "")
-			if left := b.Keys("state/runs/incremental-job"); len(left) > 0 {
+			if left := b.Keys("state/runs/index/outputs"); len(left) > 0 {
 				t.Errorf("left in the store: %v", left)
 			}
 		})
@@ -134,9 +134,9 @@ func TestIncrementalRunIsKilledAtEachStepWithABucket(t *testing.T) {
 	for _, toBucket := range []bool{false, true} {
 		t.Run(fmt.Sprint("output in the bucket=", toBucket), func(t *testing.T) {
 			t.Parallel()
-			steps := []step{{"-entry-", 2}, {"-entry-", 3}, {"-entry-", 4}}
+			steps := []step{{"/data-", 1}, {"/state-", 1}, {"/state-", 2}, {"/state-", 3}}
 			if toBucket {
-				steps = []step{{".output-", 1}, {"copy ", 1}, {"copy ", 3}, {"-entry-", 3}}
+				steps = []step{{"/state-", 1}, {"copy ", 1}, {"copy ", 3}, {"/state-", 2}}
 			}
 			for _, at := range steps {
 				if !check(t, toBucket, at) {
@@ -189,12 +189,15 @@ func TestIncrementalRunIsKilledAtEachRename(t *testing.T) {
 		w.holds("out", "")
 	}
 
-	// Output that is deleted after its commit is not lost in silence.
+	// Output that is deleted during its commit is made again.
 	killAt("out/k=0")
-	if err := os.RemoveAll(w.path(filepath.Join("out", w.list("out")[1]))); err != nil { // it follows _SUCCESS
-		t.Fatal(err)
+	staging, _ := filepath.Glob(w.path("out/_millrace*"))
+	if len(staging) == 0 || os.RemoveAll(staging[0]) != nil {
+		t.Fatalf("can't delete the staged output: %v", staging)
 	}
-	w.fails(w.run(args...), "is committed, but its output is not in place", "--overwrite")
+	w.done(w.run(args...), "")
+	w.take()
+	w.holds("taken", recordsOf(files))
 	w.done(w.run(append(args, "--overwrite")...), "")
 	w.holds("out", recordsOf(files))
 	w.keepsNoJob()
@@ -204,21 +207,25 @@ func TestIncrementalRunIsKilledAtEachRename(t *testing.T) {
 func TestOvertakenIncrementalRunLeavesNothingInABucket(t *testing.T) {
 	t.Parallel()
 	server := storetest.NewBucket(t, "gs").Server
-	for _, delayed := range []string{".input", "_millrace"} {
+	for _, delayed := range []string{"/data-", "_millrace"} {
 		w, b := place(t, map[string]string{"in/a.txt": "a\n"}), server.NewBucket(t)
 		args := []string{"run", "--incremental", "--store", b.URL("state"), "--command", "cat", "in", "-o", b.URL("out/")}
 		w.env = b.Env()
 		var overtaken atomic.Bool
 		b.Hook(func(r storetest.Request) storetest.Fault {
 			if storetest.Is(storetest.Write)(r) && strings.Contains(r.String(), delayed) && !overtaken.Swap(true) {
-				b.Remove(b.Keys("state/runs/incremental-lease")[0])
+				for _, lease := range b.Keys("state/runs/index/locks/") {
+					if !strings.Contains(lease, "-1.") { // the bookmark's, and not the record's
+						b.Remove(lease)
+					}
+				}
 				w.done(w.run(args...), "")
 			}
 			return storetest.Fault{}
 		})
-		w.fails(w.run(args...), "has taken")
-		if left := append(b.Keys("state/runs/incremental-job"), b.Keys("out/")...); len(left) != 2 {
-			t.Errorf("%s: want one file and _SUCCESS: %v", delayed, left)
+		w.fails(w.run(args...), "another job has changed the bookmark")
+		if left := b.Keys("out/"); len(left) != 3 {
+			t.Errorf("%s: want one file, a marker and _SUCCESS: %v", delayed, left)
 		}
 	}
 }

@@ -62,10 +62,10 @@ func TestStoredRunsNoticeANewVersionInABucket(t *testing.T) {
 	b.PutAll(map[string]string{"in/1.txt": "a\n", "in/2.txt": "b\n"})
 	stored := []string{"run", "--store", "progress", "--key", "k", "--slots", "1", "--retries", "0", "--command", "grep a {}", b.URL("in"), "-o", "out/"}
 	w.fails(w.run(stored...))
-	w.done(w.run(incrementally("--command", "cat", b.URL("in"), b.URL("later/*"))...), "a\nb\n")
+	w.done(w.run(printingNew("--command", "cat", b.URL("in"), b.URL("later/*"))...), "a\nb\n")
 	b.Put("in/2.txt", "a\n")
 	w.fails(w.run(stored...), "the input has changed")
-	w.done(w.run(incrementally("--command", "cat", b.URL("in"))...), "", "skipped 1 file that has changed")
+	w.want(w.run(printingNew("--command", "cat", b.URL("in"))...), 1, "", "left out 1 file")
 }
 
 func TestIncrementalRunsIntoPostgres(t *testing.T) {
@@ -91,7 +91,7 @@ func TestIncrementalRunsIntoPostgres(t *testing.T) {
 	}
 	run("", 0, "1")
 	w.write("in/2.csv", "x\n2\n")
-	run("ALTER TABLE t ADD CONSTRAINT small CHECK (x < 2)", 1, "1") // it fails after the entry
+	run("ALTER TABLE t ADD CONSTRAINT small CHECK (x < 2)", 1, "1") // it fails in its commit
 	w.write("in/3.csv", "x\n3\n")
 	run("ALTER TABLE t DROP CONSTRAINT small", 0, "1 2 3")
 	w.write("in/1.csv", "x\n10\n")

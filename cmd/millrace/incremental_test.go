@@ -8,6 +8,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -17,11 +18,14 @@ func incrementally(args ...string) []string {
 	return append([]string{"run", "--incremental", "--store", "state"}, args...)
 }
 
-// tree returns the contents of all files below a folder, by their relative paths.
+// printingNew is incrementally for a result on standard output.
+func printingNew(args ...string) []string { return incrementally(append(args, "--key", "k")...) }
+
+// tree returns the contents of all files below a folder, by their relative paths. It leaves out markers of bookmarks.
 func (w *world) tree(folder string) map[string]string {
 	files := map[string]string{}
 	_ = fs.WalkDir(os.DirFS(w.path(folder)), ".", func(name string, entry fs.DirEntry, err error) error {
-		if err == nil && !entry.IsDir() {
+		if err == nil && !entry.IsDir() && !strings.HasPrefix(name, "_bookmark-") {
 			files[name] = w.read(filepath.Join(folder, name))
 		}
 		return nil // a missing folder has no files
@@ -39,14 +43,40 @@ func (w *world) holds(folder, want string) {
 	}
 }
 
-// keepsNoJob checks that the store has only the entries of its journal.
+// keepsNoJob checks that no record in the store waits for a retry.
 func (w *world) keepsNoJob() {
 	w.Helper()
-	for _, name := range w.list("state/runs") {
-		if !strings.Contains(name, "-entry-") {
-			w.Errorf("%s is left in the store", name)
-		}
+	if got := w.run("list", "--store", "state", "--json"); got.status != 0 || regexp.MustCompile(`"retriable":\s*true`).MatchString(got.stdout) {
+		w.Errorf("a job is left in the store: %+v", got)
 	}
+}
+
+// advisedRetry returns the arguments of the retry that a run has advised.
+func (w *world) advisedRetry(got outcome) []string {
+	w.Helper()
+	advice := regexp.MustCompile(`millrace (retry \w+-1 --store state)`).FindStringSubmatch(got.stderr)
+	if advice == nil || got.status != 1 {
+		w.Fatalf("no retry is advised: %+v", got)
+	}
+	return strings.Fields(advice[1])
+}
+
+func TestIncrementalRunsSurviveLinksMovesAndALostStore(t *testing.T) {
+	w := parallel(t, map[string]string{"v1/in/a.txt": "a\n"})
+	w.program, w.env = "/bin/sh", []string{"SELF=" + millrace}
+	sh := func(script string) outcome {
+		return w.run("-c", `r() { "$SELF" run --incremental --store st --command cat -o out/ "$@"; }; `+script)
+	}
+	w.done(sh(`ln -s v1 link; cd link; r in && r "$PWD/in"`), "", "nothing new")
+	w.done(sh("mv v1 v2; cd v2; echo b >in/b.txt; r in"), "")
+	w.holds("v2/out", "a b")
+
+	w.want(sh("cd v2; echo cc >in/a.txt; r in --allow-bad"), 1, "", "--if-changed add")
+	w.done(sh("cd v2; r in --if-changed keep,add"), "")
+	w.fails(sh("cd v2; rm -r st; r in --append"), "not in this store", "--overwrite")
+	w.holds("v2/out", "a b cc")
+	w.done(sh("cd v2; r in --overwrite"), "")
+	w.holds("v2/out", "b cc")
 }
 
 func TestIncrementalRuns(t *testing.T) {
@@ -54,7 +84,7 @@ func TestIncrementalRuns(t *testing.T) {
 	run := func(command string, more ...string) outcome { // the input holds the output and the store
 		return w.run(incrementally(append(more, "--command", command, ".", "-o", "out/")...)...)
 	}
-	w.done(run("cat {}"), "", "has no files yet")
+	w.done(run("cat {}"), "", "nothing new")
 	w.write("a.txt", "a\n")
 	w.done(run("cat {}"), "", "wrote 1 file")
 	w.write("deep/b.txt", "b\n")
@@ -73,12 +103,12 @@ func TestIncrementalRuns(t *testing.T) {
 		t.Errorf("no summary: %+v", got)
 	}
 	w.write("a.txt", "aa\n")
-	w.done(run("cat {}", "-q"), "", "skipped 1 file that has changed", "a.txt")
+	w.want(run("cat {}", "-q"), 1, "", "left out 1 file", "a.txt")
 	w.fails(run("false", "--overwrite", "--retries", "0"))
 	w.holds("out", "a b")
 
-	w.want(run("tr a-z A-Z"), 2, "", "the query or command has changed", "--if-changed keep")
-	w.done(run("tr a-z A-Z", "--if-changed", "keep"), "")
+	w.fails(run("tr a-z A-Z"), "the query or command has changed", "--if-changed keep")
+	w.done(run("tr a-z A-Z", "--if-changed", "keep", "--if-changed", "skip"), "")
 	w.write("c.txt", "c\n")
 	w.done(run("tr a-z A-Z"), "")
 	w.holds("out", "C a b")
@@ -94,20 +124,22 @@ func TestIncrementalRuns(t *testing.T) {
 func TestIncrementalRefusals(t *testing.T) {
 	w := parallel(t, map[string]string{"in/a.txt": "a\n"})
 	for args, said := range map[string]string{
-		"-":                        "needs files",
-		"::: 1 2":                  "needs files",
-		"in --follow":              "--until now",
-		"in -o all.csv":            "name a folder",
-		"in -o in/":                "lies in the output folder",
-		". -o in/ --overwrite":     "holds files of the input",
-		"in -o ./":                 "--store lies in the output folder",
-		"none -o out/ --overwrite": "would only delete",
-		"in -o out/ --partition-by a --overwrite-partitions": "would delete what earlier runs",
+		"- -o out/":                        "can't tell what is new",
+		"in --follow -o out/":              "not streams",
+		"in -o all.csv":                    "--key",
+		"in -o in/ --append":               "lies in the output folder",
+		". -o in/ --overwrite":             "holds files of the input",
+		"in -o ./":                         "which is in the output folder",
+		"none -o out/ --overwrite":         "would only delete",
+		"in -o out/ --if-changed add,skip": "choose one",
+		"in -o out/ --partition-by a --overwrite-partitions": "would delete rows",
 	} {
-		w.want(w.run(incrementally(strings.Fields("--command cat "+args)...)...), 2, "", said)
+		if got := w.run(incrementally(strings.Fields("--command cat " + args)...)...); got.status == 0 || !strings.Contains(got.stderr, said) {
+			t.Errorf("%s: %+v", args, got)
+		}
 	}
-	w.want(w.run("run", "--incremental", "--command", "cat", "in"), 2, "", "add --store")
-	w.want(w.run("submit", "--incremental", "--command", "cat", "in"), 2, "", "use millrace run --incremental")
+	w.holds("in", "a")
+	w.want(w.run("submit", "--incremental", "--key", "k", "--command", "cat", "in"), 2, "", "add --wait")
 }
 
 func TestIncrementalOutputNames(t *testing.T) {
@@ -119,7 +151,7 @@ func TestIncrementalOutputNames(t *testing.T) {
 	w.write("in/x/a.txt", "changed\n")
 	w.done(w.run(args...), "", "wrote 1 file")
 	w.write("in/x/a.log", "c\n")
-	w.want(w.run(args...), 2, "", "which an earlier run has written")
+	w.fails(w.run(args...), "which an earlier run has written")
 	if got := w.tree("out"); !maps.Equal(got, map[string]string{"x/a.out": "changed\n", "y/a.out": "b\n", "_SUCCESS": ""}) {
 		t.Error(got)
 	}
@@ -133,26 +165,25 @@ func TestIncrementalQueryKeepsItsColumns(t *testing.T) {
 		"users.csv":          "id,name\n1,Ada\n2,Bob\n" + strings.Repeat("9,Eve\n", 100),
 	})
 	const header = "name,price,b,r,m,n\n"
-	args := incrementally("SELECT name, price, tag.b, rare + 1 AS r, typeof(month) AS m, n FROM 'users.csv' JOIN 'in/**/*.json' USING (id)")
+	args := printingNew("SELECT name, price, tag.b, rare + 1 AS r, typeof(month) AS m, n FROM 'users.csv' JOIN 'in/**/*.json' USING (id)")
 	w.done(w.run(args...), header+"Ada,1.5,2,8,VARCHAR,1\n")
 	w.write("in/month=10/b.json", `{"price":2,"id":2,"tag":{"a":1},"n":0.5}`+"\n")
 	w.done(w.run(args...), header+"Bob,2.0,,,VARCHAR,0.5\n", `"n" is DOUBLE now, and was BIGINT`)
 	w.write("in/month=10/c.json", "")
-	w.done(w.run(args...), header)
-	w.done(w.run(args...), "", "nothing new in 3 files")
-	w.want(w.run(incrementally("FROM '*.csv' JOIN 'in/**/*.json' USING (id)")...), 2, "", "write FROM input")
+	w.done(w.run(args...), "", "nothing new")
+	w.fails(w.run(printingNew("FROM '*.csv' JOIN 'in/**/*.json' USING (id)")...), "write FROM input")
 }
 
 func TestIncrementalCSVKeepsItsHeaderAndColumns(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, map[string]string{"in/1.csv": "x,7\ny,8\n"})
-	count := incrementally("SELECT count(*) AS n FROM input", "in")
+	count := printingNew("SELECT count(*) AS n FROM input", "in")
 	w.done(w.run(count...), "n\n2\n")
 	w.write("in/2.csv", "z,\n")
 	w.fails(w.run(count...), "2.csv seems to begin with a header")
-	w.done(w.run(append(count, "--csv-header=false")...), "n\n1\n")
+	w.done(w.run(append(count, "--csv-header=false")...), "n\n3\n")
 
-	united := []string{"run", "--incremental", "FROM input", "named", "--union-by-name", "--store", "other"}
+	united := []string{"run", "--incremental", "FROM input", "named", "--union-by-name", "--store", "other", "--key", "k"}
 	w.write("named/1.csv", "a,b,c\nx,7,1\n")
 	w.done(w.run(united...), "a,b,c\nx,7,1\n")
 	w.write("named/2.csv", "c,a\n2,y\n")
@@ -162,14 +193,14 @@ func TestIncrementalCSVKeepsItsHeaderAndColumns(t *testing.T) {
 func TestIncrementalRunIsContinuedAndRunsAlone(t *testing.T) {
 	w := parallel(t, map[string]string{"in/a.txt": "a\n", "in/b.txt": "b\n", "broken": ""})
 	const script = `read x; echo $x >>calls
-		if [ $x = b ] && rm broken; then "$SELF" run --incremental --store state --command cat in 2>second; exit 1; fi; echo $x`
+		if [ $x = b ] && rm broken; then "$SELF" run --incremental --store state --command cat in -o out/ 2>second; exit 1; fi; echo $x`
 	w.env = []string{"SELF=" + millrace}
 	args := incrementally("--slots", "1", "--retries", "0", "--batch-records", "1", "--shell", "--command", script, "in", "-o", "out/")
-	w.fails(w.run(args...), "run the same command again")
+	w.fails(w.run(args...), "millrace retry")
 	w.write("in/c.txt", "c\n")
-	w.done(w.run(args...), "", "continuing an earlier run")
+	w.done(w.run(args...), "", "continuing job")
 	w.holds("out", "a b c")
-	if calls, second := w.read("calls"), w.read("second"); calls != "a\nb\nb\nc\n" || !strings.Contains(second, "another run is using") {
+	if calls, second := w.read("calls"), w.read("second"); calls != "a\nb\nb\nc\n" || !strings.Contains(second, "still uses this bookmark") {
 		t.Errorf("calls: %q; the second run: %s", calls, second)
 	}
 	w.keepsNoJob()
@@ -184,24 +215,26 @@ func TestIncrementalRetriesBadRecordsAfterLaterRuns(t *testing.T) {
 	for flags, want := range map[string]string{"": `{"k":0,"x":"?"}`, "--partition-by k": `{"x":"?"}`} {
 		t.Run(flags, func(t *testing.T) {
 			w := parallel(t, map[string]string{"in/1.txt": "a\nb\nc\n", "f.py": function("bc")})
-			run := func(more string, status int, letters string, said ...string) {
+			args := strings.Fields("--python f.py:f --retries 0 --max-bad 9 in -o out/ --output-format json " + flags)
+			args = incrementally(append(args, "--columns", "k INT, x TEXT")...)
+			run := func(args []string, status int, letters string) {
 				t.Helper()
-				args := strings.Fields("--python f.py:f --retries 0 --max-bad 9 in -o out/ --output-format json " + flags + more)
-				w.want(w.run(incrementally(append(args, "--columns", "k INT, x TEXT")...)...), status, "", said...)
+				w.want(w.run(args...), status, "")
 				var lines []string
 				for _, x := range letters {
 					lines = append(lines, strings.Replace(want, "?", string(x), 1))
 				}
 				w.holds("out", strings.Join(lines, " "))
 			}
-			run(" --overwrite", 1, "a", "--retry-bad")
+			retry := w.advisedRetry(w.run(append(args, "--overwrite", "--keep", "1ms")...))
 			w.write("in/2.txt", "d\n")
-			run("", 0, "ad")
+			run(args, 0, "ad")
 			w.write("f.py", function("c"))
+			run(retry, 1, "abd")
 			w.write("in/3.txt", "e\n")
-			run(" --retry-bad", 1, "abde", "retrying 2 records", "remain set aside")
+			run(args, 0, "abde")
 			w.write("f.py", function(""))
-			run(" --retry-bad", 0, "abcde")
+			run(retry, 0, "abcde")
 			w.keepsNoJob()
 		})
 	}
@@ -220,13 +253,13 @@ func TestStoredAppendAddsGoodRecordsOnce(t *testing.T) {
 	w.holds("out", "a b")
 }
 
-func TestIncrementalLimitNeedsAnOrder(t *testing.T) {
+func TestIncrementalLimitIsOnlyForJoinedTables(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, map[string]string{"in/1.csv": "x\n1\n", "in/2.csv": "x\n2\n", "t.csv": "y\n7\n"})
 	for _, query := range []string{"FROM 'in/*.csv' LIMIT 1", "WITH a AS (FROM 'in/*.csv') SELECT sum(x) FROM (FROM a LIMIT 1)"} {
-		w.fails(w.run(incrementally(query)...), "would count as done")
+		w.fails(w.run(printingNew(query)...), "records of different runs")
 	}
-	w.done(w.run(incrementally("SELECT x, (FROM 't.csv' LIMIT 1) AS y FROM input ORDER BY x DESC LIMIT 1", "in")...), "x,y\n2,7\n")
+	w.done(w.run(printingNew("SELECT x, (FROM 't.csv' LIMIT 1) AS y FROM input", "in")...), "x,y\n1,7\n2,7\n")
 }
 
 func TestIncrementalParquetKeepsItsColumns(t *testing.T) {
@@ -237,21 +270,21 @@ func TestIncrementalParquetKeepsItsColumns(t *testing.T) {
 		{"2", "3 AS c, 2 AS a", "a,b,c,k\n2.0,,3,1\n"},
 	} {
 		w.done(w.run("run", "SELECT "+step[1], "-o", "in/k=1/"+step[0]+".parquet"), "")
-		w.done(w.run(incrementally("FROM input", "in")...), step[2])
+		w.done(w.run(printingNew("FROM input", "in")...), step[2])
 	}
 }
 
 func TestIncrementalBadRecordsOutliveIdleRunsAndChangedFiles(t *testing.T) {
 	w := parallel(t, map[string]string{"in/1.txt": "a\n", "in/2.txt": "b\n", "good": "a\n"})
 	args := incrementally("--command", "grep -f good {}", "in", "-o", "out/", "--output-name", "{name}", "--retries", "0", "--max-bad", "1", "--dead-letters", "dead")
-	w.want(w.run(args...), 1, "", "--retry-bad")
+	retry := w.advisedRetry(w.run(args...))
 	if w.done(w.run(args...), "", "nothing new"); !strings.Contains(w.read("dead"), "2.txt") {
 		t.Error("the dead letters are gone")
 	}
 	w.write("in/1.txt", "aa\n")
 	w.done(w.run(args...), "")
 	w.write("good", "b\n")
-	w.done(w.run(append(args, "--retry-bad")...), "")
+	w.done(w.run(retry...), "")
 	w.holds("out", "aa b")
 }
 
@@ -260,7 +293,7 @@ func TestIncrementalRunSkipsBrokenLinksAndNames(t *testing.T) {
 	if err := os.Symlink("../later", w.path("in/link.txt")); err != nil {
 		t.Fatal(err)
 	}
-	args := incrementally("--command", "cat", "in", "-q")
+	args := printingNew("--command", "cat", "in", "-q")
 	w.done(w.run(args...), "a\n", "1 broken link")
 	w.write("later", "b\n")
 	if os.WriteFile(w.path("in/\xff.txt"), nil, 0o600) == nil { // some file systems refuse the name

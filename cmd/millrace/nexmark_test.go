@@ -56,10 +56,18 @@ func compareStreamQueries(t *testing.T, path string) {
 			rule, argument := match[2], match[3]
 			query, plain, _ := strings.Cut(parts[i+1], "-- plain\n")
 			run := func(query string, flags ...string) outcome {
-				return w.run(append([]string{"run", "-q", "--sql=" + parts[0] + query, "events.csv"}, flags...)...)
+				input := []string{"events.csv"}
+				if isStream := slices.Contains(flags, "--follow"); isStream && rule == "files" { // a dry run writes none
+					input = []string{"--format=csv", "-"}
+				} else if isStream {
+					input = append(input, "--dry-run")
+				}
+				cmd := w.command(slices.Concat([]string{"run", "-q", "--sql=" + parts[0] + query}, input, flags)...)
+				cmd.Stdin = strings.NewReader(events)
+				return w.finish(cmd)
 			}
 			if rule == "refused" {
-				w.fails(run(query, "--until", "now"), argument)
+				w.fails(run(query, "--follow"), argument)
 				return
 			}
 			answer := func(query string, flags ...string) []string {
@@ -81,7 +89,7 @@ func compareStreamQueries(t *testing.T, path string) {
 					t.Errorf("%v: got %d rows, want %d:\n%.500s\n%.500s", flags, len(got), len(want), fmt.Sprint(got), fmt.Sprint(want))
 				}
 			}
-			if check("--until", "now"); plain != "" {
+			if check("--follow"); plain != "" {
 				check("--batch-bytes", "50KB")
 			}
 		})

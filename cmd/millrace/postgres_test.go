@@ -158,9 +158,6 @@ func tableModes(s *schema) {
 	s.done(s.load("keyed&key=k", "-q", "FROM input", "a.csv"), "")
 	s.done(s.load("keyed&key=k", "-q", "FROM input", "*.csv", "--batch-files", "1"), "")
 	s.is("TABLE keyed ORDER BY k", "a|4 b|2")
-	s.write("many.csv", "k\n"+strings.Repeat("a\n", 1_000_000))
-	s.done(s.load("totals", "-q", "--until", "now", "SELECT k, count(*) FROM input GROUP BY k", "many.csv"), "")
-	s.is("TABLE totals", "a|1000000")
 }
 
 // Each value is written in DuckDB's SQL, and compared with PostgreSQL's reading of the same literal.
@@ -291,9 +288,13 @@ func tableRetries(s *schema) {
 	s.query("TRUNCATE t; CREATE VIEW v AS TABLE t")
 	s.refusesRewrite("{postgres: {url: '"+s.url(s.server, "v")+"'}}", "it is a view")
 
-	for table, flags := range map[string][]string{"plain": {"--key=k"}, "incremental": {"--incremental", "--retry-bad"}} {
-		for _, bad := range []string{"y", "y", "none"} { // the first retry adds nothing
+	for table, flags := range map[string][]string{"plain": {"--key=k"}, "incremental": {"--incremental"}} {
+		for i, bad := range []string{"y", "y", "none"} { // the first retry adds nothing
 			s.env = append(s.env, "BAD="+bad)
+			if table == "incremental" && i > 0 {
+				s.run("retry", "--store", table)
+				continue
+			}
 			s.load(table, append(flags, "xy.txt", "--store", table, "--retries", "0", "--max-bad", "1", "--columns", "line VARCHAR",
 				"--command", `awk '$0 == ENVIRON["BAD"] { exit 3 } 1'`)...)
 		}

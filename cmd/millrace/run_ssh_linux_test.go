@@ -84,6 +84,7 @@ func TestRunSSHIsLikePlainRun(t *testing.T) {
 		"Python": `run --python f.py:f --upload-file model --retries 0 --max-bad 1 --allow-bad --dead-letters out in; grep -c 'a.csv' out`,
 		"SQL": `run 'FROM input JOIN k USING (kind)' in --table k=kinds.csv -o out --append --partition-by name --output-format parquet
 			run "SELECT o.name, sum(id) FROM 'out/*/*.parquet' o JOIN 'kinds.csv' USING (kind) GROUP BY 1 ORDER BY 1" -o out/sum.csv; cat out/sum.csv`,
+		"new values":  `for n in 2 3; do seq $n >list; run --incremental --store state --each-line --command echo list -o out; done; sort out/part*; rm -r state list`,
 		"incremental": `for n in 1 2; do echo $n >$n.log; run --incremental --store state --command cat '*.log' -o out; done; sort out/part*; rm -r state *.log`,
 	} {
 		t.Run(name, func(t *testing.T) {

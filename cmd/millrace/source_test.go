@@ -147,7 +147,7 @@ func TestRecordsOfSeveralLinesStayTogether(t *testing.T) {
 	w.done(w.run(run("--batch-records", "2", "--command", "wc -l", "a.fa")...), "5\n4\n")
 	w.done(w.run(run("--batches", "9", "--command", "cat", "a.fa")...), fasta)
 	w.done(w.run(run("--batches", "5", "--sql", "SELECT length(line) AS n FROM input", "a.fa")...), "n\n8\n4\n8\n")
-	w.done(w.run(run("--until", "now", "--sql", "SELECT length(line) AS n FROM input", "a.fa")...), "n\n8\n4\n8\n")
+	w.done(w.run(run("--follow", "--dry-run", "--sql", "SELECT length(line) AS n FROM input", "a.fa")...), "n\n8\n4\n8\n")
 	w.done(w.run(run("--python", "f.py:f", "a.fa")...), "line\n2\n1\n3\n")
 	w.done(w.run(run("--batches", "1", "--max-bad", "1", "--allow-bad", "--shell", "--command", "awk '/X/ { exit 1 } 1'", "a.fa")...), ">a\nAC\nGT\n>c\nA\nC\nG\n")
 }

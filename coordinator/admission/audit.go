@@ -23,6 +23,8 @@ var changing = map[string]bool{
 	pb.JobService_PauseJob_FullMethodName:           true,
 	pb.JobService_ResumeJob_FullMethodName:          true,
 	pb.JobService_RemoveJob_FullMethodName:          true,
+	pb.JobService_ConfirmResult_FullMethodName:      true,
+	pb.JobService_RemoveBookmark_FullMethodName:     true,
 	pb.JobService_DropDeadLetters_FullMethodName:    true,
 	pb.JobService_RetryJob_FullMethodName:           true,
 	pb.FleetService_DrainCoordinator_FullMethodName: true,

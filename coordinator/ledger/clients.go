@@ -18,8 +18,15 @@ func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {
 	if k := l.state.Key(e.Settings.User, e.Key); e.Key != "" && k != nil {
 		return l.answerKnown(e, k)
 	}
+	if rival := l.rivalOf(e.Settings); rival != 0 {
+		return &Answer{Code: AnswerBusy, Job: rival}
+	}
 	if code := l.checkRoom(&e); code != AnswerOK {
 		return &Answer{Code: code}
+	}
+	if e.Continues != nil && l.jobRetried(*e.Continues) == AnswerOK {
+		added.Settings = plan.Copy(e.Settings)
+		added.Settings.Earlier = uint64(e.Continues.Job)
 	}
 	l.record(added)
 	l.pruneKeys()
@@ -185,6 +192,8 @@ func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
 		return AnswerNothing
 	case j.SupersededBy != 0:
 		return AnswerStale
+	case l.rivalOf(j.Settings) != 0:
+		return AnswerBusy
 	case e.Revision != nil && !l.roomForRevision(j, e.Revision):
 		return AnswerHeavy
 	case !l.roomForLive(j.Settings.User):
@@ -255,14 +264,19 @@ func (l *Ledger) countEnded(j *state.Job, n int) {
 // prune forgets ended jobs when there are more than KeepJobs. The user with the most ended jobs
 // loses one first, so that one user can't push out another user's results. It is the job that has
 // been neither run nor read for the longest time. Jobs with open readers stay, and don't count; the
-// shell limits their number.
+// shell limits their number. The jobs that a user's bookmarks keep count as another user's, so that
+// the later runs don't push them out.
 func (l *Ledger) prune() {
 	if l.prunable <= l.cfg.KeepJobs {
 		return
 	}
-	ended, users, unread := map[string][]*state.Job{}, []string{}, 0
+	type keeper struct {
+		user      string
+		bookmarks bool
+	}
+	ended, users, unread := map[keeper][]*state.Job{}, []keeper{}, 0
 	for _, j := range l.state.Jobs {
-		if user := j.Settings.User; j.Phase.Over() && !l.pinned(j.Settings) && !j.Reading {
+		if user := (keeper{j.Settings.User, j.KeptByBookmark()}); j.Phase.Over() && !l.pinned(j.Settings) && !j.Reading {
 			if len(ended[user]) == 0 {
 				users = append(users, user)
 			}
@@ -274,7 +288,7 @@ func (l *Ledger) prune() {
 		slices.SortStableFunc(list, func(a, b *state.Job) int { return cmp.Compare(max(a.Ended, a.LastRead), max(b.Ended, b.LastRead)) })
 	}
 	for ; unread > l.cfg.KeepJobs-l.cfg.KeepJobs/pruneDivisor; unread-- {
-		most := slices.MaxFunc(users, func(a, b string) int { return cmp.Compare(len(ended[a]), len(ended[b])) })
+		most := slices.MaxFunc(users, func(a, b keeper) int { return cmp.Compare(len(ended[a]), len(ended[b])) })
 		l.forget(ended[most][0])
 		ended[most] = ended[most][1:]
 	}

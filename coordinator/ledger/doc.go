@@ -85,6 +85,8 @@
 //   - Which batches run alone after a crash, and when does the job fail? isolate in crash.go.
 //   - May a batch run twice? runsOnce in norerun.go, speculates in race.go.
 //   - Which stages does a retry of dead letters run? retryFrom in state/reopen.go.
+//   - Can the retry of an incremental job add its rows? canAdd in state/bookmark.go.
+//   - Which job of a bookmark runs, and which is dropped? rivalOf, takeOverBookmark in bookmarks.go.
 //   - Does a failed retry keep its finished calls? suspends in jobs.go.
 //   - May a batch without retries have run under an earlier leader? settleStarts in norerun.go.
 //   - Can a failed job continue, and from where? resumable in jobs.go, reopen in state/reopen.go.

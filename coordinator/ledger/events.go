@@ -29,6 +29,8 @@ type (
 		// Uploads is the encoded list of files that the client will upload, if any. The job gets no
 		// lease until they have arrived.
 		Uploads []byte
+		// Continues is the retry of the job that State.ToContinue returns. It may be nil.
+		Continues *JobRetried
 	}
 	// FileArriving: a client is uploading files of a job.
 	FileArriving struct{ Job plan.JobID }

@@ -28,6 +28,8 @@ func (l *Ledger) stageBlocked(k *work) why.Reason {
 	switch {
 	case j.Uploading:
 		return why.Reason{Kind: why.Uploading}
+	case l.earlierOf(j) != nil:
+		return why.Reason{Kind: why.Earlier}
 	case j.Paused:
 		return why.Reason{Kind: why.Paused}
 	case j.full() || j.leases >= l.coresFor(k):

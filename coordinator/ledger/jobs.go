@@ -315,6 +315,8 @@ func (l *Ledger) resumable(j *job) bool {
 		return false
 	case j.PlanOnly: // it has no batches
 		return false
+	case j.Settings.Earlier != 0 && j.Plan == nil: // its retry would drop the progress of that job
+		return false
 	case j.Uploading && j.Reopened == 0: // only the same submission can bring the files
 		key := l.state.Key(j.Settings.User, j.Key)
 		return key != nil && !key.Temporary && !j.Settings.Stream
@@ -369,6 +371,17 @@ func (l *Ledger) closeJob(j *job) {
 	if j.user.jobs--; j.user.jobs == 0 {
 		delete(l.users, j.user.name)
 	}
+	l.promiseEnd(j.Job)
+	l.packRest(j.Job)
+	l.expireAt(l.expires(j.Job))
+	l.countEnded(j.Job, 1)
+	l.prune()
+	l.sweepTimers()
+	l.passOnEnd(j)
+}
+
+// promiseEnd announces a job's end, and deletes the outputs that it doesn't keep.
+func (l *Ledger) promiseEnd(j *state.Job) {
 	l.notifyJob(j.ID)
 	result, letters := j.Keeps()
 	if letters && !result {
@@ -377,9 +390,4 @@ func (l *Ledger) closeJob(j *job) {
 		}
 	}
 	l.promise(JobEnded{j.ID, j.Phase, !result && !letters})
-	l.packRest(j.Job)
-	l.expireAt(l.expires(j.Job))
-	l.countEnded(j.Job, 1)
-	l.prune()
-	l.sweepTimers()
 }

@@ -212,7 +212,11 @@ func (l *Ledger) handle(e Event) {
 	case LettersDropped:
 		l.answer(e.Job, l.lettersDropped(e))
 	case JobRetried:
-		l.answer(e.Job, l.jobRetried(e))
+		if code := l.jobRetried(e); code == AnswerBusy {
+			l.answer(l.rivalOf(l.state.Job(e.Job).Settings), code)
+		} else {
+			l.answer(e.Job, code)
+		}
 	case ReaderOpened:
 		l.readerOpened(e)
 	case ReaderClosed:

@@ -109,6 +109,7 @@ const (
 	AnswerPlacing                     // the job's files are being put in place
 	AnswerKept                        // too many jobs have a keep time of their own
 	AnswerStale                       // a later job has written the job's output
+	AnswerBusy                        // the answer's job is live, and uses the same bookmark
 )
 
 // Orders for the store, and for workers that keep data of a job.

@@ -140,7 +140,8 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 			l.holdSeat(x)
 		}
 	}
-	if o.Kind != plan.KindPlan && (o.Kind != plan.KindProcess || !k.plan.Replans) {
+	replans := o.Kind == plan.KindProcess && k.plan.Replans && !j.RetryAdds() // new stages would read all input again
+	if o.Kind != plan.KindPlan && !replans {
 		o.Plan = nil
 	}
 	if reason := j.whyFatal(o); reason != "" {
@@ -150,6 +151,9 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 		}
 		l.endJob(j, state.PhaseFailed, fault)
 		return
+	}
+	if o.Kind == plan.KindPlan {
+		l.takeOverBookmark(j, o.Plan)
 	}
 	switch o.Kind {
 	case plan.KindHalve:

@@ -1,6 +1,8 @@
 package ledger
 
 import (
+	"time"
+
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/factsv1"
@@ -42,8 +44,11 @@ func (l *Ledger) setReading(id plan.JobID, reading bool) {
 	l.record(&facts.ReadingSet{Job: uint64(id), Reading: reading, At: int64(l.now)})
 }
 
+// keptEvery is how often the ledger checks whether a bookmark still keeps a job.
+const keptEvery = time.Minute
+
 // expires returns when an ended job is forgotten, unless it is read again. While the job has a
-// reader, that time moves ahead with the clock.
+// reader, or its bookmark keeps it, that time moves ahead with the clock.
 func (l *Ledger) expires(j *state.Job) plan.Time {
 	keep := l.cfg.KeepFor
 	if own := j.Settings.KeepFor.AsDuration(); own > 0 {
@@ -51,6 +56,8 @@ func (l *Ledger) expires(j *state.Job) plan.Time {
 	}
 	due, lastRead := j.Ended.Add(keep), j.LastRead
 	switch {
+	case j.KeptByBookmark():
+		return max(due, l.now.Add(keptEvery))
 	case j.Reading:
 		lastRead = l.now
 	case lastRead == 0:

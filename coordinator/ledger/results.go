@@ -110,7 +110,8 @@ func (l *Ledger) lettersDropped(e LettersDropped) AnswerCode {
 		l.dropOutputs(j.Letters.Done.List, 0, endOfInput)
 		kept, _ := j.Keeps()
 		for i := range cmp.Or(j.ResultStage(), len(j.Stages)) { // these outputs were kept for a retry
-			if kept && j.Phase == state.PhaseDone && j.Retriable() {
+			forRetry := kept && j.Phase == state.PhaseDone && j.Retriable()
+			if forRetry && !j.AwaitsClient(i) {
 				l.promise(DropStage{j.ID, i})
 			}
 		}

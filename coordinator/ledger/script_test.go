@@ -298,7 +298,11 @@ func (h *harness) lease(name string) *workpb.Lease {
 func (h *harness) event(a args) ledger.Event {
 	switch a.verb {
 	case "submit":
-		return h.submitted(a)
+		e := h.submitted(a)
+		if earlier := h.l.State().ToContinue(e.Settings); earlier != nil {
+			e.Continues = &ledger.JobRetried{Job: earlier.ID}
+		}
+		return e
 	case "arriving":
 		return ledger.FileArriving{Job: h.job(a)}
 	case "uploaded":
@@ -401,10 +405,16 @@ func labels(words []string) map[string]string {
 
 func identityOf(a args) *workpb.JobIdentity {
 	spec := &pb.JobSpec{Stages: []*pb.Stage{{Name: a.named["spec"] + a.named["uploads"]}}}
+	if folder := a.named["into"]; folder != "" {
+		spec.Incremental, spec.Sink = true, &pb.Sink{Files: &pb.FileSink{Folder: folder}}
+		if a.has("overwrite") {
+			spec.Sink.Files.IfExists = pb.IfExists_IF_EXISTS_OVERWRITE
+		}
+	}
 	return jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: spec, PlanOnly: a.has("plan-only")})
 }
 
-func (h *harness) submitted(a args) ledger.Event {
+func (h *harness) submitted(a args) ledger.JobSubmitted {
 	weight, _ := strconv.ParseFloat(a.named["weight"], 64)
 	return ledger.JobSubmitted{
 		Key: a.named["key"], TemporaryKey: a.has("temporary"), Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),

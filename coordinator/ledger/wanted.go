@@ -81,7 +81,7 @@ func (l *Ledger) wantsOf(j *job, most int, at plan.Time) (wants []want) {
 func (l *Ledger) leasesWanted(k *work, a activity, most int, at plan.Time) int {
 	j := k.job
 	switch {
-	case j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay.AsDuration()):
+	case j.Uploading, j.Paused, l.earlierOf(j) != nil, at < j.Submitted.Add(j.Settings.Delay.AsDuration()):
 		return len(a.running)
 	case k.role == roleStream:
 		return min(1+l.executorsWanted(k), most)

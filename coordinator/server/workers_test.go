@@ -2,7 +2,10 @@ package server
 
 import (
 	"context"
+	"errors"
+	"io/fs"
 	"os"
+	"path"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -12,8 +15,11 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/store/open"
 	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/internal/store/remote"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -108,6 +114,11 @@ func callStore(ctx context.Context, t *testing.T, conn *grpc.ClientConn, op remo
 	switch op {
 	case remote.Create:
 		return objects.Create(ctx, name, strings.NewReader("x"))
+	case remote.List:
+		for _, err := range objects.List(ctx, path.Dir(name)+"/", "") {
+			return err
+		}
+		return nil
 	case remote.Delete:
 		return objects.Delete(ctx, name)
 	}
@@ -186,4 +197,67 @@ func TestAWorkerReadsTheReplacedJobsObjects(t *testing.T) {
 	_, err = anna.Submit(ctx, spec, "", api.Replacing(old.GetId()))
 	noError(t, err)
 	noError(t, callStore(remote.WithLease(ctx, nextLease(t, session)), t, conns["honest"], remote.Read, object))
+}
+
+func TestABookmarkBelongsToItsOwner(t *testing.T) {
+	ctx, folder := testContext(t), t.TempDir()
+	s, dir := startSecured(t, func(c *Config) {
+		longLeases(c)
+		c.Store, c.Coordinator.Access = folder, coordinator.AccessOwn
+	})
+	objects, err := open.Store(ctx, folder)
+	noError(t, err)
+	defer objects.Close()
+	commit := func(owner, name string) *workpb.BookmarkDraft {
+		d := bookmark.NewDraft(objects, bookmark.NamedID(owner, name), nil, &workpb.BookmarkDraft{Owner: owner}).BookmarkDraft
+		noError(t, bookmark.Confirm(ctx, objects, d, bookmark.Result{}))
+		return d
+	}
+	own, other, bens := commit("anna", "a"), commit("anna", "b"), commit("ben", "a")
+	conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "honest": identity.Worker, "thief": identity.Worker})
+	anna, spec := api.NewClient(conns["anna"]), catJob()
+	spec.Source, spec.Incremental, spec.Bookmark = &pb.Source{Files: []string{"/in"}}, true, "a"
+	job, err := anna.Submit(ctx, spec, "")
+	noError(t, err)
+	session, err := workpb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
+	noError(t, err)
+	noError(t, session.Send(&workpb.SessionRequest{Attach: &workpb.Attach{
+		Worker: "w1", Session: 1, Slots: 1, Protocol: protocol.Version, Processors: []string{"command:*"},
+	}}))
+	lease, all := nextLease(t, session), []remote.Op{remote.Create, remote.List, remote.Read, remote.Delete}
+	try := func(user string, may bool, d *workpb.BookmarkDraft, name string, ops ...remote.Op) {
+		t.Helper()
+		for _, op := range ops {
+			err := callStore(remote.WithLease(ctx, lease), t, conns[user], op, bookmark.Root+d.Marker.Id+"/"+name)
+			if may && err != nil || !may && !errors.Is(err, fs.ErrPermission) {
+				t.Errorf("%s, %s %s of %s: got %v, want permission %t", user, op, name, d.Owner, err, may)
+			}
+		}
+	}
+	try("honest", true, own, "data-2-x", all...)
+	try("honest", false, bens, "data-2-x", all...)
+	try("thief", false, own, "data-2-x", all...)
+
+	lease = nextLease(t, session, doneWith(lease, &workpb.Plan{
+		Fragments: []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: 1}}, Stages: []*workpb.StagePlan{{}}, Bookmark: own,
+	}, nil))
+	try("honest", true, own, "data-2-x", remote.Create, remote.Read)
+	try("honest", false, own, "data-2-x", remote.Delete)
+	try("honest", false, own, "state-2", remote.Create)
+	try("honest", false, own, "state-2/data-2-x", remote.Create)
+	try("honest", false, other, "data-2-x", all...)
+	try("anna", true, own, "data-2-x", remote.Read)
+	try("anna", false, bens, "data-2-x", remote.Read)
+
+	if list, err := anna.Bookmarks(ctx); err != nil || len(list) != 2 {
+		t.Errorf("anna lists %v, %v; want her two bookmarks", list, err)
+	}
+	for d, want := range map[*workpb.BookmarkDraft]api.Code{own: api.Conflict, bens: api.Forbidden} {
+		if err := anna.RemoveBookmark(ctx, d.Marker.Id); err == nil || api.CodeOf(err) != want {
+			t.Errorf("anna removes a bookmark of %s: got %v, want %s", d.Owner, err, want)
+		}
+	}
+	_, err = anna.Cancel(ctx, job.GetId(), "")
+	noError(t, err)
+	try("honest", false, own, "data-2-x", all...)
 }

@@ -52,6 +52,7 @@ func Job(v why.Job, id string) *pb.Job {
 		Retriable: v.CanReopen() && v.SupersededBy == 0,
 		Kept:      !v.Settings.Once && !v.PlanOnly && !HasCommit(v.Spec),
 
+		Bookmark:           bookmarkOf(v.Job),
 		FileFormat:         fileFormat(v),
 		DeadLettersDropped: v.LettersDropped(),
 		HasEarlierResult:   v.HasEarlierResult(),
@@ -66,6 +67,9 @@ func Job(v why.Job, id string) *pb.Job {
 	if v.Phase.Over() {
 		j.Ended, j.Expires = Timestamp(v.Ended.Add(v.Skew)), Timestamp(v.Expires.Add(v.Skew))
 	}
+	if v.KeptByBookmark() {
+		j.Expires = nil
+	}
 	if v.Phase == state.PhaseDone && v.Result() != nil {
 		j.ResultBytes = v.Result().Bytes
 	}
@@ -76,6 +80,19 @@ func Job(v why.Job, id string) *pb.Job {
 		}
 	}
 	return j
+}
+
+// bookmarkOf returns the value of Job.bookmark.
+func bookmarkOf(j *state.Job) *pb.JobBookmark {
+	d := j.Plan.GetBookmark()
+	if d == nil {
+		return nil
+	}
+	return &pb.JobBookmark{
+		Id: d.Marker.GetId(), Commit: d.Marker.GetTag(), Receipt: d.Receipt,
+		NothingNew: d.NothingNew, ReplacesResult: d.ReplacesResult, StartsOver: d.StartsOver,
+		NeedsConfirmation: j.ResultStage() > 0 && !d.Committed, LeavesInput: j.LeavesInput(), KeepsJob: j.KeptByBookmark(),
+	}
 }
 
 // outcomeClass returns a class for clients. An expired lease counts as retryable.
@@ -123,6 +140,8 @@ func ranges(v *facts.Fault) string {
 		parts[i] = fmt.Sprintf("%s %d to %d", cmp.Or(jobspec.ShortName(f.GetUnit()), "bytes"), in.From, in.To)
 		if f.GetPath() != "" {
 			parts[i] = f.GetPath() + ", " + parts[i]
+		} else if p := f.GetPartition(); p != nil {
+			parts[i] = fmt.Sprintf("%s, offsets %d to %d", f.GetName(), p.From+in.From, p.From+in.To)
 		}
 	}
 	return strings.Join(parts, "; ")

@@ -1,7 +1,7 @@
 # Calls a webhook when more than 5 % of a service's requests fail for two minutes, and again
 # when the service recovers. To print past alerts without sending them:
 #
-#	millrace run --until now examples/alert/job.yaml
+#	millrace run --dry-run examples/alert/job.yaml
 name: many requests fail
 source:
   files: [examples/alert/*.jsonl]

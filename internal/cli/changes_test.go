@@ -41,10 +41,8 @@ func TestIncrementalRunsTakeNewLimitsAndVariables(t *testing.T) {
 		return w.run("", append(runArgs(upToOK...), strings.Fields("--incremental --store s --each-line in "+flags)...)...)
 	}
 	w.want(run("--env OK=1 --max-bad 0"), 1, "")
-	w.want(run("--env OK=1 --max-bad 1"), 1, "", "continuing")
-	w.want(run("--env OK=2 --retry-bad --if-changed keep --ok-exit 0,1"), 2, "", "a retry can't change")
-	w.want(run("--env OK=2 --retry-bad"), 0, "")
-	w.wantRunsAndRows("1 2 2 2", "1 2")
+	w.want(run("--env OK=2 --max-bad 1"), 0, "", "continuing")
+	w.wantRunsAndRows("1 2 2", "1 2")
 }
 
 func TestOnlyARetryRestartsAKilledRunWithoutRetries(t *testing.T) {

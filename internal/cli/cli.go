@@ -419,7 +419,6 @@ var flagsOfOtherTools = []habit{
 	{"no-sign-request", "format", "leave it out; without credentials, requests are not signed"},
 	{"recursive", "format", "leave it out; a folder is read with its subfolders"},
 	{"dry-run", "explain", ""},
-	{"incremental", "upload", "use millrace run --incremental --store FOLDER; on a cluster, name the new files and add --append, or use --follow"},
 }
 
 // withFlagNote gives the error for an unknown flag a note, whose value "flag" is the flag's name.

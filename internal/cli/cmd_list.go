@@ -27,7 +27,7 @@ func (a *app) listCommand() *cobra.Command {
 		Use: "list", Short: "List jobs, newest first", Aliases: []string{"ls", "jobs"}, SuggestFor: []string{"history"},
 		Long: `List your runs on this machine and the jobs of the cluster, newest first. With
 --server or --store, only that place is listed.`,
-		Example: "  millrace list\n  millrace list --user anna --live\n  millrace list --live --json | jq -r '.jobs[].id'",
+		Example: "  millrace list\n  millrace list --bookmarks\n  millrace list --user anna --live\n  millrace list --live --json | jq -r '.jobs[].id'",
 		Args:    cobra.NoArgs,
 	}
 	limit := cmd.Flags().IntP("limit", "n", 100, "list the newest `N` jobs, up to 1000, and all older ones that have not ended")
@@ -39,15 +39,21 @@ func (a *app) listCommand() *cobra.Command {
 	flags.StringVar(&filter.Search, "search", "", "list only jobs with this `text` in their ID, name or user")
 	flags.BoolVar(&filter.WithBadRecords, "bad", false, "list only jobs that have set bad records aside")
 	flags.Uint32Var(&filter.Skip, "skip", 0, "leave out the newest `N` jobs that match")
+	bookmarks := flags.Bool("bookmarks", false, "list the bookmarks of incremental jobs and streams, in place of jobs")
+	for _, ofJobs := range []string{"limit", "live", "ended", "state", "bad", "skip"} {
+		cmd.MarkFlagsMutuallyExclusive("bookmarks", ofJobs)
+	}
 	return a.inPlaces(cmd, func(ctx context.Context, p *places, _ []string) error {
+		if *bookmarks {
+			return p.listBookmarks(ctx, filter)
+		}
 		if *limit < 1 || *limit > maxListed {
 			return usage("--limit is %d, but must be from 1 to 1000", *limit)
 		}
 		filter.Limit = uint32(*limit)
 		jobs, isCut, err := p.list(ctx, filter)
-		if err != nil && p.isDown(err) && !p.namedServer {
-			reason, _, _ := strings.Cut(err.Error(), "\n")
-			defer fmt.Fprintf(a.stderr, "millrace: only the runs of this machine are listed: %s\n", view.Plain(reason))
+		defer p.noteIfDown(err, "runs")
+		if p.isAbsent(err) {
 			err = nil
 		}
 		if err != nil && len(jobs) == 0 {
@@ -61,6 +67,17 @@ func (a *app) listCommand() *cobra.Command {
 		}
 		return cmp.Or(a.printTable(view.PlacedJobTable(jobs, time.Now())), err)
 	})
+}
+
+// isAbsent reports whether an error comes from a cluster that is down, and that the user has not asked for.
+func (p *places) isAbsent(err error) bool { return err != nil && p.isDown(err) && !p.namedServer }
+
+// noteIfDown says that a list lacks the items of such a cluster.
+func (p *places) noteIfDown(err error, items string) {
+	if p.isAbsent(err) {
+		reason, _, _ := strings.Cut(err.Error(), "\n")
+		fmt.Fprintf(p.app.stderr, "millrace: only the %s of this machine are listed: %s\n", items, view.Plain(reason))
+	}
 }
 
 // isDown reports whether an error means that the user has no working cluster. Wrong credentials don't.

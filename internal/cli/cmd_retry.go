@@ -28,7 +28,8 @@ const retryName = "retry"
 
 const retryLong = `Continue a job that failed, was interrupted, or set records aside. Only the
 missing work runs, where the job ran, and it completes the job's own output. A
-result for standard output is printed again from its start.
+result for standard output is printed again from its start. An incremental job
+adds only the result of its set-aside records, even after later runs.
 
 Without an ID, this takes the newest job that run or submit has started in the
 working directory. It does nothing if that job is complete or running.
@@ -87,7 +88,8 @@ func (a *app) retryCommand() *cobra.Command {
 	changes := jobflags.AddChanges(cmd)
 	forRuns := &cobra.Command{}
 	o := &retryOptions{machine: addMachineFlags(forRuns)}
-	forRuns.Flag(ifChangedFlag).Usage = "with keep, read corrected input files as they are now; each record must still be at its place"
+	forRuns.Flags().StringVar(&o.machine.IfChanged, ifChangedFlag, "", "with the `action` keep, read corrected input files as they are now; each record must still be at its place")
+	complete(forRuns, ifChangedFlag, runner.Keep)
 	cmd.Flags().AddFlagSet(forRuns.Flags())
 	cmd.Flags().BoolVar(&o.noWait, "no-wait", false, "on a cluster, do not wait for the job")
 	settings.Flags{FlagSet: cmd.Flags()}.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
@@ -243,7 +245,9 @@ func (conn *connection) matches(receipt *record.Record, job *pb.Job, user string
 func (o *reportOptions) restore(rec *record.Record) error {
 	file := outputFileOf(rec)
 	version := runner.FileVersion(file)
-	if version != "" && version != rec.Output.GetReplaces() {
+	startsOver := rec.Identity.GetStartsOver() && !api.HasResult(rec.Job)
+	adds := rec.Identity.GetIncremental() && !startsOver // the file must then match the bookmark
+	if version != "" && version != rec.Output.GetReplaces() && !adds {
 		return failed(fmt.Errorf("%s was written since job %s ran, and a retry would replace it: move it away, and retry again", file, rec.Job.GetId()))
 	}
 	o.file, o.overwrite, o.restores = file, version != "", rec.Output

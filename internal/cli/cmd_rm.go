@@ -4,12 +4,14 @@ import (
 	"context"
 
 	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/internal/bookmark"
 )
 
 func (a *app) removeCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "rm ID…", Short: "Remove ended jobs and their stored results",
-		Long:    "Remove ended jobs and their stored results. Their output files are kept.",
+		Use: "rm ID…", Short: "Remove ended jobs and their stored results, or bookmarks",
+		Long:    "Remove ended jobs and their stored results. Their output files are kept.\n\nAn ID from millrace list --bookmarks removes that bookmark. Its output is kept\ntoo, but the next run into it needs --overwrite.",
 		Example: "  millrace rm k3x9a-7\n  millrace list --json |\n    jq -r '.jobs[] | select(.state == \"JOB_STATE_FAILED\") |\n      select(.has_earlier_result | not).id' |\n    xargs millrace rm",
 		Args:    oneOrMore(whichJobs),
 	}
@@ -26,8 +28,11 @@ func (a *app) removeCommand() *cobra.Command {
 	})
 }
 
-// remove removes a job. It doesn't open a run's log, which may be damaged.
+// remove removes a job or a bookmark. It doesn't open a run's log, which may be damaged.
 func (p *places) remove(ctx context.Context, id string) error {
+	if bookmark.IsID(id) {
+		return p.removeBookmark(ctx, id)
+	}
 	if found, _ := p.find(ctx, id); isRun(found) { // apply reports the error
 		return found.Remove(ctx)
 	}

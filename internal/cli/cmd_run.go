@@ -3,13 +3,13 @@ package cli
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"os"
 	"runtime/debug"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/advice"
 	"github.com/millrace/millrace/internal/bucket"
@@ -29,7 +29,10 @@ import (
 	"github.com/millrace/millrace/internal/runner/output"
 )
 
-const runName, ifChangedFlag = "run", "if-changed"
+const runName, ifChangedFlag = "run", jobflags.IfChanged
+
+// keyOfBookmark ends the help of --key.
+const keyOfBookmark = "; with --incremental or --follow, it names the bookmark of all runs"
 
 // jobArgs describes the arguments of `run`, `submit` and `update` in their usage lines.
 const jobArgs = "[QUERY | query.sql | job.yaml] [file…]"
@@ -67,11 +70,16 @@ With a job file, flags override its settings, and files named after it replace
 its input. All relative paths start at the working directory.
 
 With --follow, the job is a stream over growing files or a pipe such as tail -f.
-The input kafka://host:9092/topic is always a stream; its query can also select
-kafka_key, kafka_headers and kafka_time. For windows, group by
+The input kafka://host:9092/topic is a stream too, unless you add --until now or
+--incremental. Its query can also select kafka_key, kafka_headers and
+kafka_time. For windows, group by
 time_bucket(size, ts), time_buckets(size, hop, ts) or session_start(gap, ts).
 DISTINCT ON (id) drops duplicates. Programs and functions use as many slots as
 they need; add -j 1 if they remember earlier records.
+
+With --incremental, a run reads only what is new, and adds to the output. A
+bookmark in your state folder says what is done. A folder, a table or a topic
+names its bookmark; any other output needs --key.
 
 With --ssh, other machines run the batches. They need only an ssh login and the
 programs that the job calls. Millrace sends itself, your scripts and the input,
@@ -121,11 +129,11 @@ const runExample = `  # Count requests by status
     time_bucket(INTERVAL '1 minute', ts) AS minute FROM input GROUP BY minute"
 
   # Call a function for each message of a topic, and write to another topic
-  millrace run --python clean.py:parse --store state kafka://kafka:9092/raw \
+  millrace run --python clean.py:parse kafka://kafka:9092/raw \
     -o kafka://kafka:9092/clean
 
   # Add the errors of the files that are new since the last run
-  millrace run --incremental --store state 'logs/**/*.json.gz' -o errors/ \
+  millrace run --incremental 'logs/**/*.json.gz' -o errors/ \
     --sql 'FROM input WHERE status >= 500'
 
   # Run a job file; even after a crash, the same command continues it
@@ -144,6 +152,10 @@ func (a *app) runCommand() *cobra.Command {
 		if err := job.parse(args); err != nil {
 			return err
 		}
+		if err := checkUntil(cmd.Flags(), job.Spec); err != nil {
+			return err
+		}
+		o.Key, o.IfChanged = job.TakeKey(o.Key, o.TemporaryKey), job.IfChanged
 		if o.dryRun {
 			if err := makeDryRun(job, o); err != nil {
 				return err
@@ -152,6 +164,17 @@ func (a *app) runCommand() *cobra.Command {
 		return a.run(cmd.Context(), job, o)
 	}
 	return cmd
+}
+
+// checkUntil refuses a run that looks as if it continued where the last one has ended.
+func checkUntil(flags *pflag.FlagSet, spec *pb.JobSpec) error {
+	for _, name := range []string{"store", "key"} {
+		if flags.Changed("until") && flags.Changed(name) && !spec.GetIncremental() {
+			n := note.UntilStartsOver.New("flag", name)
+			return &api.Error{Code: api.Invalid, Message: n.GetText(), Note: n}
+		}
+	}
+	return nil
 }
 
 // runOptions are the flags that are specific to `millrace run`.
@@ -166,11 +189,9 @@ type runOptions struct {
 
 func addRunFlags(cmd *cobra.Command) *runOptions {
 	o, f := addMachineFlags(cmd), settings.Flags{FlagSet: cmd.Flags()}
-	f.BoolVar(&o.dryRun, "dry-run", false, "print the command for each file, line or value without running it")
-	f.StringVar(&o.Store, "store", "", "keep the job in this `folder` or bucket URL, and not in your state folder; a stream needs it to continue")
-	f.BoolVar(&o.Incremental, "incremental", false, "read only the files that no earlier run with this --store has finished, and add to the output")
-	f.BoolVar(&o.RetryBad, "retry-bad", false, "with --incremental, first retry the records that earlier runs have set aside")
-	f.StringVar(&o.Key, "key", "", "give the job this `name`: the same command then continues it, and does no work once it is complete")
+	f.BoolVar(&o.dryRun, "dry-run", false, "only print the command for each file, line or value, a webhook's requests, or a stream's results for the existing data")
+	f.StringVar(&o.Store, "store", "", "keep the job and its bookmark in this `folder` or bucket URL, and not in your state folder")
+	f.StringVar(&o.Key, "key", "", "give the job this `name`: the same command then continues it, and does no work once it is complete"+keyOfBookmark)
 	f.BoolVar(&o.TemporaryKey, "temporary-key", false, "the key was made up for this run")
 	f.Lookup("temporary-key").Hidden = true
 	o.Keep = record.DefaultKeep
@@ -185,13 +206,6 @@ func addMachineFlags(cmd *cobra.Command) *runOptions {
 	f.StringVar(&o.hosts, "ssh", "", "run the batches on these `hosts`, such as node1,ada@node2; 4/node1 runs four at once there")
 	o.hostsFlag = f.Lookup("ssh")
 	f.StringArrayVar(&o.Files, "upload-file", nil, "with --ssh, also send this `file` or folder for the program or function, such as a model (repeatable)")
-	f.Var(settings.Func("action", func(s string) error {
-		if o.IfChanged = s; s != runner.Keep && s != runner.Restart {
-			return fmt.Errorf("%q is neither keep nor restart", s)
-		}
-		return nil
-	}), ifChangedFlag, "if code or input has changed since the run that is continued: keep its finished batches, or restart")
-	complete(cmd, ifChangedFlag, runner.Keep, runner.Restart)
 	return o
 }
 
@@ -236,6 +250,9 @@ func (j *newJob) parse(args []string) (err error) {
 		return &exitError{statusUsage, err}
 	}
 	j.report.file, j.report.overwrite, j.report.query = j.OutputFile, j.Overwrite, j.Query
+	if j.Spec.GetIncremental() { // the bookmark says whether an existing file is the job's own
+		j.report.overwrite = true
+	}
 	j.report.format, j.report.csv = cmp.Or(j.report.format, j.Format), j.CSV
 	return j.applyExplain()
 }
@@ -265,11 +282,8 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 	if err := o.useHosts(job.Spec); err != nil {
 		return err
 	}
-	if o.IfChanged != "" && o.Key == "" && !o.Incremental && o.Retries == nil {
+	if mayContinue := o.Key != "" || job.Spec.GetIncremental() || o.Retries != nil; o.IfChanged != "" && !mayContinue {
 		return usage("--if-changed needs an earlier run to compare with: add --key NAME, or leave it out")
-	}
-	if o.Incremental && job.OutputFile != "" && job.OutputFile != os.DevNull {
-		return usage("--incremental adds files to its output, so it can't write the one file %s: name a folder, such as -o out/", job.OutputFile)
 	}
 	o.Resources = &recordpb.Resources{Slots: int32(o.Slots), MemoryBytes: o.MemoryBytes, Hosts: o.hosts, GpuDevices: o.gpuDevices, Files: o.Files}
 	o.OutputFile, o.FilledTimeZone, o.Definition = job.report.file, job.LocalTimeZone, runner.DefinitionIn(job.File)
@@ -295,7 +309,7 @@ func (a *app) runHere(ctx context.Context, r *reporter, job *newJob, o *runOptio
 	if err := o.finish(); err != nil {
 		return err
 	}
-	o.Functions, o.Version, o.Logger, o.AllowBad = a.functions, Version, a.logger(r.bar), job.report.allowBad
+	o.Functions, o.Version, o.Logger = a.functions, Version, a.logger(r.bar)
 	bucket.SetLogger(o.Logger)
 	limitProcessMemory(job.Spec, o.MemoryBytes)
 	return runner.Run(ctx, job.Spec, o.Local, r.runnerOptions())

@@ -78,9 +78,9 @@ func TestSQLWritesWhatWasAskedFor(t *testing.T) {
 // refuses that format.
 func TestStreamsWriteWhatWasAskedFor(t *testing.T) {
 	needSQL(t)
-	w := newWorld(t, map[string]string{"a.csv": "id,v\n1,2\n", "f.py": "def f(r): return r\n"})
+	w := newWorld(t, map[string]string{"f.py": "def f(r): return r\n"})
 	run := func(more ...string) outcome {
-		return w.run("", append([]string{"run", "-q", "--until", "now", "a.csv"}, more...)...)
+		return w.run("id,v\n1,2\n", append([]string{"run", "-q", "--follow", "--format", "csv", "-"}, more...)...)
 	}
 	csv := []string{"--command", "cat", "--command-output", "csv", "--columns", "id INT, v INT"}
 	w.want(run(csv...), 0, "id,v\n1,2\n")

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -14,9 +15,9 @@ import (
 
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/record"
-	"github.com/millrace/millrace/internal/runner/journal"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/open"
 	"github.com/millrace/millrace/internal/store/output"
@@ -86,11 +87,12 @@ func (a *app) checkStore(ctx context.Context, s store.Store) error {
 		return failed(err)
 	}
 	runs, findings, err := checkRuns(ctx, s)
-	report.Findings = append(report.Findings, findings...)
-	switch {
+	bookmarks, damaged, listErr := checkBookmarks(ctx, s)
+	report.Findings = slices.Concat(report.Findings, findings, damaged)
+	switch err = cmp.Or(err, listErr); {
 	case err != nil:
 		return failed(err)
-	case report.Entries+report.Snapshots+runs+len(report.Findings) == 0:
+	case report.Entries+report.Snapshots+runs+bookmarks+len(report.Findings) == 0:
 		return failed(errors.New("no coordinator has ever used this store"))
 	case a.json:
 		err = a.printJSON(newStoreJSON(report, runs))
@@ -106,7 +108,7 @@ func (a *app) checkStore(ctx context.Context, s store.Store) error {
 // checkRuns looks for damage in the data that `millrace run --store` saved under store.RunsPrefix. It
 // returns the number of jobs there, and the problems that it found.
 func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Finding, _ error) {
-	checked, incremental := "", false
+	checked := ""
 	for object, err := range s.List(ctx, store.RunsPrefix, "") {
 		if err != nil {
 			return 0, nil, err
@@ -114,7 +116,6 @@ func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Fin
 		switch run, _, inFolder := strings.Cut(strings.TrimPrefix(object.Name, store.RunsPrefix), "/"); {
 		case strings.HasSuffix(object.Name, record.LockSuffix):
 		case !inFolder, strings.HasPrefix(object.Name, record.IndexPrefix):
-			incremental = incremental || strings.HasPrefix(object.Name, journal.Prefix)
 			err := output.Verify(ctx, s, object.Name)
 			if d, ok := errors.AsType[*store.Damage](err); ok {
 				findings = append(findings, log.Finding{Object: d.Object, Problem: d.Problem})
@@ -132,10 +133,20 @@ func checkRuns(ctx context.Context, s store.Store) (runs int, findings []log.Fin
 			runs, checked = runs+1, run
 		}
 	}
-	if incremental { // its list of files stays when its jobs are gone
-		runs = max(runs, 1)
-	}
 	return runs, findings, nil
+}
+
+// checkBookmarks is checkRuns for the bookmarks.
+func checkBookmarks(ctx context.Context, s store.Store) (count int, findings []log.Finding, _ error) {
+	all, err := bookmark.List(ctx, s)
+	for _, b := range all {
+		if err := bookmark.Verify(ctx, s, b.GetId()); errors.Is(err, store.ErrDamaged) {
+			findings = append(findings, log.Finding{Object: bookmark.Root + b.GetId(), Problem: err.Error()})
+		} else if err != nil && !errors.Is(err, bookmark.ErrMovedOn) {
+			return 0, nil, err
+		}
+	}
+	return len(all), findings, err
 }
 
 // storeJSON is the output of `store check --json`.

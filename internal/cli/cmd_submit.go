@@ -55,6 +55,10 @@ const submitExample = `  # Count requests by status, and wait for the result
   # If this command is repeated, it runs only what is missing
   millrace submit --key nightly-2026-01-31 job.yaml
 
+  # Add the errors of the files that are new since the last run
+  millrace submit --incremental /data/logs -o /data/errors/ \
+    --sql 'FROM input WHERE status >= 500'
+
   # Use another coordinator, and keep the result for a day
   millrace submit --server coordinator.example:7400 --keep 1d job.yaml
 
@@ -69,7 +73,7 @@ func submitGroups() []flagGroup {
 	}
 	for _, group := range runGroups {
 		group.flags = slices.DeleteFunc(slices.Clone(group.flags), func(name string) bool {
-			return slices.Contains([]string{"slots", "ssh", "upload-file", "dry-run", "web", reportFlag, "gpu-devices", "max-memory", ifChangedFlag, "keep", "store", "key", "incremental", "retry-bad"}, name)
+			return slices.Contains([]string{"slots", "ssh", "upload-file", "dry-run", "web", reportFlag, "gpu-devices", "max-memory", "keep", "store", "key"}, name)
 		})
 		groups = append(groups, group)
 	}
@@ -114,7 +118,7 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	f.BoolVar(&o.Upload, "upload", false, "upload the input, the tables and the program's files, if the workers can't see them")
 	f.StringArrayVar(&o.Files, "upload-file", nil, "also upload this `file` or folder for the program or function, such as a model; implies --upload (repeatable)")
 	f.StringArrayVar(&o.Tables, "upload-table", nil, "upload only the --table of this `name`, while the workers read the other files (repeatable)")
-	f.StringVar(&o.Key, "key", "", "make the command safe to repeat: the same `name` continues an incomplete job, and does nothing after a success")
+	f.StringVar(&o.Key, "key", "", "make the command safe to repeat: the same `name` continues an incomplete job, and does nothing after a success"+keyOfBookmark)
 	f.BoolVar(&o.temporaryKey, "temporary-key", false, "the key is made up, and need not outlive its job")
 	f.Lookup("temporary-key").Hidden = true
 	f.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
@@ -146,6 +150,13 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 	if job.OutputFile != "" && !waits {
 		return usage("this command writes %s itself, so it needs --wait; or submit without --output, and later run: millrace result ID -o %[1]s", job.OutputFile)
 	}
+	if job.Spec.GetIncremental() && !runner.WorkersWriteResult(job.Spec) && !waits {
+		return usage("new input counts as done once this command has printed its result: add --wait, or write to a folder with -o")
+	}
+	if job.IfChanged != "" {
+		return usage("on a cluster, --if-changed is keep, add or skip, and needs --incremental or --follow: leave it out")
+	}
+	o.Key = job.TakeKey(o.Key, o.temporaryKey)
 	o.Request = append(o.Request, api.As(cmp.Or(o.user, loginName())), func(r *pb.SubmitJobRequest) { r.TemporaryKey = o.temporaryKey })
 	if job.LocalTimeZone {
 		o.Request = append(o.Request, api.InLocalTimeZone())

@@ -55,7 +55,12 @@ func fillStore(w *world, store string) []storedKind {
 	runs, _ := fs.Glob(os.DirFS(store), "runs/*/log")
 	stream := func(w *world, store string) outcome {
 		const totals = "SELECT line, count(*) AS n FROM input GROUP BY line"
-		return w.run("", "run", "-q", "--store", store, "--until", "now", "--output-format", "csv", "--sql", totals, "growing.txt")
+		cmd := w.command("run", "-q", "--store", store, "--follow", "--key", "s", "--output-format", "csv", "--sql", totals, "growing.txt")
+		got := w.afterFirstResult(cmd, func() {}, func() { _ = cmd.Process.Signal(syscall.SIGINT) })
+		if got.status == 128+int(syscall.SIGINT) {
+			got.status = 0
+		}
+		return got
 	}
 	w.write("growing.txt", numbers(10_000))
 	if got := stream(w, store); got.status != 0 || len(runs) != 1 {
@@ -91,7 +96,8 @@ func fillStore(w *world, store string) []storedKind {
 		{"overflow", `jobs/\d+/(stage-\d+/)?overflow-[0-9a-f]+`, "jobs/7/overflow-*", retry(large)},
 		{"record of a run", `detail|pruned|(headers|keys|outputs)/.*`, "runs/index/headers/*", run},
 		{"log entry of a run", `log/[0-9a-f]+`, runs[0] + "/0*", run},
-		{"checkpoint", `jobs/\d+/stage-\d+/` + fence, "runs/*/jobs/*/stage-*/*", stream},
+		{"checkpoint", `bookmarks/\w+/data-.*`, "bookmarks/*/data-*", stream},
+		{"bookmark", `bookmarks/\w+/state-\d+`, "bookmarks/*/state-*", stream},
 	}
 }
 

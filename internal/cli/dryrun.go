@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"slices"
 	"strings"
 
 	"google.golang.org/protobuf/proto"
@@ -29,14 +30,24 @@ echo`
 // them, and leaves the outputs and the saved progress of real runs alone.
 func makeDryRun(job *newJob, o *runOptions) error {
 	spec, stage := job.Spec, job.Spec.GetStages()[0]
+	hasCommands := slices.ContainsFunc(jobspec.Stages(spec), func(s *pb.Stage) bool { return jobspec.RunsOf(spec, s) != jobspec.RunsPerBatch })
 	switch {
+	case !hasCommands && (spec.GetFollow() != nil || spec.GetSink().GetWebhook() != nil):
+		printResults(job, o)
+		return nil
 	case len(spec.GetStages()) > 1 || jobspec.RunsOf(spec, stage) == jobspec.RunsPerBatch:
-		return usage("--dry-run needs one --command with {}, ::: or --each-line: for other jobs, --explain shows the plan")
+		return usage("--dry-run needs a stream, a webhook, or one --command with {}, ::: or --each-line: for other jobs, --explain shows the plan")
 	case jobspec.HasShell(stage.GetCommandOptions()):
 		return usage(`--dry-run can't expand a script, because its values are variables: to see them in place, leave out --shell and write --command "echo 'SCRIPT'"`)
 	}
-	if o.Incremental {
+	if spec.GetFollow() != nil {
+		printResults(job, o)
+	}
+	if spec.GetIncremental() {
 		o.DryRunOf = proto.CloneOf(spec)
+		if to := spec.GetSink(); !jobspec.GoesToClient(to) && to.GetWebhook() == nil {
+			spec.Bookmark = placeholder.DryRun // a printed result needs a name, but the planner opens the real job's bookmark
+		}
 	} else {
 		o.Store = ""
 	}
@@ -52,6 +63,18 @@ func makeDryRun(job *newJob, o *runOptions) error {
 	job.report = reportOptions{quiet: true, explain: job.report.explain}
 	o.Key, o.IfChanged, o.Keep = "", "", 0
 	return nil
+}
+
+// printResults makes a stream, or a job with a webhook, print what it would write.
+func printResults(job *newJob, o *runOptions) {
+	spec := job.Spec
+	if spec.GetSink().GetWebhook() == nil {
+		spec.Sink, job.report.file, job.report.overwrite = nil, "", false
+	}
+	if !spec.GetIncremental() {
+		spec.Bookmark, spec.IfChanged, spec.StartOver, o.Store = "", nil, false, ""
+	}
+	spec.Delay, o.Key, o.PrintsResults = nil, "", true
 }
 
 // shellQuoted returns a text as one word of a shell command.

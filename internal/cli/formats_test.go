@@ -23,7 +23,7 @@ func TestNoFileIsTakenForSomethingElse(t *testing.T) {
 	w.want(w.run(gzipped(avro), "run", "--sql", "FROM input", "-"), 1, "", "/dev/stdin: is an Avro file")
 	w.want(w.run("", "run", "--command", "wc -c", "a.avro"), 0, "17\n")
 	w.want(w.run("", "run", "--sql", "FROM 'h/*.csv'"), 0, "a\n1\n", "skipped 1 hidden file or folder, h/_y.csv")
-	w.want(w.run("", "run", "--until", "now", "--sql", "FROM input", "h"), 0, "a\n1\n", "skipped 1 hidden file")
+	w.want(w.run("", "run", "--follow", "--dry-run", "--sql", "FROM input", "h"), 0, "a\n1\n", "skipped 1 hidden file")
 	w.want(w.run("", "run", "--sql", "FROM input", "h", "-o", "r.XLSX"), 2, "", "can't write .xlsx files")
 	w.want(w.run("", "run", "--sql", "FROM input", "h", "-o", "out", "--output-name", "{stem}.orc"), 1, "", "can't be written as .orc")
 	c := w.cluster()

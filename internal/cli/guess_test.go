@@ -27,7 +27,7 @@ func TestATimeWithAZoneKeepsItsInstant(t *testing.T) {
 		return w.run("", append([]string{"run", "--time-zone", zone, "--output-format", "csv"}, args...)...)
 	}
 	w.want(run("Europe/Vienna", "--sql", "SELECT ts, s.l[1] AS l FROM 'a.json' j JOIN 'a.csv' c USING (ts)"), 0, "ts,l\n2026-01-06 11:00:00+01,2026-01-06 11:00:00+01\n")
-	w.want(run("America/New_York", "--until", "now", "--sql", "SELECT time_bucket(INTERVAL 1 HOUR, ts) AS t, count(*) AS n FROM input GROUP BY t", "a.json"),
+	w.want(run("America/New_York", "--follow", "--dry-run", "--sql", "SELECT time_bucket(INTERVAL 1 HOUR, ts) AS t, count(*) AS n FROM input GROUP BY t", "a.json"),
 		0, "t,n\n2026-01-06 05:00:00-05,1\n")
 	w.want(run("Asia/Kolkata", "--command", "cat", "--command-output", "json", "--columns", "ts TIMESTAMP", "a.json"), 0, "ts\n2026-01-06 15:30:00\n")
 }
@@ -58,7 +58,7 @@ func TestDroppedNanosecondsAreNotedOnce(t *testing.T) {
 func TestAStreamKeepsAPriceWithAnotherZero(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": late("note,price\n", wide+",12.5\n", "end,12.50")})
-	w.want(w.run("", "run", "--until", "now", "--sql", "SELECT price FROM input WHERE note = 'end'", "a.csv"), 0, "price\n12.5\n")
+	w.want(w.run("", "run", "--follow", "--dry-run", "--sql", "SELECT price FROM input WHERE note = 'end'", "a.csv"), 0, "price\n12.5\n")
 }
 
 func TestErrorsNameTheFlagsForNumbers(t *testing.T) {

@@ -94,7 +94,7 @@ func TestHabitsOfStreamEnginesGetHints(t *testing.T) {
 		"FROM input QUALIFY row_number() OVER (PARTITION BY id ORDER BY ts) = 1": "DISTINCT ON",
 		"FROM input LIMIT 3": "| head",
 	} {
-		w.wantHelp(hint, "--until", "now", query, "a.csv")
+		w.wantHelp(hint, "--follow", "--dry-run", query, "a.csv")
 	}
 	w.want(w.run("a\n", "run", "--follow", "--command", "grep a", "-"), 0, "a\n", "--ok-exit 0,1")
 }

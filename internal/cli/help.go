@@ -29,7 +29,7 @@ var runGroups = []flagGroup{
 	{"Process the input", append(jobflags.Processors, "table", "table-option")},
 	{"Write the result", []string{"output", "output-format", "overwrite", "append", "output-name", "partition-by", "overwrite-partitions", "single", "compression", "row-group-size"}},
 	{"Read the input", []string{"format", "types", "all-text", "union-by-name", "encoding", "input-compression", "hive-partitioning", "hidden", "incremental", "time-zone", "record-start", "max-record"}},
-	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retry-bad", "retries", otherLimits, "key", "temporary-key", ifChangedFlag, "keep", "store"}},
+	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", otherLimits, "key", "temporary-key", ifChangedFlag, "keep", "store"}},
 	{"Inspect the job", []string{"explain", "dry-run", "web", reportFlag, "stats", "events", "quiet", "name", "help"}},
 	{"Run a program (--command)", []string{"each-line", "shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
 	{"Call a Python function (--python)", []string{"python-arg", "threads", "python-batches", "size", "python-format", "python-interpreter"}},

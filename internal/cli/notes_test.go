@@ -1,7 +1,10 @@
 package cli
 
 import (
+	"bytes"
+	"cmp"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"os/exec"
@@ -45,7 +48,7 @@ func prints(outputs ...string) (list []followed) {
 	return list
 }
 
-const perMinute = `--until now --store s --allow-bad "SELECT time_bucket(INTERVAL '1 min', ts) AS t, count(*) FROM input GROUP BY t" 't*.json' -o new/`
+const perMinute = `--follow --format json --allow-bad "SELECT time_bucket(INTERVAL '1 min', ts) AS t, count(*) FROM input GROUP BY t" - --events=events`
 
 // noteCases provoke notes with the arguments of `millrace run`. Each has one outcome for each remedy.
 var noteCases = []struct {
@@ -78,12 +81,13 @@ var noteCases = []struct {
 	{note.ChangedOnRead, "'FROM input' zone.arrow -o b.parquet", nil},
 	{note.DroppedMetadata, "'FROM input' zone.arrow -o b.parquet", nil},
 	{note.UnusedTable, "'FROM input' a.csv --table t=names.csv", nil},
+	{note.UntilStartsOver, "--until now --key k --command cat a.txt", prints("a\nb\n")},
 	{note.UnknownFlag, "--events=events --nope", nil},
 	{note.UndeclaredCSV, "--command cat --command-output csv code.csv version.csv",
 		[]followed{{choice: "v TEXT", stdout: "v\n900\n12e3\n1.9\n1.10\n"}, {stdout: "v\n900\n12e3\nv\n1.9\n1.10\n"}}},
 	{note.PlanDetail, "'SELECT random() FROM input' a.csv", nil},
-	{note.ClientNotice, "--command cat in --incremental --store s -o new/", nil},
-	{note.ClientHint, "--command cat '*.new' --incremental --store s -o new/", nil},
+	{note.ClientNotice, "--command cat a.txt --delay 1ms", nil},
+	{note.NothingNew, "--command cat '*.new' --incremental -o new/", nil},
 	{note.Failed, "'SELECT nope FROM input' a.csv", nil},
 	{note.BatchFailed, "--command false a.txt --retries 0", nil},
 	{note.ProgramExited, "--command false a.txt --retries 0", nil},
@@ -91,8 +95,8 @@ var noteCases = []struct {
 	{note.NoCallSucceeded, "--python f.py:fail a.txt --retries 0 --max-bad 5", nil},
 	{note.BadRecord, "'SELECT sum(v) v FROM input' short.csv --allow-bad", []followed{{choice: "1", stdout: "v\n17\n"}}},
 	{note.InputChanged, "--slots 1 --shell --command 'rm -f in/a.txt' a.txt in/a.txt", nil},
-	{note.NeedsWholeInput, "--until now 'SELECT lag(k) OVER () FROM input' a.csv", nil},
-	{note.OtherDialect, "--until now 'SELECT lag(k) OVER () FROM input' a.csv", nil},
+	{note.NeedsWholeInput, "--follow --dry-run 'SELECT lag(k) OVER () FROM input' a.csv", nil},
+	{note.OtherDialect, "--follow --dry-run 'SELECT lag(k) OVER () FROM input' a.csv", nil},
 	{note.OutputExists, "--command cat a.txt --output=out/old.txt", []followed{{choice: "out/new.txt", files: 2}, {files: 2}}},
 	{note.OutputNotEmpty, "--command cat a.txt --output=out/", []followed{{choice: "new/", files: 1}, {files: 2}, {files: 1}}},
 	{note.OutputDiffers, "'FROM input' a.csv --append --output-format json --output=out/", []followed{{choice: "new/", files: 1}}},
@@ -100,7 +104,7 @@ var noteCases = []struct {
 	{note.Misnamed, "--command cat t.json -o results.csv", nil},
 	{note.Misnamed, "--command gzip a.csv -o new/", nil},
 	{note.NeedsShell, "--command 'test $MILLRACE_ATTEMPT -gt 0' a.txt --retries 0", prints("")},
-	{note.GrepInStream, "--until now --command 'grep a' a.txt", prints("a\n")},
+	{note.GrepInStream, "--follow --dry-run --command 'grep a' a.txt", prints("a\n")},
 	{note.StatusOne, "--command 'grep c' a.txt --retries 0", prints("")},
 	{note.SetAside, "'SELECT v::INT v FROM input' a.csv --allow-bad", []followed{{choice: "1", stdout: "v\n7\n"}}},
 	{note.FindBad, `--command "awk '/b/ {exit 3} 1'" a.txt --retries 1 --allow-bad`, []followed{{choice: "1", stdout: "a\n"}}},
@@ -114,7 +118,6 @@ var noteSetups = map[*note.Kind]func(*world){
 	},
 	note.Restarted:       func(w *world) { w.write("late.csv", lateCSV("2000", "01220")) },
 	note.SkippedSpecial:  func(w *world) { w.fifo("in/pipe") },
-	note.ClientNotice:    func(w *world) { _ = os.Symlink("gone", filepath.Join(w.dir, "in/link")) },
 	note.ChangedOnRead:   writeZoned,
 	note.DroppedMetadata: writeZoned,
 }
@@ -232,12 +235,34 @@ func TestNotesOfStreams(t *testing.T) {
 	}
 	w.follow(args, skipped, 0, followed{stdout: "line,a\na,true\nb,true\n"})
 
-	args = w.words("run " + perMinute)
-	w.run("", args...)
-	w.write("t2.json", noteFiles["t.json"])
-	late := w.provoke(args, note.DroppedLate)
-	w.write("t3.json", noteFiles["t.json"])
-	w.follow(args, late, 1, followed{})
+	lateWith := func(flags ...string) *pb.Note {
+		cmd := w.command(append(w.words("run "+perMinute), flags...)...)
+		in, _ := cmd.StdinPipe() // it fails only after Start
+		w.afterFirstResult(cmd, func() { fmt.Fprintln(in, noteFiles["t.json"]+`{"ts":"2020-01-01 00:05:00"}`) }, func() {
+			fmt.Fprint(in, noteFiles["t.json"])
+			in.Close()
+		})
+		return note.DroppedLate.In(w.notesIn("events"))
+	}
+	if late := lateWith(); late == nil || lateWith(late.GetRemedies()[1].GetFlags()...) != nil {
+		t.Errorf("the note is missing, or stays after its remedy: %v", late)
+	}
+}
+
+// afterFirstResult starts a stream, calls begin, and calls end once the stream has printed something.
+func (w *world) afterFirstResult(cmd *exec.Cmd, begin, end func()) outcome {
+	stdout, stderr := &bytes.Buffer{}, &bytes.Buffer{}
+	cmd.Stderr = stderr
+	out, err := cmd.StdoutPipe()
+	if err = cmp.Or(err, cmd.Start()); err != nil {
+		w.Fatal(err)
+	}
+	begin()
+	if n, _ := io.CopyN(stdout, out, 1); n > 0 {
+		end()
+	}
+	_, _ = io.Copy(stdout, out) // the caller checks the text
+	return w.outcomeOf(cmd, cmd.Wait(), stdout, stderr)
 }
 
 func TestNotesOnACluster(t *testing.T) {

@@ -58,11 +58,11 @@ func TestOptionsOfAStreamApplyOrAreRefused(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"d.csv": "y,m\n2026,1\n2026,2\n"})
 	run := func(flags string) outcome {
-		return w.run("", append([]string{"run", "-q", "--until", "now", "FROM input", "d.csv"}, strings.Fields(flags)...)...)
+		return w.run(w.contentOf("d.csv"), append([]string{"run", "-q", "--follow", "--format", "csv", "FROM input", "-"}, strings.Fields(flags)...)...)
 	}
 	w.want(run("--late 1m"), 1, "", "--late", "time window")
-	w.want(w.run("", "run", "--until", "now", "--late", "1m", "SELECT DISTINCT ON (y) * FROM input", "d.csv"), 1, "", "ORDER BY ts")
-	w.want(run("--batch-bytes 1MB"), 1, "", "--batch-bytes", "no effect")
+	w.want(w.run("", "run", "--follow", "--dry-run", "--late", "1m", "SELECT DISTINCT ON (y) * FROM input", "d.csv"), 1, "", "ORDER BY ts")
+	w.want(run("--batch-bytes 1MB"), 2, "", "--batch-bytes", "not streams")
 	w.want(run("--results final"), 1, "", "--results", "groups records")
 	w.want(run("-o text/ --compression snappy"), 1, "", "for Parquet output")
 	w.want(run("-o o/ --output-format parquet --compression zstd --row-group-size 1"), 0, "")

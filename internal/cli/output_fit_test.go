@@ -17,6 +17,7 @@ type fitCase struct {
 	duckDB  string // a statement
 	earlier string // arguments of run
 	adds    string // arguments of run, without the output
+	stdin   string
 	says    string // on standard error
 	reads   string // a query of DuckDB, in which O is the folder; empty if the job is refused
 	rows    string
@@ -96,12 +97,12 @@ var fitCases = map[string]fitCase{
 	},
 	"no header": {files: texts{"o/a.csv": "1,2\n3,4\n"}, adds: "'SELECT 5 a, 6 b' --append", reads: "SELECT column0, column1 FROM 'O/*.csv'", rows: "[[1 2] [3 4] [5 6]]"},
 	"a stream": {
-		earlier: "'SELECT 1 k, 2 a, 3 b' -o 'o/*.tsv.gz' --partition-by k", files: texts{"n.json": `{"b":6,"a":5,"k":4}` + "\n"},
-		adds: "'FROM input' n.json --until now", reads: `SELECT a, b, k FROM read_csv('O/*/*.tsv.gz', delim = '\t')`, rows: "[[2 3 1] [5 6 4]]",
+		earlier: "'SELECT 1 k, 2 a, 3 b' -o 'o/*.tsv.gz' --partition-by k", stdin: `{"b":6,"a":5,"k":4}` + "\n",
+		adds: "'FROM input' - --follow", reads: `SELECT a, b, k FROM read_csv('O/*/*.tsv.gz', delim = '\t')`, rows: "[[2 3 1] [5 6 4]]",
 	},
 	"an incremental run": {
 		earlier: "'SELECT 1 k, 2 a' -o o --partition-by k --output-format json.zst", files: texts{"n.csv": "k,a\n3,4\n"},
-		adds: "'FROM input' n.csv --incremental --store s", says: "json.zst", reads: "SELECT a, k FROM 'O/*/*.jsonl.zst'", rows: "[[2 1] [4 3]]",
+		adds: "'FROM input' n.csv --incremental --append", says: "json.zst", reads: "SELECT a, k FROM 'O/*/*.jsonl.zst'", rows: "[[2 1] [4 3]]",
 	},
 	"a program's text": {
 		earlier: "'SELECT 1 v' -o o --compression gzip", files: texts{"n.csv": "v\n2\n"}, adds: "--command gzip n.csv --append",
@@ -143,7 +144,7 @@ func (c fitCase) prepare(w *world) {
 
 // check runs the job. Fetch returns a local folder with the output.
 func (c fitCase) check(w *world, output string, fetch func() string) {
-	got := w.run("", append(w.words("run "+c.adds), "-o", output)...)
+	got := w.run(c.stdin, append(w.words("run "+c.adds), "-o", output)...)
 	if c.reads == "" {
 		w.want(got, 1, "", c.says)
 		return

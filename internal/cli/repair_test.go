@@ -50,7 +50,7 @@ func (w *world) wantValues(output, want string) {
 func TestARetryRepairsItsFolder(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)
-	const keyed, incremental, byK = "--store s --key k ", "--store s --incremental --retry-bad ", " --partition-by k"
+	const keyed, incremental, byK = "--store s --key k ", "--incremental --append ", " --partition-by k"
 	for _, c := range []struct{ flags, layout, want string }{
 		{keyed + "--overwrite", "", "abcy"},
 		{"--overwrite --single", "", "abcy"},

@@ -136,6 +136,7 @@ type reporter struct {
 	observe  func(*api.Client, string) func() // see runner.Options.Observe
 
 	readsStdin bool        // true if the job reads standard input; saved early, because the runner modifies the spec
+	earlierBad bool        // an earlier job, which this command has finished first, has set records aside
 	waitText   string      // the latest explanation of why the job is waiting
 	guesses    []*pb.Note  // the notes that showGuesses has printed
 	first      *pb.Job     // the job's status in the first progress event
@@ -268,6 +269,7 @@ func (r *reporter) handle(event *pb.Event) {
 	case *pb.Event_Waiting:
 		r.showWaiting(view.WaitingLine(e.Waiting))
 	case *pb.Event_Note:
+		r.earlierBad = r.earlierBad || note.EarlierSetAside.Is(e.Note)
 		if e.Note.GetSeverity() == note.Notice || !r.options.quiet {
 			fmt.Fprintf(r.bar, "millrace: %s\n", view.Plain(e.Note.GetText()))
 		}
@@ -326,7 +328,7 @@ func (r *reporter) finish(err error, print func() error) error {
 		// The job's failure was already printed above, so this error has no message.
 		err = &exitError{status: statusFailed}
 	}
-	if err = cmp.Or(fileErr, err, printErr); err == nil && r.hasBadRecords() {
+	if err = cmp.Or(fileErr, err, printErr); err == nil && (r.hasBadRecords() || r.leavesInput()) {
 		return &exitError{status: statusFailed}
 	}
 	return err
@@ -353,14 +355,14 @@ func (r *reporter) withStatus(err error) error {
 // writeFiles finishes the --dead-letters file, and writes the --stats file. If jobErr is not nil, the
 // statistics record it as the job's error.
 func (r *reporter) writeFiles(jobErr error) error {
-	ranJob := r.followedToEnd() && r.summary.GetJob() != nil // an incremental run may find nothing new
+	ranJob := r.followedToEnd() && !r.summary.GetJob().GetBookmark().GetNothingNew()
 	if r.deadLetters != nil && ranJob && r.lettersErr == nil {
 		r.lettersErr = r.deadLetters.discardOld() // empty the file if the job had no dead letters
 	}
 	if r.lettersErr != nil {
 		return failed(fmt.Errorf("write the dead letters: %w", r.lettersErr))
 	}
-	if r.stats != nil && (r.summary.GetJob() != nil || r.followedToEnd()) {
+	if r.stats != nil && r.summary.GetJob() != nil {
 		r.app.statsWritten = true
 		if err := view.WriteJSON(r.stats, withError(r.summary, jobErr)); err != nil {
 			return failed(fmt.Errorf("write the statistics: %w", err))
@@ -378,6 +380,20 @@ func (r *reporter) hasBadRecords() bool {
 		bad = retry.GetRecords() - retry.GetSucceeded()
 	}
 	return bad > 0 && !r.options.allowBad
+}
+
+// leavesInput reports whether the command must fail because an incremental job's output lacks some input. The flag
+// --allow-bad excuses bad names and records, but not files that wait for the user.
+func (r *reporter) leavesInput() bool {
+	job := r.summary.GetJob()
+	switch {
+	case r.options.explain:
+		return false
+	case !r.options.allowBad:
+		return r.earlierBad || job.GetBookmark().GetLeavesInput()
+	}
+	waiting := []*note.Kind{note.ChangedFiles, note.GrownFiles, note.ChangedInTotals, note.MoreFiles}
+	return job.GetBookmark().GetLeavesInput() && slices.ContainsFunc(waiting, func(k *note.Kind) bool { return k.In(job.GetNotes()) != nil })
 }
 
 // printOutcome prints the job's plan if --explain is set. Otherwise it prints the job's failure and
@@ -404,8 +420,6 @@ func (r *reporter) printOutcome() error {
 		return nil
 	case r.app.json:
 		return r.app.printJSON(r.summary)
-	case r.summary.GetJob() == nil: // an incremental run has said that nothing is new
-		return nil
 	case r.spec != nil && r.summary.GetLocal() == nil && canRetryBad(r.summary.GetJob()): // submit --wait
 		defer view.WriteHints(r.app.stderr, note.Texts(retryHintsIn(r.summary.GetJob(), ""))...)
 	}
@@ -426,9 +440,6 @@ func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
 	}
 	if missing := advice.ForHosts(f); r.options.onHosts && missing != nil {
 		hints = []*pb.Note{missing}
-	}
-	if local := r.summary.GetLocal(); local.GetResumable() && local.GetRecord() == "" && job.GetRetriable() {
-		return append(hints, note.ClientHint.New("message", "fix the cause, then run the same command again to continue; with other flags, the job starts over"))
 	}
 	return hints
 }

@@ -17,8 +17,8 @@ import (
 
 // retryLocal continues a run in this process. The resources that the options leave open are those of the last run.
 func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest, o *runOptions, report *reportOptions) (err error) {
-	if o.IfChanged == runner.Restart {
-		return usage("a retry keeps the finished batches: to start again, use millrace run")
+	if cmp.Or(o.IfChanged, runner.Keep) != runner.Keep {
+		return usage("a retry keeps the finished batches, so --if-changed can only be keep: to start again, use millrace run")
 	}
 	if err := rec.Lock(ctx); err != nil {
 		return failed(err)

@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"syscall"
 	"testing"
 
 	"github.com/millrace/millrace/internal/tests/longtest"
@@ -68,16 +69,20 @@ func TestTablesOfAStreamWithGroups(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"in.txt": "2\n", "words.txt": "a\n", "users/land=AT/1.csv": "id\n2\n", "job.yaml": `
 source: {files: [in.txt]}
-follow: {until: now}
+follow: {}
 tables: {users: users, stop-words: words.txt}
 stages:
   - function: zipped
   - {command: 'cat - "$MILLRACE_TABLE_STOP_WORDS" "$MILLRACE_TABLE_USERS"/*.csv | paste -s -d " "', command_options: {shell: true}}
   - sql: SELECT line, land, count(*) AS n FROM input, users GROUP BY ALL
 `})
-	w.want(w.run("", "run", "--store", "store", "job.yaml"), 0, "line,land,n\n[{2 AT}] [a] a id 2,AT,1\n")
+	run := func() outcome {
+		cmd := w.command("run", "--store", "store", "--key", "k", "job.yaml")
+		return w.afterFirstResult(cmd, func() {}, func() { _ = cmd.Process.Signal(syscall.SIGINT) })
+	}
+	w.want(run(), 130, "line,land,n\n[{2 AT}] [a] a id 2,AT,1\n")
 	w.write("words.txt", "the\n")
 	w.write("users/land=AT/1.csv", "id\n33\n")
 	w.write("in.txt", "2\n3\n")
-	w.want(w.run("", "run", "--store", "store", "job.yaml"), 0, "line,land,n\n[{33 AT}] [the] the id 33,AT,1\n")
+	w.want(run(), 130, "line,land,n\n[{33 AT}] [the] the id 33,AT,1\n")
 }

@@ -12,7 +12,7 @@ func TestStreamsReadAndWriteAsJobsDo(t *testing.T) {
 		"l/y=2025/a.csv": "v\n1\n", "l/y=2026/a.csv": "v\n2\n", "j/c=a%20b/a.json": `{"v":1}` + "\n", "own/v=7/a.csv": "v,w\n1,2\n",
 	})
 	const nan = "SELECT 'nan'::DOUBLE AS x, c FROM input"
-	for _, mode := range []string{"--slots=1", "--until=now"} {
+	for _, mode := range []string{"--slots=1", "--follow"} {
 		out := t.TempDir()
 		for _, c := range []struct {
 			args       []string
@@ -26,11 +26,14 @@ func TestStreamsReadAndWriteAsJobsDo(t *testing.T) {
 			{args: []string{"FROM input", "own"}, want: "v,w\n1,2\n", said: "skipped the folder names"},
 			{args: []string{"FROM input", "own", "--hive-partitioning"}, want: "v,w\n7,2\n"},
 			{args: []string{nan, "j", "--output-format=json"}, want: `{"x":null,"c":"a b"}` + "\n", said: "NaN"},
-			{args: []string{nan, "j", "-o", out + "/plain/"}, said: "NaN"},
-			{args: []string{nan, "j", "-o", out + "/divided/", "--partition-by=c"}, said: "NaN"},
 		} {
+			if mode == "--follow" {
+				c.args = append(c.args, "--dry-run")
+			}
 			w.want(w.run("", append([]string{"run", mode}, c.args...)...), 0, c.want, c.said)
 		}
+		w.want(w.run(`{"c":1}`, "run", mode, nan, "-", "-o", out+"/plain/"), 0, "", "NaN")
+		w.want(w.run(`{"c":1}`, "run", mode, nan, "-", "-o", out+"/divided/", "--partition-by=c"), 0, "", "NaN")
 		if parts, _ := filepath.Glob(out + "/plain/part-*.jsonl"); len(parts) != 1 {
 			t.Errorf("%s: the parts are %q", mode, parts)
 		}
@@ -38,19 +41,19 @@ func TestStreamsReadAndWriteAsJobsDo(t *testing.T) {
 }
 
 func TestAStreamWithoutRetriesSetsRecordsAside(t *testing.T) {
-	w := newWorld(t, map[string]string{"a.txt": "1\n2\n3\n"})
-	got := w.run("", "run", "--until=now", "--batch-bytes=1MiB", "--retries=0", "--max-bad=2", "--command", "awk '/2/ { exit 1 } 1'", "a.txt")
+	w := newWorld(t, nil)
+	got := w.run("1\n2\n3\n", "run", "--follow", "--retries=0", "--max-bad=2", "--command", "awk '/2/ { exit 1 } 1'", "-")
 	w.want(got, 1, "1\n3\n", "1 bad record was set aside")
 }
 
 func TestStreamsAndJobsShareAFolder(t *testing.T) {
 	needSQL(t)
-	w := newWorld(t, map[string]string{"a.csv": "k,v\na,1\n"})
+	w := newWorld(t, nil)
 	for _, format := range []string{"parquet", "csv.gz"} {
 		out := t.TempDir()
-		first := []string{"--until=now", "--partition-by=k", "--output-format", format}
-		for _, flags := range [][]string{first, {"--overwrite-partitions"}, {"--until=now"}, {"--append"}} {
-			w.want(w.run("", append([]string{"run", "FROM input", "a.csv", "-o", out}, flags...)...), 0, "")
+		first := []string{"--follow", "--partition-by=k", "--output-format", format}
+		for _, flags := range [][]string{first, {"--overwrite-partitions"}, {"--follow"}, {"--append"}} {
+			w.want(w.run("k,v\na,1\n", append([]string{"run", "FROM input", "--format=csv", "-", "-o", out}, flags...)...), 0, "")
 		}
 		w.want(w.run("", "run", "FROM input", out+"/k=a/*."+format), 0, "v,k\n1,a\n1,a\n1,a\n")
 	}

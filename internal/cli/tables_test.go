@@ -65,7 +65,7 @@ func TestAStreamSkipsAPreamble(t *testing.T) {
 	needSQL(t)
 	const text = "Sales of May\nk,n\na,1\nb,2\n"
 	w := newWorld(t, map[string]string{"a.csv": text})
-	for _, input := range [][]string{{"--follow", "--format", "csv", "-"}, {"--until", "now", "a.csv"}} {
+	for _, input := range [][]string{{"--follow", "--format", "csv", "-"}, {"--follow", "--dry-run", "a.csv"}} {
 		w.want(w.run(text, append([]string{"run", "--sql", "SELECT k, n + 1 AS m FROM input"}, input...)...), 0, "k,m\na,2\nb,3\n")
 	}
 }
@@ -101,7 +101,7 @@ func TestTextOptionsReachTheReader(t *testing.T) {
 	w := newWorld(t, map[string]string{"de.csv": "a||b||c\n1.234,5||NA||x\n2,5||3\n", "fasta.csv": ">a\nAC\nGT\n>b\nTT\n"})
 	w.want(w.run("", "run", "--csv-delimiter", "||", "--csv-null", "NA", "--csv-decimal", ",", "--csv-thousands", ".", "--csv-null-padding",
 		"--sql", "SELECT a + 1 AS a, b + 1 AS b, c FROM input", "de.csv"), 0, "a,b,c\n1235.5,,x\n3.5,4,\n")
-	for _, input := range [][]string{{"fasta.csv"}, {"--follow", "-"}, {"--until", "now", "fasta.csv"}} {
+	for _, input := range [][]string{{"fasta.csv"}, {"--follow", "-"}, {"--follow", "--dry-run", "fasta.csv"}} {
 		args := append([]string{"run", "--record-start", "^>", "--sql", "SELECT length(line) AS n FROM input"}, input...)
 		w.want(w.run(">a\nAC\nGT\n>b\nTT\n", args...), 0, "n\n8\n5\n")
 	}

@@ -23,6 +23,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/gossip"
@@ -68,6 +69,8 @@ type Config struct {
 	Folder string
 	// Store holds the job's objects. If it is nil, they are in memory and in Folder.
 	Store store.Store
+	// Bookmarks is the store whose bookmarks the cluster uses. If it is nil, they are in Store.
+	Bookmarks store.Store
 	// Logged keeps the coordinator's log in Store, so that another process can continue the job.
 	Logged bool
 	// Shows is as in coordinator.Config.
@@ -86,9 +89,9 @@ type Config struct {
 	GPUs []string
 	// RetainBytes is as in coordinator.Config.
 	RetainBytes int64
-	// ReadsEdited and Increment are as in agent.Config.
+	// ReadsEdited and OwnFolders are as in agent.Config.
 	ReadsEdited bool
-	Increment   *agent.Increment
+	OwnFolders  []string
 	// Hosts is the number of hosts for which the worker plans. If Origin is set, it starts them, and the worker only
 	// plans and commits.
 	Hosts  int
@@ -179,6 +182,9 @@ func Start(config Config) (*Cluster, error) {
 			return nil, err
 		}
 	}
+	if config.Bookmarks != nil {
+		config.Store = store.Mount(config.Store, bookmark.Root, config.Bookmarks)
+	}
 	coordinatorConfig.Store = config.Store
 	coord, err := coordinator.New(coordinatorConfig)
 	if err != nil {
@@ -239,11 +245,7 @@ func (c *Cluster) startHosts(config Config) (err error) {
 	if slices.ContainsFunc(config.Origin.Hosts, func(h ssh.Host) bool { return h.Name == workerName }) {
 		return rpc.Errorf(api.Invalid, "a host can't be called %s, like the worker on this machine: write USER@%[1]s", workerName)
 	}
-	setup := config.Origin.Setup
-	setup.ReadsEdited = config.ReadsEdited
-	if n := config.Increment; n != nil {
-		setup.Increment, setup.IncrementSink = n.Name, n.Sink
-	}
+	config.Origin.Setup.ReadsEdited = config.ReadsEdited
 	c.hostLogs = joblog.New(workerName, c.store, config.Logger)
 	hosts := *config.Origin
 	hosts.Output = func(entry *pb.LogEntry) {
@@ -302,7 +304,7 @@ func (c *Cluster) join(config Config) error {
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
 		Console: config.Console, ProgramOutput: config.ProgramOutput,
-		ReadsEdited: config.ReadsEdited, Increment: config.Increment,
+		ReadsEdited: config.ReadsEdited, OwnFolders: config.OwnFolders,
 		Dial: func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
 	}
 	if config.Outlives {

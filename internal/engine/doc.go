@@ -4,6 +4,7 @@
 //	planner      makes a job's plan; script and catalog find a query's tables,
 //	             bound decides where a query may be split, and derive writes the parts
 //	source       lists files, and opens parts of them
+//	fileid       knows a file from run to run
 //	excerpt      fetches what a query needs of remote Parquet files
 //	reader       decodes CSV, JSON and lines into Arrow batches
 //	format       converts between a step's input or output and the file formats
@@ -16,7 +17,7 @@
 //	stream       runs a job over an endless input
 //	roots        confines file access to the data roots
 //	network      confines connections to the allowed addresses
-//	kafka        connects to brokers, for sources and sinks
+//	kafka        connects to brokers, lists partitions, and reads ranges of offsets
 //	temp         temporary folders
 //	uploads      the files that a client sent with its job
 //
@@ -26,6 +27,9 @@
 //   - Which code reads and writes a format? formatCodecs in format/codec.go.
 //   - Which files are refused? foreignFormats in source/foreign.go, lakeFormats in source/lake.go.
 //   - Which folders give columns? Folders in source/list.go, addFolders in planner/folders.go.
+//   - Is a file new, grown, renamed or changed? Compare in fileid/compare.go, findMoves in fileid/moves.go.
+//   - Which records does an incremental job read? selectFiles in planner/increment_select.go, Unread in
+//     source/section.go.
 //   - Which objects does planning open? peekAll in source/assumed.go, holdBack in planner/objects.go.
 //   - Which bytes of an object are requested? blockAt in source/object.go, reach in source/ahead.go.
 //   - What does a failed request do to a job? RequestFailure in source/request.go.
@@ -64,6 +68,9 @@
 //   - Is a query's table loaded, or read at each scan? openTables in processors/sql/tables.go.
 //   - How many rows does DuckDB expect of a batch? batchRows in processors/sql/estimate.go.
 //   - What does a stage of a job file read? newGraph in planner/graph.go.
+//   - Which stages may an incremental job have? cover and addIncremental in planner/carry.go.
+//   - Do the totals of earlier runs fit this one? continueState in planner/carry_state.go.
+//   - Can a table take totals by its key? Lasting in planner/bound/runs.go.
 //   - Does an iteration run another round? RoundEnd in planner/rounds.go.
 //   - Does a function get a stage of its own? prepareCalls in planner/calls.go.
 //   - What happens after a failed call? Pause and GiveUp in processor/calls.go.

@@ -61,6 +61,7 @@ type Fact struct {
 	//	*Fact_SkewSet
 	//	*Fact_RangeCrashed
 	//	*Fact_RangeStarted
+	//	*Fact_JobDropped
 	Change        isFact_Change `protobuf_oneof:"change"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -319,6 +320,15 @@ func (x *Fact) GetRangeStarted() *RangeStarted {
 	return nil
 }
 
+func (x *Fact) GetJobDropped() *JobDropped {
+	if x != nil {
+		if x, ok := x.Change.(*Fact_JobDropped); ok {
+			return x.JobDropped
+		}
+	}
+	return nil
+}
+
 type isFact_Change interface {
 	isFact_Change()
 }
@@ -419,6 +429,10 @@ type Fact_RangeStarted struct {
 	RangeStarted *RangeStarted `protobuf:"bytes,24,opt,name=range_started,json=rangeStarted,oneof"`
 }
 
+type Fact_JobDropped struct {
+	JobDropped *JobDropped `protobuf:"bytes,25,opt,name=job_dropped,json=jobDropped,oneof"`
+}
+
 func (*Fact_TermBegan) isFact_Change() {}
 
 func (*Fact_WorkerJoined) isFact_Change() {}
@@ -466,6 +480,8 @@ func (*Fact_SkewSet) isFact_Change() {}
 func (*Fact_RangeCrashed) isFact_Change() {}
 
 func (*Fact_RangeStarted) isFact_Change() {}
+
+func (*Fact_JobDropped) isFact_Change() {}
 
 // TermBegan: a leader began its term.
 type TermBegan struct {
@@ -870,8 +886,10 @@ type Settings struct {
 	FormerSecrets []string `protobuf:"bytes,34,rep,name=former_secrets,json=formerSecrets" json:"former_secrets,omitempty"`
 	// The job had variables, which were removed from its spec when it was complete.
 	VariablesForgotten bool `protobuf:"varint,35,opt,name=variables_forgotten,json=variablesForgotten" json:"variables_forgotten,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The unfinished job of the same bookmark that this one has continued, and waits for; 0 for none.
+	Earlier       uint64 `protobuf:"varint,36,opt,name=earlier" json:"earlier,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Settings) Reset() {
@@ -1084,6 +1102,13 @@ func (x *Settings) GetVariablesForgotten() bool {
 		return x.VariablesForgotten
 	}
 	return false
+}
+
+func (x *Settings) GetEarlier() uint64 {
+	if x != nil {
+		return x.Earlier
+	}
+	return 0
 }
 
 // Allowance is a number of records, or a share of all.
@@ -2344,6 +2369,51 @@ func (x *JobRestarted) GetNumbered() uint32 {
 	return 0
 }
 
+// JobDropped: a failed or cancelled job has lost its progress, because another job of its bookmark was planned.
+type JobDropped struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Job           uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobDropped) Reset() {
+	*x = JobDropped{}
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobDropped) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobDropped) ProtoMessage() {}
+
+func (x *JobDropped) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobDropped.ProtoReflect.Descriptor instead.
+func (*JobDropped) Descriptor() ([]byte, []int) {
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *JobDropped) GetJob() uint64 {
+	if x != nil {
+		return x.Job
+	}
+	return 0
+}
+
 // LettersDropped: a job's dead letters were deleted.
 type LettersDropped struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2354,7 +2424,7 @@ type LettersDropped struct {
 
 func (x *LettersDropped) Reset() {
 	*x = LettersDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2366,7 +2436,7 @@ func (x *LettersDropped) String() string {
 func (*LettersDropped) ProtoMessage() {}
 
 func (x *LettersDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[25]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2379,7 +2449,7 @@ func (x *LettersDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LettersDropped.ProtoReflect.Descriptor instead.
 func (*LettersDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{25}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *LettersDropped) GetJob() uint64 {
@@ -2400,7 +2470,7 @@ type JobForgotten struct {
 
 func (x *JobForgotten) Reset() {
 	*x = JobForgotten{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2412,7 +2482,7 @@ func (x *JobForgotten) String() string {
 func (*JobForgotten) ProtoMessage() {}
 
 func (x *JobForgotten) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[26]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2425,7 +2495,7 @@ func (x *JobForgotten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobForgotten.ProtoReflect.Descriptor instead.
 func (*JobForgotten) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{26}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *JobForgotten) GetAt() int64 {
@@ -2453,7 +2523,7 @@ type KeysDropped struct {
 
 func (x *KeysDropped) Reset() {
 	*x = KeysDropped{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2465,7 +2535,7 @@ func (x *KeysDropped) String() string {
 func (*KeysDropped) ProtoMessage() {}
 
 func (x *KeysDropped) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[27]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2478,7 +2548,7 @@ func (x *KeysDropped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeysDropped.ProtoReflect.Descriptor instead.
 func (*KeysDropped) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{27}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *KeysDropped) GetJobs() []uint64 {
@@ -2500,7 +2570,7 @@ type ReadingSet struct {
 
 func (x *ReadingSet) Reset() {
 	*x = ReadingSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2512,7 +2582,7 @@ func (x *ReadingSet) String() string {
 func (*ReadingSet) ProtoMessage() {}
 
 func (x *ReadingSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[28]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2525,7 +2595,7 @@ func (x *ReadingSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadingSet.ProtoReflect.Descriptor instead.
 func (*ReadingSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{28}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReadingSet) GetAt() int64 {
@@ -2561,7 +2631,7 @@ type SkewSet struct {
 
 func (x *SkewSet) Reset() {
 	*x = SkewSet{}
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2573,7 +2643,7 @@ func (x *SkewSet) String() string {
 func (*SkewSet) ProtoMessage() {}
 
 func (x *SkewSet) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_facts_v1_facts_proto_msgTypes[29]
+	mi := &file_millrace_facts_v1_facts_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2586,7 +2656,7 @@ func (x *SkewSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkewSet.ProtoReflect.Descriptor instead.
 func (*SkewSet) Descriptor() ([]byte, []int) {
-	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{29}
+	return file_millrace_facts_v1_facts_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SkewSet) GetAt() int64 {
@@ -2607,7 +2677,7 @@ var File_millrace_facts_v1_facts_proto protoreflect.FileDescriptor
 
 const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\xdb\f\n" +
+	"\x1dmillrace/facts/v1/facts.proto\x12\x11millrace.facts.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x16millrace/v1/note.proto\x1a\x18millrace/v1/status.proto\x1a\x1fmillrace/work/v1/identity.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"\x9d\r\n" +
 	"\x04Fact\x12=\n" +
 	"\n" +
 	"term_began\x18\x01 \x01(\v2\x1c.millrace.facts.v1.TermBeganH\x00R\ttermBegan\x12F\n" +
@@ -2640,7 +2710,9 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"readingSet\x127\n" +
 	"\bskew_set\x18\x16 \x01(\v2\x1a.millrace.facts.v1.SkewSetH\x00R\askewSet\x12F\n" +
 	"\rrange_crashed\x18\x17 \x01(\v2\x1f.millrace.facts.v1.RangeCrashedH\x00R\frangeCrashed\x12F\n" +
-	"\rrange_started\x18\x18 \x01(\v2\x1f.millrace.facts.v1.RangeStartedH\x00R\frangeStartedB\b\n" +
+	"\rrange_started\x18\x18 \x01(\v2\x1f.millrace.facts.v1.RangeStartedH\x00R\frangeStarted\x12@\n" +
+	"\vjob_dropped\x18\x19 \x01(\v2\x1d.millrace.facts.v1.JobDroppedH\x00R\n" +
+	"jobDroppedB\b\n" +
 	"\x06change\"\x1f\n" +
 	"\tTermBegan\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\"H\n" +
@@ -2662,7 +2734,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12#\n" +
-	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\x95\b\n" +
+	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xaf\b\n" +
 	"\bSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12/\n" +
@@ -2690,7 +2762,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\bidentity\x18  \x01(\v2\x1d.millrace.work.v1.JobIdentityR\bidentity\x12:\n" +
 	"\x0eplanned_limits\x18! \x01(\v2\x13.millrace.v1.LimitsR\rplannedLimits\x12%\n" +
 	"\x0eformer_secrets\x18\" \x03(\tR\rformerSecrets\x12/\n" +
-	"\x13variables_forgotten\x18# \x01(\bR\x12variablesForgotten\x1a9\n" +
+	"\x13variables_forgotten\x18# \x01(\bR\x12variablesForgotten\x12\x18\n" +
+	"\aearlier\x18$ \x01(\x04R\aearlier\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\";\n" +
@@ -2790,7 +2863,10 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12*\n" +
 	"\x05cause\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\x05cause\x12)\n" +
 	"\x04time\x18\x03 \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12\x1a\n" +
-	"\bnumbered\x18\x04 \x01(\rR\bnumbered\"\"\n" +
+	"\bnumbered\x18\x04 \x01(\rR\bnumbered\"\x1e\n" +
+	"\n" +
+	"JobDropped\x12\x10\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\"\"\n" +
 	"\x0eLettersDropped\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\"0\n" +
 	"\fJobForgotten\x12\x0e\n" +
@@ -2819,7 +2895,7 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 	return file_millrace_facts_v1_facts_proto_rawDescData
 }
 
-var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*Fact)(nil),                 // 0: millrace.facts.v1.Fact
 	(*TermBegan)(nil),            // 1: millrace.facts.v1.TermBegan
@@ -2846,27 +2922,28 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*JobReopened)(nil),          // 22: millrace.facts.v1.JobReopened
 	(*Revision)(nil),             // 23: millrace.facts.v1.Revision
 	(*JobRestarted)(nil),         // 24: millrace.facts.v1.JobRestarted
-	(*LettersDropped)(nil),       // 25: millrace.facts.v1.LettersDropped
-	(*JobForgotten)(nil),         // 26: millrace.facts.v1.JobForgotten
-	(*KeysDropped)(nil),          // 27: millrace.facts.v1.KeysDropped
-	(*ReadingSet)(nil),           // 28: millrace.facts.v1.ReadingSet
-	(*SkewSet)(nil),              // 29: millrace.facts.v1.SkewSet
-	nil,                          // 30: millrace.facts.v1.Settings.LabelsEntry
-	(*durationpb.Duration)(nil),  // 31: google.protobuf.Duration
-	(*millracev1.Limits)(nil),    // 32: millrace.v1.Limits
-	(*workv1.JobIdentity)(nil),   // 33: millrace.work.v1.JobIdentity
-	(*millracev1.Range)(nil),     // 34: millrace.v1.Range
-	(millracev1.LeaseKind)(0),    // 35: millrace.v1.LeaseKind
-	(*workv1.Output)(nil),        // 36: millrace.work.v1.Output
-	(*millracev1.Counters)(nil),  // 37: millrace.v1.Counters
-	(*millracev1.Failure)(nil),   // 38: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),  // 39: millrace.v1.SlotTime
-	(*workv1.Plan)(nil),          // 40: millrace.work.v1.Plan
-	(*workv1.Fence)(nil),         // 41: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0), // 42: millrace.v1.OutcomeClass
-	(millracev1.JobState)(0),     // 43: millrace.v1.JobState
-	(*workv1.Split)(nil),         // 44: millrace.work.v1.Split
-	(*millracev1.Note)(nil),      // 45: millrace.v1.Note
+	(*JobDropped)(nil),           // 25: millrace.facts.v1.JobDropped
+	(*LettersDropped)(nil),       // 26: millrace.facts.v1.LettersDropped
+	(*JobForgotten)(nil),         // 27: millrace.facts.v1.JobForgotten
+	(*KeysDropped)(nil),          // 28: millrace.facts.v1.KeysDropped
+	(*ReadingSet)(nil),           // 29: millrace.facts.v1.ReadingSet
+	(*SkewSet)(nil),              // 30: millrace.facts.v1.SkewSet
+	nil,                          // 31: millrace.facts.v1.Settings.LabelsEntry
+	(*durationpb.Duration)(nil),  // 32: google.protobuf.Duration
+	(*millracev1.Limits)(nil),    // 33: millrace.v1.Limits
+	(*workv1.JobIdentity)(nil),   // 34: millrace.work.v1.JobIdentity
+	(*millracev1.Range)(nil),     // 35: millrace.v1.Range
+	(millracev1.LeaseKind)(0),    // 36: millrace.v1.LeaseKind
+	(*workv1.Output)(nil),        // 37: millrace.work.v1.Output
+	(*millracev1.Counters)(nil),  // 38: millrace.v1.Counters
+	(*millracev1.Failure)(nil),   // 39: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),  // 40: millrace.v1.SlotTime
+	(*workv1.Plan)(nil),          // 41: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),         // 42: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0), // 43: millrace.v1.OutcomeClass
+	(millracev1.JobState)(0),     // 44: millrace.v1.JobState
+	(*workv1.Split)(nil),         // 45: millrace.work.v1.Split
+	(*millracev1.Note)(nil),      // 46: millrace.v1.Note
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -2881,66 +2958,67 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	18, // 9: millrace.facts.v1.Fact.range_packed:type_name -> millrace.facts.v1.RangePacked
 	19, // 10: millrace.facts.v1.Fact.result_read:type_name -> millrace.facts.v1.ResultRead
 	20, // 11: millrace.facts.v1.Fact.job_ended:type_name -> millrace.facts.v1.JobEnded
-	26, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
-	27, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
+	27, // 12: millrace.facts.v1.Fact.job_forgotten:type_name -> millrace.facts.v1.JobForgotten
+	28, // 13: millrace.facts.v1.Fact.keys_dropped:type_name -> millrace.facts.v1.KeysDropped
 	10, // 14: millrace.facts.v1.Fact.files_uploaded:type_name -> millrace.facts.v1.FilesUploaded
 	17, // 15: millrace.facts.v1.Fact.range_split:type_name -> millrace.facts.v1.RangeSplit
-	25, // 16: millrace.facts.v1.Fact.letters_dropped:type_name -> millrace.facts.v1.LettersDropped
+	26, // 16: millrace.facts.v1.Fact.letters_dropped:type_name -> millrace.facts.v1.LettersDropped
 	22, // 17: millrace.facts.v1.Fact.job_reopened:type_name -> millrace.facts.v1.JobReopened
 	5,  // 18: millrace.facts.v1.Fact.ban_set:type_name -> millrace.facts.v1.BanSet
 	24, // 19: millrace.facts.v1.Fact.job_restarted:type_name -> millrace.facts.v1.JobRestarted
-	28, // 20: millrace.facts.v1.Fact.reading_set:type_name -> millrace.facts.v1.ReadingSet
-	29, // 21: millrace.facts.v1.Fact.skew_set:type_name -> millrace.facts.v1.SkewSet
+	29, // 20: millrace.facts.v1.Fact.reading_set:type_name -> millrace.facts.v1.ReadingSet
+	30, // 21: millrace.facts.v1.Fact.skew_set:type_name -> millrace.facts.v1.SkewSet
 	16, // 22: millrace.facts.v1.Fact.range_crashed:type_name -> millrace.facts.v1.RangeCrashed
 	15, // 23: millrace.facts.v1.Fact.range_started:type_name -> millrace.facts.v1.RangeStarted
-	7,  // 24: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
-	31, // 25: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
-	32, // 26: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
-	8,  // 27: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
-	31, // 28: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
-	30, // 29: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
-	9,  // 30: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
-	33, // 31: millrace.facts.v1.Settings.identity:type_name -> millrace.work.v1.JobIdentity
-	32, // 32: millrace.facts.v1.Settings.planned_limits:type_name -> millrace.v1.Limits
-	34, // 33: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
-	35, // 34: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	34, // 35: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	36, // 36: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	37, // 37: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	31, // 38: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	38, // 39: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
-	36, // 40: millrace.facts.v1.RangeDone.letters:type_name -> millrace.work.v1.Output
-	39, // 41: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
-	40, // 42: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	41, // 43: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	34, // 44: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	42, // 45: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	38, // 46: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	34, // 47: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	41, // 48: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	35, // 49: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	34, // 50: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	34, // 51: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	34, // 52: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
-	34, // 53: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	43, // 54: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	21, // 55: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
-	39, // 56: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
-	42, // 57: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
-	38, // 58: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
-	35, // 59: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
-	34, // 60: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
-	44, // 61: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
-	45, // 62: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
-	23, // 63: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
-	7,  // 64: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
-	38, // 65: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
-	39, // 66: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
-	67, // [67:67] is the sub-list for method output_type
-	67, // [67:67] is the sub-list for method input_type
-	67, // [67:67] is the sub-list for extension type_name
-	67, // [67:67] is the sub-list for extension extendee
-	0,  // [0:67] is the sub-list for field type_name
+	25, // 24: millrace.facts.v1.Fact.job_dropped:type_name -> millrace.facts.v1.JobDropped
+	7,  // 25: millrace.facts.v1.JobAdded.settings:type_name -> millrace.facts.v1.Settings
+	32, // 26: millrace.facts.v1.Settings.delay:type_name -> google.protobuf.Duration
+	33, // 27: millrace.facts.v1.Settings.limits:type_name -> millrace.v1.Limits
+	8,  // 28: millrace.facts.v1.Settings.max_bad:type_name -> millrace.facts.v1.Allowance
+	32, // 29: millrace.facts.v1.Settings.keep_for:type_name -> google.protobuf.Duration
+	31, // 30: millrace.facts.v1.Settings.labels:type_name -> millrace.facts.v1.Settings.LabelsEntry
+	9,  // 31: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
+	34, // 32: millrace.facts.v1.Settings.identity:type_name -> millrace.work.v1.JobIdentity
+	33, // 33: millrace.facts.v1.Settings.planned_limits:type_name -> millrace.v1.Limits
+	35, // 34: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
+	36, // 35: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	35, // 36: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	37, // 37: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	38, // 38: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	32, // 39: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	39, // 40: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
+	37, // 41: millrace.facts.v1.RangeDone.letters:type_name -> millrace.work.v1.Output
+	40, // 42: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
+	41, // 43: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	42, // 44: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	35, // 45: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	43, // 46: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	39, // 47: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	35, // 48: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	42, // 49: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	36, // 50: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	35, // 51: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	35, // 52: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	35, // 53: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
+	35, // 54: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	44, // 55: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	21, // 56: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
+	40, // 57: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
+	43, // 58: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
+	39, // 59: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
+	36, // 60: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
+	35, // 61: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
+	45, // 62: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
+	46, // 63: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
+	23, // 64: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
+	7,  // 65: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
+	39, // 66: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
+	40, // 67: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
+	68, // [68:68] is the sub-list for method output_type
+	68, // [68:68] is the sub-list for method input_type
+	68, // [68:68] is the sub-list for extension type_name
+	68, // [68:68] is the sub-list for extension extendee
+	0,  // [0:68] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }
@@ -2973,6 +3051,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 		(*Fact_SkewSet)(nil),
 		(*Fact_RangeCrashed)(nil),
 		(*Fact_RangeStarted)(nil),
+		(*Fact_JobDropped)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -2980,7 +3059,7 @@ func file_millrace_facts_v1_facts_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_facts_v1_facts_proto_rawDesc), len(file_millrace_facts_v1_facts_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -24,6 +24,8 @@ func (c *checker) rules(spec *pb.JobSpec) {
 	c.streaming(spec)
 	c.postgres(spec)
 	c.ifExists(spec)
+	c.incremental(spec)
+	c.ifChanged(spec)
 	c.stageLabels(spec)
 }
 
@@ -71,8 +73,23 @@ func (c *checker) source(spec *pb.JobSpec) {
 	c.lists(spec)
 	c.csv(s)
 	c.recordStart(s)
+	if s.GetKafka() != nil && spec.GetFollow() == nil {
+		c.finiteTopics(s)
+	}
 	if s.GetFormat() == pb.Format_FORMAT_FILES {
 		c.wholeFiles(spec)
+	}
+}
+
+// finiteTopics checks the source of a job that reads topics to their current end.
+func (c *checker) finiteTopics(s *pb.Source) {
+	switch f := s.GetFormat(); {
+	case len(s.GetFiles()) > 0:
+		c.add("source.files", "can come before a topic only in a stream", "name the files in the query, as in FROM 'old/*.json' UNION ALL BY NAME FROM input")
+	case f != pb.Format_FORMAT_UNSPECIFIED && !formats.Of(f).Text:
+		c.add("source.format", "is "+ShortName(f), "the messages of a topic are lines, csv or json")
+	case s.GetCsv().GetHeader(), s.GetCsv().GetSkip() > 0:
+		c.add("source.csv", "has a header or lines to skip, but each message is a record", "name the columns with source.csv.names")
 	}
 }
 
@@ -101,7 +118,7 @@ func (c *checker) urls(spec *pb.JobSpec) {
 	isStream := spec.GetFollow() != nil
 	check := func(field, path string) bool {
 		if isStream && location.IsURL(path) {
-			c.add(field, "is a URL", "a stream reads only local files; to process only the new objects of a bucket, use millrace run --incremental")
+			c.add(field, "is a URL", "a stream reads only local files; to process only the new objects of a bucket, use --incremental")
 			return false
 		}
 		return c.url(field, path)

@@ -20,6 +20,7 @@ func IsResult(path string) bool { return strings.HasPrefix(path, ResultPrefix) }
 // flags, and replaced the inputs that only it can read.
 func CheckSubmitted(spec *pb.JobSpec) Faults {
 	c := &checker{faults: append(Check(spec), CheckOperators("stages", spec.GetStages())...)}
+	c.bookmark(spec)
 	const meant = "only the command line fetches an earlier job's result; read it with ReadResult, and upload it"
 	files, tables := spec.GetSource().GetFiles(), spec.GetTables()
 	if i := slices.IndexFunc(files, IsResult); i >= 0 {

@@ -42,7 +42,13 @@ func IdentityOf(r *pb.SubmitJobRequest) *workpb.JobIdentity {
 	}
 	if r.GetPlanOnly() {
 		id.Fields["plan_only"], id.Output = 1, 0
+	} else if HasBookmark(spec) {
+		id.Bookmark, id.Incremental, id.StartsOver = id.Output, spec.GetIncremental(), StartsOver(spec)
+		if name := spec.GetBookmark(); name != "" {
+			id.Bookmark = hash(name)
+		}
 	}
+	delete(id.Fields, "if_changed")
 	return id
 }
 
@@ -63,6 +69,9 @@ func Compare(earlier, job *workpb.JobIdentity) []string {
 // job was submitted or last committed. Later means that the other job was submitted later, and committed
 // means that the job has a result in its output.
 func Supersedes(other, job *workpb.JobIdentity, later, committed bool) bool {
+	if SameBookmark(other, job) { // a later run reads an unfinished job's input, but not the records that were set aside
+		return later && (other.GetStartsOver() || !committed)
+	}
 	if job.GetOutput() == 0 || job.GetOutput() != other.GetOutput() {
 		return false
 	}

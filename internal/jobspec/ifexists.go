@@ -23,8 +23,10 @@ func (c *checker) ifExists(spec *pb.JobSpec) {
 	partitions := IfExistsOf(to) == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
 	replaces := partitions || IfExistsOf(to) == pb.IfExists_IF_EXISTS_OVERWRITE
 	switch {
-	case replaces && spec.GetFollow() != nil:
-		c.add(at, "can't replace the output of a stream", "leave it out; a stream keeps adding to its output")
+	case partitions && spec.GetFollow() != nil:
+		c.add(at, "can't replace partitions in a stream", "leave it out; a stream keeps adding to its output")
+	case replaces && spec.GetFollow() != nil && spec.GetSource().GetStdin():
+		c.add(at, "can't replace the output of a stream that reads a pipe", "leave it out, and remove the earlier output first")
 	case partitions && to.GetFiles() == nil:
 		c.add(at, "can't replace partitions of a table", "give the table a key to replace some of its rows")
 	case partitions && (to.GetFiles().GetSingle() || to.GetFiles().GetName() != ""):

@@ -87,6 +87,8 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 	const day30 = float64(MaxDelay)
 	return map[protoreflect.FullName]bound{
 		"millrace.v1.JobSpec.name":                  {0, MaxJobNameBytes, 0},
+		"millrace.v1.JobSpec.bookmark":              {0, MaxKeyBytes, 0},
+		"millrace.v1.JobSpec.if_changed":            {0, 3, 0},
 		"millrace.v1.JobSpec.stages":                {1, MaxStages, 0},
 		"millrace.v1.JobSpec.delay":                 {0, day30, 0},
 		"millrace.v1.JobSpec.retries":               {0, MaxRetries, 0},

@@ -57,6 +57,8 @@ func (s site) readsFiles() bool {
 	return len(s.source.GetFiles()) > 0 || !HasInput(&pb.JobSpec{Source: s.source})
 }
 
+func (s site) readsTopics() bool { return s.source.GetKafka() != nil }
+
 func (s site) sorts() bool {
 	isReducer := func(stage *pb.Stage) bool { return stage.GetExchange() == pb.Exchange_EXCHANGE_SORT }
 	return slices.ContainsFunc(s.stages, isReducer) || len(s.spec.GetSink().GetFiles().GetPartitionBy()) > 0
@@ -90,9 +92,10 @@ var scopes = map[pb.Scope]struct {
 	name    string // completes "can only be used with"
 	matches func(site) bool
 }{
-	pb.Scope_SCOPE_JOB_FINITE:       {"jobs that are not streams", func(s site) bool { return !s.isStream() }},
-	pb.Scope_SCOPE_JOB_STREAM:       {"streams", site.isStream},
-	pb.Scope_SCOPE_JOB_STREAM_UNTIL: {"streams with follow.until", func(s site) bool { return StreamEnds(s.spec.GetFollow()) }},
+	pb.Scope_SCOPE_JOB_TOPICS:      {"jobs that read topics", site.readsTopics},
+	pb.Scope_SCOPE_JOB_INCREMENTAL: {"incremental jobs", func(s site) bool { return s.spec.GetIncremental() }},
+	pb.Scope_SCOPE_JOB_FINITE:      {"jobs that are not streams", func(s site) bool { return !s.isStream() }},
+	pb.Scope_SCOPE_JOB_STREAM:      {"streams", site.isStream},
 
 	pb.Scope_SCOPE_STEP_SQL:            {"queries", hasStep[*pb.Stage_Sql]},
 	pb.Scope_SCOPE_STEP_COMMAND:        {"programs", hasStep[*pb.Stage_Command]},
@@ -105,7 +108,7 @@ var scopes = map[pb.Scope]struct {
 	pb.Scope_SCOPE_INPUT_STDIN:   {"standard input", func(s site) bool { return s.source.GetStdin() }},
 	pb.Scope_SCOPE_INPUT_RECORDS: {"inline records", func(s site) bool { return len(s.source.GetRecords()) > 0 }},
 	pb.Scope_SCOPE_INPUT_RANGE:   {"ranges", func(s site) bool { return s.source.GetRange() != nil }},
-	pb.Scope_SCOPE_INPUT_KAFKA:   {"topics", func(s site) bool { return s.source.GetKafka() != nil }},
+	pb.Scope_SCOPE_INPUT_KAFKA:   {"topics", site.readsTopics},
 
 	pb.Scope_SCOPE_FORMAT_LINES: {"lines", func(s site) bool { return s.mayBe(pb.Format_FORMAT_LINES) }},
 	pb.Scope_SCOPE_FORMAT_CSV:   {"CSV", func(s site) bool { return s.mayBe(pb.Format_FORMAT_CSV) }},
@@ -122,6 +125,7 @@ var scopes = map[pb.Scope]struct {
 // scopeHints says how a job gets into a scope, if one option does that.
 var scopeHints = map[pb.Scope]string{
 	pb.Scope_SCOPE_JOB_STREAM:          ", or add follow: {} (--follow)",
+	pb.Scope_SCOPE_JOB_INCREMENTAL:     ", or add incremental: true (--incremental)",
 	pb.Scope_SCOPE_STEP_PYTHON_BATCHES: ", or add batches: true (--python-batches)",
 }
 

@@ -82,8 +82,8 @@ func TestEveryFieldHasAClass(t *testing.T) {
 // The input is a file and the stage is a query, unless a row has its own.
 var kindsOfJobs = []struct{ job, scopes string }{
 	{"", ""},
+	{"incremental: true", "job_finite job_incremental"},
 	{"follow: {}", "job_stream"},
-	{"follow: {until: now}", "job_stream job_stream_until"},
 	{"stages: [{command: cat}]", "step_command"},
 	{"stages: [{command: cat}], follow: {}", "step_command job_stream"},
 	{"stages: [{command: cat}, {command: cat, exchange: sort}]", "step_command step_sorted"},
@@ -97,6 +97,7 @@ var kindsOfJobs = []struct{ job, scopes string }{
 	{"source: {range: {to: 1}}", "input_range"},
 	{"source: {lists: [{values: [a]}]}, stages: [{command: echo}]", "input_lists step_command"},
 	{"source: {kafka: {brokers: [b], topics: [t]}}, follow: {}", "input_kafka job_stream"},
+	{"source: {kafka: {brokers: [b], topics: [t]}}", "input_kafka job_finite job_topics"},
 	{"source: {files: [a], format: lines}", "format_lines"},
 	{"source: {files: [a], format: csv}", "format_csv"},
 	{"source: {files: [a], format: json}", "format_json"},
@@ -167,16 +168,16 @@ func TestOptionsAreRefusedWhereTheyDoNotApply(t *testing.T) {
 func TestValuesOfOptions(t *testing.T) {
 	const topic = "follow: {}, sink: {kafka: {brokers: [b], topics: [t]"
 	for fields, want := range map[string]string{
-		"sink: {files: {folder: o, append: true, overwrite: false}}":     "",
-		"sink: {files: {folder: o, append: true, overwrite: true}}":      "overwrite can't be used with append",
-		"sink: {files: {folder: o, append: true, if_exists: overwrite}}": "if_exists can't be used with append",
-		"sink: {overwrite: true}":                                        "it belongs under files or postgres",
-		"sink: {files: {folder: o, overwrite: true}}, follow: {}":        "can't replace the output of a stream",
-		"sink: {postgres: {if_exists: overwrite_partitions}}":            "can't replace partitions of a table",
-		"sink: {postgres: {url: 'postgres://h/d?table=a&table=b'}}":      "names two tables",
-		topic + "}, format: json}":                                       "",
-		topic + "}, format: csv}":                                        "sink.format is csv",
-		topic + ", mechanism: PLAIN}}":                                   "without a user",
+		"sink: {files: {folder: o, append: true, overwrite: false}}":         "",
+		"sink: {files: {folder: o, append: true, overwrite: true}}":          "overwrite can't be used with append",
+		"sink: {files: {folder: o, append: true, if_exists: overwrite}}":     "if_exists can't be used with append",
+		"sink: {overwrite: true}":                                            "it belongs under files or postgres",
+		"sink: {files: {folder: o, overwrite_partitions: true}}, follow: {}": "can't replace partitions in a stream",
+		"sink: {postgres: {if_exists: overwrite_partitions}}":                "can't replace partitions of a table",
+		"sink: {postgres: {url: 'postgres://h/d?table=a&table=b'}}":          "names two tables",
+		topic + "}, format: json}":                                           "",
+		topic + "}, format: csv}":                                            "sink.format is csv",
+		topic + ", mechanism: PLAIN}}":                                       "without a user",
 	} {
 		_, err := ParseJob([]byte("{source: {files: [a], hive_partitioning: false, compression: none}, stages: [{sql: x}], "+fields+"}"), "job")
 		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {

@@ -132,7 +132,7 @@ func PlanChanges(before, after *pb.JobSpec) []string {
 		return ClassOf(field) == pb.OptionClass_OPTION_CLASS_LIMIT && field.Parent().Name() != "JobSpec" && field.Parent().Name() != "Limits"
 	})
 	if HasInput(after) { // otherwise the plan's tables have the limit
-		paths = slices.DeleteFunc(paths, func(path string) bool { return path == "source.max_record_bytes" })
+		paths = slices.DeleteFunc(paths, func(path string) bool { return path == "source.max_record_bytes" || path == "source.on_gap" })
 	}
 	sharesAlike := func(a, b *pb.Stage) bool {
 		return SharesProcess(a.GetPython(), a.GetPythonOptions()) == SharesProcess(b.GetPython(), b.GetPythonOptions())

@@ -92,6 +92,8 @@ func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
 			"leave out "+at+".command_options.warm and "+at+".command_options.input_format, or write {{}} to pass braces on")
 	case spec.GetFollow() != nil && slices.Contains(found, "{#}"):
 		c.add(at+".command", "has {#}", "the records of a stream have no numbers")
+	case spec.GetSource().GetKafka() != nil && readsSource(spec, s) && slices.Contains(found, "{#}"):
+		c.add(at+".command", "has {#}", "messages have no numbers; select kafka_offset in a stage before it")
 	}
 }
 

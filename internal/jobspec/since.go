@@ -12,10 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// StreamEnds reports whether a stream stops by itself.
-func StreamEnds(follow *pb.Follow) bool { return follow.GetUntil() != pb.Until_UNTIL_UNSPECIFIED }
-
-// SinceTime returns the time from which a stream reads, if it starts now.
+// SinceTime returns the time from which a job reads, if it starts now.
 func SinceTime(since *pb.Since, now time.Time) time.Time {
 	if t := since.GetTime(); t != nil {
 		return t.AsTime()

@@ -43,10 +43,15 @@ func TestCheckRefusesWrongValues(t *testing.T) {
 	for _, fields := range []string{
 		"limits {max_bad {}}", "limits {max_bad {percent: nan}}", "limits {max_bad {percent: 101}}",
 		"limits {rate {calls: 1}}", "limits {rate {per {seconds: 1}}}",
-		"follow {since {}}", "follow {since {age {seconds: -1}}}", "follow {since {time {seconds: 99999999999}}}", "follow {until: 9}",
+		"follow {results: 9}",
 	} {
 		if faults := Check(specOfText(t, `source {files: "a"} stages {command: "cat"} `+fields)); len(faults) != 1 {
 			t.Errorf("%s: got %v, want one fault", fields, faults)
+		}
+	}
+	for _, since := range []string{"", "age {seconds: -1}", "time {seconds: 99999999999}"} {
+		if faults := Check(specOfText(t, `follow {} stages {command: "cat"} source {files: "a" since {`+since+"}}")); len(faults) != 1 {
+			t.Errorf("since {%s}: got %v, want one fault", since, faults)
 		}
 	}
 }

@@ -53,6 +53,71 @@ var (
 		"started again: $reasons; $1 avoids the second run", both(set("source.types", "$types"), timeFormat))
 )
 
+// The remedies for an output that doesn't fit a bookmark. $sink is files or postgres.
+var (
+	otherOutput   = choose(option("output", ""))
+	otherKey      = choose(option("key", ""))
+	adoptOutput   = setBy("sink.$sink.if_exists", "append", "append", "true")
+	rebuildOutput = deleting(setBy("sink.$sink.if_exists", "overwrite", "overwrite", "true"))
+)
+
+const rebuilds = ", which deletes all its rows and builds it from the input that exists now"
+
+// The notes about a bookmark and its output.
+var (
+	NothingNew   = row("nothing_new", Hint, "nothing new $where")
+	BookmarkLost = row("bookmark_lost", Error,
+		"$output was written with the bookmark $bookmark, which is not in this store: use the cluster or the --store of the earlier runs, "+
+			"choose another $1, or run once with $2"+rebuilds, otherOutput, rebuildOutput)
+	BookmarkForeign = row("bookmark_foreign", Error,
+		"$output was written with the bookmark $bookmark, which is another user's: run the job as that user, "+
+			"choose another $1, or run once with $2"+rebuilds, otherOutput, rebuildOutput)
+	BookmarkDiffers = row("bookmark_differs", Error,
+		"$output is at commit $found, but its bookmark $bookmark is at $known, so one of them is a copy or a backup: use the output and the store "+
+			"of the last run, choose another $1, or run once with $2"+rebuilds, otherOutput, rebuildOutput)
+	TableEmptied = row("table_emptied", Error,
+		"$output was emptied or made again, so it lacks the rows of earlier runs: choose another $1, or run once with $2"+rebuilds,
+		otherOutput, rebuildOutput)
+	MarkerMissing = row("marker_missing", Error,
+		"the key \"$key\" stands for earlier runs, but $output lacks their marker: name their output, choose another $1 to read all input again, "+
+			"or run once with $2"+rebuilds, otherKey, rebuildOutput)
+	OutputUnmarked = row("output_unmarked", Error,
+		"$output is not empty, and no bookmark says which input it has: choose another $1, run once with $2 if all of this input is new to it, "+
+			"or with $3"+rebuilds, otherOutput, adoptOutput, rebuildOutput)
+	OutputHasBookmark = row("output_has_bookmark", Error,
+		"$output was written $how --key, with the bookmark $bookmark: do the same to continue those runs; for another job, choose another $1, "+
+			"run once with $2 if all of this input is new to it, or with $3"+rebuilds, otherOutput, adoptOutput, rebuildOutput)
+	TopicBookmark = row("topic_bookmark", Error,
+		"$output doesn't fit the bookmark $bookmark, which $problem: use the topic and the store of the last run, "+
+			"or choose a new $1, which sends all input again", otherKey)
+	QueryChanged = row("query_changed", Error,
+		"$what changed since the earlier runs: add $1 once to apply that to new input only, give another job its own output or --key, "+
+			"or use $2, which deletes the earlier result and reads all input again",
+		setBy("if_changed", "[keep]", "if-changed", "keep"), deleting(option("overwrite", "true")))
+	OtherMode = row("other_mode", Error,
+		"the bookmark $bookmark belongs to runs with --$mode, and only they can continue it: keep that flag, choose another $1 or --key, "+
+			"or run once with $2, which deletes the earlier result and reads all input again", otherOutput, deleting(option("overwrite", "true")))
+	ContinuedStream = row("continued_stream", Hint, "continuing the stream from its bookmark $bookmark")
+	StreamDiffers   = row("stream_differs", Error,
+		"$output doesn't fit the bookmark $bookmark, because $problem: use the output and the store of the last run, choose another $1, "+
+			"or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+	BookmarkMovedOn = row("bookmark_moved_on", Error,
+		"another job has changed the bookmark $bookmark or its output since this job was planned: run the command again to read what is still new")
+	UnfinishedSend = row("unfinished_send", Error,
+		"$reason; $sent of $all records were sent: fix the cause, and the next run sends the rest first; a new $1 sends all input again", otherKey)
+)
+
+// The notes about the single output file of an incremental job.
+var (
+	FileDiffers = row("file_differs", Error,
+		"$file is not the file that the last run with this --key has left: move it away or choose another $1, "+
+			"or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+	FileCannotGrow = row("file_cannot_grow", Error,
+		"the new rows can't be added to $file, because $reason: move it away or choose another $1 for them, "+
+			"or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+	FileMissing = row("file_missing", Notice, "$file didn't exist, so it lacks the result of the earlier runs with this --key")
+)
+
 // FinishedCommit warns a user who repeats a killed job that its first run counts too.
 var FinishedCommit = row("finished_commit", Notice, "first finished the commit of job $job, so $folder has that job's whole result too")
 
@@ -70,13 +135,92 @@ var (
 	SkippedLinks      = row("skipped_links", Warning, "skipped $links, the first because $reason")
 	SkippedSpecial    = row("skipped_special", Warning, "skipped $files $file")
 	SkippedCompressed = row("skipped_compressed", Warning,
-		"skipped $files, such as $file: only $1 reads them", set("follow.until", "now"))
+		"skipped $files, such as $file: only $1 reads them", option("until", "now"))
 	SkippedContent     = row("skipped_content", Warning, "skipped the column content, because $file doesn't have that word")
 	SkippedPlaceholder = row("skipped_placeholder", Warning,
 		"skipped $placeholder when replacing placeholders, because the input has only $known")
 	DroppedLate = row("dropped_late", Notice,
 		"$records dropped; $1 keeps windows open longer, and $2 sets such records aside",
 		choose(set("follow.late", "")), set("follow.keep_late", "true"))
+)
+
+// The notes about topics as input.
+var (
+	MessagesGone = row("messages_gone", Error,
+		"the offsets $first to $last of $partition were deleted before the job read them: check the topic's retention; $1 continues without them",
+		set("source.on_gap", "skip"))
+	TopicReplaced = row("topic_replaced", Error,
+		"the topic $topic was made again or cut back, so its unread messages may be lost, and it may repeat earlier ones: "+
+			"$1 continues with the topic as it is now", set("source.on_gap", "skip"))
+	SkippedMessages = row("skipped_messages", Notice, "skipped $messages, which Kafka has deleted")
+	UntilStartsOver = row("until_starts_over", Error,
+		"--until now reads all input, also with --$flag: add $1 to read only what is new in each run, "+
+			"or write --follow=false in its place for a job over all input", option("incremental", "true"))
+)
+
+// The files of an incremental job.
+var (
+	RenamedFiles = row("renamed_files", Warning, "$files renamed since the last run, and not read again: $old is now $file")
+	WaitingInput = row("waiting_input", Warning,
+		"$what may still be written: a later run reads it, at the latest once the file has been unchanged for a minute")
+	SampledFiles = row("sampled_files", Notice,
+		"$files $file, has a new time but the same size, start and end, and counts as unchanged: an edit in its middle is not read")
+	BrokenLinks   = row("broken_links", Notice, "skipped $links $file")
+	MisnamedFiles = row("misnamed_files", Notice, "skipped $files $file: rename it")
+	MoreFiles     = row("more_files", Notice, "left out $files, because one job reads at most $most: run the same command again")
+	ChangedFiles  = row("changed_files", Notice,
+		"left out $files $file: $1 adds all of the new content to the earlier output, and $2 ignores it",
+		addChanged, skipChanged)
+	GrownFiles = row("grown_files", Notice,
+		"left out $files $file, because the program gets whole files: if it handles each record alone, as grep does, $1 gives it "+
+			"only the new records; otherwise $2 runs it over the whole file again, and $3 ignores them",
+		setBy("batch.bytes", "16MB", "batch-bytes", "16MB"), addChanged, skipChanged)
+	ChangedInTotals = row("changed_in_totals", Notice,
+		"left out $files $file, because the totals include the old content: $1 ignores the change, and $2 deletes the totals and "+
+			"builds them from the files that exist now", skipChanged, deleting(option("overwrite", "true")))
+	ValuesDiffer = row("values_differ", Error,
+		"earlier runs knew their input by $old, and this run would by $now, so it can't tell what is new: keep the columns and the "+
+			"placeholders as they were, choose another $1, or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+	InputsDiffer = row("inputs_differ", Error,
+		"earlier runs read $folder, but none of its known files are in this input: name the same input, or add $1 once to continue with this one",
+		keepInputs)
+	DirMoved = row("dir_moved", Error,
+		"{dir} started from $old in earlier runs, and would start from $folder now: name the same input, and quote patterns; or choose "+
+			"another $1; or use $2, which deletes the earlier output", otherFolder, deleting(overwriteFiles))
+	OutputNameTaken = row("output_name_taken", Error,
+		"the output file of $file would be $name, which an earlier run has written for $old: rename the new file, or choose another $1 "+
+			"and an --output-name such as {dir}/{name}", otherFolder)
+	TypeChanged = row("type_changed", Notice,
+		"the column \"$column\" is $type now, and was $old in earlier runs, whose output stays as it is: to read all input alike, "+
+			"choose another $1, or use $2, which deletes the earlier output", choose(option("output", "")), deleting(option("overwrite", "true")))
+	DateOrderChanged = row("date_order_changed", Error,
+		"the new dates in the column \"$column\" fit only $format, but earlier runs read it as $old: if only the new files are written "+
+			"that way, add $1; otherwise the earlier dates are wrong, and $2 deletes the output and builds it again",
+		timeFormat, deleting(option("overwrite", "true")))
+
+	addChanged  = setBy("if_changed", "[add]", "if-changed", "add")
+	skipChanged = setBy("if_changed", "[skip]", "if-changed", "skip")
+	keepInputs  = setBy("if_changed", "[keep]", "if-changed", "keep")
+)
+
+// The refusals of an incremental job that combines records.
+var (
+	CombinesRuns = row("combines_runs", Error,
+		"stage $stage would combine the records of different runs ($reason), but --incremental carries only DISTINCT and totals "+
+			"such as count, sum, min and avg: $way for a result of each batch, or use $1 to read all input in each run", allInput)
+	CarriedClock = row("carried_clock", Error,
+		"stage $stage would carry totals or keys that depend on the time of each run, as with now(): group by the records' own time "+
+			"and read the clock in a later stage, write FROM batch for a result of each batch, or use $1 to read all input in each run", allInput)
+	TotalsNeedKey = row("totals_need_key", Error,
+		"each run updates the table's totals by key, but $problem; or choose a folder as $1, whose totals each run replaces", otherOutput)
+	TotalsNeedStream = row("totals_need_stream", Error,
+		"a topic or a webhook can't replace the totals of earlier runs: $1 sends each change, and a folder as $2 holds the current totals",
+		both(allInput, option("follow", "true")), otherOutput)
+	CarriedDiffers = row("carried_differs", Error,
+		"the totals or distinct keys can't be continued, because $reason: undo that change, choose another $1 or --key, "+
+			"or use $2, which deletes the earlier result and reads all input again", otherOutput, deleting(option("overwrite", "true")))
+
+	allInput = setBy("incremental", "false", "incremental", "false")
 )
 
 // The columns that change as they are read or written.
@@ -175,6 +319,8 @@ var (
 		"job $job can't go on: job $later has written its output since, so a retry would double rows or bring old ones back; $1 shows that job; "+
 			"if it lacks rows that you need, run those as a new job",
 		run("get", "$later"))
+	BookmarkBusy = row("bookmark_busy", Error,
+		"job $job still uses this bookmark, which has one job at a time: try again when that job has ended")
 	StartedOnce = row("started_once", Error,
 		"job $job was interrupted, and --retries 0 forbids starting its runs twice: check what they have done, then $1 runs the unfinished ones",
 		remedy{command: run("retry", "$job").command, settings: option("store", "$store").settings})
@@ -212,6 +358,12 @@ var (
 	ReadAsLines = row("read_as_lines", Hint,
 		"$input was read as lines of text: set its format with $1 or $2", asCSV, set("source.format", "json"))
 	WantsLines = row("wants_lines", Hint, "to get each line of $input in the column line, add $1", asLines)
+)
+
+// The notes about the unfinished job that an incremental job continues first.
+var (
+	ContinuedJob    = row("continued_job", Hint, "first continuing job $job, which an earlier run has left unfinished")
+	EarlierSetAside = row("earlier_set_aside", Notice, "job $job, which this run has finished first, has set records aside")
 )
 
 // AlreadyComplete answers a repeated key.

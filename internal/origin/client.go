@@ -5,6 +5,7 @@ import (
 	"context"
 	"io"
 	"io/fs"
+	"strconv"
 	"sync"
 	"time"
 
@@ -51,7 +52,8 @@ func requestError(ctx context.Context, path string, err error) error {
 }
 
 func fileOf(o bucket.Object) *originpb.File {
-	return &originpb.File{Path: o.Key, SizeBytes: o.Size, ModifiedUnixNanos: o.Modified.UnixNano()}
+	ends, _ := strconv.ParseUint(o.Version, 10, 64) // 0 unless the file may grow
+	return &originpb.File{Path: o.Key, SizeBytes: o.Size, ModifiedUnixNanos: o.Modified.UnixNano(), Ends: ends}
 }
 
 // Stat implements roots.Origin.

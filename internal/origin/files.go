@@ -10,6 +10,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/fileid"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -78,7 +80,7 @@ func (s *Server) ReadFile(r *originpb.ReadFileRequest, stream originpb.OriginSer
 			return statusOf(err)
 		}
 		now := Describe(wanted.GetPath(), info)
-		if !sameVersion(now, wanted) {
+		if !sameVersion(now, wanted) && !hasOnlyGrown(file, wanted) {
 			return status.Error(codes.Aborted, "it has changed since the job began")
 		} else if unread != nil {
 			return statusOf(unread)
@@ -88,6 +90,15 @@ func (s *Server) ReadFile(r *originpb.ReadFileRequest, stream originpb.OriginSer
 			return err
 		}
 	}
+}
+
+// hasOnlyGrown reports whether a file may grow, and still begins with the wanted version.
+func hasOnlyGrown(file *os.File, wanted *originpb.File) bool {
+	if wanted.GetEnds() == 0 || wanted.GetSizeBytes() < 0 {
+		return false
+	}
+	begins, err := fileid.Begins(file, &bookmarkpb.Fingerprint{Bytes: wanted.GetSizeBytes(), Ends: wanted.GetEnds()})
+	return err == nil && begins
 }
 
 func sameVersion(a, b *originpb.File) bool {

@@ -35,7 +35,9 @@ type File struct {
 	// The modification time.
 	ModifiedUnixNanos int64 `protobuf:"varint,3,opt,name=modified_unix_nanos,json=modifiedUnixNanos,proto3" json:"modified_unix_nanos,omitempty"`
 	// Its owner may run it.
-	Executable    bool `protobuf:"varint,4,opt,name=executable,proto3" json:"executable,omitempty"`
+	Executable bool `protobuf:"varint,4,opt,name=executable,proto3" json:"executable,omitempty"`
+	// If set, the file may have grown since: see Section.ends.
+	Ends          uint64 `protobuf:"fixed64,130,opt,name=ends,proto3" json:"ends,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -98,6 +100,13 @@ func (x *File) GetExecutable() bool {
 	return false
 }
 
+func (x *File) GetEnds() uint64 {
+	if x != nil {
+		return x.Ends
+	}
+	return 0
+}
+
 // GetSetupRequest is empty, because the connection identifies the host.
 type GetSetupRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -149,11 +158,7 @@ type GetSetupResponse struct {
 	// The folders on the user's machine in which Python finds modules among those files.
 	PythonPath []string `protobuf:"bytes,5,rep,name=python_path,json=pythonPath,proto3" json:"python_path,omitempty"`
 	// The user keeps a continued job's batches although its input has changed.
-	ReadsEdited bool `protobuf:"varint,6,opt,name=reads_edited,json=readsEdited,proto3" json:"reads_edited,omitempty"`
-	// The name under which an incremental run stages its output; empty for other runs.
-	Increment string `protobuf:"bytes,7,opt,name=increment,proto3" json:"increment,omitempty"`
-	// That run's sink.
-	IncrementSink *millracev1.Sink `protobuf:"bytes,8,opt,name=increment_sink,json=incrementSink,proto3" json:"increment_sink,omitempty"`
+	ReadsEdited   bool `protobuf:"varint,6,opt,name=reads_edited,json=readsEdited,proto3" json:"reads_edited,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -228,20 +233,6 @@ func (x *GetSetupResponse) GetReadsEdited() bool {
 		return x.ReadsEdited
 	}
 	return false
-}
-
-func (x *GetSetupResponse) GetIncrement() string {
-	if x != nil {
-		return x.Increment
-	}
-	return ""
-}
-
-func (x *GetSetupResponse) GetIncrementSink() *millracev1.Sink {
-	if x != nil {
-		return x.IncrementSink
-	}
-	return nil
 }
 
 // StatFileRequest names a file.
@@ -670,7 +661,7 @@ var File_millrace_origin_v1_origin_proto protoreflect.FileDescriptor
 
 const file_millrace_origin_v1_origin_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/origin/v1/origin.proto\x12\x12millrace.origin.v1\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\"\x89\x01\n" +
+	"\x1fmillrace/origin/v1/origin.proto\x12\x12millrace.origin.v1\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\"\x9e\x01\n" +
 	"\x04File\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -678,8 +669,9 @@ const file_millrace_origin_v1_origin_proto_rawDesc = "" +
 	"\x13modified_unix_nanos\x18\x03 \x01(\x03R\x11modifiedUnixNanos\x12\x1e\n" +
 	"\n" +
 	"executable\x18\x04 \x01(\bR\n" +
-	"executable\"\x11\n" +
-	"\x0fGetSetupRequest\"\xc6\x02\n" +
+	"executable\x12\x13\n" +
+	"\x04ends\x18\x82\x01 \x01(\x06R\x04ends\"\x11\n" +
+	"\x0fGetSetupRequest\"\xee\x01\n" +
 	"\x10GetSetupResponse\x12(\n" +
 	"\x04spec\x18\x01 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12\x1b\n" +
 	"\tadd_slots\x18\x02 \x01(\bR\baddSlots\x12\x19\n" +
@@ -687,9 +679,7 @@ const file_millrace_origin_v1_origin_proto_rawDesc = "" +
 	"\bprograms\x18\x04 \x03(\v2\x18.millrace.origin.v1.FileR\bprograms\x12\x1f\n" +
 	"\vpython_path\x18\x05 \x03(\tR\n" +
 	"pythonPath\x12!\n" +
-	"\freads_edited\x18\x06 \x01(\bR\vreadsEdited\x12\x1c\n" +
-	"\tincrement\x18\a \x01(\tR\tincrement\x128\n" +
-	"\x0eincrement_sink\x18\b \x01(\v2\x11.millrace.v1.SinkR\rincrementSink\"%\n" +
+	"\freads_edited\x18\x06 \x01(\bR\vreadsEdited\"%\n" +
 	"\x0fStatFileRequest\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\"@\n" +
 	"\x10StatFileResponse\x12,\n" +
@@ -747,31 +737,29 @@ var file_millrace_origin_v1_origin_proto_goTypes = []any{
 	(*TellRequest)(nil),         // 9: millrace.origin.v1.TellRequest
 	(*TellResponse)(nil),        // 10: millrace.origin.v1.TellResponse
 	(*millracev1.JobSpec)(nil),  // 11: millrace.v1.JobSpec
-	(*millracev1.Sink)(nil),     // 12: millrace.v1.Sink
-	(*millracev1.LogEntry)(nil), // 13: millrace.v1.LogEntry
+	(*millracev1.LogEntry)(nil), // 12: millrace.v1.LogEntry
 }
 var file_millrace_origin_v1_origin_proto_depIdxs = []int32{
 	11, // 0: millrace.origin.v1.GetSetupResponse.spec:type_name -> millrace.v1.JobSpec
 	0,  // 1: millrace.origin.v1.GetSetupResponse.programs:type_name -> millrace.origin.v1.File
-	12, // 2: millrace.origin.v1.GetSetupResponse.increment_sink:type_name -> millrace.v1.Sink
-	0,  // 3: millrace.origin.v1.StatFileResponse.file:type_name -> millrace.origin.v1.File
-	0,  // 4: millrace.origin.v1.ReadFileRequest.file:type_name -> millrace.origin.v1.File
-	13, // 5: millrace.origin.v1.TellRequest.output:type_name -> millrace.v1.LogEntry
-	1,  // 6: millrace.origin.v1.OriginService.GetSetup:input_type -> millrace.origin.v1.GetSetupRequest
-	3,  // 7: millrace.origin.v1.OriginService.StatFile:input_type -> millrace.origin.v1.StatFileRequest
-	5,  // 8: millrace.origin.v1.OriginService.ReadFile:input_type -> millrace.origin.v1.ReadFileRequest
-	7,  // 9: millrace.origin.v1.OriginService.StageFile:input_type -> millrace.origin.v1.StageFileRequest
-	9,  // 10: millrace.origin.v1.OriginService.Tell:input_type -> millrace.origin.v1.TellRequest
-	2,  // 11: millrace.origin.v1.OriginService.GetSetup:output_type -> millrace.origin.v1.GetSetupResponse
-	4,  // 12: millrace.origin.v1.OriginService.StatFile:output_type -> millrace.origin.v1.StatFileResponse
-	6,  // 13: millrace.origin.v1.OriginService.ReadFile:output_type -> millrace.origin.v1.ReadFileResponse
-	8,  // 14: millrace.origin.v1.OriginService.StageFile:output_type -> millrace.origin.v1.StageFileResponse
-	10, // 15: millrace.origin.v1.OriginService.Tell:output_type -> millrace.origin.v1.TellResponse
-	11, // [11:16] is the sub-list for method output_type
-	6,  // [6:11] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	0,  // 2: millrace.origin.v1.StatFileResponse.file:type_name -> millrace.origin.v1.File
+	0,  // 3: millrace.origin.v1.ReadFileRequest.file:type_name -> millrace.origin.v1.File
+	12, // 4: millrace.origin.v1.TellRequest.output:type_name -> millrace.v1.LogEntry
+	1,  // 5: millrace.origin.v1.OriginService.GetSetup:input_type -> millrace.origin.v1.GetSetupRequest
+	3,  // 6: millrace.origin.v1.OriginService.StatFile:input_type -> millrace.origin.v1.StatFileRequest
+	5,  // 7: millrace.origin.v1.OriginService.ReadFile:input_type -> millrace.origin.v1.ReadFileRequest
+	7,  // 8: millrace.origin.v1.OriginService.StageFile:input_type -> millrace.origin.v1.StageFileRequest
+	9,  // 9: millrace.origin.v1.OriginService.Tell:input_type -> millrace.origin.v1.TellRequest
+	2,  // 10: millrace.origin.v1.OriginService.GetSetup:output_type -> millrace.origin.v1.GetSetupResponse
+	4,  // 11: millrace.origin.v1.OriginService.StatFile:output_type -> millrace.origin.v1.StatFileResponse
+	6,  // 12: millrace.origin.v1.OriginService.ReadFile:output_type -> millrace.origin.v1.ReadFileResponse
+	8,  // 13: millrace.origin.v1.OriginService.StageFile:output_type -> millrace.origin.v1.StageFileResponse
+	10, // 14: millrace.origin.v1.OriginService.Tell:output_type -> millrace.origin.v1.TellResponse
+	10, // [10:15] is the sub-list for method output_type
+	5,  // [5:10] is the sub-list for method input_type
+	5,  // [5:5] is the sub-list for extension type_name
+	5,  // [5:5] is the sub-list for extension extendee
+	0,  // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_millrace_origin_v1_origin_proto_init() }

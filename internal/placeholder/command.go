@@ -55,6 +55,9 @@ func (c *Command) Uses(column int) bool {
 	})
 }
 
+// UsesWhole reports whether the command has {} or one of its parts.
+func (c *Command) UsesWhole() bool { return c.Uses(whole) }
+
 // Argv returns the program and its arguments for one run. The error is the fault of a value.
 func (c *Command) Argv(v Values) (argv []string, err error) {
 	if err := c.check(v); err != nil {

@@ -37,7 +37,7 @@ func (r *Record) id() string           { return r.Job.GetId() }
 func (r *Record) folder() string       { return store.RunsPrefix + r.id() }
 func (r *Record) detailName() string   { return r.folder() + "/detail" }
 func (r *Record) lockName() string     { return lockPrefix + r.id() + "." }
-func (r *Record) outputEntry() string  { return outputPrefix(r.Identity.GetOutput()) + r.id() }
+func (r *Record) outputEntry() string  { return outputPrefix(r.Header) + r.id() }
 func (r *Record) submitted() time.Time { return r.Job.GetSubmitted().AsTime() }
 func (r *Record) runs() bool           { return r.Server == "" && !api.Ended(r.Job.GetState()) }
 
@@ -71,7 +71,7 @@ func (s *Store) Create(ctx context.Context, h *recordpb.Header) (r *Record, err 
 		return nil, err
 	}
 	err = r.Save(ctx)
-	if err == nil && h.Identity.GetOutput() != 0 && !h.Repeats {
+	if err == nil && outputOf(h) != 0 {
 		err = s.create(ctx, r.outputEntry(), []byte(r.id()))
 	}
 	if err == nil && h.Key != "" {
@@ -159,7 +159,7 @@ func (r *Record) reread(ctx context.Context) error {
 // Save writes the header after the job has begun or ended. The record's time starts again.
 func (r *Record) Save(ctx context.Context) error {
 	r.Updated, r.killed = timestamppb.Now(), false
-	if r.Server == "" && !r.runs() {
+	if r.Server == "" && !r.runs() && r.AwaitedBy == "" {
 		r.Job.Expires = timestamppb.New(r.expires())
 	}
 	return r.write(ctx)
@@ -200,6 +200,11 @@ func (r *Record) End(ctx context.Context, e Ending) (err error) {
 			err = errors.Join(err, r.discardOutput(ctx, e.Stored), store.DeleteAll(ctx, r.Objects(), ""))
 		}
 		r.HasBatches = err == nil
+	}
+	bookmarkID := cmp.Or(r.Job.GetBookmark().GetId(), r.AwaitedBy) // a retry may have failed before its plan
+	if r.AwaitedBy = ""; r.Job.Retriable && r.Committed != nil && r.Identity.GetIncremental() {
+		r.AwaitedBy, r.Job.Expires = bookmarkID, nil
+		err = cmp.Or(err, r.store.objects.Delete(ctx, r.outputEntry())) // later runs must not have to read all such records
 	}
 	if e.Detail != nil {
 		err = cmp.Or(err, r.store.replace(ctx, r.detailName(), e.Detail))

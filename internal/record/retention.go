@@ -49,7 +49,10 @@ func (r *Record) expires() time.Time {
 func (r *Record) keepsResult() bool { return r.Complete && r.Key != "" && !r.TemporaryKey }
 
 // IsGone reports whether the record was removed, or has expired.
-func (r *Record) IsGone() bool { return r.Removed || !r.runs() && time.Now().After(r.expires()) }
+func (r *Record) IsGone() bool {
+	mayExpire := !r.runs() && r.AwaitedBy == ""
+	return r.Removed || mayExpire && time.Now().After(r.expires())
+}
 
 // Remove deletes the record, and its job's uncommitted output. Its key stays in use.
 func (r *Record) Remove(ctx context.Context) error {
@@ -108,7 +111,7 @@ func (r *Record) giveUp(ctx context.Context, obstacle string) error {
 	} else if err != nil {
 		return err
 	}
-	r.Job.Retriable, r.Obstacle = false, obstacle
+	r.Job.Retriable, r.Obstacle, r.AwaitedBy = false, obstacle, ""
 	if err := r.write(ctx); err != nil {
 		return err
 	}
@@ -128,7 +131,7 @@ func (r *Record) release(ctx context.Context, stored *coordinator.Stored, keepsR
 			return err
 		}
 	}
-	if r.HasBatches = keepsResult; r.Identity.GetOutput() == 0 {
+	if r.HasBatches = keepsResult; outputOf(r.Header) == 0 {
 		return left
 	}
 	return cmp.Or(left, r.store.objects.Delete(ctx, r.outputEntry()))
@@ -147,7 +150,7 @@ func (r *Record) discardOutput(ctx context.Context, stored *coordinator.Stored) 
 		job.Spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: r.Folder}}
 	}
 	to := target.Staging(nil, nil, job)
-	if to == nil || r.Job.GetFollows() {
+	if to == nil || r.Job.GetFollows() || r.leftPendingCommit(ctx) {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, discardWithin)
@@ -189,6 +192,7 @@ func (s *Store) prune(ctx context.Context, now time.Time, left budget) bool {
 	for _, r := range s.idle(ctx, now) {
 		var change func(context.Context) error
 		switch age := now.Sub(r.Updated.AsTime()); {
+		case r.isAwaited(ctx):
 		case r.Removed && age > keepKey:
 			change = r.Erase
 		case r.Removed && r.WorkDir == "": // only its key is left

@@ -59,10 +59,10 @@ func (s *Store) ClearOutput(ctx context.Context, of *recordpb.Header, failsAnywa
 
 // eachIncomplete locks and visits the other incomplete jobs that have a job's output, unless they run.
 func (s *Store) eachIncomplete(ctx context.Context, h *recordpb.Header, visit func(*Record)) {
-	if h.Identity.GetOutput() == 0 {
+	if outputOf(h) == 0 {
 		return
 	}
-	entries, _ := s.entries(ctx, outputPrefix(h.Identity.GetOutput()))
+	entries, _ := s.entries(ctx, outputPrefix(h))
 	for _, entry := range entries {
 		r, err := s.read(ctx, entry.Name)
 		if err == nil && !isLocked(ctx, s.objects, s.at, r.lockName()) && r.Lock(ctx) == nil {
@@ -76,7 +76,7 @@ func (s *Store) eachIncomplete(ctx context.Context, h *recordpb.Header, visit fu
 
 // RunningSuccessor returns the ID of a running job whose commit will make a retry stale, or "".
 func (r *Record) RunningSuccessor(ctx context.Context) string {
-	entries, _ := r.store.entries(ctx, outputPrefix(r.Identity.GetOutput())) // Successor reports a store that fails
+	entries, _ := r.store.entries(ctx, outputPrefix(r.Header)) // Successor reports a store that fails
 	for _, entry := range entries {
 		if other, err := r.store.Find(ctx, entry.Name); err == nil && other.runs() && r.isSupersededBy(ctx, other.Header) {
 			return other.id()
@@ -87,7 +87,7 @@ func (r *Record) RunningSuccessor(ctx context.Context) string {
 
 // Successor returns the ID of a job that makes a retry stale, or "". It looks in the state folder too.
 func (r *Record) Successor(ctx context.Context) (string, error) {
-	if r.SupersededBy != "" || r.Identity.GetOutput() == 0 || r.Removed {
+	if r.SupersededBy != "" || outputOf(r.Header) == 0 || r.Removed {
 		return r.SupersededBy, nil
 	}
 	id, err := r.successorIn(ctx, r.store)
@@ -108,7 +108,8 @@ func (r *Record) successorIn(ctx context.Context, s *Store) (string, error) {
 		if err != nil {
 			return "", err
 		}
-		if other.Identity.GetOutput() != r.Identity.GetOutput() || other.Updated.AsTime().Before(since) {
+		isRival := other.Identity.GetOutput() == r.Identity.GetOutput() || outputOf(other.Header) == outputOf(r.Header)
+		if !isRival || other.Updated.AsTime().Before(since) {
 			continue
 		}
 		if (other.Committed.AsTime().After(since) || other.diedInCommit(ctx)) && r.isSupersededBy(ctx, other.Header) {

@@ -6,9 +6,11 @@
 //	runs/ID/detail                 the job's last JobDetail
 //	runs/index/headers/ID.N        a Header; N alternates, because an object can't be replaced
 //	runs/index/locks/ID.…          the lock of the process that runs or changes the job
+//	runs/index/locks/HASH.…        the lock of the process that uses a bookmark
 //	runs/index/keys/HASH           the ID of a key's job
 //	runs/index/outputs/HASH/ID     an incomplete job of that output
 //	runs/index/pruned              its time is that of the last pruning
+//	bookmarks/                     see package bookmark
 //
 // A run finds all that it needs by name, so its cost doesn't depend on the number of records.
 package record
@@ -31,6 +33,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/location"
 	recordpb "github.com/millrace/millrace/internal/recordv1"
 	"github.com/millrace/millrace/internal/store"
@@ -49,7 +52,18 @@ const (
 func keyName(key string) string {
 	return fmt.Sprintf("%skeys/%x", IndexPrefix, sha256.Sum256([]byte(key)))
 }
-func outputPrefix(output uint64) string { return fmt.Sprintf("%soutputs/%x/", IndexPrefix, output) }
+func outputPrefix(h *recordpb.Header) string {
+	return fmt.Sprintf("%soutputs/%x/", IndexPrefix, outputOf(h))
+}
+
+// outputOf returns the hash under which later jobs find an incomplete one, or 0. Only in a folder can a job with a
+// bookmark be in the way of other jobs.
+func outputOf(h *recordpb.Header) uint64 {
+	if h.Folder != "" {
+		return h.Identity.GetOutput()
+	}
+	return cmp.Or(h.Identity.GetBookmark(), h.Identity.GetOutput())
+}
 
 // ErrNotFound means that a store has no such record.
 var ErrNotFound = errors.New("no such run")
@@ -68,7 +82,7 @@ func Open(ctx context.Context, at string) (*Store, error) { return openStore(ctx
 // OpenSynced is Open with writes that survive a crash of the machine.
 func OpenSynced(ctx context.Context, at string) (*Store, error) { return openStore(ctx, at, true) }
 
-// Existing is OpenSynced, but its error wraps fs.ErrNotExist if a folder has never had a record.
+// Existing is OpenSynced, but its error wraps fs.ErrNotExist if a folder has never had a record or a bookmark.
 func Existing(ctx context.Context, at string) (_ *Store, err error) {
 	folder := at
 	if at == "" {
@@ -77,7 +91,8 @@ func Existing(ctx context.Context, at string) (_ *Store, err error) {
 		}
 	}
 	if !location.IsURL(at) {
-		if _, err := os.Stat(filepath.Join(folder, IndexPrefix)); err != nil {
+		_, noBookmarks := os.Stat(filepath.Join(folder, bookmark.Root))
+		if _, err := os.Stat(filepath.Join(folder, IndexPrefix)); err != nil && noBookmarks != nil {
 			return nil, err
 		}
 	}

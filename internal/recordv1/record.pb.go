@@ -74,10 +74,10 @@ type Header struct {
 	Folder string `protobuf:"bytes,21,opt,name=folder" json:"folder,omitempty"`
 	// The job was started with --key or --store, so its queries have several batches.
 	Durable bool `protobuf:"varint,22,opt,name=durable" json:"durable,omitempty"`
-	// The run was incremental or a stream, and has its progress in its own --store. The record has only a header.
-	Repeats bool `protobuf:"varint,23,opt,name=repeats" json:"repeats,omitempty"`
 	// The query file or job file that the command named, if any.
 	Definition *Definition `protobuf:"bytes,24,opt,name=definition" json:"definition,omitempty"`
+	// The ID of the bookmark that waits for the job's set-aside records. The record doesn't expire meanwhile.
+	AwaitedBy string `protobuf:"bytes,25,opt,name=awaited_by,json=awaitedBy" json:"awaited_by,omitempty"`
 	// The coordinator's address, if the job was submitted to a cluster. The record then has only a header.
 	Server string `protobuf:"bytes,30,opt,name=server" json:"server,omitempty"`
 	// The files of code that were uploaded to the cluster.
@@ -274,18 +274,18 @@ func (x *Header) GetDurable() bool {
 	return false
 }
 
-func (x *Header) GetRepeats() bool {
-	if x != nil {
-		return x.Repeats
-	}
-	return false
-}
-
 func (x *Header) GetDefinition() *Definition {
 	if x != nil {
 		return x.Definition
 	}
 	return nil
+}
+
+func (x *Header) GetAwaitedBy() string {
+	if x != nil {
+		return x.AwaitedBy
+	}
+	return ""
 }
 
 func (x *Header) GetServer() string {
@@ -548,7 +548,7 @@ var File_millrace_record_v1_record_proto protoreflect.FileDescriptor
 
 const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/record/v1/record.proto\x12\x12millrace.record.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\xb2\t\n" +
+	"\x1fmillrace/record/v1/record.proto\x12\x12millrace.record.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\xb7\t\n" +
 	"\x06Header\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x124\n" +
 	"\aupdated\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\aupdated\x12-\n" +
@@ -574,11 +574,12 @@ const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\tcommitted\x18\x13 \x01(\v2\x1a.google.protobuf.TimestampR\tcommitted\x12#\n" +
 	"\rsuperseded_by\x18\x14 \x01(\tR\fsupersededBy\x12\x16\n" +
 	"\x06folder\x18\x15 \x01(\tR\x06folder\x12\x18\n" +
-	"\adurable\x18\x16 \x01(\bR\adurable\x12\x18\n" +
-	"\arepeats\x18\x17 \x01(\bR\arepeats\x12>\n" +
+	"\adurable\x18\x16 \x01(\bR\adurable\x12>\n" +
 	"\n" +
 	"definition\x18\x18 \x01(\v2\x1e.millrace.record.v1.DefinitionR\n" +
-	"definition\x12\x16\n" +
+	"definition\x12\x1d\n" +
+	"\n" +
+	"awaited_by\x18\x19 \x01(\tR\tawaitedBy\x12\x16\n" +
 	"\x06server\x18\x1e \x01(\tR\x06server\x12/\n" +
 	"\bprograms\x18\x1f \x03(\v2\x13.millrace.v1.UploadR\bprograms\x12A\n" +
 	"\amodules\x18  \x03(\v2'.millrace.record.v1.Header.ModulesEntryR\amodules\x12!\n" +

@@ -14,8 +14,6 @@ import (
 	"slices"
 	"strings"
 
-	"google.golang.org/protobuf/proto"
-
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -25,7 +23,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// The values of Local.IfChanged. Without one, an incremental run refuses to continue after a change.
+// The values of Local.IfChanged.
 const (
 	// Keep keeps the finished batches, and runs the rest with the new code.
 	Keep = "keep"
@@ -155,39 +153,6 @@ func fileVersion(path string) string {
 		}
 	}
 	return fmt.Sprint(info.Size(), info.ModTime().UnixNano())
-}
-
-// withoutCode returns a copy of a spec without its Python source code. The copy only says whether each
-// function shares a process, because the plan depends on that.
-func withoutCode(spec *pb.JobSpec) *pb.JobSpec {
-	spec = proto.CloneOf(spec)
-	for _, stage := range jobspec.Stages(spec) {
-		if o := stage.GetPythonOptions(); o != nil {
-			o.Threads, o.Module = jobspec.SharesProcess(stage.GetPython(), o), ""
-		}
-	}
-	return spec
-}
-
-// checkChanges applies Local.IfChanged to the changes since an earlier run. It reports whether the job
-// must start again.
-func (r *run) checkChanges(before, now fingerprint, ifChanged string) (restart bool, err error) {
-	code := changedCode(before.Code, now.Code)
-	changed := code
-	if before.Input != now.Input {
-		changed = append(changed, "the input")
-	}
-	switch {
-	case len(changed) == 0:
-		return false, nil
-	case ifChanged == Restart:
-		r.notef("starting anew: %s", haveChanged(changed))
-		return true, nil
-	case ifChanged != Keep:
-		return false, invalid("%s since the earlier run: add --if-changed keep to keep its finished batches, or --if-changed restart to discard them", haveChanged(changed))
-	}
-	r.noteNewCode(code)
-	return false, nil
 }
 
 // changedCode returns the files of code that have another version now.

@@ -26,15 +26,17 @@ import (
 func (r *run) follow(ctx, calls context.Context) error {
 	job := r.latest.Load()
 	id := job.GetId()
-	if r.whileFollowing != nil {
-		defer r.whileFollowing()()
-	}
 	defer r.observe(calls, id)()
 	watching, stopWatching := context.WithCancelCause(calls)
 	defer stopWatching(nil)
 	watched := make(chan error, 1)
 	go func() { watched <- r.watch(watching, id) }()
 
+	if err := r.continueFile(calls, id); err != nil {
+		stopWatching(err)
+		<-watched
+		return err
+	}
 	var readErr error
 	// If the result isn't stored, the job waits for a reader. So read the result while the job runs.
 	if r.readsResult() && !job.GetKept() {
@@ -54,7 +56,7 @@ func (r *run) follow(ctx, calls context.Context) error {
 			readErr = r.readResult(calls, job)
 		}
 		if isMixed := job.GetHasEarlierResult() && !job.GetKept(); readErr == nil && !isMixed { // it was read during a failed retry
-			readErr = r.Output.Commit()
+			readErr = r.commitResult(calls, job)
 		}
 	}
 	r.undelivered = api.HasResult(job) && readErr != nil
@@ -144,6 +146,8 @@ func (r *run) outcome(ctx context.Context, job *pb.Job, readErr error) error {
 		return orInterrupted(ctx, cancelledError(job))
 	case job.GetState() == pb.JobState_JOB_STATE_FAILED && !r.takesEarlierResult:
 		return failureError(job)
+	case readErr != nil && api.CodeOf(readErr) == api.Conflict && r.confirmsResult():
+		return fmt.Errorf("the result doesn't count as delivered: %w", readErr)
 	case readErr != nil:
 		return fmt.Errorf("read the result: %w", readErr)
 	case r.spec.GetFollow() != nil: // an interrupted stream ends in the state done, so check ctx

@@ -77,8 +77,5 @@ func hostConfig(ctx context.Context, c agent.Config, client *origin.Client) agen
 	if slices.ContainsFunc(jobspec.Stages(spec), runsUsersCode) {
 		c.AfterAttempt = func() { client.CheckWritten(ctx) }
 	}
-	if setup.GetIncrement() != "" {
-		c.Increment = &agent.Increment{Name: setup.GetIncrement(), Sink: setup.GetIncrementSink()}
-	}
 	return c
 }

@@ -7,7 +7,6 @@ import (
 	"log/slog"
 	"math"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -55,8 +54,7 @@ type Local struct {
 
 	// Keep is how long the run's record stays. With 0 there is none.
 	Keep time.Duration
-	// Store is the folder or bucket URL for the record, or "" for the state folder. Streams and incremental runs
-	// keep their progress there.
+	// Store is the folder or bucket URL for the record and the bookmark, or "" for the state folder.
 	Store string
 	// Key names the job, so that a later run continues it. A TemporaryKey ends with the record, and keeps no result.
 	Key          string
@@ -70,18 +68,14 @@ type Local struct {
 	OutputFile     string
 	FilledTimeZone bool
 
-	// AllowBad lets an incremental run succeed although records remain set aside.
-	AllowBad bool
-
-	// Incremental reads only the files that no earlier run with Store has committed, and adds to the output.
-	Incremental bool
-	// RetryBad makes an incremental run first retry the records that earlier runs have set aside.
-	RetryBad bool
 	// DryRunOf is the incremental job whose commands this job prints, or nil. Store is then only read.
 	DryRunOf *pb.JobSpec
 
 	// IfChanged says what to do if the code or the input of a continued job has changed: Keep or Restart.
 	IfChanged string
+
+	// PrintsResults makes a stream end with the existing data, and a webhook print its requests. No bookmark changes.
+	PrintsResults bool
 
 	// Revise, if set, gets the job's plan before the job runs, and may change the job's stages. Pipes are
 	// read only once for both. It can't be used with Store.
@@ -98,7 +92,7 @@ func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 	if len(local.Hosts) > 0 { // each host checks its own
 		gpus = math.MaxInt
 	}
-	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, gpus), checkIncremental(spec, local), checkStore(spec, local))
+	err := cmp.Or(checkLocal(spec, local.Functions), checkNeeds(spec, gpus), checkIncremental(spec), checkStore(spec, local))
 	if err == nil {
 		err = r.runLocal(ctx, local)
 	}
@@ -108,33 +102,25 @@ func Run(ctx context.Context, spec *pb.JobSpec, local Local, o Options) error {
 
 // runLocal chooses where the job is kept, and runs it.
 func (r *run) runLocal(ctx context.Context, local Local) error {
-	runOn := r.runUnrecorded
-	switch {
+	switch r.isDry = local.isDry(); {
 	case local.Retries != nil:
 		return r.runReopened(ctx, local)
-	case local.Incremental:
-		runOn = r.runIncremental
-	case r.Explain || local.Revise != nil:
-	case r.spec.GetFollow() != nil && local.Store != "":
-		runOn = r.runStoredStream
-	default:
-		return r.runRecorded(ctx, local)
+	case r.Explain, r.isDry, local.Revise != nil:
+		return r.runEmbedded(ctx, local, func(ctx context.Context, config embedded.Config) error { return r.runUnrecorded(ctx, local, config) })
 	}
-	return r.runEmbedded(ctx, local, func(ctx context.Context, config embedded.Config) error {
-		if local.Keep > 0 && !r.Explain {
-			config.Socket = filepath.Join(config.Folder, socketName)
-			r.whileFollowing = func() func() { return r.remember(context.WithoutCancel(ctx), local, config.Socket) }
-		}
-		return runOn(ctx, local, config)
-	})
+	return r.runRecorded(ctx, local)
 }
+
+// isDry reports whether the job only shows what a real run would do.
+func (l Local) isDry() bool { return l.PrintsResults || l.DryRunOf != nil }
 
 // checkStore refuses a job that would lose its store, or that needs one.
 func checkStore(spec *pb.JobSpec, local Local) error {
-	if local.Store == "" && local.Key != "" && !local.TemporaryKey && spec.GetFollow() != nil {
-		return invalid("--key names a stream in a store: add --store FOLDER, or leave it out")
+	if lacksKey := spec.GetFollow() != nil && !jobspec.HasBookmark(spec) && !ReadsStdin(spec); lacksKey && local.Store != "" {
+		return invalid("this stream's output can't name a bookmark, so it would start over despite --store: add --key NAME")
 	}
-	if files := spec.GetSink().GetFiles(); local.Store != "" && files.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE {
+	mayOverwrite := spec.GetIncremental() || jobspec.StartsOver(spec)
+	if files := spec.GetSink().GetFiles(); local.Store != "" && files != nil && mayOverwrite {
 		workDir, _ := os.Getwd() // without it, the paths are compared as they are
 		if _, inside := location.Inside(absolute(workDir, files.GetFolder()), absolute(workDir, location.Redacted(local.Store))); inside {
 			return invalid("--overwrite would remove the --store, which is in the output folder: keep the store elsewhere")
@@ -183,6 +169,12 @@ func (r *run) runIn(ctx context.Context, local Local, folder string, runOn runFu
 		Functions: local.Functions, Version: local.Version, Logger: local.Logger, Resumable: local.isDurable(),
 		WarmSQL: slices.ContainsFunc(jobspec.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
 	}
+	if r.spec.GetFollow() != nil || r.isDry {
+		config.Console = r.console(ctx, local)
+	}
+	if r.spec.GetIncremental() {
+		config.OwnFolders = local.ownFolders()
+	}
 	if r.WantProgramOutput {
 		config.ProgramOutput = r.emitProgramOutput
 	}
@@ -197,9 +189,6 @@ func (r *run) runIn(ctx context.Context, local Local, folder string, runOn runFu
 
 // start starts an embedded cluster, and connects the run to it.
 func (r *run) start(ctx context.Context, config embedded.Config) (*embedded.Cluster, error) {
-	if r.spec.GetFollow() != nil {
-		config.Console = r.console(ctx, config.Logged)
-	}
 	cluster, err := embedded.Start(config)
 	if err == nil {
 		r.client = cluster.Client
@@ -208,7 +197,13 @@ func (r *run) start(ctx context.Context, config embedded.Config) (*embedded.Clus
 }
 
 // runUnrecorded runs a job that only looks at its input.
-func (r *run) runUnrecorded(ctx context.Context, local Local, config embedded.Config) error {
+func (r *run) runUnrecorded(ctx context.Context, local Local, config embedded.Config) (err error) {
+	if jobspec.HasBookmark(r.spec) {
+		if config.Bookmarks, err = local.viewBookmarks(ctx); err != nil {
+			return err
+		}
+		defer config.Bookmarks.Close()
+	}
 	cluster, err := r.start(ctx, config)
 	if err != nil {
 		return err
@@ -252,17 +247,12 @@ func (r *run) runRevised(ctx, calls context.Context, revise func(*workpb.Explain
 	return r.runOnce(ctx, calls)
 }
 
-// console connects a streaming job to standard input and to r.Output. The parameter resumable says
-// whether a later run can continue the stream from a store.
-func (r *run) console(ctx context.Context, resumable bool) *agent.Console {
-	c := &agent.Console{Results: &sink.Console{To: r.Output, Format: r.spec.GetSink().GetFormat()}, Resumable: resumable}
+// console connects a stream or a dry run to standard input and to r.Output. An interruption makes a stream write
+// its finished results and a checkpoint.
+func (r *run) console(ctx context.Context, local Local) *agent.Console {
+	c := &agent.Console{Results: &sink.Console{To: r.Output, Format: r.spec.GetSink().GetFormat()}, Stop: ctx.Done(), DryRun: r.isDry, DryRunOf: local.DryRunOf}
 	if r.spec.GetSource().GetStdin() {
 		c.Input = sources.NewPipe(r.Stdin)
-	}
-	// If no later run can continue the stream, an interruption makes it write its unfinished time
-	// windows.
-	if !resumable {
-		c.Stop = ctx.Done()
 	}
 	return c
 }

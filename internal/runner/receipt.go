@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/record"
 	recordpb "github.com/millrace/millrace/internal/recordv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // A receipt is the record that a submission leaves on the client: a header with the paths of the job's code
@@ -37,6 +38,7 @@ func (r *run) startReceipt(ctx context.Context, s Submission, uploads []*pb.Uplo
 	if slices.ContainsFunc(jobspec.Stages(r.spec), isGenerated) && s.Key != "" {
 		h.Output, h.Obstacle = nil, fmt.Sprintf("runs a function of a Python session: repeat that call with key=%q", s.Key)
 	}
+	h.Identity = &workpb.JobIdentity{Incremental: r.spec.GetIncremental(), StartsOver: r.spec.GetStartOver()}
 	h.Code = sharedScripts(r.spec)
 	temporary := attachments(r.spec)
 	for _, file := range uploads {

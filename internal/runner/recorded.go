@@ -71,6 +71,14 @@ func (r *run) runRecorded(ctx context.Context, local Local) (err error) {
 	if c.store != nil {
 		defer c.store.Close()
 	}
+	unlock, err := c.store.LockBookmark(ctx, c.header)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	if err := c.continueEarlier(ctx); err != nil {
+		return err
+	}
 	defer c.unlock()
 	if c.store != nil && local.Key != "" {
 		if isComplete, err := c.findKey(ctx); err != nil || isComplete {
@@ -99,6 +107,9 @@ func (r *run) newHeader(local Local) *recordpb.Header {
 	h.Modules = pythonFiles(r.spec, h.WorkDir)
 	spec := proto.CloneOf(r.spec)
 	ensureSource(spec).Folder = absolute(h.WorkDir, spec.GetSource().GetFolder())
+	if spec.GetFollow() != nil && ReadsStdin(spec) { // as in copyPipes
+		spec.Source.Stdin = true
+	}
 	if files := spec.GetSink().GetFiles(); files != nil {
 		files.Folder = location.Clean(absolute(h.WorkDir, files.GetFolder()))
 		h.Folder = files.Folder
@@ -121,6 +132,10 @@ func (c *recording) openStore(ctx context.Context) (err error) {
 		return invalid("--key doesn't work with standard input or pipes, which can't be read twice: save the input to a file first")
 	case len(l.Key) > jobspec.MaxKeyBytes:
 		return invalid("--key has %d bytes; at most %d are allowed", len(l.Key), jobspec.MaxKeyBytes)
+	case c.header.Identity.GetBookmark() != 0:
+		if c.store, err = record.OpenSynced(ctx, l.Store); err != nil && l.Store == "" {
+			return invalid("the job needs a place for its bookmark: %v; add --store FOLDER, or set XDG_STATE_HOME", err)
+		}
 	case l.isDurable() && l.Keep == 0:
 		return invalid("--key and --store need the job's record, but --keep 0 keeps nothing: leave out one of them")
 	case l.isDurable():
@@ -175,6 +190,9 @@ func (c *recording) begin(ctx context.Context, config *embedded.Config) (err err
 	if c.store == nil {
 		return nil
 	}
+	if h.Identity.GetBookmark() != 0 {
+		config.Bookmarks = c.store.Objects()
+	}
 	h.Job.State, h.Job.Ended, h.Job.Expires, h.Job.Failure, h.Job.Retriable = pb.JobState_JOB_STATE_RUNNING, nil, nil, nil, false
 	h.Job.Notes, h.Resources, h.Socket = nil, c.local.Resources, filepath.Join(config.Folder, socketName)
 	if c.retry != nil {
@@ -206,7 +224,7 @@ func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 	case c.local.Keep == 0:
 		return 0, nil
 	case h.Job.Follows:
-		h.Obstacle = "a stream keeps its progress only with --store"
+		h.Obstacle = "it is a stream, which the same command continues if it has a bookmark"
 	case len(c.copies) > 0:
 		h.Obstacle = "its input was a pipe or standard input (next time, save the input to a file)"
 	case c.local.Store != "":
@@ -237,6 +255,9 @@ func (c *recording) failsAnyway(ctx context.Context) bool {
 // sharesFolder reports whether other jobs may write to the job's output folder, too.
 func sharesFolder(spec *pb.JobSpec) bool {
 	mode := spec.GetSink().GetFiles().GetIfExists()
+	if spec.GetIncremental() {
+		return mode != pb.IfExists_IF_EXISTS_OVERWRITE
+	}
 	return mode == pb.IfExists_IF_EXISTS_APPEND || mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
 }
 
@@ -300,7 +321,7 @@ func fillsRecord(job *pb.Job) bool {
 }
 
 func (r *run) sendsAtEnd() bool {
-	return jobspec.SendsMessages(r.spec.GetSink()) && r.spec.GetFollow() == nil
+	return jobspec.SendsMessages(r.spec.GetSink()) && r.spec.GetFollow() == nil && !r.spec.GetIncremental()
 }
 func (r *run) pipeIsClosed() bool { return errors.Is(r.Output.Err(), syscall.EPIPE) }
 
@@ -311,6 +332,8 @@ func (c *recording) obstacle(job *pb.Job, stored *coordinator.Stored, interrupte
 	switch {
 	case stored.Consumed():
 		return resultNotKept
+	case note.BookmarkMovedOn.Caused(job.GetFailure()) && !job.GetHasEarlierResult():
+		return "another job has changed its bookmark"
 	case api.Ended(job.GetState()) && !job.GetRetriable() && !api.HasResult(job):
 		return "it ended while its files were moved into place"
 	case c.header.HasBatches:
@@ -336,28 +359,4 @@ func (r *run) forHeader(job *pb.Job) *pb.Job {
 	}
 	job, _ = mask.Excerpt(mask.Of(r.spec), job, maxStatusBytes)
 	return job
-}
-
-// remember gives the current job a header in the state folder, although the run keeps its own progress in --store.
-// Errors are ignored, because --store works without a home.
-func (r *run) remember(ctx context.Context, local Local, socket string) (end func()) {
-	home, err := record.Open(ctx, "")
-	if err != nil {
-		return func() {}
-	}
-	h := r.newHeader(local)
-	h.Job, h.Key, h.Folder, h.Repeats, h.Socket = r.forHeader(r.latest.Load()), "", "", true, socket
-	rec, err := home.Create(ctx, h)
-	return func() {
-		defer home.Close()
-		if err != nil {
-			return
-		}
-		defer rec.Unlock()
-		if h.Job = r.forHeader(r.latest.Load()); api.Finished(h.Job.GetState()) {
-			h.Committed = timestamppb.Now()
-		}
-		h.Job.Retriable, h.Complete = false, h.Job.GetState() == pb.JobState_JOB_STATE_DONE
-		_ = rec.End(ctx, record.Ending{})
-	}
 }

@@ -41,7 +41,9 @@ func Retry(ctx context.Context, client *api.Client, c ClusterRetry, o Options) e
 	if err != nil || !c.Wait {
 		return r.end(ctx, orInterrupted(ctx, err))
 	}
-	r.notePrintedAgain()
+	if onlyAdds := r.confirmsResult() && retry.GetRecords() > 0; !onlyAdds {
+		r.notePrintedAgain()
+	}
 	err = r.followOnCluster(ctx, retry.GetJob(), false)
 	r.summarizeRetry(retry)
 	r.saveReceipt(ctx, err == nil)

@@ -83,8 +83,6 @@ func specToRetry(ctx context.Context, rec *record.Record) (*pb.JobSpec, error) {
 	switch later, err := rec.Successor(ctx); {
 	case rec.Complete:
 		return nil, rpc.Errorf(api.Conflict, "job %s is complete: there is nothing to try again", id)
-	case rec.Repeats:
-		return nil, rpc.Errorf(api.Conflict, "job %s keeps its own progress in its --store: run the same command again", id)
 	case err != nil:
 		return nil, err
 	case later != "":
@@ -122,6 +120,11 @@ func (r *run) runReopened(ctx context.Context, local Local) error {
 	if err := c.adopt(local.Retries); err != nil {
 		return err
 	}
+	unlock, err := c.store.LockBookmark(ctx, c.header)
+	if err != nil {
+		return err
+	}
+	defer unlock()
 	return r.runEmbedded(ctx, local, c.runOn)
 }
 
@@ -134,11 +137,13 @@ func (c *recording) adopt(o *Reopened) error {
 	if !o.record.RanIn(".") {
 		c.hintf("job %s goes on in %s", c.header.Job.GetId(), c.header.WorkDir)
 	}
-	if err := errors.Join(os.Chdir(c.header.WorkDir), os.Setenv("PWD", c.header.WorkDir)); err != nil {
+	if err := changeDirectory(c.header.WorkDir); err != nil {
 		return fmt.Errorf("job %s needs its working directory: %w; put it back, or start a new job", c.header.Job.GetId(), err)
 	}
 	return nil
 }
+
+func changeDirectory(to string) error { return errors.Join(os.Chdir(to), os.Setenv("PWD", to)) }
 
 // findKey adopts the incomplete job of the run's key, if there is one. If that job is complete, the run is over.
 func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
@@ -175,18 +180,24 @@ func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
 	case inputChanged && !plansAgain:
 		c.notef("the input has changed since job %s began: new files and changes to finished records are ignored", old.Job.GetId())
 	}
-	spec, err := specToRetry(ctx, old)
-	if errors.Is(err, errNeverBegan) {
+	if err = c.adoptLike(ctx, old); errors.Is(err, errNeverBegan) {
 		return false, c.erase(ctx)
-	} else if err != nil {
-		return false, err
+	}
+	old.Keep, old.Definition, old.TemporaryKey = h.Keep, h.Definition, old.TemporaryKey && h.TemporaryKey
+	return false, err
+}
+
+// adoptLike makes this run continue the job of a locked record, with this run's limits, variables and code.
+func (c *recording) adoptLike(ctx context.Context, old *record.Record) error {
+	spec, err := specToRetry(ctx, old)
+	if err != nil {
+		return err
 	}
 	reopened, err := reopen(old, spec, &pb.RetryJobRequest{Like: jobspec.Changeable(c.spec)})
 	if err != nil {
-		return false, err
+		return err
 	}
-	old.Keep, old.Definition, old.TemporaryKey = h.Keep, h.Definition, old.TemporaryKey && h.TemporaryKey
-	return false, c.adopt(reopened)
+	return c.adopt(reopened)
 }
 
 // restart discards the job of the run's key, unless a new job would double its output.
@@ -252,7 +263,8 @@ func (c *recording) goOn(ctx, calls context.Context) error {
 		return refusal(api.Conflict, note.StartedOnce.New("job", job.GetId(), "store", location.Redacted(c.local.Store)))
 	}
 	retry := &pb.RetryJobResponse{Job: job}
-	if api.Ended(job.GetState()) && (job.GetRetriable() || !api.HasResult(job)) {
+	retriesRecords := job.GetRetriable() && !c.lacksCommit()
+	if api.Ended(job.GetState()) && (retriesRecords || !api.HasResult(job)) {
 		if retry, err = c.client.RetryWith(calls, c.retry); err != nil {
 			return err
 		}
@@ -269,6 +281,10 @@ func (c *recording) goOn(ctx, calls context.Context) error {
 	return err
 }
 
+// lacksCommit reports whether an incremental job has yet to deliver its first result. A retry of its set-aside
+// records only adds to that result.
+func (c *recording) lacksCommit() bool { return c.spec.GetIncremental() && c.header.Committed == nil }
+
 // announce says how a job continues.
 func (c *recording) announce(retry *pb.RetryJobResponse) {
 	text := "continuing job " + retry.GetJob().GetId()
@@ -281,7 +297,8 @@ func (c *recording) announce(retry *pb.RetryJobResponse) {
 	} else if stats := retry.GetJob().GetStats(); stats.GetBatchesDone() > 0 {
 		text += " after " + view.Items(stats)
 	}
-	if fromPython := slices.ContainsFunc(jobspec.Stages(c.spec), isGenerated); c.printsResult(c.local) && !fromPython {
+	printsAgain := c.printsResult(c.local) && (!c.spec.GetIncremental() || c.lacksCommit())
+	if fromPython := slices.ContainsFunc(jobspec.Stages(c.spec), isGenerated); printsAgain && !fromPython {
 		text += "; standard output is printed again from its start"
 	}
 	c.notef("%s", text)

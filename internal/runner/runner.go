@@ -81,8 +81,8 @@ type run struct {
 	receipt     *recordpb.Header      // nil unless this machine has submitted the job to a cluster
 	nothingToDo bool                  // the job of a repeated key is complete, and its result is in place
 
-	whileFollowing func() (end func()) // called around the wait for each job; may be nil
-	abandon        func()              // stops a local job whose store can't take its cancellation; may be nil
+	isDry   bool   // see Local.isDry
+	abandon func() // stops a local job whose store can't take its cancellation; may be nil
 
 	observing      sync.Mutex // held during Observe, so that an interruption can't miss its result
 	endObservation func()     // the latest result of Observe

@@ -1,6 +1,7 @@
 package runner
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
@@ -70,7 +71,7 @@ func Submit(ctx context.Context, client *api.Client, spec *pb.JobSpec, s Submiss
 // submitWithInputs makes the job's inputs available to the workers, and submits the job.
 func (r *run) submitWithInputs(ctx context.Context, s Submission) error {
 	s.Upload = s.Upload || len(s.Files) > 0
-	if err := checkClusterInputs(r.spec, s.Upload); err != nil {
+	if err := cmp.Or(checkIncremental(r.spec), checkClusterInputs(r.spec, s.Upload)); err != nil {
 		return err
 	}
 	if ReadsStdin(r.spec) && !s.Upload {

@@ -18,7 +18,7 @@ import (
 func (r *run) summarize(job *pb.Job) {
 	r.summary.WallTime = durationpb.New(time.Since(r.started))
 	switch folder := r.spec.GetSink().GetFiles().GetFolder(); {
-	case !api.HasResult(job) || r.Explain:
+	case !api.HasResult(job) || r.Explain || job.GetBookmark().GetNothingNew():
 	case job.GetHasEarlierResult() && !r.readsResult(): // an earlier run wrote the output
 	case r.spec.GetSink().GetPostgres() != nil, jobspec.SendsMessages(r.spec.GetSink()) && r.spec.GetFollow() == nil:
 		r.summary.Output = &pb.SavedOutput{Path: jobspec.Destination(r.spec.GetSink()), Bytes: job.GetStats().GetCounters().GetBytesOut()}
@@ -33,7 +33,8 @@ func (r *run) summarize(job *pb.Job) {
 // noteChanges emits the notes about what the output's format has changed. CSV on standard output gets none,
 // because it is the default in a pipe.
 func (r *run) noteChanges(job *pb.Job) {
-	if !api.HasResult(job) || r.summary.GetOutput() == nil && r.Output != nil && r.Output.Format == output.CSV {
+	printsCSV := r.summary.GetOutput() == nil && r.Output != nil && r.Output.Format == output.CSV
+	if !api.HasResult(job) || printsCSV && !r.Output.CanReset() {
 		return
 	}
 	notes := slices.Clone(job.GetNotes())
@@ -51,7 +52,7 @@ func (r *run) noteChanges(job *pb.Job) {
 }
 
 func isAboutWriting(n *pb.Note) bool {
-	return note.ChangedOnWrite.Is(n) || note.MoreColumns.Is(n) || note.Misnamed.Is(n)
+	return slices.ContainsFunc([]*note.Kind{note.ChangedOnWrite, note.MoreColumns, note.Misnamed, note.FileMissing}, func(k *note.Kind) bool { return k.Is(n) })
 }
 
 // emitNotices emits the job's other notices, unless the planner has raised the same doubt.

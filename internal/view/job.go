@@ -73,11 +73,33 @@ func PlacedJobTable(jobs []*pb.Job, now time.Time) *Table {
 	t := JobTable(jobs, now)
 	t.Columns = append(t.Columns, Column{Title: "WHERE"})
 	for i, job := range jobs {
-		place := "cluster"
-		if job.GetLocal() {
-			place = "local"
+		t.Rows[i] = append(t.Rows[i], placeName(job.GetLocal()))
+	}
+	return t
+}
+
+func placeName(isLocal bool) string {
+	if isLocal {
+		return "local"
+	}
+	return "cluster"
+}
+
+// BookmarkTable returns the table of `millrace list --bookmarks`.
+func BookmarkTable(bookmarks []*pb.Bookmark, now time.Time) *Table {
+	t := &Table{Columns: []Column{
+		{Title: "ID"}, {Title: "KEY"}, {Title: "OUTPUT"}, {Title: "USER", Optional: 4}, {Title: "COMMITS", Optional: 3, Right: true},
+		{Title: "SIZE", Optional: 5, Right: true}, {Title: "UPDATED"}, {Title: "TO RETRY", Optional: 2}, {Title: "WHERE"},
+	}}
+	for _, b := range bookmarks {
+		updated := "-"
+		if b.GetDamaged() {
+			updated = "damaged"
+		} else if b.GetUpdated() != nil {
+			updated = ago(b.GetUpdated().AsTime(), now)
 		}
-		t.Rows[i] = append(t.Rows[i], place)
+		t.Add(b.GetId(), cmp.Or(b.GetName(), "-"), cmp.Or(b.GetOutput(), "-"), b.GetUser(), Grouped(int64(b.GetCommits())), Size(b.GetSizeBytes()),
+			updated, cmp.Or(strings.Join(b.GetKeptJobs(), ","), "-"), placeName(b.GetLocal()))
 	}
 	return t
 }

@@ -82,6 +82,8 @@ func writeSource(to io.Writer, plan *workpb.Plan, fragments int64) {
 		return
 	case len(plan.GetStages()) > 0 && plan.GetStages()[0].GetCut().GetSerial():
 		fmt.Fprintln(to, "source: a stream of", streamLine(plan, shown, fragments))
+	case len(plan.GetPartitions()) > 0:
+		fmt.Fprintln(to, "source: messages of", streamLine(plan, shown, fragments))
 	case len(shown) > 0 && shown[0].GetPath() == "":
 		fmt.Fprintln(to, "source: inline records")
 	case plan.GetTable() != nil:
@@ -231,6 +233,8 @@ func writeStep(to io.Writer, what string, step *workpb.Step) {
 	case *workpb.Step_Repeat:
 		fmt.Fprintf(to, "  %s: repeat stages %d to %d, with stage %d in place of stage %d\n", what,
 			p.Repeat.GetFirst(), p.Repeat.GetLast(), p.Repeat.GetAfter(), p.Repeat.GetBefore())
+	case *workpb.Step_Save:
+		fmt.Fprintf(to, "  %s: store the records in the bookmark\n", what)
 	case *workpb.Step_Unite:
 		fmt.Fprintf(to, "  %s: unite the columns of the results\n", what)
 	case *workpb.Step_Read:

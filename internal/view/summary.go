@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
@@ -22,6 +23,9 @@ func Summary(summary *pb.Summary) string {
 			b.WriteString("millrace: the job ")
 		}
 		fmt.Fprintln(&b, Plain(n.GetText()))
+	}
+	if n := note.NothingNew.In(job.GetNotes()); n != nil && api.Finished(job.GetState()) {
+		return b.String() + "millrace: " + Plain(n.GetText()) + "\n"
 	}
 	b.WriteString(slowSummary(job))
 	if saved := summary.GetOutput(); saved.GetFiles() > 0 {

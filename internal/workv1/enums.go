@@ -28,3 +28,11 @@ func (x ReadMode) IsKeyed() bool {
 func (x StageInput) IsSource() bool {
 	return x == StageInput_STAGE_INPUT_UNSPECIFIED || x == StageInput_STAGE_INPUT_SOURCE
 }
+
+// Place returns the file or the partition by which bad records name a fragment. It is empty for inline records.
+func (x *Fragment) Place() string {
+	if x.GetPartition() != nil {
+		return x.GetName()
+	}
+	return x.GetPath()
+}

@@ -32,6 +32,12 @@ type JobIdentity struct {
 	Overwrites bool `protobuf:"varint,3,opt,name=overwrites,proto3" json:"overwrites,omitempty"`
 	// As in SubmitJobRequest.
 	LocalTimeZone bool `protobuf:"varint,4,opt,name=local_time_zone,json=localTimeZone,proto3" json:"local_time_zone,omitempty"`
+	// A hash of the bookmark's name, or else `output`; 0 if the job changes no bookmark.
+	Bookmark uint64 `protobuf:"fixed64,5,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
+	// As in JobSpec.
+	Incremental bool `protobuf:"varint,6,opt,name=incremental,proto3" json:"incremental,omitempty"`
+	// The job forgets the earlier runs of its bookmark.
+	StartsOver    bool `protobuf:"varint,7,opt,name=starts_over,json=startsOver,proto3" json:"starts_over,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -94,18 +100,43 @@ func (x *JobIdentity) GetLocalTimeZone() bool {
 	return false
 }
 
+func (x *JobIdentity) GetBookmark() uint64 {
+	if x != nil {
+		return x.Bookmark
+	}
+	return 0
+}
+
+func (x *JobIdentity) GetIncremental() bool {
+	if x != nil {
+		return x.Incremental
+	}
+	return false
+}
+
+func (x *JobIdentity) GetStartsOver() bool {
+	if x != nil {
+		return x.StartsOver
+	}
+	return false
+}
+
 var File_millrace_work_v1_identity_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_identity_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/work/v1/identity.proto\x12\x10millrace.work.v1\"\xeb\x01\n" +
+	"\x1fmillrace/work/v1/identity.proto\x12\x10millrace.work.v1\"\xca\x02\n" +
 	"\vJobIdentity\x12A\n" +
 	"\x06fields\x18\x01 \x03(\v2).millrace.work.v1.JobIdentity.FieldsEntryR\x06fields\x12\x16\n" +
 	"\x06output\x18\x02 \x01(\x06R\x06output\x12\x1e\n" +
 	"\n" +
 	"overwrites\x18\x03 \x01(\bR\n" +
 	"overwrites\x12&\n" +
-	"\x0flocal_time_zone\x18\x04 \x01(\bR\rlocalTimeZone\x1a9\n" +
+	"\x0flocal_time_zone\x18\x04 \x01(\bR\rlocalTimeZone\x12\x1a\n" +
+	"\bbookmark\x18\x05 \x01(\x06R\bbookmark\x12 \n" +
+	"\vincremental\x18\x06 \x01(\bR\vincremental\x12\x1f\n" +
+	"\vstarts_over\x18\a \x01(\bR\n" +
+	"startsOver\x1a9\n" +
 	"\vFieldsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01B5Z3github.com/millrace/millrace/internal/workv1;workv1b\x06proto3"

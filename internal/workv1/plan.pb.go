@@ -36,7 +36,7 @@ const (
 	Unit_UNIT_BYTES Unit = 1
 	// Rows of a Parquet or Arrow file.
 	Unit_UNIT_ROWS Unit = 2
-	// Records of an inline or integer source.
+	// Records of an inline or integer source, or offsets of a partition.
 	Unit_UNIT_RECORDS Unit = 3
 )
 
@@ -545,6 +545,10 @@ type Plan struct {
 	// is none. A worker that can't see the marker doesn't share the planner's file system, and
 	// refuses to write. For a topic or a webhook, it is a random text that names the job's mark.
 	SinkMarker string `protobuf:"bytes,9,opt,name=sink_marker,json=sinkMarker,proto3" json:"sink_marker,omitempty"`
+	// The commit that the job adds to its bookmark; absent if it has none.
+	Bookmark *BookmarkDraft `protobuf:"bytes,100,opt,name=bookmark,proto3" json:"bookmark,omitempty"`
+	// As in JobBookmark. Such a job ends as PARTIAL.
+	LeavesInput bool `protobuf:"varint,110,opt,name=leaves_input,json=leavesInput,proto3" json:"leaves_input,omitempty"`
 	// The files are JSON documents instead of JSON lines. Each file is read whole.
 	Documents bool `protobuf:"varint,10,opt,name=documents,proto3" json:"documents,omitempty"`
 	// With union_by_name: the CSV headers that differ from `columns` in names or order.
@@ -572,6 +576,8 @@ type Plan struct {
 	Original []*StagePlan `protobuf:"bytes,32,rep,name=original,proto3" json:"original,omitempty"`
 	// The CSV header that the assumed fragments must have; absent if there are none.
 	AssumedHeader *Header `protobuf:"bytes,50,opt,name=assumed_header,json=assumedHeader,proto3" json:"assumed_header,omitempty"`
+	// The offsets that a job reads of its topics. A later plan of the same job keeps them.
+	Partitions []*Partition `protobuf:"bytes,150,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	// How records become the output folder's files: the job's options, completed from the files that
 	// the folder holds. Absent if the job has no output folder.
 	FileEncoding *EncodeStep `protobuf:"bytes,61,opt,name=file_encoding,json=fileEncoding,proto3" json:"file_encoding,omitempty"`
@@ -681,6 +687,20 @@ func (x *Plan) GetSinkMarker() string {
 	return ""
 }
 
+func (x *Plan) GetBookmark() *BookmarkDraft {
+	if x != nil {
+		return x.Bookmark
+	}
+	return nil
+}
+
+func (x *Plan) GetLeavesInput() bool {
+	if x != nil {
+		return x.LeavesInput
+	}
+	return false
+}
+
 func (x *Plan) GetDocuments() bool {
 	if x != nil {
 		return x.Documents
@@ -754,6 +774,13 @@ func (x *Plan) GetOriginal() []*StagePlan {
 func (x *Plan) GetAssumedHeader() *Header {
 	if x != nil {
 		return x.AssumedHeader
+	}
+	return nil
+}
+
+func (x *Plan) GetPartitions() []*Partition {
+	if x != nil {
+		return x.Partitions
 	}
 	return nil
 }
@@ -1052,6 +1079,70 @@ func (x *Column) GetOrderGuessed() bool {
 	return false
 }
 
+// Section is the new part of a text file. Readers see the file's head, and then the new records.
+type Section struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The bytes before the file's first record, such as a header; 0 if nothing is skipped.
+	Head int64 `protobuf:"varint,1,opt,name=head,proto3" json:"head,omitempty"`
+	// The bytes after the head that earlier runs have read. Both count decompressed bytes.
+	Skipped int64 `protobuf:"varint,2,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	// Fingerprint.ends of the file up to the section's end. It tells a grown file from a replaced one.
+	Ends          uint64 `protobuf:"fixed64,3,opt,name=ends,proto3" json:"ends,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Section) Reset() {
+	*x = Section{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Section) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Section) ProtoMessage() {}
+
+func (x *Section) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Section.ProtoReflect.Descriptor instead.
+func (*Section) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Section) GetHead() int64 {
+	if x != nil {
+		return x.Head
+	}
+	return 0
+}
+
+func (x *Section) GetSkipped() int64 {
+	if x != nil {
+		return x.Skipped
+	}
+	return 0
+}
+
+func (x *Section) GetEnds() uint64 {
+	if x != nil {
+		return x.Ends
+	}
+	return 0
+}
+
 // Fragment is an independently readable piece of a source.
 type Fragment struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1082,9 +1173,14 @@ type Fragment struct {
 	Header uint32 `protobuf:"varint,11,opt,name=header,proto3" json:"header,omitempty"`
 	// The positions of this text file are record numbers, although its unit is bytes.
 	Numbered bool `protobuf:"varint,12,opt,name=numbered,proto3" json:"numbered,omitempty"`
+	// Set if the fragment is messages of a topic. It then has no path, and each offset is a position.
+	Partition *Partition `protobuf:"bytes,150,opt,name=partition,proto3" json:"partition,omitempty"`
 	// An object's version when it was planned: its ETag, or its generation. Every read demands it.
 	// Empty for a local file.
 	Version string `protobuf:"bytes,13,opt,name=version,proto3" json:"version,omitempty"`
+	// Set if the fragment is a part of a text file that may grow. Unless the file is compressed, size_bytes
+	// and all positions then count only the section's bytes.
+	Section *Section `protobuf:"bytes,130,opt,name=section,proto3" json:"section,omitempty"`
 	// Planning has not opened this object, and assumes that it is written like the sampled ones. Its
 	// reader checks that.
 	Assumed       bool `protobuf:"varint,50,opt,name=assumed,proto3" json:"assumed,omitempty"`
@@ -1094,7 +1190,7 @@ type Fragment struct {
 
 func (x *Fragment) Reset() {
 	*x = Fragment{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1106,7 +1202,7 @@ func (x *Fragment) String() string {
 func (*Fragment) ProtoMessage() {}
 
 func (x *Fragment) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1119,7 +1215,7 @@ func (x *Fragment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fragment.ProtoReflect.Descriptor instead.
 func (*Fragment) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{4}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Fragment) GetPath() string {
@@ -1206,6 +1302,13 @@ func (x *Fragment) GetNumbered() bool {
 	return false
 }
 
+func (x *Fragment) GetPartition() *Partition {
+	if x != nil {
+		return x.Partition
+	}
+	return nil
+}
+
 func (x *Fragment) GetVersion() string {
 	if x != nil {
 		return x.Version
@@ -1213,11 +1316,109 @@ func (x *Fragment) GetVersion() string {
 	return ""
 }
 
+func (x *Fragment) GetSection() *Section {
+	if x != nil {
+		return x.Section
+	}
+	return nil
+}
+
 func (x *Fragment) GetAssumed() bool {
 	if x != nil {
 		return x.Assumed
 	}
 	return false
+}
+
+// Partition is a range of offsets in a partition of a topic. An offset need not have a message.
+type Partition struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The topic's name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// The topic's ID, in hex. It is all zeros if the brokers have none.
+	TopicId string `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	// The partition's number.
+	Number int32 `protobuf:"varint,3,opt,name=number,proto3" json:"number,omitempty"`
+	// The first offset.
+	From int64 `protobuf:"varint,4,opt,name=from,proto3" json:"from,omitempty"`
+	// The offset after the last.
+	To int64 `protobuf:"varint,5,opt,name=to,proto3" json:"to,omitempty"`
+	// The estimated size of the messages.
+	Bytes         int64 `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Partition) Reset() {
+	*x = Partition{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Partition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Partition) ProtoMessage() {}
+
+func (x *Partition) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Partition.ProtoReflect.Descriptor instead.
+func (*Partition) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Partition) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *Partition) GetTopicId() string {
+	if x != nil {
+		return x.TopicId
+	}
+	return ""
+}
+
+func (x *Partition) GetNumber() int32 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *Partition) GetFrom() int64 {
+	if x != nil {
+		return x.From
+	}
+	return 0
+}
+
+func (x *Partition) GetTo() int64 {
+	if x != nil {
+		return x.To
+	}
+	return 0
+}
+
+func (x *Partition) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
 }
 
 // StagePlan is one stage of the plan. It may fuse several stages of the job.
@@ -1272,7 +1473,7 @@ type StagePlan struct {
 
 func (x *StagePlan) Reset() {
 	*x = StagePlan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1284,7 +1485,7 @@ func (x *StagePlan) String() string {
 func (*StagePlan) ProtoMessage() {}
 
 func (x *StagePlan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1297,7 +1498,7 @@ func (x *StagePlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StagePlan.ProtoReflect.Descriptor instead.
 func (*StagePlan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{5}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *StagePlan) GetName() string {
@@ -1444,7 +1645,7 @@ type Calls struct {
 
 func (x *Calls) Reset() {
 	*x = Calls{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1456,7 +1657,7 @@ func (x *Calls) String() string {
 func (*Calls) ProtoMessage() {}
 
 func (x *Calls) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1469,7 +1670,7 @@ func (x *Calls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Calls.ProtoReflect.Descriptor instead.
 func (*Calls) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{6}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Calls) GetStep() uint32 {
@@ -1536,7 +1737,7 @@ type Scan struct {
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1548,7 +1749,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1561,7 +1762,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Scan) GetFirst() uint32 {
@@ -1606,7 +1807,7 @@ type Read struct {
 
 func (x *Read) Reset() {
 	*x = Read{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1618,7 +1819,7 @@ func (x *Read) String() string {
 func (*Read) ProtoMessage() {}
 
 func (x *Read) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1631,7 +1832,7 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Read.ProtoReflect.Descriptor instead.
 func (*Read) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Read) GetStages() []uint32 {
@@ -1695,7 +1896,7 @@ type Cut struct {
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1707,7 +1908,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1720,7 +1921,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Cut) GetRule() CutRule {
@@ -1791,7 +1992,10 @@ type Step struct {
 	//	*Step_Pair
 	//	*Step_Replan
 	//	*Step_Repeat
+	//	*Step_Save
 	Processor isStep_Processor `protobuf_oneof:"processor"`
+	// Set if a query reads records of the job's bookmark.
+	Saved *SavedTable `protobuf:"bytes,141,opt,name=saved,proto3" json:"saved,omitempty"`
 	// The small tables beside the input of a program or a function.
 	Tables []*Table `protobuf:"bytes,30,rep,name=tables,proto3" json:"tables,omitempty"`
 	// What a program or a function needs. Absent if its stage of the job asks for nothing.
@@ -1805,7 +2009,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1817,7 +2021,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1830,7 +2034,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Step) GetProcessor() isStep_Processor {
@@ -1948,6 +2152,22 @@ func (x *Step) GetRepeat() *RepeatStep {
 	return nil
 }
 
+func (x *Step) GetSave() *SaveStep {
+	if x != nil {
+		if x, ok := x.Processor.(*Step_Save); ok {
+			return x.Save
+		}
+	}
+	return nil
+}
+
+func (x *Step) GetSaved() *SavedTable {
+	if x != nil {
+		return x.Saved
+	}
+	return nil
+}
+
 func (x *Step) GetTables() []*Table {
 	if x != nil {
 		return x.Tables
@@ -2033,6 +2253,11 @@ type Step_Repeat struct {
 	Repeat *RepeatStep `protobuf:"bytes,12,opt,name=repeat,proto3,oneof"`
 }
 
+type Step_Save struct {
+	// Stores records in the job's bookmark.
+	Save *SaveStep `protobuf:"bytes,140,opt,name=save,proto3,oneof"`
+}
+
 func (*Step_Sql) isStep_Processor() {}
 
 func (*Step_Command) isStep_Processor() {}
@@ -2057,6 +2282,109 @@ func (*Step_Replan) isStep_Processor() {}
 
 func (*Step_Repeat) isStep_Processor() {}
 
+func (*Step_Save) isStep_Processor() {}
+
+// SaveStep stores its input as an Arrow stream. Its output is the BookmarkChange that replaces a part by it.
+type SaveStep struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The part's name.
+	Part          string `protobuf:"bytes,1,opt,name=part,proto3" json:"part,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SaveStep) Reset() {
+	*x = SaveStep{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SaveStep) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SaveStep) ProtoMessage() {}
+
+func (x *SaveStep) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SaveStep.ProtoReflect.Descriptor instead.
+func (*SaveStep) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *SaveStep) GetPart() string {
+	if x != nil {
+		return x.Part
+	}
+	return ""
+}
+
+// SavedTable gives a query the records that the SaveStep of an earlier run has stored.
+type SavedTable struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of one of the query's tables, which has of_stages.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The objects; none in the first run.
+	Objects       []*BookmarkObject `protobuf:"bytes,2,rep,name=objects,proto3" json:"objects,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SavedTable) Reset() {
+	*x = SavedTable{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SavedTable) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SavedTable) ProtoMessage() {}
+
+func (x *SavedTable) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SavedTable.ProtoReflect.Descriptor instead.
+func (*SavedTable) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *SavedTable) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *SavedTable) GetObjects() []*BookmarkObject {
+	if x != nil {
+		return x.Objects
+	}
+	return nil
+}
+
 // Needs are the resources of one step. A lease gets the sum over its steps.
 type Needs struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2072,7 +2400,7 @@ type Needs struct {
 
 func (x *Needs) Reset() {
 	*x = Needs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2084,7 +2412,7 @@ func (x *Needs) String() string {
 func (*Needs) ProtoMessage() {}
 
 func (x *Needs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2097,7 +2425,7 @@ func (x *Needs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Needs.ProtoReflect.Descriptor instead.
 func (*Needs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Needs) GetCpus() uint32 {
@@ -2142,7 +2470,7 @@ type ReplanStep struct {
 
 func (x *ReplanStep) Reset() {
 	*x = ReplanStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2154,7 +2482,7 @@ func (x *ReplanStep) String() string {
 func (*ReplanStep) ProtoMessage() {}
 
 func (x *ReplanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2167,7 +2495,7 @@ func (x *ReplanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
 func (*ReplanStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ReplanStep) GetStage() uint32 {
@@ -2237,7 +2565,7 @@ type RepeatStep struct {
 
 func (x *RepeatStep) Reset() {
 	*x = RepeatStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2249,7 +2577,7 @@ func (x *RepeatStep) String() string {
 func (*RepeatStep) ProtoMessage() {}
 
 func (x *RepeatStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2262,7 +2590,7 @@ func (x *RepeatStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
 func (*RepeatStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RepeatStep) GetFirst() uint32 {
@@ -2341,8 +2669,6 @@ type StreamStep struct {
 	Start map[string]int64 `protobuf:"bytes,9,rep,name=start,proto3" json:"start,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// If set, skip windows before this time, in microseconds since 1970.
 	Since *int64 `protobuf:"varint,10,opt,name=since,proto3,oneof" json:"since,omitempty"`
-	// The steps of `rows` run once for each file, over all of its new bytes.
-	WholeFiles bool `protobuf:"varint,11,opt,name=whole_files,json=wholeFiles,proto3" json:"whole_files,omitempty"`
 	// If set, the keeper drops repeated rows.
 	Distinct *Distinct `protobuf:"bytes,12,opt,name=distinct,proto3" json:"distinct,omitempty"`
 	// The columns that folders give. Their types must also fit the folders that appear later.
@@ -2353,7 +2679,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2365,7 +2691,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2378,7 +2704,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -2451,13 +2777,6 @@ func (x *StreamStep) GetSince() int64 {
 	return 0
 }
 
-func (x *StreamStep) GetWholeFiles() bool {
-	if x != nil {
-		return x.WholeFiles
-	}
-	return false
-}
-
 func (x *StreamStep) GetDistinct() *Distinct {
 	if x != nil {
 		return x.Distinct
@@ -2484,7 +2803,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2496,7 +2815,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2509,7 +2828,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Distinct) GetRows() []*Step {
@@ -2536,7 +2855,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2548,7 +2867,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2561,7 +2880,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Window) GetStart() string {
@@ -2604,7 +2923,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2616,7 +2935,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2629,7 +2948,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -2657,7 +2976,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2669,7 +2988,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2682,7 +3001,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -2719,14 +3038,16 @@ type CommitList struct {
 	// The files to move into place, each with its final name.
 	Files []*OutputFile `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`
 	// The names to remove from the folder, in this order. They need not be UTF-8.
-	Remove        [][]byte `protobuf:"bytes,2,rep,name=remove,proto3" json:"remove,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Remove [][]byte `protobuf:"bytes,2,rep,name=remove,proto3" json:"remove,omitempty"`
+	// The outputs of BookmarkDraft.change_stages.
+	BookmarkChanges []*BookmarkChange `protobuf:"bytes,100,rep,name=bookmark_changes,json=bookmarkChanges,proto3" json:"bookmark_changes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2738,7 +3059,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2751,7 +3072,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -2766,6 +3087,431 @@ func (x *CommitList) GetRemove() [][]byte {
 		return x.Remove
 	}
 	return nil
+}
+
+func (x *CommitList) GetBookmarkChanges() []*BookmarkChange {
+	if x != nil {
+		return x.BookmarkChanges
+	}
+	return nil
+}
+
+// BookmarkDraft is a planned commit of a bookmark.
+type BookmarkDraft struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The marker that the commit leaves in the output.
+	Marker *BookmarkMarker `protobuf:"bytes,1,opt,name=marker,proto3" json:"marker,omitempty"`
+	// The marker that the planner has found there; absent if there was none.
+	Found *BookmarkMarker `protobuf:"bytes,2,opt,name=found,proto3" json:"found,omitempty"`
+	// The tag of the commit that this one follows; empty for the first.
+	BaseTag string `protobuf:"bytes,3,opt,name=base_tag,json=baseTag,proto3" json:"base_tag,omitempty"`
+	// The tag of the first commit since the bookmark has last started from nothing.
+	Generation string `protobuf:"bytes,4,opt,name=generation,proto3" json:"generation,omitempty"`
+	// The job's owner.
+	Owner string `protobuf:"bytes,5,opt,name=owner,proto3" json:"owner,omitempty"`
+	// The bookmark's name, if it has one.
+	Name string `protobuf:"bytes,6,opt,name=name,proto3" json:"name,omitempty"`
+	// The output, for display.
+	Output string `protobuf:"bytes,7,opt,name=output,proto3" json:"output,omitempty"`
+	// The job's ID.
+	JobId string `protobuf:"bytes,8,opt,name=job_id,json=jobId,proto3" json:"job_id,omitempty"`
+	// The commit forgets all earlier ones.
+	StartsOver bool `protobuf:"varint,9,opt,name=starts_over,json=startsOver,proto3" json:"starts_over,omitempty"`
+	// The job retries the records that it has set aside.
+	Retry bool `protobuf:"varint,10,opt,name=retry,proto3" json:"retry,omitempty"`
+	// The input has nothing new, so the job has no result.
+	NothingNew bool `protobuf:"varint,11,opt,name=nothing_new,json=nothingNew,proto3" json:"nothing_new,omitempty"`
+	// The planner has left nothing to commit.
+	Committed bool `protobuf:"varint,12,opt,name=committed,proto3" json:"committed,omitempty"`
+	// Hashes of the options that must stay the same from run to run, by a name for messages.
+	Definition map[string]string `protobuf:"bytes,13,rep,name=definition,proto3" json:"definition,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The planner's changes.
+	Changes []*BookmarkChange `protobuf:"bytes,14,rep,name=changes,proto3" json:"changes,omitempty"`
+	// The stages, from 1, whose outputs are further changes, each after its length.
+	ChangeStages []uint32 `protobuf:"varint,15,rep,packed,name=change_stages,json=changeStages,proto3" json:"change_stages,omitempty"`
+	// The objects that the planner needs to plan this job again.
+	Kept map[string]*BookmarkObject `protobuf:"bytes,16,rep,name=kept,proto3" json:"kept,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The result has totals, which replace the earlier ones.
+	ReplacesResult bool `protobuf:"varint,17,opt,name=replaces_result,json=replacesResult,proto3" json:"replaces_result,omitempty"`
+	// The tags of the commits whose numbered files this commit removes.
+	ReplacedTags []string `protobuf:"bytes,18,rep,name=replaced_tags,json=replacedTags,proto3" json:"replaced_tags,omitempty"`
+	// The files, named after their inputs, that this commit may replace.
+	ReplaceableFiles []string `protobuf:"bytes,19,rep,name=replaceable_files,json=replaceableFiles,proto3" json:"replaceable_files,omitempty"`
+	// The client's receipt for the last commit.
+	Receipt []byte `protobuf:"bytes,20,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	// As in JobContext.
+	Groups        []string `protobuf:"bytes,110,rep,name=groups,proto3" json:"groups,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BookmarkDraft) Reset() {
+	*x = BookmarkDraft{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BookmarkDraft) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BookmarkDraft) ProtoMessage() {}
+
+func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BookmarkDraft.ProtoReflect.Descriptor instead.
+func (*BookmarkDraft) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *BookmarkDraft) GetMarker() *BookmarkMarker {
+	if x != nil {
+		return x.Marker
+	}
+	return nil
+}
+
+func (x *BookmarkDraft) GetFound() *BookmarkMarker {
+	if x != nil {
+		return x.Found
+	}
+	return nil
+}
+
+func (x *BookmarkDraft) GetBaseTag() string {
+	if x != nil {
+		return x.BaseTag
+	}
+	return ""
+}
+
+func (x *BookmarkDraft) GetGeneration() string {
+	if x != nil {
+		return x.Generation
+	}
+	return ""
+}
+
+func (x *BookmarkDraft) GetOwner() string {
+	if x != nil {
+		return x.Owner
+	}
+	return ""
+}
+
+func (x *BookmarkDraft) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *BookmarkDraft) GetOutput() string {
+	if x != nil {
+		return x.Output
+	}
+	return ""
+}
+
+func (x *BookmarkDraft) GetJobId() string {
+	if x != nil {
+		return x.JobId
+	}
+	return ""
+}
+
+func (x *BookmarkDraft) GetStartsOver() bool {
+	if x != nil {
+		return x.StartsOver
+	}
+	return false
+}
+
+func (x *BookmarkDraft) GetRetry() bool {
+	if x != nil {
+		return x.Retry
+	}
+	return false
+}
+
+func (x *BookmarkDraft) GetNothingNew() bool {
+	if x != nil {
+		return x.NothingNew
+	}
+	return false
+}
+
+func (x *BookmarkDraft) GetCommitted() bool {
+	if x != nil {
+		return x.Committed
+	}
+	return false
+}
+
+func (x *BookmarkDraft) GetDefinition() map[string]string {
+	if x != nil {
+		return x.Definition
+	}
+	return nil
+}
+
+func (x *BookmarkDraft) GetChanges() []*BookmarkChange {
+	if x != nil {
+		return x.Changes
+	}
+	return nil
+}
+
+func (x *BookmarkDraft) GetChangeStages() []uint32 {
+	if x != nil {
+		return x.ChangeStages
+	}
+	return nil
+}
+
+func (x *BookmarkDraft) GetKept() map[string]*BookmarkObject {
+	if x != nil {
+		return x.Kept
+	}
+	return nil
+}
+
+func (x *BookmarkDraft) GetReplacesResult() bool {
+	if x != nil {
+		return x.ReplacesResult
+	}
+	return false
+}
+
+func (x *BookmarkDraft) GetReplacedTags() []string {
+	if x != nil {
+		return x.ReplacedTags
+	}
+	return nil
+}
+
+func (x *BookmarkDraft) GetReplaceableFiles() []string {
+	if x != nil {
+		return x.ReplaceableFiles
+	}
+	return nil
+}
+
+func (x *BookmarkDraft) GetReceipt() []byte {
+	if x != nil {
+		return x.Receipt
+	}
+	return nil
+}
+
+func (x *BookmarkDraft) GetGroups() []string {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+// BookmarkMarker is the entry by which an output names a bookmark and its last commit.
+type BookmarkMarker struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The bookmark's ID.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The commit's number, from 1.
+	Number uint64 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
+	// The time of the commit's plan, and a random text.
+	Tag           string `protobuf:"bytes,3,opt,name=tag,proto3" json:"tag,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BookmarkMarker) Reset() {
+	*x = BookmarkMarker{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BookmarkMarker) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BookmarkMarker) ProtoMessage() {}
+
+func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BookmarkMarker.ProtoReflect.Descriptor instead.
+func (*BookmarkMarker) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *BookmarkMarker) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *BookmarkMarker) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *BookmarkMarker) GetTag() string {
+	if x != nil {
+		return x.Tag
+	}
+	return ""
+}
+
+// BookmarkChange adds objects to a part of a bookmark.
+type BookmarkChange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The part's name.
+	Part string `protobuf:"bytes,1,opt,name=part,proto3" json:"part,omitempty"`
+	// The objects.
+	Objects []*BookmarkObject `protobuf:"bytes,2,rep,name=objects,proto3" json:"objects,omitempty"`
+	// They replace the objects that the part had before this commit.
+	Replaces      bool `protobuf:"varint,3,opt,name=replaces,proto3" json:"replaces,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BookmarkChange) Reset() {
+	*x = BookmarkChange{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BookmarkChange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BookmarkChange) ProtoMessage() {}
+
+func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BookmarkChange.ProtoReflect.Descriptor instead.
+func (*BookmarkChange) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *BookmarkChange) GetPart() string {
+	if x != nil {
+		return x.Part
+	}
+	return ""
+}
+
+func (x *BookmarkChange) GetObjects() []*BookmarkObject {
+	if x != nil {
+		return x.Objects
+	}
+	return nil
+}
+
+func (x *BookmarkChange) GetReplaces() bool {
+	if x != nil {
+		return x.Replaces
+	}
+	return false
+}
+
+// BookmarkObject refers to an object of a bookmark.
+type BookmarkObject struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name in the bookmark's folder.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The size.
+	Bytes int64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// The CRC-32 of the content.
+	Checksum      uint32 `protobuf:"fixed32,3,opt,name=checksum,proto3" json:"checksum,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BookmarkObject) Reset() {
+	*x = BookmarkObject{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BookmarkObject) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BookmarkObject) ProtoMessage() {}
+
+func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BookmarkObject.ProtoReflect.Descriptor instead.
+func (*BookmarkObject) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *BookmarkObject) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *BookmarkObject) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *BookmarkObject) GetChecksum() uint32 {
+	if x != nil {
+		return x.Checksum
+	}
+	return 0
 }
 
 // SqlStep runs a query over the table `batch`.
@@ -2804,7 +3550,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2816,7 +3562,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2829,7 +3575,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -2931,7 +3677,7 @@ type Selection struct {
 
 func (x *Selection) Reset() {
 	*x = Selection{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2943,7 +3689,7 @@ func (x *Selection) String() string {
 func (*Selection) ProtoMessage() {}
 
 func (x *Selection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2956,7 +3702,7 @@ func (x *Selection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Selection.ProtoReflect.Descriptor instead.
 func (*Selection) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Selection) GetTable() string {
@@ -2999,7 +3745,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3011,7 +3757,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3024,7 +3770,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Condition) GetOperator() string {
@@ -3076,7 +3822,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3088,7 +3834,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3101,7 +3847,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Table) GetName() string {
@@ -3163,7 +3909,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3175,7 +3921,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3188,7 +3934,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -3232,7 +3978,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3244,7 +3990,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3257,7 +4003,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -3292,7 +4038,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3304,7 +4050,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3317,7 +4063,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -3357,7 +4103,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3369,7 +4115,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3382,7 +4128,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
 }
 
 // ReadStep converts CSV, JSON or lines to records, without DuckDB.
@@ -3401,7 +4147,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3413,7 +4159,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3426,7 +4172,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -3462,7 +4208,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3474,7 +4220,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3487,7 +4233,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -3522,7 +4268,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3534,7 +4280,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3547,7 +4293,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -3625,7 +4371,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3637,7 +4383,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3650,7 +4396,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -3692,7 +4438,7 @@ var File_millrace_work_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xa0\b\n" +
+	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xbe\t\n" +
 	"\x04Plan\x128\n" +
 	"\tfragments\x18\x01 \x03(\v2\x1a.millrace.work.v1.FragmentR\tfragments\x123\n" +
 	"\x06stages\x18\x02 \x03(\v2\x1b.millrace.work.v1.StagePlanR\x06stages\x12+\n" +
@@ -3704,7 +4450,9 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\fempty_result\x18< \x01(\fR\vemptyResult\x12'\n" +
 	"\x05notes\x18\b \x03(\v2\x11.millrace.v1.NoteR\x05notes\x12\x1f\n" +
 	"\vsink_marker\x18\t \x01(\tR\n" +
-	"sinkMarker\x12\x1c\n" +
+	"sinkMarker\x12;\n" +
+	"\bbookmark\x18d \x01(\v2\x1f.millrace.work.v1.BookmarkDraftR\bbookmark\x12!\n" +
+	"\fleaves_input\x18n \x01(\bR\vleavesInput\x12\x1c\n" +
 	"\tdocuments\x18\n" +
 	" \x01(\bR\tdocuments\x122\n" +
 	"\aheaders\x18\v \x03(\v2\x18.millrace.work.v1.HeaderR\aheaders\x12!\n" +
@@ -3716,7 +4464,10 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05table\x18\x1e \x01(\v2\x17.millrace.work.v1.TableR\x05table\x12,\n" +
 	"\x05scans\x18\x1f \x03(\v2\x16.millrace.work.v1.ScanR\x05scans\x127\n" +
 	"\boriginal\x18  \x03(\v2\x1b.millrace.work.v1.StagePlanR\boriginal\x12?\n" +
-	"\x0eassumed_header\x182 \x01(\v2\x18.millrace.work.v1.HeaderR\rassumedHeader\x12A\n" +
+	"\x0eassumed_header\x182 \x01(\v2\x18.millrace.work.v1.HeaderR\rassumedHeader\x12<\n" +
+	"\n" +
+	"partitions\x18\x96\x01 \x03(\v2\x1b.millrace.work.v1.PartitionR\n" +
+	"partitions\x12A\n" +
 	"\rfile_encoding\x18= \x01(\v2\x1c.millrace.work.v1.EncodeStepR\ffileEncoding\x12%\n" +
 	"\x0epart_extension\x18> \x01(\tR\rpartExtension\"\xb7\x01\n" +
 	"\bFileList\x12\x16\n" +
@@ -3742,7 +4493,11 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\bversions\x18\x14 \x01(\tR\bversions\x12#\n" +
 	"\rorder_guessed\x18\x15 \x01(\bR\forderGuessedB\t\n" +
 	"\a_memberB\x0e\n" +
-	"\f_time_format\"\xad\x03\n" +
+	"\f_time_format\"K\n" +
+	"\aSection\x12\x12\n" +
+	"\x04head\x18\x01 \x01(\x03R\x04head\x12\x18\n" +
+	"\askipped\x18\x02 \x01(\x03R\askipped\x12\x12\n" +
+	"\x04ends\x18\x03 \x01(\x06R\x04ends\"\x9f\x04\n" +
 	"\bFragment\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -3757,9 +4512,18 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04name\x18\n" +
 	" \x01(\tR\x04name\x12\x16\n" +
 	"\x06header\x18\v \x01(\rR\x06header\x12\x1a\n" +
-	"\bnumbered\x18\f \x01(\bR\bnumbered\x12\x18\n" +
-	"\aversion\x18\r \x01(\tR\aversion\x12\x18\n" +
-	"\aassumed\x182 \x01(\bR\aassumed\"\xae\x05\n" +
+	"\bnumbered\x18\f \x01(\bR\bnumbered\x12:\n" +
+	"\tpartition\x18\x96\x01 \x01(\v2\x1b.millrace.work.v1.PartitionR\tpartition\x12\x18\n" +
+	"\aversion\x18\r \x01(\tR\aversion\x124\n" +
+	"\asection\x18\x82\x01 \x01(\v2\x19.millrace.work.v1.SectionR\asection\x12\x18\n" +
+	"\aassumed\x182 \x01(\bR\aassumed\"\x8e\x01\n" +
+	"\tPartition\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x19\n" +
+	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12\x16\n" +
+	"\x06number\x18\x03 \x01(\x05R\x06number\x12\x12\n" +
+	"\x04from\x18\x04 \x01(\x03R\x04from\x12\x0e\n" +
+	"\x02to\x18\x05 \x01(\x03R\x02to\x12\x14\n" +
+	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xae\x05\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12,\n" +
 	"\x05steps\x18\x02 \x03(\v2\x16.millrace.work.v1.StepR\x05steps\x122\n" +
@@ -3810,7 +4574,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04seen\x18\x05 \x01(\bR\x04seen\x12\x16\n" +
 	"\x06serial\x18\x06 \x01(\bR\x06serial\x12\x1f\n" +
 	"\vleast_bytes\x18\a \x01(\x03R\n" +
-	"leastBytes\"\xa1\x06\n" +
+	"leastBytes\"\x89\a\n" +
 	"\x04Step\x12-\n" +
 	"\x03sql\x18\x01 \x01(\v2\x19.millrace.work.v1.SqlStepH\x00R\x03sql\x129\n" +
 	"\acommand\x18\x02 \x01(\v2\x1d.millrace.work.v1.CommandStepH\x00R\acommand\x12<\n" +
@@ -3824,11 +4588,19 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04pair\x18\n" +
 	" \x01(\v2\x1a.millrace.work.v1.PairStepH\x00R\x04pair\x126\n" +
 	"\x06replan\x18\v \x01(\v2\x1c.millrace.work.v1.ReplanStepH\x00R\x06replan\x126\n" +
-	"\x06repeat\x18\f \x01(\v2\x1c.millrace.work.v1.RepeatStepH\x00R\x06repeat\x12/\n" +
+	"\x06repeat\x18\f \x01(\v2\x1c.millrace.work.v1.RepeatStepH\x00R\x06repeat\x121\n" +
+	"\x04save\x18\x8c\x01 \x01(\v2\x1a.millrace.work.v1.SaveStepH\x00R\x04save\x123\n" +
+	"\x05saved\x18\x8d\x01 \x01(\v2\x1c.millrace.work.v1.SavedTableR\x05saved\x12/\n" +
 	"\x06tables\x18\x1e \x03(\v2\x17.millrace.work.v1.TableR\x06tables\x12-\n" +
 	"\x05needs\x18\x1f \x01(\v2\x17.millrace.work.v1.NeedsR\x05needs\x12\x1b\n" +
 	"\tjob_stage\x18  \x01(\rR\bjobStageB\v\n" +
-	"\tprocessor\"\xb2\x01\n" +
+	"\tprocessor\"\x1e\n" +
+	"\bSaveStep\x12\x12\n" +
+	"\x04part\x18\x01 \x01(\tR\x04part\"\\\n" +
+	"\n" +
+	"SavedTable\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12:\n" +
+	"\aobjects\x18\x02 \x03(\v2 .millrace.work.v1.BookmarkObjectR\aobjects\"\xb2\x01\n" +
 	"\x05Needs\x12\x12\n" +
 	"\x04cpus\x18\x01 \x01(\rR\x04cpus\x12\x1d\n" +
 	"\n" +
@@ -3856,7 +4628,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05round\x18\x05 \x01(\rR\x05round\x12\x1d\n" +
 	"\n" +
 	"max_rounds\x18\x06 \x01(\rR\tmaxRounds\x12\x14\n" +
-	"\x05until\x18\a \x01(\bR\x05until\"\x83\x05\n" +
+	"\x05until\x18\a \x01(\bR\x05until\"\xe2\x04\n" +
 	"\n" +
 	"StreamStep\x12*\n" +
 	"\x04rows\x18\x01 \x03(\v2\x16.millrace.work.v1.StepR\x04rows\x120\n" +
@@ -3869,9 +4641,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\achanges\x18\b \x01(\bR\achanges\x12=\n" +
 	"\x05start\x18\t \x03(\v2'.millrace.work.v1.StreamStep.StartEntryR\x05start\x12\x19\n" +
 	"\x05since\x18\n" +
-	" \x01(\x03H\x00R\x05since\x88\x01\x01\x12\x1f\n" +
-	"\vwhole_files\x18\v \x01(\bR\n" +
-	"wholeFiles\x126\n" +
+	" \x01(\x03H\x00R\x05since\x88\x01\x01\x126\n" +
 	"\bdistinct\x18\f \x01(\v2\x1a.millrace.work.v1.DistinctR\bdistinct\x122\n" +
 	"\afolders\x18< \x03(\v2\x18.millrace.work.v1.ColumnR\afolders\x1a8\n" +
 	"\n" +
@@ -3894,11 +4664,59 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05aside\x18\x01 \x01(\tR\x05aside\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x16\n" +
-	"\x06worker\x18\x04 \x01(\tR\x06worker\"X\n" +
+	"\x06worker\x18\x04 \x01(\tR\x06worker\"\xa5\x01\n" +
 	"\n" +
 	"CommitList\x122\n" +
 	"\x05files\x18\x01 \x03(\v2\x1c.millrace.work.v1.OutputFileR\x05files\x12\x16\n" +
-	"\x06remove\x18\x02 \x03(\fR\x06remove\"\xc3\x03\n" +
+	"\x06remove\x18\x02 \x03(\fR\x06remove\x12K\n" +
+	"\x10bookmark_changes\x18d \x03(\v2 .millrace.work.v1.BookmarkChangeR\x0fbookmarkChanges\"\xc3\a\n" +
+	"\rBookmarkDraft\x128\n" +
+	"\x06marker\x18\x01 \x01(\v2 .millrace.work.v1.BookmarkMarkerR\x06marker\x126\n" +
+	"\x05found\x18\x02 \x01(\v2 .millrace.work.v1.BookmarkMarkerR\x05found\x12\x19\n" +
+	"\bbase_tag\x18\x03 \x01(\tR\abaseTag\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x04 \x01(\tR\n" +
+	"generation\x12\x14\n" +
+	"\x05owner\x18\x05 \x01(\tR\x05owner\x12\x12\n" +
+	"\x04name\x18\x06 \x01(\tR\x04name\x12\x16\n" +
+	"\x06output\x18\a \x01(\tR\x06output\x12\x15\n" +
+	"\x06job_id\x18\b \x01(\tR\x05jobId\x12\x1f\n" +
+	"\vstarts_over\x18\t \x01(\bR\n" +
+	"startsOver\x12\x14\n" +
+	"\x05retry\x18\n" +
+	" \x01(\bR\x05retry\x12\x1f\n" +
+	"\vnothing_new\x18\v \x01(\bR\n" +
+	"nothingNew\x12\x1c\n" +
+	"\tcommitted\x18\f \x01(\bR\tcommitted\x12O\n" +
+	"\n" +
+	"definition\x18\r \x03(\v2/.millrace.work.v1.BookmarkDraft.DefinitionEntryR\n" +
+	"definition\x12:\n" +
+	"\achanges\x18\x0e \x03(\v2 .millrace.work.v1.BookmarkChangeR\achanges\x12#\n" +
+	"\rchange_stages\x18\x0f \x03(\rR\fchangeStages\x12=\n" +
+	"\x04kept\x18\x10 \x03(\v2).millrace.work.v1.BookmarkDraft.KeptEntryR\x04kept\x12'\n" +
+	"\x0freplaces_result\x18\x11 \x01(\bR\x0ereplacesResult\x12#\n" +
+	"\rreplaced_tags\x18\x12 \x03(\tR\freplacedTags\x12+\n" +
+	"\x11replaceable_files\x18\x13 \x03(\tR\x10replaceableFiles\x12\x18\n" +
+	"\areceipt\x18\x14 \x01(\fR\areceipt\x12\x16\n" +
+	"\x06groups\x18n \x03(\tR\x06groups\x1a=\n" +
+	"\x0fDefinitionEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aY\n" +
+	"\tKeptEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x126\n" +
+	"\x05value\x18\x02 \x01(\v2 .millrace.work.v1.BookmarkObjectR\x05value:\x028\x01\"J\n" +
+	"\x0eBookmarkMarker\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
+	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x10\n" +
+	"\x03tag\x18\x03 \x01(\tR\x03tag\"|\n" +
+	"\x0eBookmarkChange\x12\x12\n" +
+	"\x04part\x18\x01 \x01(\tR\x04part\x12:\n" +
+	"\aobjects\x18\x02 \x03(\v2 .millrace.work.v1.BookmarkObjectR\aobjects\x12\x1a\n" +
+	"\breplaces\x18\x03 \x01(\bR\breplaces\"V\n" +
+	"\x0eBookmarkObject\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x1a\n" +
+	"\bchecksum\x18\x03 \x01(\aR\bchecksum\"\xc3\x03\n" +
 	"\aSqlStep\x12\x14\n" +
 	"\x05query\x18\x01 \x01(\tR\x05query\x122\n" +
 	"\acolumns\x18\x02 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x120\n" +
@@ -4039,7 +4857,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -4053,129 +4871,154 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*FileList)(nil),                  // 9: millrace.work.v1.FileList
 	(*Header)(nil),                    // 10: millrace.work.v1.Header
 	(*Column)(nil),                    // 11: millrace.work.v1.Column
-	(*Fragment)(nil),                  // 12: millrace.work.v1.Fragment
-	(*StagePlan)(nil),                 // 13: millrace.work.v1.StagePlan
-	(*Calls)(nil),                     // 14: millrace.work.v1.Calls
-	(*Scan)(nil),                      // 15: millrace.work.v1.Scan
-	(*Read)(nil),                      // 16: millrace.work.v1.Read
-	(*Cut)(nil),                       // 17: millrace.work.v1.Cut
-	(*Step)(nil),                      // 18: millrace.work.v1.Step
-	(*Needs)(nil),                     // 19: millrace.work.v1.Needs
-	(*ReplanStep)(nil),                // 20: millrace.work.v1.ReplanStep
-	(*RepeatStep)(nil),                // 21: millrace.work.v1.RepeatStep
-	(*StreamStep)(nil),                // 22: millrace.work.v1.StreamStep
-	(*Distinct)(nil),                  // 23: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 24: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 25: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 26: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 27: millrace.work.v1.CommitList
-	(*SqlStep)(nil),                   // 28: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 29: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 30: millrace.work.v1.Condition
-	(*Table)(nil),                     // 31: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 32: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 33: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 34: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 35: millrace.work.v1.UniteStep
-	(*ReadStep)(nil),                  // 36: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 37: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 38: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 39: millrace.work.v1.ExistingFiles
-	nil,                               // 40: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 41: millrace.work.v1.StreamStep.StartEntry
-	(millracev1.Format)(0),            // 42: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 43: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 44: millrace.v1.Note
-	(millracev1.Compression)(0),       // 45: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 46: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 47: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 48: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 49: millrace.v1.ParquetOptions
+	(*Section)(nil),                   // 12: millrace.work.v1.Section
+	(*Fragment)(nil),                  // 13: millrace.work.v1.Fragment
+	(*Partition)(nil),                 // 14: millrace.work.v1.Partition
+	(*StagePlan)(nil),                 // 15: millrace.work.v1.StagePlan
+	(*Calls)(nil),                     // 16: millrace.work.v1.Calls
+	(*Scan)(nil),                      // 17: millrace.work.v1.Scan
+	(*Read)(nil),                      // 18: millrace.work.v1.Read
+	(*Cut)(nil),                       // 19: millrace.work.v1.Cut
+	(*Step)(nil),                      // 20: millrace.work.v1.Step
+	(*SaveStep)(nil),                  // 21: millrace.work.v1.SaveStep
+	(*SavedTable)(nil),                // 22: millrace.work.v1.SavedTable
+	(*Needs)(nil),                     // 23: millrace.work.v1.Needs
+	(*ReplanStep)(nil),                // 24: millrace.work.v1.ReplanStep
+	(*RepeatStep)(nil),                // 25: millrace.work.v1.RepeatStep
+	(*StreamStep)(nil),                // 26: millrace.work.v1.StreamStep
+	(*Distinct)(nil),                  // 27: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 28: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 29: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 30: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 31: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 32: millrace.work.v1.BookmarkDraft
+	(*BookmarkMarker)(nil),            // 33: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 34: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 35: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 36: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 37: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 38: millrace.work.v1.Condition
+	(*Table)(nil),                     // 39: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 40: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 41: millrace.work.v1.FunctionStep
+	(*PythonStep)(nil),                // 42: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 43: millrace.work.v1.UniteStep
+	(*ReadStep)(nil),                  // 44: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 45: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 46: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 47: millrace.work.v1.ExistingFiles
+	nil,                               // 48: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 49: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 50: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 51: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 52: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 53: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 54: millrace.v1.Note
+	(millracev1.Compression)(0),       // 55: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 56: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 57: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 58: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 59: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
-	12, // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
-	13, // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	42, // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	43, // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	13, // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
+	15, // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
+	52, // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	53, // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
 	11, // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
 	11, // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	42, // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	44, // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	10, // 8: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	9,  // 9: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	31, // 10: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
-	15, // 11: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
-	13, // 12: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
-	10, // 13: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	38, // 14: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
-	0,  // 15: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
-	0,  // 16: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	45, // 17: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	18, // 18: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
-	2,  // 19: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	17, // 20: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
-	18, // 21: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
-	3,  // 22: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	42, // 23: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	16, // 24: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
-	15, // 25: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	14, // 26: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
-	31, // 27: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,  // 28: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
-	4,  // 29: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
-	28, // 30: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	32, // 31: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	33, // 32: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	38, // 33: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	34, // 34: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	25, // 35: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	22, // 36: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	35, // 37: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	36, // 38: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	37, // 39: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	20, // 40: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	21, // 41: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	31, // 42: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	19, // 43: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	40, // 44: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	18, // 45: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	18, // 46: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	18, // 47: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	18, // 48: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	11, // 49: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	24, // 50: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	41, // 51: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	23, // 52: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	11, // 53: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	18, // 54: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,  // 55: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,  // 56: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	26, // 57: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	11, // 58: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	11, // 59: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	31, // 60: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	29, // 61: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	30, // 62: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	30, // 63: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	11, // 64: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	46, // 65: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	8,  // 66: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	11, // 67: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	47, // 68: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	7,  // 69: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	48, // 70: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	11, // 71: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	11, // 72: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	42, // 73: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	49, // 74: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	39, // 75: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	11, // 76: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	11, // 77: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	78, // [78:78] is the sub-list for method output_type
-	78, // [78:78] is the sub-list for method input_type
-	78, // [78:78] is the sub-list for extension type_name
-	78, // [78:78] is the sub-list for extension extendee
-	0,  // [0:78] is the sub-list for field type_name
+	52, // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	54, // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	32, // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	10, // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
+	9,  // 10: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
+	39, // 11: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	17, // 12: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
+	15, // 13: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
+	10, // 14: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
+	14, // 15: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
+	46, // 16: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	0,  // 17: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
+	0,  // 18: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
+	55, // 19: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	14, // 20: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
+	12, // 21: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
+	20, // 22: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	2,  // 23: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
+	19, // 24: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
+	20, // 25: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	3,  // 26: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
+	52, // 27: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	18, // 28: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
+	17, // 29: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	16, // 30: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
+	39, // 31: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	1,  // 32: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
+	4,  // 33: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
+	36, // 34: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	40, // 35: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	41, // 36: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	46, // 37: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	42, // 38: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	29, // 39: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	26, // 40: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	43, // 41: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	44, // 42: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	45, // 43: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	24, // 44: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	25, // 45: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	21, // 46: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
+	22, // 47: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
+	39, // 48: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	23, // 49: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	35, // 50: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	48, // 51: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	20, // 52: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	20, // 53: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	20, // 54: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	20, // 55: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	11, // 56: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	28, // 57: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	49, // 58: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	27, // 59: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	11, // 60: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	20, // 61: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,  // 62: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,  // 63: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	30, // 64: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	34, // 65: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	33, // 66: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	33, // 67: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	50, // 68: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	34, // 69: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	51, // 70: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	35, // 71: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	11, // 72: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	11, // 73: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	39, // 74: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	37, // 75: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	38, // 76: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	38, // 77: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	11, // 78: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	56, // 79: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	8,  // 80: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	11, // 81: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	57, // 82: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	7,  // 83: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	58, // 84: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	11, // 85: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	11, // 86: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	52, // 87: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	59, // 88: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	47, // 89: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	11, // 90: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	11, // 91: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	35, // 92: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	93, // [93:93] is the sub-list for method output_type
+	93, // [93:93] is the sub-list for method input_type
+	93, // [93:93] is the sub-list for extension type_name
+	93, // [93:93] is the sub-list for extension extendee
+	0,  // [0:93] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -4184,8 +5027,8 @@ func file_millrace_work_v1_plan_proto_init() {
 		return
 	}
 	file_millrace_work_v1_plan_proto_msgTypes[3].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[5].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[10].OneofWrappers = []any{
+	file_millrace_work_v1_plan_proto_msgTypes[7].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[12].OneofWrappers = []any{
 		(*Step_Sql)(nil),
 		(*Step_Command)(nil),
 		(*Step_Function)(nil),
@@ -4198,15 +5041,16 @@ func file_millrace_work_v1_plan_proto_init() {
 		(*Step_Pair)(nil),
 		(*Step_Replan)(nil),
 		(*Step_Repeat)(nil),
+		(*Step_Save)(nil),
 	}
-	file_millrace_work_v1_plan_proto_msgTypes[14].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[18].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   34,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

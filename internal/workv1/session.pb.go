@@ -1725,12 +1725,17 @@ type JobContext struct {
 	Overflow *Overflow `protobuf:"bytes,15,opt,name=overflow,proto3" json:"overflow,omitempty"`
 	// The job's owner. Programs of the same user share a cache folder.
 	User string `protobuf:"bytes,16,opt,name=user,proto3" json:"user,omitempty"`
+	// In a planning lease: the groups that share the job.
+	Groups []string `protobuf:"bytes,110,rep,name=groups,proto3" json:"groups,omitempty"`
 	// What the commit does with the results of the job's earlier commits.
 	Repair Repair `protobuf:"varint,17,opt,name=repair,proto3,enum=millrace.work.v1.Repair" json:"repair,omitempty"`
 	// With `repair`: the earlier commits whose results the output should hold.
 	Commits []*Commit `protobuf:"bytes,30,rep,name=commits,proto3" json:"commits,omitempty"`
 	// In a stage that commits: the job has set records aside, so a retry may follow.
 	Retriable bool `protobuf:"varint,31,opt,name=retriable,proto3" json:"retriable,omitempty"`
+	// In a stage that commits, if the job knows its records by their values: the start and the end of
+	// each range that its first stage has set aside.
+	FailedValues []int64 `protobuf:"varint,170,rep,packed,name=failed_values,json=failedValues,proto3" json:"failed_values,omitempty"`
 	// In a stage that commits, after a retry: when the job was submitted. Newer files are another job's.
 	SubmittedUnixNanos int64 `protobuf:"varint,32,opt,name=submitted_unix_nanos,json=submittedUnixNanos,proto3" json:"submitted_unix_nanos,omitempty"`
 	unknownFields      protoimpl.UnknownFields
@@ -1879,6 +1884,13 @@ func (x *JobContext) GetUser() string {
 	return ""
 }
 
+func (x *JobContext) GetGroups() []string {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
 func (x *JobContext) GetRepair() Repair {
 	if x != nil {
 		return x.Repair
@@ -1898,6 +1910,13 @@ func (x *JobContext) GetRetriable() bool {
 		return x.Retriable
 	}
 	return false
+}
+
+func (x *JobContext) GetFailedValues() []int64 {
+	if x != nil {
+		return x.FailedValues
+	}
+	return nil
 }
 
 func (x *JobContext) GetSubmittedUnixNanos() int64 {
@@ -2690,7 +2709,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
 	"storeProbe\x12#\n" +
 	"\rstore_private\x18\n" +
-	" \x01(\bR\fstorePrivate\"\xfc\x05\n" +
+	" \x01(\bR\fstorePrivate\"\xba\x06\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -2709,10 +2728,12 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\tfile_list\x18\r \x01(\v2\x1a.millrace.work.v1.FileListR\bfileList\x12$\n" +
 	"\x0emay_list_files\x18\x0e \x01(\bR\fmayListFiles\x126\n" +
 	"\boverflow\x18\x0f \x01(\v2\x1a.millrace.work.v1.OverflowR\boverflow\x12\x12\n" +
-	"\x04user\x18\x10 \x01(\tR\x04user\x120\n" +
+	"\x04user\x18\x10 \x01(\tR\x04user\x12\x16\n" +
+	"\x06groups\x18n \x03(\tR\x06groups\x120\n" +
 	"\x06repair\x18\x11 \x01(\x0e2\x18.millrace.work.v1.RepairR\x06repair\x122\n" +
 	"\acommits\x18\x1e \x03(\v2\x18.millrace.work.v1.CommitR\acommits\x12\x1c\n" +
-	"\tretriable\x18\x1f \x01(\bR\tretriable\x120\n" +
+	"\tretriable\x18\x1f \x01(\bR\tretriable\x12$\n" +
+	"\rfailed_values\x18\xaa\x01 \x03(\x03R\ffailedValues\x120\n" +
 	"\x14submitted_unix_nanos\x18  \x01(\x03R\x12submittedUnixNanos\"K\n" +
 	"\x06Commit\x12\x14\n" +
 	"\x05retry\x18\x01 \x01(\rR\x05retry\x12\x14\n" +

@@ -26,7 +26,7 @@ const (
 
 // LeaseProof names the lease that a worker's call belongs to. It allows the worker to
 // write that lease's outputs and the job's logs, and to read the job's objects while
-// the job runs.
+// the job runs. It also gives access to the job's bookmark.
 type LeaseProof struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The worker's name.
@@ -411,6 +411,125 @@ func (*DeleteObjectResponse) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_store_service_proto_rawDescGZIP(), []int{6}
 }
 
+// ListObjectsRequest asks for a page of a listing.
+type ListObjectsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The bookmark's folder, with its last slash.
+	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// The page begins after this name.
+	After string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	// The caller's lease.
+	Lease         *LeaseProof `protobuf:"bytes,3,opt,name=lease,proto3" json:"lease,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListObjectsRequest) Reset() {
+	*x = ListObjectsRequest{}
+	mi := &file_millrace_work_v1_store_service_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListObjectsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListObjectsRequest) ProtoMessage() {}
+
+func (x *ListObjectsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_store_service_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListObjectsRequest.ProtoReflect.Descriptor instead.
+func (*ListObjectsRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_store_service_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ListObjectsRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+func (x *ListObjectsRequest) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
+}
+
+func (x *ListObjectsRequest) GetLease() *LeaseProof {
+	if x != nil {
+		return x.Lease
+	}
+	return nil
+}
+
+// ListObjectsResponse is a page of a listing.
+type ListObjectsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The objects' names.
+	Names []string `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
+	// Another page follows.
+	More          bool `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListObjectsResponse) Reset() {
+	*x = ListObjectsResponse{}
+	mi := &file_millrace_work_v1_store_service_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListObjectsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListObjectsResponse) ProtoMessage() {}
+
+func (x *ListObjectsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_store_service_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListObjectsResponse.ProtoReflect.Descriptor instead.
+func (*ListObjectsResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_store_service_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ListObjectsResponse) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+func (x *ListObjectsResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
 var File_millrace_work_v1_store_service_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_store_service_proto_rawDesc = "" +
@@ -438,12 +557,20 @@ const file_millrace_work_v1_store_service_proto_rawDesc = "" +
 	"\x13DeleteObjectRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x122\n" +
 	"\x05lease\x18\x02 \x01(\v2\x1c.millrace.work.v1.LeaseProofR\x05lease\"\x16\n" +
-	"\x14DeleteObjectResponse2\xa9\x02\n" +
+	"\x14DeleteObjectResponse\"v\n" +
+	"\x12ListObjectsRequest\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x14\n" +
+	"\x05after\x18\x02 \x01(\tR\x05after\x122\n" +
+	"\x05lease\x18\x03 \x01(\v2\x1c.millrace.work.v1.LeaseProofR\x05lease\"?\n" +
+	"\x13ListObjectsResponse\x12\x14\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\x12\x12\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more2\x85\x03\n" +
 	"\fStoreService\x12_\n" +
 	"\fCreateObject\x12%.millrace.work.v1.CreateObjectRequest\x1a&.millrace.work.v1.CreateObjectResponse(\x01\x12Y\n" +
 	"\n" +
 	"ReadObject\x12#.millrace.work.v1.ReadObjectRequest\x1a$.millrace.work.v1.ReadObjectResponse0\x01\x12]\n" +
-	"\fDeleteObject\x12%.millrace.work.v1.DeleteObjectRequest\x1a&.millrace.work.v1.DeleteObjectResponseB5Z3github.com/millrace/millrace/internal/workv1;workv1b\x06proto3"
+	"\fDeleteObject\x12%.millrace.work.v1.DeleteObjectRequest\x1a&.millrace.work.v1.DeleteObjectResponse\x12Z\n" +
+	"\vListObjects\x12$.millrace.work.v1.ListObjectsRequest\x1a%.millrace.work.v1.ListObjectsResponseB5Z3github.com/millrace/millrace/internal/workv1;workv1b\x06proto3"
 
 var (
 	file_millrace_work_v1_store_service_proto_rawDescOnce sync.Once
@@ -457,7 +584,7 @@ func file_millrace_work_v1_store_service_proto_rawDescGZIP() []byte {
 	return file_millrace_work_v1_store_service_proto_rawDescData
 }
 
-var file_millrace_work_v1_store_service_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_millrace_work_v1_store_service_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_millrace_work_v1_store_service_proto_goTypes = []any{
 	(*LeaseProof)(nil),           // 0: millrace.work.v1.LeaseProof
 	(*CreateObjectRequest)(nil),  // 1: millrace.work.v1.CreateObjectRequest
@@ -466,28 +593,33 @@ var file_millrace_work_v1_store_service_proto_goTypes = []any{
 	(*ReadObjectResponse)(nil),   // 4: millrace.work.v1.ReadObjectResponse
 	(*DeleteObjectRequest)(nil),  // 5: millrace.work.v1.DeleteObjectRequest
 	(*DeleteObjectResponse)(nil), // 6: millrace.work.v1.DeleteObjectResponse
-	(*Fence)(nil),                // 7: millrace.work.v1.Fence
-	(millracev1.LeaseKind)(0),    // 8: millrace.v1.LeaseKind
-	(*millracev1.Range)(nil),     // 9: millrace.v1.Range
+	(*ListObjectsRequest)(nil),   // 7: millrace.work.v1.ListObjectsRequest
+	(*ListObjectsResponse)(nil),  // 8: millrace.work.v1.ListObjectsResponse
+	(*Fence)(nil),                // 9: millrace.work.v1.Fence
+	(millracev1.LeaseKind)(0),    // 10: millrace.v1.LeaseKind
+	(*millracev1.Range)(nil),     // 11: millrace.v1.Range
 }
 var file_millrace_work_v1_store_service_proto_depIdxs = []int32{
-	7, // 0: millrace.work.v1.LeaseProof.fence:type_name -> millrace.work.v1.Fence
-	8, // 1: millrace.work.v1.LeaseProof.kind:type_name -> millrace.v1.LeaseKind
-	9, // 2: millrace.work.v1.LeaseProof.range:type_name -> millrace.v1.Range
-	0, // 3: millrace.work.v1.CreateObjectRequest.lease:type_name -> millrace.work.v1.LeaseProof
-	0, // 4: millrace.work.v1.ReadObjectRequest.lease:type_name -> millrace.work.v1.LeaseProof
-	0, // 5: millrace.work.v1.DeleteObjectRequest.lease:type_name -> millrace.work.v1.LeaseProof
-	1, // 6: millrace.work.v1.StoreService.CreateObject:input_type -> millrace.work.v1.CreateObjectRequest
-	3, // 7: millrace.work.v1.StoreService.ReadObject:input_type -> millrace.work.v1.ReadObjectRequest
-	5, // 8: millrace.work.v1.StoreService.DeleteObject:input_type -> millrace.work.v1.DeleteObjectRequest
-	2, // 9: millrace.work.v1.StoreService.CreateObject:output_type -> millrace.work.v1.CreateObjectResponse
-	4, // 10: millrace.work.v1.StoreService.ReadObject:output_type -> millrace.work.v1.ReadObjectResponse
-	6, // 11: millrace.work.v1.StoreService.DeleteObject:output_type -> millrace.work.v1.DeleteObjectResponse
-	9, // [9:12] is the sub-list for method output_type
-	6, // [6:9] is the sub-list for method input_type
-	6, // [6:6] is the sub-list for extension type_name
-	6, // [6:6] is the sub-list for extension extendee
-	0, // [0:6] is the sub-list for field type_name
+	9,  // 0: millrace.work.v1.LeaseProof.fence:type_name -> millrace.work.v1.Fence
+	10, // 1: millrace.work.v1.LeaseProof.kind:type_name -> millrace.v1.LeaseKind
+	11, // 2: millrace.work.v1.LeaseProof.range:type_name -> millrace.v1.Range
+	0,  // 3: millrace.work.v1.CreateObjectRequest.lease:type_name -> millrace.work.v1.LeaseProof
+	0,  // 4: millrace.work.v1.ReadObjectRequest.lease:type_name -> millrace.work.v1.LeaseProof
+	0,  // 5: millrace.work.v1.DeleteObjectRequest.lease:type_name -> millrace.work.v1.LeaseProof
+	0,  // 6: millrace.work.v1.ListObjectsRequest.lease:type_name -> millrace.work.v1.LeaseProof
+	1,  // 7: millrace.work.v1.StoreService.CreateObject:input_type -> millrace.work.v1.CreateObjectRequest
+	3,  // 8: millrace.work.v1.StoreService.ReadObject:input_type -> millrace.work.v1.ReadObjectRequest
+	5,  // 9: millrace.work.v1.StoreService.DeleteObject:input_type -> millrace.work.v1.DeleteObjectRequest
+	7,  // 10: millrace.work.v1.StoreService.ListObjects:input_type -> millrace.work.v1.ListObjectsRequest
+	2,  // 11: millrace.work.v1.StoreService.CreateObject:output_type -> millrace.work.v1.CreateObjectResponse
+	4,  // 12: millrace.work.v1.StoreService.ReadObject:output_type -> millrace.work.v1.ReadObjectResponse
+	6,  // 13: millrace.work.v1.StoreService.DeleteObject:output_type -> millrace.work.v1.DeleteObjectResponse
+	8,  // 14: millrace.work.v1.StoreService.ListObjects:output_type -> millrace.work.v1.ListObjectsResponse
+	11, // [11:15] is the sub-list for method output_type
+	7,  // [7:11] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_store_service_proto_init() }
@@ -503,7 +635,7 @@ func file_millrace_work_v1_store_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_store_service_proto_rawDesc), len(file_millrace_work_v1_store_service_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   7,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,7 @@ const (
 	StoreService_CreateObject_FullMethodName = "/millrace.work.v1.StoreService/CreateObject"
 	StoreService_ReadObject_FullMethodName   = "/millrace.work.v1.StoreService/ReadObject"
 	StoreService_DeleteObject_FullMethodName = "/millrace.work.v1.StoreService/DeleteObject"
+	StoreService_ListObjects_FullMethodName  = "/millrace.work.v1.StoreService/ListObjects"
 )
 
 // StoreServiceClient is the client API for StoreService service.
@@ -31,7 +32,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // StoreService gives workers access to the coordinator's store, on a separate connection. It serves
-// only the objects of jobs, and uploads are read-only. With TLS, a worker reaches only the objects
+// only the objects of jobs and bookmarks, and uploads are read-only. With TLS, a worker reaches only the objects
 // that its LeaseProof covers.
 type StoreServiceClient interface {
 	// CreateObject creates an object atomically. ALREADY_EXISTS: the name is taken.
@@ -40,6 +41,8 @@ type StoreServiceClient interface {
 	ReadObject(ctx context.Context, in *ReadObjectRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadObjectResponse], error)
 	// DeleteObject deletes an object that is no longer needed.
 	DeleteObject(ctx context.Context, in *DeleteObjectRequest, opts ...grpc.CallOption) (*DeleteObjectResponse, error)
+	// ListObjects lists the objects of one bookmark, by name.
+	ListObjects(ctx context.Context, in *ListObjectsRequest, opts ...grpc.CallOption) (*ListObjectsResponse, error)
 }
 
 type storeServiceClient struct {
@@ -92,12 +95,22 @@ func (c *storeServiceClient) DeleteObject(ctx context.Context, in *DeleteObjectR
 	return out, nil
 }
 
+func (c *storeServiceClient) ListObjects(ctx context.Context, in *ListObjectsRequest, opts ...grpc.CallOption) (*ListObjectsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListObjectsResponse)
+	err := c.cc.Invoke(ctx, StoreService_ListObjects_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // StoreServiceServer is the server API for StoreService service.
 // All implementations must embed UnimplementedStoreServiceServer
 // for forward compatibility.
 //
 // StoreService gives workers access to the coordinator's store, on a separate connection. It serves
-// only the objects of jobs, and uploads are read-only. With TLS, a worker reaches only the objects
+// only the objects of jobs and bookmarks, and uploads are read-only. With TLS, a worker reaches only the objects
 // that its LeaseProof covers.
 type StoreServiceServer interface {
 	// CreateObject creates an object atomically. ALREADY_EXISTS: the name is taken.
@@ -106,6 +119,8 @@ type StoreServiceServer interface {
 	ReadObject(*ReadObjectRequest, grpc.ServerStreamingServer[ReadObjectResponse]) error
 	// DeleteObject deletes an object that is no longer needed.
 	DeleteObject(context.Context, *DeleteObjectRequest) (*DeleteObjectResponse, error)
+	// ListObjects lists the objects of one bookmark, by name.
+	ListObjects(context.Context, *ListObjectsRequest) (*ListObjectsResponse, error)
 	mustEmbedUnimplementedStoreServiceServer()
 }
 
@@ -124,6 +139,9 @@ func (UnimplementedStoreServiceServer) ReadObject(*ReadObjectRequest, grpc.Serve
 }
 func (UnimplementedStoreServiceServer) DeleteObject(context.Context, *DeleteObjectRequest) (*DeleteObjectResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteObject not implemented")
+}
+func (UnimplementedStoreServiceServer) ListObjects(context.Context, *ListObjectsRequest) (*ListObjectsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListObjects not implemented")
 }
 func (UnimplementedStoreServiceServer) mustEmbedUnimplementedStoreServiceServer() {}
 func (UnimplementedStoreServiceServer) testEmbeddedByValue()                      {}
@@ -182,6 +200,24 @@ func _StoreService_DeleteObject_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _StoreService_ListObjects_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListObjectsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(StoreServiceServer).ListObjects(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: StoreService_ListObjects_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(StoreServiceServer).ListObjects(ctx, req.(*ListObjectsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // StoreService_ServiceDesc is the grpc.ServiceDesc for StoreService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -192,6 +228,10 @@ var StoreService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DeleteObject",
 			Handler:    _StoreService_DeleteObject_Handler,
+		},
+		{
+			MethodName: "ListObjects",
+			Handler:    _StoreService_ListObjects_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

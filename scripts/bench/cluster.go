@@ -37,6 +37,7 @@ var measurements = []measurement{
 	{"watchers", "2,000 clients follow a job, each over its own TLS connection, with --max-memory 1GiB (wanted: all served, at most 100 kB each)", (*bench).watchers},
 	{"page", "each view of the web page with 1,000 workers, 10,000 jobs and a job of 10,000,000 batches (wanted: at most 200 kB, 100 ms and 5 % of a core)", (*bench).page},
 	{"files", "a query over 1,000,000 files, nearly all empty; -size scales their number (wanted: the coordinator takes at most 200 MB)", (*bench).files},
+	{"known", "an incremental run over 100,000 known files and a new one (wanted: under 2 s)", (*bench).known},
 	{"scaling", "two worker processes of one slot against one, CPU-bound (wanted: 1.8 times the speed, on two free cores)", (*bench).scaling},
 	{"faults", "2,000 tasks of 20 ms on three workers, while a worker or the coordinator is killed or stopped (wanted: all results complete, no gap over 2 s)", (*bench).faults},
 	{"failover", "the same, and a standby takes over from a killed leader (wanted: a complete result, no task run twice, no gap over 2 s)", (*bench).failover},

@@ -4,7 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"os/exec"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/millrace/millrace/internal/tests/testservers"
 )
@@ -27,6 +34,11 @@ func (b *bench) keeper() error {
 	if err := errors.Join(createTopic(broker, in), produce(context.Background(), broker, in, flow{bytes: 100}, records)); err != nil {
 		return err
 	}
+	stores, err := os.MkdirTemp("", "millrace-keeper-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(stores)
 	programs := []string{b.program("millrace")}
 	if b.older != "" {
 		programs = append(programs, b.older)
@@ -40,15 +52,16 @@ func (b *bench) keeper() error {
 				return err
 			}
 			p := n % len(programs)
-			args := []string{"run", "-q", "--until", "now", job}
+			group := fmt.Sprint(in, i, "-", n)
+			args := []string{"run", "-q", "--store", filepath.Join(stores, group), job, "kafka://" + broker + "/" + in + "?group=" + group}
 			if f.query == countPerWindow {
 				args = append(args, "--late", "1m")
 			}
-			run, err := measure(exec.Command(programs[p], args...))
+			cpu, err := streamCPU(exec.Command(programs[p], args...), broker, group, int64(records))
 			if err != nil {
 				return err
 			}
-			seconds[p] = append(seconds[p], run.cpu.Seconds())
+			seconds[p] = append(seconds[p], cpu.Seconds())
 		}
 		cpu := func(p int) float64 { return medianOf(b.runs, func(n int) float64 { return seconds[p][n] }) }
 		fmt.Printf("%-30s %7.2f %13.0f", f.name, cpu(0), float64(records)/cpu(0))
@@ -58,4 +71,33 @@ func (b *bench) keeper() error {
 		fmt.Println()
 	}
 	return nil
+}
+
+// streamCPU runs a stream until its consumer group shows that all records are processed.
+func streamCPU(cmd *exec.Cmd, broker, group string, records int64) (time.Duration, error) {
+	admin, err := kadm.NewOptClient(kgo.SeedBrokers(broker))
+	if err != nil {
+		return 0, err
+	}
+	defer admin.Close()
+	var said strings.Builder
+	cmd.Stderr = &said
+	if err := cmd.Start(); err != nil {
+		return 0, err
+	}
+	ended := make(chan error, 1)
+	go func() { ended <- cmd.Wait() }()
+	for done := int64(0); done < records; {
+		select {
+		case err := <-ended:
+			return 0, fmt.Errorf("the stream has ended: %v\n%s", err, &said)
+		case <-time.After(200 * time.Millisecond):
+		}
+		offsets, _ := admin.FetchOffsets(context.Background(), group) // the group may not exist yet
+		done = 0
+		offsets.Each(func(o kadm.OffsetResponse) { done += o.At })
+	}
+	err = cmd.Process.Signal(os.Interrupt)
+	<-ended
+	return cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime(), err
 }

@@ -90,6 +90,8 @@ type Config struct {
 	Force *derive.Force
 	// Resumable is as in planner.Deps.
 	Resumable bool
+	// OwnFolders is as in planner.Deps.
+	OwnFolders []string
 	// SingleUser means that the worker serves one `millrace run`, in its process or on one of its hosts. The
 	// worker trusts all plans, and its jobs end when it exits, unless KeepsFiles says otherwise.
 	SingleUser bool
@@ -100,8 +102,6 @@ type Config struct {
 	KeepsFiles func() bool
 	// ReadsEdited is as in attempt.Config.
 	ReadsEdited bool
-	// Increment is set if the worker's only job is part of an incremental run.
-	Increment *Increment
 	// Dial connects to the coordinator at an address, or to the last known leader if the address is empty. It
 	// doesn't wait for an answer.
 	Dial func(address string) (Conn, error)

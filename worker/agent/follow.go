@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -15,7 +16,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/engine/sink/webhook"
-	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/jobspec"
@@ -29,9 +29,13 @@ type Console struct {
 	Results *sink.Console
 	// Stop is closed to end a stream at its current position; may be nil.
 	Stop <-chan struct{}
-	// Resumable means that a later run continues where this one ends.
-	Resumable bool
+	// DryRun ends a stream with the existing data, and prints a webhook's requests.
+	DryRun bool
+	// DryRunOf is as in planner.Deps.
+	DryRunOf *pb.JobSpec
 }
+
+func (c *Console) isDryRun() bool { return c != nil && c.DryRun }
 
 // follow makes the step that runs a stream.
 func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processor.Step {
@@ -39,8 +43,9 @@ func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processo
 	options.Idle = stream.Instances
 	engine := sql.NewEngine(options) // closing its steps frees everything
 	console := cmp.Or(a.config.Console, &Console{})
+	acceptsInputs := job.GetWriter() != "" || slices.Contains(job.GetSpec().GetIfChanged(), pb.IfChanged_IF_CHANGED_KEEP)
 	return stream.New(step, job, stream.Deps{
-		Stop: console.Stop, Draining: a.draining.Done(), Resumable: console.Resumable, Roots: a.config.Roots,
+		Stop: console.Stop, Draining: a.draining.Done(), DryRun: console.DryRun, Store: a.store, Roots: a.config.Roots,
 		TempDir: a.temp.Path(), TempBytes: a.config.TempBytes, Every: job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
 		MemoryBytes: min(a.config.MemoryBytes, cmp.Or(job.GetSpec().GetLimits().GetMaxMemoryBytes(), a.config.MemoryBytes)),
 		Make: func(step *workpb.Step) (processor.Step, error) {
@@ -52,7 +57,7 @@ func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processo
 		SnapshotTable: func(ctx context.Context, attempt *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error {
 			return (&withTables{agent: a, job: job, planned: step}).snapshot(ctx, attempt, t, to)
 		},
-		Source: func() (sources.Source, error) { return a.input(job.GetSpec()) },
+		Source: func() (sources.Source, error) { return a.input(job.GetSpec(), acceptsInputs) },
 		Sink:   func() (sink.Sink, error) { return a.results(job) },
 		Accept: func(ctx context.Context) (io.ReadWriteCloser, error) { return a.acceptExecutor(ctx, job.GetJob()) },
 		Dial:   func(ctx context.Context) (io.ReadWriteCloser, error) { return a.dialKeeper(ctx, job.GetJob()) },
@@ -60,8 +65,8 @@ func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processo
 }
 
 // input returns a stream's source.
-func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
-	s, ends := of.GetSource(), jobspec.StreamEnds(of.GetFollow())
+func (a *Agent) input(of *pb.JobSpec, acceptsInputs bool) (sources.Source, error) {
+	s, ends := of.GetSource(), a.config.Console.isDryRun()
 	switch {
 	case s.GetStdin() && (a.config.Console == nil || a.config.Console.Input == nil):
 		return nil, processor.Fatal("only millrace run can follow standard input: name files or a topic")
@@ -69,31 +74,31 @@ func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
 		return a.config.Console.Input, nil
 	case s.GetKafka() != nil:
 		text := s.GetFormat() == pb.Format_FORMAT_LINES || s.GetFormat() == pb.Format_FORMAT_CSV
-		topics := &sources.Kafka{Network: a.config.Network, Of: s.GetKafka(), JSON: !text, SkipGaps: of.GetFollow().GetOnGap() == pb.Gap_GAP_SKIP, Ends: ends}
+		topics := &sources.Kafka{Network: a.config.Network, Of: s.GetKafka(), JSON: !text, SkipGaps: s.GetOnGap() == pb.Gap_GAP_SKIP, Ends: ends}
 		if len(s.GetFiles()) == 0 {
 			return topics, nil
 		}
-		return &sources.Backfill{Past: &sources.Files{Source: s, Roots: a.config.Roots, Ends: true}, Live: topics}, nil
+		return &sources.Backfill{Past: &sources.Files{Source: s, Roots: a.config.Roots, Ends: true, AcceptsInputs: acceptsInputs}, Live: topics}, nil
 	case len(s.GetFiles()) > 0:
-		files := &sources.Files{Source: s, Roots: a.config.Roots, Ends: ends, Binary: source.TakesBytes(of)}
-		if c := a.config.Console; c != nil && c.Resumable {
-			files.Postponed = func(name, reason string) {
-				a.log.Warn(reason+", and is left for a later run", "file", name)
-			}
-		}
-		return files, nil
+		return &sources.Files{Source: s, Roots: a.config.Roots, Ends: ends, AcceptsInputs: acceptsInputs}, nil
 	}
 	return nil, processor.Fatal("records and ranges can't be followed: remove `follow`")
 }
 
-// results returns a stream's sink.
-func (a *Agent) results(job *workpb.JobContext) (sink.Sink, error) {
-	c, to := a.config.Console, target.Of(a.config.Roots, a.config.Network, job)
+// sinkOf returns a job's sink; nil if the result goes to the client.
+func (a *Agent) sinkOf(job *workpb.JobContext) sink.Sink {
+	to := target.Of(a.config.Roots, a.config.Network, job)
 	if w, is := to.(*webhook.Webhook); is {
-		if w.Log = a.log; c != nil && jobspec.StreamEnds(job.GetSpec().GetFollow()) {
-			w.Print = c.Results.To
+		if w.Log = a.log; a.config.Console.isDryRun() {
+			w.Print = a.config.Console.Results.To
 		}
 	}
+	return to
+}
+
+// results returns a stream's sink.
+func (a *Agent) results(job *workpb.JobContext) (sink.Sink, error) {
+	c, to := a.config.Console, a.sinkOf(job)
 	if to != nil {
 		return to, nil
 	}
@@ -109,11 +114,11 @@ const silentFor = 2 * time.Second
 // beginning finds a stream's start positions, and writes a sample of its first records to a file.
 func (a *Agent) beginning(ctx context.Context, of *pb.JobSpec) (*planner.Beginning, error) {
 	b := &planner.Beginning{}
-	input, err := a.input(of)
+	input, err := a.input(of, false)
 	if err != nil {
 		return nil, err
 	}
-	if since := of.GetFollow().GetSince(); since != nil {
+	if since := of.GetSource().GetSince(); since != nil {
 		b.Since = jobspec.SinceTime(since, time.Now())
 		b.Positions, err = input.Since(ctx, b.Since)
 		if len(of.GetSource().GetFiles()) > 0 && of.GetSource().GetKafka() != nil { // in a backfill, since applies only to the topics

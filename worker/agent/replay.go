@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -52,6 +53,9 @@ func Replay(ctx context.Context, config Config, batch *workpb.GetBatchResponse, 
 
 func (a *Agent) replay(ctx context.Context, batch *workpb.GetBatchResponse, letter *pb.DeadLetter, take func(*workpb.Outcome, []processor.Part) error) error {
 	job, lease := batch.GetContext(), batch.GetLease()
+	if bookmark.HasValues(job.GetPlan().GetBookmark()) && lease.GetRange().GetStage() == 1 {
+		return errors.New("the values of an incremental job can't be replayed: run its program with the value that `millrace dead list` shows")
+	}
 	if letter != nil {
 		if err := a.readLetter(ctx, job, lease, letter); err != nil {
 			return err
@@ -95,7 +99,7 @@ func (b *overlay) Read(ctx context.Context, name string, offset, length int64) (
 // and otherwise in a file made from the letter.
 func (a *Agent) readLetter(ctx context.Context, job *workpb.JobContext, lease *workpb.Lease, letter *pb.DeadLetter) error {
 	lease.Batch, lease.Attempt, lease.MaySkip = letter.GetBatch(), max(letter.GetAttempt(), 1), 0
-	i := slices.IndexFunc(lease.GetSplits(), func(s *workpb.Split) bool { return s.GetSource().GetPath() == letter.GetFile() })
+	i := slices.IndexFunc(lease.GetSplits(), func(s *workpb.Split) bool { return s.GetSource().Place() == letter.GetFile() })
 	if i < 0 {
 		return fmt.Errorf("the record comes from %s, which its batch did not read", letter.GetFile())
 	}
@@ -103,6 +107,11 @@ func (a *Agent) readLetter(ctx context.Context, job *workpb.JobContext, lease *w
 	_, plan := protocol.Scanned(job)
 	if plan.GetFormat() == pb.Format_FORMAT_FILES {
 		lease.Splits = lease.GetSplits()[i : i+1]
+		return nil
+	}
+	if p := source.GetPartition(); p != nil { // only the topic has the message's key and headers
+		at := letter.GetOffset() - p.From
+		lease.Splits = []*workpb.Split{{From: at, To: at + 1, Source: source}}
 		return nil
 	}
 	if ownBatch := letter.GetAttempts() > 0; ownBatch && (source.GetUnit() == workpb.Unit_UNIT_RECORDS || isUploaded(job, source) || a.isUnchanged(ctx, source)) {
@@ -156,7 +165,7 @@ func (a *Agent) substitute(ctx context.Context, job *workpb.JobContext, lease *w
 		Table: table != nil, TableName: table.GetName(),
 	})
 	f.SizeBytes, f.Extent, f.Records, f.Compression, f.Whole = size, size, -1, pb.Compression_COMPRESSION_NONE, false
-	f.Numbered, f.Assumed = false, false
+	f.Numbered, f.Assumed, f.Section = false, false, nil
 	lease.Splits = []*workpb.Split{{To: size, Source: f}}
 	if csv := plan.GetCsv(); csv != nil {
 		csv.Skip = nil

@@ -6,6 +6,8 @@ import (
 	"maps"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner"
@@ -16,11 +18,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/sink"
-	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/joblog"
-	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/attempt"
@@ -43,9 +44,6 @@ func (a *Agent) makeRunner() {
 		Roots: c.Roots, Network: c.Network, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
 		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited,
 	})
-	if c.Increment != nil {
-		a.runner.Revise = c.Increment.revise
-	}
 	if !c.SingleUser { // the plans of `run` are the user's own
 		a.runner.Verify = a.verify
 	}
@@ -110,6 +108,9 @@ func (a *Agent) processors() []string {
 func (a *Agent) makeStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	step = planner.WithCurrentCode(step, job.GetSpec())
 	made, err := a.makeProcessor(job, step)
+	if err == nil && step.GetSaved() != nil {
+		made = a.savedRecords(job).WithTable(made, step.GetSaved())
+	}
 	if err != nil || len(step.GetTables()) == 0 {
 		return made, err
 	}
@@ -129,10 +130,9 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 	case *workpb.Step_Function:
 		return function.New(p.Function, a.config.Functions), nil
 	case *workpb.Step_Commit:
-		if jobspec.SendsMessages(job.GetSpec().GetSink()) {
-			return a.sendStep(job), nil
-		}
-		return a.config.Increment.commit(target.Staging(a.config.Roots, a.config.Network, job), job, p.Commit), nil
+		return a.commitStep(job, p.Commit), nil
+	case *workpb.Step_Save:
+		return a.savedRecords(job).Save(p.Save), nil
 	case *workpb.Step_Read:
 		return format.NewReadStep(p.Read), nil
 	case *workpb.Step_Pair:
@@ -152,10 +152,25 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 	return nil, processor.Unable("this worker knows no processor of kind %T: it is older than its coordinator", step.GetProcessor())
 }
 
-// sendStep makes the step that sends a job's staged result. Each attempt has its own connections.
-func (a *Agent) sendStep(job *workpb.JobContext) processor.StepFunc {
-	return func(ctx context.Context, attempt *processor.Attempt, in processor.Input, _ processor.Output) error {
-		return sink.Send(ctx, target.Of(a.config.Roots, a.config.Network, job).(sink.Receiver), attempt, in)
+func (a *Agent) savedRecords(job *workpb.JobContext) sink.SavedRecords {
+	return sink.SavedRecords{Store: a.store, Draft: job.GetPlan().GetBookmark()}
+}
+
+// commitStep makes the step for one phase of a commit.
+func (a *Agent) commitStep(job *workpb.JobContext, step *workpb.CommitStep) processor.StepFunc {
+	if a.config.Console.isDryRun() { // a webhook prints its requests, and the bookmark stays
+		job = proto.CloneOf(job)
+		job.Plan.Bookmark = nil
+	}
+	commit := sink.Bookmarks{Store: a.store, SinkOf: a.sinkOf}.Step(job, step)
+	if step.GetPhase() != workpb.CommitPhase_COMMIT_PHASE_LIST { // other phases may have changed the output already
+		return commit
+	}
+	return func(ctx context.Context, attempt *processor.Attempt, in processor.Input, out processor.Output) error {
+		if err := planner.CheckFiles(ctx, job, a.plannerDeps(nil)); err != nil {
+			return err
+		}
+		return commit(ctx, attempt, in, out)
 	}
 }
 
@@ -167,6 +182,9 @@ func (a *Agent) plan(ctx context.Context, job *workpb.JobContext, files *uploads
 	}
 	if deps.ForHosts { // the hosts may not have attached yet, so assume that each has this machine's cores
 		deps.FleetSlots = a.config.Hosts * a.config.Cores
+	}
+	if deps.DryRun {
+		deps.DryRunOf = a.config.Console.DryRunOf
 	}
 	deps.Try = func(ctx context.Context, query *workpb.SqlStep, in processor.Input, out processor.Output) error {
 		step := a.engine.Step(query, nil)
@@ -180,7 +198,8 @@ func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 	return planner.Deps{
 		Functions: a.config.Functions, Threads: a.config.Cores, Queries: a.engine.Planner, Derived: &a.derived, Force: a.config.Force,
 		Warm: a.engine.Warm, Roots: a.config.Roots, Network: a.config.Network, Uploads: files, ForHosts: a.config.Hosts > 0,
-		Resumable: a.config.Resumable, Begin: a.beginning, Increment: a.config.Increment.input(),
+		Resumable: a.config.Resumable, Begin: a.beginning, Store: a.store, OwnFolders: a.config.OwnFolders,
+		EarlierStream: stream.Earlier, DryRun: a.config.Console.isDryRun(),
 	}
 }
 

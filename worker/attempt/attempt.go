@@ -13,6 +13,7 @@ import (
 	"path"
 	"path/filepath"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -76,12 +77,10 @@ type Config struct {
 	Logs *joblog.Writer
 	// ProgramOutput receives the same messages at once. It may be nil.
 	ProgramOutput func(*pb.LogEntry)
-	// Network has the addresses that a job's target may have; all when nil.
+	// Network has the addresses that a job's source and target may have; all when nil.
 	Network *network.Rules
 	// ReadsEdited accepts input files that have changed since the job was planned, where possible.
 	ReadsEdited bool
-	// Revise replaces the context of each attempt. It may be nil.
-	Revise func(*workpb.JobContext) *workpb.JobContext
 	// Uploads reads the files that clients have uploaded; there are none when nil.
 	Uploads *uploads.Uploads
 	// Verify refuses a lease whose plan does not match its job; nil trusts every plan.
@@ -103,6 +102,7 @@ type Runner struct {
 	spool  source.Spool
 	lists  *filelist.Reader
 	stored *overflow.Reader
+	values sync.Map // *jobValues, by the job's number
 }
 
 // NewRunner makes a runner.
@@ -123,6 +123,7 @@ func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
 	r.starts.Forget(number)
 	r.spool.Forget(number)
 	r.stored.Forget(number)
+	r.values.Delete(number)
 	r.Logs.End(number)
 	err = errors.Join(err, r.Uploads.End(number))
 	if r.Roots.Origin() != nil { // the origin decides whether a later run needs the files
@@ -152,9 +153,6 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	var unread atomic.Pointer[processor.Failure]
 	ctx = source.WatchReads(ctx, &unread)
 	lease, job, err := r.complete(ctx, lease, job)
-	if err == nil && r.Revise != nil {
-		job = r.Revise(job)
-	}
 	if err == nil && r.ReadsEdited {
 		lease, err = r.withEdits(ctx, lease, job)
 	}
@@ -177,6 +175,9 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 		outcome.RateWait = durationpb.New(time.Duration(waited))
 	}
 	if err != nil {
+		if job.GetStage() != nil {
+			err = sink.ExplainByBookmark(ctx, r.Store, job.GetPlan().GetBookmark(), err)
+		}
 		exchange.Drop(ctx, r.Store, outcome.GetOutput())
 		exchange.Drop(ctx, r.Store, outcome.GetLetters())
 		outcome.Output, outcome.Letters, outcome.Counters, outcome.Plan, outcome.Cuts, outcome.Last = nil, nil, nil, nil, nil, false
@@ -324,6 +325,10 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	if err != nil {
 		return err
 	}
+	values, err := r.valuesOf(ctx, lease, job)
+	if err != nil {
+		return err
+	}
 	name := output.Name(lease.GetRange(), lease.GetFence())
 	out, err := r.output(ctx, name, lease, job)
 	if err != nil {
@@ -344,6 +349,7 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	if files != nil {
 		from = r.reader(job, files)
 	}
+	from = from.WithNotes(live.note)
 	links, last := b.tap.insert(stage.links)
 	b.describe(files, reads)
 	if job.GetStage().GetCut().GetSerial() {
@@ -351,6 +357,7 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 		out, b.attempt.FinishOutput = early, early.finish
 	}
 	in := input(from, lease, job, reads)
+	in.Values = values
 	if job.GetStage().GetCalls() != nil && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS {
 		err = (&calling{batch: b, source: from}).run(ctx, &stage.futile, links, in, last)
 	} else {
@@ -443,7 +450,7 @@ func (r *Runner) memory(job *workpb.JobContext) int64 {
 func (r *Runner) reader(job *workpb.JobContext, files *uploads.Files) *source.Reader {
 	src, plan := protocol.Scanned(job)
 	return source.NewReader(src, plan, source.Options{
-		Roots: r.Roots, Uploads: files, Starts: &r.starts, Spool: &r.spool, MaxCopyBytes: r.MaxCopyBytes, Job: job.GetJob(), Shift: r.Shift,
+		Roots: r.Roots, Network: r.Network, Uploads: files, Starts: &r.starts, Spool: &r.spool, MaxCopyBytes: r.MaxCopyBytes, Job: job.GetJob(), Shift: r.Shift,
 	})
 }
 

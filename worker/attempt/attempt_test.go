@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/protocol"
@@ -74,7 +75,7 @@ func newBench(t *testing.T) *bench {
 func (b *bench) step(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	switch p := step.GetProcessor().(type) {
 	case *workpb.Step_Commit:
-		return sink.NewCommit(sink.In(nil, job), p.Commit), nil
+		return target.Bookmarks(nil, nil, nil).Step(job, p.Commit), nil
 	case *workpb.Step_Command:
 		return command.New(p.Command, nil), nil
 	case *workpb.Step_Encode:

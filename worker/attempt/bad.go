@@ -21,7 +21,10 @@ func (r *Runner) halve(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	if named := lease.GetFailure().GetBadRecords(); len(named) > 0 {
 		bad = named[0]
 	}
-	reader := r.records(lease, job, files)
+	reader, err := r.records(ctx, lease, job, files)
+	if err != nil {
+		return err
+	}
 	cuts, err := reader.Halve(ctx, lease.GetSplits(), bad)
 	if err != nil {
 		return err
@@ -61,10 +64,14 @@ type storedRecords struct{ processor.Read }
 
 // Halve returns the middle of the batch.
 func (s storedRecords) Halve(context.Context, []*workpb.Split, *pb.BadRecord) ([]int64, error) {
-	if s.Records < 2 {
-		return nil, nil
+	return middleOf(s.Records), nil
+}
+
+func middleOf(records int64) (cuts []int64) {
+	if records < 2 {
+		return nil
 	}
-	return []int64{s.Records / 2}, nil
+	return []int64{records / 2}
 }
 
 // Each calls f for each record, which lies in no file.
@@ -75,14 +82,17 @@ func (s storedRecords) Each(ctx context.Context, _ []*workpb.Split, most int, f 
 	})
 }
 
-func (r *Runner) records(lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files) recordFinder {
+func (r *Runner) records(ctx context.Context, lease *workpb.Lease, job *workpb.JobContext, files *uploads.Files) (recordFinder, error) {
+	if values, err := r.valuesOf(ctx, lease, job); values != nil || err != nil {
+		return valueRecords(values), err
+	}
 	if overRecords(job) {
-		return storedRecords{r.ownRecords(lease)}
+		return storedRecords{r.ownRecords(lease)}, nil
 	}
 	if filePerInput(job) {
-		return r.reader(job, files).OfFiles()
+		return r.reader(job, files).OfFiles(), nil
 	}
-	return r.reader(job, files)
+	return r.reader(job, files), nil
 }
 
 // setAside turns the records of a failed batch into dead letters.
@@ -94,7 +104,11 @@ func (r *Runner) setAside(ctx context.Context, lease *workpb.Lease, job *workpb.
 	}
 	letters := &letters{ctx: ctx, store: r.Store, lease: lease}
 	defer letters.abandon()
-	err := r.records(lease, job, files).Each(ctx, lease.GetSplits(), maxLetter, func(record source.Record) error {
+	reader, err := r.records(ctx, lease, job, files)
+	if err != nil {
+		return err
+	}
+	err = reader.Each(ctx, lease.GetSplits(), maxLetter, func(record source.Record) error {
 		live.read(1, record.Size)
 		if err := live.skip(badRecord(record, failure), lease.GetMaySkip(), false); err != nil {
 			return err

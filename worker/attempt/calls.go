@@ -147,7 +147,7 @@ func (c *calling) settle(report processor.CallReport, in processor.Input) error 
 func (c *calling) forgetFrom(mark processor.Mark, later []*workpb.Split) {
 	files := map[string]bool{}
 	for _, s := range later {
-		files[s.GetSource().GetPath()] = true
+		files[s.GetSource().Place()] = true
 	}
 	c.unread = slices.DeleteFunc(c.unread, func(bad *processor.BadRecord) bool {
 		return bad.Offset >= 0 && (files[bad.File] || bad.File == mark.File && bad.Offset >= mark.Offset)

@@ -27,7 +27,7 @@ func (r *Runner) withEdits(ctx context.Context, lease *workpb.Lease, job *workpb
 		whole := f.GetUnit() == workpb.Unit_UNIT_BYTES && s.GetFrom() == 0 && s.GetTo() == max(f.GetSizeBytes(), 1)
 		counted := f.GetNumbered() && !f.GetWhole()
 		switch {
-		case err != nil, proto.Equal(now, f):
+		case err != nil, f.GetSection() != nil, proto.Equal(now, f):
 			return nil
 		case counted, plan.GetFormat() == pb.Format_FORMAT_FILES:
 		case whole && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && job.GetStage().GetCalls() == nil: // it reports no positions

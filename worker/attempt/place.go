@@ -17,13 +17,13 @@ import (
 // withInput adds the attempt's input to a failure's message, unless the message already names the input or
 // doesn't depend on it.
 func withInput(f *pb.Failure, err error, lease *workpb.Lease) *pb.Failure {
-	where := inputOf(lease.GetSplits(), (*workpb.Fragment).GetPath)
+	where := inputOf(lease.GetSplits(), (*workpb.Fragment).Place)
 	cause, known := errors.AsType[*processor.Failure](err)
 	if f == nil || where == "" || len(f.GetBadRecords()) > 0 && f.GetBadRecords()[0].GetFile() != "" || temp.IsFull(err) || known && cause.InTable {
 		return f
 	}
 	for _, split := range lease.GetSplits() {
-		if path := split.GetSource().GetPath(); path != "" && strings.Contains(f.GetMessage(), path) {
+		if path := split.GetSource().Place(); path != "" && strings.Contains(f.GetMessage(), path) {
 			return f
 		}
 	}
@@ -44,6 +44,9 @@ func inputOf(splits []*workpb.Split, name func(*workpb.Fragment) string) string 
 
 // splitName returns a split's file, with its range unless it is the whole file.
 func splitName(s *workpb.Split, file string) string {
+	if p := s.GetSource().GetPartition(); p != nil {
+		return fmt.Sprintf("%s, offsets %d to %d", file, p.From+s.GetFrom(), p.From+s.GetTo())
+	}
 	source, unit := s.GetSource(), "bytes"
 	switch {
 	case source.GetUnit() == workpb.Unit_UNIT_ROWS:
@@ -52,6 +55,9 @@ func splitName(s *workpb.Split, file string) string {
 		unit = "records"
 	}
 	span := fmt.Sprintf("%s %d to %d", unit, s.GetFrom(), s.GetTo())
+	if source.GetSection().GetSkipped() > 0 {
+		span += " of its new part"
+	}
 	switch {
 	case source.GetPath() == "":
 		return span

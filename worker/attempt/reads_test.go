@@ -33,8 +33,8 @@ func (b *bench) keyedOutput(name string, partitions ...uint32) *workpb.Output {
 	return b.done(b.run(c))
 }
 
-// values lists all values of some parts.
-func values(ctx context.Context, parts []processor.Part) (list []string) {
+// valuesIn lists all values of some parts.
+func valuesIn(ctx context.Context, parts []processor.Part) (list []string) {
 	for _, part := range parts {
 		for batch, err := range part.Records(ctx) {
 			if err != nil {
@@ -54,9 +54,9 @@ func TestStepsGetTheirShareOfEachRead(t *testing.T) {
 	b := newBench(t)
 	x, y := b.keyedOutput("x", 0, 1, 2, 3), b.keyedOutput("y", 2, 3)
 	b.steps["show"] = attemptFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-		fmt.Fprint(out, a.OnlyBatch, values(ctx, in.Parts))
+		fmt.Fprint(out, a.OnlyBatch, valuesIn(ctx, in.Parts))
 		for _, read := range a.Reads[1:] {
-			fmt.Fprint(out, " ", read.Table, values(ctx, read.Parts), read.Records, read.Broadcast != "")
+			fmt.Fprint(out, " ", read.Table, valuesIn(ctx, read.Parts), read.Records, read.Broadcast != "")
 		}
 		return nil
 	})

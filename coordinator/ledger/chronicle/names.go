@@ -97,6 +97,8 @@ func stepName(step *workpb.Step) string {
 		return "check output files"
 	case *workpb.Step_Stream:
 		return "stream"
+	case *workpb.Step_Save:
+		return "store the state"
 	case *workpb.Step_Unite:
 		return "unite columns"
 	case *workpb.Step_Read:

@@ -109,6 +109,8 @@ func (s *State) applyToJob(f Fact) error {
 		return s.updateJob(f.Job, func(j *Job) error { return j.dropLetters() })
 	case *facts.JobReopened:
 		return s.updateJob(f.Job, func(j *Job) error { j.Basis = s.Facts; return j.reopen(f) })
+	case *facts.JobDropped:
+		return s.updateJob(f.Job, (*Job).drop)
 	case *facts.JobRestarted:
 		return s.updateLiveJob(f.Job, func(j *Job) error { return j.restart(f, s.Facts+1) })
 	case *facts.RangePacked:
@@ -245,18 +247,23 @@ func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 	for _, g := range j.Stages {
 		g.Failed, g.Started = cut.Spans[Failure]{}, cut.Spans[*facts.RangeStarted]{}
 	}
-	if j.Before != nil && p != PhaseDone && !j.Resumable {
-		j.restore()
-	}
 	if p == PhaseDone {
 		j.recordCommit()
+	}
+	j.freeEnded()
+}
+
+// freeEnded forgets the outputs and uploads of an ended job that no retry and no client needs.
+func (j *Job) freeEnded() {
+	if j.Before != nil && j.Phase != PhaseDone && !j.Resumable {
+		j.restore()
 	}
 	if !j.Resumable { // otherwise the same retry continues later
 		j.Before = nil
 	}
-	result, again := j.Result(), j.mayRun()
+	again := j.mayRun()
 	for i, g := range j.Stages {
-		isResult := g == result && j.Phase == PhaseDone
+		isResult := j.AwaitsClient(i) && j.Phase == PhaseDone
 		isCheckpoint := i > 0 && j.StagePlan(i).Cut.GetSerial()
 		if !isResult && !isCheckpoint && !again {
 			g.dropOutputs()

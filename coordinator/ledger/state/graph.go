@@ -216,7 +216,7 @@ func (j *Job) release(current int) {
 	retry := j.Retriable() || j.maySetAside()
 	for n := 1; n < min(current, len(j.Stages)-1); n++ {
 		needed := read[n] || retry && reusable(j.StagePlan(n))
-		if g := j.Stages[n]; !g.Dropped && !needed {
+		if g := j.Stages[n]; !g.Dropped && !needed && !j.AwaitsClient(n) {
 			j.released = append(j.released, Release{n, g.Done.List})
 			g.dropOutputs()
 			g.Dropped = true

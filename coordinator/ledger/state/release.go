@@ -17,9 +17,9 @@ func (j *Job) Release(keepsResult bool) {
 	if j.Gone.Size == j.Letters.Width { // all were retried, and their errors may quote variables
 		j.Letters, j.Broken, j.Gone = Stage{}, cut.Set{}, cut.Set{}
 	}
-	for _, g := range j.Stages {
+	for i, g := range j.Stages {
 		g.Aside, g.PastRounds.AsideSum = cut.Set{}, nil
-		if g != j.Result() || !keepsResult {
+		if !j.AwaitsClient(i) || !keepsResult {
 			g.dropOutputs()
 		}
 	}

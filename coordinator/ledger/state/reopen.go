@@ -54,7 +54,12 @@ func (j *Job) Consumed() bool {
 }
 
 // CanReopen reports whether the job has ended and can be retried.
-func (j *Job) CanReopen() bool { return j.Resumable || j.Phase == PhaseDone && j.Retriable() }
+func (j *Job) CanReopen() bool {
+	if j.Phase != PhaseDone || !j.Retriable() {
+		return j.Resumable
+	}
+	return !j.Incremental() || j.canAdd()
+}
 
 // RetryNumber changes whenever a retry plans the job again.
 func (j *Job) RetryNumber() uint32 { return uint32(j.Again + j.Replanned) }
@@ -64,7 +69,7 @@ func (j *Job) Repair() workpb.Repair {
 	switch {
 	case len(j.Commits) == 0:
 		return workpb.Repair_REPAIR_UNSPECIFIED
-	case j.Combines():
+	case j.Combines() && !j.Incremental():
 		return workpb.Repair_REPAIR_REPLACE
 	}
 	return workpb.Repair_REPAIR_ADD
@@ -72,7 +77,8 @@ func (j *Job) Repair() workpb.Repair {
 
 // recordCommit updates Commits when the job gets done.
 func (j *Job) recordCommit() {
-	if !j.Retriable() || !slices.ContainsFunc(j.Plan.Stages, (*workpb.StagePlan).GetCommits) {
+	commits := j.Incremental() || slices.ContainsFunc(j.Plan.Stages, (*workpb.StagePlan).GetCommits)
+	if !j.Retriable() || !commits {
 		j.Commits = nil
 		return
 	}
@@ -136,7 +142,7 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 		j.Phase, j.Fragments, j.Stages = PhasePlanning, 0, []*Stage{{Width: 1, HandedOut: 1}}
 		return nil
 	}
-	if j.Retriable() {
+	if j.Retriable() && (committed || !j.RetryAdds()) { // an unfinished retry that adds must not run a stage in full
 		j.undoSetAside(committed)
 	}
 	for n, g := range j.Stages {
@@ -180,10 +186,13 @@ func withCallRetries(p *workpb.Plan, retries *uint32) *workpb.Plan {
 // supersede marks the jobs whose retries are stale, now that a job has committed. The mark outlasts that
 // job. Repairs means that it has only completed its earlier output.
 func (s *State) supersede(by *Job, repairs bool) {
-	if by.Settings.Identity.GetOutput() == 0 {
+	if by.Settings.Identity.GetOutput() == 0 && !by.Incremental() {
 		return
 	}
 	for _, j := range s.Jobs {
+		if j.Settings.User != by.Settings.User && j.Settings.Identity.GetBookmark() != 0 { // each user has their own names
+			continue
+		}
 		later := by.ID > j.ID && !repairs
 		if j.SupersededBy == 0 && j.mayRun() && jobspec.Supersedes(by.Settings.Identity, j.Settings.Identity, later, len(j.Commits) > 0) {
 			j.SupersededBy = by.ID
@@ -220,10 +229,17 @@ func (j *Job) undoSetAside(committed bool) {
 	j.setPlan(plan.AsPlanned(j.Plan))
 	j.Stages = []*Stage{old[0]}
 	j.addStages()
-	for n, end := 1, j.firstVarying(); n < end; n++ {
+	for n, end := 1, j.firstVarying(); n < min(len(old), len(j.Stages)); n++ {
 		switch s := j.StagePlan(n); {
+		case j.RetryAdds() && j.runsOnlyAside(n, from):
+			j.Stages[n], old[n] = old[n].onlyAside(), &Stage{}
 		case n < from:
 			j.Stages[n], old[n] = old[n].undo(false), &Stage{}
+		case j.RetryAdds() && plan.OverRecords(s) && !j.readsTotals(n): // it won't see the records again that it has marked as bad
+			g := j.Stages[n]
+			g.Sum, g.Letters = &pb.Counters{RecordsSkipped: old[n].Sum.GetRecordsSkipped()}, old[n].Letters
+			g.Letters.List, old[n] = slices.Clone(g.Letters.List), &Stage{}
+		case n >= end:
 		case (reusable(s) || n == from) && !old[n].Dropped:
 			j.Stages[n] = old[n].undo(committed && (!whole || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES))
 			old[n] = &Stage{}
@@ -282,6 +298,9 @@ func (j *Job) HasBadRecords() bool {
 	return slices.ContainsFunc(j.Stages, func(g *Stage) bool { return g != nil && g.Total().Sum.GetRecordsSkipped() > 0 })
 }
 
+// LeavesInput reports whether the job's bookmark has input that waits for the user's decision.
+func (j *Job) LeavesInput() bool { return j.Plan.GetLeavesInput() && !j.PlanOnly }
+
 // PublicState returns the state that clients see. PhaseDone only says that the job has a result.
 func (j *Job) PublicState() pb.JobState {
 	switch {
@@ -289,7 +308,7 @@ func (j *Job) PublicState() pb.JobState {
 		return pb.JobState_JOB_STATE_CANCELLED
 	case j.HasEarlierResult():
 		return pb.JobState_JOB_STATE_FAILED
-	case j.Phase == PhaseDone && j.HasBadRecords():
+	case j.Phase == PhaseDone && (j.HasBadRecords() || j.LeavesInput()):
 		return pb.JobState_JOB_STATE_PARTIAL
 	}
 	return pb.JobState(j.Phase)
@@ -326,7 +345,7 @@ func (j *Job) dropLetters() error {
 	if j.Phase.Over() && !j.Resumable && j.Plan != nil {
 		for i, g := range j.Stages {
 			g.Aside, g.PastRounds.AsideSum = cut.Set{}, nil
-			if i != j.ResultStage() || j.Phase != PhaseDone {
+			if !j.AwaitsClient(i) || j.Phase != PhaseDone {
 				g.dropOutputs()
 			}
 		}

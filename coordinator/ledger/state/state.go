@@ -351,7 +351,7 @@ func (j *Job) keepsOutputs(stage int) bool {
 		return false
 	case !j.Phase.Over() || j.Resumable || j.Checkpoint() != nil: // the job, a retry or a successor goes on from them
 		return true
-	case j.Phase == PhaseDone && stage == j.ResultStage():
+	case j.Phase == PhaseDone && j.AwaitsClient(stage):
 		return true
 	}
 	return j.keepsScans() && (reusable(j.StagePlan(stage)) || stage <= j.retryFrom(j.Stages))

@@ -19,6 +19,7 @@ type Kind uint8
 const (
 	Nothing   Kind = iota // the batch can be leased
 	Uploading             // its client has not uploaded all of its files yet
+	Earlier               // an unfinished job of its bookmark runs first
 	Paused                // the job is paused
 	Gathering             // a new leader waits for N workers that may be running the job
 	Limit                 // the job is at its limit of N leases
@@ -99,6 +100,8 @@ func (r Reason) String() string {
 	switch r.Kind {
 	case Uploading:
 		return "its client has not uploaded all files yet"
+	case Earlier:
+		return "an unfinished job of its bookmark runs first"
 	case Paused:
 		return "the job is paused"
 	case Gathering:

@@ -1,7 +1,6 @@
 package jobflags
 
 import (
-	"errors"
 	"fmt"
 	"regexp"
 	"slices"
@@ -24,8 +23,12 @@ import (
 type Flags struct {
 	cmd *cobra.Command
 	all []*jobFlag
+	// restarts is true after --if-changed restart.
+	restarts bool
 	// fromFile is true if the job comes from a job file.
 	fromFile bool
+	// namesTopic is true if an argument makes a topic the input of a job that had none.
+	namesTopic bool
 }
 
 // jobFlag is a flag that sets a field of a job.
@@ -287,14 +290,6 @@ func parseValue[M proto.Message](s string) (any, error) {
 		return nil, err
 	}
 	return m.ProtoReflect(), nil
-}
-
-func parseUntil(s string) (protoreflect.EnumNumber, error) {
-	until, ok := jobspec.ParseEnum(pb.Until(0).Descriptor(), s)
-	if !ok && s != "" {
-		return 0, errors.New("the only value is now")
-	}
-	return until, nil
 }
 
 func parseDuration(s string) (protoreflect.Message, error) {

@@ -32,6 +32,8 @@ type Job struct {
 	OutputFile string
 	// Overwrite allows the client to replace OutputFile.
 	Overwrite bool
+	// IfChanged is keep or restart if --if-changed is about the unfinished job that a local run continues.
+	IfChanged string
 	// Format and CSV are the output's format and dialect, if a COPY statement names the output.
 	Format string
 	CSV    output.Dialect
@@ -71,6 +73,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 		// The arguments replace the job file's input. The file's format options still apply.
 		s := ensureSource(spec)
 		s.Files, s.Stdin, s.Records, s.Range, s.Lists = args, false, nil, nil, lists
+		f.namesTopic = s.Kafka == nil && slices.ContainsFunc(args, isKafka)
 		if err := takeTopics(spec); err != nil {
 			return nil, err
 		}
@@ -81,7 +84,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 // ParseInput builds the job that reads all records of the given paths. The flags come from AddInput.
 func (f *Flags) ParseInput(paths []string) (*Job, error) {
 	if slices.ContainsFunc(paths, isKafka) {
-		return nil, errors.New("this command reads only files: to look at a topic, use millrace run --until now 'FROM input' kafka://host:9092/topic | head")
+		return nil, errors.New("this command reads only files: to look at a topic, use millrace run --until now 'FROM input LIMIT 10' kafka://host:9092/topic")
 	}
 	return f.finish(&Job{Spec: queryOver(paths, "FROM input")})
 }
@@ -93,6 +96,9 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 		return nil, err
 	}
 	f.apply(spec)
+	if err := f.settleFollow(spec); err != nil {
+		return nil, err
+	}
 	if f.anyGiven("each-line", "python", "function") && jobspec.LacksInput(spec) && stdinHasData() {
 		ensureSource(spec).Stdin = true
 	}
@@ -106,6 +112,7 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if err := f.resolveOutput(job); err != nil {
 		return nil, err
 	}
+	f.takeIfChanged(job)
 	if err := f.checkComplete(spec); err != nil {
 		return nil, err
 	}

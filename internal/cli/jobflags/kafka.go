@@ -1,7 +1,6 @@
 package jobflags
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -19,7 +18,7 @@ const kafkaScheme = "kafka://"
 
 func isKafka(path string) bool { return strings.HasPrefix(path, kafkaScheme) }
 
-// takeTopics moves a Kafka URL from a job's input files to source.kafka, and makes the job a stream.
+// takeTopics moves a Kafka URL from a job's input files to source.kafka.
 func takeTopics(spec *pb.JobSpec) (err error) {
 	s := spec.GetSource()
 	at := slices.IndexFunc(s.GetFiles(), isKafka)
@@ -30,7 +29,7 @@ func takeTopics(spec *pb.JobSpec) (err error) {
 		return errors.New("a Kafka URL must be the last input: name several topics as in kafka://host:9092/orders,returns")
 	}
 	s.Kafka, err = parseKafka(s.Files[at], "group", "partitions")
-	s.Files, spec.Follow = s.Files[:at], cmp.Or(spec.Follow, &pb.Follow{})
+	s.Files = s.Files[:at]
 	return err
 }
 

@@ -18,6 +18,7 @@ func Add(cmd *cobra.Command) *Flags {
 	cmd.Flags().SortFlags = false
 	f.processors()
 	f.source()
+	f.bookmark()
 	f.stream()
 	f.sink()
 	f.batching()
@@ -126,10 +127,10 @@ func (f *Flags) stream() {
 	f.field("latency", "follow.latency", "the target time from a record's arrival to its result (default 200ms)")
 	f.field("late", "follow.late", "how late a record can be and still count in its window (default 1s)")
 	f.field("idle", "follow.idle", "how long windows wait for an idle file or partition (default 5s)")
-	flag(f, "since", "follow.since", "time", "skip input before this time: 2026-01-31, an age such as 7d, or now", parseValue[*pb.Since])
-	flag(f, "until", "follow.until", "now", "stop at the current end of the input, and print alerts instead of sending them", parseUntil)
+	flag(f, "since", "source.since", "time", "skip input before this time: 2026-01-31, an age such as 7d, or now", parseValue[*pb.Since])
+	flag(f, "until", "", "now", "read to the current end of the input, as an ordinary job and not as a stream", parseUntil).apply = func(*pb.JobSpec, any) {} // see settleFollow
 	f.field("results", "follow.results", "when to emit groups (default final for time windows, otherwise changes)")
-	f.field("on-gap", "follow.on_gap", "the action to take if unread messages were deleted (default fail)")
+	f.field("on-gap", "source.on_gap", "the action to take if unread messages were deleted (default fail)")
 	f.field("keep-late", "follow.keep_late", "set late records aside instead of dropping them")
 }
 

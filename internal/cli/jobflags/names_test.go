@@ -19,7 +19,7 @@ func TestFaultsNameFlagsOrFields(t *testing.T) {
 		{"--command=echo' a", "--command has a quote that is never closed: close it, or escape it with a backslash"},
 		{"--sql=x -o=o --overwrite --append a", "--overwrite and --append are given: keep one"},
 		{"--sql=x -o=o --overwrite-partitions --single a", "--overwrite-partitions can't replace partitions with files that are not partitioned: leave out --single and --output-name"},
-		{"--sql=x -o=postgres://h/d?table=t --overwrite --follow a", "--overwrite can't replace the output of a stream: leave it out; a stream keeps adding to its output"},
+		{"--sql=x -o=out/ --overwrite-partitions --follow a", "--overwrite-partitions can't replace partitions in a stream: leave it out; a stream keeps adding to its output"},
 		{"--sql=x --follow --batches=3 a", "--batches can only be used with jobs that are not streams: leave it out"},
 		{"--sql= a", "--sql is empty: leave it out, or give a value"},
 		{"--sql=x --command-format=json a", "--command-format can only be used with programs: leave it out"},

@@ -1,6 +1,7 @@
 package jobflags
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -82,6 +83,8 @@ func (f *Flags) resolveOutput(job *Job) error {
 		return resolveTopic(spec.GetSink())
 	case jobspec.IsPostgres(path), path == "" && spec.GetSink().GetPostgres() != nil:
 		return resolveTable(spec.GetSink())
+	case overwrites && repeats(spec) && printsResult(spec.GetSink()):
+		spec.Sink.Files, spec.StartOver = nil, true
 	case !f.anyGiven("output"), namesFolder(path):
 		return f.resolveFolder(spec.GetSink())
 	case f.anyGiven("output-name"):
@@ -98,11 +101,19 @@ func (f *Flags) resolveOutput(job *Job) error {
 		return fmt.Errorf("a stream adds a file at each checkpoint, so it can't write just the file %s: use a folder (-o out/), or redirect standard output", path)
 	default:
 		job.OutputFile, job.Overwrite = path, overwrites
+		spec.StartOver = spec.GetStartOver() || overwrites && spec.GetIncremental()
 		if spec.Sink = (&pb.Sink{Parquet: spec.GetSink().GetParquet()}); spec.Sink.Parquet == nil || repeatsName(spec.Sink.Parquet, path) {
 			spec.Sink = nil
 		}
 	}
 	return nil
+}
+
+// printsResult reports whether the flags have made a sink for standard output, which has only --overwrite.
+func printsResult(to *pb.Sink) bool {
+	files := to.GetFiles()
+	isPlain := proto.Equal(files, &pb.FileSink{Folder: files.GetFolder(), IfExists: files.GetIfExists()})
+	return isPlain && cmp.Or(files.GetFolder(), Stdout) == Stdout
 }
 
 // repeatsName reports whether the options only give the compression that a name such as out.csv.gz has.

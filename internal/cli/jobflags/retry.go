@@ -27,7 +27,8 @@ func AddChanges(cmd *cobra.Command) *Flags {
 
 // limitsWholeJob reports whether a field is a limit that belongs neither to a stage nor to a stream.
 func limitsWholeJob(path string) bool {
-	if path == "" || strings.HasPrefix(path, "stages") || strings.HasPrefix(path, "follow") {
+	isOfPart := strings.HasPrefix(path, "stages") || strings.HasPrefix(path, "follow")
+	if path == "" || path == "if_changed" || isOfPart { // a retry keeps its job's choice of files
 		return false
 	}
 	return jobspec.ClassOf(fieldAt(path)) == pb.OptionClass_OPTION_CLASS_LIMIT
@@ -54,7 +55,8 @@ func (f *Flags) Changes() (*pb.RetryJobRequest, error) {
 
 // checkAlone checks a flag's value in a job to which every limit applies.
 func (flag *jobFlag) checkAlone() jobspec.Faults {
-	spec := queryOver([]string{"input"}, "FROM input")
+	spec := queryOver(nil, "FROM input")
+	spec.Source.Kafka = &pb.Kafka{Brokers: []string{"broker"}, Topics: []string{"topic"}}
 	spec.Stages = append(spec.Stages, &pb.Stage{Processor: &pb.Stage_Command{Command: "cat"}})
 	flag.apply(spec, flag.parsed)
 	return jobspec.Check(spec)

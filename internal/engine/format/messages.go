@@ -1,9 +1,11 @@
 package format
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"io"
+	"iter"
 	"slices"
 
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -29,10 +31,39 @@ var envelopeColumns = []*workpb.Column{
 // EnvelopeColumns returns the columns that describe a Kafka message.
 func EnvelopeColumns() []*workpb.Column { return slices.Clone(envelopeColumns) }
 
-func hasMessages(part processor.Part) bool { return len(part.Messages) > 0 }
+func hasMessages(part processor.Part) bool { return len(part.Messages) > 0 || part.Fetch != nil }
 
-// messageBlocks is Blocks for a text of messages.
-func messageBlocks(ctx context.Context, text io.Reader, messages []reader.Message, buffer func() []byte, yield func(reader.Block, error) bool) {
+// EnvelopeOf returns the names of the EnvelopeColumns that are among some columns.
+func EnvelopeOf(columns []*workpb.Column) (names []string) {
+	for _, c := range envelopeColumns {
+		if Find(columns, c.GetName()) != nil {
+			names = append(names, c.GetName())
+		}
+	}
+	return names
+}
+
+// fetchedBlocks is Blocks for a part that is still in its topic.
+func fetchedBlocks(ctx context.Context, part processor.Part, maxRecord int64, envelope []string, buffer func() []byte) iter.Seq2[reader.Block, error] {
+	return func(yield func(reader.Block, error) bool) {
+		for got, err := range part.Fetch(ctx, envelope) {
+			if i := slices.IndexFunc(got.Messages, func(m reader.Message) bool { return int64(m.Bytes-1) > maxRecord }); i >= 0 {
+				err = processor.Fatal("the message%s is longer than %d bytes: raise the job's source.max_record_bytes",
+					Where(part.Name, got.Messages[i].Position-1), maxRecord)
+			}
+			if err != nil {
+				yield(reader.Block{}, err)
+				return
+			}
+			if !messageBlocks(ctx, bytes.NewReader(got.Text), got.Messages, buffer, yield) {
+				return
+			}
+		}
+	}
+}
+
+// messageBlocks is Blocks for a text of messages. It reports whether more blocks are wanted.
+func messageBlocks(ctx context.Context, text io.Reader, messages []reader.Message, buffer func() []byte, yield func(reader.Block, error) bool) bool {
 	for len(messages) > 0 {
 		memory, n, size := buffer(), 1, messages[0].Bytes
 		for ; n < len(messages) && size+messages[n].Bytes <= len(memory); n++ {
@@ -43,8 +74,9 @@ func messageBlocks(ctx context.Context, text io.Reader, messages []reader.Messag
 		}
 		_, err := io.ReadFull(text, memory[:size])
 		if err = cmp.Or(err, ctx.Err()); !yield(reader.Block{Text: memory[:size], Messages: messages[:n]}, err) || err != nil {
-			return
+			return false
 		}
 		messages = messages[n:]
 	}
+	return true
 }

@@ -120,10 +120,10 @@ func newChunk() *chunk { return &chunk{buffer: chunkBuffers.Get().(*[chunkBytes]
 // chunks reads the parts of an input.
 func (r Request) chunks(ctx context.Context, in processor.Input, dialect *reader.Dialect) iter.Seq[*chunk] {
 	return func(yield func(*chunk) bool) {
-		c := newChunk()
+		c, envelope := newChunk(), EnvelopeOf(r.Columns)
 		for _, part := range in.Parts {
 			file, left := r.file(part), part.Bytes
-			for block, err := range Blocks(ctx, part, dialect, func() []byte { return c.buffer[c.used:] }) {
+			for block, err := range Blocks(ctx, part, dialect, func() []byte { return c.buffer[c.used:] }, envelope...) {
 				if c.err = err; err != nil {
 					yield(c)
 					return
@@ -150,8 +150,11 @@ func (r Request) chunks(ctx context.Context, in processor.Input, dialect *reader
 }
 
 // Blocks reads the text of a part as blocks of whole records. It calls buffer for the memory
-// of each. A record that is too long is a failure of class FATAL.
-func Blocks(ctx context.Context, part processor.Part, dialect *reader.Dialect, buffer func() []byte) iter.Seq2[reader.Block, error] {
+// of each. A record that is too long is a failure of class FATAL. Envelope is that of Part.Fetch.
+func Blocks(ctx context.Context, part processor.Part, dialect *reader.Dialect, buffer func() []byte, envelope ...string) iter.Seq2[reader.Block, error] {
+	if part.Fetch != nil {
+		return fetchedBlocks(ctx, part, dialect.MaxRecord, envelope, buffer)
+	}
 	return func(yield func(reader.Block, error) bool) {
 		text, start, err := Open(ctx, part)
 		if err != nil {

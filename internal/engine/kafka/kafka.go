@@ -1,4 +1,5 @@
-// Package kafka connects to the Kafka brokers that a job names, if the worker allows them.
+// Package kafka connects to the Kafka brokers that a job names, if the worker allows them. It decides
+// where a job or a stream continues in a partition, and which text a message has.
 package kafka
 
 import (
@@ -36,12 +37,9 @@ var Dial = (&net.Dialer{Timeout: patience}).DialContext
 // including those to brokers that the cluster advertises later.
 func Connect(ctx context.Context, rules *network.Rules, to *pb.Kafka, more ...kgo.Opt) (*kgo.Client, error) {
 	c := cluster{rules, to}
-	options := []kgo.Opt{kgo.SeedBrokers(to.GetBrokers()...), kgo.ClientID("millrace"), kgo.Dialer(c.dial)}
-	if to.GetUser() != "" {
-		if c.mechanism("") == nil {
-			return nil, processor.Fatal("kafka: the mechanism %q is none of PLAIN, SCRAM-SHA-256 and SCRAM-SHA-512", to.GetMechanism())
-		}
-		options = append(options, kgo.SASL(c))
+	options, err := c.options()
+	if err != nil {
+		return nil, err
 	}
 	if err := c.probe(ctx, options); err != nil {
 		return nil, fmt.Errorf("connect to Kafka at %s: %w", strings.Join(to.GetBrokers(), ", "), err)
@@ -58,6 +56,17 @@ func Connect(ctx context.Context, rules *network.Rules, to *pb.Kafka, more ...kg
 type cluster struct {
 	rules *network.Rules
 	spec  *pb.Kafka
+}
+
+func (c cluster) options() ([]kgo.Opt, error) {
+	options := []kgo.Opt{kgo.SeedBrokers(c.spec.GetBrokers()...), kgo.ClientID("millrace"), kgo.Dialer(c.dial)}
+	if c.spec.GetUser() == "" {
+		return options, nil
+	}
+	if c.mechanism("") == nil {
+		return nil, processor.Fatal("kafka: the mechanism %q is none of PLAIN, SCRAM-SHA-256 and SCRAM-SHA-512", c.spec.GetMechanism())
+	}
+	return append(options, kgo.SASL(c)), nil
 }
 
 // probe reports the errors that a client would retry silently for ever: no broker answers,

@@ -61,6 +61,9 @@ func (b *builder) addNodes(ctx context.Context, nodes []*node, after *pb.Stage) 
 
 // addNode adds the steps of one of the user's stages. Next is the reader of its output.
 func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err error) {
+	if err := b.cover(n); err != nil {
+		return err
+	}
 	in := slices.MaxFunc(n.inputs, func(x, y *node) int { return cmp.Compare(b.sizeOf(x), b.sizeOf(y)) })
 	if err := b.turnTo(ctx, in, n); err != nil {
 		return err
@@ -93,7 +96,7 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 	default:
 		err = b.addFunction(ctx, s)
 	}
-	if n.bytes = b.sizeOf(in); b.isOneBatch() && n.merges {
+	if n.bytes = b.sizeOf(in); b.isOneBatch() && n.merges() {
 		n.bytes = min(n.bytes/mergeShrinks, mergedBytes)
 	}
 	return err

@@ -73,9 +73,9 @@ func (b *builder) readsSourceDirectly() bool {
 	return !slices.ContainsFunc(b.plan.GetFragments(), func(f *workpb.Fragment) bool {
 		switch format {
 		case pb.Format_FORMAT_CSV: // inline records have no offsets, and a header or a comment has a position too
-			return f.GetPath() == "" && (!b.flow.source || len(b.spec.GetSource().GetLists()) == 0)
+			return f.Place() == "" && (!b.flow.source || len(b.spec.GetSource().GetLists()) == 0)
 		case pb.Format_FORMAT_JSON: // only their own reader can count inline records
-			return f.GetPath() == "" && !b.flow.source
+			return f.Place() == "" && !b.flow.source
 		case pb.Format_FORMAT_PARQUET:
 			return f.GetWhole()
 		}

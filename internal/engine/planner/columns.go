@@ -49,7 +49,7 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 	p.columns = slices.Clone(p.plan.GetColumns())
 	err = p.addFilename()
 	p.addFolders(ctx)
-	err = cmp.Or(err, p.refineGuesses(ctx), p.reportColumns(ctx))
+	err = cmp.Or(err, p.refineGuesses(ctx), p.reportColumns())
 	p.noteColumns()
 	return err
 }
@@ -233,6 +233,7 @@ func guessedColumns(columns []reader.Column) []*workpb.Column {
 // type from the job that this job replaces.
 func (p *planner) retype(ctx context.Context) error {
 	if p.before.GetFormat() == p.plan.GetFormat() {
+		p.keepFields()
 		for _, c := range p.plan.Columns {
 			i := slices.IndexFunc(p.before.GetColumns(), func(had *workpb.Column) bool { return had.GetName() == c.GetName() })
 			if i >= 0 && c.GetType() != "" {

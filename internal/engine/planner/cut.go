@@ -10,8 +10,8 @@ import (
 )
 
 // cut returns the cut that the job's batching asks for.
-func (b *builder) cut() *workpb.Cut {
-	batching := b.spec.GetBatch()
+func (p *planner) cut() *workpb.Cut {
+	batching := p.spec.GetBatch()
 	cut := &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE, MaxFiles: batching.GetFiles()}
 	switch {
 	case batching.GetBatches() > 0:
@@ -29,7 +29,7 @@ func (b *builder) cut() *workpb.Cut {
 func (b *builder) settleCut(stage *workpb.StagePlan) {
 	cut, fragments, reason := stage.GetCut(), b.plan.GetFragments(), ""
 	cut.Seen = b.bounds != boundsHidden
-	switch ofFiles := len(fragments) == 0 || fragments[0].GetPath() != ""; {
+	switch ofFiles := len(fragments) == 0 || fragments[0].Place() != ""; {
 	case b.spec.GetSink().GetFiles().GetName() != "":
 		cut.WholeFiles, cut.MaxFiles = true, 1
 		reason = "one file per batch, because outputs are named after inputs"

@@ -9,7 +9,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -48,7 +47,7 @@ func (b *builder) addDistinct(ctx context.Context, s *pb.Stage, d *derive.Deriva
 			Time: duckdb.NameList(added[:1]), In: fmt.Sprintf("%s - %d", duckdb.NameList(added[2:]), distinct.Lingers.Microseconds()),
 			Of: w.Of, ReadsClock: w.ReadsClock,
 		})
-	} else if !jobspec.StreamEnds(b.spec.GetFollow()) {
+	} else {
 		b.addNote(note.UnboundedDistinct.New())
 	}
 	b.distinct.before = len(stage.GetSteps())

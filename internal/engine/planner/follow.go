@@ -47,6 +47,9 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if err := checkNewline(of); err != nil {
 		return err
 	}
+	if err := p.continueStream(ctx); err != nil {
+		return err
+	}
 	start, err := p.deps.Begin(ctx, p.spec)
 	if err != nil {
 		return err
@@ -74,14 +77,17 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	}
 	stage := b.streamStage()
 	step := stage.Steps[0].GetStream()
-	step.Folders, step.Start, step.WholeFiles = p.followedFolders(), start.Positions, b.needsWholeFiles(of)
+	step.Folders, step.Start = p.followedFolders(), start.Positions
 	if !start.Since.IsZero() {
 		step.Since = new(start.Since.UnixMicro())
 	}
 	p.plan.Stages = []*workpb.StagePlan{stage}
 	p.plan.ResultColumns, p.plan.ResultFormat = b.flow.columns, resultFormat
 	p.plan.Fragments = []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: checkpoints, Records: -1}}
-	return nil
+	if p.unparsed != nil {
+		return p.unparsed
+	}
+	return p.commitStream(ctx)
 }
 
 // checkNewline refuses an encoding in which a stream can't find the ends of lines.
@@ -129,7 +135,7 @@ func (p *planner) readSample(ctx context.Context) error {
 		return processor.Fatal("only JSON with one record per line can be followed: pipe it through jq -c")
 	}
 	if f := p.plan.GetFormat(); formats.Of(f).Binary() {
-		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s: remove `follow` (--follow, --until)", jobspec.ShortName(f))
+		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s: remove `follow` (--follow)", jobspec.ShortName(f))
 	}
 	return nil
 }
@@ -144,8 +150,6 @@ func (b *builder) checkFollow() error {
 	switch follow := b.spec.GetFollow(); {
 	case b.groups == nil && follow.GetResults() != pb.Results_RESULTS_UNSPECIFIED:
 		return processor.Fatal("the job's follow.results can only be used with a query that groups records: leave it out")
-	case b.spec.GetBatch().GetBytes() > 0 && b.bounds != boundsMatter:
-		return processor.Fatal("the job's batch.bytes has no effect on this stream, which sizes its own batches: leave it out")
 	case b.window != nil, b.distinct != nil && b.distinct.Window != nil:
 	case follow.GetLate() != nil:
 		return processor.Fatal(needsWindow, "late", remedy)
@@ -155,12 +159,6 @@ func (b *builder) checkFollow() error {
 		return processor.Fatal(needsWindow, "keep_late", remedy)
 	}
 	return nil
-}
-
-// needsWholeFiles applies the rule of settleCut to a stream, if its source is files that end.
-func (b *builder) needsWholeFiles(of *pb.Source) bool {
-	finite := jobspec.StreamEnds(b.spec.GetFollow()) && len(of.GetFiles()) > 0 && of.GetKafka() == nil
-	return finite && b.bounds == boundsMatter && b.cut().GetRule() == workpb.CutRule_CUT_RULE_LATE
 }
 
 // existingFiles lists the files that a stream has at its start.
@@ -189,7 +187,7 @@ func (p *planner) noteUnfollowed(of *pb.Source, files []*workpb.Fragment) {
 		compression, _ := jobspec.CompressionOf(f.GetPath())
 		return compression == pb.Compression_COMPRESSION_UNSPECIFIED
 	})
-	if finite := jobspec.StreamEnds(p.spec.GetFollow()) || of.GetKafka() != nil; len(files) > 0 && !finite {
+	if finite := p.deps.DryRun || of.GetKafka() != nil; len(files) > 0 && !finite {
 		p.source.Note(note.SkippedCompressed.New("files", plural(int64(len(files)), "compressed file"), "file", files[0].GetName()))
 	}
 }
@@ -272,7 +270,7 @@ type followed struct {
 
 // stopClocks leaves the steps so far at the time of planning, because a replay must build the same state.
 func (b *builder) stopClocks() {
-	if len(b.clocked) > 0 && !jobspec.StreamEnds(b.spec.GetFollow()) {
+	if len(b.clocked) > 0 {
 		b.addNote(note.StoppedClock.New())
 	}
 	b.clocked = nil

@@ -6,6 +6,7 @@ import (
 	"strconv"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/sqlname"
@@ -22,8 +23,13 @@ type node struct {
 	inputs []*node
 	// byName means that the query calls its input by name, and not `input`.
 	byName bool
-	// merges means that the query aggregates or limits its input.
-	merges bool
+	// reads are all nodes that the stage reads.
+	reads []*node
+	// derived is the stage's query, once it is added to a job that ends.
+	derived *derive.Derivation
+	covers  coverage
+	// lasting is as in derive.Lasting, for records that are made of totals.
+	lasting []bool
 	// readers counts the reads of the node by later stages.
 	readers int
 	// round and until are the stages of a repeat. Until may be nil.
@@ -31,6 +37,9 @@ type node struct {
 	until *node
 	output
 }
+
+// merges reports whether the stage is a query that aggregates or limits its input.
+func (n *node) merges() bool { return n.derived != nil && n.derived.Kind == derive.PartialMerge }
 
 // graph connects the stages of a job with the nodes that they read.
 type graph struct {
@@ -51,6 +60,9 @@ type graph struct {
 // newGraph resolves the names that a job's stages read. The spec has passed jobspec.Check.
 func newGraph(spec *pb.JobSpec, tables []*workpb.Table, reads func(query string) ([]string, error)) (*graph, error) {
 	g := &graph{source: &node{name: jobspec.SourceName}, known: map[string]*node{}, stream: spec.GetFollow() != nil, reads: reads}
+	if spec.GetIncremental() {
+		g.source.covers = newInput
+	}
 	for _, t := range tables {
 		g.known[sqlname.Fold(t.GetName())] = &node{name: t.GetName(), table: t}
 	}
@@ -116,8 +128,9 @@ func (g *graph) connect(n, previous *node) error {
 		input = known
 	}
 	n.inputs, n.byName = []*node{input}, !readsInput && !g.stream && len(named) > 0
-	switch {
+	switch n.reads = slices.Clone(named); {
 	case !n.byName:
+		n.reads = append(n.reads, input)
 		input.readers++
 	case reads == "":
 		n.inputs = named

@@ -3,225 +3,253 @@ package planner
 import (
 	"cmp"
 	"context"
-	"fmt"
+	"errors"
+	"path/filepath"
 	"slices"
+	"strconv"
+	"time"
+	"unicode/utf8"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/bookmark"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/processors/sql"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Increment is the part of a source that one job of an incremental run reads.
-type Increment struct {
-	// Table names the table that is the source of a job without an input.
-	Table string
-	// Files replace the source's listing.
-	Files []*workpb.Fragment
-	// Folders count for the common folder in the names of output files, beside those of Files.
-	Folders []string
-	// Earlier has only the columns that earlier jobs have found, and their CSV options. A few new files often
-	// show less than all files would: a field may be absent, or all prices may be whole numbers.
-	Earlier *workpb.Plan
-	// Guessed gets the value of Earlier for the next job. It may be nil.
-	Guessed func(context.Context, *workpb.Plan) error
+// The parts of a bookmark that describe the input. A job keeps its own view of each under the same name.
+const filesPart, columnsPart = "files", "columns"
+
+// settleTime is how long a file must be unchanged to count as finished.
+const settleTime = time.Minute
+
+// increment is the input of an incremental job.
+type increment struct {
+	// earlier has only the format, the CSV options and the columns that earlier jobs have found. A few new files
+	// often show less than all files would: a field may be absent, or all prices may be whole numbers.
+	earlier   *workpb.Plan
+	carried   *bookmarkpb.CarriedQueries // by earlier runs
+	selection *bookmarkpb.FileSelection
+	listing   *growingListing // nil until the source is listed
 }
 
-// fragments returns a copy of the files, for the planner to complete.
-func (n *Increment) fragments() []*workpb.Fragment {
-	return proto.CloneOf(&workpb.Plan{Fragments: n.Files}).GetFragments()
-}
-
-// folders returns nil for a nil Increment.
-func (n *Increment) folders() []string {
+// selected returns nil for a job that is not incremental.
+func (n *increment) selected() *bookmarkpb.FileSelection {
 	if n == nil {
 		return nil
 	}
-	return slices.Clip(n.Folders)
+	return n.selection
 }
 
-// checkEarlierHeader refuses a guess about the header that differs from that of earlier jobs. One of the two
-// guesses would lose a record, or add one.
-func (f *csvFiles) checkEarlierHeader() error {
-	if f.increment == nil || f.given.HasHeader {
+// openIncrement reads what an incremental job needs of earlier runs, or of its own first plan.
+func (p *planner) openIncrement(ctx context.Context) (err error) {
+	if !p.spec.GetIncremental() {
 		return nil
 	}
-	if earlier := f.increment.Earlier.GetCsv(); earlier == nil || earlier.GetHeader() == f.table.Header {
+	n := &increment{earlier: &workpb.Plan{}, carried: &bookmarkpb.CarriedQueries{}, selection: &bookmarkpb.FileSelection{}}
+	if p.bookmark.Repeats() {
+		err = cmp.Or(p.bookmark.Kept(ctx, columnsPart, n.earlier), p.bookmark.Kept(ctx, filesPart, n.selection))
+	} else {
+		err = p.bookmark.Read(ctx, columnsPart, n.earlier)
+	}
+	p.increment, p.source.EarlierFormat = n, n.earlier.GetFormat()
+	return cmp.Or(err, p.bookmark.Read(ctx, carriedPart, n.carried))
+}
+
+// growingTable returns the source of an incremental query that names its files, with all of these. That is its only
+// table, or its only folder or pattern. Sizes must not decide, because they change from run to run.
+func (p *planner) growingTable(ctx context.Context, tables []*workpb.Table) (found []*workpb.Table, _ error) {
+	n := p.increment
+	if kept := catalog.Named(tables, n.selection.GetTable()); len(kept) > 0 {
+		kept[0].Files = &workpb.Plan{Fragments: n.selection.GetFragments()}
+		return kept, nil
+	}
+	for _, t := range tables {
+		options := p.source
+		options.Uploads = p.deps.Uploads.Table(t)
+		listing, err := p.listGrowing(ctx, t.GetSource(), options)
+		if err != nil {
+			return nil, ofTable(t, err)
+		}
+		grows := slices.ContainsFunc(listing.Folders, func(in *bookmarkpb.InputFolder) bool { return !in.GetOfFiles() })
+		if grows || len(tables) == 1 {
+			t.Files = &workpb.Plan{Fragments: listing.files}
+			found, n.listing, n.selection.Table = append(found, t), listing, t.GetName()
+		}
+	}
+	if len(found) != 1 {
+		return nil, processor.Fatal("--incremental can't tell which of the query's tables gets new files: " +
+			"write FROM input for that table, and name its files after the query; the other tables are read whole")
+	}
+	return found, nil
+}
+
+// newFiles returns the fragments that an incremental job reads.
+func (p *planner) newFiles(ctx context.Context) (_ []*workpb.Fragment, err error) {
+	if p.bookmark.GetRetry() {
+		err = p.checkNotTakenAgain(ctx)
+	} else if !p.bookmark.Repeats() {
+		err = p.selectFiles(ctx)
+	}
+	return proto.CloneOf(&workpb.Plan{Fragments: p.increment.selection.GetFragments()}).GetFragments(), err
+}
+
+// checkNotTakenAgain refuses a retry of a file that a later run has read from its start. The readers notice that
+// themselves, except in a file that may grow.
+func (p *planner) checkNotTakenAgain(ctx context.Context) error {
+	known, ids, own := &bookmarkpb.KnownFiles{}, map[uint64]bool{}, p.increment.selection
+	if err := p.bookmark.Read(ctx, filesPart, known); err != nil {
+		return err
+	}
+	for _, k := range known.GetFiles() {
+		ids[k.GetId()] = true
+	}
+	for i, f := range own.GetFragments() {
+		if f.GetSection() != nil && !ids[own.GetFiles()[i].GetId()] {
+			return processor.Fatal("a later run has read %s again, so a retry of its old records could double them", f.GetName())
+		}
+	}
+	return nil
+}
+
+// CheckFiles fails if a file of a continued incremental job has changed in another way than by growing. The job's
+// finished batches would otherwise commit content that the user has corrected since.
+func CheckFiles(ctx context.Context, job *workpb.JobContext, deps Deps) error {
+	draft := job.GetPlan().GetBookmark()
+	isContinued := job.GetSubmittedUnixNanos() != 0 && !draft.GetRetry()
+	if !isContinued || draft.GetKept()[filesPart] == nil || len(job.GetUploads()) > 0 {
 		return nil
 	}
-	first := "record"
-	if f.table.Header {
-		first = "header"
+	d, err := bookmark.Continue(ctx, deps.Store, draft)
+	if errors.Is(err, bookmark.ErrMovedOn) || err == nil && d.Head.GetMarker().GetTag() == draft.GetMarker().GetTag() {
+		return nil // the commit decides
 	}
-	return processor.Fatal("%s seems to begin with a %s, unlike the files of earlier runs: add --csv-header=%t if it is like them, or else --csv-header=%t",
-		f.nameOf(f.starts[f.table.Leader].fragment), first, !f.table.Header, f.table.Header)
+	own := &bookmarkpb.FileSelection{}
+	if err == nil {
+		err = d.Kept(ctx, filesPart, own)
+	}
+	return cmp.Or(err, source.Options{Roots: deps.Roots}.ForEach(ctx, own.GetFragments(), func(i int) error {
+		return source.CheckBeginning(ctx, own.GetFragments()[i], own.GetFiles()[i], deps.Roots)
+	}))
 }
 
-// unitesWithEarlier reports whether CSV files get the columns of earlier jobs, by their names.
-func (p *planner) unitesWithEarlier() bool {
-	byName := p.spec.GetSource().GetUnionByName() && p.plan.GetCsv().GetHeader()
-	return byName && p.increment != nil && p.increment.Earlier.GetCsv().GetHeader()
+// leaveInput notes input that waits for the user, and makes the job partial.
+func (p *planner) leaveInput(n *pb.Note) {
+	p.addNote(n)
+	p.plan.LeavesInput = true
 }
 
-// inheritColumns widens the guessed columns of text by those of earlier jobs. JSON also gets their fields,
-// in their order, and so does CSV that has no line or is united by name.
-func (p *planner) inheritColumns() {
-	if p.increment == nil {
-		return
-	}
-	var inherited []*workpb.Column
-	for _, earlier := range p.increment.Earlier.GetColumns() {
-		switch c := format.Find(p.plan.GetColumns(), earlier.GetName()); {
-		case !earlier.GetGuessed(): // it is a folder's, or a shape's
-		case c == nil:
-			inherited = append(inherited, proto.CloneOf(earlier))
-		case c.GetGuessed():
-			p.inheritType(c, earlier)
-			inherited = append(inherited, c)
-		}
-	}
-	switch f := p.plan.GetFormat(); {
-	case len(inherited) == 0:
-	case f == pb.Format_FORMAT_CSV && len(p.detected) == 0:
-		p.plan.Columns = inherited
-	case f == pb.Format_FORMAT_JSON, p.unitesWithEarlier():
-		added := slices.DeleteFunc(p.plan.Columns, func(c *workpb.Column) bool { return slices.Contains(inherited, c) })
-		p.plan.Columns = append(inherited, added...)
-	}
+func refusal(n *pb.Note) error { return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, n) }
+
+// growingListing is the listing of an input that gets new files.
+type growingListing struct {
+	*source.Inputs
+	files []*workpb.Fragment
 }
 
-// inheritType gives a column a type that also holds the values of earlier jobs.
-func (p *planner) inheritType(c, earlier *workpb.Column) {
-	switch detected := p.detected[c]; {
-	case earlier.GetEmpty():
-	case detected.Empty:
-		c.Type, c.TimeFormat, c.OrderGuessed = earlier.GetType(), earlier.TimeFormat, earlier.GetOrderGuessed()
-		c.Empty, detected.Empty = false, false
-	default:
-		if c.GetOrderGuessed() && reader.OtherOrder(c.GetTimeFormat()) == earlier.GetTimeFormat() {
-			c.TimeFormat = earlier.TimeFormat
-		}
-		if c.GetTimeFormat() == earlier.GetTimeFormat() {
-			c.OrderGuessed = c.GetOrderGuessed() && earlier.GetOrderGuessed()
-		}
-		if c.Type = unitedType(earlier.GetType(), c.GetType()); c.GetType() == "VARCHAR" {
-			c.TimeFormat, c.OrderGuessed = nil, false
+// listGrowing lists each of a source's files once. It skips the paths that no job can read, and the job's own files.
+func (p *planner) listGrowing(ctx context.Context, src *pb.Source, o source.Options) (*growingListing, error) {
+	var brokenLinks, misnamed []string
+	o.Growing, o.BrokenLink = true, func(path string) { brokenLinks = append(brokenLinks, path) }
+	files, err := source.ListNames(ctx, src, o)
+	if err != nil {
+		return nil, err
+	}
+	l, seen := &growingListing{Inputs: source.InputsOf(src, files, o)}, make(map[string]bool, len(files))
+	for _, f := range files {
+		if path := l.Path(f); !utf8.ValidString(path) {
+			misnamed = append(misnamed, path)
+		} else if !seen[path] {
+			l.files, seen[path] = append(l.files, f), true
 		}
 	}
+	if n := len(brokenLinks); n > 0 {
+		p.addNote(note.BrokenLinks.New("links", suchAs(n, "broken link", "broken links"), "file", strconv.Quote(brokenLinks[0])))
+	}
+	if n := len(misnamed); n > 0 {
+		p.leaveInput(note.MisnamedFiles.New("files", suchAs(n, "file whose path is not UTF-8", "files whose paths are not UTF-8"), "file", strconv.Quote(misnamed[0])))
+	}
+	if err := p.leaveOutOwnFiles(l, o); err != nil {
+		return nil, err
+	}
+	return l, o.Measure(ctx, l.files)
 }
 
-// earlierShape returns the columns that earlier jobs have found in Parquet or Arrow files.
-func (p *planner) earlierShape() (columns []*workpb.Column) {
-	if p.increment == nil {
-		return nil
+// suchAs counts things of which a note names the first.
+func suchAs(n int, one, many string) string {
+	if n == 1 {
+		return "1 " + one + ","
 	}
-	for _, c := range p.increment.Earlier.GetColumns() {
-		if !c.GetGuessed() && (format.Find(p.plan.GetColumns(), c.GetName()) != nil || !p.fromFolders(c.GetName())) {
-			columns = append(columns, &workpb.Column{Name: c.GetName(), Type: c.GetType(), Empty: c.GetEmpty()})
-		}
-	}
-	return columns
+	return strconv.Itoa(n) + " " + many + ", such as"
 }
 
-// inheritShape unites the columns of Parquet or Arrow files with those of earlier jobs, which come first.
-func (p *planner) inheritShape(ctx context.Context, earlier []*workpb.Column) error {
-	own := p.plan.GetColumns()
-	var united []*workpb.Column
-	for _, had := range earlier {
-		typ := had.GetType()
-		switch c := format.Find(own, had.GetName()); {
-		case c == nil, c.GetType() == typ, p.isUntyped(c):
-		case had.GetEmpty():
-			typ = c.GetType()
-		default:
-			both, err := p.queries.Unite(ctx, [][]*workpb.Column{{had}, {c}})
-			if err != nil {
-				return err
+// leaveOutOwnFiles removes the files of the output and the store. Each run would otherwise find new files there.
+func (p *planner) leaveOutOwnFiles(l *growingListing, o source.Options) error {
+	if to, listed := p.realSpec().GetSink().GetFiles(), len(l.files); to != nil {
+		if err := l.leaveOut(to.GetFolder(), "output folder", o); err != nil {
+			return err
+		}
+		isFirstRun := p.bookmark.GetBaseTag() == ""
+		if isFirstRun && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE && len(l.files) < listed {
+			return processor.Fatal("the output folder %s holds files of the input, which --overwrite would remove: "+
+				"name another folder, or delete them if they are earlier output", to.GetFolder())
+		}
+	}
+	for _, folder := range p.deps.OwnFolders {
+		if err := l.leaveOut(folder, "store", o); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (l *growingListing) leaveOut(folder, what string, o source.Options) (err error) {
+	if folder = location.Clean(folder); !location.IsAbs(folder) {
+		if folder, err = filepath.Abs(folder); err != nil {
+			return err
+		}
+	}
+	folder = o.RealPath(folder)
+	for _, in := range l.Folders {
+		if _, inside := location.Inside(folder, in.GetPath()); inside {
+			return processor.Fatal("the input in %s lies in the %s, so --incremental can't tell it from its own files: "+
+				"choose another %[2]s, or quote the pattern", in.GetPath(), what)
+		}
+	}
+	l.files = slices.DeleteFunc(l.files, func(f *workpb.Fragment) bool {
+		_, inside := location.Inside(folder, l.Path(f))
+		return inside
+	})
+	return nil
+}
+
+// isFinished reports whether a file is no longer being written. An object appears only when it is complete.
+func isFinished(f *workpb.Fragment) bool {
+	return source.IsObject(f) || time.Since(time.Unix(0, f.GetModifiedUnixNanos())).Abs() >= settleTime
+}
+
+// withoutUnfinishedArchives leaves out the files that are being compressed: they have just changed, and their
+// originals still exist. Once the original is gone, such a file is a renamed one.
+func (p *planner) withoutUnfinishedArchives(files []*workpb.Fragment) []*workpb.Fragment {
+	archives, waits := map[string]*workpb.Fragment{}, map[*workpb.Fragment]bool{}
+	for _, f := range files {
+		if _, original := jobspec.CompressionOf(f.GetPath()); original != f.GetPath() && !isFinished(f) {
+			archives[original] = f
+		}
+	}
+	for _, f := range files {
+		if archive := archives[f.GetPath()]; archive != nil {
+			if waits[archive] = true; len(waits) == 1 {
+				p.addNote(note.WaitingInput.New("what", archive.GetName()))
 			}
-			typ = both[0].GetType()
-		}
-		united = append(united, &workpb.Column{Name: had.GetName(), Type: typ})
-	}
-	for _, c := range own {
-		if format.Find(earlier, c.GetName()) == nil {
-			united = append(united, c)
 		}
 	}
-	if slices.EqualFunc(own, united, func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() }) {
-		return nil
-	}
-	p.plan.Columns, p.plan.Mixed = united, true
-	return p.checkUniqueNames(own)
-}
-
-// isUntyped reports whether the job's Parquet or Arrow files have a column only with the type of NULL.
-func (p *planner) isUntyped(c *workpb.Column) bool {
-	return format.Find(p.sniffed.Columns, c.GetName()).GetType() == sql.NoType
-}
-
-// inheritFolderType is inheritType for a guess from the names of folders: month=09 is text, so month=10 is too.
-func (p *planner) inheritFolderType(name, guess string) string {
-	if p.increment == nil {
-		return guess
-	}
-	return unitedType(cmp.Or(format.Find(p.increment.Earlier.GetColumns(), name).GetType(), guess), guess)
-}
-
-// unitedType returns a type for the values of two guessed types; the later one if there is none. Structs get
-// the fields of both.
-func unitedType(earlier, later string) string {
-	a, b := reader.ParseNested(earlier), reader.ParseNested(later)
-	if a.Kind == "" || a.Kind != b.Kind || a.Kind == "MAP" {
-		return cmp.Or(reader.Widen(earlier, later), later)
-	}
-	for i, label := range b.Labels {
-		if at := slices.Index(a.Labels, label); at >= 0 {
-			a.Types[at] = unitedType(a.Types[at], b.Types[i])
-		} else {
-			a.Labels, a.Types = append(a.Labels, label), append(a.Types, b.Types[i])
-		}
-	}
-	return a.String()
-}
-
-// reportColumns passes the undeclared columns on to the next job, and notes those whose type has changed.
-func (p *planner) reportColumns(ctx context.Context) error {
-	if p.increment == nil {
-		return nil
-	}
-	var guessed []*workpb.Column
-	for _, own := range p.columns {
-		ofShape := len(p.sniffed.Shapes) > 0 && slices.Contains(p.plan.GetColumns(), own)
-		if !own.GetGuessed() && !ofShape && !slices.Contains(p.folders, own) {
-			continue
-		}
-		c, earlier := proto.CloneOf(own), format.Find(p.increment.Earlier.GetColumns(), own.GetName())
-		c.Empty, c.Versions = earlier.GetEmpty(), ""
-		if detected := p.detected[own]; detected != nil {
-			c.Empty = detected.Empty
-		}
-		c.Empty = c.GetEmpty() && c.GetType() == "VARCHAR"
-		remedy := "--types"
-		if ofShape {
-			isNull := p.isUntyped(c) || earlier != nil && format.Find(p.sniffed.Columns, c.GetName()) == nil
-			c.Empty, remedy = isNull && (earlier == nil || earlier.GetEmpty()), "a CAST"
-		}
-		if guessed = append(guessed, c); earlier != nil && earlier.GetType() != c.GetType() {
-			p.source.Note(note.ChangedOnRead.New("column", c.GetName(),
-				"change", fmt.Sprintf("is %.200s now, and was %.200s in earlier runs (%s fixes a type)", c.GetType(), earlier.GetType(), remedy)))
-		}
-	}
-	if p.increment.Guessed == nil {
-		return nil
-	}
-	csv := p.plan.GetCsv()
-	if len(p.detected) == 0 { // no file has a line
-		csv = p.increment.Earlier.GetCsv()
-	}
-	return p.increment.Guessed(ctx, &workpb.Plan{Columns: guessed, Csv: csv})
+	return slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return waits[f] })
 }

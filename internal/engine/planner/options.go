@@ -35,6 +35,9 @@ func (p *planner) checkOptions() error {
 			shared = append(shared, f)
 		}
 	}
+	if p.knowsByValue() { // readValueSource has checked the source
+		return nil
+	}
 	return p.checkFormatOptions(given.GetSource(), shared...)
 }
 

@@ -30,7 +30,7 @@ func (p *planner) look(ctx context.Context) (err error) {
 		return nil
 	}
 	wanted := cmp.Or(p.spec.GetSink().GetFormat(), source.FormatCalled(files.GetExtension()))
-	if p.held, err = sink.In(p.deps.Roots, p.job).Look(ctx, wanted); err != nil {
+	if p.held, err = p.output.(sink.FileTarget).Look(ctx, wanted); err != nil {
 		return err
 	}
 	if p.held != nil {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
@@ -26,6 +27,7 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -57,12 +59,20 @@ type Deps struct {
 	Roots *roots.Roots
 	// Network has the addresses that may be reached; all when nil.
 	Network *network.Rules
+	// Store has the bookmarks.
+	Store store.Store
 	// Uploads are the files that the job's client has uploaded.
 	Uploads *uploads.Files
-	// Increment limits the source to the new files of an incremental run. It is nil for other jobs.
-	Increment *Increment
+	// OwnFolders hold this process's store. An incremental job leaves them out of its input.
+	OwnFolders []string
 	// Begin waits for the first records of an input that never ends.
 	Begin func(ctx context.Context, of *pb.JobSpec) (*Beginning, error)
+	// EarlierStream is stream.Earlier.
+	EarlierStream func(context.Context, store.Store, *bookmark.Draft, sink.Sink) (*workpb.Plan, error)
+	// DryRun means that a stream ends with the existing data, and that a webhook's requests are only printed.
+	DryRun bool
+	// DryRunOf is the incremental job whose commands this dry run prints, or nil. It decides which input is new.
+	DryRunOf *pb.JobSpec
 }
 
 // Beginning is the start of a stream's input.
@@ -87,14 +97,18 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 	}
 	p := &planner{
 		job: job, spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), planOnly: job.GetPlanOnly(), deps: deps, plan: &workpb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
-		source:    source.Options{Roots: deps.Roots, Uploads: deps.Uploads, Threads: deps.Threads},
-		described: map[*workpb.Table]*planner{}, increment: deps.Increment,
+		source:    source.Options{Roots: deps.Roots, Network: deps.Network, Uploads: deps.Uploads, Threads: deps.Threads},
+		described: map[*workpb.Table]*planner{},
 	}
 	p.source.Note = p.addNote
-	p.target = target.Staging(deps.Roots, deps.Network, job)
-	p.output = target.Of(deps.Roots, deps.Network, job)
-	p.folder, _ = p.target.(sink.FileTarget)
+	p.useOutputOf(job)
 	return p
+}
+
+func (p *planner) useOutputOf(job *workpb.JobContext) {
+	p.target = target.Staging(p.deps.Roots, p.deps.Network, job)
+	p.output = target.Of(p.deps.Roots, p.deps.Network, job)
+	p.folder, _ = p.target.(sink.FileTarget)
 }
 
 // addNote adds a note to the plan, once: a table may be listed twice.
@@ -120,8 +134,12 @@ func (p *planner) runOnce(ctx context.Context) (*workpb.Plan, error) {
 	if err := jobspec.UnknownPart(p.spec); err != nil {
 		return nil, processor.Unable("%v: this worker is older than its coordinator, so upgrade it", err)
 	}
-	if err := p.make(ctx); err != nil {
-		return nil, cmp.Or(context.Cause(ctx), failure(err))
+	err := p.make(ctx)
+	if errors.Is(err, errNothingNew) {
+		err = p.planNothing(ctx)
+	}
+	if err != nil {
+		return nil, cmp.Or(context.Cause(ctx), failure(sink.BookmarkFailure(p.plan.GetBookmark().GetMarker().GetId(), err)))
 	}
 	if ctx.Err() != nil { // an interrupted query may have been taken for an answer
 		return nil, context.Cause(ctx)
@@ -145,11 +163,11 @@ type planner struct {
 	widenings []*pb.Widening // of a job that has started again
 	planOnly  bool           // the job will not run
 	finished  []*pb.Note     // about the commits that finishCommits has finished
-	topics    bool           // the source is Kafka, though spec names a sample file
+	topics    bool           // the source is Kafka, though a stream's spec names a sample file
 	measured  []int64        // the sizes of results, in a job that is planned again
 	now       int64          // see clock; 0 until a query reads it
 	deps      Deps
-	increment *Increment // nil if this planner describes a table
+	increment *increment // nil unless this planner reads the source of an incremental job
 	plan      *workpb.Plan
 
 	source  source.Options
@@ -165,6 +183,9 @@ type planner struct {
 	knowsTables bool                       // queries has their columns
 	unparsed    error                      // the first error of tablesIn
 
+	bookmark     *bookmark.Draft // nil if the job has none, or if this planner describes a table
+	changedQuery bool            // the job differs from the earlier runs of its bookmark, and may
+
 	graph *graph // of the job's stages; nil if this planner describes a table
 
 	named     []*workpb.Table // the tables that the job's spec names
@@ -177,6 +198,7 @@ type planner struct {
 	folders   []*workpb.Column                  // that folders are named after
 	sample    int64                             // bytes; sampleBytes if 0
 	seen      bool                              // the sample is all of the source
+	messages  []fileStart                       // the sample of a job over topics
 	textFault error                             // why only programs can read the source's CSV
 
 	declaredFolders []*workpb.Column   // the folders' columns in source.types
@@ -275,20 +297,18 @@ func (p *planner) make(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	if err := p.finishCommits(ctx); err != nil {
-		return err
-	}
-	if err := p.findTables(ctx); err != nil {
-		return err
+	for _, step := range []func(context.Context) error{p.finishCommits, p.openBookmark, p.openIncrement, p.findTables, p.checkDefinition} {
+		if err := step(ctx); err != nil {
+			return err
+		}
 	}
 	if p.graph, err = newGraph(p.spec, p.tables, func(query string) ([]string, error) { return p.catalog.Reads(ctx, query) }); err != nil {
 		return err
 	}
 	if p.spec.GetFollow() != nil {
-		err := p.follow(ctx)
-		return cmp.Or(err, p.unparsed)
+		return p.follow(ctx)
 	}
-	if p.output != nil {
+	if p.output != nil && !p.deps.DryRun {
 		if err := p.output.Check(ctx); err != nil {
 			return p.adviseOnOutput(ctx, err)
 		}
@@ -296,21 +316,25 @@ func (p *planner) make(ctx context.Context) (err error) {
 	if err := p.look(ctx); err != nil {
 		return err
 	}
-	if err := p.readSource(ctx); err != nil {
+	if err := p.readInput(ctx); err != nil {
 		return err
 	}
 	b, err := p.build(ctx)
+	err = p.explainEmptyTopics(err)
 	if err == nil && p.holdsBack() {
 		err = errHeldBack
 	}
 	if err == nil {
-		err = cmp.Or(p.checkOptions(), b.checkJoinedCSV())
+		err = cmp.Or(p.checkOptions(), b.checkJoinedCSV(), b.draftCarried())
 	}
 	if err == nil {
 		err = b.sink(ctx)
 	}
 	if err == nil {
-		err = cmp.Or(p.unparsed, b.placeScans(ctx))
+		err = cmp.Or(p.unparsed, p.checkValueStage(), b.placeScans(ctx))
+	}
+	if err == nil {
+		err = p.draftBookmark(ctx)
 	}
 	if err == nil && p.target != nil && !p.planOnly { // last, so that a failed planning leaves nothing behind
 		p.plan.SinkMarker, err = p.target.Mark(ctx)
@@ -339,13 +363,17 @@ func (p *planner) reader() *source.Reader {
 
 // readSource lists and sniffs the source. A table is already listed.
 func (p *planner) readSource(ctx context.Context) (err error) {
+	if p.spec.GetSource().GetKafka() != nil {
+		return p.readTopics(ctx)
+	}
 	fragments := p.plan.GetFragments()
-	if fragments == nil && p.increment != nil {
-		fragments = p.increment.fragments()
+	if p.increment != nil && len(p.spec.GetSource().GetFiles()) > 0 {
+		fragments, err = p.newFiles(ctx)
 	} else if fragments == nil {
-		if fragments, err = source.ListNames(ctx, p.spec.GetSource(), p.source); err != nil {
-			return err
-		}
+		fragments, err = source.ListNames(ctx, p.spec.GetSource(), p.source)
+	}
+	if err != nil {
+		return err
 	}
 	if len(p.spec.GetSource().GetLists()) > 0 {
 		p.readLists(fragments)
@@ -359,12 +387,16 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 	return p.sniff(ctx)
 }
 
-// sniff finds the format of the plan's fragments, and the dialect and columns of CSV.
-func (p *planner) sniff(ctx context.Context) (err error) {
+func (p *planner) sniffOptions() source.Options {
 	options, stages := p.source, p.spec.GetStages()
 	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
 	options.AsLines, options.FlagTable = options.AsLines || source.TakesBytes(p.spec), p.flagTable()
-	if p.sniffed, err = source.Sniff(ctx, p.sourceToSniff(), p.plan.GetFragments(), options); err != nil {
+	return options
+}
+
+// sniff finds the format of the plan's fragments, and the dialect and columns of CSV.
+func (p *planner) sniff(ctx context.Context) (err error) {
+	if p.sniffed, err = source.Sniff(ctx, p.sourceToSniff(), p.plan.GetFragments(), p.sniffOptions()); err != nil {
 		return err
 	}
 	p.plan.Format, p.plan.Columns, p.plan.Documents = p.sniffed.Format, p.sniffed.Columns, p.sniffed.Documents
@@ -381,7 +413,11 @@ func (p *planner) placeOutputs(fragments []*workpb.Fragment) (err error) {
 		return nil
 	}
 	if p.spec.GetSink().GetFiles().GetName() != "" {
-		if p.plan.InputFolder, err = p.folder.NameAfter(fragments, p.increment.folders()...); err != nil {
+		var folders []string
+		if folder := p.increment.selected().GetDirFolder(); folder != "" {
+			folders = append(folders, folder)
+		}
+		if p.plan.InputFolder, err = p.folder.NameAfter(fragments, folders...); err != nil {
 			return err
 		}
 	}

@@ -45,10 +45,6 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if err != nil {
 		return b.queryError(s, b.explainRefusal(ctx, s.GetSql(), err))
 	}
-	if d.Truncates && b.increment != nil {
-		return processor.Fatal("the LIMIT may leave files unread, which --incremental would count as done: " +
-			"try the query without --incremental, or add ORDER BY for the top rows of each run")
-	}
 	b.traits = d.Traits
 	defer func() { b.traits = derive.Traits{} }()
 	if err := b.findReads(ctx, s.GetSql()); err != nil {
@@ -75,7 +71,10 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 		}
 		return b.addEndless(ctx, s, d)
 	}
-	b.last.merges = d.Kind == derive.PartialMerge
+	b.last.derived = d
+	if b.increment != nil {
+		return b.addIncremental(ctx, d)
+	}
 	return b.addDerived(ctx, d)
 }
 
@@ -267,7 +266,8 @@ func (b *builder) derive(ctx context.Context, query string, noPartials bool) (*d
 		return nil, err
 	}
 	table := b.flowTable()
-	table.Endless, table.NoPartials = b.spec.GetFollow() != nil, noPartials
+	table.Endless, table.Grows = b.spec.GetFollow() != nil, b.last.covers == newInput
+	table.NoPartials = noPartials && !table.Grows
 	return b.deps.Derived.Derive(ctx, b.queries, query, table)
 }
 

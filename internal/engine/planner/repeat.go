@@ -45,6 +45,9 @@ func (b *builder) addRepeat(ctx context.Context, n *node) error {
 	explain(stage, "the round ends here, and up to "+plural(int64(step.GetMaxRounds()), "round")+" run")
 	b.end()
 	b.last, n.output = n, result.output
+	if result.covers == allInput || n.until != nil && n.until.covers == allInput {
+		n.covers = allInput
+	}
 	b.stored[sqlname.Fold(n.storedName())] = stored{[]uint32{step.GetAfter()}, n.bytes}
 	return nil
 }
@@ -52,10 +55,7 @@ func (b *builder) addRepeat(ctx context.Context, n *node) error {
 // addUntil opens the stage of one batch that decides whether the rounds go on.
 func (b *builder) addUntil(ctx context.Context, n *node, after uint32) error {
 	if n.until == nil {
-		b.begin(&workpb.StagePlan{
-			Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE},
-			Reads: []*workpb.Read{{Stages: []uint32{after}, Mode: workpb.ReadMode_READ_MODE_ALL}},
-		}, records(n.columns))
+		b.begin(collecting(after), records(n.columns))
 		return nil
 	}
 	if err := b.addNode(ctx, n.until, nil); err != nil {

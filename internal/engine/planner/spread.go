@@ -34,7 +34,7 @@ const (
 func estimate(fragments []*workpb.Fragment) (bytes int64) {
 	for _, f := range fragments {
 		switch {
-		case f.GetPath() == "":
+		case f.Place() == "":
 			bytes += 8 * min(f.GetExtent(), 1<<40)
 		case f.GetUnit() == workpb.Unit_UNIT_ROWS || jobspec.Compresses(f.GetCompression()):
 			bytes += sql.Expansion * f.GetSizeBytes()
@@ -100,7 +100,9 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 	if b.deps.Force != nil {
 		partitions = forcedPartitions
 	}
-	measures := !lenient && !b.graph.repeats && b.deps.Force == nil // a forced plan must be the plan that runs
+	mayCarry := b.increment != nil && len(b.spec.GetStages()) > 1 // the bookmark's draft has the numbers of stages
+	isFixed := b.graph.repeats || mayCarry || b.deps.Force != nil // a forced plan must be the plan that runs
+	measures := !lenient && !isFixed
 	stages, reason, err = d.Spread(ctx, b.queries, tables, derive.Fleet{
 		Slots: slots, MemoryBytes: b.deps.SlotBytes, Partitions: partitions, Large: b.large(), Once: lenient, Force: b.deps.Force,
 		Measures: measures, Measured: b.measured[min(b.measures(), len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -76,6 +77,8 @@ type builder struct {
 	volatile []*workpb.SqlStep
 	// inRound means that the stages of an iteration are being added.
 	inRound bool
+	// carried describes the queries so far whose state an incremental job carries.
+	carried []*bookmarkpb.CarriedQuery
 }
 
 // adding is the user's stage whose steps are being added.
@@ -107,11 +110,16 @@ func (b *builder) isOneBatch() bool {
 	return len(b.stages) > 0 && lastOf(b.stages).GetCut().GetRule() == workpb.CutRule_CUT_RULE_ONE
 }
 
-// build adds the steps of all the user's stages.
-func (p *planner) build(ctx context.Context) (b *builder, err error) {
-	b = &builder{planner: p, flow: flow{format: source.StepFormat(p.plan.GetFormat()), columns: p.plan.GetColumns(), source: true}}
+func (p *planner) newBuilder() *builder {
+	b := &builder{planner: p, flow: flow{format: source.StepFormat(p.plan.GetFormat()), columns: p.plan.GetColumns(), source: true}}
 	b.stored, b.copies = map[string]stored{}, map[*workpb.StagePlan]string{}
 	b.last = p.graph.source
+	return b
+}
+
+// build adds the steps of all the user's stages.
+func (p *planner) build(ctx context.Context) (b *builder, err error) {
+	b = p.newBuilder()
 	if err := b.addNodes(ctx, p.graph.stages, nil); err != nil {
 		return nil, err
 	}

@@ -114,8 +114,9 @@ func (p *planner) chooseSource(ctx context.Context) error {
 		return nil
 	}
 	if p.increment != nil {
-		read = catalog.Named(read, p.increment.Table)
-		read[0].Files = &workpb.Plan{Fragments: p.increment.fragments()}
+		if read, err = p.growingTable(ctx, read); err != nil {
+			return err
+		}
 	}
 	if err := p.listTables(ctx, read); err != nil {
 		return err
@@ -189,6 +190,10 @@ func (p *planner) describeTable(ctx context.Context, t *workpb.Table) error {
 // job's defaults that can only be meant for other tables. Own are the table's own options.
 func (p *planner) useOptions(ctx context.Context, t *workpb.Table, own *pb.Source) (err error) {
 	src, fragments := proto.CloneOf(t.GetSource()), p.plan.GetFragments()
+	if len(fragments) == 0 { // an incremental job's files may still come
+		p.spec.Source = src
+		return nil
+	}
 	first := fragments[max(slices.IndexFunc(fragments, func(f *workpb.Fragment) bool { return f.GetSizeBytes() > 0 }), 0)]
 	shown := source.FormatCalled(first.GetPath())
 	if formats.Of(shown).HasColumns() && src.GetFormat() == p.defaults.GetFormat() {

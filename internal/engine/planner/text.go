@@ -38,6 +38,9 @@ type fileStart struct {
 
 // starts reads the sample: the starts of some files, in their order. Blank ones are left out.
 func (p *planner) starts(ctx context.Context) ([]fileStart, error) {
+	if len(p.plan.GetPartitions()) > 0 {
+		return p.messages, nil
+	}
 	fragments := p.plan.GetFragments()
 	most := source.SampleFiles
 	if total(fragments) <= sampleBytes && !p.assumesObjects() {
@@ -82,7 +85,11 @@ func (p *planner) readCSV(ctx context.Context) error {
 	for i, s := range starts {
 		samples[i] = s.Sample
 	}
-	files := &csvFiles{planner: p, given: given, starts: starts, table: reader.DetectCSV(samples, given)}
+	settled, err := p.withSectionsDialect(given)
+	if err != nil {
+		return err
+	}
+	files := &csvFiles{planner: p, given: given, starts: starts, table: reader.DetectCSV(samples, settled)}
 	if !files.table.Header && !given.HasHeader && p.assumesObjects() { // a batch can't tell a header from a record
 		p.source.OpenAll = true
 		return p.sniff(ctx)

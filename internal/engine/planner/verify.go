@@ -31,6 +31,9 @@ func Verify(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 		planned.Plan = proto.CloneOf(job.GetPlan())
 		planned.Plan.Stages = nil
 	}
+	if d := job.GetPlan().GetBookmark(); d != nil && (d.GetOwner() != job.GetUser() || d.GetName() != job.GetSpec().GetBookmark()) {
+		return Forged("it has another bookmark")
+	}
 	tables := sync.OnceValues(func() ([]*workpb.Table, error) { return tablesOf(ctx, job.GetSpec(), deps) })
 	return jobspec.Walk(planned.ProtoReflect(), func(_ protoreflect.FieldDescriptor, value any) error {
 		m, ok := value.(protoreflect.Message)
@@ -82,6 +85,10 @@ func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps 
 	case *workpb.CommitStep:
 		if !commits(spec) {
 			return Forged("it commits files")
+		}
+	case *workpb.SaveStep, *workpb.SavedTable:
+		if !spec.GetIncremental() {
+			return Forged("it has a bookmark")
 		}
 	case *workpb.StreamStep:
 		if spec.GetFollow() == nil {

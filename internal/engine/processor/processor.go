@@ -79,6 +79,21 @@ type Input struct {
 	Folder string
 	// Parts of the batch.
 	Parts []Part
+	// Values replace the content of the only part, if the planner has selected the records by value.
+	Values []Value
+}
+
+// Value is the input of one run of a program.
+type Value struct {
+	// File, Offset and Record are as in BadRecord.
+	File   string
+	Offset int64
+	Record []byte
+	// Whole, Columns and Number are the values of the placeholders {}, {name} and {#}.
+	Whole, Columns []string
+	Number         int64
+	// Fault says why the program can't be run for the record; usually empty.
+	Fault string
 }
 
 // Message is the same type as reader.Message, which explains it. Neither package may import the other.
@@ -86,6 +101,12 @@ type Message = struct {
 	Bytes    int
 	Position int64
 	Envelope string
+}
+
+// Fetched is consecutive messages of a partition.
+type Fetched struct {
+	Text     []byte
+	Messages []Message
 }
 
 // Part is a sequence of records: a split of a file, an output of an earlier stage, or the output of the
@@ -132,6 +153,9 @@ type Part struct {
 	Fields []string
 	// Messages delimit the records of the text, if it comes from a topic.
 	Messages []Message
+	// Fetch streams the text of Open with the bounds of its messages; nil unless the part is still in its topic.
+	// Envelope names the columns that Message.Envelope must have.
+	Fetch func(ctx context.Context, envelope []string) iter.Seq2[Fetched, error]
 	// Records streams the part as Arrow records. It is set for ARROW and PARQUET, and nil for text.
 	Records func(ctx context.Context) Records
 	// FromRow and ToRow are the rows [FromRow, ToRow) of a Parquet file, or of a file that is one record.

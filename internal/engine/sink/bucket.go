@@ -119,7 +119,7 @@ func (f *bucketFolder) Mark(ctx context.Context) (string, error) {
 	if _, err := f.propose(ctx, emptyName, ""); err != nil {
 		return "", err
 	}
-	return f.propose(ctx, markerName, strings.ToLower(rand.Text()))
+	return f.propose(ctx, markerName, strings.ToLower(rand.Text())+f.rivalSuffix())
 }
 
 // propose stages an object with a word, unless another process was first. It returns the word that is stored.
@@ -206,7 +206,7 @@ func (f *bucketFolder) List(ctx context.Context, files []*workpb.OutputFile) (*w
 	if err != nil {
 		return nil, err
 	}
-	return list, f.listRepair(ctx, f.walk, list)
+	return list, f.listReplaced(ctx, f.walk, list)
 }
 
 // checkFiles checks that every file is staged, has its size, and can have its name.

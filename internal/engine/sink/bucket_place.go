@@ -78,7 +78,7 @@ func (c *bucketCommit) apply(ctx context.Context) error {
 	}
 	verdict, err := c.read(ctx, c.verdictName(), maxWordBytes)
 	if errors.Is(err, fs.ErrNotExist) {
-		if err = c.copyFiles(ctx); err == nil && !removesMark(c.list) {
+		if err = c.copyFiles(ctx); err == nil && c.onlyAdds() {
 			err = c.markSuccess(ctx)
 		}
 		if err == nil {
@@ -90,7 +90,7 @@ func (c *bucketCommit) apply(ctx context.Context) error {
 	} else if verdict != keepVerdict {
 		return processor.Fatal("the commit to %s was taken back, because the job has ended or another job overwrites the folder", c.path)
 	}
-	if !removesMark(c.list) {
+	if c.onlyAdds() {
 		return c.checkMarker(ctx) // as in complete
 	}
 	if err := c.complete(ctx); err != nil {
@@ -105,6 +105,9 @@ func (c *bucketCommit) copyFiles(ctx context.Context) error {
 		if err := c.stopOtherJobs(ctx); err != nil {
 			return err
 		}
+	}
+	if err := c.prepare(ctx); err != nil {
+		return err
 	}
 	if err := c.prepareUndo(ctx, c.list); err != nil {
 		return err
@@ -121,8 +124,23 @@ func (c *bucketCommit) copyFiles(ctx context.Context) error {
 	if err := c.writeRecord(ctx, c.list); err != nil {
 		return err
 	}
-	return atOnce(ctx, c.list.GetFiles(), func(_ int, file *workpb.OutputFile) error { return c.copyOut(ctx, file) })
+	return atOnce(ctx, c.list.GetFiles(), func(_ int, file *workpb.OutputFile) error { return c.placeFile(ctx, file) })
 }
+
+// placeFile gives a staged file its name. A bookmark's commit may be finished hours later, so it deletes the staged
+// file at once: a repetition would bring back a file that a consumer has taken.
+func (c *bucketCommit) placeFile(ctx context.Context, file *workpb.OutputFile) error {
+	err := c.copyOut(ctx, file)
+	if c.draft == nil {
+		return err
+	} else if err != nil {
+		return missingIsNil(err)
+	}
+	return c.bucket.Delete(ctx, c.staged(file.GetAside()))
+}
+
+// onlyAdds reports whether the commit has no step after its verdict.
+func (c *bucketCommit) onlyAdds() bool { return c.draft == nil && !removesMark(c.list) }
 
 func removesMark(list *workpb.CommitList) bool {
 	return slices.ContainsFunc(list.GetRemove(), func(name []byte) bool { return string(name) == SuccessMark })

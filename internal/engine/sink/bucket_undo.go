@@ -144,7 +144,7 @@ func (f *bucketFolder) undo(ctx context.Context) error {
 // keep removes the previous files that a commit has left after its verdict.
 func (f *bucketFolder) keep(ctx context.Context) error {
 	commit, err := f.readRecord(ctx)
-	if err != nil || !removesMark(commit.list) {
+	if err != nil || commit.onlyAdds() {
 		return err
 	}
 	return commit.complete(ctx)

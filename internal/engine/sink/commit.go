@@ -6,41 +6,46 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// NewCommit makes the step for one phase of a commit.
-func NewCommit(to Target, step *workpb.CommitStep) processor.StepFunc {
-	if step.GetPhase() == workpb.CommitPhase_COMMIT_PHASE_PLACE {
-		return NewPlaceStep(to.Place)
+// ChangesTable names the read by which a commit gets the outputs of BookmarkDraft.change_stages.
+const ChangesTable = "bookmark"
+
+// placeStep calls place with the commit list that is its input.
+func placeStep(ctx context.Context, in processor.Input, place func(*workpb.CommitList) error) error {
+	list := &workpb.CommitList{}
+	err := each(ctx, in.Parts, func(from io.Reader) error {
+		text, err := io.ReadAll(from)
+		return errors.Join(err, proto.Unmarshal(text, list))
+	})
+	if err != nil {
+		return fmt.Errorf("read the commit plan: %w", err)
 	}
-	return func(ctx context.Context, _ *processor.Attempt, in processor.Input, out processor.Output) error {
-		return listStep(ctx, to, in, out)
-	}
+	return place(list)
 }
 
-// NewPlaceStep makes a step that calls place with the commit list that is its input.
-func NewPlaceStep(place func(context.Context, *workpb.CommitList) error) processor.StepFunc {
-	return func(ctx context.Context, _ *processor.Attempt, in processor.Input, _ processor.Output) error {
-		list := &workpb.CommitList{}
-		err := each(ctx, in.Parts, func(from io.Reader) error {
-			text, err := io.ReadAll(from)
-			return errors.Join(err, proto.Unmarshal(text, list))
+// bookmarkChanges reads ChangesTable, if the stage has it.
+func bookmarkChanges(ctx context.Context, a *processor.Attempt) (all []*workpb.BookmarkChange, err error) {
+	if at := slices.IndexFunc(a.Reads, func(r processor.Read) bool { return r.Table == ChangesTable }); at >= 0 {
+		err = each(ctx, a.Reads[at].Parts, func(from io.Reader) error {
+			changes, err := bookmark.ReadChanges(from)
+			all = append(all, changes...)
+			return err
 		})
-		if err != nil {
-			return fmt.Errorf("read the commit plan: %w", err)
-		}
-		return place(ctx, list)
 	}
+	return all, err
 }
 
 // listStep turns the winners' outputs into a commit list.
-func listStep(ctx context.Context, to Target, in processor.Input, out processor.Output) error {
+func listStep(ctx context.Context, to Target, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	var files []*workpb.OutputFile
 	err := each(ctx, in.Parts, func(from io.Reader) (err error) {
 		files, err = decode(from, files)
@@ -50,6 +55,9 @@ func listStep(ctx context.Context, to Target, in processor.Input, out processor.
 		return fmt.Errorf("read the list of output files: %w", err)
 	}
 	list, err := to.List(ctx, files)
+	if err == nil {
+		list.BookmarkChanges, err = bookmarkChanges(ctx, a)
+	}
 	if err != nil {
 		return err
 	}

@@ -97,12 +97,6 @@ func (f *Folder) finish(ctx context.Context, job string) (bool, error) {
 	if found, err := commit.find(); err == nil && commit.appears(found) { // such a commit writes no record
 		return false, f.forged(found)
 	}
-	if commit.delivers { // its run still needs the staging folder
-		if err := commit.deliver(ctx, list); err != nil && f.exists(staging) {
-			return false, err
-		}
-		return true, nil
-	}
 	if err := commit.place(ctx, list); err == nil || ctx.Err() != nil {
 		return err == nil, err
 	}
@@ -121,11 +115,7 @@ func (f *bucketFolder) finish(ctx context.Context, job string) (bool, error) {
 	if err != nil {
 		return false, missingIsNil(err)
 	}
-	if commit.delivers { // its run still needs the staging folder
-		err = commit.deliver(ctx, commit.list)
-	} else {
-		err = commit.place(ctx)
-	}
+	err = commit.place(ctx)
 	if isHopeless := errors.Is(err, fs.ErrNotExist) || errors.As(err, new(*processor.Failure)); isHopeless {
 		return false, other.Discard(ctx)
 	}

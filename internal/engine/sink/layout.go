@@ -54,21 +54,21 @@ type layout struct {
 	encoding    *workpb.EncodeStep // nil before the job is planned
 	columns     []*workpb.Column   // of the result; nil if they are unknown
 	timeZone    string
-	readable    *roots.Roots           // for looking at the folder
-	marker      string                 // see Target.Mark
-	partitionBy []string               // the columns that name subfolders
-	pattern     string                 // names files after their inputs; empty for numbered files
-	inputs      string                 // the common folder of all inputs, if there is a pattern
-	replaceable func(name string) bool // may be nil
+	readable    *roots.Roots // for looking at the folder
+	marker      string       // see Target.Mark
+	partitionBy []string     // the columns that name subfolders
+	pattern     string       // names files after their inputs; empty for numbered files
+	inputs      string       // the common folder of all inputs, if there is a pattern
 	repair      repair
-	delivers    bool // see Deliver
+	draft       *workpb.BookmarkDraft // nil without a bookmark
+	replaceable []string              // BookmarkDraft.replaceable_files, sorted
 }
 
 func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
 	files := job.GetSpec().GetSink().GetFiles()
 	name, ifExists := commitName(job.GetJobId(), job.GetRetry()), modeOf(job)
 	if job.GetSpec().GetFollow() != nil { // a job that replaces a stream continues under its name
-		name, ifExists = cmp.Or(job.GetWriter(), job.GetJobId()), appends
+		name, ifExists = WriterOf(job), appends
 	}
 	return layout{
 		path:        files.GetFolder(),
@@ -78,6 +78,8 @@ func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
 		columns:     job.GetPlan().GetResultColumns(),
 		timeZone:    job.GetSpec().GetTimeZone(),
 		readable:    r,
+		draft:       job.GetPlan().GetBookmark(),
+		replaceable: slices.Sorted(slices.Values(job.GetPlan().GetBookmark().GetReplaceableFiles())),
 		job:         name,
 		extension:   extensionOf(job.GetPlan()),
 		marker:      job.GetPlan().GetSinkMarker(),
@@ -103,15 +105,13 @@ func partitionsOf(job *workpb.JobContext) []string {
 	return job.GetPlan().GetFileEncoding().GetPartitionBy()
 }
 
-// AllowReplacing implements FileTarget.
-func (f *layout) AllowReplacing(allowed func(name string) bool) { f.replaceable = allowed }
-
 // mayReplace reports whether an output file may take the place of a previous file with its name.
 func (f *layout) mayReplace(name string) bool {
 	if f.pattern == "" {
 		return false
 	}
-	return f.mode == overwrites || f.replaceable != nil && f.replaceable(name)
+	_, isListed := slices.BinarySearch(f.replaceable, name)
+	return f.mode == overwrites || isListed
 }
 
 // hidden returns the staging folder's name.
@@ -120,6 +120,9 @@ func (f *layout) hidden() string { return stagingPrefix + f.job }
 // receipt returns the name of an empty file that tells this job's success mark from another job's. It is ""
 // if the output files do that: their names have the job's ID, or are new to a shared folder.
 func (f *layout) receipt(list *workpb.CommitList) string {
+	if f.draft != nil {
+		return markerFile(f.draft.GetMarker())
+	}
 	filesTell := f.mode.shares() || len(list.GetFiles()) > 0 && f.pattern == ""
 	if forRetry := f.repair.mayFollow && f.retryNeedsReceipt(int64(len(list.GetFiles()))); filesTell && !forRetry {
 		return ""
@@ -171,7 +174,7 @@ func (f *layout) names(files []*workpb.OutputFile) (map[string]bool, error) {
 
 // partName returns the name of file i of n. The names sort in order.
 func (f *layout) partName(i, n int) string {
-	return fmt.Sprintf("part-%s-%0*d%s%s", f.job, max(5, len(strconv.Itoa(n-1))), i, f.repairSuffix(n), f.extension)
+	return fmt.Sprintf("part-%s-%0*d%s%s", cmp.Or(f.draft.GetMarker().GetTag(), f.job), max(5, len(strconv.Itoa(n-1))), i, f.repairSuffix(n), f.extension)
 }
 
 // cleared returns the subfolders whose previous files the commit removes, in order. "" is the whole folder.

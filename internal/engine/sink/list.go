@@ -61,7 +61,7 @@ func (f *Folder) List(ctx context.Context, files []*workpb.OutputFile) (*workpb.
 			list.Remove = append(list.Remove, []byte(name))
 		}
 	}
-	return list, f.listRepair(ctx, f.walk, list)
+	return list, f.listReplaced(ctx, f.walk, list)
 }
 
 // checkFree fails if an entry of a shared folder is in the way of a file that is still staged.

@@ -20,7 +20,7 @@ func (f *layout) Look(ctx context.Context, wanted pb.Format) (held *source.Held,
 	if f.mode == appends && f.pattern != "" { // the subfolders may hold anything, such as the backup of a Delta table
 		err = source.CheckUnmanaged(ctx, f.readable, f.path)
 	} else {
-		held, err = source.Survey{Roots: f.readable, Folder: f.path, Adds: f.mode.shares() && f.pattern == "", Format: wanted, Replaced: f.repair.mayRemove}.Look(ctx)
+		held, err = source.Survey{Roots: f.readable, Folder: f.path, Adds: f.mode.shares() && f.pattern == "", Format: wanted, Replaced: f.isReplaced}.Look(ctx)
 	}
 	if errors.As(err, new(*roots.Outside)) { // the first write says so, with advice
 		return nil, nil

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -83,7 +84,7 @@ func checkName(name, input string) error {
 	switch {
 	case name == ".", !filepath.IsLocal(name):
 		why = "is not below the output folder"
-	case strings.HasPrefix(first, SuccessMark), strings.HasPrefix(first, stagingPrefix):
+	case strings.HasPrefix(first, SuccessMark), strings.HasPrefix(first, stagingPrefix), strings.HasPrefix(first, source.BookmarkPrefix):
 		why = "is a name that Millrace reserves"
 	}
 	for part := range strings.SplitSeq(name, "/") {

@@ -57,6 +57,9 @@ func (f *Folder) apply(ctx context.Context, staging string, list *workpb.CommitL
 	if f.appears(staging) {
 		return f.appear(ctx, staging, list)
 	}
+	if err := f.prepare(ctx, staging, list); err != nil {
+		return err
+	}
 	if err := f.writeRecord(staging, list); err != nil {
 		return fmt.Errorf("prepare the commit: %w", err)
 	}
@@ -134,7 +137,7 @@ func (f *Folder) previous(list *workpb.CommitList) (inTheWay, rest []string) {
 		}
 	}
 	for _, file := range list.GetFiles() {
-		if f.mayReplace(file.GetName()) && !f.delivers { // a delivery needs no backup
+		if f.mayReplace(file.GetName()) {
 			inTheWay = append(inTheWay, file.GetName())
 		}
 	}
@@ -253,7 +256,7 @@ func (f *Folder) checkPlaced(ctx context.Context, staging, to string, list *work
 	for _, file := range list.GetFiles() {
 		path := filepath.Join(to, file.GetName())
 		if info, err := f.roots.Stat(path); err != nil || info.Size() != file.GetBytes() {
-			if f.delivers && f.exists(staging) && !f.isStaged(staging, file) { // a reader has taken it
+			if f.draft != nil && f.exists(staging) && !f.isStaged(staging, file) { // a reader has taken it
 				continue
 			}
 			return processor.InputGone("the output file %s that worker %s wrote is gone from %s", file.GetName(), file.GetWorker(), f.path)

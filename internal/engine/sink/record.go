@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -25,12 +26,13 @@ const maxRecordBytes = 1 << 30
 // record describes a commit that has begun to change its folder. It lies in the staging folder, where it stops
 // readers. With it, any process can finish or undo the commit.
 type record struct {
-	Mode      mode
-	Marker    string
-	Pattern   string
-	Retriable bool
-	Delivers  bool
-	List      []byte // an encoded CommitList
+	Mode        mode
+	Marker      string
+	Pattern     string
+	Retriable   bool
+	Bookmark    string // its marker
+	Replaceable []string
+	List        []byte // an encoded CommitList
 }
 
 func (f *layout) encodeRecord(list *workpb.CommitList) ([]byte, error) {
@@ -38,7 +40,7 @@ func (f *layout) encodeRecord(list *workpb.CommitList) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return json.Marshal(record{f.mode, f.marker, f.pattern, f.repair.mayFollow, f.delivers, encoded})
+	return json.Marshal(record{f.mode, f.marker, f.pattern, f.repair.mayFollow, bookmark.FormatMarker(f.draft.GetMarker()), f.replaceable, encoded})
 }
 
 // decodeRecord returns the layout and the list of this job's commit. It refuses names that fail isInside, and
@@ -65,9 +67,11 @@ func (f *layout) decodeRecord(text []byte, isInside func(string) bool) (layout, 
 			return layout{}, nil, f.forged(string(name))
 		}
 	}
-	return layout{
-		path: f.path, job: f.job, mode: r.Mode, marker: r.Marker, pattern: r.Pattern, repair: repair{mayFollow: r.Retriable}, delivers: r.Delivers,
-	}, list, nil
+	l := layout{path: f.path, job: f.job, mode: r.Mode, marker: r.Marker, pattern: r.Pattern, repair: repair{mayFollow: r.Retriable}, replaceable: r.Replaceable}
+	if m := bookmark.ParseMarker(r.Bookmark); m != nil {
+		l.draft = &workpb.BookmarkDraft{Marker: m}
+	}
+	return l, list, nil
 }
 
 func (f *Folder) writeRecord(staging string, list *workpb.CommitList) error {

@@ -35,12 +35,15 @@ func (r repair) knows(commit string) bool {
 }
 
 func repairOf(job *workpb.JobContext) repair {
+	if job.GetSpec().GetIncremental() { // its retry is a further commit of its bookmark
+		return repair{}
+	}
 	r := repair{
 		id: job.GetJobId(), files: map[string]int64{}, replaces: job.GetRepair() == workpb.Repair_REPAIR_REPLACE,
 		mayFollow: job.GetRetriable() && job.GetRepair() != workpb.Repair_REPAIR_ADD, submitted: job.GetSubmittedUnixNanos(),
 	}
 	for _, c := range job.GetCommits() {
-		r.files[commitName(cmp.Or(c.GetJobId(), r.id), c.GetRetry())] = c.GetFiles()
+		r.files[commitName(r.id, c.GetRetry())] = c.GetFiles()
 	}
 	return r
 }
@@ -56,7 +59,8 @@ func commitName(id string, retry uint32) string {
 // modeOf returns a job's mode. A retry shares its folder, because other jobs may have added to it since.
 func modeOf(job *workpb.JobContext) mode {
 	m := mode(job.GetSpec().GetSink().GetFiles().GetIfExists())
-	if job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED && !m.shares() {
+	addsByDefault := job.GetSpec().GetIncremental() && m == needsEmpty
+	if addsByDefault || job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED && !m.shares() {
 		return appends
 	}
 	return m

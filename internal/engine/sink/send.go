@@ -16,6 +16,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/note"
 )
@@ -39,12 +40,28 @@ type Receiver interface {
 type sendMark struct {
 	Records int64  `json:"records"`
 	Digest  []byte `json:"sha256"`
+	// Bookmark is the marker of the commit that is sent. All sends of a bookmark share one mark.
+	Bookmark string `json:"bookmark,omitempty"`
+}
+
+// MarkersInMark returns the marker that a send has left in its mark, if any.
+func MarkersInMark(mark []byte) (found Markers, err error) {
+	var m sendMark
+	if len(mark) > 0 {
+		err = json.Unmarshal(mark, &m)
+	}
+	if marker := bookmark.ParseMarker(m.Bookmark); marker != nil {
+		found.All = append(found.All, marker)
+	}
+	return found, err
 }
 
 // sender is one attempt to send a job's result.
 type sender struct {
 	to      Receiver
 	attempt *processor.Attempt
+	all     int64    // the result's records, for messages
+	marker  string   // see sendMark.Bookmark
 	sent    sendMark // the last committed mark
 
 	records int64     // read so far
@@ -56,23 +73,42 @@ type sender struct {
 // Send commits a job's result in order, from the sink's last mark on, and closes the sink. It may be repeated
 // after a stop at any point or after its success, and fences any attempt that still runs.
 func Send(ctx context.Context, to Receiver, a *processor.Attempt, in processor.Input) error {
-	defer to.Close()
-	s := &sender{to: to, attempt: a, digest: sha256.New()}
+	s := &sender{to: to, attempt: a, all: a.Reads[0].Records}
+	return s.send(ctx, "", func() error {
+		for _, part := range in.Parts {
+			if err := s.addPart(ctx, part); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// send is Send for the records that addAll adds. Previous is the bookmark's marker before this send.
+func (s *sender) send(ctx context.Context, previous string, addAll func() error) error {
+	s.digest = sha256.New()
+	defer s.to.Close()
 	defer s.epoch.Release()
 	// A dead letter would be lost with a failed attempt, whose mark has passed the record.
-	to.OnReject(func(bad *processor.BadRecord) error {
+	s.to.OnReject(func(bad *processor.BadRecord) error {
 		return processor.Fatal("the record %.100s was refused: %s", bad.Record, bad.Reason)
 	})
 	limited, cancel := context.WithTimeout(ctx, fenceTime)
 	defer cancel()
-	mark, err := to.Fence(limited)
+	mark, err := s.to.Fence(limited)
 	if err == nil && len(mark) > 0 {
 		err = json.Unmarshal(mark, &s.sent)
 	}
 	if err != nil {
 		return s.stopped(err, "an unknown number")
 	}
-	switch err := s.run(ctx, in.Parts); {
+	if s.sent.Bookmark != s.marker {
+		if s.sent.Bookmark != previous {
+			return bookmark.ErrMovedOn
+		}
+		s.sent = sendMark{Bookmark: previous}
+	}
+	switch err := s.run(ctx, addAll); {
 	case errors.Is(err, errOtherResult):
 		return processor.Fatal("%d records of this job were sent before, but its result was computed again and differs, "+
 			"so the rest can't follow: run it as a new job, which sends all records", s.sent.Records)
@@ -90,14 +126,16 @@ func (s *sender) stopped(err error, sent string) error {
 	if failure, is := errors.AsType[*processor.Failure](err); is {
 		class = failure.Class
 	}
-	return processor.FailWith(class, note.PartlySent.New("reason", err.Error(), "sent", sent, "all", strconv.FormatInt(s.attempt.Reads[0].Records, 10)))
+	kind := note.PartlySent
+	if s.marker != "" {
+		kind = note.UnfinishedSend
+	}
+	return processor.FailWith(class, kind.New("reason", err.Error(), "sent", sent, "all", strconv.FormatInt(s.all, 10)))
 }
 
-func (s *sender) run(ctx context.Context, parts []processor.Part) error {
-	for _, part := range parts {
-		if err := s.addPart(ctx, part); err != nil {
-			return err
-		}
+func (s *sender) run(ctx context.Context, addAll func() error) error {
+	if err := addAll(); err != nil {
+		return err
 	}
 	if s.records < s.sent.Records {
 		return errOtherResult
@@ -189,18 +227,18 @@ func (s *sender) isFull() bool {
 	return s.bytes >= epochBytes || s.records-s.sent.Records >= s.to.EpochRecords()
 }
 
-// commit commits the epoch, unless it is empty.
+// commit commits the epoch, unless it would leave the mark as it is.
 func (s *sender) commit(ctx context.Context) error {
-	if s.records == s.sent.Records || ctx.Err() != nil {
+	if s.records == s.sent.Records && s.sent.Bookmark == s.marker || ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
-	next := sendMark{Records: s.records, Digest: s.digest.Sum(nil)}
-	mark, _ := json.Marshal(next) // it has only a number and bytes
+	next := sendMark{Records: s.records, Digest: s.digest.Sum(nil), Bookmark: s.marker}
+	mark, _ := json.Marshal(next) // it has only plain values
 	if err := s.to.Commit(ctx, &s.epoch, mark); err != nil {
 		return err
 	}
 	s.epoch.Release()
 	s.sent, s.bytes = next, 0
-	s.attempt.Status(fmt.Sprintf("sent %d of %d records", next.Records, s.attempt.Reads[0].Records))
+	s.attempt.Status(fmt.Sprintf("sent %d of %d records", next.Records, s.all))
 	return nil
 }

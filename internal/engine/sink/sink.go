@@ -58,9 +58,6 @@ type FileTarget interface {
 	FinishCommits(ctx context.Context) (jobs []string, err error)
 	// CheckInputs fails if the commit could remove an input file.
 	CheckInputs(inputs []*workpb.Fragment) error
-	// AllowReplacing lets a job that appends replace some existing files, in List and in Place. The names are
-	// relative to the folder.
-	AllowReplacing(allowed func(name string) bool)
 }
 
 // In returns a job's output folder, below a worker's roots. It touches no file. It uses the job's ID, retry

@@ -50,7 +50,7 @@ func (f *Folder) Mark(context.Context) (string, error) {
 		return "", f.unusable("can't be used", err)
 	}
 	staging, beside := f.stagingPaths()
-	if _, err := f.roots.Stat(f.path); errors.Is(err, fs.ErrNotExist) && !f.mode.shares() {
+	if _, err := f.roots.Stat(f.path); errors.Is(err, fs.ErrNotExist) && !f.mode.shares() && f.draft == nil {
 		staging = beside
 	}
 	if marker, err := f.readMarker(staging); err == nil {
@@ -59,7 +59,7 @@ func (f *Folder) Mark(context.Context) (string, error) {
 	if err := cmp.Or(f.roots.MkdirAll(staging), f.checkOwn(staging)); err != nil {
 		return "", f.unusable("can't be made", err)
 	}
-	own := strings.ToLower(rand.Text())
+	own := strings.ToLower(rand.Text()) + f.rivalSuffix()
 	for _, name := range []string{freshName, displacedName, removedName, filepath.Join(own, own)} {
 		if err := f.roots.MkdirAll(filepath.Join(staging, name)); err != nil {
 			return "", f.unusable("can't be made", err)

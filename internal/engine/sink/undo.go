@@ -42,7 +42,7 @@ func (f *Folder) takeBack(staging string, list *workpb.CommitList) error {
 		added = append(added, receipt)
 	}
 	for _, file := range list.GetFiles() {
-		if lacksBackup := f.delivers && f.pattern != ""; !lacksBackup && !f.isStaged(staging, file) {
+		if !f.isStaged(staging, file) {
 			added = append(added, file.GetName())
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"strings"
 
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -12,6 +13,9 @@ import (
 // verifyList checks a commit list, which another worker may have made. The list may add only files with this
 // job's names, and may remove only what the job overwrites.
 func (f *layout) verifyList(list *workpb.CommitList) error {
+	if m := f.draft.GetMarker(); f.draft != nil && bookmark.ParseMarker(bookmark.FormatMarker(m)) == nil {
+		return f.forged(markerFile(m))
+	}
 	for i, file := range list.GetFiles() {
 		if staged := file.GetAside(); !isPlainName(staged) {
 			return f.forged(staged)
@@ -24,7 +28,7 @@ func (f *layout) verifyList(list *workpb.CommitList) error {
 	}
 	cleared := f.inPartitionsOf(list.GetFiles())
 	for _, raw := range list.GetRemove() {
-		if !f.repair.mayRemove(string(raw)) && !f.mayRemove(string(raw), cleared) {
+		if !f.isReplaced(string(raw)) && !f.mayRemove(string(raw), cleared) {
 			return f.forged(string(raw))
 		}
 	}

@@ -55,10 +55,10 @@ func (r *Reader) expectedBytes(s *workpb.Split) byteRange {
 	switch size := f.GetSizeBytes(); {
 	case r.hasCodec() && f.GetUnit() == workpb.Unit_UNIT_ROWS && size > mostBlock:
 	case f.GetUnit().IsBytes() && !r.numbered(f): // the margins hold the records at both cuts
-		return byteRange{max(s.GetFrom()-leastBlock, 0), min(s.GetTo()+leastBlock, size)}
+		return byteRange{max(skipped(f)+s.GetFrom()-leastBlock, 0), skipped(f) + min(s.GetTo()+leastBlock, size)}
 	case f.GetNumbered() && size > mostBlock: // a batch may stop early, and all must ask the Spool for the same blocks
 	case f.GetNumbered(), s.GetTo() >= f.GetExtent():
-		return byteRange{0, size}
+		return byteRange{storedEnd(f) - size, storedEnd(f)}
 	}
 	return byteRange{}
 }

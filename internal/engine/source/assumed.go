@@ -40,7 +40,7 @@ func (s *sniffer) peekAll() error {
 	if s.options.OpenAll || s.source.GetUnionByName() || !slices.ContainsFunc(s.fragments, IsObject) {
 		return s.options.ForEach(s.ctx, s.fragments, s.peek)
 	}
-	if err := s.options.measureAll(s.ctx, s.fragments); err != nil { // sizes decide about the sample
+	if err := s.options.Measure(s.ctx, s.fragments); err != nil { // sizes decide about the sample
 		return err
 	}
 	sample := Spread(s.fragments, SampleFiles)
@@ -57,6 +57,8 @@ func (s *sniffer) peekAll() error {
 		f := s.fragments[i]
 		switch kind := s.kindOf(f); {
 		case slices.Contains(sample, i):
+		case skipped(f) > 0:
+			return s.peek(i)
 		case IsObject(f) && hasContent(f) && usual[kind] != pb.Compression_COMPRESSION_UNSPECIFIED:
 			f.Assumed, f.Compression, s.traits[i].format = true, usual[kind], kind.format
 		default:

@@ -119,18 +119,18 @@ func (r *Reader) MayLocate(splits []*workpb.Split) bool {
 	return true
 }
 
-// Locate finds a record of a batch: by its offset in a text file, and otherwise by its index.
+// Locate finds a record of a batch: by its offset in a text file or a partition, and otherwise by its index.
 func (r *Reader) Locate(ctx context.Context, splits []*workpb.Split, mark processor.Mark) (Located, error) {
 	var before Located
 	for i, s := range splits {
 		f, from, to := s.GetSource(), int64(0), int64(0)
-		if !f.GetUnit().IsBytes() {
+		if !f.GetUnit().IsBytes() && !inTopic(s) {
 			records := min(s.GetTo(), f.GetRecords()) - s.GetFrom()
 			if mark.Index < records {
 				from, to = s.GetFrom()+mark.Index, s.GetFrom()+mark.Index+1
 			}
 			mark.Index -= records
-		} else if f.GetPath() == mark.File {
+		} else if f.Place() == mark.File {
 			var err error
 			if from, to, err = r.locateText(ctx, s, mark.Offset); err != nil {
 				return before, err
@@ -150,6 +150,9 @@ var ErrNoPosition = errors.New("the batch can't end at this record")
 
 // locateText returns the positions of the record at an offset of a split's file.
 func (r *Reader) locateText(ctx context.Context, s *workpb.Split, offset int64) (from, to int64, err error) {
+	if inTopic(s) {
+		return r.locateMessage(ctx, s, offset)
+	}
 	errFound := errors.New("found")
 	numbered, index := r.numbered(s.GetSource()), s.GetFrom()
 	from, to = -1, s.GetTo()
@@ -158,7 +161,7 @@ func (r *Reader) locateText(ctx context.Context, s *workpb.Split, offset int64) 
 		textBytes = int(r.input.MaxRecordBytes)
 	}
 	err = r.eachText(ctx, s, textBytes, func(record Record) error {
-		at := record.Offset
+		at := record.Offset - skipped(s.GetSource())
 		if numbered || index == s.GetFrom() {
 			at = index
 		}

@@ -16,6 +16,8 @@ import (
 const (
 	// SuccessMark is a file that each commit writes after its last change.
 	SuccessMark = "_SUCCESS"
+	// BookmarkPrefix begins the name of the empty file by which a folder names a bookmark.
+	BookmarkPrefix = "_bookmark-"
 	// StagingPrefix and a job's ID name the job's staging folder.
 	StagingPrefix = "_millrace-"
 	// A local staging folder's name gets ClosedSuffix when its commit is finished, and UndoneSuffix before that is undone.

@@ -34,6 +34,8 @@ func (r *Reader) Each(ctx context.Context, splits []*workpb.Split, most int, f f
 		case r.input.Format == pb.Format_FORMAT_FILES: // the content stays in its file
 			object := format.RowText(pathAndSize(splits[i].GetSource()), 0)
 			err = f(Record{part.Name, 0, object[:min(len(object), most)], int64(len(object))})
+		case inTopic(splits[i]):
+			err = r.eachMessage(ctx, splits[i], most, f)
 		case undivided:
 			err = r.eachFile(ctx, splits[i], most, f)
 		case part.Open == nil:

@@ -57,6 +57,9 @@ func encoded(src *pb.Source) bool {
 	return from != nil || err != nil
 }
 
+// Decodes reports whether the reader converts text to UTF-8, so that its offsets are not those of the files.
+func (r *Reader) Decodes() bool { return encoded(r.source) }
+
 // KnowsEncoding reports whether text in the named encoding can be read.
 func KnowsEncoding(name string) bool {
 	_, err := encodingOf(name)

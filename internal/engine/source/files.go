@@ -30,7 +30,7 @@ var withContent, withoutContent = format.SchemaOf(fileColumns()), format.SchemaO
 
 // sniffFiles is Sniff for the format files. It opens no file.
 func sniffFiles(ctx context.Context, fragments []*workpb.Fragment, o Options) (*Sniffed, error) {
-	err := o.measureAll(ctx, fragments)
+	err := o.Measure(ctx, fragments)
 	for _, f := range fragments {
 		f.Unit, f.Extent, f.Records, f.Compression = workpb.Unit_UNIT_ROWS, 1, 1, pb.Compression_COMPRESSION_NONE
 	}

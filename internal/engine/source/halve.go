@@ -77,8 +77,10 @@ func (r *Reader) places(ctx context.Context, splits []*workpb.Split, f func(plac
 		byBytes, last := part.Open != nil && part.Name != "" && !r.numbered(s.GetSource()), s.GetTo()-1-s.GetFrom()
 		err := r.spans(ctx, s, part, func(offset, size int64) error {
 			at := min(index-before, last) // the last position of a numbered file stands for all further records
-			if byBytes && at > 0 {
-				at = offset - s.GetFrom()
+			if inTopic(s) && at > 0 {
+				at = offset - part.Offset
+			} else if byBytes && at > 0 {
+				at = offset - skipped(s.GetSource()) - s.GetFrom()
 			}
 			index++
 			return cmp.Or(ctx.Err(), f(place{index - 1, start + at, index-1 == before, part.Name, offset, offset + size}))
@@ -90,7 +92,7 @@ func (r *Reader) places(ctx context.Context, splits []*workpb.Split, f func(plac
 	return nil
 }
 
-// spans calls f with the offset and size of each record of a split. Rows have the size 0.
+// spans calls f with the offset and size of each record of a split. Rows and messages have the size 0.
 func (r *Reader) spans(ctx context.Context, s *workpb.Split, part processor.Part, f func(offset, size int64) error) error {
 	end := min(s.GetTo(), s.GetSource().GetRecords()) // of the rows or inline records
 	switch undivided, err := r.undivided(ctx, s); {
@@ -98,6 +100,8 @@ func (r *Reader) spans(ctx context.Context, s *workpb.Split, part processor.Part
 		return err
 	case undivided:
 		return f(0, math.MaxInt64)
+	case inTopic(s):
+		return r.eachMessage(ctx, s, 0, func(record Record) error { return f(record.Offset, 0) })
 	case !s.GetSource().GetUnit().IsBytes():
 	case part.Open != nil:
 		return r.eachText(ctx, s, 0, func(record Record) error { return f(record.Offset, record.Size) })

@@ -30,7 +30,7 @@ func (r *Reader) indexText(ctx context.Context, f *workpb.Fragment, n int64) err
 		return err
 	}
 	defer in.Close()
-	f.Cuts = nil
+	f.Cuts, at = nil, at-skipped(f)
 	for records := newRecordReader(r.dialect, in); ; {
 		size, err := records.skip(n)
 		if at += size; err == io.EOF {

@@ -36,11 +36,11 @@ func List(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragment, e
 	if err != nil {
 		return nil, err
 	}
-	return list, o.measureAll(ctx, list)
+	return list, o.Measure(ctx, list)
 }
 
-// measureAll gives sizes and times to the fragments that lack them.
-func (o Options) measureAll(ctx context.Context, list []*workpb.Fragment) error {
+// Measure gives sizes and times to the fragments that lack them.
+func (o Options) Measure(ctx context.Context, list []*workpb.Fragment) error {
 	return o.each(ctx, len(list), func(i int) error {
 		if list[i].GetExtent() > 0 {
 			return nil
@@ -60,14 +60,14 @@ func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragme
 	case r.GetTo()-r.GetFrom() < 0:
 		return nil, Problemf("range: it ends at %d, before its start %d", r.GetTo(), r.GetFrom())
 	case r != nil:
-		return inlineFragment(r.GetTo() - r.GetFrom()), nil
+		return InlineFragment(r.GetTo() - r.GetFrom()), nil
 	case len(src.GetLists()) > 0:
-		return inlineFragment(jobspec.Combinations(src)), nil
+		return InlineFragment(jobspec.Combinations(src)), nil
 	case len(records) > 0:
 		if i := slices.IndexFunc(records, func(r string) bool { return strings.Contains(r, "\n") }); i >= 0 {
 			return nil, Problemf("records: record %d holds a newline: each is one line", i+1)
 		}
-		return inlineFragment(int64(len(records))), nil
+		return InlineFragment(int64(len(records))), nil
 	case src.GetStdin():
 		return nil, Problemf("-: standard input reaches workers as a file only")
 	case o.uploaded() && !slices.ContainsFunc(src.GetFiles(), location.IsURL):
@@ -78,7 +78,8 @@ func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*workpb.Fragme
 	return listCommitted(ctx, src, o)
 }
 
-func inlineFragment(records int64) []*workpb.Fragment {
+// InlineFragment returns the only fragment of records that lie in no file.
+func InlineFragment(records int64) []*workpb.Fragment {
 	return []*workpb.Fragment{{Unit: workpb.Unit_UNIT_RECORDS, Extent: max(records, 1), Records: records, Compression: pb.Compression_COMPRESSION_NONE}}
 }
 

@@ -62,10 +62,10 @@ func (r *Reader) openNumbered(ctx context.Context, s *workpb.Split) (_ io.ReadCl
 	in = io.MultiReader(bytes.NewReader(start[head:]), in)
 	from, to := span(s)
 	if from == 0 && to == math.MaxInt64 {
-		return format.Text{Reader: in, Closer: content, Start: int64(head)}, nil
+		return format.Text{Reader: in, Closer: content, Start: int64(head) + skipped(f)}, nil
 	}
 	records := newRecordReader(r.dialect, cancellable{ctx, in})
-	skipped, err := records.skip(from)
+	passed, err := records.skip(from)
 	if err != nil && err != io.EOF {
 		return nil, err
 	}
@@ -77,7 +77,7 @@ func (r *Reader) openNumbered(ctx context.Context, s *workpb.Split) (_ io.ReadCl
 		from += n
 		return text, err
 	}
-	return format.Text{Reader: &pieces{next: next}, Closer: content, Start: int64(head) + skipped}, nil
+	return format.Text{Reader: &pieces{next: next}, Closer: content, Start: int64(head) + skipped(f) + passed}, nil
 }
 
 // pieces reads the texts that next returns, until it returns an error and no text.

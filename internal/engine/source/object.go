@@ -101,7 +101,7 @@ func remoteOf(f *workpb.Fragment, o Options) (r remote, err error) {
 	if atOrigin(f, o.Roots) {
 		r.bucket, r.object = o.Roots.Origin(), originFile(f)
 	} else {
-		r.object = bucket.Object{Size: f.GetSizeBytes(), Version: f.GetVersion()}
+		r.object = bucket.Object{Size: storedEnd(f), Version: f.GetVersion()}
 		r.bucket, r.object.Key, err = o.Roots.Bucket(f.GetPath())
 	}
 	if f.GetNumbered() || o.again {

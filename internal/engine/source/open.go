@@ -54,10 +54,13 @@ func verify(file File, f *workpb.Fragment) error {
 		return openError(f, err)
 	}
 	if info.Size() != f.GetSizeBytes() || info.ModTime().UnixNano() != f.GetModifiedUnixNanos() {
-		return gone(f, "has changed since it was planned")
+		return Changed(f)
 	}
 	return nil
 }
+
+// Changed returns the failure for a file that is no longer as it was listed.
+func Changed(f *workpb.Fragment) error { return gone(f, "has changed since it was planned") }
 
 // Current returns a copy of a fragment with the size, time and version that its file has now.
 func Current(ctx context.Context, f *workpb.Fragment, in *roots.Roots) (*workpb.Fragment, error) {
@@ -117,6 +120,9 @@ func openCompressed(ctx context.Context, f *workpb.Fragment, o Options) (*decomp
 		err = d.failed(err) // before Close, because it checks the file
 		d.Close()
 		return nil, err
+	}
+	if skipped(f) > 0 && jobspec.Compresses(f.GetCompression()) {
+		d.in = skipping(d.in, f.GetSection())
 	}
 	return d, nil
 }

@@ -70,6 +70,9 @@ func (r *Reader) Parts(splits []*workpb.Split) []processor.Part {
 }
 
 func (r *Reader) part(s *workpb.Split) processor.Part {
+	if inTopic(s) {
+		return r.topicPart(s)
+	}
 	f := s.GetSource()
 	p := processor.Part{
 		Name: f.GetPath(), Given: f.GetName(), Folders: Folders(r.source, f), Offset: s.GetFrom(), Bytes: splitBytes(s),
@@ -111,7 +114,8 @@ func (r *Reader) part(s *workpb.Split) processor.Part {
 		}
 		if p.Whole {
 			p.All = r.withHead(s)
-			p.Plain = p.File != nil && !p.Compressed && !encoded(r.source)
+			asStored := !p.Compressed && !encoded(r.source) && f.GetSection() == nil
+			p.Plain = p.File != nil && asStored
 		}
 	}
 	return p
@@ -134,9 +138,9 @@ func splitBytes(s *workpb.Split) int64 {
 	f := s.GetSource()
 	n := s.GetTo() - s.GetFrom()
 	switch {
-	case f.GetUnit() == workpb.Unit_UNIT_RECORDS:
+	case f.GetUnit() == workpb.Unit_UNIT_RECORDS && !inTopic(s):
 		return 8 * n
-	case (f.GetNumbered() || f.GetUnit() == workpb.Unit_UNIT_ROWS) && f.GetExtent() > 0: // the splits of a file add up to its size
+	case (f.GetNumbered() || !f.GetUnit().IsBytes()) && f.GetExtent() > 0: // the splits of a file add up to its size
 		before := func(at int64) int64 { return int64(float64(f.GetSizeBytes()) * (float64(at) / float64(f.GetExtent()))) }
 		return before(s.GetTo()) - before(s.GetFrom())
 	}

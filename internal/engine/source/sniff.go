@@ -75,6 +75,9 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 	}
 	for _, f := range fragments {
 		f.Whole = f.Whole || f.Compression != pb.Compression_COMPRESSION_NONE || encoded(src) || s.Documents
+		if formats.Of(s.Format).Binary() { // such a file is also read by its path, and must not grow
+			f.Section = nil
+		}
 	}
 	if s.Format == pb.Format_FORMAT_LINES {
 		s.Columns = format.LineColumns()
@@ -183,6 +186,8 @@ func (s *sniffer) guess(f *workpb.Fragment, t *traits, head []byte) (err error) 
 	case t.format == pb.Format_FORMAT_JSON:
 	case needsColumns:
 		t.format = pb.Format_FORMAT_CSV
+	case s.options.EarlierFormat == pb.Format_FORMAT_CSV, s.options.EarlierFormat == pb.Format_FORMAT_LINES:
+		t.format = s.options.EarlierFormat
 	default:
 		t.guessed = true
 	}
@@ -284,6 +289,7 @@ func (s *sniffer) open(f *workpb.Fragment) (File, error) {
 // start sets a file's compression, and returns size bytes of its content, decompressed. Unless raw is
 // set, they are in UTF-8. They may be in the buffer.
 func (s *sniffer) start(f *workpb.Fragment, buffer []byte, size int64, raw bool) ([]byte, error) {
+	f = fromStart(f) // a section's first record may look like another format; its compression is known
 	file, err := s.open(f)
 	if err != nil {
 		return nil, err

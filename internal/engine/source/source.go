@@ -17,6 +17,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/uploads"
@@ -32,6 +33,8 @@ type File = roots.File
 type Options struct {
 	// Roots list and open the files; nil allows all.
 	Roots *roots.Roots
+	// Network has the brokers that may be reached; all when nil.
+	Network *network.Rules
 	// Uploads are the files that the job's client has uploaded. If any of them are input, they
 	// replace the local files of Roots.
 	Uploads *uploads.Files
@@ -52,6 +55,8 @@ type Options struct {
 	AnyText bool
 	// AsLines keeps Sniff from guessing that a text has a header or JSON documents.
 	AsLines bool
+	// EarlierFormat is the format of earlier runs. It replaces Sniff's guess between CSV and lines.
+	EarlierFormat pb.Format
 	// OpenAll keeps Sniff from assuming that objects are like the sampled ones.
 	OpenAll bool
 	// FlagTable is the table that the flags in notes must name; empty if plain flags will do.
@@ -128,14 +133,28 @@ func atOrigin(f *workpb.Fragment, in *roots.Roots) bool {
 
 // originFile returns the planned version of such a file.
 func originFile(f *workpb.Fragment) bucket.Object {
-	return bucket.Object{Key: f.GetPath(), Size: f.GetSizeBytes(), Version: VersionOf(f), Modified: time.Unix(0, f.GetModifiedUnixNanos())}
+	file := bucket.Object{Key: f.GetPath(), Size: storedEnd(f), Version: VersionOf(f), Modified: time.Unix(0, f.GetModifiedUnixNanos())}
+	if f.GetSection() != nil { // a version that is one number lets the file grow
+		file.Version = fmt.Sprint(f.GetSection().GetEnds())
+	}
+	return file
 }
 
 // open opens a fragment's file. The context must last until the file is closed.
 func (o Options) open(ctx context.Context, f *workpb.Fragment) (File, error) {
-	switch {
-	case o.opened != nil:
+	if o.opened != nil {
 		return o.opened, nil
+	}
+	file, err := o.openStored(ctx, f)
+	if err == nil && f.GetSection() != nil && !jobspec.Compresses(f.GetCompression()) {
+		file = sectionFile{file, f}
+	}
+	return file, err
+}
+
+// openStored is open, but ignores a section.
+func (o Options) openStored(ctx context.Context, f *workpb.Fragment) (File, error) {
+	switch {
 	case o.isRemote(f):
 		return openObject(ctx, f, o)
 	case o.uploaded():
@@ -188,10 +207,14 @@ func MaxRecordBytes(src *pb.Source) int64 {
 // ForEach calls f with the index of each fragment, as each does. Objects get many threads, whatever the
 // number of cores.
 func (o Options) ForEach(ctx context.Context, fragments []*workpb.Fragment, f func(i int) error) error {
+	return o.withThreadsFor(fragments).each(ctx, len(fragments), f)
+}
+
+func (o Options) withThreadsFor(fragments []*workpb.Fragment) Options {
 	if slices.ContainsFunc(fragments, o.isRemote) {
 		o.Threads = bucket.Requests
 	}
-	return o.each(ctx, len(fragments), f)
+	return o
 }
 
 // each calls f for 0 to n-1 on several threads. It stops after an error, and returns that of the

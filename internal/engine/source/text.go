@@ -113,7 +113,7 @@ func (r *Reader) openText(ctx context.Context, s *workpb.Split) (io.ReadCloser, 
 		t.Close()
 		return nil, err
 	}
-	return format.Text{Reader: t, Closer: t, Start: t.at + r.options.Shift}, nil
+	return format.Text{Reader: t, Closer: t, Start: t.at + skipped(f) + r.options.Shift}, nil
 }
 
 // seek moves to the first record that starts at from or after it.

@@ -46,7 +46,8 @@ func hidden(name string) bool { return strings.HasPrefix(name, ".") || strings.H
 
 // isOurs reports whether a hidden name is one that Millrace writes beside its results.
 func isOurs(name string) bool {
-	return strings.HasPrefix(name, SuccessMark) || strings.HasPrefix(name[1:], "millrace-") || strings.HasPrefix(name, "_progress-")
+	isMark := strings.HasPrefix(name, SuccessMark) || strings.HasPrefix(name, BookmarkPrefix)
+	return isMark || strings.HasPrefix(name[1:], "millrace-") || strings.HasPrefix(name, "_progress-")
 }
 
 // metaCharacters have a meaning in patterns.

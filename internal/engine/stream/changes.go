@@ -8,16 +8,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/stream/keyed"
-	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // In a stream of changes, a group is pending from its change until its result is made. That happens after each
-// epoch. With follow.until, it happens once: when the group's window closes, or when the input ends.
-// Checkpoints record the pending groups, so that an interrupted run loses none.
-
-// defers reports whether pending groups wait for the end of the input.
-func (k *keeper) defers() bool { return jobspec.StreamEnds(k.job.GetSpec().GetFollow()) }
+// epoch. In a dry run, it happens once: when the group's window closes, or when the input ends.
+// Checkpoints record the pending groups, so that a retry loses none.
 
 // finalizePending makes the results of the pending groups.
 func (l *lease) finalizePending() error {

@@ -3,7 +3,6 @@
 package stream_test
 
 import (
-	"fmt"
 	"maps"
 	"math/rand/v2"
 	"testing"
@@ -12,12 +11,13 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// With follow.until, each run writes each changed group once, whatever the epochs and the faults.
-func TestOneRowPerGroupAndRun(t *testing.T) {
+// A dry run writes each group once, whatever the epochs and the faults.
+func TestOneRowPerGroupInADryRun(t *testing.T) {
 	longtest.Skip(t)
 	queries := []string{
 		"SELECT key, count(*) AS n FROM input GROUP BY key",
@@ -25,34 +25,24 @@ func TestOneRowPerGroupAndRun(t *testing.T) {
 		"SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key",
 		"SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, len(list(key)) AS n FROM input GROUP BY t, key",
 	}
-	follow := &pb.Follow{Until: pb.Until_UNTIL_NOW, Results: pb.Results_RESULTS_CHANGES, Latency: durationpb.New(time.Millisecond), Idle: durationpb.New(time.Hour)}
+	follow := &pb.Follow{Results: pb.Results_RESULTS_CHANGES, Latency: durationpb.New(time.Millisecond), Idle: durationpb.New(time.Hour)}
 	for seed := range longtest.Size[uint64](1, 4) {
 		r, kind := rand.New(rand.NewPCG(seed, 9)), seed%4
 		from, to := &turns{log: random(r, 0), ends: true}, &table{random: r, fails: 0.3}
 		from.fragments["a"] = []record{{1_500_000_000, "only in the first epoch"}}
-		var before map[row]int
-		var checkpoint []byte
-		for run, writer := range []string{"", "0", "0"} {
-			if run == 1 {
-				from.fragments["z"] = []record{{1_600_000_000, "a"}}
-			}
-			p := newPlayer(t, &workpb.JobContext{JobId: fmt.Sprint(run), Writer: writer}, queries[kind], follow, from, from.log, to)
-			for p.checkpoint, to.rows = checkpoint, nil; !p.ended; {
-				p.lease()
-			}
-			totals := map[row]int{}
-			for group, n := range from.counts() {
-				totals[[]row{{Key: group.Key}, {}, group, group}[kind]] += n
-			}
-			want, got := maps.Clone(totals), map[row]int{}
-			maps.DeleteFunc(want, func(group row, n int) bool { return before[group] == n })
-			for _, written := range to.rows {
-				got[row{T: written.T, Key: written.Key}] = written.N
-			}
-			if len(to.rows) != len(want) || !maps.Equal(got, want) {
-				t.Fatalf("seed %d, run %d: got %v, want %v", seed, run, to.rows, want)
-			}
-			before, checkpoint = totals, p.checkpoint
+		p := newPlayer(t, &workpb.JobContext{JobId: "job"}, queries[kind], follow, from, from.log, to, func(d *stream.Deps) { d.DryRun = true })
+		for !p.ended {
+			p.lease()
+		}
+		want, got := map[row]int{}, map[row]int{}
+		for group, n := range from.counts() {
+			want[[]row{{Key: group.Key}, {}, group, group}[kind]] += n
+		}
+		for _, written := range to.rows {
+			got[row{T: written.T, Key: written.Key}] = written.N
+		}
+		if len(to.rows) != len(want) || !maps.Equal(got, want) {
+			t.Fatalf("seed %d: got %v, want %v", seed, to.rows, want)
 		}
 	}
 }

@@ -35,8 +35,13 @@ type progress struct {
 	Positions sources.Positions
 	// Missing holds the Unix time since which each deleted file is gone. Marks omit it.
 	Missing map[string]int64 `json:",omitempty"`
-	// Fingerprints recognize the content of the files. Marks omit them.
-	Fingerprints map[string]sources.Fingerprint `json:",omitempty"`
+	// Known describes the files that have positions.
+	sources.Known
+	// Commits counts the sink's commits, and Bookmark is the ID of the bookmark that the last one belongs to.
+	Commits  uint64
+	Bookmark string `json:",omitempty"`
+	// HasState means that a replay is needed from a checkpoint to a later mark.
+	HasState bool `json:",omitempty"`
 	// Clock holds the watermarks of the fragments that are not idle. Marks omit it.
 	Clock *clock.Clock `json:",omitempty"`
 	// Tables describe the snapshots that a checkpoint holds. Marks omit them.
@@ -112,12 +117,9 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 		return nil
 	}
 	k.missing = from.head.Missing
-	for fragment, f := range from.head.Fingerprints {
-		k.buffer.SetFingerprint(fragment, f)
-	}
-	same := from.head.Spec == k.specDigest()
-	restarts := k.plan.Since != nil && !(same && k.resumable)                         // a repeated run ignores --since
-	if k.first && (from.head.Plan != k.Plan && !same || from.head.Over || restarts) { // the replaced job's state is of no use
+	fits := from.head.Plan == k.Plan || from.head.Spec == k.specDigest()
+	restarts := k.plan.Since != nil && k.prepares() // a stream that only continues ignores --since
+	if k.first && (!fits || restarts) {             // the earlier job's state is of no use
 		k.Sink, k.old = from.head.Sink, from.head
 		return nil
 	}
@@ -234,7 +236,7 @@ func (k *keeper) beginSave(ctx context.Context, to io.Writer) (frozen, error) {
 		return nil, err
 	}
 	k.forgetDeleted(time.Now())
-	k.Name, k.Clock, k.Missing, k.Fingerprints = rand.Text(), k.clock, k.missing, k.buffer.Fingerprints()
+	k.Name, k.Clock, k.Missing, k.Known = rand.Text(), k.clock, k.missing, k.buffer.Known(k.Positions)
 	k.Tables = k.tables.snapshots
 	line, err := json.Marshal(&k.progress)
 	if err != nil {

@@ -54,7 +54,7 @@ func (c *crewed) Run(ctx context.Context, a *processor.Attempt, in processor.Inp
 	if err != nil {
 		return err
 	}
-	k, err := c.resume(ctx, a, in)
+	k, err := c.resume(ctx, a, in.Parts[0].Open)
 	if err != nil {
 		return err
 	}

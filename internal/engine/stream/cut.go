@@ -1,7 +1,6 @@
 package stream
 
 import (
-	"cmp"
 	"maps"
 	"slices"
 	"time"
@@ -11,9 +10,9 @@ import (
 )
 
 // spreads reports whether a stream is cut into small slices for many executors. Plain SQL is cheaper in
-// large epochs on the keeper's slot, and whole files can't be sent.
+// large epochs on the keeper's slot.
 func spreads(plan *workpb.StreamStep) bool {
-	return !plan.GetWholeFiles() && slices.ContainsFunc(plan.GetRows(), func(s *workpb.Step) bool {
+	return slices.ContainsFunc(plan.GetRows(), func(s *workpb.Step) bool {
 		return s.GetSql() == nil && s.GetRead() == nil && s.GetEncode() == nil
 	})
 }
@@ -36,11 +35,6 @@ func (k *keeper) nextSlice(behind bool) (bytes int64, interval time.Duration) {
 	return k.pace.Most(), k.pace.Interval()
 }
 
-// withinBatchBytes limits a slice's size to the job's batch.bytes, if that is set.
-func (k *keeper) withinBatchBytes(size int64) int64 {
-	return min(size, cmp.Or(k.job.GetSpec().GetBatch().GetBytes(), size))
-}
-
 // nextCut returns when the next slice is due, and its largest size. The time is zero if no record waits.
 func (k *keeper) nextCut(now time.Time) (due time.Time, most int64) {
 	size, since, ended, _ := k.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
@@ -49,7 +43,6 @@ func (k *keeper) nextCut(now time.Time) (due time.Time, most int64) {
 	}
 	due = since.Add(k.delay)
 	most, interval := k.nextSlice(now.Sub(due) > k.pace.Ceiling)
-	most = k.withinBatchBytes(most)
 	if full := size >= most || ended && k.delay == 0; !full {
 		due = due.Add(interval)
 	}
@@ -62,7 +55,7 @@ func (k *keeper) nextCut(now time.Time) (due time.Time, most int64) {
 // feed cuts the slices that are due, while executors have room. It returns when the next is due, or zero
 // if that depends on news.
 func (l *lease) feed(now time.Time) time.Time {
-	enlarged := l.withinBatchBytes(l.enlargedSlice())
+	enlarged := l.enlargedSlice()
 	for l.crew.dispatch(now) && !l.halted() {
 		due, most := l.nextCut(now)
 		if !due.Equal(now) {

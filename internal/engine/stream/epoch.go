@@ -31,9 +31,6 @@ func (e *execution) consume() error {
 	if err := e.checkFolders(); err != nil {
 		return err
 	}
-	if e.plan.GetWholeFiles() {
-		return e.processFiles(e.pieces)
-	}
 	if steps := e.plan.GetRows(); len(steps) > 0 && steps[0].GetCommand() != nil {
 		return e.processByHeader(e.pieces)
 	}
@@ -156,7 +153,7 @@ func (e *execution) run(pieces []sources.Piece) (err error) {
 	if e.plan.GetWindow() != nil {
 		err = e.timed(pieces)
 	} else {
-		err = chain.Run(e.ctx, e.a, e.rows, e.input(pieces), e.bounded(&e.made))
+		err = chain.Run(e.ctx, e.a, e.rows, e.input(pieces), &e.made)
 	}
 	if err != nil || len(e.partial) == 0 {
 		return err
@@ -184,7 +181,7 @@ func (e *execution) timed(pieces []sources.Piece) error {
 	}
 	for _, pieces := range fragments {
 		var made sink.Results
-		if err := chain.Run(e.ctx, &attempt, e.rows, e.input(pieces), e.bounded(&made)); err != nil {
+		if err := chain.Run(e.ctx, &attempt, e.rows, e.input(pieces), &made); err != nil {
 			made.Release()
 			return err
 		}
@@ -253,10 +250,6 @@ func split(batches []arrow.RecordBatch, rows int64) (first, rest []arrow.RecordB
 func (e *execution) input(pieces []sources.Piece) processor.Input {
 	in := e.text
 	for _, p := range pieces {
-		if p.File != nil {
-			in.Parts = append(in.Parts, e.filePart(p))
-			continue
-		}
 		if len(p.Ends) > 0 {
 			in.Parts = append(in.Parts, messagePart(p, e.job.GetSpec().GetSource()))
 			continue
@@ -378,7 +371,7 @@ func (l *lease) keep(rows []arrow.RecordBatch) error {
 	if err := l.kept.settle(l.ctx); err != nil {
 		return err
 	}
-	if l.defers() {
+	if l.dryRun {
 		return nil
 	}
 	return l.finalizePending()

@@ -23,7 +23,7 @@ var largeRows int64 = 100_000
 // looksUp reports whether each epoch looks up the partials of some keys.
 func (k *keeper) looksUp() bool {
 	hasKeys := k.plan.GetCombine() != nil && k.plan.GetKeys() > 0
-	return hasKeys && k.plan.GetChanges() && !k.defers()
+	return hasKeys && k.plan.GetChanges()
 }
 
 // keyedBytes is the size of the keyed state of all streams in this process.

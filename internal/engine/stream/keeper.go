@@ -1,6 +1,7 @@
 package stream
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -19,7 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/pace"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
-	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -62,6 +63,9 @@ type keeper struct {
 	distinct  []chain.Link // the steps after a DISTINCT
 	postponed *postponed   // by the last lease; may be nil
 
+	draft *workpb.BookmarkDraft // nil without a bookmark
+	store store.Store
+
 	marks   markEncoder
 	moved   sources.Positions // of the fragments that were read since the last end
 	missing map[string]int64  // see progress.Missing
@@ -72,8 +76,8 @@ type keeper struct {
 	every        time.Duration // the usual length of a lease
 	queued       end           // the last end that a replay has queued
 	ahead        *mark         // the sink's, if the state must catch up with it; otherwise nil
-	resumable    bool          // a later job continues when the input has ended
-	first        bool          // this is the job's first lease
+	dryRun       bool          // see Deps.DryRun
+	first        bool          // the keeper began in the job's first lease
 	old          *progress     // of the replaced job, if its state can't be reused
 }
 
@@ -85,8 +89,9 @@ func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
 	k := &keeper{
 		progress: progress{
 			Job: job.GetJobId(), Plan: stateDigest(plan), Window: digest(&workpb.Window{Of: plan.GetWindow().GetOf(), NowUnixMicros: plan.GetWindow().GetNowUnixMicros()}),
-			Positions: sources.Positions{}, Ended: clock.Never, Since: clock.Never,
+			Positions: sources.Positions{}, Ended: clock.Never, Since: clock.Never, HasState: len(plan.GetKept()) > 0,
 		},
+		draft:     job.GetPlan().GetBookmark(),
 		stateless: &stateless{plan: plan, job: job},
 		buffer:    sources.NewBuffer(), moved: sources.Positions{}, delay: job.GetSpec().GetDelay().AsDuration(),
 		clock:  clock.New(durationOr(follow.GetLate(), DefaultLate), durationOr(follow.GetIdle(), DefaultIdle)),
@@ -97,7 +102,7 @@ func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
 	k.slices = pace.Slices{Target: k.pace.Ceiling, First: firstSliceBytes(plan)}
 	k.crew.queue.Speculate, k.crew.queue.Lanes = job.GetSpec().GetSpeculate(), lanes(plan, job)
 	k.crew.executors[k.crew.queue.Join(true)] = k.own
-	k.clock.Patient = follow.GetIdle() == nil && !jobspec.StreamEnds(follow)
+	k.clock.Patient = follow.GetIdle() == nil
 	maps.Copy(k.Positions, plan.GetStart())
 	if plan.Since != nil {
 		k.Since = clock.Micros(plan.GetSince())
@@ -117,16 +122,20 @@ func durationOr(given *durationpb.Duration, otherwise time.Duration) time.Durati
 
 // read begins to read the input.
 func (k *keeper) read(input sources.Source) {
-	if spreads(k.plan) || k.job.GetSpec().GetBatch().GetBytes() > 0 {
+	if spreads(k.plan) {
 		k.buffer.Dialect = k.dialect
 	}
-	text := sources.Text{Dialect: *k.dialect, WholeFiles: k.plan.GetWholeFiles(), Envelope: envelopeColumns(k.plan)}
+	text := sources.Text{Dialect: *k.dialect, Envelope: envelopeColumns(k.plan)}
 	if text.Header {
 		text.Columns = format.NamesOf(k.job.GetPlan().GetColumns())
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	k.stop, k.done, k.began = stop, make(chan struct{}), time.Now()
-	from := maps.Clone(k.Positions)
+	from, known := maps.Clone(k.Positions), k.Known
+	if k.ahead != nil {
+		known = k.ahead.Known
+	}
+	k.buffer.Recall(known)
 	go func() {
 		defer close(k.done)
 		k.buffer.End(input.Run(ctx, text, from, k.buffer))
@@ -184,29 +193,48 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 	return l
 }
 
-// run works until the next checkpoint is due, and writes that.
-func (l *lease) run(out io.Writer) (ended bool, err error) {
+// run works from one checkpoint until the next is due, and writes that.
+func (l *lease) run(from opener, out io.Writer) (ended bool, err error) {
 	defer l.results.Release()
-	if err = l.reportPostponed(); err == nil {
-		err = l.catchUp()
+	published := l.beginPublishing(from)
+	if l.a.Position == 1 || l.tables.unpublished { // no replay from an earlier checkpoint gives the next results
+		err, l.tables.unpublished = published(), false
 	}
-	if err == nil && l.ahead == nil && !l.prepares() {
-		if err = l.takeOver(); err == nil && !l.tables.unsaved {
-			ended, err = l.follow()
-		}
+	if err == nil {
+		ended, err = l.process()
 	}
-	if err != nil {
+	switch err = cmp.Or(err, published()); {
+	case err != nil:
 		return false, err
-	}
-	if !ended && l.holdsResultsUp() {
+	case !ended && l.holdsResultsUp():
 		return false, l.saveWhileFollowing(out)
+	case ended && l.draft != nil:
+		err = l.saveLast(out)
+	default:
+		err = l.save(l.ctx, out)
 	}
-	err = l.save(l.ctx, out)
 	if files, is := l.sink.(sink.FileTarget); is {
 		l.a.Delivered(files.Written())
 	}
 	return ended, err
 }
+
+// process catches up with the sink, and then follows the input.
+func (l *lease) process() (ended bool, err error) {
+	if err = l.reportPostponed(); err == nil {
+		err = l.catchUp()
+	}
+	if err != nil || l.ahead != nil || l.prepares() {
+		return false, err
+	}
+	if err = l.takeOver(); err != nil || l.savesFirst() {
+		return false, err
+	}
+	return l.follow()
+}
+
+// savesFirst reports whether new records must wait for a checkpoint. A bookmark needs the job's start and types.
+func (l *lease) savesFirst() bool { return l.tables.unsaved || l.draft != nil && l.a.Position == 0 }
 
 // gathers reports whether results wait for the next checkpoint, because each commit makes a file.
 func (k *keeper) gathers() bool {
@@ -278,43 +306,18 @@ func (l *lease) closeWindows() error {
 	return l.commit()
 }
 
-// finish commits the remaining results when the input has ended. If a later job continues,
-// the input only counts as idle: windows that were open when the reading began stay open, because
-// their last records may be unread.
+// finish commits the remaining results when the input has ended.
 func (l *lease) finish() error {
 	if err := l.commitPending(); err != nil {
 		return err
-	}
-	windowed := l.plan.GetWindow() != nil
-	if windowed && l.resumable {
-		l.clock.Update(nil, l.began)
-		return l.closeWindows()
 	}
 	if l.kept == nil || l.plan.GetChanges() {
 		return nil
 	}
 	l.Over = true
-	if l.kept.rows == 0 && l.job.GetWriter() != "" { // no record came after the replaced job
-		return nil
-	}
-	if !windowed {
-		return l.commitAll()
-	}
-	if l.webhook != nil {
+	if l.plan.GetWindow() != nil && l.webhook != nil {
 		return l.endEach(math.MaxInt64, true)
 	}
-	last, found, err := l.kept.start(l.ctx, "max", math.MaxInt64)
-	if err != nil {
-		return err
-	}
-	if found { // A job that replaces this one must not write these windows again.
-		l.Ended = clock.Micros(last + 1)
-	}
-	return l.commitAll()
-}
-
-// commitAll commits the results of all kept groups.
-func (l *lease) commitAll() error {
 	if err := l.finalize(l.kept.all(l.ctx)); err != nil {
 		return err
 	}
@@ -346,6 +349,7 @@ func (l *lease) commit() (err error) {
 }
 
 func (k *keeper) write(ctx context.Context, results *sink.Results) error {
+	k.Commits, k.Bookmark = k.Commits+1, k.draft.GetMarker().GetId()
 	mark, err := k.marked()
 	if err != nil {
 		return err

@@ -40,7 +40,8 @@ type mark struct {
 // marked encodes the mark for the next commit.
 func (k *keeper) marked() ([]byte, error) {
 	m := mark{progress: k.progress, By: k.job.GetJobId(), Ends: k.ends, After: k.since, Pending: k.kept != nil && k.kept.pending}
-	m.Name, m.Clock, m.Missing, m.Fingerprints, m.Tables, m.Sink = "", nil, nil, nil, nil, nil
+	m.Name, m.Clock, m.Missing, m.Tables, m.Sink = "", nil, nil, nil, nil
+	m.Known = k.buffer.Known(k.Positions)
 	return k.marks.encode(m)
 }
 
@@ -67,10 +68,11 @@ const smallMark = 16 << 10
 // changes since. Idle files are only in the base, which sinks don't rewrite.
 type markEncoder struct {
 	base      []byte
-	sum       uint32            // of the base
-	epoch     uint64            // of the base
-	positions sources.Positions // of the base
-	written   int               // bytes of all heads since the base
+	sum       uint32                       // of the base
+	epoch     uint64                       // of the base
+	positions sources.Positions            // of the base
+	files     map[string]sources.KnownFile // of the base
+	written   int                          // bytes of all heads since the base
 }
 
 // encode starts a new base when the heads have cost as much as the base did.
@@ -85,19 +87,13 @@ func (e *markEncoder) encode(m mark) ([]byte, error) {
 		*e = markEncoder{}
 		return addChecksum(whole, 0), err
 	}
-	*e = markEncoder{base: whole, sum: crc32.ChecksumIEEE(whole), epoch: m.Epoch, positions: maps.Clone(m.Positions)}
+	*e = markEncoder{base: whole, sum: crc32.ChecksumIEEE(whole), epoch: m.Epoch, positions: maps.Clone(m.Positions), files: m.Files}
 	head, err := e.head(m)
 	return sink.JoinMark(head, e.base), err
 }
 
 func (e *markEncoder) head(m mark) ([]byte, error) {
-	moved := sources.Positions{}
-	for fragment, at := range m.Positions {
-		if before, known := e.positions[fragment]; !known || at != before {
-			moved[fragment] = at
-		}
-	}
-	m.Positions, m.Ends = moved, endsAfter(m.Ends, e.epoch)
+	m.Positions, m.Files, m.Ends = changedSince(e.positions, m.Positions), changedSince(e.files, m.Files), endsAfter(m.Ends, e.epoch)
 	head, err := json.Marshal(m)
 	head = addChecksum(head, e.sum)
 	e.written += len(head)
@@ -121,10 +117,8 @@ func decodeMark(data []byte) (*mark, error) {
 	if err := json.Unmarshal(head, m); err != nil {
 		return nil, err
 	}
-	positions := sources.Positions{}
-	maps.Copy(positions, base.Positions)
-	maps.Copy(positions, m.Positions)
-	m.Positions, m.Ends = positions, endsAfter(slices.Concat(base.Ends, m.Ends), m.After)
+	m.Positions, m.Files = withChanges(base.Positions, m.Positions), withChanges(base.Files, m.Files)
+	m.Ends = endsAfter(slices.Concat(base.Ends, m.Ends), m.After)
 	return m, nil
 }
 
@@ -133,4 +127,23 @@ func endsAfter(ends []end, epoch uint64) []end {
 		ends = ends[1:]
 	}
 	return ends
+}
+
+func changedSince[V comparable](base, now map[string]V) map[string]V {
+	changed := map[string]V{}
+	for fragment, value := range now {
+		if before, known := base[fragment]; !known || value != before {
+			changed[fragment] = value
+		}
+	}
+	return changed
+}
+
+// withChanges reverses changedSince. It may modify base.
+func withChanges[V any](base, changed map[string]V) map[string]V {
+	if base == nil {
+		return changed
+	}
+	maps.Copy(base, changed)
+	return base
 }

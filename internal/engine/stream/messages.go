@@ -15,14 +15,11 @@ import (
 )
 
 // envelopeColumns returns the names of the columns of format.EnvelopeColumns that the first step reads.
-func envelopeColumns(plan *workpb.StreamStep) (names []string) {
-	steps := slices.Concat(plan.GetRows(), plan.GetPartial())
-	for _, c := range format.EnvelopeColumns() {
-		if len(steps) > 0 && format.Find(steps[0].GetSql().GetColumns(), c.GetName()) != nil {
-			names = append(names, c.GetName())
-		}
+func envelopeColumns(plan *workpb.StreamStep) []string {
+	if steps := slices.Concat(plan.GetRows(), plan.GetPartial()); len(steps) > 0 {
+		return format.EnvelopeOf(steps[0].GetSql().GetColumns())
 	}
-	return names
+	return nil
 }
 
 // messagePart describes a piece of messages to the first step.

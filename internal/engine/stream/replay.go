@@ -36,7 +36,7 @@ func (l *lease) catchUp() error {
 			l.applied = now
 			continue
 		}
-		if l.went && !l.prepares() && !now.Before(l.until) {
+		if l.went && !l.rebuilds() && !now.Before(l.until) {
 			return nil
 		}
 		missing := l.feedReplay(ends, now)
@@ -55,6 +55,9 @@ func (l *lease) catchUp() error {
 	l.ahead = nil
 	return nil
 }
+
+// rebuilds reports whether the keeper rebuilds another job's state, which only a job's first lease can do.
+func (k *keeper) rebuilds() bool { return k.prepares() || k.old != nil }
 
 // feedReplay queues slices and recorded closes, while executors have room. If the source holds it up, it
 // returns the positions that it has yet to reach.
@@ -134,9 +137,9 @@ func (k *keeper) skipGone(missing sources.Positions) error {
 }
 
 // skips reports whether a replay may leave out a fragment that is gone, such as a log that was compressed.
-// A job that replaces another always may.
+// A job that replaces another, or builds another state, always may.
 func (k *keeper) skips(fragment string) bool {
 	rests, known := k.buffer.Fragments()[fragment]
-	maySkip := k.prepares() || k.job.GetSpec().GetFollow().GetOnGap() == pb.Gap_GAP_SKIP
+	maySkip := k.rebuilds() || k.job.GetSpec().GetSource().GetOnGap() == pb.Gap_GAP_SKIP
 	return maySkip && (!known || !rests.IsZero())
 }

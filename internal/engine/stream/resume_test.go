@@ -19,7 +19,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
-	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -32,7 +31,7 @@ const (
 type runs struct {
 	t           *testing.T
 	follow      *pb.Follow
-	resumable   bool
+	stop        chan struct{}
 	to          table
 	checkpoint  []byte
 	jobs        int
@@ -51,9 +50,9 @@ func (r *runs) next(query string, from sources.Source) string {
 	}
 	r.to.rows, r.to.random = nil, rand.New(rand.NewPCG(1, 1))
 	step := following(r.t, job, query, r.follow, from, stream.Deps{
-		Resumable: r.resumable,
-		Source:    func() (sources.Source, error) { return from, nil },
-		Sink:      func() (sink.Sink, error) { return &writer{table: &r.to}, nil },
+		Stop:   r.stop,
+		Source: func() (sources.Source, error) { return from, nil },
+		Sink:   func() (sink.Sink, error) { return &writer{table: &r.to}, nil },
 	})()
 	ended := false
 	for lease := int64(0); !ended; lease++ {
@@ -101,59 +100,16 @@ func (s *script) Run(ctx context.Context, _ sources.Text, from sources.Positions
 	return nil
 }
 
-func TestRunsContinue(t *testing.T) {
-	longtest.Skip(t)
-	type run struct {
-		minute      int // when the run starts; its new records have this time too
-		query, keys string
-		want        string
-	}
-	otherPlan := strings.Replace(perWindow, "count(*)", "len(list(key))", 1)
-	for name, c := range map[string]struct {
-		results   pb.Results
-		resumable bool
-		runs      []run
-		late      int64
-	}{
-		"changes": {resumable: true, runs: []run{{0, perKey, "ab", "a=1 b=1"}, {0, perKey, "", ""}, {0, perKey, "a", "a=2"}}},
-		"final":   {resumable: true, results: pb.Results_RESULTS_FINAL, runs: []run{{0, perKey, "ab", "a=1 b=1"}, {0, perKey, "", ""}, {0, perKey, "a", "a=1"}}},
-		"windows": {resumable: true, runs: []run{{0, perWindow, "a", ""}, {0, perWindow, "a", ""}, {2, perWindow, "b", "a=2"}, {4, perWindow, "", "b=1"}}},
-		"another query": {resumable: true, runs: []run{
-			{0, perWindow, "a", ""}, {2, perWindow, "", "a=1"}, {2, otherPlan, "b", ""}, {2, otherPlan, "b", ""}, {4, otherPlan, "", "b=2"},
-		}},
-		"update after the end": {late: 1, runs: []run{{0, perWindow, "a", "a=1"}, {0, perWindow, "a", ""}}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				r, start := &runs{t: t, follow: &pb.Follow{Results: c.results}, resumable: c.resumable}, time.Now()
-				from := &script{log: log{sample: []byte(record{0, "a"}.line())}}
-				for i, run := range c.runs {
-					at, text := start.Add(time.Duration(run.minute)*time.Minute), ""
-					<-time.After(time.Until(at))
-					for _, key := range run.keys {
-						text += record{int(at.Unix()), string(key)}.line()
-					}
-					from.epochs = append(from.epochs, map[string]string{"f": text})
-					if got := r.next(run.query, from); got != run.want {
-						t.Errorf("run %d wrote %q, want %q", i, got, run.want)
-					}
-				}
-				if r.late != c.late {
-					t.Errorf("%d records were late, want %d", r.late, c.late)
-				}
-			})
-		})
-	}
-}
-
 // After a restart the wall clock closes no window until the source has listed its fragments.
 func TestWindowsWaitForTheSourceToStart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		line := record{int(time.Now().Unix()), "a"}.line()
-		r, from := &runs{t: t, follow: &pb.Follow{}, resumable: true}, &script{log{sample: []byte(line)}, []map[string]string{{"f": line}}}
+		r, from := &runs{t: t, follow: &pb.Follow{}, stop: make(chan struct{})}, &script{log{sample: []byte(line)}, []map[string]string{{"f": line}}}
+		from.epochs = append(from.epochs, nil, nil, from.epochs[0])
+		time.AfterFunc(2*time.Second, func() { close(r.stop) })
 		r.next(perWindow, from)
 		<-time.After(time.Hour)
-		from.epochs = append(from.epochs, from.epochs[0])
+		r.stop = nil
 		if got := r.next(perWindow, from); got != "a=2" {
 			t.Errorf("got %q, want a=2", got)
 		}

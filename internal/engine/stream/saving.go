@@ -80,8 +80,8 @@ func (k *kept) size() int64 {
 
 // holdsResultsUp reports whether a checkpoint would delay results that need not wait for it.
 func (l *lease) holdsResultsUp() bool {
-	live := l.ahead == nil && !l.prepares() && !l.defers()
-	mustWait := l.gathers() || l.tables.unsaved
+	live := l.ahead == nil && !l.prepares() && !l.dryRun
+	mustWait := l.gathers() || l.savesFirst()
 	return live && !mustWait && l.kept.size() >= largeRows
 }
 

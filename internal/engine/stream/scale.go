@@ -51,7 +51,7 @@ func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
 	atOnce := max(k.crew.queue.Lanes/slots, 1) // slices on each slot
 	c.Most = k.mostSlots()
 	c.work.Steps /= time.Duration(atOnce)
-	if !spreads(k.plan) && !k.plan.GetWholeFiles() { // plain SQL is the keeper's work
+	if !spreads(k.plan) { // plain SQL is the keeper's work
 		c.work.Keeper, c.work.Steps = c.work.Keeper+c.work.Steps, 0
 	}
 	arrived, backlog := k.buffer.Flow()

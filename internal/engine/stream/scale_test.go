@@ -129,7 +129,7 @@ func scaled(t *testing.T, from *stamps, through *service, to *ageSink) (wanted [
 			time.AfterFunc(200*time.Millisecond, func() { k.crew.join(otherSlot{k.own, make(chan struct{}, 1)}) })
 		}
 	}
-	if _, err := newLease(t.Context(), k, a, 20*time.Second).run(io.Discard); err != nil {
+	if _, err := newLease(t.Context(), k, a, 20*time.Second).run(nil, io.Discard); err != nil {
 		t.Fatal(err)
 	}
 	return slices.Compact(wanted), limit

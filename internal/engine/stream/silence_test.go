@@ -132,20 +132,6 @@ func outage(t *testing.T, brokers int, partition func(second int) int32) {
 	}
 }
 
-// A run reads what exists when it begins, so it must not close a window that ends while it runs.
-func TestAWindowThatEndsDuringARunStaysOpen(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		line := record{int(time.Now().Unix()), "a"}.line()
-		r, from := &runs{t: t, follow: &pb.Follow{}, resumable: true}, &script{log{sample: []byte(line)}, []map[string]string{{"f": line}, {}, {}, {}}}
-		<-time.After(59 * time.Second)
-		first := r.next(perWindow, from)
-		from.epochs = append(from.epochs, from.epochs[0])
-		if second := r.next(perWindow, from); first != "" || second != "a=2" {
-			t.Errorf("the runs wrote %q and %q, want nothing and a=2", first, second)
-		}
-	})
-}
-
 // stalling is a replay of two partitions, in which some pause for two minutes in the middle of a window.
 type stalling struct {
 	log

@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/webhook"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -70,8 +71,10 @@ type Deps struct {
 	Every time.Duration
 	// Stop is closed to end the job early; it may be nil.
 	Stop <-chan struct{}
-	// Resumable means that a later job continues when the input has ended.
-	Resumable bool
+	// DryRun means that the input ends with the existing data. Each group is then written once.
+	DryRun bool
+	// Store has the stream's bookmark, if its plan names one.
+	Store store.Store
 	// TempDir is where state spills; empty to keep it in memory.
 	TempDir string
 	// TempBytes limits the spilled state; no limit if 0.
@@ -104,7 +107,12 @@ func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 	if a.Executes {
 		return s.execute(ctx, a)
 	}
-	k, err := s.resume(ctx, a, in)
+	defer func() { err = sink.BookmarkFailure(s.job.GetPlan().GetBookmark().GetMarker().GetId(), err) }()
+	from, err := s.startOf(ctx, a, in)
+	if err != nil {
+		return err
+	}
+	k, err := s.resume(ctx, a, from)
 	if err != nil {
 		return err
 	}
@@ -115,7 +123,7 @@ func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 		}
 	}()
 	length := k.every >> min(a.Number-1, halvings)
-	ended, err := newLease(ctx, k, a, length).run(out)
+	ended, err := newLease(ctx, k, a, length).run(from, out)
 	if err != nil {
 		return s.final(ctx, err)
 	}
@@ -129,10 +137,10 @@ func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 
 // resume returns a keeper at the lease's checkpoint. It reuses the waiting keeper unless another
 // worker has run the stream meanwhile.
-func (s *step) resume(ctx context.Context, a *processor.Attempt, in processor.Input) (*keeper, error) {
+func (s *step) resume(ctx context.Context, a *processor.Attempt, open opener) (*keeper, error) {
 	var from *checkpoint
-	if len(in.Parts) > 0 {
-		file, err := in.Parts[0].Open(ctx)
+	if open != nil {
+		file, err := open(ctx)
 		if err != nil {
 			return nil, err
 		}
@@ -207,7 +215,10 @@ func (s *step) stepMaker(ts *tables) func(*workpb.Step) (processor.Step, error) 
 // begin makes a keeper that continues from a checkpoint, or from the start if that is nil.
 func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint) (_ *keeper, err error) {
 	k := newKeeper(s.plan, s.job)
-	k.halt, k.resumable, k.first = s.deps.Stop, s.deps.Resumable, a.Position == 0
+	k.halt, k.store, k.first = s.deps.Stop, s.deps.Store, a.Position == 0
+	if s.deps.DryRun {
+		k.dryRun, k.clock.Patient = true, false
+	}
 	k.every, k.own.tempDir = cmp.Or(s.deps.Every, checkpointEvery), s.deps.TempDir
 	defer func() {
 		if err != nil {
@@ -238,6 +249,9 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 		return nil, err
 	}
 	if err = k.tables.complete(ctx, a); err != nil {
+		return nil, err
+	}
+	if err = k.checkBookmark(ctx); err != nil {
 		return nil, err
 	}
 	if k.sink, err = s.deps.Sink(); err != nil {

@@ -195,12 +195,16 @@ func play(t testing.TB, query string, follow *pb.Follow, input sources.Source, f
 	return p.late
 }
 
-func newPlayer(t testing.TB, job *workpb.JobContext, query string, follow *pb.Follow, input sources.Source, from *log, to *table) *player {
-	p := &player{t: t, random: to.random, fails: to.fails, again: following(t, job, query, follow, from, stream.Deps{
+func newPlayer(t testing.TB, job *workpb.JobContext, query string, follow *pb.Follow, input sources.Source, from *log, to *table, options ...func(*stream.Deps)) *player {
+	deps := stream.Deps{
 		Every:  time.Duration(to.random.IntN(30)) * time.Millisecond,
 		Source: func() (sources.Source, error) { return input, nil },
 		Sink:   func() (sink.Sink, error) { return &writer{table: to}, nil },
-	})}
+	}
+	for _, set := range options {
+		set(&deps)
+	}
+	p := &player{t: t, random: to.random, fails: to.fails, again: following(t, job, query, follow, from, deps)}
 	p.step = p.again()
 	return p
 }
@@ -217,11 +221,12 @@ func following(t testing.TB, job *workpb.JobContext, query string, follow *pb.Fo
 		follow = proto.CloneOf(follow)
 		follow.Late, follow.Idle, follow.KeepLate = nil, nil, false
 	}
-	job.Spec = &pb.JobSpec{Source: source, Follow: follow, Delay: job.GetSpec().GetDelay(), Tables: job.GetSpec().GetTables()}
+	job.Spec = &pb.JobSpec{Source: source, Follow: follow, Delay: job.GetSpec().GetDelay(), Tables: job.GetSpec().GetTables(), Bookmark: job.GetSpec().GetBookmark()}
+	job.Spec.IfChanged = []pb.IfChanged{pb.IfChanged_IF_CHANGED_KEEP}
 	for stage := range strings.SplitSeq(query, ";") {
 		job.Spec.Stages = append(job.Spec.Stages, &pb.Stage{Processor: &pb.Stage_Sql{Sql: stage}})
 	}
-	plan, err := planner.Plan(t.Context(), job, planner.Deps{Queries: engine.Planner, Begin: func(ctx context.Context, _ *pb.JobSpec) (*planner.Beginning, error) {
+	plan, err := planner.Plan(t.Context(), job, planner.Deps{Store: deps.Store, EarlierStream: stream.Earlier, Queries: engine.Planner, Begin: func(ctx context.Context, _ *pb.JobSpec) (*planner.Beginning, error) {
 		text, _, err := from.Sample(ctx)
 		if err != nil {
 			return nil, err

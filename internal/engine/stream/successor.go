@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -27,12 +28,15 @@ func stateDigest(plan *workpb.StreamStep) string {
 	})
 }
 
-// specDigest is equal for two runs of one job, even if their samples of the input differ.
+// specDigest is equal for two runs of one job, even if their samples of the input or their paths differ.
 func (k *keeper) specDigest() string {
 	s := k.job.GetSpec()
 	state := &workpb.StreamStep{Kept: k.plan.GetKept(), Combine: k.plan.GetCombine(), Changes: k.plan.GetChanges()}
+	if k.draft != nil {
+		return digest(state) + k.draft.GetDefinition()[bookmark.StreamVersion]
+	}
 	source := proto.CloneOf(s.GetSource())
-	source.Files = nil // a shell may expand a pattern differently for each run
+	source.Files, source.Since, source.OnGap = nil, nil, 0 // a shell may expand a pattern differently for each run
 	return digest(state) + digest(&pb.JobSpec{Source: source, Stages: s.GetStages(), Tables: s.GetTables(), TableOptions: s.GetTableOptions(), TimeZone: s.GetTimeZone(), Sink: s.GetSink()})
 }
 
@@ -59,7 +63,7 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 		}
 	}
 	next := k.progress
-	next.Inherited = inherited
+	next.Inherited, next.Known, next.Commits, next.Bookmark = inherited, m.Known, m.Commits, m.Bookmark
 	to := end{Epoch: m.Epoch, Positions: m.Positions, Ended: clock.Never}
 	if m.Ended != clock.Never && k.plan.GetWindow() != nil {
 		start, err := k.kept.window(ctx, int64(m.Ended))
@@ -97,7 +101,7 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 func (l *lease) takeOver() error {
 	before := l.Spec
 	l.Spec = l.specDigest()
-	if !l.SoleWriter && l.job.GetWriter() != "" {
+	if hasPredecessor := l.job.GetWriter() != "" || l.draft != nil && l.Epoch > 0; hasPredecessor && !l.SoleWriter {
 		l.SoleWriter = true
 		if l.plan.GetChanges() && l.hasGroups() && l.Spec != before {
 			if err := l.kept.touchAll(l.ctx); err != nil {
@@ -105,7 +109,7 @@ func (l *lease) takeOver() error {
 			}
 		}
 	}
-	if l.defers() {
+	if l.dryRun {
 		return nil
 	}
 	return l.commitPending()

@@ -59,11 +59,12 @@ type tables struct {
 	readers   map[string]tableReader // by tableKey
 	snapshots map[string]*snapshot   // by tableKey
 
-	unsaved   bool      // no checkpoint has the snapshots yet
-	stale     bool      // the files have changed, and the snapshots wait for running slices
-	unused    bool      // no epoch has run since they changed
-	checked   bool      // the files were compared with them once
-	notBefore time.Time // the next comparison
+	unsaved     bool      // no checkpoint has the snapshots yet
+	unpublished bool      // the bookmark may lack them
+	stale       bool      // the files have changed, and the snapshots wait for running slices
+	unused      bool      // no epoch has run since they changed
+	checked     bool      // the files were compared with them once
+	notBefore   time.Time // the next comparison
 }
 
 // tableReader is a table, and one of the steps that read it.
@@ -217,12 +218,13 @@ func (ts *tables) save(to io.Writer) error {
 			return err
 		}
 	}
-	ts.unsaved = false
+	ts.unsaved, ts.unpublished = false, ts.unsaved
 	return nil
 }
 
 // load reverses save.
 func (ts *tables) load(heads map[string]*snapshot, from io.Reader) error {
+	ts.unpublished = len(heads) > 0
 	for _, key := range slices.Sorted(maps.Keys(heads)) {
 		var content bytes.Buffer
 		if heads[key] == nil {

@@ -24,6 +24,7 @@ import (
 type file struct {
 	path       string // as the user typed it
 	draft      draft
+	addition   *addition      // the draft, after Writer.Continue; otherwise nil
 	compressor io.WriteCloser // writes to draft; nil before the first write
 	start      source.Start
 	saved      *pb.SavedOutput // nil until commit
@@ -38,6 +39,11 @@ type draft interface {
 	commit() (int64, error)
 	// close removes whatever is temporary.
 	close()
+
+	// These methods take the name of a file in the output's folder. For open, "" is the output itself.
+	open(name string) (io.ReadCloser, error)
+	put(name string, content []byte) error
+	remove(name string)
 }
 
 // tempPrefix begins a temporary file's name. The dot hides it from the input patterns of other jobs.
@@ -119,10 +125,7 @@ func (w *Writer) Close() {
 	}
 }
 
-func errExists(path string) error {
-	n := note.OutputExists.New("file", path)
-	return &api.Error{Code: api.Conflict, Message: n.GetText(), Note: n}
-}
+func errExists(path string) error { return conflict(note.OutputExists.New("file", path)) }
 
 // extension returns the file's extension, ignoring a compression suffix: ".csv" for out.csv.gz. It
 // returns "" if f is nil.
@@ -157,13 +160,21 @@ func (f *file) formatFor(produced pb.Format) string {
 
 // Write appends to the draft, with the compression that the file's name implies.
 func (f *file) Write(p []byte) (n int, err error) {
+	if n = len(p); f.addition != nil {
+		if p, err = f.addition.skipHeader(p); err != nil {
+			return 0, err
+		}
+	}
 	if f.compressor == nil {
 		if f.compressor, err = sink.Compressed(f.draft, f.path, p); err != nil {
 			return 0, err
 		}
 	}
 	f.start.Add(p)
-	return f.compressor.Write(p)
+	if _, err := f.compressor.Write(p); err != nil {
+		return 0, err
+	}
+	return n, nil
 }
 
 func (f *file) commit() error {

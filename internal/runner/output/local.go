@@ -115,3 +115,24 @@ func (f *localFile) truncate() error {
 	_, seekErr := f.temp.Seek(0, io.SeekStart)
 	return errors.Join(seekErr, f.temp.Truncate(0))
 }
+
+// beside returns the path of a file in the target's folder, or the target for "".
+func (f *localFile) beside(name string) string {
+	folder, own := filepath.Split(f.target)
+	return folder + cmp.Or(name, own)
+}
+
+func (f *localFile) open(name string) (io.ReadCloser, error) { return os.Open(f.beside(name)) }
+func (f *localFile) remove(name string)                      { os.Remove(f.beside(name)) }
+
+func (f *localFile) put(name string, content []byte) error {
+	other, err := createLocal(f.beside(name), true)
+	if err != nil {
+		return err
+	}
+	defer other.close()
+	if _, err = other.Write(content); err == nil {
+		_, err = other.commit()
+	}
+	return err
+}

@@ -1,9 +1,12 @@
 package output
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
+	"io"
 	"io/fs"
 	"path"
 	"time"
@@ -83,3 +86,24 @@ func (o *object) commit() (int64, error) {
 }
 
 func (o *object) close() { o.upload.Abort() }
+
+// beside returns the key of an object in the output's folder, or the output's for "".
+func (o *object) beside(name string) string {
+	folder, own := path.Split(o.key)
+	return folder + cmp.Or(name, own)
+}
+
+func (o *object) open(name string) (io.ReadCloser, error) {
+	found, err := o.bucket.Stat(o.ctx, o.beside(name))
+	if err != nil {
+		return nil, err
+	}
+	return o.bucket.Read(o.ctx, found, 0, found.Size)
+}
+
+func (o *object) put(name string, content []byte) error {
+	o.remove(name)
+	return o.bucket.Create(o.ctx, o.beside(name), bytes.NewReader(content))
+}
+
+func (o *object) remove(name string) { _ = o.bucket.Delete(o.ctx, o.beside(name)) } // readers skip a hidden object

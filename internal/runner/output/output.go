@@ -115,6 +115,13 @@ func (w *Writer) WriteResult(job *pb.Job, result *api.Result) error {
 	produced := result.Header().GetFormat()
 	format, err := w.formatOfResult(produced)
 	w.preview.startText(format == CSV && len(result.Header().GetColumns()) > 0)
+	if err != nil && produced == pb.Format_FORMAT_LINES && isEmpty(result) { // as when an incremental job finds nothing new
+		return nil
+	}
+	knowsColumns := produced == pb.Format_FORMAT_ARROW || len(result.Header().GetColumns()) > 0
+	if hasHeader := format == CSV && knowsColumns && !w.CSV.NoHeader; hasHeader && w.file != nil && w.file.addition != nil {
+		w.file.addition.header = []byte{}
+	}
 	switch {
 	case err != nil:
 		return err
@@ -123,4 +130,9 @@ func (w *Writer) WriteResult(job *pb.Job, result *api.Result) error {
 	}
 	_, err = result.WriteTo(w)
 	return err
+}
+
+func isEmpty(r io.Reader) bool {
+	_, err := io.CopyN(io.Discard, r, 1)
+	return err == io.EOF
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"iter"
 	"sync/atomic"
 	"time"
@@ -204,10 +205,25 @@ func (r *reader) receive(client workpb.StoreServiceClient) (err error) {
 	return nil
 }
 
-// List is unsupported: a worker's leases name the objects to read.
-func (c *Client) List(context.Context, string, string) iter.Seq2[store.Object, error] {
+// List implements Store for the folder of a bookmark. The objects have only their names.
+func (c *Client) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
-		yield(store.Object{}, fmt.Errorf("list a store through its coordinator: %w", errors.ErrUnsupported))
+		request := &workpb.ListObjectsRequest{Prefix: prefix, After: after, Lease: LeaseOf(ctx)}
+		for page := (&workpb.ListObjectsResponse{More: true}); page.More; {
+			err := c.retry(ctx, func(client workpb.StoreServiceClient) (err error) {
+				page, err = client.ListObjects(ctx, request, grpc.WaitForReady(true))
+				return err
+			})
+			if err != nil {
+				yield(store.Object{}, storeError("list", prefix, err))
+				return
+			}
+			for _, request.After = range page.Names {
+				if !yield(store.Object{Name: request.After}, nil) {
+					return
+				}
+			}
+		}
 	}
 }
 
@@ -232,6 +248,8 @@ func storeError(op, name string, err error) error {
 		err = store.ErrExists
 	case codes.NotFound:
 		err = store.ErrMissing
+	case codes.PermissionDenied:
+		err = fmt.Errorf("%w: %w", fs.ErrPermission, err)
 	}
 	return fmt.Errorf("%s %s through the coordinator: %w", op, name, err)
 }

@@ -1,5 +1,5 @@
 // Package remote is the client and server of StoreService, through which workers without
-// access to the store read and write the objects of jobs. It decides which names a worker can
+// access to the store read and write the objects of jobs and bookmarks. It decides which names a worker can
 // reach, and retries calls across a failover. The coordinator authorizes each call.
 package remote
 
@@ -8,6 +8,7 @@ import (
 	"errors"
 	"io"
 	"io/fs"
+	"path"
 	"strings"
 
 	"google.golang.org/grpc"
@@ -15,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
@@ -26,6 +28,7 @@ const (
 	// chunkBytes is the most object data in one message.
 	chunkBytes   = 256 << 10
 	maxNameBytes = 512
+	namesPerPage = 1_000
 )
 
 // Op is an operation on an object.
@@ -36,6 +39,7 @@ const (
 	Create Op = "create"
 	Read   Op = "read"
 	Delete Op = "delete"
+	List   Op = "list" // its object is the folder of a bookmark
 )
 
 // Permit returns an error if the caller may not do an operation on an object. The lease
@@ -131,10 +135,29 @@ func (s *service) DeleteObject(ctx context.Context, r *workpb.DeleteObjectReques
 	return &workpb.DeleteObjectResponse{}, rpcError(s.store.Delete(ctx, r.GetName()))
 }
 
+// ListObjects returns a page of the names in a bookmark.
+func (s *service) ListObjects(ctx context.Context, r *workpb.ListObjectsRequest) (*workpb.ListObjectsResponse, error) {
+	if id := bookmark.IDOf(r.GetPrefix()); id == "" || r.GetPrefix() != bookmark.Root+id+"/" {
+		return nil, rpc.Errorf(api.Forbidden, "workers can list only the folder of a bookmark")
+	}
+	if err := s.permit(ctx, List, r.GetPrefix(), r.GetLease()); err != nil {
+		return nil, err
+	}
+	page := &workpb.ListObjectsResponse{}
+	for object, err := range s.store.List(ctx, r.GetPrefix(), r.GetAfter()) {
+		if page.More = len(page.Names) == namesPerPage; page.More || err != nil {
+			return page, rpcError(err)
+		}
+		page.Names = append(page.Names, object.Name)
+	}
+	return page, nil
+}
+
 // check authorizes a call. It rejects all access to the log, and changes to uploads.
 func (s *service) check(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error {
-	if len(name) > maxNameBytes || !strings.HasPrefix(name, output.Root) || !fs.ValidPath(name) {
-		return rpc.Errorf(api.Forbidden, "%s is not the name of an output: workers can access only the objects of jobs", protocol.Clip(name, maxNameBytes))
+	isServed := strings.HasPrefix(name, output.Root) || path.Dir(name) == bookmark.Root+bookmark.IDOf(name)
+	if len(name) > maxNameBytes || !isServed || !fs.ValidPath(name) {
+		return rpc.Errorf(api.Forbidden, "%s is not the name of an output: workers can access only the objects of jobs and bookmarks", protocol.Clip(name, maxNameBytes))
 	}
 	if op != Read && strings.HasPrefix(strings.ToLower(name)+"/", output.UploadPrefix(output.JobOf(name))) {
 		return rpc.Errorf(api.Forbidden, "workers may not %s %s: uploads are read-only", op, name)

@@ -103,6 +103,9 @@ func (a *target) run(spec *pb.JobSpec) *pb.Job {
 		if err != nil {
 			a.t.Fatalf("%v: %v", spec, err)
 		}
+		if job.GetFollows() && job.GetStats().GetBatchesDone() > 1 { // its second lease has read the input
+			_, _ = a.client.Cancel(ctx, job.GetId(), "") // it may have ended
+		}
 	}
 	return job
 }
@@ -156,7 +159,7 @@ func TestHostileJobs(t *testing.T) {
 // search returns the first hostile job that opens a canary, or nil. Only jobs that reach the worker count.
 func (a *target) search(count int) *pb.JobSpec {
 	for _, text := range honestJobs {
-		if job := a.run(a.honest(text)); job.GetState() != pb.JobState_JOB_STATE_DONE {
+		if job := a.run(a.honest(text)); job.GetState() != pb.JobState_JOB_STATE_DONE && job.GetState() != pb.JobState_JOB_STATE_CANCELLED {
 			a.t.Fatalf("%s: %v", text, job.GetFailure())
 		}
 	}

@@ -25,7 +25,8 @@ var (
 		`source {files: "ROOT/a.csv"} tables {key: "t" value: "ROOT/a.csv"} stages {sql: "FROM input JOIN t USING (a)"}`,
 		`source {files: "ROOT/a.csv"} stages {sql: "FROM input"} sink {format: FORMAT_PARQUET files {folder: "ROOT/out" if_exists: IF_EXISTS_OVERWRITE}}`,
 		`source {files: "ROOT/a.csv"} stages {sql: "FROM input"} stages {repeat {stages {sql: "FROM input"} max_rounds: 2}}`,
-		`source {files: "ROOT/a.csv"} stages {sql: "SELECT a, count(*) FROM input GROUP BY a"} follow {until: UNTIL_NOW} sink {files {folder: "ROOT/stream"}}`,
+		`source {files: "ROOT/a.csv"} stages {sql: "SELECT a, count(*) FROM input GROUP BY a"} follow {}
+			sink {files {folder: "ROOT/stream" if_exists: IF_EXISTS_OVERWRITE every {seconds: 1}}}`,
 		`source {records: "1"} stages {sql: "FROM input"}`,
 	}
 	paths = []string{

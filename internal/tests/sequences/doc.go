@@ -20,6 +20,13 @@
 //   - service_test.go answers and counts the job's calls, and has the table of faults.
 //   - attempt_test.go runs one command, and has the table of ways to stop it.
 //
-// `make sequences` runs the full size. A failure prints its commands, and the -rapid.seed that repeats it.
+// A routine is a sequence of --incremental runs. The rule: the output is DuckDB's answer over all records that
+// runs have found. Otherwise the run is refused and changes nothing, and its advice restores the rule.
+//
+//   - routine_test.go has the table of jobs, runs them, and checks the output.
+//   - events_test.go has the tables of what happens between two runs.
+//   - inbox_test.go says which records are new.
+//
+// `make sequences routines` runs the full size. A failure prints its commands, and the -rapid.seed that repeats it.
 // The tests need Linux.
 package sequences

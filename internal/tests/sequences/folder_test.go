@@ -47,12 +47,18 @@ func (l *lab) onDisk(name string) *folder {
 
 func buckets(l *lab) func(*rapid.T, string) destination {
 	l.startPython()
+	b := l.startWiredBucket()
+	return func(_ *rapid.T, name string) destination { return l.inBucket(b, name) }
+}
+
+// startWiredBucket starts a bucket whose changes lead over the tripwire.
+func (l *lab) startWiredBucket() *storetest.Bucket {
 	b := l.startBucket()
 	changes := storetest.Is(storetest.Write, storetest.Copy, storetest.Delete)
 	b.Hook(func(r storetest.Request) storetest.Fault {
 		return storetest.Fault{Drop: changes(r) && !l.wire.allows()}
 	})
-	return func(_ *rapid.T, name string) destination { return l.inBucket(b, name) }
+	return b
 }
 
 func (l *lab) startBucket() *storetest.Bucket {

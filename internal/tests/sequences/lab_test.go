@@ -183,6 +183,20 @@ func (p *process) run(c command) (o outcome) {
 	return o
 }
 
+// runOverWire starts a command, and kills the victim before the nth operation, if the command gets that far.
+// Only the file operations below the folder count.
+func (l *lab) runOverWire(shell *process, c command, victim *process, n int, folder string) (killed bool, ended chan outcome) {
+	tripped, ended := make(chan struct{}), make(chan outcome, 1)
+	l.wire.arm(n, folder, func() { victim.kill(); close(tripped) })
+	go func() { ended <- shell.run(c) }()
+	select {
+	case o := <-ended:
+		ended <- o
+	case <-tripped:
+	}
+	return l.wire.disarm(), ended
+}
+
 // serveCommands is the shell: it runs the commands from standard input in this process.
 func serveCommands(functions []worker.Function) {
 	requests, replies := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)

@@ -259,19 +259,13 @@ func (s *sequence) try(a attempt) bool {
 // runs are given up instead: the attempt then becomes a new job that overwrites the destination.
 func (s *sequence) killAndResume(a *attempt) outcome {
 	n, shell := 1+below(s.T, s.to.operations()), s.lab.readyShell()
-	victim, killed, ended := s.lab.worker, make(chan struct{}), make(chan outcome, 1)
+	victim := s.lab.worker
 	if a.write.isLocal {
 		victim = shell
 	}
 	s.Logf("with a kill before operation %d: millrace %q", n, a.args)
-	s.lab.wire.arm(n, filepath.Join(s.dir, lake), func() { victim.kill(); close(killed) })
-	go func() { ended <- shell.run(command{Dir: s.dir, Args: a.args}) }()
-	select {
-	case o := <-ended:
-		ended <- o
-	case <-killed:
-	}
-	if !s.lab.wire.disarm() {
+	killed, ended := s.lab.runOverWire(shell, command{Dir: s.dir, Args: a.args}, victim, n, filepath.Join(s.dir, lake))
+	if !killed {
 		s.counts.add("kill", "the job had ended")
 		return <-ended
 	}

@@ -63,6 +63,9 @@ type jobModel struct {
 	removed    bool      // its client has asked to remove it
 	reading    bool      // its client has begun a slow read, and not finished it
 	overlong   bool      // when it ended, its current stage read more than MaxOutputs outputs
+
+	ended       plan.Time
+	continuedBy plan.JobID
 }
 
 // grant is a lease that a leader has sent.
@@ -179,7 +182,17 @@ func (b *checker) checkFact(f state.Fact) {
 		b.checkWorkers()
 	case *facts.JobAdded:
 		b.jobs[b.durable.LastJob] = &jobModel{def: b.w.defOf(f.Spec), halves: map[plan.Position]bool{}}
+		if earlier := b.jobs[plan.JobID(f.Settings.Earlier)]; earlier != nil {
+			b.w.note("continued job")
+			earlier.continuedBy = b.durable.LastJob
+		}
+	case *facts.JobDropped:
+		if j := b.jobs[id]; j.before != nil {
+			j.restore()
+			j.done = true
+		}
 	case *facts.RangeDone:
+		b.checkOnlyRun(id)
 		b.checkDone(b.jobs[id], f)
 		b.checkEnd(id)
 	case *facts.RangeSplit:
@@ -214,8 +227,7 @@ func (b *checker) checkFact(f state.Fact) {
 			j.suspended = new(*j)
 		}
 		if j.before != nil && !j.sending() {
-			j.stages, j.plan = j.before, j.planBefore
-			j.results = j.def.resultsIn(j.stages[0].between(0, j.stages[0].width))
+			j.restore()
 		}
 		b.checkEnd(id)
 	case *facts.JobForgotten:
@@ -227,6 +239,12 @@ func (b *checker) checkFact(f state.Fact) {
 			b.fail("job %d is forgotten under its reader", id)
 		}
 	}
+}
+
+// restore undoes a retry of dead letters.
+func (j *jobModel) restore() {
+	j.stages, j.plan = j.before, j.planBefore
+	j.results = j.def.resultsIn(j.stages[0].between(0, j.stages[0].width))
 }
 
 // checkWorkers checks the state's list of workers. Comparing replicas can't find a fault here,
@@ -438,6 +456,9 @@ func (b *checker) checkEnd(id plan.JobID) {
 	}
 	j.over, j.done, j.took = true, job.Phase == state.PhaseDone, job.Ended.Sub(job.Submitted)
 	b.w.note(fmt.Sprint("phase ", job.Phase), uint64(id))
+	if j.ended = job.Ended; !j.done && b.endsWithPartner(job) {
+		return
+	}
 	switch job.Phase {
 	case state.PhaseDone:
 		for i := range j.stages {

@@ -95,7 +95,7 @@ func (c *client) submitted(a ledger.Answer) {
 	case ledger.AnswerKept:
 		c.def.settings.KeepFor = nil
 		fallthrough
-	case ledger.AnswerFull:
+	case ledger.AnswerFull, ledger.AnswerBusy:
 		c.w.after(c.w.between(time.Second, 5*time.Second), c.submit)
 		return
 	case ledger.AnswerForgotten:

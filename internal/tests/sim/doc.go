@@ -20,6 +20,7 @@
 //   - an ended job is kept for its keep time, unless it is removed or too many jobs have ended;
 //   - a batch without retries starts once, whichever processes are lost;
 //   - a retry may change limits and wait for uploads, and a failed one keeps its finished ranges;
+//   - the jobs of a bookmark run one at a time, and a retry commits only the set-aside records;
 //   - a job keeps its stored spec and its file list while it is live or can be retried;
 //   - replicas and snapshots equal the log's state, byte for byte;
 //   - no worker idles while it could run waiting work, and every wait has a reason;

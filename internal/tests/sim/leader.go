@@ -211,6 +211,15 @@ func (c *coordinator) ask(e ledger.Event, reply func(ledger.Answer)) {
 	if retry, is := e.(ledger.JobRetried); is && c.leader.dispatcher.Ending(retry.Job) {
 		return // the coordinator holds a retry until the job's cleanup is done; here the client repeats it
 	}
+	if s, is := e.(ledger.JobSubmitted); is {
+		if earlier := c.leader.ledger.State().ToContinue(s.Settings); earlier != nil {
+			if c.leader.dispatcher.Ending(earlier.ID) {
+				return
+			}
+			s.Continues = &ledger.JobRetried{Job: earlier.ID}
+			e = s
+		}
+	}
 	a := c.leader.dispatcher.Step(e)
 	if a == nil {
 		c.w.checker.fail("%s does not answer %s", c.name, printable{e})

@@ -23,6 +23,8 @@ const (
 	// SSH is `millrace run --ssh`: the lone worker only plans and commits. The other workers are hosts, which
 	// end with the lone worker's process.
 	SSH Setup = "ssh"
+	// Incremental is a cluster whose jobs share one bookmark.
+	Incremental Setup = "incremental"
 )
 
 // makeLocal turns a cluster into the processes of `run`, and configures the ledger as package embedded does.

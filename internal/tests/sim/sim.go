@@ -28,7 +28,9 @@ type Outcome struct {
 // Run simulates the world of a seed in a setup. It passes a trace to tracer, unless that is nil.
 func Run(seed uint64, setup Setup, tracer func(string)) (o Outcome) {
 	w := newWorld(seed)
-	if setup != Cluster {
+	if setup == Incremental {
+		w.makeIncremental()
+	} else if setup != Cluster {
 		w.makeLocal(setup)
 	}
 	w.tracer = tracer

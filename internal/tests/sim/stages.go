@@ -75,16 +75,21 @@ func (j *jobModel) sending() bool {
 // reopened undoes a retried job's set-aside ranges, and all stages that depend on other stages.
 func (b *checker) reopened(j *jobModel, committed bool) {
 	j.over = false
+	adds := j.def.settings.Identity.GetIncremental()
 	switch {
 	case j.suspended != nil:
 		b.w.note("continued retry")
 		retry := j.suspended
 		j.stages, j.plan, j.results, j.suspended, committed = retry.stages, retry.plan, retry.results, nil, false
-		if !slices.ContainsFunc(j.stages, stageModel.hasAside) {
+		if adds || !slices.ContainsFunc(j.stages, stageModel.hasAside) {
 			return
 		}
 	case j.done:
 		j.before, j.planBefore = j.stages, j.plan
+		if adds {
+			b.reopenedToAdd(j)
+			return
+		}
 	case j.sending(): // some of its result may be sent
 		b.w.note("continued send")
 		return

@@ -209,8 +209,8 @@ func TestInputsOfAJoinStandSideBySide(t *testing.T) {
 
 func TestJobFileDescribesTheSameJob(t *testing.T) {
 	want, err := jobspec.ParseJob([]byte(`{"name": "yes", "retries": 0, "delay": "1m30s", "weight": 0.5, "labels": {"a": "1", "b": "x"},
-		"source": {"files": ["*.csv", "é: #"], "format": "csv", "csv": {"header": false, "delimiter": "\t"}}, "batch": {"bytes": 5000000},
-		"limits": {"max_bad": "1%", "rate": "5/m"}, "follow": {"since": "7d", "until": "now"}, "sink": {"files": {"folder": "o", "append": true}},
+		"source": {"files": ["*.csv", "é: #"], "since": "7d", "format": "csv", "csv": {"header": false, "delimiter": "\t"}},
+		"limits": {"max_bad": "1%", "rate": "5/m", "max_memory_bytes": 500000000}, "follow": {"late": "1m"}, "sink": {"files": {"folder": "o", "append": true}},
 		"stages": [{"name": "one", "sql": "SELECT \"a\\b\"\nFROM input"}, {"command": "cat", "command_options": {"ok_exit": [0, 1]}}]}`), "job.json")
 	if err != nil {
 		t.Fatal(err)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _SHOWN_SOURCES = 3
 # head() and count() ignore these, so that they can't use up a key or mark files as read.
-_STORE_OPTIONS = ("store", "key", "if_changed", "incremental", "retry_bad")
+_STORE_OPTIONS = ("store", "key", "if_changed", "incremental")
 
 
 def read(target: Target, source: Any, options: Mapping[str, Any]) -> Dataset:
@@ -175,7 +175,7 @@ class Dataset:
                 PostgreSQL table or a Kafka topic. A new folder gets Parquet files, unless you set
                 `output_format`.
             **options: The job's options. With `key`, the same line continues after a crash, and does
-                nothing after a success.
+                nothing after a success. With `incremental=True`, it reads only the input that is new.
         """
         path = os.path.expanduser(output)
         if path in ("", "-"):
@@ -191,7 +191,8 @@ class Dataset:
 
     def explain(self) -> str:
         """Returns the job's plan, and calls no function."""
-        with self._pipeline.started(explain=True, key="") as job:
+        key = {} if self._pipeline.is_incremental else {"key": ""}
+        with self._pipeline.started(explain=True, **key) as job:
             plan = job.output.read().decode()
             job.wait()
         return _Text(plan)
@@ -288,14 +289,23 @@ class Dataset:
         """
         import nanoarrow as na
 
+        self._refuse_incremental("a library that reads it twice")
         with self._result() as file:
             return na.ArrayStream.from_path(f"/dev/fd/{file.fileno()}").__arrow_c_stream__()
+
+    def _refuse_incremental(self, reader: str) -> None:
+        if self._pipeline.is_incremental:
+            raise TypeError(
+                f"incremental=True gives each record once, so {reader} would lose some: "
+                "use write(), or to_arrow(), to_pandas() or to_polars() with key="
+            )
 
     def _result(self) -> IO[bytes]:
         file, self.run = self._pipeline.result()
         return file
 
     def _chunks(self, pipeline: Pipeline) -> Generator[Any, None, None]:
+        self._refuse_incremental("a loop that ends early")
         with pipeline.started(output_format="arrow") as job:
             yield from _results.chunks(job.output)
             self.run = job.wait()

@@ -72,6 +72,12 @@ class Job:
         flags = {**self.target.options, **{name: value for name, value in flags.items() if value is not None}}
         if "ssh" in flags and self.target.kind == "local":  # it would trust the hosts like this machine
             raise TypeError("ssh= is not an option of a job: use mill.ssh(hosts).map, .read or .sql")
+        self._is_incremental = bool(flags.get("incremental"))
+        if self._is_incremental and self._holds_input(spec):
+            raise TypeError(
+                "incremental=True needs files or a topic, because it can't tell which items or rows in "
+                "memory are new: use mill.read(path)"
+            )
         self._restore: Restore | None = restore
         if env := flags.pop("env", None):  # it often has keys, and other users can read a command line
             for stage in spec.get("stages", []):
@@ -96,7 +102,7 @@ class Job:
         self._process.on_stop = events.stopped
 
     def _choose_key(self, flags: dict[str, Any]) -> str:
-        """Makes up a key for a job of functions, unless its key is "". Returns how the job goes on."""
+        """Makes up a key for a job of functions, unless its key is "". Returns how to continue it."""
         if flags.get("key") or flags.get("incremental"):
             return "run the same line again"
         if flags.pop("key", None) == "" or not self.versions:
@@ -113,6 +119,9 @@ class Job:
 
     def _holds(self, path: str) -> bool:
         return path.startswith((f"{self.folder}/", f"{self.folder.resolve()}/"))
+
+    def _holds_input(self, spec: dict[str, Any]) -> bool:
+        return any(map(self._holds, spec.get("source", {}).get("files", [])))
 
     def _with_stable_inputs(self, spec: dict[str, Any], key: str) -> dict[str, Any]:
         """Names the folder after the inputs in it, because a job knows a file by its path and its time."""
@@ -141,7 +150,7 @@ class Job:
     def _for_cluster(self, spec: dict[str, Any], flags: dict[str, Any]) -> dict[str, Any]:
         if flags.pop("store", None):
             self._events.note("store= is ignored, because a cluster has its own store", hint=True)
-        if any(map(self._holds, spec.get("source", {}).get("files", []))):
+        if self._holds_input(spec):
             flags["upload"] = True
         flags["upload_table"] = [name for name, path in spec.get("tables", {}).items() if self._holds(path)]
         return {**flags, "wait": True, "cancel_on_interrupt": True}
@@ -169,6 +178,8 @@ class Job:
             message = message.replace(f"{self.folder.resolve()}/", "")
             raise error_of(run, message, [*events.hints, advice], restore)
         if run.bad:
+            if advice and self._is_incremental:  # the same line would read only newer input
+                advice = f"to run them again with the same code: millrace retry {run.id}"
             events.note(
                 f"bad inputs set aside: {len(run.bad):,}; see .bad{advice and '; '}{advice}", hint=True
             )

@@ -29,9 +29,8 @@ class Options(TypedDict, total=False):
     deadline: float | str | timedelta
     store: str | os.PathLike[str]
     key: str
-    if_changed: str
+    if_changed: str | Sequence[str]
     incremental: bool
-    retry_bad: bool
     quiet: bool
     name: str
     stats: str | os.PathLike[str]

@@ -89,6 +89,11 @@ class Pipeline:
     tables: Mapping[str, str | Frame] = field(default_factory=dict)
     options: Mapping[str, Any] = field(default_factory=dict)
 
+    @property
+    def is_incremental(self) -> bool:
+        """Whether the job reads only new input."""
+        return bool({**self.target.options, **self.options}.get("incremental"))
+
     def then(self, stage: str | Call, **options: Any) -> Pipeline:
         """Returns the pipeline with another stage."""
         return replace(self, stages=(*self.stages, stage), options={**self.options, **options})
@@ -149,9 +154,19 @@ class Pipeline:
             file = on_failure.enter_context(tempfile.TemporaryFile())
             shutil.copyfileobj(job.output, file)
             run = job.wait()
+            if not file.tell():  # an incremental job has found nothing new
+                _write_no_columns(file)
             on_failure.pop_all()
         file.seek(0)
         return file, run
+
+
+def _write_no_columns(file: IO[bytes]) -> None:
+    import nanoarrow as na
+    from nanoarrow.ipc import StreamWriter
+
+    with StreamWriter.from_writable(file) as writer:
+        writer.write_stream(na.c_array_from_buffers(na.struct([]), 0, [None]))
 
 
 def _path(source: str | Frame, spare: Path) -> str:

@@ -25,6 +25,8 @@ type Uses struct {
 	plan    *Plan
 	columns map[columnID][]demand
 	visited map[*operator]bool
+	// observe gets each expression that is used, with the columns that its references mean. It may be nil.
+	observe func(e object, in []columnID)
 }
 
 // demand is the use of a column, or of a field in it.
@@ -50,10 +52,16 @@ func (p fieldPath) overlaps(other fieldPath) bool {
 }
 
 // Uses finds the uses of all columns.
-func (p *Plan) Uses() *Uses {
-	u := &Uses{plan: p, columns: map[columnID][]demand{}, visited: map[*operator]bool{}}
-	u.rows(p.root)
-	for _, id := range p.root.out {
+func (p *Plan) Uses() *Uses { return p.newUses(nil).answer() }
+
+func (p *Plan) newUses(observe func(object, []columnID)) *Uses {
+	return &Uses{plan: p, columns: map[columnID][]demand{}, visited: map[*operator]bool{}, observe: observe}
+}
+
+// answer notes the columns on which the plan's answer depends.
+func (u *Uses) answer() *Uses {
+	u.rows(u.plan.root)
+	for _, id := range u.plan.root.out {
 		u.column(id, demand{use: Copied})
 	}
 	return u
@@ -145,6 +153,9 @@ func (u *Uses) value(v any, in []columnID, path fieldPath) {
 			u.value(e, in, "")
 		}
 	case object:
+		if u.observe != nil && v["expression_class"] != nil {
+			u.observe(v, in)
+		}
 		if text(v, "expression_class") == "BOUND_REF" {
 			u.column(in[number(v["index"])], demand{Computed, path})
 		} else if of, name := extractedField(v); of != nil {

@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"path"
 	"slices"
 	"strconv"
 
@@ -21,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/planner/script"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -38,9 +40,10 @@ type Catalog struct {
 	// and its source.
 	Tables []*workpb.Table
 
-	db     derive.Querier
-	files  []namedFiles
-	parsed map[string]*script.Query // by text
+	db      derive.Querier
+	files   []namedFiles
+	parsed  map[string]*script.Query // by text
+	tableOf map[*script.Ref]string   // for each place where a query names files
 }
 
 // namedFiles is a table that a query names by its paths.
@@ -69,7 +72,7 @@ func Read(ctx context.Context, db derive.Querier, spec *pb.JobSpec) (*Catalog, e
 }
 
 func newCatalog(db derive.Querier, spec *pb.JobSpec) *Catalog {
-	c := &Catalog{Spec: proto.CloneOf(spec), db: db, parsed: map[string]*script.Query{}}
+	c := &Catalog{Spec: proto.CloneOf(spec), db: db, parsed: map[string]*script.Query{}, tableOf: map[*script.Ref]string{}}
 	for _, name := range slices.Sorted(maps.Keys(spec.GetTables())) {
 		c.add(name, &pb.Source{Files: []string{spec.GetTables()[name]}})
 	}
@@ -127,6 +130,7 @@ func (c *Catalog) resolve(ctx context.Context, sql *string) error {
 			return err
 		}
 		name := c.nameFiles(read)
+		c.tableOf[r] = name
 		if len(c.Tables) > jobspec.MaxTables {
 			return refuse("the job reads more than %d tables and files: name many files with one pattern, such as 'logs/*.csv', or with one list", jobspec.MaxTables)
 		}
@@ -219,6 +223,26 @@ func (c *Catalog) Reads(ctx context.Context, sql string) (names []string, err er
 		names = append(names, r.Name)
 	}
 	return names, nil
+}
+
+// Outline returns the script.Query.Outline of one of the job's own queries. It calls the source's table `input`, and
+// other files by their base names.
+func (c *Catalog) Outline(ctx context.Context, sql, source string) (string, error) {
+	q, err := c.parse(ctx, sql)
+	if err != nil {
+		return "", err
+	}
+	return q.Outline(func(r *script.Ref) (names string) {
+		if source != "" && c.tableOf[r] == source {
+			return jobspec.SourceName
+		}
+		for _, t := range Named(c.Tables, c.tableOf[r]) {
+			for _, file := range t.GetSource().GetFiles() {
+				names += strconv.Quote(path.Base(location.WithoutQuery(file)))
+			}
+		}
+		return names
+	}), nil
 }
 
 // AsInput returns a query of Spec that reads `input` in place of a table.

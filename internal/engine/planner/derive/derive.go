@@ -63,6 +63,8 @@ type Table struct {
 	Absent bool
 	// Endless means that the input is a stream, so that Derivation.Groups is needed.
 	Endless bool
+	// Grows means that later runs add to the input, so that a query can't run as one batch. See Carried.
+	Grows bool
 	// NoPartials means that the caller doesn't expect to run partials. A query with groups is then a
 	// PartialMerge without Partial until WithPartials, which takes most of the time.
 	NoPartials bool
@@ -98,8 +100,6 @@ type Derivation struct {
 	// records. Limited means that it has a LIMIT and no ORDER BY, so that it might.
 	FirstRecords *int64
 	Limited      bool
-	// Truncates means that a LIMIT without ORDER BY, at any depth, may leave some of the input unread.
-	Truncates bool
 
 	// FileCondition is the query's condition on the PerFile columns, in SQL; empty if there is none.
 	// Files for which it isn't true can be skipped. It may fail on some values.
@@ -120,10 +120,12 @@ type Derivation struct {
 	merging
 }
 
-// merging is what Spread needs to know about the merge of a PartialMerge.
+// merging is what Spread and Carried need to know about the merge of a PartialMerge.
 type merging struct {
 	// restored are the PartialColumns in their own types.
 	restored []*workpb.Column
+	// grouped is the partial in those types, if it aggregates or has DISTINCT; otherwise it is empty.
+	grouped string
 	// byKeys means that the merge unites rows with equal keys.
 	byKeys bool
 	// nested means that the merge aggregates the groups of a subquery.
@@ -222,8 +224,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	if err := checkSize(queries); err != nil {
 		return nil, err
 	}
-	traits, truncates := traitsOf(queries), inputs > 0 && anywhere(queries, d.truncates)
-	volatile := volatileCalls(queries)
+	traits, volatile := traitsOf(queries), volatileCalls(queries)
 	var out *Derivation
 	switch {
 	case len(d.in.Columns) > 0 || len(queries) > 1:
@@ -244,7 +245,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 		out.Kind, out.Reason = One, protocol.OneBatchLabel+"the query reads no table"
 	}
 	out.BatchColumns, out.Traits = d.columns, traits
-	out.PerBatch, out.PerMicroBatch, out.Truncates = volatile, batches > 0, truncates
+	out.PerBatch, out.PerMicroBatch = volatile, batches > 0
 	return out, nil
 }
 

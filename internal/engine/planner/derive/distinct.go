@@ -42,17 +42,12 @@ func (of *Derivation) Distinct(ctx context.Context, q Querier, late time.Duratio
 	if !d.isIndependent(ctx, root) || len(modifiers) > 1 && of.Groups != nil {
 		return nil, ctx.Err()
 	}
-	base, err := d.describe(ctx, prependWith(selectNode([]any{star()}, child(root, "from_table")), withQueries(root)), d.columns)
+	base, err := d.describeFrom(ctx, root)
 	if err != nil {
 		return nil, err
 	}
-	s, terms := newScope(root, base), nodes(modifiers[0], "distinct_on_targets")
-	if len(terms) == 0 {
-		for i := range of.ResultColumns {
-			terms = append(terms, integer(i+1))
-		}
-	}
-	keys := findDistinctKeys(s, terms, of.ResultColumns)
+	s := newScope(root, base)
+	keys := findDistinctKeys(s, distinctTerms(modifiers[0], of.ResultColumns), of.ResultColumns)
 	out, from := &Distinct{}, &deriver{q: q, columns: base}
 	if len(modifiers) > 1 {
 		order := findDistinctKeys(s, ascendingTerm(modifiers[1:]), of.ResultColumns)
@@ -88,6 +83,22 @@ func (of *Derivation) Distinct(ctx context.Context, q Querier, late time.Duratio
 		return nil, err
 	}
 	return out, out.write(rows, of.ResultColumns, len(keys.added), key)
+}
+
+// describeFrom returns the columns of a SELECT's FROM.
+func (d *deriver) describeFrom(ctx context.Context, root node) ([]*workpb.Column, error) {
+	return d.describe(ctx, prependWith(selectNode([]any{star()}, child(root, "from_table")), withQueries(root)), d.columns)
+}
+
+// distinctTerms returns the terms of DISTINCT ON, or the numbers of all columns for a plain DISTINCT.
+func distinctTerms(modifier node, result []*workpb.Column) []node {
+	terms := nodes(modifier, "distinct_on_targets")
+	if len(terms) == 0 {
+		for i := range result {
+			terms = append(terms, integer(i+1))
+		}
+	}
+	return terms
 }
 
 // ascendingTerm returns the term of some modifiers, if they are only an ascending ORDER BY with one term.

@@ -86,18 +86,6 @@ func unselectedTerms(query node, keys []bound.SortKey) (items []any) {
 	return items
 }
 
-// truncates reports whether a node is a query with a LIMIT and no ORDER BY that may read the input.
-func (d *deriver) truncates(query node) bool {
-	limited := false
-	for _, m := range nodes(query, "modifiers") {
-		if len(list(m, "orders")) > 0 {
-			return false
-		}
-		limited = limited || m["limit"] != nil
-	}
-	return limited && anywhere(query, func(n node) bool { return isTable(n) && !hasName(d.in.Others, tableName(n)) })
-}
-
 // firstRows returns how many rows of each batch are enough; -1 for all.
 func firstRows(m bound.Modifiers) int64 {
 	if m.Limit < 0 || m.Distinct || m.Limit >= math.MaxInt64-max(m.Offset, 0) {
@@ -185,6 +173,9 @@ func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, 
 		out.sortKey, out.sortShown, out.limits = orders, shownOrder(orders, columns), m
 	}
 	made := fmt.Sprintf("SELECT %s* FROM (%s) AS made(%s)", distinct, query, strings.Join(all, ", "))
+	if m.Distinct {
+		out.grouped = made
+	}
 	top := ""
 	if first := firstRows(m); first >= 0 {
 		top = tail(orders, first, -1)

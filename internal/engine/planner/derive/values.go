@@ -67,6 +67,9 @@ func (g *grouping) mayCopy() bool {
 // countsApart reports whether the merge removes repeated values in a subquery, which can be spread
 // by these values. An aggregate without keys has nothing else to be spread by.
 func (g *grouping) countsApart() bool {
+	if g.in.Grows && len(g.values) > 1 { // only copies can carry them
+		return g.sets == nil
+	}
 	if len(g.values) == 0 || g.relations == nil {
 		return false
 	}
@@ -75,6 +78,9 @@ func (g *grouping) countsApart() bool {
 
 // valueName returns the name of the partials' column for a value.
 func (g *grouping) valueName(v distinctValue) string {
+	if g.in.Grows { // a later run may have other types
+		return fmt.Sprint("__d", slices.Index(g.values, v))
+	}
 	return fmt.Sprint("__d", slices.IndexFunc(g.values, func(other distinctValue) bool { return other.typ == v.typ }))
 }
 

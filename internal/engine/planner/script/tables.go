@@ -107,6 +107,22 @@ func (q *Query) Rewrite(ctx context.Context, db derive.Querier, with func(*Ref) 
 	return q.tree.edited(append(edits, names...)), err
 }
 
+// Outline returns a text that is the same for queries that differ only in spaces, comments, and the spelling of some
+// tables. Name returns a text in place of such a table, and "" for others.
+func (q *Query) Outline(name func(*Ref) string) string {
+	words := make([]string, len(q.tree.tokens))
+	for i, t := range q.tree.tokens {
+		words[i] = cmp.Or(t.word, q.tree.text[t.from:t.to])
+	}
+	for _, r := range q.Refs {
+		if text := name(r); text != "" {
+			clear(words[r.tokens.from:r.tokens.to])
+			words[r.tokens.from] = text
+		}
+	}
+	return strings.Join(slices.DeleteFunc(words, func(word string) bool { return word == "" }), " ")
+}
+
 // replace returns the edit that puts other SQL in the place of a table.
 func (t *tree) replace(r *Ref, sql string) edit {
 	e := edit{r.tokens, sql}

@@ -30,6 +30,7 @@ type runs struct {
 	attempt *processor.Attempt
 	in      processor.Input
 	output  *runOutput
+	take    func(context.Context, item) error // runItem, except for a Lister
 	// launch has one mark for all runs, because the search for detached processes costs more than a short run.
 	launch   launch
 	firstPID int // 0 before the first run
@@ -47,7 +48,7 @@ func (e each) Run(ctx context.Context, a *processor.Attempt, in processor.Input,
 	}
 	defer empty.Close()
 	r := &runs{each: e, attempt: a, in: in, output: newRunOutput(e.program, a, out)}
-	r.launch = launch{stdin: empty, mark: newMark()}
+	r.launch, r.take = launch{stdin: empty, mark: newMark()}, r.runItem
 	defer r.close()
 	for _, part := range in.Parts {
 		r.in.Parts = []processor.Part{part} // for MILLRACE_FILE
@@ -131,7 +132,7 @@ func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Ite
 	if err != nil {
 		return err
 	}
-	values.Number = r.attempt.Position + r.index + 1
+	values.Number = cmp.Or(values.Number, r.attempt.Position+r.index+1)
 	if r.launch.argv, err = r.command.Argv(values); err != nil {
 		return r.cantRun(err)
 	}

@@ -33,6 +33,8 @@ type item struct {
 // runPart runs the program for each item of a part.
 func (r *runs) runPart(ctx context.Context, part processor.Part) error {
 	switch {
+	case r.in.Values != nil:
+		return r.runValues(ctx)
 	case r.in.Files:
 		return r.runFile(ctx, part)
 	case part.Open == nil:
@@ -48,7 +50,7 @@ func (r *runs) runFile(ctx context.Context, part processor.Part) error {
 	defer func() { _ = os.RemoveAll(r.launch.visible) }() // the attempt's folder is removed later anyway
 	release := func() {}
 	defer func() { release() }()
-	return r.runItem(ctx, item{
+	return r.take(ctx, item{
 		bytes:  part.Bytes,
 		record: func() *processor.BadRecord { return format.NewBadRecord(part.Name, 0, []byte(part.Given), "") },
 		values: func() (_ placeholder.Values, err error) {
@@ -150,7 +152,7 @@ func (r *runs) runBatch(ctx context.Context, rows format.Rows) error {
 				values[i] = string(text)
 			}
 		}
-		err = r.runItem(ctx, item{
+		err = r.take(ctx, item{
 			record: func() *processor.BadRecord { return rows.Bad(row, "") },
 			values: func() (placeholder.Values, error) { return placeholder.Values{Whole: values, Columns: values}, nil },
 		})
@@ -183,7 +185,7 @@ func (r *runs) runText(ctx context.Context, part processor.Part) error {
 			}
 			size := min(int64(len(record)), left)
 			left -= size
-			err = r.runItem(ctx, item{
+			err = r.take(ctx, item{
 				bytes:  size,
 				record: func() *processor.BadRecord { return format.NewBadRecord(part.Name, offset, record, "") },
 				values: func() (placeholder.Values, error) { return r.textValues(dialect, part, record, line) },

@@ -42,14 +42,21 @@ type program struct {
 }
 
 func newProgram(step *workpb.CommandStep, in *box.Box) *program {
-	p := &program{step: step, box: in, argv: argvOf(step), secrets: mask.Inherited(in.Environ())}
+	p := namedProgram(step)
+	p.box, p.secrets = in, mask.Inherited(in.Environ())
+	p.find = sync.OnceValues(func() (string, error) { return lookUp(p.argv) })
+	p.base = sync.OnceValue(func() []string { return inherited(in, step.GetOptions().GetEnv()) })
+	return p
+}
+
+// namedProgram returns a program that has its arguments and its name, but can't be started.
+func namedProgram(step *workpb.CommandStep) *program {
+	p := &program{step: step, argv: argvOf(step)}
 	line := strings.Join(p.argv, " ")
 	if jobspec.HasShell(step.GetOptions()) && len(p.argv) > 0 {
 		line = p.argv[len(p.argv)-1]
 	}
 	p.name = protocol.CommandLabel + strconv.Quote(shorten(line))
-	p.find = sync.OnceValues(func() (string, error) { return lookUp(p.argv) })
-	p.base = sync.OnceValue(func() []string { return inherited(in, step.GetOptions().GetEnv()) })
 	return p
 }
 

@@ -18,6 +18,7 @@ type epochs struct {
 	proven bool   // the database has accepted a row or a commit of this job
 	base   []byte // of the mark in the database
 
+	described   bool     // the marker knows that the table has rows
 	existing    []column // of the table; nil before the first write
 	refusesNull bool     // see refusesNullKeys
 }
@@ -93,9 +94,15 @@ func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 	if err := t.write(ctx, r.Records, r.Note); err != nil {
 		return t.describe(err)
 	}
+	describes := t.draft != nil && !t.described && r.Count() > 0
+	if describes {
+		if err := t.describeInMarker(ctx, t.draft.GetMarker()); err != nil {
+			return t.describe(err)
+		}
+	}
 	if err := tx.Commit(ctx); err != nil {
 		return describe("write to PostgreSQL", err)
 	}
-	t.base, t.proven = base, true
+	t.base, t.proven, t.described = base, true, t.described || describes
 	return nil
 }

@@ -31,6 +31,7 @@ func TestPostgres(t *testing.T) {
 		"arrays": arrays, "nested_values": nestedValues, "end_marker": endMarker, "refused_rows": refusedRows, "wrong_table": wrongTable, "large_marks": largePostgresMarks,
 		"races_of_jobs": racesOfJobs, "refused_commits": refusedCommits, "null_keys": nullKeys, "private_staging": privateStaging, "encoding": otherEncoding,
 		"hostile_names": hostileNames, "conversions": conversions, "spellings": spellings, "restart": restart, "repairs": repairs,
+		"changed_tables": changedTables, "stopped_bookmarks": stoppedBookmarks,
 	} {
 		t.Run(name, func(t *testing.T) {
 			to := tableOf(&pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, name)

@@ -21,6 +21,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/sqlname"
@@ -41,7 +42,7 @@ const (
 )
 
 // reserved matches the tables that no job may have as its output.
-var reserved = regexp.MustCompile(`(?i)(^|\.)(millrace_progress|` + receipts + `|` + stagingPrefix + `[^.]*)$`)
+var reserved = regexp.MustCompile(`(?i)(^|\.)(millrace_progress|` + receipts + `|` + markers + `|` + stagingPrefix + `[^.]*)$`)
 
 // session is a connection to the database of a job's table.
 type session struct {
@@ -110,6 +111,9 @@ var copiedColumn = regexp.MustCompile(`COPY .*?, line \d+, (column [^:]+):`)
 func describe(what string, err error) error {
 	if failure, is := errors.AsType[*processor.Failure](err); is {
 		return failure
+	}
+	if errors.Is(err, bookmark.ErrMovedOn) {
+		return err
 	}
 	if change, is := errors.AsType[*changedValue](err); is {
 		return processor.Fatal("%s: %v", what, change)

@@ -45,11 +45,7 @@ func (t *Table) addReceipt(ctx context.Context, s *session, r receipt) error {
 }
 
 func (t *Table) cannotReplace(reason string) error {
-	advice := "delete the job's rows, and run it as a new job"
-	if t.incremental { // a new run would skip the job's files
-		advice = "build everything again with --overwrite, which deletes all rows of the table"
-	}
-	return processor.Fatal("this retry must replace the job's earlier rows in the table %s, but %s: %s", t.to.GetTable(), reason, advice)
+	return processor.Fatal("this retry must replace the job's earlier rows in the table %s, but %s: delete the job's rows, and run it as a new job", t.to.GetTable(), reason)
 }
 
 // checkReplace fails unless the job's earlier rows can be told from all others.
@@ -77,7 +73,7 @@ func (t *Table) checkReplace(ctx context.Context, s *session) error {
 // checkAdd fails if the table has more of the job's commits than the job knows of. A retry was then stopped after its
 // commit, and only a key would keep its rows from being added twice.
 func (t *Table) checkAdd(ctx context.Context, s *session) error {
-	if t.incremental || len(t.to.GetKey()) > 0 { // an incremental run repeats the same commit instead
+	if t.draft != nil || len(t.to.GetKey()) > 0 { // a bookmark knows its commits
 		return nil
 	}
 	earlier, err := t.lastReceipt(ctx, s)

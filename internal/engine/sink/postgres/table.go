@@ -33,9 +33,9 @@ type Table struct {
 	staging   string // the staging table's name, without its schema
 	marker    string // see Mark
 
-	commits     int  // the number of the job's earlier commits
-	retriable   bool // a retry of dead letters may follow this commit
-	incremental bool // the retry belongs to an incremental run
+	commits   int                   // the number of the job's earlier commits
+	retriable bool                  // a retry of dead letters may follow this commit
+	draft     *workpb.BookmarkDraft // nil without a bookmark
 }
 
 // NewTable returns a job's output table. It makes no connection.
@@ -44,16 +44,16 @@ func NewTable(rules *network.Rules, job *workpb.JobContext) *Table {
 	to := jobspec.ResolvePostgres(spec.GetSink().GetPostgres())
 	return &Table{
 		session:   session{to: to, rules: rules, zone: cmp.Or(spec.GetTimeZone(), "UTC")},
-		job:       cmp.Or(job.GetWriter(), job.GetJobId()),
-		appends:   to.GetIfExists() == pb.IfExists_IF_EXISTS_APPEND || spec.GetFollow() != nil,
+		job:       sink.WriterOf(job),
+		appends:   to.GetIfExists() == pb.IfExists_IF_EXISTS_APPEND || spec.GetFollow() != nil || spec.GetIncremental(),
 		repair:    job.GetRepair(),
 		restarted: len(job.GetWidenings()) > 0,
 		staging:   fmt.Sprintf("%s%s_%d", stagingPrefix, strings.ReplaceAll(job.GetJobId(), "-", "_"), job.GetRetry()),
 		marker:    job.GetPlan().GetSinkMarker(),
 
-		commits:     len(job.GetCommits()),
-		retriable:   job.GetRetriable() || job.GetStage() == nil, // an incremental run commits outside any stage
-		incremental: job.GetWriter() != "",
+		commits:   len(job.GetCommits()),
+		retriable: job.GetRetriable(),
+		draft:     job.GetPlan().GetBookmark(),
 	}
 }
 
@@ -180,14 +180,19 @@ func (t *Table) mark(ctx context.Context, s *session) (string, error) {
 	if err != nil || marker != "" && !outdated {
 		return marker, err
 	}
-	if marker = rand.Text(); t.restarted {
+	if marker = t.rivalPrefix() + rand.Text(); t.restarted {
 		marker += restartSuffix
-		if err := t.drop(ctx, s); err != nil {
+		if err := s.drop(ctx, t.staging); err != nil {
 			return "", err
 		}
 	}
 	if columns, _ := s.columns(ctx, s.beside(receipts)); len(columns) > 0 && !slices.Contains(namesOf(columns), "transactions") {
 		return "", processor.Fatal("another version of Millrace has created %s: drop that table while no job runs", s.beside(receipts))
+	}
+	if t.draft != nil {
+		if err := s.exec(ctx, "CREATE TABLE IF NOT EXISTS %[1]s (%s); UPDATE %[1]s SET marker = marker WHERE false", s.beside(markers), markerColumns); err != nil {
+			return "", err
+		}
 	}
 	// The SELECT fails now, and not at the commit, if the receipts belong to another user.
 	// Row security hides the staged rows from users who get the schema's default privileges.
@@ -236,14 +241,14 @@ func (t *Table) Discard(ctx context.Context) error {
 		return err
 	}
 	defer s.Close()
-	return t.describe(t.drop(ctx, s))
+	return t.describe(s.drop(ctx, t.staging))
 }
 
-// drop drops the staging table. It first ends the connections of attempts that still write there, because a frozen
+// drop drops a staging table. It first ends the connections of attempts that still write there, because a frozen
 // worker would hold its lock forever.
-func (t *Table) drop(ctx context.Context, s *session) error {
+func (s *session) drop(ctx context.Context, staging string) error {
 	// If the user lacks the right to do that, DROP waits.
 	_, _ = s.conn.Exec(ctx, `SELECT pg_terminate_backend(pid) FROM pg_locks WHERE relation = to_regclass($1) AND mode = 'RowExclusiveLock'
-		AND database = (SELECT oid FROM pg_database WHERE datname = current_database())`, s.beside(t.staging))
-	return s.exec(ctx, "SET LOCAL lock_timeout = '10s'; DROP TABLE IF EXISTS %s", s.beside(t.staging))
+		AND database = (SELECT oid FROM pg_database WHERE datname = current_database())`, s.beside(staging))
+	return s.exec(ctx, "SET LOCAL lock_timeout = '10s'; DROP TABLE IF EXISTS %s", s.beside(staging))
 }

@@ -3,60 +3,51 @@ package postgres
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// List plans the commit of the winners' rows, which are in source order. It rehearses a replacement, which may be
-// refused only once its keys are known: an incremental run can't give up after this step.
-func (t *Table) List(ctx context.Context, files []*workpb.OutputFile) (_ *workpb.CommitList, err error) {
-	if t.repair == workpb.Repair_REPAIR_REPLACE {
-		err = t.with(ctx, outage, func(s *session) error { return t.rehearse(ctx, s, files) })
-	}
-	return &workpb.CommitList{Files: files}, err
-}
-
-// rehearse moves the winners' rows, and rolls that back.
-func (t *Table) rehearse(ctx context.Context, s *session, files []*workpb.OutputFile) error {
-	rollBack := errors.New("roll back")
-	err := s.locked(ctx, s.table(), func() error {
-		_, err := t.move(ctx, s, files)
-		if err == nil {
-			err = s.exec(ctx, "SET CONSTRAINTS ALL IMMEDIATE") // only a commit would check the deferred ones
-		}
-		return cmp.Or(err, rollBack)
-	})
-	if errors.Is(err, rollBack) {
-		return nil
-	}
-	return err
+// List plans the commit of the winners' rows, which are in source order.
+func (t *Table) List(_ context.Context, files []*workpb.OutputFile) (*workpb.CommitList, error) {
+	return &workpb.CommitList{Files: files}, nil
 }
 
 // Place moves the winners' rows into the table, unless the job has a receipt. Then it drops the staging table.
 func (t *Table) Place(ctx context.Context, list *workpb.CommitList) error {
 	return t.with(ctx, outage, func(s *session) error {
-		err := s.locked(ctx, s.table(), func() error { return t.moveOnce(ctx, s, list.GetFiles()) })
+		rivals, err := t.rivals(ctx, s)
 		if err == nil {
-			_ = t.drop(ctx, s) // the rows are committed, so the job must succeed; Discard tries again
+			err = s.locked(ctx, s.table(), func() error { return t.moveOnce(ctx, s, list.GetFiles()) })
 		}
-		return err
+		if err != nil {
+			return err
+		}
+		for _, staging := range append(rivals, t.staging) {
+			_ = s.drop(ctx, staging) // the rows are committed, so the job must succeed; Discard tries again
+		}
+		return nil
 	})
 }
 
-// moveOnce moves the winners' rows and stores their receipt, unless an earlier try has done so.
+// moveOnce moves the winners' rows and stores their receipt or marker, unless an earlier try has done so.
 func (t *Table) moveOnce(ctx context.Context, s *session, files []*workpb.OutputFile) error {
-	if t.repair == workpb.Repair_REPAIR_ADD && len(files) == 0 { // the job doesn't count it as a commit
+	if t.repair == workpb.Repair_REPAIR_ADD && len(files) == 0 && t.draft == nil { // the job doesn't count it as a commit
 		return nil
 	}
 	if done, err := s.finds(ctx, "FROM "+s.beside(receipts)+" WHERE marker = $1", t.marker); err != nil || done {
 		return err
 	}
+	if isNew, err := t.claim(ctx, s); err != nil || !isNew {
+		return err
+	}
 	written, err := t.move(ctx, s, files)
 	if err != nil {
 		return err
+	}
+	if t.draft != nil {
+		return s.writeMarker(ctx, t.draft)
 	}
 	return t.addReceipt(ctx, s, written)
 }

@@ -5,12 +5,14 @@ import (
 	"cmp"
 	"fmt"
 
+	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/postgres"
 	"github.com/millrace/millrace/internal/engine/sink/topic"
 	"github.com/millrace/millrace/internal/engine/sink/webhook"
+	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -23,7 +25,7 @@ func Of(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.Sink 
 	case to.GetPostgres() != nil:
 		return postgres.NewTable(rules, job)
 	case to.GetKafka() != nil:
-		return &topic.Kafka{Network: rules, To: to.GetKafka(), Job: senderOf(job), Ends: ends}
+		return &topic.Kafka{Network: rules, To: to.GetKafka(), Job: senderOf(job), Bookmark: prefixOf(job), Ends: ends}
 	case to.GetWebhook() != nil:
 		return &webhook.Webhook{Network: rules, To: to.GetWebhook(), Name: cmp.Or(job.GetSpec().GetName(), job.GetJobId()), Job: senderOf(job), Ends: ends}
 	}
@@ -38,11 +40,26 @@ func Staging(r *roots.Roots, rules *network.Rules, job *workpb.JobContext) sink.
 	return nil
 }
 
+// Bookmarks returns the bookmarks of a store, whose outputs lie within a worker's roots and addresses.
+func Bookmarks(r *roots.Roots, rules *network.Rules, s store.Store) sink.Bookmarks {
+	return sink.Bookmarks{Store: s, SinkOf: func(job *workpb.JobContext) sink.Sink { return Of(r, rules, job) }}
+}
+
+// prefixOf returns the bookmark.Prefix of an incremental job, or "".
+func prefixOf(job *workpb.JobContext) string {
+	if spec := job.GetSpec(); spec.GetIncremental() && spec.GetFollow() == nil {
+		return bookmark.Prefix(spec.GetBookmark())
+	}
+	return ""
+}
+
 // senderOf returns the name of a job's mark. A stream has one mark, and a job that ends has one for each result.
 func senderOf(job *workpb.JobContext) string {
 	switch {
 	case job.GetSpec().GetFollow() != nil:
-		return cmp.Or(job.GetWriter(), job.GetJobId())
+		return sink.WriterOf(job)
+	case prefixOf(job) != "":
+		return prefixOf(job)
 	case job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED: // a run that has lost the end of its log plans the same retry again
 		return fmt.Sprintf("%s-retry-%d", job.GetJobId(), job.GetRetry())
 	}

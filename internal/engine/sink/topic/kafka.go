@@ -48,6 +48,8 @@ type Kafka struct {
 	Network *network.Rules
 	// Job identifies the writer.
 	Job string
+	// Bookmark is the bookmark.Prefix of an incremental job, and then determines Job.
+	Bookmark string
 	// Ends means that the job is no stream, and so fails if the brokers don't answer.
 	Ends bool
 
@@ -112,6 +114,9 @@ func (k *Kafka) EpochRecords() int64 { return epochRecords }
 // Fence aborts the transactions of the job's earlier writers, and only then reads the last mark, since
 // one of theirs could still commit.
 func (k *Kafka) Fence(ctx context.Context) ([]byte, error) {
+	if err := k.nameMark(ctx, true); err != nil {
+		return nil, err
+	}
 	if err := k.readLimit(ctx); err != nil {
 		return nil, err
 	}

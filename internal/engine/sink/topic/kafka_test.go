@@ -13,7 +13,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/tests/sinktest"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // withKafka runs a test in virtual time, with a sink whose topic accepts 2,000 bytes.
@@ -107,4 +109,24 @@ func check(t *testing.T, err error) {
 	if err != nil {
 		t.Fatal(err)
 	}
+}
+
+func TestATopicNamesItsBookmark(t *testing.T) {
+	withKafka(t, func(t *testing.T, k *Kafka) {
+		ctx, to := t.Context(), &pb.Sink{Kafka: k.To}
+		sinkOf := func(*workpb.JobContext) sink.Sink { return &Kafka{To: k.To, Bookmark: "b", Ends: true} }
+		own, other := sink.Bookmarks{Store: store.NewMemory(), SinkOf: sinkOf}, sink.Bookmarks{Store: store.NewMemory(), SinkOf: sinkOf}
+		job, err := sinktest.Incremental(ctx, own, to)
+		check(t, err)
+		check(t, sinktest.Commit(ctx, own, job, []byte("a\n")))
+		got := sinktest.Next(ctx, own, to) + " " + sinktest.Next(ctx, other, to)
+		admin := kadm.NewClient(k.clients[0])
+		_, err = admin.DeleteTopic(ctx, "t")
+		check(t, err)
+		_, err = admin.CreateTopic(ctx, 1, 1, nil, "t")
+		check(t, err)
+		if got += " " + sinktest.Next(ctx, own, to); got != "2 topic_bookmark 1" {
+			t.Errorf("the next run, one with another store, and one into a new topic: %s", got)
+		}
+	})
 }

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"maps"
+	"path"
 	"slices"
 	"sync"
 	"time"
@@ -24,8 +25,6 @@ type Piece struct {
 	Columns []string
 	// Text of the records, each ended by a newline.
 	Text []byte
-	// File replaces Text in a piece that may be too large for memory.
-	File *File
 	// Ends are the ends of its messages, if positions don't count bytes.
 	Ends []End
 	// Came is when the first of them was produced, as far as that is known.
@@ -35,12 +34,7 @@ type Piece struct {
 }
 
 // size returns the number of bytes.
-func (p *Piece) size() int64 {
-	if p.File != nil {
-		return p.To - p.From
-	}
-	return int64(len(p.Text))
-}
+func (p *Piece) size() int64 { return int64(len(p.Text)) }
 
 // End is the end of a message, which is one record.
 type End = reader.Message
@@ -82,11 +76,6 @@ func (p *Piece) fitting(most int64, dialect *reader.Dialect) (n int) {
 
 // until splits a piece at a position.
 func (p Piece) until(at int64) (head, tail Piece) {
-	if p.File != nil {
-		head, tail = p, p
-		head.To, tail.From = at, at
-		return head, tail
-	}
 	if p.Ends == nil {
 		return p.Cut(int(at - p.From))
 	}
@@ -136,7 +125,7 @@ type Buffer struct {
 	heard     time.Time            // see Hear
 	unread    map[string]int64     // see setUnread
 	lost      Lost
-	listed    map[string]bool // the keys of the files that exist
+	listed    map[string]bool // the fragments whose files exist
 	forgotten []string        // fragments whose positions the source may drop
 	starved   bool            // no waiting piece is wanted, so one more may be added
 	ended     bool
@@ -144,7 +133,8 @@ type Buffer struct {
 	news      chan struct{} // a piece was added, or the input has ended
 	room      chan struct{} // something was taken
 
-	files map[string]fileIdentity // by fragment
+	names map[string]string // of the files, by fragment
+	known Known
 
 	processed Positions // see trackProcessed
 	writes    bool      // SetProcessed was called
@@ -153,17 +143,11 @@ type Buffer struct {
 	blocked func() // called regularly while Put waits; only the source's goroutine uses it
 }
 
-// fileIdentity identifies the file of a fragment: to users by its name, and to a later run by its
-// fingerprint. The fingerprint is zero until something is read.
-type fileIdentity struct {
-	name        string
-	fingerprint Fingerprint
-}
-
 // NewBuffer returns an empty buffer.
 func NewBuffer() *Buffer {
 	return &Buffer{
-		Most: maxBuffer, fragments: map[string]time.Time{}, files: map[string]fileIdentity{}, unread: map[string]int64{},
+		Most: maxBuffer, fragments: map[string]time.Time{}, names: map[string]string{}, unread: map[string]int64{},
+		known:  Known{Files: map[string]KnownFile{}},
 		rested: map[string]time.Time{}, processed: Positions{}, news: make(chan struct{}, 1), room: make(chan struct{}, 1),
 	}
 }
@@ -234,14 +218,17 @@ func (b *Buffer) Expect(fragment string) {
 func (b *Buffer) SetName(fragment, name string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.files[fragment] = fileIdentity{name, b.files[fragment].fingerprint}
+	b.names[fragment] = name
 }
 
 // Name returns a fragment's name for messages. A partition or a pipe is its own name.
 func (b *Buffer) Name(fragment string) string {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	return cmp.Or(b.files[fragment].name, fragment)
+	if _, isPartition := b.processed[fragment]; isPartition {
+		return path.Dir(fragment) // see kafka.Key
+	}
+	return cmp.Or(b.names[fragment], fragment)
 }
 
 // Rest notes that there is nothing more to read in a fragment now.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io"
 	"math"
 	"os"
@@ -90,9 +91,7 @@ func (f *Files) open(of *workpb.Fragment) (opened *content, key string, err erro
 	default:
 		opened.unpack = func() (io.ReadCloser, error) { return source.Unpack(of, start, source.Options{Roots: f.Roots}) }
 		if opened.unpacked, err = opened.unpack(); err == nil && opened.unpacked == nil {
-			if opened.unpack = nil; !f.Binary {
-				err = errNoText
-			}
+			err = errNoText
 		}
 	}
 	if err != nil || key == "" {
@@ -127,5 +126,5 @@ func firstLineKey(start []byte) string {
 	if i := bytes.IndexByte(line, '\r'); i >= 0 && i < len(line)-1 { // a carriage return alone ends the line
 		line = line[:i]
 	}
-	return fmt.Sprintf("-%x", hash(line))
+	return fmt.Sprintf("-%x", crc32.ChecksumIEEE(line))
 }

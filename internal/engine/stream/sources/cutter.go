@@ -22,8 +22,6 @@ type Text struct {
 	reader.Dialect
 	// Columns are the names that a header is expected to have; none if there is no header.
 	Columns []string
-	// WholeFiles asks a finite source of files for one piece per file.
-	WholeFiles bool
 	// Envelope names the columns that End.Envelope must have.
 	Envelope []string
 }

@@ -2,12 +2,12 @@ package sources
 
 import "strings"
 
-// list records the keys of the files that exist. It returns the fragments that were forgotten
+// list records the fragments whose files exist. It returns the fragments that were forgotten
 // since the last call.
-func (b *Buffer) list(keys map[string]bool) (forgotten []string) {
+func (b *Buffer) list(existing map[string]bool) (forgotten []string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
-	b.listed, forgotten, b.forgotten = keys, b.forgotten, nil
+	b.listed, forgotten, b.forgotten = existing, b.forgotten, nil
 	return forgotten
 }
 
@@ -17,7 +17,7 @@ func (b *Buffer) Deleted(among Positions) (deleted []string, known bool) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	for fragment := range among {
-		if isFile(fragment) && !b.listed[keyOf(fragment)] {
+		if isFile(fragment) && !b.listed[fragment] {
 			deleted = append(deleted, fragment)
 		}
 	}
@@ -33,7 +33,8 @@ func (b *Buffer) Forget(fragment string) {
 	defer b.lock.Unlock()
 	delete(b.fragments, fragment)
 	delete(b.rested, fragment)
-	delete(b.files, fragment)
+	delete(b.names, fragment)
+	delete(b.known.Files, fragment)
 	delete(b.unread, fragment)
 	b.forgotten = append(b.forgotten, fragment)
 }

@@ -39,18 +39,15 @@ const (
 	lastBytes = 64
 )
 
-// Files follows the growing and new files that a job names. It identifies a file by a key, not by its
-// name. A renamed file continues, and a truncated or replaced one is read from its start.
+// Files follows the growing and new files that a job names. It tracks a file by its key, and asks package fileid
+// about each new key. A renamed file continues, and a file with other content is read from its start.
 type Files struct {
 	Source *pb.Source
 	Roots  *roots.Roots
 	// Ends means that the input ends with the files' current content.
 	Ends bool
-	// Binary allows files that are not text, if they are delivered whole.
-	Binary bool
-	// Postponed is set if a later run continues. Input that may still be written is then left for
-	// that run, and Postponed is called with the file's name and the reason.
-	Postponed func(name, reason string)
+	// AcceptsInputs allows an input that has none of the known files.
+	AcceptsInputs bool
 }
 
 // list returns the existing files. A pattern may match none yet.
@@ -83,7 +80,7 @@ func (f *Files) Sample(ctx context.Context) ([]byte, string, error) {
 			text, err := f.start(fragment)
 			switch {
 			case errors.Is(err, errNoText) && i == len(list)-1:
-				return nil, "", processor.Fatal("%s can't be followed: %v. To process the existing data, remove `follow` (--follow, --until)", fragment.GetName(), err)
+				return nil, "", processor.Fatal("%s can't be followed: %v. To process the existing data, remove `follow` (--follow)", fragment.GetName(), err)
 			case errors.Is(err, errNoText):
 			case err != nil || len(text) > 0:
 				return text, fragment.GetPath(), err
@@ -155,7 +152,6 @@ func (f *Files) passOver(of *workpb.Fragment, at time.Time, positions Positions)
 
 // Run follows the files.
 func (f *Files) Run(ctx context.Context, text Text, from Positions, to *Buffer) error {
-	f.Binary = f.Binary && text.WholeFiles
 	r := &tailer{files: f, text: text, from: Positions{}, to: to, known: map[string]*tail{}}
 	maps.Copy(r.from, from)
 	defer func() {
@@ -171,20 +167,14 @@ func (f *Files) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 	var listed time.Time
 	for {
 		now := time.Now()
-		if now.Sub(listed) >= listEvery && (!f.Ends || listed.IsZero()) {
-			if err := r.look(ctx); err != nil {
+		if now.Sub(listed) >= listEvery && (!f.Ends || !r.started) {
+			if err := r.lookUntilSteady(ctx); err != nil {
 				return err
 			}
-			if listed.IsZero() {
+			if !r.started {
 				r.restMissing()
 			}
-			if listed.IsZero() && !f.Ends { // repeated runs often read files that are overwritten on purpose
-				r.noteTruncatedBefore()
-			}
-			listed = now
-		}
-		if text.WholeFiles {
-			return r.putFiles(ctx)
+			listed, r.started = now, true
 		}
 		grown, err := r.read(ctx)
 		if err == nil && !f.Ends { // a file server may hang

@@ -28,6 +28,13 @@ type following struct {
 }
 
 func follow(t *testing.T, folder string, from Positions) *following {
+	return followKnown(t, folder, from, Known{})
+}
+
+// again continues after stop.
+func (f *following) again() *following { return followKnown(f.T, f.folder, f.at, f.buffer.Known(f.at)) }
+
+func followKnown(t *testing.T, folder string, from Positions, known Known) *following {
 	t.Helper()
 	allowed, err := roots.Open([]string{folder})
 	if err != nil {
@@ -38,6 +45,7 @@ func follow(t *testing.T, folder string, from Positions) *following {
 	for fragment, at := range from {
 		f.at[fragment] = at
 	}
+	f.buffer.Recall(known)
 	done := make(chan struct{})
 	f.source = &Files{Source: &pb.Source{Files: []string{filepath.Join(folder, "none yet"), filepath.Join(folder, "app*")}}, Roots: allowed}
 	text := Text{Dialect: reader.Dialect{MaxRecord: 1 << 20}}
@@ -151,11 +159,11 @@ func TestFilesAreFollowed(t *testing.T) {
 	f.stop()
 	f.write("app.log", os.O_APPEND, "while-away\n")
 	f.write("app.new", 0, "new\n")
-	g := follow(t, f.folder, f.at)
+	g := f.again()
 	g.gives("while-away", "new")
 	g.stop()
 	g.write("app.log", os.O_TRUNC, "x\n")
-	follow(t, g.folder, g.at).gives("x")
+	g.again().gives("x")
 }
 
 // A file that begins as another did, and has taken its place on the disk, is read from its
@@ -175,7 +183,7 @@ func TestFilesThatBeginAlike(t *testing.T) {
 	f.gives("id", "5000", "6000", "7000")
 	f.stop()
 	f.write("app.csv", os.O_TRUNC, "id\n1000000\n2000000\n3000000\n")
-	g := follow(t, f.folder, f.at)
+	g := f.again()
 	g.at = Positions{}
 	g.gives("id", "1000000", "2000000", "3000000")
 }
@@ -201,7 +209,7 @@ func TestFilesInThePlaceOfOthers(t *testing.T) {
 			break
 		}
 	}
-	g := follow(t, f.folder, f.at)
+	g := f.again()
 	g.at = Positions{}
 	g.gives("id", "3", "4", "5")
 }

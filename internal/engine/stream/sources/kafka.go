@@ -6,9 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -21,6 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -47,9 +46,6 @@ type Kafka struct {
 	Ends bool
 }
 
-// partition names a fragment.
-func partition(topic string, number int32) string { return topic + "/" + strconv.Itoa(int(number)) }
-
 // Sample waits for the first messages of the topics. It reads all partitions, also in a job that shares a topic.
 func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
 	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.ConsumeTopics(k.Of.GetTopics()...), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
@@ -58,10 +54,11 @@ func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
 		return nil, "", err
 	}
 	defer client.Close()
-	if err := k.await(ctx, kadm.NewClient(client)); err != nil {
-		return nil, "", k.unlisted(err)
+	list, err := k.await(ctx, client)
+	if err != nil {
+		return nil, "", err
 	}
-	if k.Ends && k.isEmpty(ctx, kadm.NewClient(client)) {
+	if k.Ends && !slices.ContainsFunc(list, func(p *workpb.Partition) bool { return p.From < p.To }) {
 		return nil, "", processor.Fatal("there is no message in %s yet", strings.Join(k.Of.GetTopics(), ", "))
 	}
 	enough, end := context.WithCancel(ctx)
@@ -84,32 +81,18 @@ func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
 	return text, "", context.Cause(ctx)
 }
 
-// isEmpty reports whether the brokers confirm that the topics have no messages.
-func (k *Kafka) isEmpty(ctx context.Context, admin *kadm.Client) bool {
-	starts, startsErr := admin.ListStartOffsets(ctx, k.Of.GetTopics()...)
-	ends, endsErr := admin.ListEndOffsets(ctx, k.Of.GetTopics()...)
-	empty := cmp.Or(startsErr, endsErr, starts.Error(), ends.Error()) == nil
-	ends.Each(func(end kadm.ListedOffset) {
-		empty = empty && end.Offset <= starts[end.Topic][end.Partition].Offset
-	})
-	return empty
-}
-
 // await waits a while for the topics to exist, since a producer may be about to create them.
-func (k *Kafka) await(ctx context.Context, admin *kadm.Client) error {
+func (k *Kafka) await(ctx context.Context, client *kgo.Client) ([]*workpb.Partition, error) {
 	const patience = 5 * time.Second
 	for late := time.Now().Add(patience); ; {
-		topics, err := admin.ListTopics(ctx, k.Of.GetTopics()...)
-		if err == nil {
-			err = cmp.Or(topics.Error(), k.checkPartitions(topics))
-		}
+		list, err := kafka.List(ctx, client, k.Of)
 		if !errors.Is(err, kerr.UnknownTopicOrPartition) || time.Now().After(late) {
-			return err
+			return list, err
 		}
 		select {
 		case <-time.After(patience / 20):
 		case <-ctx.Done():
-			return context.Cause(ctx)
+			return nil, context.Cause(ctx)
 		}
 	}
 }
@@ -120,33 +103,9 @@ func (k *Kafka) appendSample(text, value []byte) []byte {
 		return text
 	}
 	if k.JSON {
-		value = oneLine(value)
+		value = kafka.OneLine(value)
 	}
 	return append(append(text, value...), '\n')
-}
-
-// chosen drops the partitions that the job doesn't read, with their errors, from the result of a request.
-func (k *Kafka) chosen(offsets kadm.ListedOffsets, err error) (kadm.ListedOffsets, error) {
-	if wanted := k.Of.GetPartitions(); len(wanted) > 0 {
-		for _, partitions := range offsets {
-			maps.DeleteFunc(partitions, func(number int32, _ kadm.ListedOffset) bool {
-				return number >= 0 && !slices.Contains(wanted, uint32(number)) // -1 has the topic's error
-			})
-		}
-	}
-	return offsets, cmp.Or(err, offsets.Error())
-}
-
-// checkPartitions fails if the job names a partition that a topic lacks.
-func (k *Kafka) checkPartitions(topics kadm.TopicDetails) error {
-	for _, topic := range topics.Sorted() {
-		for _, number := range k.Of.GetPartitions() {
-			if n := len(topic.Partitions); int64(number) >= int64(n) {
-				return processor.Fatal("source.kafka.partitions has %d, but the partitions of the topic %s are 0 to %d", number, topic.Topic, n-1)
-			}
-		}
-	}
-	return nil
 }
 
 // failed returns the first fetch error that doesn't come from the context.
@@ -202,7 +161,7 @@ func (r *consumer) run(ctx context.Context) error {
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		if err := failed(fetches); err != nil {
+		if err := cmp.Or(failed(fetches), r.checkIDs(fetches)); err != nil {
 			return err
 		}
 		if err := r.take(ctx, fetches); err != nil || r.Ends && r.ended() {
@@ -218,9 +177,10 @@ type consumer struct {
 	admin  *kadm.Client
 	from   Positions
 	to     *Buffer
-	at     Positions // of the next message in each partition that is being read
-	ends   Positions // of the partitions at the start
-	heard  Positions // the last known ends; only watch uses them
+	at     Positions         // of the next message in each partition that is being read
+	ends   Positions         // of the partitions at the start
+	ids    map[string]string // of the topics at the start
+	heard  Positions         // the last known ends; only watch uses them
 
 	bytes, offsets float64 // of recent pieces
 
@@ -235,7 +195,7 @@ type consumer struct {
 func (r *consumer) watch(ctx context.Context) {
 	for ctx.Err() == nil {
 		asked := time.Now()
-		if ends, err := r.chosen(r.admin.ListCommittedOffsets(ctx, r.Of.GetTopics()...)); err == nil {
+		if ends, err := r.admin.ListCommittedOffsets(ctx, r.Of.GetTopics()...); err == nil && kafka.Choose(r.Of, ends) == nil {
 			r.hear(ends, asked)
 		}
 		select {
@@ -250,7 +210,7 @@ func (r *consumer) watch(ctx context.Context) {
 func (r *consumer) hear(ends kadm.ListedOffsets, asked time.Time) {
 	outage := asked.Sub(r.to.Heard()) > Outage
 	ends.Each(func(end kadm.ListedOffset) {
-		name := partition(end.Topic, end.Partition)
+		name := r.key(end.Topic, end.Partition)
 		stored, _ := r.delivered.Load(name)
 		at, _ := stored.(int64) // 0 for a new partition
 		if before, known := r.heard[name]; known {
@@ -286,65 +246,87 @@ func (k *Kafka) Since(ctx context.Context, at time.Time) (Positions, error) {
 		return nil, err
 	}
 	defer client.Close()
-	first, err := k.chosen(kadm.NewClient(client).ListOffsetsAfterMilli(ctx, at.UnixMilli(), k.Of.GetTopics()...))
+	list, err := k.await(ctx, client)
 	if err != nil {
-		return nil, k.unlisted(err)
+		return nil, err
 	}
-	positions := Positions{}
-	first.Each(func(o kadm.ListedOffset) { positions[partition(o.Topic, o.Partition)] = o.Offset })
-	return positions, nil
-}
-
-func (k *Kafka) unlisted(err error) error {
-	return fmt.Errorf("list the partitions of %s: %w", strings.Join(k.Of.GetTopics(), ", "), err)
+	first, err := kafka.Since(ctx, client, k.Of, list, at)
+	return Positions(first), err
 }
 
 // look starts reading new partitions.
 func (r *consumer) look(ctx context.Context) error {
-	starts, err := r.chosen(r.admin.ListStartOffsets(ctx, r.Of.GetTopics()...))
+	list, err := kafka.List(ctx, r.client, r.Of)
 	if err != nil {
-		return r.unlisted(err)
-	}
-	ends, err := r.chosen(r.admin.ListCommittedOffsets(ctx, r.Of.GetTopics()...))
-	if err != nil {
-		return r.unlisted(err)
+		return err
 	}
 	if r.ends == nil {
-		r.ends = Positions{}
-		ends.Each(func(o kadm.ListedOffset) { r.ends[partition(o.Topic, o.Partition)] = o.Offset })
+		r.ends, r.ids = Positions{}, map[string]string{}
+		for _, p := range list {
+			r.ends[kafka.Key(p)], r.ids[p.Topic] = p.To, p.TopicId
+		}
 	}
 	added := map[string]map[int32]kgo.Offset{}
-	var gone error
-	starts.Each(func(o kadm.ListedOffset) {
-		name := partition(o.Topic, o.Partition)
-		if _, known := r.at[name]; known {
-			return
+	for _, p := range list {
+		if _, known := r.at[kafka.Key(p)]; known {
+			continue
 		}
-		at, known := r.from[name]
-		if known && at < o.Offset {
-			r.to.Miss(o.Offset - at)
-			if !r.SkipGaps {
-				gone = processor.Fatal("messages %d to %d of %s were deleted before the job read them: check the topic's retention. Skip them with "+
-					"on_gap: skip (--on-gap), or restart from the remaining messages with millrace update", at, o.Offset, name)
-			}
+		if err := r.begin(p); err != nil {
+			return err
 		}
-		at = max(at, o.Offset)
-		if added[o.Topic] == nil {
-			added[o.Topic] = map[int32]kgo.Offset{}
+		if added[p.Topic] == nil {
+			added[p.Topic] = map[int32]kgo.Offset{}
 		}
-		added[o.Topic][o.Partition], r.at[name] = kgo.NewOffset().At(at), at
-		r.delivered.Store(name, at)
-		r.to.trackProcessed(name, at)
-		r.to.Expect(name)
-		if end, ok := ends.Lookup(o.Topic, o.Partition); ok && end.Offset <= at {
-			r.to.Rest(name)
-		}
-	})
-	if gone != nil {
-		return gone
+		added[p.Topic][p.Number] = kgo.NewOffset().At(r.at[kafka.Key(p)])
 	}
 	r.client.AddConsumePartitions(added)
 	return nil
+}
+
+// begin finds the first position of a partition, and announces it to the buffer.
+func (r *consumer) begin(p *workpb.Partition) error {
+	if err := r.checkID(p.Topic, p.TopicId); err != nil {
+		return err
+	}
+	at, gap := kafka.Offsets(r.from).Resume(p)
+	if gap != nil {
+		if r.to.Miss(gap.To - gap.From); !r.SkipGaps {
+			return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, gap.Cause())
+		}
+		r.to.note(gap.Skipped().GetText())
+	}
+	key := kafka.Key(p)
+	r.at[key] = at
+	r.delivered.Store(key, at)
+	r.to.trackProcessed(key, at)
+	r.to.Expect(key)
+	if p.To <= at {
+		r.to.Rest(key)
+	}
+	return nil
+}
+
+// checkID ends a consumer whose topic was made again. The next one knows that from the stream's positions.
+func (r *consumer) checkID(topic, id string) error {
+	if id != r.ids[topic] {
+		return fmt.Errorf("the topic %s was made again", topic)
+	}
+	return nil
+}
+
+// checkIDs refuses messages of a topic that was made again before the client first asked for it.
+func (r *consumer) checkIDs(fetches kgo.Fetches) (err error) {
+	fetches.EachTopic(func(t kgo.FetchTopic) {
+		if t.TopicID != [16]byte{} {
+			err = cmp.Or(err, r.checkID(t.Topic, kafka.ID(t.TopicID)))
+		}
+	})
+	return err
+}
+
+// key returns a partition's fragment.
+func (r *consumer) key(topic string, number int32) string {
+	return kafka.Key(&workpb.Partition{Topic: topic, Number: number, TopicId: r.ids[topic]})
 }
 
 // weigh updates the mean size of recent messages.
@@ -360,9 +342,9 @@ func (r *consumer) take(ctx context.Context, fetches kgo.Fetches) (err error) {
 		if err != nil || len(p.Records) == 0 {
 			return
 		}
-		name := partition(p.Topic, p.Partition)
+		name := r.key(p.Topic, p.Partition)
 		for left := p.Records; len(left) > 0 && err == nil; {
-			piece := Piece{Fragment: name, Name: name, From: r.at[name], Came: left[0].Timestamp}
+			piece := Piece{Fragment: name, Name: kafka.Name(p.Topic, p.Partition), From: r.at[name], Came: left[0].Timestamp}
 			n, size := 0, 0
 			for ; n < len(left) && size < pieceBytes && left[n].Timestamp.Sub(piece.Came) < atOnce; n++ {
 				size += len(left[n].Value) + len("\n")

@@ -5,11 +5,11 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"path"
-	"strconv"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
+
+	"github.com/millrace/millrace/internal/engine/kafka"
 )
 
 const (
@@ -81,9 +81,9 @@ func (g *group) commit(ctx context.Context) {
 		return
 	}
 	offsets := kadm.Offsets{}
-	for name, at := range positions {
-		number, _ := strconv.ParseInt(path.Base(name), 10, 32) // see partition
-		offsets.AddOffset(path.Dir(name), int32(number), at, -1)
+	for key, at := range positions {
+		topic, number, _ := kafka.ParseKey(key)
+		offsets.AddOffset(topic, number, at, -1)
 	}
 	answers, err := g.admin.CommitOffsets(ctx, g.name, offsets)
 	if err = cmp.Or(err, answers.Error()); err == nil {

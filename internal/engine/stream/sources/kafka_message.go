@@ -1,37 +1,24 @@
 package sources
 
 import (
-	"bytes"
-	"encoding/json"
-	"fmt"
-	"strconv"
-	"time"
-	"unicode/utf8"
-
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/kafka"
 )
 
 // add appends a message to a piece, unless it is no record.
 func (r *consumer) add(p *Piece, m *kgo.Record) {
-	value := m.Value
-	if r.text.Format != reader.Lines {
-		value = bytes.Trim(value, "\r\n")
-	}
-	switch empty := len(value) == 0 && r.text.Format != reader.Lines; {
-	case m.Attrs.IsControl(), m.Value == nil, empty:
+	value, isRecord := kafka.Value(m, r.text.Format)
+	if !isRecord {
 		return
-	case int64(len(value)) > r.text.MaxRecord:
+	}
+	if int64(len(value)) > r.text.MaxRecord {
 		r.to.SetAside(r.text.tooLong(p.Name, m.Offset, value))
 		return
-	case r.text.Format == reader.JSON && bytes.IndexByte(value, '\n') >= 0 && json.Valid(value):
-		value = oneLine(value) // programs expect JSON lines
 	}
 	end := End{Bytes: len(value) + 1, Position: m.Offset + 1}
 	if len(r.text.Envelope) > 0 {
-		r.scratch = appendEnvelope(r.scratch[:0], m, r.text.Envelope)
+		r.scratch = kafka.AppendEnvelope(r.scratch[:0], m, r.text.Envelope)
 		end.Envelope = string(r.scratch)
 	}
 	p.Text, p.Ends = append(append(p.Text, value...), r.text.Newline()), append(p.Ends, end)
@@ -43,83 +30,4 @@ func (p *Piece) envelopeBytes() (n int64) {
 		n += int64(len(end.Envelope))
 	}
 	return n
-}
-
-// oneLine replaces line ends by spaces.
-func oneLine(text []byte) []byte {
-	return bytes.ReplaceAll(bytes.ReplaceAll(text, []byte("\n"), []byte(" ")), []byte("\r"), []byte(" "))
-}
-
-// appendEnvelope appends a JSON object with some of the columns that describe a message.
-func appendEnvelope(to []byte, m *kgo.Record, columns []string) []byte {
-	to = append(to, '{')
-	for _, name := range columns {
-		switch to = appendName(to, name); name {
-		case format.KafkaKey:
-			to = appendString(to, m.Key)
-		case format.KafkaTime:
-			to = appendTime(to, m.Timestamp.UTC())
-		case format.KafkaTopic:
-			to = appendString(to, []byte(m.Topic))
-		case format.KafkaPartition:
-			to = strconv.AppendInt(to, int64(m.Partition), 10)
-		case format.KafkaOffset:
-			to = strconv.AppendInt(to, m.Offset, 10)
-		case format.KafkaHeaders:
-			to = appendHeaders(to, m.Headers)
-		}
-	}
-	return append(to, '}')
-}
-
-// appendName begins the next field of a JSON object.
-func appendName(to []byte, name string) []byte {
-	if to[len(to)-1] != '{' {
-		to = append(to, ',')
-	}
-	return append(appendString(to, []byte(name)), ':')
-}
-
-// appendTime appends null for a message without a time, or with one in a wrong unit.
-func appendTime(to []byte, at time.Time) []byte {
-	if year := at.Year(); year < 1970 || year > 9999 {
-		return append(to, "null"...)
-	}
-	return append(at.AppendFormat(append(to, '"'), time.RFC3339Nano), '"')
-}
-
-// appendHeaders appends a JSON object with the last value of each header.
-func appendHeaders(to []byte, headers []kgo.RecordHeader) []byte {
-	last := map[string]int{}
-	for i, h := range headers {
-		last[h.Key] = i
-	}
-	to = append(to, '{')
-	for i, h := range headers {
-		if last[h.Key] == i {
-			to = appendString(appendName(to, h.Key), h.Value)
-		}
-	}
-	return append(to, '}')
-}
-
-// appendString appends a JSON string, or null for nil. A value that is not UTF-8 is written like a BLOB in SQL,
-// as in \xFF\x01, so that different keys stay different.
-func appendString(to, value []byte) []byte {
-	if value == nil {
-		return append(to, "null"...)
-	}
-	to = append(to, '"')
-	binary := !utf8.Valid(value)
-	for _, c := range value {
-		switch {
-		case binary:
-			to = fmt.Appendf(to, `\\x%02X`, c)
-		case c < ' ' || c == '"' || c == '\\':
-			to = fmt.Appendf(to, `\u%04x`, c)
-		default:
-			to = append(to, c)
-		}
-	}
-	return append(to, '"')
 }

@@ -155,11 +155,13 @@ func TestAGroupGetsTheOffsetsOfProcessedRecords(t *testing.T) {
 		}
 		k.produce("a", "b", "c")
 		k.source.Of.Group = "g"
+		list, err := kafka.List(k.Context(), k.client, k.source.Of)
+		k.check(err)
 		stop := k.start()
 		wantOffset(0)
-		k.buffer.SetProcessed(Positions{"t/0": 1})
+		k.buffer.SetProcessed(Positions{kafka.Key(list[0]): 1})
 		wantOffset(1)
-		k.buffer.SetProcessed(Positions{"t/0": 3})
+		k.buffer.SetProcessed(Positions{kafka.Key(list[0]): 3})
 		stop()
 		wantOffset(3)
 	})

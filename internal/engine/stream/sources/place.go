@@ -15,3 +15,9 @@ func place(info os.FileInfo, birth int64) string {
 	}
 	return fmt.Sprintf("%x-%x", uint64(s.Dev), s.Ino)
 }
+
+// hasName reports whether an open file is still in some folder.
+func hasName(file *os.File) bool {
+	info, err := file.Stat()
+	return err == nil && info.Sys().(*syscall.Stat_t).Nlink > 0
+}

@@ -3,6 +3,7 @@ package sources
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"os"
 	"strings"
@@ -87,9 +88,11 @@ func TestKafkaGap(t *testing.T) {
 	defer client.Close()
 	admin := kadm.NewClient(client)
 	keep := map[string]*string{"retention.ms": new("-1")} // the messages are from 1970
-	if _, err := admin.CreateTopic(t.Context(), 1, 1, keep, "t"); err != nil {
+	created, err := admin.CreateTopic(t.Context(), 1, 1, keep, "t")
+	if err != nil {
 		t.Fatal(err)
 	}
+	key := fmt.Sprintf("t/0/%x", created.ID[:])
 	for i := range 10 {
 		m := &kgo.Record{Value: []byte{'0' + byte(i)}, Timestamp: time.Unix(int64(i)*60, 0)}
 		if err := client.ProduceSync(t.Context(), m).FirstErr(); err != nil {
@@ -97,7 +100,7 @@ func TestKafkaGap(t *testing.T) {
 		}
 	}
 	topic := &Kafka{Of: &pb.Kafka{Brokers: []string{broker.Address}, Topics: []string{"t"}}, Ends: true}
-	if at, err := topic.Since(t.Context(), time.Unix(180, 0)); err != nil || at["t/0"] != 3 {
+	if at, err := topic.Since(t.Context(), time.Unix(180, 0)); err != nil || at[key] != 3 {
 		t.Errorf("since the third minute: %v, %v", at, err)
 	}
 	before := kadm.Offsets{}
@@ -105,8 +108,8 @@ func TestKafkaGap(t *testing.T) {
 	if _, err := admin.DeleteRecords(t.Context(), before); err != nil {
 		t.Fatal(err)
 	}
-	from, text := Positions{"t/0": 2}, Text{Dialect: reader.Dialect{MaxRecord: 100}}
-	if err := topic.Run(t.Context(), text, from, NewBuffer()); err == nil || !strings.Contains(err.Error(), "messages 2 to 6 of t/0 were deleted") {
+	from, text := Positions{key: 2}, Text{Dialect: reader.Dialect{MaxRecord: 100}}
+	if err := topic.Run(t.Context(), text, from, NewBuffer()); err == nil || !strings.Contains(err.Error(), "offsets 2 to 5 of t/0 were deleted") {
 		t.Errorf("a gap: %v", err)
 	}
 	topic.SkipGaps = true

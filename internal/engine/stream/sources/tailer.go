@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"maps"
 	"math"
@@ -29,6 +28,8 @@ type tailer struct {
 	order []*tail          // in the order of discovery
 	open  int              // how many files are open
 	paths map[string]entry // the last listing
+
+	started bool // the first listing is complete
 }
 
 // entry is a listed file, with its key.
@@ -41,7 +42,6 @@ type entry struct {
 type tail struct {
 	cutter
 	key      string           // see identify
-	emptied  int              // how often it was truncated and kept its key
 	of       *workpb.Fragment // as it was listed
 	file     *content         // nil while it is closed
 	size     int64            // when it was listed
@@ -55,6 +55,16 @@ type tail struct {
 	truncated bool // see noteTruncated
 }
 
+// lookUntilSteady repeats look while files are renamed during it.
+func (r *tailer) lookUntilSteady(ctx context.Context) (err error) {
+	for range listAgain {
+		if err = r.look(ctx); !errors.Is(err, errRenamed) {
+			break
+		}
+	}
+	return err
+}
+
 // look finds new, renamed, replaced and deleted files.
 func (r *tailer) look(ctx context.Context) error {
 	list, err := r.files.list(ctx)
@@ -63,7 +73,8 @@ func (r *tailer) look(ctx context.Context) error {
 	}
 	seen, before := map[string]bool{}, r.paths
 	r.paths = make(map[string]entry, len(list))
-	for _, fragment := range r.files.withoutUnfinished(list) {
+	var arrivals []arrival
+	for _, fragment := range list {
 		if fragment.GetSizeBytes() == 0 {
 			continue
 		}
@@ -83,55 +94,69 @@ func (r *tailer) look(ctx context.Context) error {
 		if file == nil {
 			continue
 		}
-		size := file.size(fragment)
 		if old := r.known[now.key]; old != nil && old.key != key && placeOf(old.key) == placeOf(key) {
 			old.noteTruncated()
 		}
-		now.key, seen[key] = key, true
-		r.paths[fragment.GetPath()] = now
-		t := r.known[key]
-		if t == nil {
-			t, err = r.resume(key, fragment, file)
-		}
-		follows := true
-		if err == nil && size == t.read && fragment.GetModifiedUnixNanos() != t.of.GetModifiedUnixNanos() {
-			_, follows, err = t.more(file)
+		if t := r.known[key]; t != nil {
+			err = r.revisit(t, fragment, file)
+		} else if !seen[key] {
+			arrivals = append(arrivals, arrival{fragment, key, file.size(fragment)})
 		}
 		if file.Close(); err != nil {
 			return err
 		}
-		if size < t.read || t.replaced || !follows {
-			t.noteTruncated()
-			t.abandon()
-			t = r.add(key, t.emptied+1, fragment)
-		}
-		t.of, t.size, t.modified = fragment, size, time.Unix(0, now.modified)
-		if before == nil { // the first listing finds a backlog, not arrivals
-			t.largest = fragment.GetSizeBytes()
-		}
-		t.measure(size)
-		r.to.SetName(t.id, fragment.GetName()) // it may have been renamed
+		now.key, seen[key] = key, true
+		r.paths[fragment.GetPath()] = now
 	}
-	if r.files.Ends {
-		if err := r.matchArchives(); err != nil {
-			return err
-		}
-	}
-	r.markGone(seen)
-	return nil
-}
-
-// markGone notes which files no longer exist, given the keys of the listed ones.
-func (r *tailer) markGone(seen map[string]bool) {
 	for _, t := range r.order {
 		t.gone = !seen[t.key] || r.known[t.key] != t
 	}
-	for _, t := range r.order {
-		if !t.gone || t.file != nil { // A file that was renamed out of the pattern may still grow.
-			seen[keyOf(t.id)] = true
+	inputs := source.InputsOf(r.files.Source, list, source.Options{Roots: r.files.Roots})
+	moved, err := r.admit(ctx, inputs, arrivals)
+	if err == nil {
+		r.to.setPaths(inputs, r.order, moved)
+		r.reportExisting()
+	}
+	return err
+}
+
+// revisit compares a followed file with its listing. A file that was overwritten becomes a new fragment.
+func (r *tailer) revisit(t *tail, listed *workpb.Fragment, file *content) (err error) {
+	size, follows := file.size(listed), true
+	if size == t.read && listed.GetModifiedUnixNanos() != t.of.GetModifiedUnixNanos() {
+		if _, follows, err = t.more(file); err != nil {
+			return err
 		}
 	}
-	for _, id := range r.to.list(seen) {
+	if size < t.read || t.replaced || !follows {
+		t.noteTruncated()
+		t.abandon()
+		r.from[t.id] = t.at
+		t = r.add(t.key, r.newID(t.key), listed)
+	}
+	r.update(t, listed, size)
+	return nil
+}
+
+// update takes a file's name and size from a listing.
+func (r *tailer) update(t *tail, listed *workpb.Fragment, size int64) {
+	t.of, t.size, t.modified = listed, size, time.Unix(0, listed.GetModifiedUnixNanos())
+	if !r.started { // the first listing finds a backlog, not arrivals
+		t.largest = listed.GetSizeBytes()
+	}
+	t.measure(size)
+	r.to.SetName(t.id, listed.GetName())
+}
+
+// reportExisting tells the buffer which fragments still have a file.
+func (r *tailer) reportExisting() {
+	existing := map[string]bool{}
+	for _, t := range r.order {
+		if !t.gone || t.file != nil { // A file that was renamed out of the pattern may still grow.
+			existing[t.id] = true
+		}
+	}
+	for _, id := range r.to.list(existing) {
 		delete(r.from, id)
 	}
 }
@@ -150,40 +175,28 @@ func (r *tailer) restMissing() {
 	}
 }
 
-// add begins to follow a file.
-func (r *tailer) add(key string, emptied int, fragment *workpb.Fragment) *tail {
-	t := &tail{key: key, emptied: emptied, cutter: cutter{name: fragment.GetName()}, grew: time.Now()}
-	r.known[key], r.order = t, append(r.order, t)
-	r.begin(t, idOf(key, emptied))
-	return t
-}
-
-// begin makes a file the fragment id, and moves to that fragment's position.
-func (r *tailer) begin(t *tail, id string) {
+// add begins to follow a file as the fragment id, at that fragment's position.
+func (r *tailer) add(key, id string, listed *workpb.Fragment) *tail {
 	at := r.from[id]
-	t.read, t.cutter = at, cutter{text: r.text, id: id, at: at, name: t.name, to: r.to}
+	t := &tail{key: key, read: at, cutter: cutter{text: r.text, id: id, at: at, name: listed.GetName(), to: r.to}, grew: time.Now()}
 	if at > 0 && !r.files.Ends {
 		t.before = []byte{r.text.Newline()} // a position follows a line end
 	}
+	r.known[key], r.order = t, append(r.order, t)
 	r.to.SetName(id, t.name)
 	r.to.Expect(id)
+	return t
+}
+
+// drop stops following a file that is gone. It continues at its position if it comes back.
+func (r *tailer) drop(t *tail) {
+	t.close()
+	if r.from[t.id] = t.at; r.known[t.key] == t && !t.replaced {
+		delete(r.known, t.key)
+	}
 }
 
 func (t *tail) compressed() bool { return t.size == math.MaxInt64 }
-
-// keyOf reverses idOf.
-func keyOf(id string) string {
-	key, _, _ := strings.Cut(id, "~")
-	return key
-}
-
-// idOf returns the fragment of a file. Emptied is how often the file was truncated.
-func idOf(key string, emptied int) string {
-	if emptied == 0 {
-		return key
-	}
-	return fmt.Sprintf("%s~%d", key, emptied)
-}
 
 // read reads a chunk of each file, and reports whether any has grown.
 func (r *tailer) read(ctx context.Context) (grown bool, err error) {
@@ -201,11 +214,7 @@ func (r *tailer) read(ctx context.Context) (grown bool, err error) {
 		}
 		grown = grown || more
 		if !more && t.gone && (t.file == nil || time.Since(t.grew) > keptOpen) {
-			t.close()
-			if r.known[t.key] == t && !t.replaced {
-				delete(r.known, t.key)
-				r.from[t.id] = t.at // it continues there if it comes back
-			}
+			r.drop(t)
 			continue
 		}
 		kept = append(kept, t)
@@ -254,6 +263,9 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 	if len(chunk) == 0 {
 		if !r.files.Ends && t.holding() && time.Since(t.grew) > quietFor {
 			records, from := t.last()
+			if err := t.remember(t.file); err != nil {
+				return false, err
+			}
 			return true, t.put(ctx, records, from)
 		}
 		r.to.Rest(t.id)
@@ -272,7 +284,8 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 	}
 	t.read, t.grew = t.read+int64(len(chunk)), time.Now()
 	t.measure(t.largest)
-	if err := r.remember(t, t.file); err != nil {
+	records, from := t.add(chunk)
+	if err := t.remember(t.file); err != nil {
 		return false, err
 	}
 	if !r.files.Ends {
@@ -281,7 +294,6 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 	} else if t.read >= t.size {
 		t.close()
 	}
-	records, from := t.add(chunk)
 	return true, t.put(ctx, records, from)
 }
 
@@ -304,16 +316,8 @@ func (t *tail) more(file *content) (chunk []byte, follows bool, err error) {
 // finish delivers the last records of files that end without a newline.
 func (r *tailer) finish(ctx context.Context) error {
 	for _, t := range r.order {
-		reason := "the last line has no newline yet"
-		if t.holding() {
-			reason = "the last record may get more lines"
-		}
 		record, from := t.last()
 		if len(record) == 0 {
-			continue
-		}
-		if r.files.Postponed != nil && !t.compressed() && justChanged(t.of) {
-			r.files.Postponed(t.name, reason)
 			continue
 		}
 		if err := t.put(ctx, record, from); err != nil {

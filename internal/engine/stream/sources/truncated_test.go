@@ -28,7 +28,7 @@ func TestATruncatedFileIsReadAgainWithANote(t *testing.T) {
 
 			f.stop()
 			f.write("app.log", os.O_TRUNC, "y\n")
-			f = follow(t, f.folder, f.at)
+			f = f.again()
 			f.gives("y")
 			wantNote("may be lost")
 		})

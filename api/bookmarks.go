@@ -1,0 +1,40 @@
+package api
+
+import (
+	"context"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Confirm tells an incremental job that the caller has stored its whole result. Without this call, the next run
+// reads the same input again. Job is the status at the job's end. The receipt, of at most 4 KiB, may be nil; the
+// next run's status has it. After an error of code Conflict, discard the result.
+//
+// Confirm does nothing for a job that needs no confirmation.
+func (c *Client) Confirm(ctx context.Context, job *pb.Job, receipt []byte) error {
+	if !job.GetBookmark().GetNeedsConfirmation() {
+		return nil
+	}
+	_, err := c.jobs.ConfirmResult(ctx, &pb.ConfirmResultRequest{Id: job.GetId(), Commit: job.GetBookmark().GetCommit(), Receipt: receipt})
+	return clientError(err)
+}
+
+// Bookmarks returns all bookmarks that the caller may see, by ID.
+func (c *Client) Bookmarks(ctx context.Context) ([]*pb.Bookmark, error) {
+	var all []*pb.Bookmark
+	for after := ""; ; after = all[len(all)-1].GetId() {
+		page, err := c.jobs.ListBookmarks(ctx, &pb.ListBookmarksRequest{After: after})
+		if err != nil {
+			return nil, clientError(err)
+		}
+		if all = append(all, page.Bookmarks...); !page.More || len(page.Bookmarks) == 0 {
+			return all, nil
+		}
+	}
+}
+
+// RemoveBookmark deletes a bookmark, and the jobs that it keeps for their set-aside records. Its output stays.
+func (c *Client) RemoveBookmark(ctx context.Context, id string) error {
+	_, err := c.jobs.RemoveBookmark(ctx, &pb.RemoveBookmarkRequest{Id: id})
+	return clientError(err)
+}

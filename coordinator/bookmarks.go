@@ -1,0 +1,146 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/internal/bookmark"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/rpc"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/remote"
+)
+
+// bookmarksPerPage limits ListBookmarksResponse.
+const bookmarksPerPage = 500
+
+// ListBookmarks returns a page of the bookmarks that the caller may see.
+func (s *jobService) ListBookmarks(ctx context.Context, r *pb.ListBookmarksRequest) (*pb.ListBookmarksResponse, error) {
+	all, err := bookmark.List(ctx, s.c.config.Store)
+	if err != nil {
+		return nil, bookmarkError("", err)
+	}
+	all = slices.DeleteFunc(all, func(b bookmark.Summary) bool {
+		return b.Id <= r.GetAfter() || !s.c.config.Access.allows(ctx, bookmarkOwnership(b.State), toRead)
+	})
+	page := &pb.ListBookmarksResponse{More: len(all) > bookmarksPerPage}
+	for _, b := range all[:min(len(all), bookmarksPerPage)] {
+		page.Bookmarks = append(page.Bookmarks, b.Public())
+	}
+	return page, nil
+}
+
+// RemoveBookmark deletes a bookmark and the jobs that it keeps.
+func (s *jobService) RemoveBookmark(ctx context.Context, r *pb.RemoveBookmarkRequest) (*pb.RemoveBookmarkResponse, error) {
+	l, err := s.c.leading(ctx)
+	if err == nil {
+		err = s.c.permitBookmark(ctx, r.GetId(), toChange)
+	}
+	if err == nil {
+		_, err = ask(ctx, l, func() (any, error) { return nil, l.removeJobsOf(r.GetId()) })
+	}
+	if err != nil {
+		return nil, err
+	}
+	defer l.bookmarkOwners.Delete(r.GetId())
+	return &pb.RemoveBookmarkResponse{}, bookmarkError(r.GetId(), bookmark.Remove(ctx, s.c.config.Store, r.GetId()))
+}
+
+// removeJobsOf removes the jobs that a bookmark keeps, unless a live job uses it.
+func (l *leader) removeJobsOf(id string) error {
+	var kept []plan.JobID
+	for _, sj := range l.ledger.State().Jobs {
+		switch {
+		case sj.Plan.GetBookmark().GetMarker().GetId() != id:
+		case !sj.Phase.Over():
+			return refused(api.Conflict, note.BookmarkBusy.New("job", l.names.name(sj.ID)))
+		case sj.KeptByBookmark():
+			kept = append(kept, sj.ID)
+		}
+	}
+	for _, job := range kept {
+		l.step(ledger.JobRemoved{Job: job})
+	}
+	return nil
+}
+
+func bookmarkOwnership(s *bookmarkpb.State) ownership {
+	return ownership{user: s.GetOwner(), groups: s.GetGroups()}
+}
+
+// permitBookmark returns an error unless a bookmark exists, and a client may perform an action on it. A damaged
+// bookmark has no known owner, so it is left to operators.
+func (c *Coordinator) permitBookmark(ctx context.Context, id string, act action) error {
+	missing := rpc.Errorf(api.NotFound, "there is no bookmark %.80q: see millrace list --bookmarks", id)
+	if !bookmark.IsID(id) {
+		return missing
+	}
+	s, err := bookmark.Load(ctx, c.config.Store, id)
+	switch {
+	case errors.Is(err, store.ErrDamaged):
+	case err != nil:
+		return bookmarkError(id, err)
+	case s.GetId() == "":
+		return missing
+	}
+	if !c.config.Access.allows(ctx, bookmarkOwnership(s), act) {
+		return rpc.Errorf(api.Forbidden, "the bookmark %s is another user's, or is damaged: ask an operator (the coordinator's --access is %s)", id, c.config.Access)
+	}
+	return nil
+}
+
+// coversBookmark reports whether a lease of a running job allows an operation in a bookmark, if that belongs to
+// the job's owner. The planner learns the ID from the output, so it may reach all bookmarks of that user.
+func coversBookmark(job *state.Job, stage int, op remote.Op, object string) bool {
+	reads := op == remote.Read || op == remote.List
+	switch {
+	case job.PlanOnly:
+		return reads
+	case job.Settings.Identity.GetBookmark() == 0, stage >= len(job.Stages):
+		return false
+	case stage == 0:
+		return true
+	case bookmark.IDOf(object) != job.Plan.GetBookmark().GetMarker().GetId():
+		return false
+	case job.Settings.Stream || job.StagePlan(stage).Commits:
+		return true
+	}
+	return reads || op == remote.Create && bookmark.IsData(object)
+}
+
+// checkBookmarkOwner returns an error if a bookmark belongs to another user than a job does. Anyone who can write
+// to an output can forge its marker, so the marker gives no access.
+func (l *leader) checkBookmarkOwner(ctx context.Context, id string, job plan.JobID) error {
+	owner, known := l.bookmarkOwners.Load(id)
+	if !known {
+		s, err := bookmark.Load(ctx, l.c.config.Store, id)
+		if err != nil || s.GetId() == "" {
+			return bookmarkError(id, err)
+		}
+		owner, _ = l.bookmarkOwners.LoadOrStore(id, s.GetOwner())
+	}
+	if owned, _ := l.jobOwners.Load(job); owned == nil || owned.(ownership).user != owner {
+		return rpc.Errorf(api.Forbidden, "the bookmark %s is another user's", id)
+	}
+	return nil
+}
+
+// bookmarkError converts an error of package bookmark for a caller.
+func bookmarkError(id string, err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, bookmark.ErrMovedOn):
+		return refused(api.Conflict, note.BookmarkMovedOn.New("bookmark", id))
+	case errors.Is(err, store.ErrDamaged):
+		return rpc.Errorf(api.Internal, "%v", err)
+	}
+	return rpc.Errorf(api.Unavailable, "the store has failed: %v; try again", err)
+}

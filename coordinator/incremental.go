@@ -1,0 +1,148 @@
+package coordinator
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+const (
+	// maxReceiptBytes limits ConfirmResultRequest.receipt.
+	maxReceiptBytes = 4 << 10
+	// maxChangesBytes limits the outputs of a job's change stages, which only name objects.
+	maxChangesBytes = 16 << 20
+)
+
+// continuation prepares the retry of the unfinished job that a submission continues. It returns nil if there is no
+// such job, or if that job can't take the submission's limits and code.
+func (l *leader) continuation(ctx context.Context, e ledger.JobSubmitted, r *pb.SubmitJobRequest) (*change, error) {
+	if !e.Settings.Identity.GetIncremental() {
+		return nil, nil
+	}
+	id, err := ask(ctx, l, func() (plan.JobID, error) {
+		switch sj := l.ledger.State().ToContinue(e.Settings); {
+		case sj == nil || l.ledger.State().Key(e.Settings.User, e.Key) != nil:
+			return 0, nil
+		case sj.LostOnlyAttempt():
+			return 0, refused(api.Conflict, note.StartedOnce.New("job", l.names.name(sj.ID)))
+		default:
+			return sj.ID, nil
+		}
+	})
+	if err != nil || id == 0 {
+		return nil, err
+	}
+	c, err := l.revise(ctx, id, &pb.RetryJobRequest{Like: r.GetSpec(), Programs: r.GetUploads(), User: r.GetUser()})
+	switch {
+	case err != nil && slices.Contains([]api.Code{api.Invalid, api.Conflict, api.NotFound}, api.CodeOf(err)):
+		return nil, nil
+	case err != nil, c.Revision.GetUploading(): // the client uploads changed programs only to the new job
+		return nil, err
+	}
+	return whenReady(ctx, l, c, func(*state.Job) (*change, error) { return c, nil })
+}
+
+// isCurrent reports whether a job is still as it was when a continuation was prepared.
+func (l *leader) isCurrent(c *change) bool {
+	sj := l.ledger.State().Job(c.Job)
+	return sj != nil && !c.live && sj.Basis == c.basis
+}
+
+// describeEarlier adds the job that a job has continued to its view.
+func (l *leader) describeEarlier(view *pb.Job, sj *state.Job) {
+	id := plan.JobID(sj.Settings.Earlier)
+	if id == 0 {
+		return
+	}
+	view.EarlierJob = l.names.name(id)
+	view.Notes = append(view.Notes, note.ContinuedJob.New("job", view.EarlierJob))
+	if earlier := l.ledger.State().Job(id); earlier != nil && earlier.Phase == state.PhaseDone && earlier.HasBadRecords() {
+		view.Notes = append(view.Notes, note.EarlierSetAside.New("job", view.EarlierJob))
+	}
+}
+
+// isOvertaken reports whether another job has committed to a bookmark since a draft was made.
+func (c *Coordinator) isOvertaken(ctx context.Context, d *workpb.BookmarkDraft) bool {
+	_, err := bookmark.Continue(ctx, c.config.Store, d)
+	return errors.Is(err, bookmark.ErrMovedOn)
+}
+
+// confirmation is the commit that waits for a job's client.
+type confirmation struct {
+	draft   *workpb.BookmarkDraft
+	result  bookmark.Result
+	changes []*workpb.Output
+}
+
+// ConfirmResult commits the bookmark of a job whose result goes to the client.
+func (s *jobService) ConfirmResult(ctx context.Context, r *pb.ConfirmResultRequest) (*pb.ConfirmResultResponse, error) {
+	if len(r.GetReceipt()) > maxReceiptBytes {
+		return nil, rpc.Errorf(api.Invalid, "the receipt has %d bytes; at most %d are allowed", len(r.GetReceipt()), maxReceiptBytes)
+	}
+	l, id, err := s.c.jobOf(ctx, r.GetId(), toChange)
+	if err != nil {
+		return nil, err
+	}
+	c, err := askJob(ctx, l, id, func(sj *state.Job) (*confirmation, error) { return confirmationOf(sj, r) })
+	if err != nil {
+		return nil, err
+	}
+	if c.result.Changes, err = s.c.readChanges(ctx, c.changes); err != nil {
+		return nil, err
+	}
+	err = bookmark.Confirm(ctx, s.c.config.Store, c.draft, c.result)
+	return &pb.ConfirmResultResponse{}, bookmarkError(c.draft.GetMarker().GetId(), err)
+}
+
+func confirmationOf(sj *state.Job, r *pb.ConfirmResultRequest) (*confirmation, error) {
+	d, user := sj.Plan.GetBookmark(), sj.Settings.User
+	switch {
+	case !sj.Incremental() || wire.HasCommit(sj.Spec):
+		return nil, rpc.Errorf(api.Invalid, "job %s needs no confirmation: only an incremental job without a sink does", r.GetId())
+	case sj.Phase != state.PhaseDone || d.GetMarker().GetTag() != r.GetCommit():
+		return nil, rpc.Errorf(api.Conflict, "job %s is not done, or was retried since you read it: read its result again", r.GetId())
+	case d.GetOwner() != user || d.GetMarker().GetId() != bookmark.NamedID(user, wire.Spec(sj.Spec).GetBookmark()):
+		return nil, rpc.Errorf(api.Forbidden, "a worker has planned job %s with another bookmark: tell an operator", r.GetId())
+	}
+	c := &confirmation{draft: d, result: bookmark.Result{Receipt: r.GetReceipt(), Retriable: sj.Retriable(), FailedValues: failedValues(sj)}}
+	for n, g := range sj.Stages[:sj.ResultStage()] {
+		for _, x := range g.Done.List {
+			if sj.AwaitsClient(n) && x.Value != nil {
+				c.changes = append(c.changes, x.Value)
+			}
+		}
+	}
+	return c, nil
+}
+
+// readChanges decodes the outputs of a job's change stages.
+func (c *Coordinator) readChanges(ctx context.Context, outputs []*workpb.Output) ([]*workpb.BookmarkChange, error) {
+	var data bytes.Buffer
+	buffer := c.newFrameBuffer(ctx)
+	defer buffer.close()
+	for _, o := range outputs {
+		err := c.frames(ctx, o, &buffer, func(frame []byte) error {
+			if data.Len()+len(frame) > maxChangesBytes {
+				return damaged(o, errors.New("it has too many changes to the bookmark"))
+			}
+			data.Write(frame)
+			return nil
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return bookmark.ReadChanges(&data)
+}

@@ -1,0 +1,170 @@
+package bookmark
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"io"
+	"maps"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// StreamVersion is the entry of a definition that only streams have: the tag of the draft that last changed the rest.
+const StreamVersion = "stream"
+
+// Draft is a commit while it is planned. It reads the commit that it follows, and keeps its changes in memory
+// until Save.
+type Draft struct {
+	*workpb.BookmarkDraft
+	// Head is the commit that the draft adds to. It is nil if the bookmark starts from nothing.
+	Head *bookmarkpb.Commit
+
+	store   store.Store
+	repeats bool
+	edits   []edit
+	keeps   map[string]proto.Message
+}
+
+// edit is a change whose object is not stored yet.
+type edit struct {
+	part     string
+	content  proto.Message // may be nil
+	replaces bool
+}
+
+// NewDraft begins the commit that follows a state. It completes d, which describes the job and its output.
+func NewDraft(s store.Store, id string, state *bookmarkpb.State, d *workpb.BookmarkDraft) *Draft {
+	head := state.GetDone()
+	d.Marker = &workpb.BookmarkMarker{Id: id, Number: head.GetMarker().GetNumber() + 1, Tag: newTag()}
+	if d.BaseTag = head.GetMarker().GetTag(); d.GetStartsOver() {
+		head = nil
+	}
+	d.Generation, d.Receipt, d.Definition = cmp.Or(head.GetGeneration(), d.Marker.Tag), head.GetReceipt(), map[string]string{}
+	maps.Copy(d.Definition, head.GetDefinition())
+	if d.ReplacedTags = slices.Clone(state.GetVoidTags()); head.GetResultTag() != "" {
+		d.ReplacedTags = append(d.ReplacedTags, head.GetResultTag())
+	}
+	return &Draft{BookmarkDraft: d, Head: head, store: s, keeps: map[string]proto.Message{}}
+}
+
+// Continue returns the draft of a planned job. Its Head is the job's own commit, if that is done. It fails with
+// ErrMovedOn if another job has committed since.
+func Continue(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*Draft, error) {
+	state, err := Load(ctx, s, d.GetMarker().GetId())
+	head := state.GetDone()
+	switch tag := head.GetMarker().GetTag(); {
+	case err != nil:
+		return nil, err
+	case tag == d.GetMarker().GetTag():
+	case tag != d.GetBaseTag(), d.GetCommitted():
+		return nil, ErrMovedOn
+	case d.GetStartsOver():
+		head = nil
+	}
+	d = proto.CloneOf(d)
+	d.ChangeStages = nil // the new plan names them again
+	return &Draft{BookmarkDraft: d, Head: head, store: s, repeats: true, keeps: map[string]proto.Message{}}, nil
+}
+
+// RetryOf makes the draft a retry of the records that an earlier commit of its job has set aside. It returns false
+// if the bookmark no longer waits for them.
+func (d *Draft) RetryOf(earlier *workpb.BookmarkDraft) bool {
+	d.Retry, d.repeats, d.BookmarkDraft.Kept, d.ReplaceableFiles = true, true, earlier.GetKept(), earlier.GetReplaceableFiles()
+	return slices.ContainsFunc(d.Head.GetKeptJobs(), func(job *bookmarkpb.KeptJob) bool { return job.GetTag() == earlier.GetMarker().GetTag() })
+}
+
+// Repeats reports whether the job was planned before, and must read the same input again. See Keep.
+func (d *Draft) Repeats() bool { return d.repeats }
+
+// Objects returns the objects that a part has in Head, oldest first.
+func (d *Draft) Objects(part string) []*workpb.BookmarkObject {
+	return d.Head.GetParts()[part].GetObjects()
+}
+
+// Read merges all objects of a part into a message.
+func (d *Draft) Read(ctx context.Context, part string, into proto.Message) error {
+	for _, o := range d.Objects(part) {
+		if err := d.ReadObject(ctx, o, into); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// ReadObject merges one object into a message.
+func (d *Draft) ReadObject(ctx context.Context, o *workpb.BookmarkObject, into proto.Message) error {
+	from, err := Open(ctx, d.store, d.GetMarker().GetId(), o)
+	if err != nil {
+		return err
+	}
+	defer from.Close()
+	data, err := io.ReadAll(from)
+	if err != nil {
+		return err
+	}
+	return proto.UnmarshalOptions{Merge: true}.Unmarshal(data, into)
+}
+
+// Add adds an object to a part.
+func (d *Draft) Add(part string, m proto.Message) { d.edits = append(d.edits, edit{part, m, false}) }
+
+// Replace replaces all objects of a part, also any that the draft has added. Nil empties the part.
+func (d *Draft) Replace(part string, m proto.Message) {
+	d.edits = append(slices.DeleteFunc(d.edits, func(e edit) bool { return e.part == part }), edit{part, m, true})
+}
+
+// HasEdits reports whether Add or Replace was called since Save.
+func (d *Draft) HasEdits() bool { return len(d.edits) > 0 }
+
+// Keep stores a message for later plans of the same job. It lasts while the job runs, or has records set aside.
+func (d *Draft) Keep(key string, m proto.Message) { d.keeps[key] = m }
+
+// Kept merges the message that the job's first plan has kept, if any, into another.
+func (d *Draft) Kept(ctx context.Context, key string, into proto.Message) error {
+	if o := d.GetKept()[key]; o != nil {
+		return d.ReadObject(ctx, o, into)
+	}
+	return nil
+}
+
+// Save stores the draft's objects, and completes its message.
+func (d *Draft) Save(ctx context.Context) (err error) {
+	if !d.GetReplacesResult() {
+		d.ReplacedTags = slices.DeleteFunc(d.ReplacedTags, func(tag string) bool { return tag == d.Head.GetResultTag() })
+	}
+	for _, e := range d.edits {
+		change := &workpb.BookmarkChange{Part: e.part, Replaces: e.replaces}
+		if e.content != nil {
+			o, err := d.put(ctx, e.content)
+			if err != nil {
+				return err
+			}
+			change.Objects = append(change.Objects, o)
+		}
+		d.Changes = append(d.Changes, change)
+	}
+	if d.edits = nil; d.repeats {
+		return nil
+	}
+	d.BookmarkDraft.Kept = map[string]*workpb.BookmarkObject{}
+	for key, m := range d.keeps {
+		if d.BookmarkDraft.Kept[key], err = d.put(ctx, m); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (d *Draft) put(ctx context.Context, m proto.Message) (*workpb.BookmarkObject, error) {
+	data, err := proto.Marshal(m)
+	if err != nil {
+		return nil, err
+	}
+	return Put(ctx, d.store, d.BookmarkDraft, bytes.NewReader(data))
+}

@@ -1,0 +1,85 @@
+package bookmark
+
+import (
+	"crypto/rand"
+	"crypto/sha256"
+	"fmt"
+	"regexp"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Root begins the names of all bookmarks' objects.
+const Root = "bookmarks/"
+
+const (
+	unnamedPrefix = "bu"
+	idSyntax      = `bu[0-9a-f]{14}|bk[0-9a-f]{18}`
+)
+
+var (
+	idPattern     = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^(?:` + idSyntax + `)$`) })
+	markerPattern = sync.OnceValue(func() *regexp.Regexp {
+		return regexp.MustCompile(`^(` + idSyntax + `)-([1-9][0-9]{0,17})-([0-9]{8}-[0-9]{6}-[0-9a-z]{8})$`)
+	})
+)
+
+// Prefix begins the IDs of all users' bookmarks with a name, which may be empty. An output has at most one marker
+// for each prefix.
+func Prefix(name string) string {
+	if name == "" {
+		return unnamedPrefix
+	}
+	return fmt.Sprintf("bk%.5x", sha256.Sum256([]byte(name)))
+}
+
+// NamedID returns the ID of a user's bookmark with a name.
+func NamedID(owner, name string) string {
+	return fmt.Sprintf("%s%.4x", Prefix(name), sha256.Sum256([]byte(owner)))
+}
+
+func unnamedID(seed ...any) string {
+	return fmt.Sprintf("%s%.7x", unnamedPrefix, sha256.Sum256(fmt.Appendln(nil, seed...)))
+}
+
+// IsID reports whether a text has the form of a bookmark's ID.
+func IsID(s string) bool { return idPattern().MatchString(s) }
+
+// IDOf returns the bookmark in which an object lies, or "".
+func IDOf(object string) string {
+	rest, isBelow := strings.CutPrefix(object, Root)
+	if id, _, isInside := strings.Cut(rest, "/"); isBelow && isInside && IsID(id) {
+		return id
+	}
+	return ""
+}
+
+func folderOf(id string) string { return Root + id + "/" }
+
+// newTag returns a commit's tag. It names output files, so tags sort by time.
+func newTag() string {
+	now := time.Now().UTC()
+	return fmt.Sprintf("%s-%02d%.6s", now.Format("20060102-150405"), now.Nanosecond()/1e7, strings.ToLower(rand.Text()))
+}
+
+// FormatMarker returns a marker as outputs store it. It is "" for nil.
+func FormatMarker(m *workpb.BookmarkMarker) string {
+	if m == nil {
+		return ""
+	}
+	return fmt.Sprintf("%s-%d-%s", m.GetId(), m.GetNumber(), m.GetTag())
+}
+
+// ParseMarker reverses FormatMarker. It returns nil for any other text.
+func ParseMarker(text string) *workpb.BookmarkMarker {
+	parts := markerPattern().FindStringSubmatch(text)
+	if parts == nil {
+		return nil
+	}
+	number, _ := strconv.ParseUint(parts[2], 10, 64) // the pattern limits its digits
+	return &workpb.BookmarkMarker{Id: parts[1], Number: number, Tag: parts[3]}
+}

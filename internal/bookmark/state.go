@@ -1,0 +1,209 @@
+// Package bookmark stores what incremental jobs and streams have done, and decides which of several commits is the
+// next one. It doesn't interpret a bookmark's parts: the planner does. Package sink compares a bookmark with the
+// marker in its output.
+//
+// A bookmark's folder has numbered versions of its state, and the data objects to which the state refers. Creating
+// the next version is a compare-and-swap.
+package bookmark
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/store"
+)
+
+const (
+	stateName = "state-%012d"
+	// dataName has the number of the first commit that may refer to the object, and a random text.
+	dataName      = "data-%012d-%s"
+	maxStateBytes = 64 << 20
+	// maxTries limits how often a state is read or changed while other jobs change it.
+	maxTries = 16
+)
+
+// ErrMovedOn means that a bookmark or its output has changed since a draft was made.
+var ErrMovedOn = errors.New("another job has changed the bookmark")
+
+// version is a bookmark's newest state, with a listing of its folder.
+type version struct {
+	*bookmarkpb.State
+	number uint64   // 0 if the bookmark doesn't exist
+	names  []string // sorted
+}
+
+// Load returns a bookmark's state. It is empty if the store has no such bookmark.
+func Load(ctx context.Context, s store.Store, id string) (*bookmarkpb.State, error) {
+	v, err := load(ctx, s, id)
+	return v.State, err
+}
+
+func load(ctx context.Context, s store.Store, id string) (v version, err error) {
+	for range maxTries {
+		if v, err = loadOnce(ctx, s, id); !errors.Is(err, store.ErrMissing) { // a newer version has replaced the listed one
+			break
+		}
+	}
+	return v, err
+}
+
+func loadOnce(ctx context.Context, s store.Store, id string) (version, error) {
+	v := version{State: &bookmarkpb.State{}}
+	if !IsID(id) {
+		return v, fmt.Errorf("%.100q is not the ID of a bookmark", id)
+	}
+	for o, err := range s.List(ctx, folderOf(id), "") {
+		if err != nil {
+			return v, err
+		}
+		name := strings.TrimPrefix(o.Name, folderOf(id))
+		v.names, v.number = append(v.names, name), max(v.number, numberIn(name, "state"))
+	}
+	if v.number == 0 {
+		return v, nil
+	}
+	data, err := store.ReadAll(ctx, s, folderOf(id)+fmt.Sprintf(stateName, v.number), 0, maxStateBytes)
+	if err != nil {
+		return v, err
+	}
+	body := data[:max(len(data)-crc32.Size, 0)]
+	if !bytes.Equal(withChecksum(body), data) || proto.Unmarshal(body, v.State) != nil {
+		return v, damaged(id, "its state doesn't match its checksum")
+	}
+	return v, nil
+}
+
+// numberIn returns the number in the name of an object of a kind; 0 for other names.
+func numberIn(name, kind string) (n uint64) {
+	_, _ = fmt.Sscanf(name, kind+"-%d", &n)
+	return n
+}
+
+func withChecksum(body []byte) []byte {
+	return binary.BigEndian.AppendUint32(slices.Clip(body), crc32.ChecksumIEEE(body))
+}
+
+func damaged(id, problem string) error {
+	return fmt.Errorf("the bookmark %s is %w (%s): restore the store, or remove it with `millrace rm %[1]s` and build the output again with --overwrite",
+		id, store.ErrDamaged, problem)
+}
+
+// update stores new versions until change leaves the newest one as it is, and returns that version. A successful
+// Create proves nothing, because a frozen worker may take a number whose version was deleted long ago.
+func update(ctx context.Context, s store.Store, id string, change func(version) error) (version, error) {
+	for range maxTries {
+		v, err := load(ctx, s, id)
+		if err != nil {
+			return v, err
+		}
+		before := proto.CloneOf(v.State)
+		if err := change(v); err != nil || proto.Equal(before, v.State) {
+			return v, err
+		}
+		body, err := proto.Marshal(v.State)
+		if err == nil {
+			err = s.Create(ctx, folderOf(id)+fmt.Sprintf(stateName, v.number+1), bytes.NewReader(withChecksum(body)))
+		}
+		if err != nil && !errors.Is(err, store.ErrExists) {
+			return v, err
+		}
+	}
+	return version{}, ErrMovedOn
+}
+
+// sweep deletes the older versions, and the objects to which no commit can refer any more. The next sweep
+// repeats any deletion that fails.
+func (v version) sweep(ctx context.Context, s store.Store) {
+	used := slices.Concat(objectsOf(v.GetDone()), objectsOf(v.GetPending()))
+	for _, name := range v.names {
+		state, data := numberIn(name, "state"), numberIn(name, "data")
+		isOld := state > 0 && state < v.number
+		isUnused := data > 0 && data <= v.GetDone().GetMarker().GetNumber() && !slices.Contains(used, name)
+		if isOld || isUnused {
+			_ = s.Delete(ctx, folderOf(v.GetId())+name)
+		}
+	}
+}
+
+func objectsOf(c *bookmarkpb.Commit) (names []string) {
+	for _, part := range c.GetParts() {
+		for _, o := range part.GetObjects() {
+			names = append(names, o.GetName())
+		}
+	}
+	for _, job := range c.GetKeptJobs() {
+		names = append(names, job.GetObjects()...)
+	}
+	return names
+}
+
+// NewID returns an ID for an unnamed bookmark that has no commit. Runs into one output usually get the same ID
+// until one succeeds, and that run deletes the objects of the failed ones.
+func NewID(ctx context.Context, s store.Store, owner, output string) (string, error) {
+	for i := range maxTries {
+		id := unnamedID(owner, output, i)
+		switch state, err := Load(ctx, s, id); {
+		case errors.Is(err, store.ErrDamaged):
+		case err != nil, state.GetDone() == nil:
+			return id, err
+		}
+	}
+	return unnamedID(rand.Text()), nil
+}
+
+// Summary describes a bookmark. The State of a damaged one has only its ID.
+type Summary struct {
+	*bookmarkpb.State
+	// Bytes is the size of its objects.
+	Bytes int64
+}
+
+// List returns a store's bookmarks, by ID.
+func List(ctx context.Context, s store.Store) (all []Summary, _ error) {
+	var ids []string
+	sizes := map[string]int64{}
+	for o, err := range s.List(ctx, Root, "") {
+		if err != nil {
+			return nil, err
+		}
+		if id := IDOf(o.Name); id != "" {
+			ids, sizes[id] = append(ids, id), sizes[id]+o.Size
+		}
+	}
+	for _, id := range slices.Compact(ids) {
+		switch state, err := Load(ctx, s, id); {
+		case errors.Is(err, store.ErrDamaged):
+			all = append(all, Summary{&bookmarkpb.State{Id: id}, sizes[id]})
+		case err != nil:
+			return nil, err
+		case state.GetId() != "":
+			all = append(all, Summary{state, sizes[id]})
+		}
+	}
+	return all, nil
+}
+
+// Remove deletes a bookmark. It deletes the versions first, oldest first, so that an interruption leaves the
+// bookmark either whole or absent.
+func Remove(ctx context.Context, s store.Store, id string) error {
+	v, err := load(ctx, s, id)
+	if err != nil && !errors.Is(err, store.ErrDamaged) {
+		return err
+	}
+	for _, name := range slices.DeleteFunc(v.names, func(name string) bool { return numberIn(name, "state") == 0 }) {
+		if err := s.Delete(ctx, folderOf(id)+name); err != nil {
+			return err
+		}
+	}
+	return store.DeleteAll(ctx, s, folderOf(id))
+}

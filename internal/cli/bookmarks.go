@@ -1,0 +1,72 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/record"
+	"github.com/millrace/millrace/internal/view"
+)
+
+// listBookmarks prints the bookmarks of both places that have a filter's user and text.
+func (p *places) listBookmarks(ctx context.Context, filter *pb.ListJobsRequest) error {
+	all, err := p.bookmarks(ctx)
+	defer p.noteIfDown(err, "bookmarks")
+	if p.isAbsent(err) {
+		err = nil
+	}
+	if err != nil && len(all) == 0 {
+		return err
+	}
+	all = slices.DeleteFunc(all, func(b *pb.Bookmark) bool {
+		text := strings.ToLower(fmt.Sprintln(b.GetId(), b.GetName(), b.GetUser(), b.GetOutput()))
+		return cmp.Or(filter.User, b.GetUser()) != b.GetUser() || !strings.Contains(text, strings.ToLower(filter.Search))
+	})
+	if p.app.json {
+		return cmp.Or(p.app.printJSON(&pb.ListBookmarksResponse{Bookmarks: all}), err)
+	}
+	return cmp.Or(p.app.printTable(view.BookmarkTable(all, time.Now())), err)
+}
+
+// bookmarks returns the bookmarks of this machine, and then the cluster's.
+func (p *places) bookmarks(ctx context.Context) (all []*pb.Bookmark, err error) {
+	if p.records != nil && !p.namedServer {
+		if all, err = p.records.Bookmarks(ctx); err != nil {
+			return nil, failed(fmt.Errorf("list the bookmarks of this machine: %w", err))
+		}
+	}
+	for _, b := range all {
+		b.User = loginName()
+	}
+	if p.store != "" {
+		return all, nil
+	}
+	conn, err := p.cluster(ctx)
+	if err != nil {
+		return all, err
+	}
+	more, err := conn.Bookmarks(ctx)
+	if err != nil {
+		return all, conn.callError(ctx, err)
+	}
+	return append(all, more...), nil
+}
+
+// removeBookmark removes a bookmark of this machine, or else of the cluster.
+func (p *places) removeBookmark(ctx context.Context, id string) error {
+	if p.records != nil && !p.namedServer {
+		if err := p.records.RemoveBookmark(ctx, id); !errors.Is(err, record.ErrNotFound) {
+			return err
+		}
+	}
+	if p.store != "" {
+		return fmt.Errorf("this --store has no bookmark %s: millrace list --bookmarks shows them", id)
+	}
+	return p.apply(ctx, id, func(ctx context.Context, conn *connection, id string) error { return conn.RemoveBookmark(ctx, id) })
+}

@@ -1,0 +1,52 @@
+package jobflags
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+func parseUntil(s string) (string, error) {
+	if s != "now" {
+		return "", errors.New("the only value is now")
+	}
+	return s, nil
+}
+
+// settleFollow decides whether a job is a stream, once all flags are applied.
+func (f *Flags) settleFollow(spec *pb.JobSpec) error {
+	if f.anyGiven("until") {
+		return f.unfollow(spec)
+	}
+	if f.namesTopic && !f.anyGiven("follow") && !spec.GetIncremental() {
+		spec.Follow = cmp.Or(spec.Follow, &pb.Follow{})
+	}
+	return nil
+}
+
+// unfollow makes an ordinary job. It drops a job file's options for streams, and refuses such flags.
+func (f *Flags) unfollow(spec *pb.JobSpec) error {
+	const tryStream = "to try a stream on the existing input, write --follow --dry-run in place of --until now"
+	for _, flag := range f.all {
+		if strings.HasPrefix(flag.field, "follow.") && f.anyGiven(flag.name) {
+			return fmt.Errorf("--%s is for streams, but --until now makes an ordinary job: leave it out; %s", flag.name, tryStream)
+		}
+	}
+	if spec.Follow == nil {
+		return nil
+	}
+	if spec.GetSink().GetWebhook() != nil {
+		return errors.New("--until now would send alerts about the past to the stream's webhook: " + tryStream)
+	}
+	spec.Follow = nil
+	if topics := spec.GetSource().GetKafka(); topics != nil && !f.namesTopic {
+		topics.Group = ""
+	}
+	if files := spec.GetSink().GetFiles(); files != nil {
+		files.Every = nil
+	}
+	return nil
+}

@@ -1,0 +1,42 @@
+package cli
+
+import (
+	"fmt"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"syscall"
+	"testing"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+func TestOnlyTheNewFileIsOpened(t *testing.T) {
+	needSQL(t)
+	files := map[string]string{}
+	for i := range longtest.Size(1100, 100_000) {
+		files[fmt.Sprintf("in/%d.csv", i)] = fmt.Sprintf("n\n%d\n", i)
+	}
+	w := newWorld(t, files)
+	args := w.words("run --incremental --key k 'FROM input WHERE n <= 0' in")
+	w.want(w.run("", args...), 0, "n\n0\n")
+	w.change("old in/1.csv") // a file with a new time is opened once, and then remembered
+	w.want(w.run("", args...), 0, "")
+	w.write("in/new.csv", "n\n-1\n")
+
+	watch, err := syscall.InotifyInit1(syscall.IN_NONBLOCK | syscall.IN_CLOEXEC)
+	if err == nil {
+		defer syscall.Close(watch)
+		_, err = syscall.InotifyAddWatch(watch, filepath.Join(w.dir, "in"), syscall.IN_OPEN)
+	}
+	if err != nil {
+		t.Skip(err)
+	}
+	w.want(w.run("", args...), 0, "n\n-1\n")
+	events := make([]byte, 1<<20)
+	n, err := syscall.Read(watch, events)
+	opened := slices.Compact(regexp.MustCompile(`\w+\.csv`).FindAllString(string(events[:max(n, 0)]), -1))
+	if !slices.Equal(opened, []string{"new.csv"}) {
+		t.Errorf("opened %.200s (%v)", fmt.Sprint(opened), err)
+	}
+}

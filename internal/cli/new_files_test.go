@@ -1,0 +1,129 @@
+package cli
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/note"
+)
+
+// change runs a shell script that changes the input. Its function `old` makes a file count as finished.
+func (w *world) change(script string) {
+	w.Helper()
+	cmd := exec.Command("sh", "-ec", "old() { touch -t 202001010000 $1; }; mkdir -p in; "+script)
+	cmd.Dir = w.dir
+	if out, err := cmd.CombinedOutput(); err != nil {
+		w.Fatalf("%s: %v\n%s", script, err, out)
+	}
+}
+
+// Each step is a change of the input, and the rows that the next run prints.
+func TestNewRecordsAreReadOnce(t *testing.T) {
+	needSQL(t)
+	t.Parallel()
+	steps := [][2]string{
+		{`printf 'k,v\n1,a\n2,"b\n' >in/log; : >in/empty`, "1"},
+		{`printf 'c"\n3,d' >>in/log`, "2"},
+		{`old in/log`, "3"},
+		{`printf '\n4,e\n' >>in/log; cp in/log in/log.1; printf 'k,v\n5,f\n' >in/log`, "5 4"},
+		{`echo 6,g >>in/log.1; mv in/log.1 in/log.2; gzip in/log.2; mv in/log in/log.1; echo k,v >in/log`, "6"},
+		{`cp -R in copy; rm -r in; ln -s copy in; echo 7,h >>in/log`, "7"},
+	}
+	for name, job := range map[string]string{
+		"query":   `"SELECT k FROM 'in/*'"`,
+		"program": `--batch-records 1 --command 'sed -n "1d; s/,.*//p"' in`,
+		"calls":   `--each-line --command 'echo {k}' in`,
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t, nil)
+			for _, step := range steps {
+				w.change(step[0])
+				got := w.run("", w.words("run --incremental --key k --format csv "+job)...)
+				if rows := strings.Fields(strings.TrimPrefix(got.stdout, "k\n")); got.status != 0 || strings.Join(rows, " ") != step[1] {
+					t.Fatalf("after %s: %+v, want %s", step[0], got, step[1])
+				}
+			}
+		})
+	}
+}
+
+func TestInputMayGrowWhileItIsRead(t *testing.T) {
+	w := newWorld(t, map[string]string{"log": "a\nb\n"})
+	args := w.words(`run --incremental --key k --slots 1 --batch-records 1 --shell --command 'read x; echo $x; echo $x$x >>log' log`)
+	w.want(w.run("", args...), 0, "a\nb\n")
+	w.want(w.run("", args...), 0, "aa\nbb\n")
+}
+
+// Each case runs a job, changes the input, and provokes a note. Each remedy then gives the output these sorted lines.
+func TestNotesAboutNewFiles(t *testing.T) {
+	needSQL(t)
+	t.Parallel()
+	const (
+		rows     = "'SELECT n FROM input' in"
+		replaced = `printf 'n,d\n2,\n' >in/a.csv`
+		named    = "--command 'cut -c1' --output-name {dir}/{stem}.csv "
+	)
+	for _, c := range []struct {
+		kind                  *note.Kind
+		first, change, second string
+		remedies              []string
+	}{
+		{note.RenamedFiles, rows, "mv in/a.csv in/b.csv", rows, nil},
+		{note.WaitingInput, rows, "gzip <in/a.csv >in/a.csv.gz", rows, nil},
+		{note.BrokenLinks, rows, "ln -s none in/b.csv", rows, nil},
+		{note.ChangedFiles, rows, replaced, rows, []string{"1 2", "1"}},
+		{note.GrownFiles, "--command 'cut -c1' in", "echo 2, >>in/a.csv", "--command 'cut -c1' in", []string{"1 2", "1 1 2", "1"}},
+		{note.ChangedInTotals, "'SELECT sum(n) n FROM input' in", replaced, "'SELECT sum(n) n FROM input' in", []string{"1", "2"}},
+		{note.InputsDiffer, rows, replaced + "; mv in in2", rows + "2", []string{"1 2"}},
+		{note.DirMoved, named + "in", replaced + "; mkdir other", named + "in other", []string{"1", "2"}},
+		{note.OutputNameTaken, named + "in", "echo 2 >in/a.txt; rm in/a.csv", named + "in", []string{"1"}},
+		{note.TypeChanged, rows, "echo 2.5, >>in/a.csv", rows, []string{"1", "1.0 2.5"}},
+		{note.DateOrderChanged, "'SELECT month(d) n FROM input' in", "echo 2,03/14/2026 >>in/a.csv", "'SELECT month(d) n FROM input' in", []string{"3 4", "3 3"}},
+	} {
+		for i := range max(len(c.remedies), 1) {
+			t.Run(c.kind.Name, func(t *testing.T) {
+				w := newWorld(t, map[string]string{"in/a.csv": "n,d\n1,03/04/2026\n"})
+				w.want(w.run("", w.words("run --incremental -o out/ "+c.first)...), 0, "")
+				w.change(c.change)
+				n := w.provoke(w.words("run --incremental -o out/ "+c.second), c.kind)
+				if len(n.GetRemedies()) != len(c.remedies) {
+					t.Fatalf("the case must follow each remedy of %v", n)
+				} else if c.remedies == nil {
+					return
+				}
+				flags := append([]string{"-o", "out/"}, n.GetRemedies()[i].GetFlags()...)
+				if n.GetRemedies()[i].GetNeedsValue() {
+					flags = []string{"-o", "new/"}
+				}
+				w.want(w.run("", append(w.words("run --incremental "+c.second), flags...)...), 0, "")
+				w.change(`got=$(echo $(find out -type f -exec cat {} + | grep -v n | sort)); echo $got; test "$got" = '` + c.remedies[i] + "'")
+			})
+		}
+	}
+}
+
+func TestRecordThatGrowsAfterItWasReadIsAChange(t *testing.T) {
+	w := newWorld(t, nil)
+	args := w.words("run --incremental --key k --batch-records 1 --command cat in")
+	w.change("printf a >in/log; old in/log")
+	w.want(w.run("", args...), 0, "a")
+	w.change("echo b >>in/log")
+	w.want(w.run("", args...), 1, "", "1 file that has changed")
+}
+
+func TestNotesAboutOddFiles(t *testing.T) {
+	w := newWorld(t, map[string]string{"in/large": ""})
+	if err := os.Truncate(filepath.Join(w.dir, "in/large"), 1<<30); err != nil {
+		t.Fatal(err)
+	}
+	args := w.words("run --incremental --key k --command 'echo {}' in")
+	w.want(w.run("", args...), 0, "in/large\n")
+	w.change("old in/large")
+	w.provoke(args, note.SampledFiles)
+	if os.WriteFile(filepath.Join(w.dir, "in/\xff"), nil, 0o600) == nil { // some file systems refuse the name
+		w.provoke(args, note.MisnamedFiles)
+	}
+}

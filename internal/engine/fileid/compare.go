@@ -1,0 +1,240 @@
+package fileid
+
+import (
+	"cmp"
+	"io"
+	"slices"
+
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+)
+
+// File is a listed file. Path and Version are as in bookmarkpb.KnownFile.
+type File struct {
+	Path, Version string
+	Size          int64
+}
+
+// Content is an opened file.
+type Content interface {
+	io.ReaderAt
+	io.Closer
+}
+
+// Listing is the input as it is now.
+type Listing struct {
+	Inputs []*bookmarkpb.InputFolder
+	// Files have different paths.
+	Files []File
+	// Open opens one of Files.
+	Open func(i int) (Content, error)
+	// Unpack returns the decompressed content of a file with these first bytes; nil if it is not compressed.
+	Unpack func(i int, start []byte) Content
+	// Each calls f for 0 to n-1, on any number of threads.
+	Each func(n int, f func(int) error) error
+	// NoRenames makes a renamed file a new one. Whole inputs may still move.
+	NoRenames bool
+	// AcceptsInputs prevents a LostInput error.
+	AcceptsInputs bool
+}
+
+// Kind says how a listed file relates to the known ones.
+type Kind int
+
+// The kinds.
+const (
+	// New is a file of which nothing was read.
+	New Kind = iota
+	// Unchanged is a file that has exactly the bytes that were read.
+	Unchanged
+	// Grown is a file that begins with the bytes that were read, and has more.
+	Grown
+	// Changed is a known name with other content, whose old content is under no other name.
+	Changed
+)
+
+// Match is the verdict on a listed file.
+type Match struct {
+	Kind Kind
+	// Known is nil for a new file. Each known file has at most one match.
+	Known *bookmarkpb.KnownFile
+	// Renamed means that Known has another path.
+	Renamed bool
+	// Unpacked means that the file was compressed since. Kind then describes its decompressed content.
+	Unpacked bool
+	// Sampled means that an unchanged file has a new version, and that only its ends could be compared.
+	Sampled bool
+}
+
+// Comparison is the result of Compare. Its known files have the paths that follow from Moved.
+type Comparison struct {
+	// Matches has one element for each listed file.
+	Matches []Match
+	// Missing are the known files whose names and contents are not listed.
+	Missing []*bookmarkpb.KnownFile
+	// Moved returns the present path for a path of the last run.
+	Moved func(path string) string
+}
+
+// Compare matches a listing with the known files. It opens no file that has its known path and version, unless
+// an input has moved. The error is a *LostInput, or that of a file.
+func Compare(known *bookmarkpb.KnownFiles, l Listing) (*Comparison, error) {
+	moves, err := findMoves(known, l)
+	if err != nil {
+		return nil, err
+	}
+	c, err := match(moves.applyAll(known.GetFiles()), l, len(moves.targets) == 0)
+	if err != nil {
+		return nil, err
+	}
+	c.Moved = moves.apply
+	return c, nil
+}
+
+// match is Compare for known files whose inputs are in place. After a move, versions prove nothing: a file of
+// another folder may have the same size and time.
+func match(known []*bookmarkpb.KnownFile, l Listing, trustsVersions bool) (*Comparison, error) {
+	m := &matcher{Listing: l, matches: make([]Match, len(l.Files)), unmatched: make(map[string]*bookmarkpb.KnownFile, len(known))}
+	for _, k := range known {
+		m.unmatched[k.GetPath()] = k
+	}
+	var doubtful []int
+	for i, f := range l.Files {
+		if own := m.unmatched[f.Path]; own != nil && own.GetVersion() == f.Version && trustsVersions {
+			m.assign(i, Match{Kind: Unchanged, Known: own})
+		} else {
+			doubtful = append(doubtful, i)
+		}
+	}
+	known = slices.DeleteFunc(slices.Clone(known), m.isMatched)
+	if err := m.matchContents(known, doubtful); err != nil {
+		return nil, err
+	}
+	for _, i := range doubtful {
+		path := l.Files[i].Path
+		if own := m.unmatched[path]; own != nil && m.matches[i].Known == nil {
+			m.assign(i, Match{Kind: Changed, Known: own})
+		}
+		delete(m.unmatched, path) // a renamed file may have overwritten it
+	}
+	return &Comparison{Matches: m.matches, Missing: slices.DeleteFunc(known, m.isMatched)}, nil
+}
+
+type matcher struct {
+	Listing
+	matches   []Match
+	unmatched map[string]*bookmarkpb.KnownFile // by their paths
+}
+
+func (m *matcher) isMatched(k *bookmarkpb.KnownFile) bool { return m.unmatched[k.GetPath()] != k }
+
+func (m *matcher) assign(i int, match Match) {
+	m.matches[i] = match
+	delete(m.unmatched, match.Known.GetPath())
+}
+
+// claim says that a listed file begins with the content of some known files.
+type claim struct {
+	file int
+	*twins
+	renames  int // 0 for the known file of the same name, otherwise 1
+	kind     Kind
+	unpacked bool
+}
+
+// matchContents gives each doubtful file the known file that it continues. The longest content wins, even against
+// the file's own name: a rotated log also begins with the lone header that its new name had.
+func (m *matcher) matchContents(known []*bookmarkpb.KnownFile, doubtful []int) error {
+	if m.NoRenames {
+		known = nil
+	}
+	index, each := newIndex(known), make([][]claim, len(doubtful))
+	if err := m.Each(len(doubtful), func(n int) (err error) {
+		each[n], err = m.claims(doubtful[n], index)
+		return err
+	}); err != nil {
+		return err
+	}
+	claims := slices.Concat(each...)
+	slices.SortStableFunc(claims, func(a, b claim) int {
+		return cmp.Or(cmp.Compare(b.read.GetBytes(), a.read.GetBytes()), cmp.Compare(a.renames, b.renames), cmp.Compare(a.kind, b.kind))
+	})
+	for _, c := range claims {
+		if m.matches[c.file].Known != nil {
+			continue
+		}
+		f := m.Files[c.file]
+		if k := c.closest(f.Path, m.isMatched); k != nil {
+			lacksMiddle := MiddleBytes(c.read.GetBytes()) > 0 && c.read.GetMiddle() == 0
+			mayBeEdited := c.kind == Unchanged && !c.unpacked && k.GetVersion() != f.Version
+			m.assign(c.file, Match{Kind: c.kind, Known: k, Renamed: k.GetPath() != f.Path, Unpacked: c.unpacked, Sampled: lacksMiddle && mayBeEdited})
+		}
+	}
+	return nil
+}
+
+// claims opens a file, unless it can only be new.
+func (m *matcher) claims(i int, x index) (claims []claim, err error) {
+	size, own := m.Files[i].Size, m.unmatched[m.Files[i].Path]
+	if own == nil && len(x.lengths) == 0 {
+		return nil, nil
+	}
+	opened, err := m.Open(i)
+	if err != nil {
+		return nil, err
+	}
+	defer opened.Close()
+	file, err := readStart(io.NewSectionReader(opened, 0, size), size)
+	if err != nil {
+		return nil, err
+	}
+	add := func(t *twins, renames int) {
+		claims = append(claims, claim{file: i, twins: t, renames: renames, kind: grownIf(size > t.read.GetBytes())})
+	}
+	var ownBytes int64
+	if own != nil {
+		if begins, err := Begins(file.file, own.GetRead()); err != nil {
+			return nil, err
+		} else if begins {
+			ownBytes = own.GetRead().GetBytes()
+			add(&twins{own.GetRead(), []*bookmarkpb.KnownFile{own}}, 0)
+		}
+	}
+	found, err := x.beginnings(file, ownBytes)
+	for _, t := range found {
+		add(t, 1)
+	}
+	if mayBeArchive := ownBytes == 0 && len(found) == 0 && len(x.lengths) > 0; err == nil && mayBeArchive {
+		more, err := m.unpackedClaims(i, file.start, x)
+		return append(claims, more...), err
+	}
+	return claims, err
+}
+
+// unpackedClaims finds the known files from which a log rotation may have made a compressed file.
+func (m *matcher) unpackedClaims(i int, start []byte, x index) (claims []claim, err error) {
+	unpacked := m.Unpack(i, start)
+	if unpacked == nil {
+		return nil, nil
+	}
+	defer unpacked.Close()
+	file, err := readStart(unpacked, endBytes)
+	if err != nil {
+		return nil, err
+	}
+	found, err := x.beginnings(file, 0)
+	for _, t := range found {
+		more, err := unpacked.ReadAt(make([]byte, 1), t.read.GetBytes())
+		if err != nil && err != io.EOF {
+			return nil, err
+		}
+		claims = append(claims, claim{file: i, twins: t, renames: 1, kind: grownIf(more > 0), unpacked: true})
+	}
+	return claims, err
+}
+
+func grownIf(hasMore bool) Kind {
+	if hasMore {
+		return Grown
+	}
+	return Unchanged
+}

@@ -1,0 +1,210 @@
+package fileid
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+)
+
+// packed begins a compressed file in these tests. Its content follows unchanged.
+const packed = "\x1f"
+
+type text struct{ *strings.Reader }
+
+func (text) Close() error { return nil }
+
+// listingOf lists texts by their paths. An input is written as its path, or as spelling=path.
+func listingOf(texts map[string]string, inputs ...string) (l Listing, opened map[string]bool) {
+	opened = map[string]bool{}
+	for _, in := range inputs {
+		spelling, path, _ := strings.Cut(in, "=")
+		l.Inputs = append(l.Inputs, &bookmarkpb.InputFolder{Path: cmp.Or(path, spelling), Spelling: spelling})
+	}
+	for _, path := range slices.Sorted(maps.Keys(texts)) {
+		l.Files = append(l.Files, File{path, "of " + texts[path], int64(len(texts[path]))})
+	}
+	l.Open = func(i int) (Content, error) {
+		opened[l.Files[i].Path] = true
+		return text{strings.NewReader(texts[l.Files[i].Path])}, nil
+	}
+	l.Unpack = func(i int, _ []byte) Content {
+		if content, isPacked := strings.CutPrefix(texts[l.Files[i].Path], packed); isPacked {
+			return text{strings.NewReader(content)}
+		}
+		return nil
+	}
+	l.Each = func(n int, f func(int) error) (err error) {
+		for i := range n {
+			err = cmp.Or(err, f(i))
+		}
+		return err
+	}
+	return l, opened
+}
+
+// readAll returns the known files after a run that has read all of a listing.
+func readAll(l Listing, withMiddle bool) *bookmarkpb.KnownFiles {
+	known := &bookmarkpb.KnownFiles{Inputs: l.Inputs}
+	for i, f := range l.Files {
+		file, _ := l.Open(i)
+		read, _ := Take(file, f.Size, withMiddle)
+		known.Files = append(known.Files, &bookmarkpb.KnownFile{Path: f.Path, Version: f.Version, Read: read})
+	}
+	return known
+}
+
+// parse reads a listing such as "/in | /in/a:text".
+func parse(s string) Listing {
+	inputs, files, _ := strings.Cut(s, "|")
+	texts := map[string]string{}
+	for _, file := range strings.Fields(files) {
+		path, text, _ := strings.Cut(file, ":")
+		texts[path] = strings.ReplaceAll(text, "…", strings.Repeat("-", endBytes))
+	}
+	l, _ := listingOf(texts, strings.Fields(inputs)...)
+	return l
+}
+
+func verdicts(known *bookmarkpb.KnownFiles, l Listing) string {
+	c, err := Compare(known, l)
+	if lost, ok := errors.AsType[*LostInput](err); ok {
+		return "lost " + lost.Folder
+	}
+	var words []string
+	for _, m := range c.Matches {
+		word := []string{"new", "unchanged", "grown", "changed"}[m.Kind]
+		if m.Renamed {
+			word += "<" + m.Known.GetPath()
+		}
+		if m.Sampled {
+			word += "?"
+		}
+		words = append(words, word)
+	}
+	return strings.Join(words, " ")
+}
+
+func TestCompare(t *testing.T) {
+	for name, c := range map[string][3]string{
+		"a copy":                  {"/i | /i/a:x", "/i | /i/a:xy /i/b:x", "grown new"},
+		"two copies of a rename":  {"/i | /i/a:x", "/i | /i/b:xy /i/c:x", "new unchanged</i/a"},
+		"rotation over a header":  {"/i | /i/a:hx /i/b:h", "/i | /i/a:y /i/b:hx", "new unchanged</i/a"},
+		"an empty file has left":  {"/i | /i/a:", "/i | /i/b:x", "new"},
+		"an edit in the middle":   {"/i | /i/a:…x…", "/i | /i/a:…y…", "changed"},
+		"only the middle differs": {"/i | /i/a:…x…", "/i | /i/b:…y…", "new"},
+		"the parent":              {"/p/i | /p/i/a:x", "/p | /p/a:x /p/i/a:y", "unchanged</p/i/a new"},
+		"a subfolder":             {"/p | /p/a:x /p/i/a:y", "/p/i | /p/i/a:z", "changed"},
+		"another input":           {"/a | /a/1:x", "/b | /b/1:y", "lost /a"},
+		"one more input":          {"/a | /a/1:x", "/a /b | /a/1:x /b/1:x", "unchanged new"},
+		"a moved spool":           {"i=/v/i | /v/i/a:x", "i=/w/i | /w/i/a:y /w/i/b:z", "changed new"},
+		"moved, and the parent":   {".=/v/i | /v/i/a:x /v/i/b:y", ".=/w | /w/i/a:x /w/i/b:z", "unchanged changed"},
+		"moved, with equal files": {"/v/a /v/b | /v/a/1:x /v/b/1:x /v/b/2:y", "/w/b /w/a | /w/a/1:x /w/b/1:x /w/b/2:z", "unchanged unchanged changed"},
+		"moved beside another":    {"/v/a /v/b | /v/a/1:x /v/b/1:y", "/w/a /w/b | /w/a/1:x /w/b/1:z", "unchanged changed"},
+	} {
+		if got := verdicts(readAll(parse(c[0]), true), parse(c[1])); got != c[2] {
+			t.Errorf("%s: %s, want %s", name, got, c[2])
+		}
+	}
+}
+
+func TestCompareWithOptions(t *testing.T) {
+	for want, c := range map[string]struct {
+		after  string
+		change func(*bookmarkpb.KnownFiles, *Listing)
+	}{
+		"unchanged?":    {"/v/i | /v/i/a:…y…", func(*bookmarkpb.KnownFiles, *Listing) {}},
+		"changed":       {"/w | /w/i/a:y", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.AcceptsInputs = true }},
+		"unchanged new": {"/w | /w/a:…x… /w/c:z", func(_ *bookmarkpb.KnownFiles, l *Listing) { l.NoRenames = true }},
+		"new":           {"/v/i | /v/i/c:z", func(k *bookmarkpb.KnownFiles, _ *Listing) { k.Files[1].Gone = true }},
+		"new new":       {"/v/j | /v/j/a:1 /v/j/b:2", func(k *bookmarkpb.KnownFiles, _ *Listing) { k.Inputs[0].OfFiles = true }},
+	} {
+		known, l := readAll(parse("/v/i | /v/i/a:…x… /v/i/b:z"), false), parse(c.after)
+		c.change(known, &l)
+		if got := verdicts(known, l); got != want {
+			t.Errorf("%s: %s, want %s", c.after, got, want)
+		}
+	}
+}
+
+// modelFile is a file whose identity the model knows. All files have one header, and no record occurs twice.
+type modelFile struct {
+	packed, records string
+	read            int // of the records' bytes
+}
+
+func TestCompareAgreesWithModel(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		header := strings.Repeat("h", rapid.SampledFrom([]int{0, 5, endBytes - 2, 2 * endBytes}).Draw(t, "header"))
+		files, known, folder, serial := map[int]*modelFile{}, &bookmarkpb.KnownFiles{}, "/v/in", 0
+		var lastTexts map[string]string
+		name := func(t *rapid.T) int { return rapid.IntRange(0, 3).Draw(t, "name") }
+		records := func(t *rapid.T) string {
+			serial++
+			return strings.Repeat(fmt.Sprintln(serial), rapid.IntRange(0, 2).Draw(t, "records"))
+		}
+		run := func(t *rapid.T) {
+			texts, byPath := map[string]string{}, map[string]*modelFile{}
+			for n, f := range files {
+				if path := fmt.Sprint(folder, "/log.", n); f != nil {
+					texts[path], byPath[path] = f.packed+header+f.records, f
+				}
+			}
+			l, opened := listingOf(texts, "in="+folder)
+			c, err := Compare(known, l)
+			if err != nil {
+				t.Fatal(err)
+			}
+			for i, m := range c.Matches {
+				path := l.Files[i].Path
+				f, done := byPath[path], 0
+				if m.Kind == Grown || m.Kind == Unchanged {
+					if done = int(m.Known.GetRead().GetBytes()) - len(header); !m.Unpacked {
+						done -= len(f.packed)
+					}
+				}
+				if max(done, 0) != f.read || m.Kind == Unchanged && f.read < len(f.records) {
+					t.Fatalf("%s is %+v, but gets the kind %d after %d bytes", path, f, m.Kind, done)
+				}
+				if last, was := lastTexts[path]; was && last == texts[path] && opened[path] {
+					t.Fatalf("%s is unchanged, but was opened", path)
+				}
+				f.read = len(f.records)
+			}
+			known, lastTexts = readAll(l, true), texts
+			for _, k := range c.Missing {
+				k.Gone, known.Files = true, append(known.Files, k)
+			}
+		}
+		t.Repeat(map[string]func(*rapid.T){
+			"run": run, "run too": run,
+			"write":  func(t *rapid.T) { files[name(t)] = &modelFile{records: records(t)} },
+			"delete": func(t *rapid.T) { delete(files, name(t)) },
+			"move":   func(*rapid.T) { folder = "/v" + folder },
+			"rotate": func(t *rapid.T) {
+				files = map[int]*modelFile{0: {records: records(t)}, 1: files[0], 2: files[1], 3: files[2]}
+			},
+			"swap": func(t *rapid.T) {
+				a, b := name(t), name(t)
+				files[a], files[b] = files[b], files[a]
+			},
+			"grow": func(t *rapid.T) {
+				if f := files[name(t)]; f != nil && f.packed == "" {
+					f.records += records(t)
+				}
+			},
+			"compress": func(t *rapid.T) {
+				if f := files[name(t)]; f != nil && f.records != "" {
+					f.packed = packed
+				}
+			},
+		})
+	})
+}

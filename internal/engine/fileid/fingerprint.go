@@ -1,0 +1,91 @@
+// Package fileid knows an input file from run to run, by its path below its input and a fingerprint of its
+// content. It decides whether a listed file is new, unchanged, grown, renamed or changed. Its callers open the
+// files, and decide what to read.
+package fileid
+
+import (
+	"io"
+	"math/bits"
+
+	"github.com/cespare/xxhash/v2"
+
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+)
+
+const (
+	// endBytes is how much of a file's start, and of its end, every fingerprint covers.
+	endBytes = 32 << 10
+	// chunkBytes is how much of the middle is read at once.
+	chunkBytes = 256 << 10
+)
+
+// MiddleBytes returns how many of n bytes lie between the ends.
+func MiddleBytes(n int64) int64 { return max(n-2*endBytes, 0) }
+
+// Take returns the fingerprint of the first n bytes. The error is io.EOF if there are fewer.
+func Take(file io.ReaderAt, n int64, withMiddle bool) (*bookmarkpb.Fingerprint, error) {
+	c, err := readStart(file, n)
+	if err != nil {
+		return nil, err
+	}
+	f := &bookmarkpb.Fingerprint{Bytes: n}
+	if f.Ends, err = c.ends(n); err != nil {
+		return nil, err
+	}
+	f.Start = xxhash.Sum64(c.start[:floorPowerOfTwo(len(c.start))])
+	if withMiddle && MiddleBytes(n) > 0 {
+		f.Middle, err = c.middle(n)
+	}
+	return f, err
+}
+
+// Begins reports whether a file begins with the bytes of a fingerprint.
+func Begins(file io.ReaderAt, f *bookmarkpb.Fingerprint) (bool, error) {
+	now, err := Take(file, f.GetBytes(), f.GetMiddle() != 0)
+	if err == io.EOF {
+		return false, nil
+	}
+	return err == nil && now.Ends == f.GetEnds() && now.Middle == f.GetMiddle(), err
+}
+
+// floorPowerOfTwo gives Fingerprint.start one of a few lengths, so that a file can try them all.
+func floorPowerOfTwo(n int) int { return 1 << bits.Len(uint(n)) >> 1 }
+
+// content hashes beginnings of a file. Its methods fail with io.EOF if the file is too short.
+type content struct {
+	file  io.ReaderAt
+	start []byte // at most endBytes
+}
+
+func readStart(file io.ReaderAt, most int64) (content, error) {
+	start := make([]byte, min(most, endBytes))
+	n, err := file.ReadAt(start, 0)
+	if err == io.EOF {
+		err = nil
+	}
+	return content{file, start[:n]}, err
+}
+
+func (c content) ends(n int64) (uint64, error) {
+	first := min(n, endBytes)
+	if first > int64(len(c.start)) {
+		return 0, io.EOF
+	}
+	return c.hash(c.start[:first], first+MiddleBytes(n), n)
+}
+
+func (c content) middle(n int64) (uint64, error) { return c.hash(nil, endBytes, n-endBytes) }
+
+// hash returns the hash of a prefix and a range of the file. It is never 0.
+func (c content) hash(prefix []byte, from, to int64) (uint64, error) {
+	sum := xxhash.New()
+	_, _ = sum.Write(prefix) // a hash never fails
+	for chunk := make([]byte, min(to-from, chunkBytes)); from < to; from += chunkBytes {
+		chunk = chunk[:min(to-from, chunkBytes)]
+		if n, err := c.file.ReadAt(chunk, from); n < len(chunk) {
+			return 0, err
+		}
+		_, _ = sum.Write(chunk)
+	}
+	return max(sum.Sum64(), 1), nil
+}

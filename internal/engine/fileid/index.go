@@ -1,0 +1,106 @@
+package fileid
+
+import (
+	"io"
+	"slices"
+
+	"github.com/cespare/xxhash/v2"
+
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+)
+
+// twins are known files with one fingerprint, in the order of their listing.
+type twins struct {
+	read  *bookmarkpb.Fingerprint
+	files []*bookmarkpb.KnownFile
+}
+
+// comparedTwins bounds the work for each of many equal files.
+const comparedTwins = 64
+
+// closest returns the unmatched file whose path ends most like another; nil if all are matched.
+func (t *twins) closest(path string, isMatched func(*bookmarkpb.KnownFile) bool) (best *bookmarkpb.KnownFile) {
+	for len(t.files) > 0 && isMatched(t.files[0]) {
+		t.files = t.files[1:]
+	}
+	most := -1
+	for _, k := range t.files[:min(len(t.files), comparedTwins)] {
+		if shared := moveOf(k.GetPath(), path).shared; shared > most && !isMatched(k) {
+			best, most = k, shared
+		}
+	}
+	return best
+}
+
+// index finds the known files that a file begins with, without trying each of them.
+type index struct {
+	lengths map[uint64][]int64           // by Fingerprint.start, ascending
+	twins   map[sample]map[uint64]*twins // the inner key is Fingerprint.middle
+}
+
+type sample struct {
+	bytes int64
+	ends  uint64
+}
+
+// newIndex indexes the files that may have been renamed since the last run. Any file begins with an empty one.
+func newIndex(known []*bookmarkpb.KnownFile) index {
+	x := index{map[uint64][]int64{}, map[sample]map[uint64]*twins{}}
+	for _, k := range known {
+		read := k.GetRead()
+		if k.GetGone() || read.GetBytes() <= 0 {
+			continue
+		}
+		key := sample{read.Bytes, read.Ends}
+		if x.twins[key] == nil {
+			x.twins[key], x.lengths[read.Start] = map[uint64]*twins{}, append(x.lengths[read.Start], read.Bytes)
+		}
+		if t := x.twins[key][read.Middle]; t != nil {
+			t.files = append(t.files, k)
+		} else {
+			x.twins[key][read.Middle] = &twins{read, []*bookmarkpb.KnownFile{k}}
+		}
+	}
+	for start, lengths := range x.lengths {
+		slices.Sort(lengths)
+		x.lengths[start] = slices.Compact(lengths)
+	}
+	return x
+}
+
+// beginnings returns the known contents that a file begins with, and that are longer than some bytes.
+func (x index) beginnings(c content, longerThan int64) (found []*twins, err error) {
+	for size := 1; size <= len(c.start); size *= 2 {
+		for _, n := range x.lengths[xxhash.Sum64(c.start[:size])] {
+			if n <= longerThan {
+				continue
+			}
+			if found, err = x.appendTwins(found, c, n); err == io.EOF {
+				return found, nil
+			} else if err != nil {
+				return nil, err
+			}
+		}
+	}
+	return found, nil
+}
+
+// appendTwins appends the known contents that equal a file's first n bytes.
+func (x index) appendTwins(found []*twins, c content, n int64) ([]*twins, error) {
+	ends, err := c.ends(n)
+	byMiddle := x.twins[sample{n, ends}]
+	sampled := byMiddle[0]
+	if len(byMiddle) > 1 || len(byMiddle) == 1 && sampled == nil {
+		middle, err := c.middle(n)
+		if err != nil {
+			return found, err
+		}
+		if t := byMiddle[middle]; t != nil {
+			found = append(found, t)
+		}
+	}
+	if sampled != nil {
+		found = append(found, sampled)
+	}
+	return found, err
+}

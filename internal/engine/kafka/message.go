@@ -1,0 +1,110 @@
+package kafka
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"strconv"
+	"time"
+	"unicode/utf8"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// Value returns the text of a message's record. Transaction markers and tombstones are no records, and neither
+// are empty messages of CSV or JSON.
+func Value(m *kgo.Record, as reader.Format) (text []byte, isRecord bool) {
+	if m.Attrs.IsControl() || m.Value == nil {
+		return nil, false
+	}
+	if as == reader.Lines {
+		return m.Value, true
+	}
+	text = bytes.Trim(m.Value, "\r\n")
+	if as == reader.JSON && bytes.IndexByte(text, '\n') >= 0 && json.Valid(text) {
+		text = OneLine(text) // programs expect JSON lines
+	}
+	return text, len(text) > 0
+}
+
+// OneLine replaces line ends by spaces.
+func OneLine(text []byte) []byte {
+	return bytes.ReplaceAll(bytes.ReplaceAll(text, []byte("\n"), []byte(" ")), []byte("\r"), []byte(" "))
+}
+
+// AppendEnvelope appends a JSON object with some of the columns that describe a message.
+func AppendEnvelope(to []byte, m *kgo.Record, columns []string) []byte {
+	to = append(to, '{')
+	for _, name := range columns {
+		switch to = appendName(to, name); name {
+		case format.KafkaKey:
+			to = appendString(to, m.Key)
+		case format.KafkaTime:
+			to = appendTime(to, m.Timestamp.UTC())
+		case format.KafkaTopic:
+			to = appendString(to, []byte(m.Topic))
+		case format.KafkaPartition:
+			to = strconv.AppendInt(to, int64(m.Partition), 10)
+		case format.KafkaOffset:
+			to = strconv.AppendInt(to, m.Offset, 10)
+		case format.KafkaHeaders:
+			to = appendHeaders(to, m.Headers)
+		}
+	}
+	return append(to, '}')
+}
+
+// appendName begins the next field of a JSON object.
+func appendName(to []byte, name string) []byte {
+	if to[len(to)-1] != '{' {
+		to = append(to, ',')
+	}
+	return append(appendString(to, []byte(name)), ':')
+}
+
+// appendTime appends null for a message without a time, or with one in a wrong unit.
+func appendTime(to []byte, at time.Time) []byte {
+	if year := at.Year(); year < 1970 || year > 9999 {
+		return append(to, "null"...)
+	}
+	return append(at.AppendFormat(append(to, '"'), time.RFC3339Nano), '"')
+}
+
+// appendHeaders appends a JSON object with the last value of each header.
+func appendHeaders(to []byte, headers []kgo.RecordHeader) []byte {
+	last := map[string]int{}
+	for i, h := range headers {
+		last[h.Key] = i
+	}
+	to = append(to, '{')
+	for i, h := range headers {
+		if last[h.Key] == i {
+			to = appendString(appendName(to, h.Key), h.Value)
+		}
+	}
+	return append(to, '}')
+}
+
+// appendString appends a JSON string, or null for nil. A value that is not UTF-8 is written like a BLOB in SQL,
+// as in \xFF\x01, so that different keys stay different.
+func appendString(to, value []byte) []byte {
+	if value == nil {
+		return append(to, "null"...)
+	}
+	to = append(to, '"')
+	binary := !utf8.Valid(value)
+	for _, c := range value {
+		switch {
+		case binary:
+			to = fmt.Appendf(to, `\\x%02X`, c)
+		case c < ' ' || c == '"' || c == '\\':
+			to = fmt.Appendf(to, `\u%04x`, c)
+		default:
+			to = append(to, c)
+		}
+	}
+	return append(to, '"')
+}

@@ -1,0 +1,199 @@
+package kafka
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"maps"
+	"path"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// noID is the ID of all topics before Kafka 2.8.
+const noID = "00000000000000000000000000000000"
+
+// ID returns a topic's ID as Partition.topic_id has it.
+func ID(id [16]byte) string { return hex.EncodeToString(id[:]) }
+
+// Name returns a partition's name for users, such as clicks/0.
+func Name(topic string, number int32) string { return topic + "/" + strconv.Itoa(int(number)) }
+
+// Key identifies a partition, whatever the brokers are called. It is the Name, a slash, and the topic's ID.
+func Key(p *workpb.Partition) string { return Name(p.GetTopic(), p.GetNumber()) + "/" + p.GetTopicId() }
+
+// ParseKey reverses Key.
+func ParseKey(key string) (topic string, number int32, id string) {
+	topic, rest, _ := strings.Cut(key, "/")
+	n, _ := strconv.ParseInt(path.Dir(rest), 10, 32)
+	return topic, int32(n), path.Base(rest)
+}
+
+// List returns the partitions that a job reads, in order. Each ends before its first open transaction.
+func List(ctx context.Context, client *kgo.Client, of *pb.Kafka) (list []*workpb.Partition, err error) {
+	defer func() {
+		if err != nil {
+			err = fmt.Errorf("list the partitions of %s: %w", strings.Join(of.GetTopics(), ", "), err)
+		}
+	}()
+	ids, err := topicIDs(ctx, client, of)
+	if err != nil {
+		return nil, err
+	}
+	admin := kadm.NewClient(client)
+	starts, startsErr := admin.ListStartOffsets(ctx, of.GetTopics()...)
+	ends, endsErr := admin.ListCommittedOffsets(ctx, of.GetTopics()...)
+	idsAfter, err := topicIDs(ctx, client, of)
+	if err = cmp.Or(err, startsErr, endsErr, Choose(of, starts), Choose(of, ends)); err != nil {
+		return nil, err
+	}
+	if !maps.Equal(ids, idsAfter) { // the offsets may be those of either topic
+		return nil, errors.New("a topic was made again meanwhile")
+	}
+	starts.Each(func(o kadm.ListedOffset) {
+		end := max(ends[o.Topic][o.Partition].Offset, o.Offset)
+		list = append(list, &workpb.Partition{Topic: o.Topic, TopicId: ids[o.Topic], Number: o.Partition, From: o.Offset, To: end})
+	})
+	if len(list) == 0 {
+		return nil, errors.New("the brokers name none")
+	}
+	slices.SortFunc(list, func(a, b *workpb.Partition) int {
+		return cmp.Or(cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Number, b.Number))
+	})
+	return list, nil
+}
+
+// Choose drops the partitions that a job doesn't read, and returns the first error of the others.
+func Choose(of *pb.Kafka, offsets kadm.ListedOffsets) error {
+	if wanted := of.GetPartitions(); len(wanted) > 0 {
+		for _, partitions := range offsets {
+			maps.DeleteFunc(partitions, func(number int32, _ kadm.ListedOffset) bool {
+				return number >= 0 && !slices.Contains(wanted, uint32(number)) // -1 has the topic's error
+			})
+		}
+	}
+	return offsets.Error()
+}
+
+// topicIDs returns the ID of each topic. It fails if a topic lacks a partition that the job names.
+func topicIDs(ctx context.Context, client *kgo.Client, of *pb.Kafka) (map[string]string, error) {
+	topics, err := describe(ctx, client, of.GetTopics()...)
+	ids := map[string]string{}
+	for name, topic := range topics {
+		ids[name] = ID(topic.TopicID)
+		for _, number := range of.GetPartitions() {
+			if n := len(topic.Partitions); int64(number) >= int64(n) {
+				return nil, processor.Fatal("source.kafka.partitions has %d, but the partitions of the topic %s are 0 to %d", number, name, n-1)
+			}
+		}
+	}
+	return ids, err
+}
+
+// describe asks a broker about topics. Package kadm would answer from a cache, with the ID of a deleted topic.
+func describe(ctx context.Context, client *kgo.Client, names ...string) (map[string]kmsg.MetadataResponseTopic, error) {
+	request := kmsg.NewPtrMetadataRequest()
+	for _, name := range names {
+		request.Topics = append(request.Topics, kmsg.MetadataRequestTopic{Topic: &name})
+	}
+	answer, err := request.RequestWith(ctx, client)
+	if err != nil {
+		return nil, err
+	}
+	topics := map[string]kmsg.MetadataResponseTopic{}
+	for _, topic := range answer.Topics {
+		if err := kerr.ErrorForCode(topic.ErrorCode); err != nil {
+			return nil, err
+		}
+		if topic.Topic != nil {
+			topics[*topic.Topic] = topic
+		}
+	}
+	return topics, nil
+}
+
+// Offsets has the next offset of each partition, by its Key.
+type Offsets map[string]int64
+
+// Since returns the offset of each partition's first message after a time, or else its end.
+func Since(ctx context.Context, client *kgo.Client, of *pb.Kafka, list []*workpb.Partition, at time.Time) (Offsets, error) {
+	first, err := kadm.NewClient(client).ListOffsetsAfterMilli(ctx, max(at.UnixMilli(), 0), of.GetTopics()...)
+	if err = cmp.Or(err, Choose(of, first)); err != nil {
+		return nil, fmt.Errorf("find the first messages of %s: %w", strings.Join(of.GetTopics(), ", "), err)
+	}
+	offsets := Offsets{}
+	for _, p := range list {
+		offsets[Key(p)] = min(max(first[p.Topic][p.Number].Offset, p.From), p.To)
+	}
+	return offsets, nil
+}
+
+// Knows reports whether there are offsets of a partition's topic, and of any topic with that name.
+func (o Offsets) Knows(p *workpb.Partition) (topic, name bool) {
+	for key := range o {
+		if known, _, id := ParseKey(key); known == p.Topic {
+			if name = true; id == p.TopicId {
+				return true, true
+			}
+		}
+	}
+	return false, name
+}
+
+// Resume returns the offset at which a listed partition continues, and the gap before it, if there is one.
+func (o Offsets) Resume(p *workpb.Partition) (int64, *Gap) {
+	switch at, known := o[Key(p)]; {
+	case !known:
+		if topic, name := o.Knows(p); name && !topic {
+			return p.From, &Gap{Partition: p}
+		}
+		return p.From, nil
+	case at < p.From:
+		return p.From, &Gap{Partition: p, From: at, To: p.From}
+	case at > p.To && p.TopicId == noID: // the only sign of a new topic
+		return p.From, &Gap{Partition: p}
+	case at > p.To:
+		return p.To, &Gap{Partition: p}
+	default:
+		return at, nil
+	}
+}
+
+// Gap is messages that are gone before a job has read them.
+type Gap struct {
+	Partition *workpb.Partition
+	// The offsets [From, To) are deleted. Both are 0 if the topic was made again or cut back.
+	From, To int64
+}
+
+// Cause returns the note of a job that fails at the gap.
+func (g *Gap) Cause() *pb.Note {
+	if g.To == 0 {
+		return note.TopicReplaced.New("topic", g.Partition.Topic)
+	}
+	return note.MessagesGone.New("first", fmt.Sprint(g.From), "last", fmt.Sprint(g.To-1), "partition", Name(g.Partition.Topic, g.Partition.Number))
+}
+
+// Skipped returns the note of a job that continues after the gap.
+func (g *Gap) Skipped() *pb.Note {
+	if g.To == 0 {
+		return note.SkippedMessages.New("messages", "any unread messages of the earlier topic "+g.Partition.Topic)
+	}
+	return note.SkippedMessages.New("messages", fmt.Sprintf("the offsets %d to %d of %s", g.From, g.To-1, Name(g.Partition.Topic, g.Partition.Number)))
+}
+
+func (g *Gap) Error() string { return g.Cause().GetText() }

@@ -1,0 +1,121 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/sink/target"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+func (p *planner) usesBookmark() bool { return p.spec.GetIncremental() || p.streamHasBookmark() }
+
+// realSpec returns the job as its user has written it, also in a dry run.
+func (p *planner) realSpec() *pb.JobSpec { return cmp.Or(p.deps.DryRunOf, p.job.GetSpec()) }
+
+func (p *planner) bookmarks() sink.Bookmarks {
+	return target.Bookmarks(p.deps.Roots, p.deps.Network, p.deps.Store)
+}
+
+// openBookmark sets p.bookmark, if the job has one.
+func (p *planner) openBookmark(ctx context.Context) (err error) {
+	p.inheritName()
+	switch {
+	case !p.usesBookmark():
+		return nil
+	case p.measured != nil:
+		p.bookmark, err = bookmark.Continue(ctx, p.deps.Store, p.before.GetBookmark())
+	default:
+		job := proto.CloneOf(p.job)
+		job.Spec, job.PlanOnly = p.realSpec(), p.planOnly || p.deps.DryRun
+		p.bookmark, err = p.bookmarks().Open(ctx, job)
+	}
+	if err != nil {
+		return err
+	}
+	p.plan.Bookmark = p.bookmark.BookmarkDraft
+	if p.target != nil {
+		job := proto.CloneOf(p.job)
+		job.Plan = &workpb.Plan{Bookmark: p.plan.Bookmark}
+		p.useOutputOf(job)
+	}
+	return p.checkMode()
+}
+
+// draftBookmark stores the job's changes to its bookmark, and lets the commit read those of the stages.
+func (p *planner) draftBookmark(ctx context.Context) error {
+	if p.bookmark == nil {
+		return nil
+	}
+	if err := p.checkTimeZone(); err != nil {
+		return err
+	}
+	if at := slices.IndexFunc(p.plan.Stages, (*workpb.StagePlan).GetCommits); at >= 0 && len(p.bookmark.ChangeStages) > 0 {
+		commit := p.plan.Stages[at]
+		if len(commit.Reads) == 0 {
+			commit.Reads = []*workpb.Read{{Stages: []uint32{uint32(at)}}}
+		}
+		commit.Reads = append(commit.Reads, &workpb.Read{Stages: p.bookmark.ChangeStages, Table: sink.ChangesTable})
+	}
+	if p.planOnly {
+		return nil
+	}
+	return p.bookmark.Save(ctx)
+}
+
+// commitNow commits the bookmark without any rows.
+func (p *planner) commitNow(ctx context.Context) error {
+	if p.planOnly || p.deps.DryRun {
+		return nil
+	}
+	err := p.bookmark.Save(ctx)
+	if err == nil {
+		err = p.bookmarks().CommitEmpty(ctx, p.job, p.plan.Bookmark)
+	}
+	p.bookmark.Committed = true
+	return err
+}
+
+var errNothingNew = errors.New("nothing is new")
+
+// nothingNew returns the error that ends the planning of a job without new input. Where completes the note, as in
+// "in 12 files".
+func (p *planner) nothingNew(where string) error {
+	if p.bookmark.StartsOver {
+		return processor.Fatal("there is nothing to read %s, so --overwrite would only delete: check the input", where)
+	}
+	if p.changedQuery && p.hasState() {
+		return processor.Fatal("there is nothing new %s, and only a run with new input can check a changed query against its totals or "+
+			"distinct keys: repeat this command when there is some", where)
+	}
+	p.addNote(note.NothingNew.New("where", where))
+	return errNothingNew
+}
+
+// planNothing makes the plan of a job without new input: one stage without a batch.
+func (p *planner) planNothing(ctx context.Context) (err error) {
+	d := p.bookmark
+	d.NothingNew, d.ReplacesResult, d.ChangeStages = true, false, nil
+	adopts := d.Head == nil && jobspec.IfExistsOf(p.spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND
+	if d.HasEdits() || p.changedQuery || adopts {
+		err = p.commitNow(ctx)
+	}
+	d.Committed = true
+	encode := &workpb.Step{Processor: &workpb.Step_Encode{Encode: &workpb.EncodeStep{Format: pb.Format_FORMAT_LINES}}}
+	p.plan.Fragments, p.plan.Format, p.plan.ResultFormat, p.heldBack = nil, pb.Format_FORMAT_LINES, pb.Format_FORMAT_LINES, nil
+	p.plan.Stages = []*workpb.StagePlan{{
+		Name: "1", Input: workpb.StageInput_STAGE_INPUT_SOURCE, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_LATE},
+		Steps: []*workpb.Step{encode}, Output: workpb.OutputKind_OUTPUT_KIND_BYTES, Reason: errNothingNew.Error(),
+	}}
+	return err
+}

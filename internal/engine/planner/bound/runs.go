@@ -1,0 +1,126 @@
+package bound
+
+import (
+	"slices"
+	"strings"
+)
+
+// This file answers what may change between the runs of an incremental job.
+
+// TypedUses returns the uses of columns whose outcome may depend on the type of a number, and not only on its value.
+// For example, 7 // 2 differs from 7.0 // 2.
+func (p *Plan) TypedUses() *Uses {
+	typed := p.newUses(nil)
+	p.newUses(func(e object, in []columnID) {
+		if !ignoresNumberType(e) {
+			typed.value(e, in, "")
+		}
+	}).answer()
+	return typed
+}
+
+// valueFunctions give equal numbers the same result in any type, apart from the rounding of floats.
+var valueFunctions = strings.Fields(`+ - * / abs least greatest struct_pack
+	count count_if countif sum fsum avg var_pop product min max arg_min arg_max any_value bool_and bool_or`)
+
+func ignoresNumberType(e object) bool {
+	switch text(e, "expression_class") {
+	case "BOUND_REF", "BOUND_CONSTANT", "BOUND_COMPARISON", "BOUND_BETWEEN", "BOUND_CONJUNCTION", "BOUND_CASE":
+		return true
+	case "BOUND_OPERATOR":
+		return text(e, "type") != "OPERATOR_TRY" // it hides an overflow
+	case "BOUND_CAST":
+		return field(e, "return_type")["id"] == "DOUBLE"
+	}
+	of, _ := extractedField(e)
+	return of != nil || slices.Contains(valueFunctions, text(e, "name"))
+}
+
+// UsesTimeZone reports whether a plan computes with a value that has a time zone.
+func (p *Plan) UsesTimeZone() (uses bool) {
+	p.newUses(func(e object, _ []columnID) {
+		uses = uses || strings.Contains(text(field(e, "return_type"), "id"), "TIME ZONE")
+	}).answer()
+	return uses
+}
+
+// Lasting says which columns of the answer are lasting: a combination of their values, once it is in the answer,
+// is there in all later runs. Given says the same about a table. Lasting returns nil if any row may vanish.
+func (p *Plan) Lasting(table int, given []bool, isClock func(function string, arguments int) bool) (columns []bool) {
+	l := &lasting{plan: p, table: table, isClock: isClock, known: map[columnID]bool{}}
+	for i, id := range p.tables[table] {
+		l.known[id] = i < len(given) && given[i]
+	}
+	if !l.rows(p.root) {
+		return nil
+	}
+	for _, id := range p.root.out {
+		columns = append(columns, l.column(id))
+	}
+	return columns
+}
+
+type lasting struct {
+	plan    *Plan
+	table   int
+	isClock func(function string, arguments int) bool
+	known   map[columnID]bool
+}
+
+// rows reports whether only lasting columns decide which of the table's rows reach an operator's result.
+func (l *lasting) rows(o *operator) bool {
+	if len(o.children) == 0 {
+		return o.table == l.table
+	}
+	var keeps bool
+	switch o.name {
+	case projection, window, order, aggregate, "CTE_REF":
+		keeps = true
+	case distinct:
+		keeps = text(o.node, "distinct_type") == "DISTINCT"
+	case "FILTER":
+		keeps = l.value(o.node["expressions"], o.in)
+	default:
+		keeps = slices.Contains([]string{"LEFT", "SINGLE", "MARK"}, text(o.node, "join_type"))
+	}
+	return keeps && l.rows(o.children[0])
+}
+
+func (l *lasting) column(id columnID) bool {
+	lasts, isKnown := l.known[id]
+	switch c := &l.plan.columns[id]; {
+	case isKnown:
+	case c.expression != nil:
+		lasts = l.value(c.expression, c.in)
+	case c.from >= 0 && c.by.name == aggregate: // a key of grouping sets
+		lasts = l.column(c.from)
+	}
+	l.known[id] = lasts
+	return lasts
+}
+
+// value reports whether the expressions in v depend only on lasting columns of their own row.
+func (l *lasting) value(v any, in []columnID) bool {
+	switch v := v.(type) {
+	case []any:
+		return !slices.ContainsFunc(v, func(e any) bool { return !l.value(e, in) })
+	case object:
+		switch name := text(v, "name"); text(v, "expression_class") {
+		case "BOUND_REF":
+			return in == nil || l.column(in[number(v["index"])])
+		case "BOUND_AGGREGATE", "BOUND_WINDOW":
+			return false
+		case "BOUND_FUNCTION":
+			if IsVolatile(name) || l.isClock(name, len(objects(v, "children"))) {
+				return false
+			}
+		}
+		for key, e := range v {
+			if key != "function_data" && !l.value(e, in) {
+				return false
+			}
+		}
+		return l.value(v["function_data"], nil) // a lambda's references mean its own arguments
+	}
+	return true
+}

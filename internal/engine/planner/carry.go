@@ -1,0 +1,176 @@
+package planner
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// coverage says how much of an incremental job's input a node's records stand for. A stage may do anything
+// with records that are complete. It may read new records only if it is known to treat each record or batch alone,
+// or if its state is carried.
+type coverage int
+
+const (
+	// noInput is for tables, for stages over tables alone, and for all nodes of a job that isn't incremental.
+	noInput coverage = iota
+	// newInput records are added to those of earlier runs.
+	newInput
+	// allInput records are made of totals, and replace those of earlier runs.
+	allInput
+)
+
+// cover finds a stage's coverage from the nodes that it reads. New records become the stage's input, whatever their size.
+func (b *builder) cover(n *node) error {
+	if b.increment == nil {
+		return nil
+	}
+	var ofInput []*node
+	for _, read := range n.reads {
+		if read.table != nil && read.name == b.plan.GetTable().GetName() {
+			return combinesRuns(n, "it reads the input again, as a table")
+		} else if read.covers != noInput {
+			ofInput, n.covers = append(ofInput, read), read.covers
+		}
+	}
+	if len(ofInput) == 1 && slices.Contains(n.inputs, ofInput[0]) {
+		n.inputs = ofInput
+	}
+	if !slices.ContainsFunc(ofInput, func(read *node) bool { return read.covers == newInput }) {
+		return nil
+	}
+	function, _ := b.function(n.stage.GetFunction()) // other stages have none
+	switch {
+	case len(ofInput) > 1:
+		return combinesRuns(n, "it reads the input more than once")
+	case n.inputs[0] != ofInput[0]:
+		return combinesRuns(n, "it reads the stage "+ofInput[0].name+" as a table")
+	case n.stage.GetRepeat() != nil || b.inRound:
+		return combinesRuns(n, "each round of a repeat needs all records")
+	case !jobspec.Forwards(n.stage.GetExchange()):
+		return combinesRuns(n, "its exchange is "+jobspec.ShortName(n.stage.GetExchange()))
+	case function.Keyed:
+		return combinesRuns(n, "its function reduces values by key")
+	}
+	return nil
+}
+
+func combinesRuns(n *node, reason string) error {
+	way := "write FROM batch"
+	if n.stage.GetSql() == "" || !jobspec.Forwards(n.stage.GetExchange()) {
+		way = "use a plain stage, such as a query FROM batch,"
+	}
+	return refusal(note.CombinesRuns.New("stage", n.name, "reason", reason, "way", way))
+}
+
+// addIncremental adds a query of an incremental job.
+func (b *builder) addIncremental(ctx context.Context, d *derive.Derivation) error {
+	n := b.last
+	if n.covers != newInput {
+		n.lasting = derive.Lasting(ctx, b.queries, d.Whole, d.BatchColumns, b.input.lasting)
+		return b.addDerived(ctx, d)
+	}
+	if d.Kind == derive.Direct || b.ignoresOrder() && d.OnlySorts(ctx, b.queries) {
+		return b.addDerived(ctx, d)
+	}
+	c, reason, err := d.Carried(ctx, b.queries)
+	switch {
+	case err != nil:
+		return err
+	case c == nil:
+		return combinesRuns(n, reason)
+	case c.HasTotals():
+		n.covers, n.lasting = allInput, c.Lasting(ctx, b.queries)
+	}
+	return b.addCarried(ctx, d, c)
+}
+
+// ignoresOrder reports whether the current stage's records go to a table without a key. With a key, the last row wins.
+func (b *builder) ignoresOrder() bool {
+	return b.next == nil && b.spec.GetSink().GetPostgres() != nil && len(b.tableKey()) == 0
+}
+
+func (p *planner) tableKey() []string {
+	if to := p.spec.GetSink().GetPostgres(); to != nil {
+		return jobspec.ResolvePostgres(to).GetKey()
+	}
+	return nil
+}
+
+// addCarried adds a query's partials, and a stage that joins them with the state of earlier runs. Two stages read
+// that one: the first stores the next state, and the second gives the answer.
+func (b *builder) addCarried(ctx context.Context, d *derive.Derivation, c *derive.Carried) error {
+	part := fmt.Sprint(carriedPart, len(b.carried)+1)
+	earlier, err := b.continueState(ctx, d, c)
+	if err != nil {
+		return err
+	}
+	update, next, err := c.Update(ctx, b.queries, earlier)
+	if err != nil {
+		return err
+	}
+	addOverState := func(query string, result []*workpb.Column) *workpb.StagePlan {
+		table := &workpb.Table{Name: derive.Earlier, Columns: earlier, OfStages: true}
+		step := &workpb.SqlStep{Query: query, Columns: c.Columns, Result: result, Tables: []*workpb.Table{table}}
+		saved := &workpb.SavedTable{Name: derive.Earlier, Objects: b.bookmark.Objects(part)}
+		return b.add(&workpb.Step{Processor: &workpb.Step_Sql{Sql: step}, Saved: saved}, "sql", records(result))
+	}
+
+	b.leaveCrowdedStage()
+	b.repeat(bytesOf(b.relations(d)[1:]))
+	explain(b.addSQL(&workpb.SqlStep{Query: c.Partial, Columns: d.BatchColumns, Result: c.Columns}, records(c.Columns)), "each batch gives a partial result")
+	b.mergeable(c.Combine, nil)
+	b.end()
+	explain(addOverState(update, c.Columns), protocol.OneBatchLabel+"the partial results are combined with the state of earlier runs")
+	updated := uint32(len(b.stages))
+
+	b.begin(collecting(updated), records(c.Columns))
+	if next != "" {
+		addOverState(next, c.Stored)
+	}
+	save := &workpb.Step{Processor: &workpb.Step_Save{Save: &workpb.SaveStep{Part: part}}}
+	explain(b.add(save, "", flow{}), protocol.OneBatchLabel+"the state is stored for the next run")
+
+	b.begin(collecting(updated), records(c.Columns))
+	return b.answer(c.Merge, c.Columns, d, protocol.OneBatchLabel+"the combined results give the answer")
+}
+
+// collecting returns a stage without steps that reads all outputs of another in one batch.
+func collecting(stage uint32) *workpb.StagePlan {
+	return &workpb.StagePlan{
+		Input: workpb.StageInput_STAGE_INPUT_COLLECT, Cut: &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_ONE},
+		Reads: []*workpb.Read{{Stages: []uint32{stage}, Mode: workpb.ReadMode_READ_MODE_ALL}},
+	}
+}
+
+// checkTotalsSink refuses an output in which a run's totals would not replace all earlier ones.
+func (b *builder) checkTotalsSink(to *pb.Sink) error {
+	needsKey := func(problem string) error { return refusal(note.TotalsNeedKey.New("problem", problem)) }
+	switch {
+	case jobspec.SendsMessages(to):
+		return refusal(note.TotalsNeedStream.New())
+	case to.GetPostgres() == nil:
+		return nil
+	case len(b.tableKey()) == 0:
+		return needsKey("the output names none: add &key= with the columns of the GROUP BY, or with a constant column if there is no GROUP BY")
+	case b.last.lasting == nil:
+		return needsKey("a row may have to vanish later, as after HAVING, LIMIT, an inner join or a program: do that in the database")
+	case b.changedQuery && b.hasTotals():
+		return carriedDiffers("the job has changed, and rows with the earlier keys would stay in the table")
+	}
+	for i, c := range b.flow.columns {
+		isKey := slices.ContainsFunc(b.tableKey(), func(name string) bool { return sqlname.Equal(name, c.GetName()) })
+		if isKey && !b.last.lasting[i] {
+			return needsKey(fmt.Sprintf("the column %.60q may change from run to run: make the columns of the GROUP BY the key", c.GetName()))
+		}
+	}
+	return nil
+}

@@ -1,0 +1,162 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// carriedPart is the part of a bookmark that describes the carried queries. With a query's number, it has its state.
+const carriedPart = "carried"
+
+// carriesEntry is the entry of a definition that says what the runs carry. It is absent until a run has read input.
+const carriesEntry, carriesNothing, carriesKeys, carriesTotals = "carries", "nothing", "keys", "totals"
+
+func (p *planner) carriedSoFar() string { return p.bookmark.Head.GetDefinition()[carriesEntry] }
+
+func (p *planner) hasTotals() bool { return p.carriedSoFar() == carriesTotals }
+
+func (p *planner) hasState() bool { return p.hasTotals() || p.carriedSoFar() == carriesKeys }
+
+func carriedDiffers(reason string, args ...any) error {
+	return refusal(note.CarriedDiffers.New("reason", fmt.Sprintf(reason, args...)))
+}
+
+const otherQuery = "the query groups, filters or aggregates its input in another way than in earlier runs"
+
+// continueState checks that the state of earlier runs means the same as this run's, and returns its columns.
+func (b *builder) continueState(ctx context.Context, d *derive.Derivation, c *derive.Carried) ([]*workpb.Column, error) {
+	now, typed, err := b.describeState(ctx, d, c)
+	if err != nil {
+		return nil, err
+	}
+	if b.carried = append(b.carried, now); b.carriedSoFar() == "" {
+		return c.State, nil
+	}
+	all := b.increment.carried.GetQueries()
+	if len(all) < len(b.carried) {
+		return nil, carriedDiffers(otherQuery)
+	}
+	switch earlier := all[len(b.carried)-1]; {
+	case b.changedQuery && b.bookmark.GetRetry():
+		return nil, processor.Fatal("a later run has changed the query, so this job can't add to its result: put the records into a new input file")
+	case b.changedQuery && earlier.GetDigest() != now.GetDigest(): // a digest also changes with types and paths
+		return nil, carriedDiffers(otherQuery)
+	case earlier.GetTimeZone() != "" && earlier.GetTimeZone() != b.timeZone():
+		return nil, carriedDiffers("earlier runs had --time-zone %s, and this one has %s", earlier.GetTimeZone(), b.timeZone())
+	default:
+		return earlier.GetState(), b.checkStateTypes(earlier, now, typed)
+	}
+}
+
+func (p *planner) timeZone() string {
+	return strings.TrimPrefix(cmp.Or(p.spec.GetTimeZone(), "UTC"), "Etc/")
+}
+
+// describeState describes the state of the current stage's query. Typed is as in derive.Dependence.
+func (b *builder) describeState(ctx context.Context, d *derive.Derivation, c *derive.Carried) (_ *bookmarkpb.CarriedQuery, typed []string, _ error) {
+	on, stages := &derive.Dependence{}, []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: c.Source}}}
+	err := on.Add(ctx, b.queries, c.Source, d.BatchColumns, bound.Copied)
+	for _, n := range b.last.ancestors() {
+		stages = append(stages, proto.CloneOf(n.stage))
+		keepDefinition(lastOf(stages))
+		if query := n.derived; query != nil && n.covers == newInput { // the next query answers for the copied columns
+			err = cmp.Or(err, on.Add(ctx, b.queries, query.Whole, query.BatchColumns, bound.Computed))
+		}
+	}
+	if on.Clock {
+		return nil, nil, refusal(note.CarriedClock.New("stage", b.name))
+	}
+	state := &bookmarkpb.CarriedQuery{Digest: hashOf(&pb.JobSpec{Stages: stages}), State: c.State, Inputs: on.Inputs}
+	if on.TimeZone {
+		state.TimeZone = b.timeZone()
+	}
+	return state, on.Typed, err
+}
+
+// ancestors returns the stages that a node reads, directly or through others.
+func (n *node) ancestors() []*node {
+	all := []*node{n}
+	for i := 0; i < len(all); i++ {
+		for _, read := range all[i].reads {
+			if read.stage != nil && !slices.Contains(all, read) {
+				all = append(all, read)
+			}
+		}
+	}
+	return all[1:]
+}
+
+// checkStateTypes allows two changes between runs: numbers may get a wider type if only their values count, and a
+// column that had no value may get any type.
+func (b *builder) checkStateTypes(earlier, now *bookmarkpb.CarriedQuery, typed []string) error {
+	if old, names := format.NamesOf(earlier.GetInputs()), format.NamesOf(now.GetInputs()); !slices.EqualFunc(old, names, sqlname.Equal) {
+		return carriedDiffers("earlier runs used the columns %.300q, and this one uses %.300q", strings.Join(old, ", "), strings.Join(names, ", "))
+	}
+	if !slices.Equal(format.NamesOf(earlier.GetState()), format.NamesOf(now.GetState())) {
+		return carriedDiffers(otherQuery)
+	}
+	wasEmpty := false
+	for i, c := range now.GetInputs() {
+		sampled := format.Find(b.increment.earlier.GetColumns(), c.GetName())
+		switch old := earlier.GetInputs()[i].GetType(); {
+		case old == c.GetType():
+		case sampled.GetEmpty() && sampled.GetType() == old:
+			wasEmpty = true
+		case !derive.Widens(old, c.GetType()) || slices.Contains(typed, c.GetName()):
+			return carriedDiffers("they have the column %.60q as %.60s, and this job reads it as %.60s (--types declares it)", c.GetName(), old, c.GetType())
+		}
+	}
+	for i, c := range now.GetState() {
+		old := earlier.GetState()[i].GetType()
+		mayBeTableKey := derive.IsKey(c) && len(b.tableKey()) > 0 // as text, 1.0 is another key than 1
+		if converts := wasEmpty || derive.Widens(old, c.GetType()) && !mayBeTableKey; old != c.GetType() && !converts {
+			return carriedDiffers("they have a value as %.60s, and this job computes it as %.60s", old, c.GetType())
+		}
+	}
+	return nil
+}
+
+// draftCarried puts what an incremental job carries into its bookmark, once the stages have their numbers.
+func (b *builder) draftCarried() error {
+	if b.increment == nil {
+		return nil
+	}
+	d, carries := b.bookmark, carriesNothing
+	if d.ReplacesResult = b.last.covers == allInput; d.ReplacesResult {
+		carries = carriesTotals
+	} else if len(b.carried) > 0 {
+		carries = carriesKeys
+	}
+	isAlike := carries == b.carriedSoFar() && len(b.carried) == len(b.increment.carried.GetQueries())
+	if b.carriedSoFar() != "" && !isAlike {
+		return carriedDiffers(otherQuery)
+	}
+	d.Definition[carriesEntry] = carries
+	if next := (&bookmarkpb.CarriedQueries{Queries: b.carried}); !proto.Equal(next, b.increment.carried) {
+		d.Replace(carriedPart, next)
+	}
+	for i, stage := range b.stages {
+		if slices.ContainsFunc(stage.GetSteps(), func(s *workpb.Step) bool { return s.GetSave() != nil }) {
+			d.ChangeStages = append(d.ChangeStages, uint32(i+1))
+		}
+	}
+	if !d.ReplacesResult {
+		return nil
+	}
+	return cmp.Or(b.checkTimeZone(), b.checkTotalsSink(b.spec.GetSink())) // another zone counts as a changed query
+}

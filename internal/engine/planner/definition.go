@@ -1,0 +1,127 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A job's definition is the options that must stay the same between the runs of a bookmark. It has no folder's name,
+// so that a project can move. It also leaves out limits, variables, the content of code files, and the input's options.
+
+// checkDefinition refuses a job whose stages or output differ from those of the earlier runs.
+func (p *planner) checkDefinition(ctx context.Context) error {
+	if p.bookmark == nil {
+		return nil
+	}
+	spec := proto.CloneOf(&pb.JobSpec{Stages: p.realSpec().GetStages()})
+	for _, query := range jobspec.Queries(spec) {
+		outline, err := p.catalog.Outline(ctx, *query, p.plan.GetTable().GetName())
+		if err != nil {
+			return err
+		}
+		*query = outline
+	}
+	for _, s := range jobspec.Stages(spec) {
+		keepDefinition(s)
+	}
+	asWritten := hashOf(spec) // a file that a command names may come and go
+	for _, s := range jobspec.Stages(spec) {
+		if s.GetCommand() != "" {
+			s.Processor = &pb.Stage_Command{Command: regexp.MustCompile(`[^\s'"=<>|;&()]+`).ReplaceAllStringFunc(s.GetCommand(), p.withoutFolder)}
+		}
+	}
+	return cmp.Or(p.define("the query or command", asWritten, hashOf(spec)), p.define("the form of the output", hashOf(formOf(p.realSpec().GetSink()))))
+}
+
+// checkTimeZone is checkDefinition for the time zone. That often differs between a shell and cron, so it counts only
+// if a query may depend on it.
+func (p *planner) checkTimeZone() error {
+	hasZone := func(c *workpb.Column) bool {
+		isZoned := strings.Contains(c.GetType(), "TIME ZONE") || strings.Contains(c.GetType(), "TIMESTAMPTZ")
+		return isZoned && catalog.Mentions(p.spec, func(word string) bool { return strings.EqualFold(word, c.GetName()) })
+	}
+	makesZone := func(word string) bool {
+		return slices.Contains([]string{"timestamptz", "to_timestamp", "make_timestamptz"}, strings.ToLower(word))
+	}
+	if !slices.ContainsFunc(p.columns, hasZone) && !catalog.Mentions(p.spec, makesZone) {
+		return nil
+	}
+	return p.define("the time zone (--time-zone)", p.timeZone())
+}
+
+// define sets an entry of the definition. The entry is unchanged if the earlier runs had any of its spellings.
+func (p *planner) define(what string, spellings ...string) error {
+	d := p.bookmark
+	earlier := strings.Fields(d.Head.GetDefinition()[what])
+	changed := len(earlier) > 0 && !slices.ContainsFunc(spellings, func(s string) bool { return slices.Contains(earlier, s) })
+	if p.changedQuery = p.changedQuery || changed; d.Repeats() { // an old job's retry must not bring its definition back
+		return nil
+	}
+	if changed && !p.isUpdate() && !slices.Contains(p.spec.GetIfChanged(), pb.IfChanged_IF_CHANGED_KEEP) {
+		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.QueryChanged.New("what", what+" has"))
+	}
+	d.Definition[what] = strings.Join(spellings, " ")
+	return nil
+}
+
+// keepDefinition removes the options from a stage that may change between runs.
+func keepDefinition(s *pb.Stage) {
+	s.Cpus, s.Gpus, s.Labels = 0, 0, nil
+	if path, name, ok := jobspec.SplitPython(s.GetPython()); ok {
+		s.Processor = &pb.Stage_Python{Python: filepath.Base(path) + ":" + name}
+	}
+	python := s.GetPythonOptions()
+	s.PythonOptions = &pb.PythonOptions{Batches: python.GetBatches(), Args: python.GetArgs()}
+	s.CommandOptions = cmp.Or(s.CommandOptions, &pb.CommandOptions{})
+	s.CommandOptions.Env, s.CommandOptions.OkExit = nil, nil
+}
+
+// withoutFolder returns the base name of a command's word if that names a file. Other words with slashes stay, such
+// as s/a/b/ or a URL.
+func (p *planner) withoutFolder(word string) string {
+	path := filepath.Clean(word)
+	isUpload := func(u *pb.Upload) bool { return u.GetProgram() && (u.GetName() == path || u.GetPath() == path) }
+	if slices.ContainsFunc(p.job.GetUploads(), isUpload) {
+		return filepath.Base(word)
+	}
+	if info, err := p.deps.Roots.Stat(path); err == nil && info.Mode().IsRegular() {
+		return filepath.Base(word)
+	}
+	return word
+}
+
+// formOf returns the options of a sink that say how rows are written, and not where. The files of a folder already
+// bind a job to their format and partitions.
+func formOf(to *pb.Sink) *pb.Sink {
+	switch {
+	case to.GetFiles() != nil:
+		return &pb.Sink{Files: &pb.FileSink{Name: to.GetFiles().GetName()}}
+	case to.GetPostgres() != nil:
+		return &pb.Sink{Postgres: &pb.PostgresSink{Key: jobspec.ResolvePostgres(to.GetPostgres()).GetKey()}}
+	case to.GetKafka() != nil:
+		return &pb.Sink{Kafka: &pb.Kafka{Key: to.GetKafka().GetKey()}, Format: to.GetFormat()}
+	case to.GetWebhook() != nil:
+		return &pb.Sink{Webhook: &pb.Webhook{Key: to.GetWebhook().GetKey()}}
+	}
+	return nil
+}
+
+func hashOf(m proto.Message) string {
+	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(m) // jobspec.Check refuses invalid text
+	return fmt.Sprintf("%.8x", sha256.Sum256(encoded))
+}

@@ -1,0 +1,116 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/sink/target"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Each job of a stream makes one commit of its bookmark, without rows. Its keeper then amends that commit.
+
+// streamHasBookmark reports whether the job is a stream that a later job can continue.
+func (p *planner) streamHasBookmark() bool {
+	_, isMarked := p.output.(sink.Marked)
+	canReadAgain := p.spec.GetFollow() != nil && !p.spec.GetSource().GetStdin()
+	return canReadAgain && (isMarked || p.job.GetSpec().GetBookmark() != "")
+}
+
+func (p *planner) isUpdate() bool { return p.job.GetWriter() != "" }
+
+// inheritName gives an update the name of the replaced job's bookmark.
+func (p *planner) inheritName() {
+	if name := p.before.GetBookmark().GetName(); name != "" && p.isUpdate() {
+		p.job = proto.CloneOf(p.job)
+		p.job.Spec.Bookmark = cmp.Or(p.job.Spec.Bookmark, name)
+	}
+}
+
+// checkMode refuses a stream's bookmark for an incremental job, and the reverse. Neither reads the other's parts.
+func (p *planner) checkMode() error {
+	head, mode := p.bookmark.Head, "incremental"
+	wasStream := head.GetDefinition()[bookmark.StreamVersion] != ""
+	if head == nil || wasStream == (p.spec.GetFollow() != nil) {
+		return nil
+	}
+	if wasStream {
+		mode = "follow"
+	}
+	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.OtherMode.New("bookmark", head.GetMarker().GetId(), "mode", mode))
+}
+
+// sharesCommit reports whether the job replaces the one that has the bookmark's last commit. That job runs until
+// this one is ready, so its commit must stay the last.
+func (p *planner) sharesCommit() bool {
+	return p.bookmark.Head != nil && proto.Equal(p.job.GetPlan().GetBookmark().GetMarker(), p.bookmark.Head.GetMarker())
+}
+
+// continueStream sets p.before to the plan that the bookmark has, if any.
+func (p *planner) continueStream(ctx context.Context) error {
+	d := p.bookmark
+	switch {
+	case d == nil, p.sharesCommit():
+		return nil
+	case d.StartsOver && p.isUpdate():
+		return processor.Fatal("an update continues a stream, so it can't overwrite the output: leave out --overwrite, or cancel the stream and submit it again")
+	case d.Head == nil: // after an update, another table or topic on the same server continues at the same mark
+		d.Generation = cmp.Or(p.before.GetBookmark().GetGeneration(), d.Generation)
+		return nil
+	}
+	job := proto.CloneOf(p.job)
+	job.Plan = &workpb.Plan{Bookmark: d.BookmarkDraft}
+	var output sink.Sink
+	if p.output != nil && !p.planOnly {
+		output = target.Of(p.deps.Roots, p.deps.Network, job)
+		defer output.Close()
+	}
+	earlier, err := p.deps.EarlierStream(ctx, p.deps.Store, d, output)
+	p.before = cmp.Or(earlier, p.before)
+	return err
+}
+
+// keepFields gives an unchanged stream the JSON fields of its earlier jobs, whose first records may be gone.
+func (p *planner) keepFields() {
+	isUnchanged := p.bookmark != nil && !p.changedQuery && !p.isUpdate()
+	hadFields := p.before.GetFormat() == pb.Format_FORMAT_JSON && len(p.before.GetColumns()) > 0
+	if !isUnchanged || !hadFields || p.spec.GetFollow() == nil {
+		return
+	}
+	var columns []*workpb.Column
+	for _, had := range p.before.GetColumns() {
+		columns = append(columns, cmp.Or(format.Find(p.plan.Columns, had.GetName()), had))
+	}
+	p.plan.Columns = columns
+}
+
+// commitStream marks the output, and keeps earlier jobs from changing the bookmark.
+func (p *planner) commitStream(ctx context.Context) error {
+	d := p.bookmark
+	if d == nil {
+		return nil
+	}
+	if err := p.checkTimeZone(); err != nil {
+		return err
+	}
+	if d.Head == nil || p.changedQuery {
+		d.Definition[bookmark.StreamVersion] = d.Marker.GetTag()
+	}
+	if p.sharesCommit() {
+		p.plan.Bookmark = proto.CloneOf(p.before.GetBookmark())
+		p.plan.Bookmark.Definition = d.Definition
+		return nil
+	}
+	if d.Head != nil {
+		p.addNote(note.ContinuedStream.New("bookmark", d.Marker.GetId()))
+	}
+	return p.commitNow(ctx)
+}

@@ -1,0 +1,226 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// checkEarlierHeader refuses a guess about the header that differs from that of earlier jobs. One of the two
+// guesses would lose a record, or add one.
+func (f *csvFiles) checkEarlierHeader() error {
+	if f.increment == nil || f.given.HasHeader {
+		return nil
+	}
+	if earlier := f.increment.earlier.GetCsv(); earlier == nil || earlier.GetHeader() == f.table.Header {
+		return nil
+	}
+	first := "record"
+	if f.table.Header {
+		first = "header"
+	}
+	return processor.Fatal("%s seems to begin with a %s, unlike the files of earlier runs: add --csv-header=%t if it is like them, or else --csv-header=%t",
+		f.nameOf(f.starts[f.table.Leader].fragment), first, !f.table.Header, f.table.Header)
+}
+
+// unitesWithEarlier reports whether CSV files get the columns of earlier jobs, by their names.
+func (p *planner) unitesWithEarlier() bool {
+	byName := p.spec.GetSource().GetUnionByName() && p.plan.GetCsv().GetHeader()
+	return byName && p.increment != nil && p.increment.earlier.GetCsv().GetHeader()
+}
+
+// inheritColumns widens the guessed columns of text by those of earlier jobs. JSON also gets their fields,
+// in their order, and so does CSV that has no line or is united by name.
+func (p *planner) inheritColumns() {
+	if p.increment == nil {
+		return
+	}
+	var inherited []*workpb.Column
+	for _, earlier := range p.increment.earlier.GetColumns() {
+		switch c := format.Find(p.plan.GetColumns(), earlier.GetName()); {
+		case !earlier.GetGuessed(): // it is a folder's, or a shape's
+		case c == nil:
+			inherited = append(inherited, proto.CloneOf(earlier))
+		case c.GetGuessed():
+			p.inheritType(c, earlier)
+			inherited = append(inherited, c)
+		}
+	}
+	switch f := p.plan.GetFormat(); {
+	case len(inherited) == 0:
+	case f == pb.Format_FORMAT_CSV && len(p.detected) == 0:
+		p.plan.Columns = inherited
+	case f == pb.Format_FORMAT_JSON, p.unitesWithEarlier():
+		added := slices.DeleteFunc(p.plan.Columns, func(c *workpb.Column) bool { return slices.Contains(inherited, c) })
+		p.plan.Columns = append(inherited, added...)
+	}
+}
+
+// inheritType gives a column a type that also holds the values of earlier jobs.
+func (p *planner) inheritType(c, earlier *workpb.Column) {
+	switch detected := p.detected[c]; {
+	case earlier.GetEmpty():
+	case detected.Empty:
+		c.Type, c.TimeFormat, c.OrderGuessed = earlier.GetType(), earlier.TimeFormat, earlier.GetOrderGuessed()
+		c.Empty, detected.Empty = false, false
+	default:
+		if c.GetOrderGuessed() && swapsDayAndMonth(c.GetTimeFormat(), earlier.GetTimeFormat()) {
+			c.TimeFormat = new(reader.OtherOrder(c.GetTimeFormat()))
+		}
+		if c.GetTimeFormat() == earlier.GetTimeFormat() {
+			c.OrderGuessed = c.GetOrderGuessed() && earlier.GetOrderGuessed()
+		}
+		if c.Type = unitedType(earlier.GetType(), c.GetType()); c.GetType() == "VARCHAR" {
+			c.TimeFormat, c.OrderGuessed = nil, false
+		}
+	}
+}
+
+// earlierShape returns the columns that earlier jobs have found in Parquet or Arrow files.
+func (p *planner) earlierShape() (columns []*workpb.Column) {
+	if p.increment == nil {
+		return nil
+	}
+	for _, c := range p.increment.earlier.GetColumns() {
+		if !c.GetGuessed() && (format.Find(p.plan.GetColumns(), c.GetName()) != nil || !p.fromFolders(c.GetName())) {
+			columns = append(columns, &workpb.Column{Name: c.GetName(), Type: c.GetType(), Empty: c.GetEmpty()})
+		}
+	}
+	return columns
+}
+
+// inheritShape unites the columns of Parquet or Arrow files with those of earlier jobs, which come first.
+func (p *planner) inheritShape(ctx context.Context, earlier []*workpb.Column) error {
+	own := p.plan.GetColumns()
+	var united []*workpb.Column
+	for _, had := range earlier {
+		typ := had.GetType()
+		switch c := format.Find(own, had.GetName()); {
+		case c == nil, c.GetType() == typ, p.isUntyped(c):
+		case had.GetEmpty():
+			typ = c.GetType()
+		default:
+			both, err := p.queries.Unite(ctx, [][]*workpb.Column{{had}, {c}})
+			if err != nil {
+				return err
+			}
+			typ = both[0].GetType()
+		}
+		united = append(united, &workpb.Column{Name: had.GetName(), Type: typ})
+	}
+	for _, c := range own {
+		if format.Find(earlier, c.GetName()) == nil {
+			united = append(united, c)
+		}
+	}
+	if slices.EqualFunc(own, united, func(a, b *workpb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() }) {
+		return nil
+	}
+	p.plan.Columns, p.plan.Mixed = united, true
+	return p.checkUniqueNames(own)
+}
+
+// isUntyped reports whether the job's Parquet or Arrow files have a column only with the type of NULL.
+func (p *planner) isUntyped(c *workpb.Column) bool {
+	return format.Find(p.sniffed.Columns, c.GetName()).GetType() == sql.NoType
+}
+
+// inheritFolderType is inheritType for a guess from the names of folders: month=09 is text, so month=10 is too.
+func (p *planner) inheritFolderType(name, guess string) string {
+	if p.increment == nil {
+		return guess
+	}
+	return unitedType(cmp.Or(format.Find(p.increment.earlier.GetColumns(), name).GetType(), guess), guess)
+}
+
+// unitedType returns a type for the values of two guessed types; the later one if there is none. Structs get
+// the fields of both.
+func unitedType(earlier, later string) string {
+	a, b := reader.ParseNested(earlier), reader.ParseNested(later)
+	if a.Kind == "" || a.Kind != b.Kind || a.Kind == "MAP" {
+		return cmp.Or(reader.Widen(earlier, later), later)
+	}
+	for i, label := range b.Labels {
+		if at := slices.Index(a.Labels, label); at >= 0 {
+			a.Types[at] = unitedType(a.Types[at], b.Types[i])
+		} else {
+			a.Labels, a.Types = append(a.Labels, label), append(a.Types, b.Types[i])
+		}
+	}
+	return a.String()
+}
+
+// reportColumns passes the undeclared columns on to the next job, and notes those whose type has changed.
+func (p *planner) reportColumns() error {
+	if p.increment == nil || p.bookmark.Repeats() {
+		return nil
+	}
+	var guessed []*workpb.Column
+	for _, own := range p.columns {
+		earlier := format.Find(p.increment.earlier.GetColumns(), own.GetName())
+		if err := p.checkDateOrder(own, earlier); err != nil {
+			return err
+		}
+		ofShape := len(p.sniffed.Shapes) > 0 && slices.Contains(p.plan.GetColumns(), own)
+		if !own.GetGuessed() && !ofShape && !slices.Contains(p.folders, own) {
+			if own.GetTimeFormat() != "" { // a declared type leaves the order of day and month to the guess
+				guessed = append(guessed, proto.CloneOf(own))
+				lastOf(guessed).Guessed = true
+			}
+			continue
+		}
+		c := proto.CloneOf(own)
+		c.Empty, c.Versions = earlier.GetEmpty(), ""
+		if detected := p.detected[own]; detected != nil {
+			c.Empty = detected.Empty
+		}
+		c.Empty = c.GetEmpty() && c.GetType() == "VARCHAR"
+		if ofShape {
+			isNull := p.isUntyped(c) || earlier != nil && format.Find(p.sniffed.Columns, c.GetName()) == nil
+			c.Empty = isNull && (earlier == nil || earlier.GetEmpty())
+		}
+		if guessed = append(guessed, c); earlier != nil && earlier.GetType() != c.GetType() {
+			p.source.Note(note.TypeChanged.New("column", c.GetName(), "type", protocol.Clip(c.GetType(), 200), "old", protocol.Clip(earlier.GetType(), 200)))
+		}
+	}
+	next := &workpb.Plan{Format: p.plan.GetFormat(), Columns: guessed, Csv: p.plan.GetCsv()}
+	if len(p.detected) == 0 { // no file has a line
+		next.Csv = p.increment.earlier.GetCsv()
+	}
+	if p.bookmark.Keep(columnsPart, p.increment.earlier); !proto.Equal(next, p.increment.earlier) {
+		p.bookmark.Replace(columnsPart, next)
+	}
+	return nil
+}
+
+// checkDateOrder refuses dates that contradict the order of day and month of earlier jobs, unless the job names
+// their format.
+func (p *planner) checkDateOrder(c, earlier *workpb.Column) error {
+	own, old, csv := c.GetTimeFormat(), earlier.GetTimeFormat(), p.spec.GetSource().GetCsv()
+	isGiven := own == csv.GetDateFormat() || own == csv.GetTimestampFormat()
+	if isGiven || !swapsDayAndMonth(own, old) {
+		return nil
+	}
+	return refusal(note.DateOrderChanged.New("column", c.GetName(), "format", own, "old", old, "unit", protocol.TimeUnit(own), "table", p.flagTable()))
+}
+
+// swapsDayAndMonth reports whether one time format begins with the day and the month, and another with the reverse.
+func swapsDayAndMonth(a, b string) bool {
+	const dayAndMonth = len("%d/%m")
+	if min(len(a), len(b)) < dayAndMonth || a[:dayAndMonth] == b[:dayAndMonth] {
+		return false
+	}
+	return strings.HasPrefix(reader.OtherOrder(a), b[:dayAndMonth])
+}

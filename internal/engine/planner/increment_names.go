@@ -1,0 +1,53 @@
+package planner
+
+import (
+	"maps"
+	"slices"
+	"strings"
+
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
+)
+
+// nameOutputs records the output file of each input, if it has its own. A changed file may replace its output, but
+// no file may replace that of another.
+func (s *selector) nameOutputs(next *bookmarkpb.KnownFiles, moved func(path string) string) error {
+	if s.outputName() == "" {
+		return nil
+	}
+	if strings.Contains(s.outputName(), "{dir}") {
+		if err := s.findDirFolder(next, moved); err != nil {
+			return err
+		}
+	}
+	writers := map[string]*bookmarkpb.KnownFile{}
+	for _, k := range next.GetFiles() {
+		writers[k.GetOutput()] = k
+	}
+	for _, c := range s.where((*candidate).isRead) {
+		name := sink.NameOf(s.outputName(), s.increment.selection.GetDirFolder(), c.fragment.GetPath())
+		if other := writers[name]; other == c.entry {
+			s.bookmark.ReplaceableFiles = append(s.bookmark.ReplaceableFiles, name)
+		} else if other != nil {
+			return refusal(note.OutputNameTaken.New("file", c.name(), "name", name, "old", location.Redacted(other.GetPath())))
+		}
+		c.entry.Output = name
+	}
+	return nil
+}
+
+// findDirFolder finds the folder from which {dir} starts. It stays that of the first run, also if a later run names
+// only folders below it.
+func (s *selector) findDirFolder(next *bookmarkpb.KnownFiles, moved func(path string) string) error {
+	common := sink.CommonFolder(slices.Values(slices.Sorted(maps.Keys(s.increment.listing.Real))))
+	folder := common
+	for old := s.known.GetDirFolder(); old != "" && s.source.RealPath(folder) != moved(old); folder = location.Dir(folder) {
+		if folder == location.Dir(folder) {
+			return refusal(note.DirMoved.New("old", moved(old), "folder", common))
+		}
+	}
+	s.increment.selection.DirFolder, next.DirFolder = folder, s.source.RealPath(folder)
+	return nil
+}

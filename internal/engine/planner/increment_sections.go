@@ -1,0 +1,126 @@
+package planner
+
+import (
+	"context"
+	"errors"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/fileid"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// cutSections limits text that is read record by record to its new, finished records. That takes a first look at the
+// dialect. The types come later, from the sections alone, because half a record would spoil them.
+func (s *selector) cutSections(ctx context.Context) error {
+	if s.hasResultPerFile() || s.programGetsFiles() {
+		return nil
+	}
+	text := &planner{spec: s.spec, plan: &workpb.Plan{}, source: s.sniffOptions()}
+	text.source.Note, text.source.OpenAll = nil, true
+	var cut []*candidate
+	for _, c := range s.where(func(c *candidate) bool { return c.isRead() || c.Kind == fileid.Grown }) {
+		if formats.Of(source.FormatCalled(c.Path)).Binary() {
+			continue
+		}
+		if c.fragment.Section = (&workpb.Section{}); c.Kind == fileid.Grown || !isFinished(c.fragment) {
+			cut, text.plan.Fragments = append(cut, c), append(text.plan.Fragments, source.MayGrow(c.fragment))
+		}
+	}
+	if len(cut) == 0 {
+		return nil
+	}
+	if hasRecords, err := text.findDialect(ctx); err != nil || !hasRecords {
+		return err
+	}
+	r, sniffed := text.reader(), text.plan.GetFragments()
+	err := s.source.ForEach(ctx, sniffed, func(i int) error { return cut[i].cutSection(ctx, r, sniffed[i]) })
+	if len(s.where((*candidate).continues)) > 0 {
+		s.increment.selection.Csv = text.plan.GetCsv()
+	}
+	return err
+}
+
+// findDialect finds how the plan's files are written. It returns false unless they are text that can be cut.
+func (p *planner) findDialect(ctx context.Context) (bool, error) {
+	sniffed, err := source.Sniff(ctx, p.spec.GetSource(), p.plan.GetFragments(), p.source)
+	if err != nil {
+		return false, err
+	}
+	p.plan.Format = sniffed.Format
+	if hasRecords := formats.Of(sniffed.Format).Text && !sniffed.Documents && sniffed.Packed == nil; !hasRecords || sniffed.Format != pb.Format_FORMAT_CSV {
+		return hasRecords, nil
+	}
+	given, err := p.givenCSV()
+	if err != nil {
+		return false, err
+	}
+	starts, err := p.starts(ctx)
+	var samples []reader.Sample
+	for _, start := range starts {
+		if lines := source.WholeLines(start.Text); len(lines) > 0 {
+			samples = append(samples, reader.Sample{Text: lines})
+		}
+	}
+	if p.plan.Csv = p.csvOf(given.Dialect); len(samples) > 0 {
+		p.plan.Csv = p.csvOf(reader.DetectCSV(samples, given).Dialect)
+	}
+	return true, err
+}
+
+// cutSection makes the file's fragment its new, finished records, unless the file can only be read whole.
+func (c *candidate) cutSection(ctx context.Context, r *source.Reader, sniffed *workpb.Fragment) error {
+	if sniffed.GetWhole() && (!c.Unpacked || r.Decodes()) {
+		return nil
+	}
+	var done int64
+	if c.Kind == fileid.Grown {
+		done = c.Known.GetRead().GetBytes()
+	}
+	unread, err := r.Unread(ctx, sniffed, done, c.Unpacked || isFinished(sniffed))
+	if errors.Is(err, source.ErrRecordGrown) {
+		if c.Kind, c.Unpacked = fileid.Changed, false; !c.isRead() {
+			return nil
+		}
+		return c.cutSection(ctx, r, sniffed)
+	} else if err != nil {
+		return err
+	}
+	f := c.fragment
+	if unread.From > unread.Head {
+		f.Compression, f.Section = sniffed.GetCompression(), &workpb.Section{Head: unread.Head, Skipped: unread.From - unread.Head}
+	}
+	if !c.Unpacked {
+		c.end, f.SizeBytes = unread.To, unread.To-f.GetSection().GetSkipped()
+		f.Extent = max(f.SizeBytes, 1)
+	}
+	switch {
+	case unread.To > unread.From:
+		c.action = reads
+	case c.waits():
+		c.action = leaves
+	case done > 0: // only a line end was added
+		c.action = passes
+	}
+	return nil
+}
+
+// withSectionsDialect returns the options for detecting CSV. The few records of a section must not suggest another
+// dialect than the start of their file. Only an escape or a comment may first appear in them.
+func (p *planner) withSectionsDialect(given reader.Given) (reader.Given, error) {
+	csv := p.increment.selected().GetCsv()
+	if csv == nil {
+		return given, nil
+	}
+	d, err := format.DialectOf(processor.Input{Format: pb.Format_FORMAT_CSV, Csv: csv, MaxRecordBytes: given.MaxRecord})
+	if err != nil {
+		return given, err
+	}
+	given.Dialect, given.HasDelimiter, given.HasQuote, given.HasLineEnd, given.HasSkip, given.HasHeader = *d, true, true, true, true, true
+	given.HasEscape, given.HasComment = given.HasEscape || csv.GetEscape() != csv.GetQuote(), given.HasComment || d.Comment != 0
+	return given, nil
+}

@@ -1,0 +1,309 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/fileid"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+const (
+	// maxNewFiles leaves room in a plan for the files of tables.
+	maxNewFiles = jobspec.MaxFragments / 2
+	// hashedBytes is how much of the middles of files one job fingerprints. One worker reads them, before any batch runs.
+	hashedBytes = 512 << 20
+	// objectCost is how many local bytes cost as much time as one byte of an object.
+	objectCost = 16
+)
+
+// action is what a job does with a listed file.
+type action int
+
+const (
+	// leaves keeps the fingerprint, and makes the next run look at the file again.
+	leaves action = iota
+	// confirms keeps the fingerprint, and remembers the file's version.
+	confirms
+	// passes counts the file as read up to its end, without reading a record.
+	passes
+	// reads reads the file's fragment.
+	reads
+)
+
+// candidate is a listed file on its way into the bookmark.
+type candidate struct {
+	fileid.File
+	fileid.Match
+	index    int // in the listing
+	fragment *workpb.Fragment
+	action   action
+	end      int64                 // the stored bytes that are done after this job
+	entry    *bookmarkpb.KnownFile // after this job; nil if the file stays unknown
+}
+
+// selector selects the files of an incremental job.
+type selector struct {
+	*planner
+	known   *bookmarkpb.KnownFiles
+	listing fileid.Listing
+	files   []*candidate
+}
+
+// selectFiles makes the job's selection, and drafts the bookmark's next list of files.
+func (p *planner) selectFiles(ctx context.Context) error {
+	s := &selector{planner: p, known: &bookmarkpb.KnownFiles{}}
+	compared, err := s.compare(ctx)
+	if err != nil {
+		return err
+	}
+	for _, c := range s.files {
+		s.decide(c)
+	}
+	if err := s.cutSections(ctx); err != nil {
+		return err
+	}
+	s.noteFiles()
+	s.limitFiles(maxNewFiles)
+	if err := s.makeEntries(); err != nil {
+		return err
+	}
+	next, differs := s.nextKnown(compared.Missing)
+	if err := s.nameOutputs(next, compared.Moved); err != nil {
+		return err
+	}
+	if differs {
+		p.bookmark.Replace(filesPart, next)
+	}
+	return s.keepSelection()
+}
+
+// compare lists the source, and compares its files with the known ones.
+func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error) {
+	n := s.increment
+	if n.listing == nil {
+		if n.listing, err = s.listGrowing(ctx, s.spec.GetSource(), s.source); err != nil {
+			return nil, err
+		}
+	}
+	if err := s.bookmark.Read(ctx, filesPart, s.known); err != nil {
+		return nil, err
+	}
+	files := s.withoutUnfinishedArchives(slices.Clone(n.listing.files))
+	if !s.hasResultPerFile() { // an empty file has no record yet
+		files = slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
+	}
+	s.listing = n.listing.Identify(ctx, files)
+	s.listing.NoRenames, s.listing.AcceptsInputs = s.outputName() != "", s.ifChanged(pb.IfChanged_IF_CHANGED_KEEP)
+	compared, err := fileid.Compare(s.known, s.listing)
+	if lost, ok := errors.AsType[*fileid.LostInput](err); ok {
+		return nil, refusal(note.InputsDiffer.New("folder", lost.Folder))
+	} else if err != nil {
+		return nil, err
+	}
+	for i, f := range s.listing.Files {
+		s.files = append(s.files, &candidate{File: f, Match: compared.Matches[i], index: i, fragment: files[i], end: f.Size})
+	}
+	return compared, nil
+}
+
+func (p *planner) outputName() string { return p.realSpec().GetSink().GetFiles().GetName() }
+
+func (p *planner) ifChanged(choice pb.IfChanged) bool {
+	return slices.Contains(p.spec.GetIfChanged(), choice)
+}
+
+// hasResultPerFile reports whether each file is one record, or has an output file of its own.
+func (p *planner) hasResultPerFile() bool {
+	return p.outputName() != "" || p.sourceToSniff().GetFormat() == pb.Format_FORMAT_FILES
+}
+
+// programGetsFiles reports whether a program reads one whole file in each batch. See settleCut.
+func (p *planner) programGetsFiles() bool {
+	readsBatches := func(s *pb.Stage) bool {
+		return s.GetCommand() != "" && jobspec.RunsOf(p.spec, s) == jobspec.RunsPerBatch
+	}
+	return p.cut().GetRule() == workpb.CutRule_CUT_RULE_LATE && slices.ContainsFunc(jobspec.Stages(p.spec), readsBatches)
+}
+
+// changePolicy returns what the job does with a changed file.
+func (p *planner) changePolicy() action {
+	replacesOutput := p.outputName() != "" || len(p.tableKey()) > 0 && !p.hasState() // DISTINCT would drop corrected rows
+	switch {
+	case p.ifChanged(pb.IfChanged_IF_CHANGED_SKIP):
+		return passes
+	case p.hasTotals():
+		return leaves
+	case replacesOutput, p.ifChanged(pb.IfChanged_IF_CHANGED_ADD):
+		return reads
+	}
+	return leaves
+}
+
+// decide chooses the action for a whole file. Only cutSections continues a grown one.
+func (s *selector) decide(c *candidate) {
+	switch {
+	case c.Kind == fileid.New:
+		c.action = reads
+	case c.Kind != fileid.Unchanged:
+		c.action = s.changePolicy()
+	case c.Unpacked:
+		c.action = passes
+	default:
+		c.action = confirms
+	}
+}
+
+// where returns the files that pass a test.
+func (s *selector) where(test func(*candidate) bool) []*candidate {
+	return slices.DeleteFunc(slices.Clone(s.files), func(c *candidate) bool { return !test(c) })
+}
+
+func (c *candidate) isRead() bool { return c.action == reads }
+
+// waits reports whether the file's last record is left for a later run.
+func (c *candidate) waits() bool { return c.end < c.Size }
+
+func (c *candidate) name() string { return c.fragment.GetName() }
+
+func (s *selector) noteFiles() {
+	if some := s.where(func(c *candidate) bool { return c.Renamed }); len(some) > 0 {
+		old := location.Base(some[0].Known.GetPath())
+		s.addNote(note.RenamedFiles.New("files", plural(int64(len(some)), "file"), "old", old, "file", some[0].name()))
+	}
+	if some := s.where(func(c *candidate) bool { return c.Sampled }); len(some) > 0 {
+		s.addNote(note.SampledFiles.New("files", suchAs(len(some), "large file", "large files"), "file", some[0].name()))
+	}
+	if some := s.where((*candidate).waits); len(some) > 0 {
+		s.addNote(note.WaitingInput.New("what", "the last record of "+suchAs(len(some), "file", "files")+" "+some[0].name()+","))
+	}
+	some := s.where(func(c *candidate) bool { return c.action == leaves && !c.waits() })
+	if len(some) == 0 {
+		return
+	}
+	kind, how := note.ChangedFiles, "changed"
+	if allGrown := !slices.ContainsFunc(some, func(c *candidate) bool { return c.Kind != fileid.Grown }); s.hasTotals() {
+		kind = note.ChangedInTotals
+	} else if allGrown && !s.hasResultPerFile() && s.programGetsFiles() {
+		kind, how = note.GrownFiles, "grown"
+	}
+	s.leaveInput(kind.New("files", suchAs(len(some), "file that has "+how, "files that have "+how), "file", some[0].name()))
+}
+
+func (s *selector) limitFiles(most int) {
+	if all := s.where((*candidate).isRead); len(all) > most {
+		for _, c := range all[most:] {
+			c.action = leaves
+		}
+		s.leaveInput(note.MoreFiles.New("files", plural(int64(len(all)-most), "new file"), "most", strconv.Itoa(most)))
+	}
+}
+
+// makeEntries gives the files their entries in the bookmark. The smallest files get complete fingerprints.
+func (s *selector) makeEntries() error {
+	for _, c := range s.files {
+		c.entry = c.newEntry()
+	}
+	hashed := s.where(func(c *candidate) bool { return c.action == passes || c.isRead() })
+	slices.SortStableFunc(hashed, func(a, b *candidate) int { return cmp.Compare(a.middleCost(), b.middleCost()) })
+	complete := 0
+	for left := int64(hashedBytes); complete < len(hashed) && hashed[complete].middleCost() <= left; complete++ {
+		left -= hashed[complete].middleCost()
+	}
+	return s.listing.Each(len(hashed), func(i int) error { return s.fingerprint(hashed[i], i < complete) })
+}
+
+// newEntry returns the file's entry with its old fingerprint. It returns Known itself if nothing changes.
+func (c *candidate) newEntry() *bookmarkpb.KnownFile {
+	k, version := c.Known, c.Version
+	if c.action == leaves || c.waits() {
+		version = ""
+	}
+	isCurrent := k == nil || !c.Renamed && !k.GetGone() && k.GetVersion() == version
+	if isCurrent && (c.action == leaves || c.action == confirms) {
+		return k
+	}
+	entry := &bookmarkpb.KnownFile{Path: c.Path, Version: version, Read: k.GetRead(), Id: k.GetId(), Output: k.GetOutput()}
+	if c.isRead() && !c.continues() {
+		entry.Id = rand.Uint64()
+	}
+	return entry
+}
+
+// continues reports whether the fragment begins after records of earlier runs.
+func (c *candidate) continues() bool { return c.fragment.GetSection().GetSkipped() > 0 }
+
+func (c *candidate) middleCost() int64 {
+	if source.IsObject(c.fragment) {
+		return objectCost * fileid.MiddleBytes(c.end)
+	}
+	return fileid.MiddleBytes(c.end)
+}
+
+// fingerprint completes a file's entry and its section. It fails if the file was rotated since it was compared.
+func (s *selector) fingerprint(c *candidate, withMiddle bool) error {
+	file, err := s.listing.Open(c.index)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	c.entry.Read, err = fileid.Take(file, c.end, withMiddle)
+	isSame := err != io.EOF
+	if old := c.Known.GetRead(); err == nil && c.continues() && !c.Unpacked {
+		isSame, err = fileid.Begins(file, &bookmarkpb.Fingerprint{Bytes: old.GetBytes(), Ends: old.GetEnds()})
+	}
+	if !isSame {
+		return source.Changed(c.fragment)
+	}
+	if section := c.fragment.GetSection(); section != nil {
+		section.Ends = c.entry.GetRead().GetEnds()
+	}
+	return err
+}
+
+// nextKnown returns the known files after this job. A missing file stays known: its disk may be mounted again.
+func (s *selector) nextKnown(missing []*bookmarkpb.KnownFile) (next *bookmarkpb.KnownFiles, differs bool) {
+	next = &bookmarkpb.KnownFiles{Inputs: s.listing.Inputs}
+	differs = !proto.Equal(next, &bookmarkpb.KnownFiles{Inputs: s.known.GetInputs()})
+	if differs && len(s.files) == 0 { // the job may have run in a wrong directory
+		return next, false
+	}
+	for _, c := range s.files {
+		if c.entry != nil {
+			next.Files, differs = append(next.Files, c.entry), differs || c.entry != c.Known
+		}
+	}
+	for _, k := range missing {
+		next.Files, differs = append(next.Files, k), differs || !k.GetGone()
+		k.Gone = true
+	}
+	return next, differs
+}
+
+func (s *selector) keepSelection() error {
+	n := s.increment
+	for _, c := range s.where((*candidate).isRead) {
+		n.selection.Fragments, n.selection.Files = append(n.selection.Fragments, c.fragment), append(n.selection.Files, c.entry)
+	}
+	switch {
+	case len(n.selection.Fragments) > 0:
+		s.bookmark.Keep(filesPart, n.selection)
+		return nil
+	case len(n.listing.files) == 0:
+		return s.nothingNew("in an input that has no files yet")
+	}
+	return s.nothingNew("in " + plural(int64(len(n.listing.files)), "file"))
+}

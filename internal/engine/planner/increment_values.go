@@ -1,0 +1,198 @@
+package planner
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bookmark"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/fileid"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/values"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// An incremental job that begins with a program for each record knows these records by their values. The planner
+// reads them all, and stores the new ones as the job's input. The commit adds the positions that were set aside.
+
+// Workers hold the new values and the known hashes in memory.
+const maxNewValueBytes, maxKnownValues = 256 << 20, 20_000_000
+
+// knowsByValue reports whether the job is such a job.
+func (p *planner) knowsByValue() bool {
+	if p.bookmark == nil || !p.spec.GetIncremental() {
+		return false
+	}
+	first, src := p.graph.stages[0], p.spec.GetSource()
+	isOnlyReader := p.graph.source.readers == 1 && slices.Contains(first.inputs, p.graph.source)
+	hasRecords := len(src.GetLists()) > 0 || len(src.GetFiles()) > 0 && !p.hasResultPerFile()
+	return isOnlyReader && hasRecords && jobspec.RunsOf(p.spec, first.stage) == jobspec.RunsPerRecord
+}
+
+// readInput is readSource for a job that may know its records by value.
+func (p *planner) readInput(ctx context.Context) error {
+	switch byValue := p.knowsByValue(); {
+	case !p.spec.GetIncremental():
+	case byValue && len(p.bookmark.Objects(filesPart)) > 0:
+		return refusal(note.ValuesDiffer.New("old", "its files", "now", "its values"))
+	case byValue:
+		return p.readValues(ctx)
+	case len(p.bookmark.Objects(bookmark.Values)) > 0:
+		return refusal(note.ValuesDiffer.New("old", "its values", "now", "its files"))
+	case len(p.spec.GetSource().GetLists()) > 0:
+		return processor.Fatal("with --incremental, only the first stage can read the lists: make a job for each program")
+	}
+	return p.readSource(ctx)
+}
+
+// readValues makes the new values the plan's source.
+func (p *planner) readValues(ctx context.Context) (err error) {
+	p.increment = nil // no file and no column type is remembered
+	own := &bookmarkpb.NewValues{}
+	if p.bookmark.Repeats() {
+		err = p.bookmark.Kept(ctx, bookmark.Values, own)
+	} else {
+		own, err = p.selectValues(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	p.sniffed, p.columns = &source.Sniffed{Format: pb.Format_FORMAT_LINES}, nil
+	for _, name := range own.GetColumns() {
+		p.columns = append(p.columns, &workpb.Column{Name: name, Type: "VARCHAR"})
+	}
+	p.plan.Format, p.plan.Columns, p.plan.Fragments = p.sniffed.Format, p.columns, source.InlineFragment(int64(len(own.GetValues())))
+	p.plan.Csv, p.plan.Headers, p.plan.AssumedHeader, p.plan.Documents, p.plan.Mixed = nil, nil, nil, false, false
+	return nil
+}
+
+// selectValues returns the new values, and drafts the bookmark's next known ones.
+func (p *planner) selectValues(ctx context.Context) (*bookmarkpb.NewValues, error) {
+	inputs, err := p.readValueSource(ctx)
+	if err != nil {
+		return nil, err
+	}
+	known := &bookmarkpb.KnownValues{}
+	if err := p.bookmark.Read(ctx, bookmark.Values, known); err != nil {
+		return nil, err
+	}
+	s := values.NewSelection(known.GetHashes(), p.bookmark.FailedValues(), maxNewValueBytes)
+	hasSucceeded, lister := s.Count() > 0, &command.Lister{Visit: s.Add}
+	switch err := p.listValues(ctx, lister); {
+	case err != nil:
+		return nil, err
+	case hasSucceeded && s.Seen > 0 && !slices.Equal(known.GetColumns(), lister.KeyColumns):
+		return nil, refusal(note.ValuesDiffer.New("old", valuesOf(known.GetColumns()), "now", valuesOf(lister.KeyColumns)))
+	case len(s.New.GetValues()) == 0:
+		return nil, p.nothingNew("in " + plural(s.Seen, "value"))
+	case s.Count() > maxKnownValues:
+		return nil, processor.Fatal("a bookmark can know at most %d values: give the new ones another output or --key", maxKnownValues)
+	case s.Left > 0:
+		p.leaveInput(note.MoreFiles.New("files", plural(s.Left, "new value"), "most", fmt.Sprintf("%d MiB of them", maxNewValueBytes>>20)))
+	}
+	s.New.Columns = lister.Columns
+	p.bookmark.Keep(bookmark.Values, s.New)
+	p.bookmark.Replace(bookmark.Values, &bookmarkpb.KnownValues{Hashes: s.Hashes(), Columns: lister.KeyColumns})
+	return s.New, p.keepValueFiles(ctx, inputs)
+}
+
+func valuesOf(columns []string) string {
+	return fmt.Sprintf("the values of {%.300s}", strings.Join(columns, "}, {"))
+}
+
+// readValueSource lists and sniffs the whole source. The result is nil for lists.
+func (p *planner) readValueSource(ctx context.Context) (*source.Inputs, error) {
+	src := p.spec.GetSource()
+	if len(src.GetLists()) > 0 {
+		return nil, p.readSource(ctx)
+	}
+	listing, err := p.listGrowing(ctx, src, p.source)
+	if err != nil {
+		return nil, err
+	}
+	p.plan.Fragments = slices.DeleteFunc(p.withoutUnfinishedArchives(listing.files), func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
+	if len(p.plan.Fragments) == 0 {
+		return nil, p.nothingNew("in an input that has no values yet")
+	}
+	p.source.OpenAll = true
+	if err := p.readSource(ctx); err != nil {
+		return nil, err
+	}
+	return listing.Inputs, p.checkFormatOptions(src, p.plan.GetFormat())
+}
+
+// listValues gives the source to a lister, through the steps that would precede the program in an ordinary job.
+func (p *planner) listValues(ctx context.Context, lister *command.Lister) error {
+	b, stage := p.newBuilder(), p.graph.stages[0].stage
+	argv, err := argvOf(stage, true)
+	if err == nil {
+		err = b.findValues(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	lister.Step = &workpb.CommandStep{Argv: argv, Options: stage.GetCommandOptions()}
+	var links []chain.Link
+	for _, step := range b.current.GetSteps() {
+		links = append(links, chain.Link{Step: p.readerOf(step), Format: pb.Format_FORMAT_ARROW})
+	}
+	var splits []*workpb.Split
+	for i, f := range p.plan.GetFragments() {
+		splits = append(splits, &workpb.Split{Fragment: uint32(i), To: f.GetExtent(), Source: f})
+	}
+	a := &processor.Attempt{TimeZone: p.spec.GetTimeZone(), Threads: 1, Read: func(int64, int64) {}, Skip: func(bad *processor.BadRecord) error {
+		return processor.Fatal("%s has a record that can't be read, so correct or remove it: %s", bad.File, bad.Reason)
+	}}
+	return chain.Run(ctx, a, append(links, chain.Link{Step: processor.StepFunc(lister.Run)}), p.reader().Input(splits), nil)
+}
+
+// readerOf returns the processor of a step that converts the source to records.
+func (p *planner) readerOf(step *workpb.Step) processor.Step {
+	if step.GetRead() != nil {
+		return format.NewReadStep(step.GetRead())
+	}
+	return processor.StepFunc(func(ctx context.Context, _ *processor.Attempt, in processor.Input, out processor.Output) error {
+		return p.deps.Try(ctx, step.GetSql(), in, out)
+	})
+}
+
+// keepValueFiles fingerprints the source for CheckFiles. A continued job must not run values that the user has removed.
+func (p *planner) keepValueFiles(ctx context.Context, inputs *source.Inputs) error {
+	if inputs == nil {
+		return nil
+	}
+	fragments := p.plan.GetFragments()
+	listing, files := inputs.Identify(ctx, fragments), make([]*bookmarkpb.KnownFile, len(fragments))
+	p.bookmark.Keep(filesPart, &bookmarkpb.FileSelection{Fragments: fragments, Files: files})
+	return listing.Each(len(files), func(i int) error {
+		content, err := listing.Open(i)
+		if err != nil {
+			return err
+		}
+		defer content.Close()
+		files[i] = &bookmarkpb.KnownFile{Version: listing.Files[i].Version}
+		if files[i].Read, err = fileid.Take(content, listing.Files[i].Size, true); err == io.EOF {
+			return source.Changed(fragments[i])
+		}
+		return err
+	})
+}
+
+// checkValueStage refuses a plan in which a failed value would have no position, and so would count as done.
+func (p *planner) checkValueStage() error {
+	first := p.plan.GetStages()[0]
+	if !p.knowsByValue() || first.GetCalls().GetMayStop() && first.GetSteps()[0].GetCommand().GetEach() {
+		return nil
+	}
+	return processor.Fatal("--incremental can't tell which values of the first stage succeed: leave out its exchange, or move the later stages to another job")
+}

@@ -1,0 +1,240 @@
+package planner
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"iter"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/kafka"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+const (
+	// offsetsPart is the part of a bookmark that has a bookmarkpb.Offsets.
+	offsetsPart = "offsets"
+	// newestSampled is how many offsets at the end of a partition join the sample, because producers add fields.
+	newestSampled = 100
+)
+
+// readTopics is readSource for a job that reads topics to their current end.
+func (p *planner) readTopics(ctx context.Context) error {
+	of := p.spec.GetSource().GetKafka()
+	client, err := kafka.Connect(ctx, p.deps.Network, of)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	done, next := &bookmarkpb.Offsets{}, &bookmarkpb.Offsets{Format: p.before.GetFormat()}
+	isFirstPlan := len(p.before.GetPartitions()) == 0
+	selects := isFirstPlan && p.bookmark != nil
+	if selects {
+		err = p.bookmark.Read(ctx, offsetsPart, done)
+	}
+	if p.plan.Partitions = p.before.GetPartitions(); isFirstPlan && err == nil {
+		next, err = p.chooseOffsets(ctx, client, done)
+	}
+	if err != nil {
+		return err
+	}
+	sample, err := p.sampleTopics(ctx, client)
+	if err != nil {
+		return err
+	}
+	if p.plan.Format = p.formatOfMessages(sample.text, next.Format); sample.hasNew {
+		next.Format = p.plan.Format
+	}
+	if selects && !proto.Equal(done, next) {
+		p.bookmark.Replace(offsetsPart, next)
+	}
+	if selects && !sample.hasNew && !sample.partial {
+		return p.nothingNew("in " + strings.Join(of.GetTopics(), ", "))
+	}
+	for _, part := range p.plan.Partitions {
+		if isFirstPlan {
+			part.Bytes = (part.To - part.From) * max(int64(len(sample.text))/max(sample.records, 1), 1)
+		}
+		p.plan.Fragments = append(p.plan.Fragments, source.PartitionFragment(part))
+	}
+	return p.describeMessages(ctx, sample)
+}
+
+// chooseOffsets gives the plan the partitions that have unread offsets, or else the longest one. It returns the offsets
+// that are done after the job.
+func (p *planner) chooseOffsets(ctx context.Context, client *kgo.Client, done *bookmarkpb.Offsets) (*bookmarkpb.Offsets, error) {
+	src := p.spec.GetSource()
+	list, err := kafka.List(ctx, client, src.GetKafka())
+	if errors.Is(err, kerr.UnknownTopicOrPartition) {
+		return nil, processor.Fatal("the brokers have no topic %s: check its name", strings.Join(src.GetKafka().GetTopics(), " or no topic "))
+	} else if err != nil {
+		return nil, err
+	}
+	first, err := p.firstOffsets(ctx, client, list, done.GetNext())
+	if err != nil {
+		return nil, err
+	}
+	next := &bookmarkpb.Offsets{Next: maps.Clone(first), Format: done.GetFormat()}
+	for _, part := range list {
+		from, gap := first.Resume(part)
+		if gap != nil && src.GetOnGap() != pb.Gap_GAP_SKIP {
+			return nil, processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, gap.Cause())
+		} else if gap != nil {
+			p.addNote(gap.Skipped())
+		}
+		if part.From, next.Next[kafka.Key(part)] = from, part.To; from < part.To {
+			p.plan.Partitions = append(p.plan.Partitions, part)
+		}
+	}
+	if len(p.plan.Partitions) == 0 {
+		p.plan.Partitions = []*workpb.Partition{slices.MaxFunc(list, func(a, b *workpb.Partition) int { return cmp.Compare(a.To, b.To) })}
+	}
+	return next, nil
+}
+
+// firstOffsets completes the offsets of earlier runs. A new partition of their topics begins at 0, and a
+// new topic at source.since.
+func (p *planner) firstOffsets(ctx context.Context, client *kgo.Client, list []*workpb.Partition, done kafka.Offsets) (first kafka.Offsets, err error) {
+	first = kafka.Offsets{}
+	if src := p.spec.GetSource(); src.GetSince() != nil {
+		if first, err = kafka.Since(ctx, client, src.GetKafka(), list, jobspec.SinceTime(src.GetSince(), time.Now())); err != nil {
+			return nil, err
+		}
+	}
+	for _, part := range list {
+		if topic, name := done.Knows(part); topic {
+			first[kafka.Key(part)] = 0
+		} else if name {
+			delete(first, kafka.Key(part))
+		}
+	}
+	maps.Copy(first, done)
+	return first, nil
+}
+
+// topicSample is some messages of a job's topics.
+type topicSample struct {
+	text    []byte
+	records int64
+	hasNew  bool // it has a record that the job reads
+	partial bool // the job may read other records too
+}
+
+// sampleTopics reads the oldest and the newest messages that the job reads of some partitions. Without any,
+// earlier messages give the columns.
+func (p *planner) sampleTopics(ctx context.Context, client *kgo.Client) (*topicSample, error) {
+	s, parts := &topicSample{}, p.plan.Partitions
+	size := sampleBytes / 2 / min(len(parts), source.SampleFiles)
+	for i, part := range parts {
+		if i >= source.SampleFiles && len(s.text) > 0 {
+			s.partial = true
+			break
+		}
+		newest := max(part.From, part.To-newestSampled)
+		for _, span := range [][2]int64{{part.From, newest}, {newest, part.To}} {
+			if err := s.add(p.spec.GetSource(), kafka.Read(ctx, client, part, span[0], span[1]), size); err != nil {
+				return nil, err
+			}
+		}
+	}
+	if s.hasNew = len(s.text) > 0; s.hasNew {
+		return s, nil
+	}
+	earlier, part := &topicSample{}, parts[0]
+	err := earlier.add(p.spec.GetSource(), kafka.Read(ctx, client, part, max(part.From-newestSampled, 0), part.From), size)
+	s.text = earlier.text
+	return s, err
+}
+
+// add appends about size bytes of messages. The job's batches will report a gap.
+func (s *topicSample) add(src *pb.Source, read iter.Seq2[[]*kgo.Record, error], size int) error {
+	full := len(s.text) + size
+	for messages, err := range read {
+		if _, isGap := errors.AsType[*kafka.Gap](err); isGap {
+			s.partial = true
+		} else if err != nil {
+			return err
+		}
+		got, err := source.TextOf(src, &reader.Dialect{Format: reader.Lines}, messages, nil)
+		if err != nil {
+			return err
+		}
+		for block := (reader.Block{Text: got.Text, Messages: got.Messages}); len(block.Text) > 0; s.records++ {
+			if len(s.text) >= full {
+				s.partial = true
+				return nil
+			}
+			value, _ := block.Next(nil)
+			s.text = append(append(s.text, kafka.OneLine(bytes.Trim(value, "\r\n"))...), '\n')
+		}
+	}
+	return nil
+}
+
+// formatOfMessages returns the job's format, or else that of earlier runs, or else a guess.
+func (p *planner) formatOfMessages(sample []byte, earlier pb.Format) pb.Format {
+	src, lead := p.spec.GetSource(), 0 // of the JSON objects over the other messages
+	for line := range bytes.Lines(sample[:min(len(sample), smallSource)]) {
+		if source.FormatOfText(line, true) == pb.Format_FORMAT_JSON {
+			lead++
+		} else if len(line) > 1 {
+			lead--
+		}
+	}
+	switch known, hasTypes := cmp.Or(src.GetFormat(), earlier), src.GetTypes() != "" || src.GetAllText(); {
+	case src.GetCsv() != nil:
+		return pb.Format_FORMAT_CSV
+	case known != pb.Format_FORMAT_UNSPECIFIED:
+		return known
+	case hasTypes && lead < 0:
+		return pb.Format_FORMAT_CSV
+	case lead > 0, hasTypes, source.FormatOfText(sample, true) == pb.Format_FORMAT_JSON:
+		return pb.Format_FORMAT_JSON
+	}
+	return pb.Format_FORMAT_LINES
+}
+
+// describeMessages is sniff for topics.
+func (p *planner) describeMessages(ctx context.Context, sample *topicSample) error {
+	p.topics, p.seen = true, !sample.partial
+	p.sniffed = &source.Sniffed{Format: p.plan.Format, FirstLines: make([]string, len(p.plan.Fragments))}
+	if len(bytes.TrimSpace(sample.text)) > 0 {
+		p.messages = []fileStart{{Sample: reader.Sample{Text: sample.text, Whole: true}}}
+	}
+	switch p.plan.Format {
+	case pb.Format_FORMAT_LINES:
+		p.plan.Columns = format.LineColumns()
+	case pb.Format_FORMAT_CSV: // each message is a record
+		csv := &pb.Csv{Header: new(false), Skip: new(uint32(0)), Comment: new("")}
+		proto.Merge(csv, p.spec.GetSource().GetCsv())
+		p.copySpec()
+		p.spec.Source.Csv = csv
+		return p.readCSV(ctx)
+	}
+	return nil
+}
+
+// explainEmptyTopics adds the likely cause to the refusal of a job whose topics have no records.
+func (p *planner) explainEmptyTopics(err error) error {
+	if !p.topics || len(p.messages) > 0 {
+		return err
+	}
+	return reword(err, func(message string) string {
+		return message + "\nThe topic has no message that shows its columns: declare them, as in --types 'id BIGINT' (source.types)"
+	})
+}

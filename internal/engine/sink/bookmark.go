@@ -1,0 +1,161 @@
+package sink
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bookmark"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Marked is a sink that names its bookmarks. A commit replaces the marker together with its rows, and fails with
+// bookmark.ErrMovedOn unless it finds the marker that its planner has found.
+type Marked interface {
+	// Markers reads the output's markers. It changes nothing.
+	Markers(ctx context.Context) (Markers, error)
+}
+
+// Markers is an output's account of its rows.
+type Markers struct {
+	All []*workpb.BookmarkMarker
+	// Emptied has the IDs of the bookmarks whose rows are gone.
+	Emptied []string
+	// Unmarked means that the output has rows, but no marker.
+	Unmarked bool
+}
+
+// named returns the markers of the bookmarks with a name. There are several only if two outputs were merged.
+func (m Markers) named(name string) []*workpb.BookmarkMarker {
+	return slices.DeleteFunc(slices.Clone(m.All), func(marker *workpb.BookmarkMarker) bool {
+		return !strings.HasPrefix(marker.GetId(), bookmark.Prefix(name))
+	})
+}
+
+// Of returns the marker of the bookmark with a name, or nil.
+func (m Markers) Of(name string) *workpb.BookmarkMarker { return cmp.Or(m.named(name)...) }
+
+// Bookmarks keeps the bookmarks of a store and their outputs in step. A commit becomes pending in the store, changes
+// the output and its marker, and becomes done. If it stops in between, the next job settles it by the marker.
+type Bookmarks struct {
+	Store store.Store
+	// SinkOf returns a job's sink; nil if the result goes to the client.
+	SinkOf func(*workpb.JobContext) Sink
+}
+
+// Step makes the step for one phase of a job's commit, with or without a bookmark.
+func (b Bookmarks) Step(job *workpb.JobContext, step *workpb.CommitStep) processor.StepFunc {
+	draft := job.GetPlan().GetBookmark()
+	return func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		to := b.SinkOf(job) // each attempt has its own connections
+		switch target, stages := to.(Target); {
+		case !stages && draft == nil:
+			return Send(ctx, to.(Receiver), a, in)
+		case !stages:
+			return b.storeAndSend(ctx, job, a, in)
+		case step.GetPhase() != workpb.CommitPhase_COMMIT_PHASE_PLACE:
+			return listStep(ctx, target, a, in, out)
+		default:
+			return placeStep(ctx, in, func(list *workpb.CommitList) error { return b.place(ctx, job, target, list) })
+		}
+	}
+}
+
+// place carries out a commit list, and commits the job's bookmark if it has one.
+func (b Bookmarks) place(ctx context.Context, job *workpb.JobContext, to Target, list *workpb.CommitList) error {
+	draft := job.GetPlan().GetBookmark()
+	if draft == nil {
+		return to.Place(ctx, list)
+	}
+	result := bookmark.Result{Changes: list.GetBookmarkChanges(), Retriable: job.GetRetriable(), FailedValues: job.GetFailedValues(), JobRetry: job.GetRetry()}
+	return b.commit(ctx, draft, result, func(*bookmarkpb.Commit) error { return to.Place(ctx, list) })
+}
+
+// commit runs the three steps of a commit. Write changes the output.
+func (b Bookmarks) commit(ctx context.Context, draft *workpb.BookmarkDraft, result bookmark.Result, write func(*bookmarkpb.Commit) error) error {
+	pending, err := bookmark.Begin(ctx, b.Store, draft, result)
+	if pending == nil {
+		return err
+	}
+	failed := write(pending)
+	if failed == nil {
+		return bookmark.Finish(ctx, b.Store, draft.GetMarker())
+	}
+	if pending, err = bookmark.Begin(ctx, b.Store, draft, result); pending == nil { // another job has settled it
+		return err
+	}
+	return failed
+}
+
+// CommitEmpty commits a saved draft that has no rows.
+func (b Bookmarks) CommitEmpty(ctx context.Context, job *workpb.JobContext, draft *workpb.BookmarkDraft) (err error) {
+	draft = proto.CloneOf(draft)
+	draft.JobId = draft.GetMarker().GetTag() // it names the staging area, which two plans of one job must not share
+	job = outputJob(job, draft.JobId, 0)
+	job.Plan = &workpb.Plan{Bookmark: draft}
+	switch to := b.SinkOf(job).(type) {
+	case Target:
+		if job.Plan.SinkMarker, err = to.Mark(ctx); err != nil {
+			return err
+		}
+		to = b.SinkOf(job).(Target)
+		list, err := to.List(ctx, nil)
+		if err == nil {
+			err = b.place(ctx, job, to, list)
+		}
+		return cmp.Or(err, to.Discard(ctx))
+	case Marked:
+		return b.commit(ctx, draft, bookmark.Result{Unsent: &bookmarkpb.Unsent{Found: draft.GetFound()}},
+			func(pending *bookmarkpb.Commit) error { return b.sendPending(ctx, job, pending, unwatched()) })
+	}
+	return bookmark.Confirm(ctx, b.Store, draft, bookmark.Result{Receipt: draft.GetReceipt()})
+}
+
+// outputJob returns an incremental job that has only another job's output and bookmark.
+func outputJob(of *workpb.JobContext, id string, retry uint32) *workpb.JobContext {
+	spec := of.GetSpec()
+	return &workpb.JobContext{JobId: id, Retry: retry, Spec: &pb.JobSpec{Name: spec.GetName(), Sink: spec.GetSink(), Bookmark: spec.GetBookmark(), Incremental: true}}
+}
+
+// ExplainByBookmark returns the failure for an attempt's error. If the job was overtaken, that is the likely cause,
+// because the other job has removed its staging area. The draft may be nil.
+func ExplainByBookmark(ctx context.Context, s store.Store, draft *workpb.BookmarkDraft, err error) error {
+	if draft == nil || ctx.Err() != nil {
+		return err
+	}
+	if _, overtaken := bookmark.Continue(ctx, s, draft); errors.Is(overtaken, bookmark.ErrMovedOn) {
+		err = overtaken
+	}
+	return BookmarkFailure(draft.GetMarker().GetId(), err)
+}
+
+// BookmarkFailure converts an error of package bookmark to a failure. It leaves other errors unchanged.
+func BookmarkFailure(id string, err error) error {
+	switch {
+	case errors.Is(err, bookmark.ErrMovedOn):
+		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE, note.BookmarkMovedOn.New("bookmark", id))
+	case errors.Is(err, store.ErrDamaged):
+		return processor.Fatal("%v", err)
+	}
+	return err
+}
+
+// WriterOf returns the name under which a job writes. All jobs of a stream have the same, and so share a mark. The
+// plan is another worker's, and the name becomes part of paths, so it is checked.
+func WriterOf(job *workpb.JobContext) string {
+	draft := job.GetPlan().GetBookmark()
+	first := &workpb.BookmarkMarker{Id: draft.GetMarker().GetId(), Number: 1, Tag: draft.GetGeneration()}
+	if job.GetSpec().GetFollow() != nil && bookmark.ParseMarker(bookmark.FormatMarker(first)) != nil {
+		return first.Tag
+	}
+	return cmp.Or(job.GetWriter(), job.GetJobId())
+}

@@ -1,0 +1,212 @@
+package sink
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bookmark"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// opening is the search for one job's bookmark.
+type opening struct {
+	Bookmarks
+	job     *workpb.JobContext
+	draft   *workpb.BookmarkDraft
+	output  Marked // nil for a client or a webhook
+	markers Markers
+	id      string
+	state   *bookmarkpb.State
+	foreign bool // the bookmark is another user's
+}
+
+// Open finds a job's bookmark, settles its pending commit, and begins the next one. It refuses an output that
+// doesn't hold what the bookmark says. For a plan that won't run, it changes nothing.
+func (b Bookmarks) Open(ctx context.Context, job *workpb.JobContext) (*bookmark.Draft, error) {
+	spec, isRetry := job.GetSpec(), job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED
+	o := &opening{Bookmarks: b, job: job, draft: &workpb.BookmarkDraft{
+		Owner: job.GetUser(), Name: spec.GetBookmark(), Output: jobspec.Destination(spec.GetSink()), JobId: job.GetJobId(),
+		StartsOver: jobspec.StartsOver(spec) && !isRetry,
+	}}
+	o.output, _ = b.SinkOf(outputJob(job, job.GetJobId(), 0)).(Marked)
+	for _, step := range []func(context.Context) error{o.readMarkers, o.find, o.settle, o.check} {
+		if err := step(ctx); err != nil {
+			return nil, BookmarkFailure(o.id, err)
+		}
+	}
+	draft := bookmark.NewDraft(b.Store, o.id, o.state, o.draft)
+	switch earlier := job.GetPlan().GetBookmark(); {
+	case !isRetry, draft.RetryOf(earlier):
+	case bookmark.HasValues(earlier):
+		return nil, processor.Fatal("a later run has taken over the failed values of this job: repeat the job's command, which runs each value that has not succeeded")
+	default:
+		return nil, processor.Fatal("the bookmark no longer waits for the records that this job has set aside, because the output was built again, " +
+			"or an earlier retry has added them: run any records that the output still lacks as a new job")
+	}
+	return draft, nil
+}
+
+func (o *opening) readMarkers(ctx context.Context) (err error) {
+	if o.output != nil {
+		o.markers, err = o.output.Markers(ctx)
+		o.draft.Found = o.markers.Of(o.draft.Name)
+	}
+	return err
+}
+
+func (o *opening) load(ctx context.Context, id string) (err error) {
+	o.id = id
+	o.state, err = bookmark.Load(ctx, o.Store, id)
+	if o.foreign = errors.Is(err, fs.ErrPermission) || o.state.GetId() != "" && o.state.GetOwner() != o.draft.Owner; o.foreign {
+		o.state, err = nil, nil
+	}
+	return err
+}
+
+// find chooses the bookmark. A job that overwrites a copy of an output leaves the original's bookmark alone.
+func (o *opening) find(ctx context.Context) error {
+	d := o.draft
+	if d.Name != "" {
+		return o.load(ctx, bookmark.NamedID(d.Owner, d.Name))
+	}
+	if d.Found != nil {
+		err := o.load(ctx, d.Found.GetId())
+		isFolder := o.job.GetSpec().GetSink().GetFiles() != nil // a table's name says nothing about its database
+		isOriginal := o.state.GetOutput() == d.Output && (isFolder || o.isAtDone())
+		if err != nil || !d.StartsOver || isOriginal {
+			return err
+		}
+	}
+	place := jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: outputJob(o.job, "", 0).GetSpec()}).GetOutput()
+	id, err := bookmark.NewID(ctx, o.Store, d.Owner, fmt.Sprint(place))
+	if err != nil {
+		return err
+	}
+	return o.load(ctx, id)
+}
+
+// isAtDone reports whether the output's marker is that of the bookmark's last commit, or both are absent.
+func (o *opening) isAtDone() bool {
+	return o.output == nil || proto.Equal(o.draft.Found, o.state.GetDone().GetMarker())
+}
+
+// settle decides on a pending commit. If the marker fits neither outcome, this is not the commit's output, and
+// check refuses it.
+func (o *opening) settle(ctx context.Context) (err error) {
+	pending := o.state.GetPending()
+	if pending == nil {
+		return nil
+	}
+	mustSend := pending.GetUnsent() != nil && jobspec.SendsMessages(o.job.GetSpec().GetSink()) && !o.draft.StartsOver
+	if o.job.GetPlanOnly() {
+		if mustSend || proto.Equal(o.draft.Found, pending.GetMarker()) {
+			o.state.Done, o.draft.Found = pending, pending.GetMarker()
+		}
+		return nil
+	}
+	if err := o.end(ctx, pending, mustSend); err != nil {
+		return err
+	}
+	switch {
+	case proto.Equal(o.draft.Found, pending.GetMarker()), mustSend && o.output == nil:
+		err = bookmark.Finish(ctx, o.Store, pending.GetMarker())
+	case o.isAtDone(), o.draft.StartsOver:
+		err = bookmark.Void(ctx, o.Store, pending.GetMarker())
+	}
+	return cmp.Or(err, o.load(ctx, o.id))
+}
+
+// end finishes or fences a pending commit, whose worker may still run. Only then can it trust the markers.
+func (o *opening) end(ctx context.Context, pending *bookmarkpb.Commit, mustSend bool) (err error) {
+	job := outputJob(o.job, pending.GetJobId(), pending.GetJobRetry())
+	if folder, is := o.output.(FileTarget); is {
+		_, err = folder.FinishCommits(ctx)
+	}
+	if to, stages := o.SinkOf(job).(Target); stages && err == nil {
+		err = to.Discard(ctx)
+	} else if mustSend {
+		err = o.sendPending(ctx, job, pending, unwatched())
+	}
+	if err != nil && !errors.Is(err, bookmark.ErrMovedOn) {
+		return err
+	}
+	return o.readMarkers(ctx)
+}
+
+// check refuses an output that doesn't fit the bookmark, unless another job's commit has only come between the
+// reads of the two.
+func (o *opening) check(ctx context.Context) error {
+	kind := o.misfit()
+	if kind == nil {
+		return nil
+	}
+	found, done := o.draft.Found, o.state.GetDone().GetMarker()
+	if err := cmp.Or(o.readMarkers(ctx), o.load(ctx, o.id)); err != nil {
+		return err
+	}
+	if !o.job.GetPlanOnly() && !(proto.Equal(found, o.draft.Found) && proto.Equal(done, o.state.GetDone().GetMarker())) {
+		return bookmark.ErrMovedOn
+	}
+	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, o.refusal(kind))
+}
+
+// misfit returns the reason to refuse the output, or nil.
+func (o *opening) misfit() *note.Kind {
+	found, done, name := o.draft.Found, o.state.GetDone(), o.draft.Name
+	adopts := jobspec.IfExistsOf(o.job.GetSpec().GetSink()) == pb.IfExists_IF_EXISTS_APPEND
+	switch {
+	case o.output == nil, o.draft.StartsOver:
+	case o.foreign, found != nil && found.GetId() != o.id:
+		return note.BookmarkForeign
+	case found != nil && done == nil:
+		return note.BookmarkLost
+	case found == nil && done != nil:
+		return note.MarkerMissing
+	case !o.isAtDone(), len(o.markers.named(name)) > 1:
+		return note.BookmarkDiffers
+	case found != nil && slices.Contains(o.markers.Emptied, o.id):
+		return note.TableEmptied
+	case found != nil, adopts:
+	case o.markers.Unmarked:
+		return note.OutputUnmarked
+	case o.markers.Of("") != nil, name == "" && len(o.markers.All) > 0: // a key was added or forgotten
+		return note.OutputHasBookmark
+	}
+	return nil
+}
+
+// topicProblems has the wording of each misfit for a topic, whose messages no job can replace.
+var topicProblems = map[*note.Kind]string{
+	note.BookmarkForeign: "is another user's",
+	note.BookmarkLost:    "is not in this store",
+	note.MarkerMissing:   "belongs to another topic, or to a deleted one",
+	note.BookmarkDiffers: "is at another commit",
+}
+
+func (o *opening) refusal(kind *note.Kind) *pb.Note {
+	to, found, done := o.job.GetSpec().GetSink(), o.draft.Found, o.state.GetDone().GetMarker()
+	id := cmp.Or(found, done, o.markers.Of(""), cmp.Or(o.markers.All...)).GetId()
+	if to.GetKafka() != nil {
+		return note.TopicBookmark.New("output", o.draft.Output, "bookmark", id, "problem", topicProblems[kind])
+	}
+	output, field, how := o.draft.Output, "postgres", "with"
+	if to.GetFiles() != nil {
+		output, field = "the output folder "+output, "files"
+	}
+	if o.draft.Name != "" {
+		how = "without"
+	}
+	commit := func(m *workpb.BookmarkMarker) string { return fmt.Sprintf("%d (%s)", m.GetNumber(), m.GetTag()) }
+	return kind.New("output", output, "sink", field, "bookmark", id, "key", o.draft.Name, "how", how, "found", commit(found), "known", commit(done))
+}

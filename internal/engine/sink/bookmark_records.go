@@ -1,0 +1,132 @@
+package sink
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"io"
+	"slices"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+
+	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// savedBufferBytes gathers the small reads and writes of an Arrow stream.
+const savedBufferBytes = 256 << 10
+
+// SavedRecords streams records to and from the bookmark of a planned job.
+type SavedRecords struct {
+	Store store.Store
+	Draft *workpb.BookmarkDraft
+}
+
+// Save returns the processor of a SaveStep.
+func (s SavedRecords) Save(step *workpb.SaveStep) processor.StepFunc {
+	return func(ctx context.Context, _ *processor.Attempt, in processor.Input, out processor.Output) error {
+		from, to := io.Pipe()
+		var object *workpb.BookmarkObject
+		stored := make(chan error, 1)
+		go func() {
+			var err error
+			object, err = bookmark.Put(ctx, s.Store, s.Draft, from)
+			from.CloseWithError(err)
+			stored <- err
+		}()
+		defer to.CloseWithError(io.ErrUnexpectedEOF) // after a panic
+		err := writeSaved(ctx, in.Parts, bufio.NewWriterSize(to, savedBufferBytes))
+		to.CloseWithError(err)
+		if err := cmp.Or(err, <-stored); err != nil {
+			return err
+		}
+		return bookmark.WriteChange(out, &workpb.BookmarkChange{Part: step.GetPart(), Objects: []*workpb.BookmarkObject{object}, Replaces: true})
+	}
+}
+
+func writeSaved(ctx context.Context, parts []processor.Part, to *bufio.Writer) error {
+	var stream *ipc.Writer
+	for _, part := range parts {
+		for batch, err := range part.Records(ctx) {
+			if err != nil {
+				return err
+			}
+			if stream == nil {
+				stream = ipc.NewWriter(to, ipc.WithSchema(batch.Schema()))
+			}
+			if batch.NumRows() == 0 {
+				continue
+			}
+			if err := stream.Write(batch); err != nil {
+				return err
+			}
+		}
+	}
+	if stream == nil { // even an empty answer has a batch
+		return processor.Fatal("the state for the next run is missing: run the command again")
+	}
+	return cmp.Or(stream.Close(), to.Flush())
+}
+
+// WithTable gives a query its SavedTable.
+func (s SavedRecords) WithTable(query processor.Step, table *workpb.SavedTable) processor.Step {
+	read := processor.Read{Table: table.GetName()}
+	for _, o := range table.GetObjects() {
+		read.Parts = append(read.Parts, processor.Part{
+			Bytes: o.GetBytes(), Whole: true, Records: func(ctx context.Context) processor.Records { return s.records(ctx, o) },
+		})
+	}
+	return &stepWithRead{query, read}
+}
+
+type stepWithRead struct {
+	processor.Step
+	read processor.Read
+}
+
+// Run runs the step with one more Read.
+func (s *stepWithRead) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	own := *a
+	own.Reads = append(slices.Clip(a.Reads), s.read)
+	return s.Step.Run(ctx, &own, in, out)
+}
+
+func (s SavedRecords) records(ctx context.Context, o *workpb.BookmarkObject) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		id := s.Draft.GetMarker().GetId()
+		from, err := bookmark.Open(ctx, s.Store, id, o)
+		if err == nil {
+			defer from.Close()
+			if err = readSaved(from, yield); err == processor.ErrEnough {
+				return
+			}
+			_, damage := io.Copy(io.Discard, from) // the checksum is compared at the end, and explains any other error
+			err = cmp.Or(damage, err)
+		}
+		if err != nil {
+			yield(nil, BookmarkFailure(id, err))
+		}
+	}
+}
+
+// readSaved yields the batches of an Arrow stream. It returns processor.ErrEnough if yield wants no more.
+func readSaved(from io.Reader, yield func(arrow.RecordBatch, error) bool) error {
+	stream, err := format.ReadArrowStream(bufio.NewReaderSize(from, savedBufferBytes))
+	if err != nil {
+		return err
+	}
+	defer stream.Release()
+	for stream.Next() {
+		if err := format.CheckBounds(stream.RecordBatch()); err != nil {
+			return err
+		}
+		if !yield(stream.RecordBatch(), nil) {
+			return processor.ErrEnough
+		}
+	}
+	return stream.Err()
+}

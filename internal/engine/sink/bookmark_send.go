@@ -1,0 +1,122 @@
+package sink
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"io"
+	"sync"
+
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+
+	"github.com/millrace/millrace/internal/bookmark"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// storeAndSend commits a job's bookmark and its messages. They can't be taken back, so the pending commit has a copy
+// of the result, from which the next job finishes an interrupted send.
+func (b Bookmarks) storeAndSend(ctx context.Context, job *workpb.JobContext, a *processor.Attempt, in processor.Input) (err error) {
+	draft := job.GetPlan().GetBookmark()
+	unsent := &bookmarkpb.Unsent{Records: a.Reads[0].Records, Found: draft.GetFound(), Arrow: len(in.Parts) > 0 && in.Parts[0].Open == nil}
+	result := bookmark.Result{Unsent: unsent, Retriable: job.GetRetriable(), FailedValues: job.GetFailedValues()}
+	if result.Changes, err = bookmarkChanges(ctx, a); err != nil {
+		return err
+	}
+	from, to := io.Pipe()
+	var copying sync.WaitGroup
+	copying.Go(func() { to.CloseWithError(copyResult(ctx, to, in.Parts, unsent.Arrow)) })
+	unsent.Object, err = bookmark.Put(ctx, b.Store, draft, from)
+	from.Close()
+	if copying.Wait(); err != nil {
+		return err
+	}
+	return b.commit(ctx, draft, result, func(pending *bookmarkpb.Commit) error { return b.sendPending(ctx, job, pending, a) })
+}
+
+// copyResult writes whole lines, or an Arrow stream for each batch, because their columns may differ.
+func copyResult(ctx context.Context, to io.Writer, parts []processor.Part, isArrow bool) error {
+	if !isArrow {
+		return each(ctx, parts, func(from io.Reader) error {
+			last := lastByte('\n')
+			_, err := io.Copy(io.MultiWriter(to, &last), from)
+			if err == nil && last != '\n' {
+				_, err = io.WriteString(to, "\n")
+			}
+			return err
+		})
+	}
+	for _, part := range parts {
+		for batch, err := range part.Records(ctx) {
+			if err == nil {
+				w := ipc.NewWriter(to, ipc.WithSchema(batch.Schema()))
+				err = cmp.Or(w.Write(batch), w.Close())
+			}
+			if err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// lastByte is a writer that keeps only that.
+type lastByte byte
+
+func (b *lastByte) Write(p []byte) (int, error) {
+	if len(p) > 0 {
+		*b = lastByte(p[len(p)-1])
+	}
+	return len(p), nil
+}
+
+// sendPending sends the rest of a pending commit's result.
+func (b Bookmarks) sendPending(ctx context.Context, job *workpb.JobContext, pending *bookmarkpb.Commit, a *processor.Attempt) error {
+	unsent := pending.GetUnsent()
+	s := &sender{to: b.SinkOf(job).(Receiver), attempt: a, all: unsent.GetRecords(), marker: bookmark.FormatMarker(pending.GetMarker())}
+	var stored []processor.Part
+	if unsent.GetObject() != nil {
+		stored = []processor.Part{{Open: func(ctx context.Context) (io.ReadCloser, error) {
+			return bookmark.Open(ctx, b.Store, pending.GetMarker().GetId(), unsent.GetObject())
+		}}}
+	}
+	if err := each(ctx, stored, readToEnd); err != nil { // damage shows only at the end
+		return err
+	}
+	add := s.addText
+	if unsent.GetArrow() {
+		add = s.addStreams
+	}
+	return s.send(ctx, bookmark.FormatMarker(unsent.GetFound()), func() error {
+		return each(ctx, stored, func(from io.Reader) error { return add(ctx, bufio.NewReader(from)) })
+	})
+}
+
+func readToEnd(from io.Reader) error {
+	_, err := io.Copy(io.Discard, from)
+	return err
+}
+
+// addStreams adds the records of one Arrow stream after another.
+func (s *sender) addStreams(ctx context.Context, from *bufio.Reader) error {
+	for {
+		if _, err := from.Peek(1); err == io.EOF {
+			return nil
+		}
+		for batch, err := range format.ArrowRecords(from) {
+			if err == nil {
+				err = s.addBatch(ctx, batch)
+			}
+			if err != nil {
+				return err
+			}
+		}
+	}
+}
+
+// unwatched returns the attempt for a send that a planner makes.
+func unwatched() *processor.Attempt {
+	return &processor.Attempt{Read: func(int64, int64) {}, Status: func(string) {}}
+}

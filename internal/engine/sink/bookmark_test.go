@@ -1,0 +1,304 @@
+package sink
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// series is an output that incremental jobs add words to.
+type series struct {
+	*testing.T
+	kind    string // folder, bucket or topic
+	totals  bool   // each result has all words
+	key     string
+	files   *pb.FileSink
+	store   store.Store
+	objects *mapBucket
+	topic   *fakeTopic
+}
+
+func newSeries(t *testing.T, kind string) *series {
+	kind, totals := strings.CutSuffix(kind, " of totals")
+	return &series{
+		T: t, kind: kind, totals: totals, files: &pb.FileSink{Folder: inMemory(t) + "/out"},
+		store: store.NewMemory(), objects: &mapBucket{objects: map[string]string{}}, topic: &fakeTopic{},
+	}
+}
+
+type fakeTopic struct {
+	words  []string
+	mark   []byte
+	writer *topicWriter
+}
+
+// topicWriter is a Receiver that fences like Kafka.
+type topicWriter struct {
+	inbox
+	topic *fakeTopic
+	step  func()
+}
+
+func (w *topicWriter) EpochRecords() int64                      { return 1 }
+func (w *topicWriter) Markers(context.Context) (Markers, error) { return MarkersInMark(w.topic.mark) }
+
+func (w *topicWriter) Fence(context.Context) ([]byte, error) {
+	w.step()
+	w.topic.writer = w
+	return w.topic.mark, nil
+}
+
+func (w *topicWriter) Commit(_ context.Context, r *Results, mark []byte) error {
+	if w.step(); w.topic.writer != w {
+		return errors.New("fenced")
+	}
+	w.topic.words, w.topic.mark = append(w.topic.words, strings.Fields(string(r.Text))...), mark
+	return nil
+}
+
+type steppingStore struct {
+	store.Store
+	step func()
+}
+
+func (s steppingStore) Create(ctx context.Context, name string, content io.Reader) error {
+	s.step()
+	defer s.step()
+	return s.Store.Create(ctx, name, content)
+}
+
+// through returns bookmarks that call step before each change.
+func (s *series) through(step func()) Bookmarks {
+	return Bookmarks{Store: steppingStore{s.store, step}, SinkOf: func(job *workpb.JobContext) Sink {
+		switch s.kind {
+		case "topic":
+			return &topicWriter{topic: s.topic, step: step}
+		case "bucket":
+			return &bucketFolder{layout: layoutOf(nil, job), prefix: "out/", bucket: hooked{s.objects, func() error { step(); return nil }}}
+		}
+		f := In(nil, job).(*Folder)
+		always := &stopping{files: f.roots}
+		always.stop = func() { always.at++; step() }
+		f.roots = always
+		return f
+	}}
+}
+
+// stage runs a job over the words that are new, and returns its commit.
+func (s *series) stage(input string) (commit func(step func()) error, _ error) {
+	ctx, b, done := s.Context(), s.through(func() {}), &workpb.Header{}
+	job := &workpb.JobContext{JobId: rand.Text(), Spec: &pb.JobSpec{Incremental: true, Bookmark: s.key, Sink: &pb.Sink{Files: s.files}}}
+	if s.kind == "topic" {
+		job.Spec.Sink = &pb.Sink{Kafka: &pb.Kafka{}}
+	} else if _, err := b.SinkOf(job).(FileTarget).FinishCommits(ctx); err != nil {
+		return nil, err
+	}
+	d, err := b.Open(ctx, job)
+	if err != nil {
+		return nil, err
+	}
+	must(s.T, d.Read(ctx, "words", done))
+	words := strings.Fields(input)[len(done.Names):]
+	d.Add("words", &workpb.Header{Names: words})
+	if d.ReplacesResult = s.totals; s.totals {
+		words = append(done.Names, words...)
+	}
+	must(s.T, d.Save(ctx))
+	job.Plan = &workpb.Plan{Bookmark: d.BookmarkDraft}
+	text, a := []byte(strings.Join(words, "\n")), unwatched()
+	if to, stages := b.SinkOf(job).(Target); stages {
+		job.Plan.SinkMarker, err = to.Mark(ctx)
+		must(s.T, err)
+		to = b.SinkOf(job).(Target)
+		var files []*workpb.OutputFile
+		for _, word := range words {
+			files = append(files, written(s.T, to, word, word))
+		}
+		text, err = proto.Marshal(listed(s.T, to, files...))
+	}
+	a.Reads = []processor.Read{{}}
+	part := processor.Part{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(text)), nil }}
+	return func(step func()) error {
+		return s.through(step).Step(job, &workpb.CommitStep{Phase: workpb.CommitPhase_COMMIT_PHASE_PLACE})(ctx, a, processor.Input{Parts: []processor.Part{part}}, nil)
+	}, err
+}
+
+func (s *series) run(input string) error {
+	commit, err := s.stage(input)
+	if err != nil {
+		return err
+	}
+	return commit(func() {})
+}
+
+func (s *series) want(want string, when ...any) {
+	s.Helper()
+	words := slices.Clone(s.topic.words)
+	for key, text := range s.objects.snapshot() {
+		if strings.HasPrefix(key, "out/part-") {
+			words = append(words, text)
+		}
+	}
+	paths, _ := filepath.Glob(filepath.Dir(s.files.Folder) + "/*/part-*")
+	for _, path := range paths {
+		text, _ := os.ReadFile(path)
+		words = append(words, string(text))
+	}
+	if slices.Sort(words); strings.Join(words, " ") != want {
+		s.Fatalf("%v: the output has %q, want %s", when, words, want)
+	}
+}
+
+// consume moves a folder's finished rows away.
+func (s *series) consume() {
+	if paths, _ := filepath.Glob(s.files.Folder + "/part-*"); !s.totals {
+		for _, path := range paths {
+			must(s.T, cmp.Or(os.MkdirAll(s.files.Folder+"2", 0o755), os.Rename(path, s.files.Folder+"2/"+filepath.Base(path))))
+		}
+	}
+}
+
+// atEveryStep freezes a first and a second commit before each of their steps in turn. Until the function that
+// prepare returns has ended, that is the same as a crash. Then the commit continues as a zombie.
+func atEveryStep(t *testing.T, prepare func(s *series, commit func(func()) error) (meanwhile func(), check func(error))) {
+	for _, kind := range []string{"folder", "bucket", "topic", "folder of totals", "bucket of totals"} {
+		for _, earlier := range []string{"", "a"} {
+			t.Run(kind+" after "+earlier, func(t *testing.T) {
+				for at, steps := 1, 1; at <= steps; at++ {
+					s := newSeries(t, kind)
+					if earlier != "" {
+						must(t, s.run(earlier))
+					}
+					commit, err := s.stage("a b c")
+					must(t, err)
+					meanwhile, check := prepare(s, commit)
+					var mu sync.Mutex
+					steps = 0
+					err = commit(func() {
+						mu.Lock()
+						defer mu.Unlock()
+						if steps++; steps == at {
+							t.Log("step", at)
+							meanwhile()
+						}
+					})
+					if steps >= at {
+						check(err)
+						steps++
+					}
+				}
+			})
+		}
+	}
+}
+
+func TestTheNextRunSettlesAStoppedCommit(t *testing.T) {
+	atEveryStep(t, func(s *series, _ func(func()) error) (func(), func(error)) {
+		var staged func(func()) error
+		return func() {
+				s.consume()
+				err := s.run("a b c d")
+				must(s.T, err)
+				s.want("a b c d", "after the crash")
+				staged, err = s.stage("a b c d e")
+				must(s.T, err)
+			}, func(error) {
+				must(s.T, staged(func() {}))
+				s.want("a b c d e", "after the zombie")
+			}
+	})
+}
+
+func TestTwoAttemptsCommitOnce(t *testing.T) {
+	atEveryStep(t, func(s *series, commit func(func()) error) (func(), func(error)) {
+		return func() { must(s.T, commit(func() {})) }, func(err error) {
+			must(s.T, cmp.Or(err, s.run("a b c d")))
+			s.want("a b c d")
+		}
+	})
+}
+
+func TestOneOfTwoStoresCommits(t *testing.T) {
+	atEveryStep(t, func(s *series, _ func(func()) error) (func(), func(error)) {
+		other := *s
+		other.store = store.NewMemory()
+		for o, err := range s.store.List(s.Context(), "", "") {
+			data, unread := store.ReadAll(s.Context(), s.store, o.Name, 0, -1)
+			must(s.T, cmp.Or(err, unread, other.store.Create(s.Context(), o.Name, bytes.NewReader(data))))
+		}
+		rival, err := other.stage("a b c")
+		must(s.T, err)
+		return func() { _ = rival(func() {}) }, func(error) {
+			if one, two := s.run("a b c d"), other.run("a b c d"); (one == nil) == (two == nil) {
+				s.Fatalf("exactly one store must continue: %v; %v", one, two)
+			}
+			s.want("a b c d")
+		}
+	})
+}
+
+func TestRefusedOutputs(t *testing.T) {
+	for _, c := range []struct {
+		kind   *note.Kind
+		key    string
+		adopts bool // --append lifts the refusal
+		change func(*series)
+	}{
+		{note.BookmarkLost, "", false, func(s *series) { s.store = store.NewMemory() }},
+		{note.MarkerMissing, "k", false, func(s *series) { must(t, os.RemoveAll(s.files.Folder)) }},
+		{note.OutputHasBookmark, "k", true, func(s *series) { s.key = "" }},
+		{note.OutputHasBookmark, "", true, func(s *series) { s.key = "k" }},
+		{note.BookmarkDiffers, "", false, func(s *series) {
+			backup := inMemory(t) + "/out"
+			must(t, cmp.Or(os.CopyFS(backup, os.DirFS(s.files.Folder)), s.run("a b")))
+			s.files.Folder = backup
+		}},
+		{note.OutputUnmarked, "", true, func(s *series) {
+			f := planned(t, "ordinary", &pb.FileSink{Folder: s.files.Folder, IfExists: pb.IfExists_IF_EXISTS_OVERWRITE})
+			must(t, f.Place(t.Context(), listed(t, f, written(t, f, "x", "x"))))
+		}},
+	} {
+		s := newSeries(t, "folder")
+		s.key = c.key
+		must(t, s.run("a"))
+		c.change(s)
+		err := s.run("a b")
+		if failed, is := errors.AsType[*processor.Failure](err); !is || !c.kind.Caused(failed.Detail) {
+			t.Errorf("got %v, want %s", err, c.kind.Name)
+		}
+		s.files.IfExists = pb.IfExists_IF_EXISTS_APPEND
+		if err := s.run("a b"); (err == nil) != c.adopts {
+			t.Errorf("%s with --append: %v", c.kind.Name, err)
+		}
+		for _, s.files.IfExists = range []pb.IfExists{pb.IfExists_IF_EXISTS_OVERWRITE, 0} {
+			must(t, s.run("a b c"))
+			s.want("a b c", c.kind.Name)
+		}
+	}
+}
+
+func TestKeysShareAFolder(t *testing.T) {
+	s := newSeries(t, "folder of totals")
+	for _, input := range []string{"a", "x", "a b", "x y"} {
+		s.key = input[:1]
+		must(t, s.run(input))
+	}
+	s.want("a b x y")
+}

@@ -1,0 +1,221 @@
+package sink
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io/fs"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A folder names a bookmark by an empty file. That file is the receipt of the bookmark's last commit, and the next
+// commit removes it like any previous file.
+
+func markerFile(m *workpb.BookmarkMarker) string {
+	return source.BookmarkPrefix + bookmark.FormatMarker(m)
+}
+
+// markedFolder has the operations that markers need of a file system or a bucket.
+type markedFolder interface {
+	finisher
+	walk(ctx context.Context, visit func(string, time.Time)) error
+	// listMarkers sets only Markers.All.
+	listMarkers(ctx context.Context) (Markers, error)
+	// stagingOf returns a job's folder, and the marker of its staging folder; "" if it has none.
+	stagingOf(ctx context.Context, job string) (Target, string, error)
+}
+
+func (m *Markers) addFile(name string) {
+	if text, isMarker := strings.CutPrefix(name, source.BookmarkPrefix); isMarker && bookmark.ParseMarker(text) != nil {
+		m.All = append(m.All, bookmark.ParseMarker(text))
+	}
+}
+
+func (f *Folder) listMarkers(context.Context) (m Markers, _ error) {
+	entries, err := f.roots.ReadDir(f.path)
+	if missingIsNil(err) != nil {
+		return m, f.unusable("can't be used", err)
+	}
+	for _, entry := range entries {
+		m.addFile(entry.Name())
+	}
+	slices.SortFunc(m.All, func(a, b *workpb.BookmarkMarker) int { return strings.Compare(a.GetTag(), b.GetTag()) })
+	return m, nil
+}
+
+func (f *bucketFolder) listMarkers(ctx context.Context) (m Markers, _ error) {
+	if f.refused != nil {
+		return m, f.refused
+	}
+	for o, err := range f.bucket.List(ctx, f.prefix+source.BookmarkPrefix, "", true) {
+		if err != nil {
+			return m, err
+		}
+		m.addFile(f.entryOf(o.Key))
+	}
+	return m, nil
+}
+
+// Markers implements Marked.
+func (f *Folder) Markers(ctx context.Context) (Markers, error) {
+	if err := f.Check(ctx); err != nil {
+		return Markers{}, err
+	}
+	return markersIn(ctx, f)
+}
+
+// Markers implements Marked.
+func (f *bucketFolder) Markers(ctx context.Context) (Markers, error) { return markersIn(ctx, f) }
+
+func markersIn(ctx context.Context, in markedFolder) (Markers, error) {
+	m, err := in.listMarkers(ctx)
+	if err == nil && len(m.All) == 0 {
+		err = in.walk(ctx, func(name string, _ time.Time) {
+			isHidden := strings.HasPrefix(name, ".") || strings.HasPrefix(name, SuccessMark) || isProgress(name)
+			m.Unmarked = m.Unmarked || !isHidden
+		})
+	}
+	return m, err
+}
+
+func (f *Folder) stagingOf(_ context.Context, job string) (Target, string, error) {
+	other := &Folder{layout: layout{path: f.path, job: job}, roots: f.roots}
+	staging, _ := other.stagingPaths()
+	marker, err := other.readMarker(staging)
+	return other, marker, missingIsNil(err)
+}
+
+func (f *bucketFolder) stagingOf(ctx context.Context, job string) (Target, string, error) {
+	other := &bucketFolder{layout: layout{path: f.path, job: job}, bucket: f.bucket, prefix: f.prefix}
+	marker, err := other.read(ctx, markerName, maxWordBytes)
+	return other, marker, missingIsNil(err)
+}
+
+// rivalSuffix ends the staging markers of all jobs that want to replace the same bookmark's marker.
+func (f *layout) rivalSuffix() string {
+	if f.draft == nil {
+		return ""
+	}
+	return "-" + bookmark.Prefix(f.draft.GetName())
+}
+
+// claim checks the markers before a commit's first change. An overwrite must remove all of them, or one would
+// outlast its rows.
+func (f *layout) claim(ctx context.Context, in markedFolder, list *workpb.CommitList) error {
+	if f.draft != nil {
+		if err := f.stopRivals(ctx, in); err != nil {
+			return err
+		}
+	} else if f.mode != overwrites {
+		return nil
+	}
+	markers, err := in.listMarkers(ctx)
+	removed := entrySet(list.GetRemove())
+	switch stays := func(m *workpb.BookmarkMarker) bool { return !removed[markerFile(m)] }; {
+	case err != nil:
+		return err
+	case f.draft != nil && !proto.Equal(markers.Of(f.draft.GetName()), f.draft.GetFound()):
+		return bookmark.ErrMovedOn
+	case f.mode == overwrites && slices.ContainsFunc(markers.All, stays):
+		return processor.InputGone("an incremental job has written to %s during this job's commit: run this job again", f.path)
+	}
+	return nil
+}
+
+// stopRivals finishes or discards the other jobs that want to replace the same marker. They may use other stores. Of
+// two such jobs, at least one sees the other's staging folder or marker, so at most one succeeds.
+func (f *layout) stopRivals(ctx context.Context, in markedFolder) error {
+	jobs, err := in.stagedJobs(ctx)
+	if err != nil {
+		return err
+	}
+	if _, own, err := in.stagingOf(ctx, f.job); err != nil || own != f.marker { // a late worker must not stop later jobs
+		return cmp.Or(err, bookmark.ErrMovedOn)
+	}
+	for _, job := range slices.DeleteFunc(jobs, func(job string) bool { return job == f.job }) {
+		other, marker, err := in.stagingOf(ctx, job)
+		if strings.HasSuffix(marker, f.rivalSuffix()) {
+			if _, err = in.finish(ctx, job); err == nil {
+				err = other.Discard(ctx)
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// supersedes reports whether a commit removes a file of its bookmark: the marker, earlier totals, or the
+// remains of a commit that was given up.
+func (f *layout) supersedes(name string) bool {
+	hasTag := func(tag string) bool { return strings.HasPrefix(filepath.Base(name), "part-"+tag+"-") }
+	isMarker := f.draft.GetFound() != nil && name == markerFile(f.draft.GetFound())
+	return isMarker || slices.ContainsFunc(f.draft.GetReplacedTags(), hasTag) && !wasMoved(name)
+}
+
+// isReplaced reports whether a commit removes a file as the job's own earlier output.
+func (f *layout) isReplaced(name string) bool { return f.repair.mayRemove(name) || f.supersedes(name) }
+
+// listReplaced adds the job's own earlier output to a list.
+func (f *layout) listReplaced(ctx context.Context, walk walkFunc, list *workpb.CommitList) error {
+	switch {
+	case f.draft == nil:
+		return f.listRepair(ctx, walk, list)
+	case f.mode == overwrites:
+	case len(f.draft.GetReplacedTags()) > 0:
+		return walk(ctx, func(name string, _ time.Time) {
+			if f.supersedes(name) {
+				list.Remove = append(list.Remove, []byte(name))
+			}
+		})
+	case f.draft.GetFound() != nil:
+		list.Remove = append(list.Remove, []byte(markerFile(f.draft.GetFound())))
+	}
+	return nil
+}
+
+// prepare makes the checks that precede a commit's record. After that, a bookmark's file counts as placed once it has
+// left the staging folder, because consumers may move it away.
+func (f *Folder) prepare(ctx context.Context, staging string, list *workpb.CommitList) error {
+	hasBegun := func() bool { return f.exists(filepath.Join(staging, source.RecordName)) }
+	if hasBegun() {
+		return nil
+	}
+	err := f.claim(ctx, f, list)
+	if err == nil && f.draft != nil {
+		err = f.checkFiles(ctx, staging, list.GetFiles())
+	}
+	if err != nil && hasBegun() { // the checks have met the changes of another try
+		return nil
+	}
+	return err
+}
+
+// prepare is like Folder.prepare.
+func (c *bucketCommit) prepare(ctx context.Context) error {
+	if c.resumes {
+		return nil
+	}
+	err := c.claim(ctx, c, c.list)
+	if err == nil && c.draft != nil {
+		err = c.checkFiles(ctx, c.list.GetFiles())
+	}
+	if err == nil {
+		return nil
+	}
+	if _, missing := c.bucket.Stat(ctx, c.staged(source.RecordName)); !errors.Is(missing, fs.ErrNotExist) {
+		return missing
+	}
+	return err
+}

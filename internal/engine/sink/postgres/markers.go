@@ -1,0 +1,175 @@
+package postgres
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/engine/sink"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+const (
+	// markers is the table with one row for each bookmark of an output table.
+	markers = "millrace_bookmarks"
+	// The columns from relation on describe the output table after the commit. Relation is NULL if it had no rows.
+	markerColumns = "output text, prefix text, marker text NOT NULL, relation oid, file oid, types text, PRIMARY KEY (output, prefix)"
+	// typesOfTable lists the column types of the table in the first argument.
+	typesOfTable = "(SELECT string_agg(atttypid || ':' || atttypmod, ' ' ORDER BY attnum) FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0)"
+)
+
+// markedTable is an output table, for reading and writing its markers.
+type markedTable struct {
+	*session
+	output     string // its schema and name, however the job spells them
+	exists     bool
+	hasMarkers bool // the table of markers exists, and the user may change it
+}
+
+func (s *session) marked(ctx context.Context) (t markedTable, err error) {
+	t.session = s
+	last := len(s.name) - 1
+	err = s.conn.QueryRow(ctx, `SELECT concat(coalesce((SELECT nspname::text FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE c.oid = to_regclass($1)),
+			nullif($2, ''), current_schema()), '.', $3::text), to_regclass($1) IS NOT NULL, coalesce(has_table_privilege(to_regclass($4), 'UPDATE'), false)`,
+		s.table(), strings.Join(s.name[max(last-1, 0):last], ""), s.name[last], s.beside(markers)).Scan(&t.output, &t.exists, &t.hasMarkers)
+	return t, err
+}
+
+func (t markedTable) hasRows(ctx context.Context) (bool, error) {
+	if !t.exists {
+		return false, nil
+	}
+	return t.finds(ctx, "FROM "+t.table())
+}
+
+// Markers implements sink.Marked.
+func (t *Table) Markers(ctx context.Context) (found sink.Markers, err error) {
+	err = t.with(ctx, 0, func(s *session) error {
+		table, err := s.marked(ctx)
+		if err == nil {
+			found, err = table.read(ctx)
+		}
+		if err == nil && len(found.All) == 0 {
+			found.Unmarked, err = table.hasRows(ctx)
+		}
+		return err
+	})
+	return found, err
+}
+
+// markerRow compares a marker with its table as it is now.
+type markerRow struct {
+	Marker      string
+	Transaction string // that wrote the marker
+	HadRows     bool
+	IsSame      bool // the table was not made again
+	IsRewritten bool // it has a new file, but not because of ALTER TABLE
+}
+
+// read returns the markers. A table that was dropped has none, like a folder that was removed.
+func (t markedTable) read(ctx context.Context) (found sink.Markers, err error) {
+	if !t.hasMarkers {
+		return found, nil
+	}
+	rows, _ := t.conn.Query(ctx, `SELECT marker, xmin::text, relation IS NOT NULL, (relation = to_regclass($1)) IS TRUE,
+		(file <> pg_relation_filenode(to_regclass($1)) AND types = `+typesOfTable+`) IS TRUE
+		FROM `+t.beside(markers)+" WHERE output = $2 AND (relation IS NULL OR to_regclass($1) IS NOT NULL)", t.table(), t.output) // rows has the error
+	all, err := pgx.CollectRows(rows, pgx.RowToStructByPos[markerRow])
+	for _, row := range all {
+		marker := bookmark.ParseMarker(row.Marker)
+		if marker == nil {
+			continue
+		}
+		found.All = append(found.All, marker)
+		if kept, err := t.keepsRows(ctx, row); err != nil {
+			return found, err
+		} else if !kept {
+			found.Emptied = append(found.Emptied, marker.GetId())
+		}
+	}
+	return found, err
+}
+
+// keepsRows reports whether the table still has rows from a marker's time. Both TRUNCATE and VACUUM FULL give a table
+// a new file, but only the second keeps old rows.
+func (t markedTable) keepsRows(ctx context.Context, row markerRow) (bool, error) {
+	switch {
+	case !row.HadRows:
+		return true, nil
+	case !row.IsSame:
+		return false, nil
+	case row.IsRewritten:
+		return t.finds(ctx, "FROM "+t.table()+" WHERE age(xmin) >= age($1::text::xid)", row.Transaction)
+	}
+	return t.hasRows(ctx)
+}
+
+// claim checks and updates the markers, within any job's commit and before its rows. It returns false if an
+// earlier try has committed the job's bookmark.
+func (t *Table) claim(ctx context.Context, s *session) (isNew bool, err error) {
+	table, err := s.marked(ctx)
+	if err != nil || !table.hasMarkers {
+		return true, err
+	}
+	if err := s.lock(ctx, table.output); err != nil {
+		return false, err
+	}
+	found, err := table.read(ctx)
+	own := found.Of(t.draft.GetName())
+	switch wasEmptied := slices.Contains(found.Emptied, own.GetId()) && !t.overwrites(); {
+	case err != nil, t.draft != nil && proto.Equal(own, t.draft.GetMarker()):
+		return false, err
+	case t.draft != nil && (wasEmptied || !proto.Equal(own, t.draft.GetFound())):
+		return false, bookmark.ErrMovedOn
+	case t.overwrites():
+		_, err = s.conn.Exec(ctx, "DELETE FROM "+s.beside(markers)+" WHERE output = $1", table.output)
+	case len(found.Emptied) > 0: // this job's rows would hide that
+		_, err = s.conn.Exec(ctx, "UPDATE "+s.beside(markers)+" SET relation = 0 WHERE output = $1 AND split_part(marker, '-', 1) = ANY ($2)", table.output, found.Emptied)
+	}
+	return true, err
+}
+
+// writeMarker stores a draft's marker, after the commit's rows.
+func (s *session) writeMarker(ctx context.Context, draft *workpb.BookmarkDraft) error {
+	table, err := s.marked(ctx)
+	if err != nil {
+		return err
+	}
+	_, err = s.conn.Exec(ctx, "INSERT INTO "+s.beside(markers)+" VALUES ($1, $2, $3) ON CONFLICT (output, prefix) DO UPDATE SET marker = $3, relation = NULL",
+		table.output, bookmark.Prefix(draft.GetName()), bookmark.FormatMarker(draft.GetMarker()))
+	if err != nil || !table.exists {
+		return err
+	}
+	return s.describeInMarker(ctx, draft.GetMarker())
+}
+
+// describeInMarker records the table in a marker once it has rows. A stream writes its marker before that.
+func (s *session) describeInMarker(ctx context.Context, m *workpb.BookmarkMarker) error {
+	_, err := s.conn.Exec(ctx, fmt.Sprintf(`UPDATE %s SET relation = to_regclass($1), file = pg_relation_filenode(to_regclass($1)), types = %s
+		WHERE marker = $2 AND relation IS NULL AND EXISTS (SELECT FROM %s)`, s.beside(markers), typesOfTable, s.table()), s.table(), bookmark.FormatMarker(m))
+	return err
+}
+
+// rivalPrefix begins the markers of the staging tables of all jobs that plan the same commit of a bookmark.
+func (t *Table) rivalPrefix() string {
+	if t.draft == nil {
+		return ""
+	}
+	return fmt.Sprintf("%.8x-", sha256.Sum256(fmt.Appendln(nil, t.draft.GetMarker().GetId(), t.draft.GetBaseTag(), t.to.GetTable())))
+}
+
+// rivals lists those staging tables. Their jobs can't commit after this one.
+func (t *Table) rivals(ctx context.Context, s *session) ([]string, error) {
+	if t.draft == nil {
+		return nil, nil
+	}
+	rows, _ := s.conn.Query(ctx, "SELECT relname FROM pg_class WHERE starts_with(relname, $1) AND starts_with(obj_description(oid, 'pg_class'), $2)",
+		stagingPrefix, t.rivalPrefix()) // rows has the error
+	return pgx.CollectRows(rows, pgx.RowTo[string])
+}

@@ -1,0 +1,82 @@
+package postgres
+
+import (
+	"fmt"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/tests/sinktest"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+func newBookmarks() sink.Bookmarks {
+	return sink.Bookmarks{Store: store.NewMemory(), SinkOf: func(job *workpb.JobContext) sink.Sink { return NewTable(nil, job) }}
+}
+
+// increment stages a row for an incremental job, and returns its commit.
+func increment(t *testing.T, b sink.Bookmarks, db *Table, value string) func() error {
+	job, err := sinktest.Incremental(t.Context(), b, &pb.Sink{Postgres: db.to})
+	check(t, err)
+	job.Plan.SinkMarker, err = NewTable(nil, job).Mark(t.Context())
+	check(t, err)
+	list, err := stage(t, NewTable(nil, job), value)
+	check(t, err)
+	encoded, err := proto.Marshal(list)
+	check(t, err)
+	return func() error { return sinktest.Commit(t.Context(), b, job, encoded) }
+}
+
+func changedTables(t *testing.T, db *Table) {
+	for _, c := range []struct {
+		sql  string
+		job  pb.IfExists // of an ordinary job that follows, if any
+		want string
+	}{
+		{"VACUUM FULL t", 0, "2"},
+		{"UPDATE t SET v = 'b'", pb.IfExists_IF_EXISTS_APPEND, "2"},
+		{"ALTER TABLE t ALTER v TYPE char(9)", 0, "2"},
+		{"DROP TABLE t", 0, "1"},
+		{"DELETE FROM t", 0, "table_emptied"},
+		{"DELETE FROM t", pb.IfExists_IF_EXISTS_APPEND, "table_emptied"},
+		{"TRUNCATE t; INSERT INTO t VALUES ('b')", 0, "table_emptied"},
+		{"DROP TABLE t; CREATE TABLE t AS SELECT 'b' AS v", 0, "table_emptied"},
+		{"SELECT", pb.IfExists_IF_EXISTS_OVERWRITE, "output_unmarked"},
+	} {
+		query(t, db, "DROP TABLE IF EXISTS t")
+		b := newBookmarks()
+		check(t, increment(t, b, db, "a")())
+		check(t, db.exec(t.Context(), "%s", c.sql))
+		if c.job != 0 {
+			other := planned(t, &pb.PostgresSink{Url: db.to.Url, Table: "t", IfExists: c.job}, "ordinary")
+			list, err := stage(t, other, "c")
+			check(t, err)
+			check(t, other.Place(t.Context(), list))
+		}
+		if got := sinktest.Next(t.Context(), b, &pb.Sink{Postgres: &pb.PostgresSink{Url: db.to.Url, Table: "public.T"}}); got != c.want {
+			t.Errorf("%v: got %s", c, got)
+		}
+	}
+}
+
+// Refused rows block no later job, and neither their job nor a first run of another store can follow it.
+func stoppedBookmarks(t *testing.T, db *Table) {
+	query(t, db, "DROP TABLE IF EXISTS "+markers)
+	query(t, db, "CREATE TABLE t (v text CONSTRAINT good CHECK (v <> 'bad'))")
+	b := newBookmarks()
+	refused, rival := increment(t, b, db, "bad"), increment(t, newBookmarks(), db, "rival")
+	wantError(t, refused(), "good")
+	query(t, db, "ALTER TABLE t DROP CONSTRAINT good")
+	first := increment(t, b, db, "a")
+	wantError(t, refused(), "another job")
+	check(t, first())
+	wantError(t, rival(), "another job")
+	check(t, increment(t, b, db, "b")())
+	check(t, first())
+	if got := fmt.Sprint(query(t, db, "TABLE t ORDER BY v")); got != "[a b]" {
+		t.Errorf("got %s", got)
+	}
+}

@@ -1,0 +1,156 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"path/filepath"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/fileid"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Inputs describes the entries of a source for package fileid.
+type Inputs struct {
+	// Folders has each entry's folder, once.
+	Folders []*bookmarkpb.InputFolder
+	// Real maps these folders, as the listing spells them, to their paths without links.
+	Real map[string]string
+
+	options Options
+}
+
+// InputsOf finds the folders of a source's entries. Its listing tells files from folders, and odd names from patterns.
+func InputsOf(src *pb.Source, listed []*workpb.Fragment, o Options) *Inputs {
+	in := &Inputs{Real: map[string]string{}, options: o}
+	isFile := make(map[string]bool, len(listed)) // false for a folder
+	for _, f := range listed {
+		for path := f.GetPath(); ; path = path[:max(strings.LastIndexByte(path, '/'), 0)] {
+			if _, known := isFile[path]; known {
+				break
+			}
+			isFile[path] = path == f.GetPath()
+		}
+	}
+	workDir, _ := filepath.Abs(Below(src, ".")) // the listing has reported the error
+	absolute := func(path string) string {
+		if location.IsAbs(path) {
+			return path
+		}
+		return location.Join(workDir, path)
+	}
+	for _, entry := range src.GetFiles() {
+		spelling := location.Clean(entry)
+		file, exists := isFile[absolute(spelling)]
+		if at := strings.IndexAny(spelling, metaCharacters); file {
+			spelling = location.Dir(spelling)
+		} else if !exists && at >= 0 {
+			spelling = location.Dir(spelling[:at] + "*")
+		}
+		folder := strings.TrimSuffix(absolute(spelling), "/")
+		if _, known := in.Real[folder]; !known {
+			in.Real[folder] = o.RealPath(folder)
+			in.Folders = append(in.Folders, &bookmarkpb.InputFolder{Path: in.Real[folder], Spelling: spelling, OfFiles: file})
+		}
+	}
+	return in
+}
+
+// RealPath resolves the links in an absolute path, as far as it exists in the data roots.
+func (o Options) RealPath(path string) string {
+	if !filepath.IsAbs(path) || path == "/" || o.uploaded() {
+		return path
+	}
+	if real, err := o.Roots.Real(path); err == nil {
+		return real
+	}
+	return filepath.Join(o.RealPath(filepath.Dir(path)), filepath.Base(path))
+}
+
+// Path returns the path by which a bookmark knows a listed file.
+func (in *Inputs) Path(f *workpb.Fragment) string {
+	if folder, _ := fileid.Deepest(in.Real, f.GetPath()); in.Real[folder] != folder {
+		return in.Real[folder] + f.GetPath()[len(folder):]
+	}
+	return f.GetPath()
+}
+
+// Identify returns the listing of some measured files of these inputs, in their order.
+func (in *Inputs) Identify(ctx context.Context, fragments []*workpb.Fragment) fileid.Listing {
+	o := in.options.withThreadsFor(fragments)
+	l := fileid.Listing{Inputs: in.Folders, Files: make([]fileid.File, len(fragments))}
+	for i, f := range fragments {
+		l.Files[i] = fileid.File{Path: in.Path(f), Version: VersionOf(f), Size: f.GetSizeBytes()}
+	}
+	l.Each = func(n int, f func(int) error) error { return o.each(ctx, n, f) }
+	l.Open = func(i int) (fileid.Content, error) { return openChecked(ctx, MayGrow(fragments[i]), o) }
+	l.Unpack = func(i int, start []byte) fileid.Content {
+		if compressionOf(start) == pb.Compression_COMPRESSION_NONE {
+			return nil
+		}
+		f := proto.CloneOf(fragments[i])
+		f.Compression = compressionOf(start)
+		return &unpacked{ctx: ctx, fragment: f, options: o}
+	}
+	return l
+}
+
+// CheckBeginning fails unless a fragment's file still begins with the known bytes.
+func CheckBeginning(ctx context.Context, f *workpb.Fragment, known *bookmarkpb.KnownFile, in *roots.Roots) error {
+	now, err := Current(ctx, MayGrow(f), in)
+	if err != nil || VersionOf(now) == known.GetVersion() {
+		return openError(f, err)
+	}
+	file, err := openChecked(ctx, now, Options{Roots: in})
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	if begins, err := fileid.Begins(file, known.GetRead()); !begins {
+		return cmp.Or(err, Changed(f))
+	}
+	return nil
+}
+
+// unpacked reads a compressed file at any offset. It starts again for an earlier one.
+type unpacked struct {
+	ctx      context.Context
+	fragment *workpb.Fragment
+	options  Options
+	content  *decompressor // nil before the first read
+}
+
+// ReadAt treats corrupt data as the file's end. The batch that reads the file reports it.
+func (u *unpacked) ReadAt(p []byte, at int64) (n int, err error) {
+	if u.content == nil || at < u.content.offset {
+		u.Close()
+		u.content, err = openCompressed(u.ctx, u.fragment, u.options)
+	}
+	if err == nil {
+		_, err = io.CopyN(io.Discard, cancellable{u.ctx, u.content}, at-u.content.offset)
+	}
+	if err == nil {
+		n, err = protocol.ReadChunk(u.content, p)
+	}
+	if failed, ok := errors.AsType[*processor.Failure](err); ok && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL {
+		err = io.EOF
+	}
+	return n, err
+}
+
+func (u *unpacked) Close() error {
+	if u.content == nil {
+		return nil
+	}
+	return u.content.Close()
+}

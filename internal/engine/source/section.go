@@ -1,0 +1,175 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"io/fs"
+	"math"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/fileid"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A fragment with a section opens as a file that has only the head and the new records, and that never grows. So
+// sampling, cutting and all steps treat it like any file. Only the offsets of records count the skipped bytes.
+
+// MayGrow returns a copy of a listed file that stays readable while the file grows.
+func MayGrow(f *workpb.Fragment) *workpb.Fragment {
+	f = proto.CloneOf(f)
+	f.Section = &workpb.Section{}
+	return f
+}
+
+func skipped(f *workpb.Fragment) int64 { return f.GetSection().GetSkipped() }
+
+// storedEnd returns the offset in a fragment's file at which the fragment ends.
+func storedEnd(f *workpb.Fragment) int64 {
+	if jobspec.Compresses(f.GetCompression()) {
+		return f.GetSizeBytes()
+	}
+	return f.GetSizeBytes() + skipped(f)
+}
+
+// fromStart returns a fragment with its skipped records.
+func fromStart(f *workpb.Fragment) *workpb.Fragment {
+	if skipped(f) == 0 {
+		return f
+	}
+	all := proto.CloneOf(f)
+	all.SizeBytes, all.Section = storedEnd(f), &workpb.Section{Ends: f.GetSection().GetEnds()}
+	return all
+}
+
+// sectionFile is the section of a plain file.
+type sectionFile struct {
+	File
+	fragment *workpb.Fragment
+}
+
+func (s sectionFile) ReadAt(p []byte, at int64) (n int, err error) {
+	if inHead := min(s.fragment.GetSection().GetHead()-at, int64(len(p))); inHead > 0 {
+		if n, err = s.File.ReadAt(p[:inHead], at); err != nil || n == len(p) {
+			return n, err
+		}
+	}
+	more, err := s.File.ReadAt(p[n:], at+int64(n)+skipped(s.fragment))
+	return n + more, err
+}
+
+// Stat describes the file as it was planned. It fails if the file has changed in another way than by growing.
+func (s sectionFile) Stat() (fs.FileInfo, error) {
+	info, err := s.File.Stat()
+	if err != nil {
+		return nil, err
+	}
+	f := s.fragment
+	planned := &roots.Info{Path: f.GetPath(), Bytes: f.GetSizeBytes(), Modified: time.Unix(0, f.GetModifiedUnixNanos())}
+	isIntact := info.Size() >= storedEnd(f)
+	if ends := f.GetSection().GetEnds(); ends != 0 && (info.Size() > storedEnd(f) || !info.ModTime().Equal(planned.Modified)) {
+		isIntact, err = fileid.Begins(s.File, &bookmarkpb.Fingerprint{Bytes: storedEnd(f), Ends: ends})
+	}
+	if !isIntact {
+		return nil, cmp.Or(err, Changed(f))
+	}
+	return planned, nil
+}
+
+// skipping returns the section of a compressed file's content.
+func skipping(content io.Reader, s *workpb.Section) io.Reader {
+	skip := &pieces{next: func() ([]byte, error) {
+		_, err := io.CopyN(io.Discard, content, s.GetSkipped())
+		return nil, cmp.Or(err, io.EOF)
+	}}
+	return io.MultiReader(io.LimitReader(content, s.GetHead()), skip, content)
+}
+
+// Unread is the place of a text's unread records, in decompressed bytes.
+type Unread struct {
+	// Head is the offset of the file's first record.
+	Head     int64
+	From, To int64
+}
+
+// ErrRecordGrown means that a record has become longer since it was read.
+var ErrRecordGrown = errors.New("the last record that was read has grown")
+
+// Unread finds the records after the first done bytes of a sniffed text file. Unless the file is finished, it leaves
+// out a last record that may still grow.
+func (r *Reader) Unread(ctx context.Context, f *workpb.Fragment, done int64, finished bool) (u Unread, err error) {
+	if r.invalid != nil {
+		return u, r.invalid
+	}
+	file, size, err := r.openContent(ctx, f)
+	if err != nil {
+		return u, err
+	}
+	defer file.Close()
+	start, head, err := r.readHead(f, section(file, size), make([]byte, peekSize))
+	if err != nil {
+		return u, err
+	}
+	if whole, _ := r.dialect.Head(start, false); whole < 0 && !finished { // the header may still grow
+		return Unread{From: done, To: done}, nil
+	}
+	u = Unread{Head: int64(head), From: int64(head), To: size}
+	if done > 0 {
+		u.From, err = r.nextRecord(file, u, done)
+	}
+	if err == nil && !finished {
+		u.To, err = r.lastRecordEnd(file, u)
+	}
+	return u, format.ScanFailure(err, f.GetPath())
+}
+
+// openContent opens a file's decompressed content, and returns its size.
+func (r *Reader) openContent(ctx context.Context, f *workpb.Fragment) (fileid.Content, int64, error) {
+	if !jobspec.Compresses(f.GetCompression()) {
+		file, err := openChecked(ctx, f, r.options)
+		return file, f.GetSizeBytes(), err
+	}
+	file := &unpacked{ctx: ctx, fragment: f, options: r.options}
+	size, err := io.Copy(io.Discard, cancellable{ctx, section(file, math.MaxInt64)})
+	if err != nil {
+		file.Close()
+	}
+	return file, size, err
+}
+
+// nextRecord returns the start of the record after the first done bytes. Only a line end may lie between.
+func (r *Reader) nextRecord(file io.ReaderAt, all Unread, done int64) (int64, error) {
+	next, err := r.dialect.Start(file, all.To, all.From, done)
+	if err != nil || next == done {
+		return next, err
+	}
+	between, err := io.ReadAll(io.NewSectionReader(file, done, min(next-done, peekSize)))
+	if err == nil && len(reader.TrimLineEnd(between)) > 0 {
+		err = ErrRecordGrown
+	}
+	return next, err
+}
+
+// lastRecordEnd returns the end of the last record that more text can't change.
+func (r *Reader) lastRecordEnd(file io.ReaderAt, u Unread) (int64, error) {
+	for window := int64(headSize); window/4 <= max(r.dialect.MaxRecord, headSize); window *= 4 {
+		at, err := r.dialect.Start(file, u.To, u.From, u.To-window)
+		if err != nil {
+			return 0, err
+		}
+		if at < u.To || at == u.From {
+			text, err := io.ReadAll(io.NewSectionReader(file, at, u.To-at))
+			size, _ := r.dialect.Whole(text, false)
+			return at + int64(size), err
+		}
+	}
+	return u.To, nil // the steps decide about a record that is too long
+}

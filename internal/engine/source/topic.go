@@ -1,0 +1,175 @@
+package source
+
+import (
+	"context"
+	"errors"
+	"io"
+	"iter"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/kafka"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// PartitionFragment returns the fragment of a range of offsets.
+func PartitionFragment(p *workpb.Partition) *workpb.Fragment {
+	return &workpb.Fragment{
+		Partition: p, Name: kafka.Name(p.Topic, p.Number), SizeBytes: p.Bytes,
+		Unit: workpb.Unit_UNIT_RECORDS, Extent: max(p.To-p.From, 1), Records: -1, Compression: pb.Compression_COMPRESSION_NONE,
+	}
+}
+
+func inTopic(s *workpb.Split) bool { return s.GetSource().GetPartition() != nil }
+
+// offsetsOf returns the offsets [from, to) of a partition's split.
+func offsetsOf(s *workpb.Split) (from, to int64) {
+	p := s.GetSource().GetPartition()
+	return p.From + s.GetFrom(), min(p.From+s.GetTo(), p.To)
+}
+
+// topicPart is part for a partition.
+func (r *Reader) topicPart(s *workpb.Split) processor.Part {
+	p := processor.Part{Name: s.GetSource().GetName(), Given: s.GetSource().GetName(), Bytes: splitBytes(s), ToRow: -1}
+	p.Offset, _ = offsetsOf(s)
+	p.Fetch = func(ctx context.Context, envelope []string) iter.Seq2[processor.Fetched, error] {
+		return r.fetch(ctx, s, envelope)
+	}
+	p.Open = func(ctx context.Context) (io.ReadCloser, error) {
+		text, to := io.Pipe()
+		go func() {
+			defer to.Close()
+			for got, err := range r.fetch(ctx, s, nil) {
+				if err == nil {
+					_, err = to.Write(got.Text)
+				}
+				if err != nil {
+					to.CloseWithError(err)
+					return
+				}
+			}
+		}()
+		return format.Text{Reader: text, Closer: text, Start: -1}, nil
+	}
+	return p
+}
+
+// fetch reads the records of a partition's split. It ends after its first error.
+func (r *Reader) fetch(ctx context.Context, s *workpb.Split, envelope []string) iter.Seq2[processor.Fetched, error] {
+	return func(yield func(processor.Fetched, error) bool) {
+		p := s.GetSource().GetPartition()
+		client, err := r.connect(p)
+		if err != nil {
+			yield(processor.Fetched{}, err)
+			return
+		}
+		defer client.Close()
+		from, to := offsetsOf(s)
+		for messages, err := range kafka.Read(ctx, client, p, from, to) {
+			var got processor.Fetched
+			if err = r.passGap(err); err == nil {
+				got, err = TextOf(r.source, r.dialect, messages, envelope)
+			}
+			if err == nil && len(got.Messages) == 0 {
+				continue
+			}
+			if !yield(got, err) || err != nil {
+				return
+			}
+		}
+	}
+}
+
+// connect refuses a topic that only the plan names, because the plan comes from another worker.
+func (r *Reader) connect(p *workpb.Partition) (*kgo.Client, error) {
+	if !slices.Contains(r.source.GetKafka().GetTopics(), p.Topic) {
+		return nil, processor.Fatal("the plan does not match the job: it reads the topic %s", p.Topic)
+	}
+	if r.invalid != nil {
+		return nil, r.invalid
+	}
+	return kafka.Open(r.options.Network, r.source.GetKafka())
+}
+
+// passGap returns nil for a gap that the job skips, and otherwise the failure of a read.
+func (r *Reader) passGap(err error) error {
+	switch gap, isGap := errors.AsType[*kafka.Gap](err); {
+	case !isGap:
+		return err
+	case r.source.GetOnGap() != pb.Gap_GAP_SKIP:
+		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE, gap.Cause())
+	case r.options.Note != nil:
+		r.options.Note(gap.Skipped())
+	}
+	return nil
+}
+
+// WithNotes returns a reader with another Options.Note.
+func (r *Reader) WithNotes(take func(*pb.Note)) *Reader {
+	own := *r
+	own.options.Note = take
+	return &own
+}
+
+// TextOf returns the records of messages, in UTF-8.
+func TextOf(src *pb.Source, d *reader.Dialect, messages []*kgo.Record, envelope []string) (got processor.Fetched, err error) {
+	encoding, err := encodingOf(src.GetEncoding())
+	if err != nil {
+		return got, err
+	}
+	var scratch []byte
+	got.Messages = make([]processor.Message, 0, len(messages))
+	for _, m := range messages {
+		if encoding != nil && len(m.Value) > 0 {
+			if m.Value, err = encoding.NewDecoder().Bytes(m.Value); err != nil {
+				return got, err
+			}
+		}
+		value, isRecord := kafka.Value(m, d.Format)
+		if !isRecord {
+			continue
+		}
+		if len(envelope) > 0 {
+			scratch = kafka.AppendEnvelope(scratch[:0], m, envelope)
+		}
+		got.Text = append(append(got.Text, value...), d.Newline())
+		got.Messages = append(got.Messages, processor.Message{Bytes: len(value) + 1, Position: m.Offset + 1, Envelope: string(scratch)})
+	}
+	return got, nil
+}
+
+// eachMessage is Each for a partition.
+func (r *Reader) eachMessage(ctx context.Context, s *workpb.Split, most int, f func(Record) error) error {
+	for got, err := range r.fetch(ctx, s, nil) {
+		for block := (reader.Block{Text: got.Text, Messages: got.Messages}); err == nil && len(block.Text) > 0; {
+			text, offset := block.Next(r.dialect)
+			err = f(Record{s.GetSource().GetName(), offset, text[:min(len(text), most)], int64(len(text))})
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// locateMessage is locateText for a partition.
+func (r *Reader) locateMessage(ctx context.Context, s *workpb.Split, offset int64) (from, to int64, err error) {
+	at := offset - s.GetSource().GetPartition().From
+	if at < s.GetFrom() || at >= s.GetTo() {
+		return 0, 0, ErrNoPosition
+	}
+	if r.input.Format == pb.Format_FORMAT_JSON {
+		err = r.eachMessage(ctx, &workpb.Split{From: at, To: at + 1, Source: s.GetSource()}, int(r.input.MaxRecordBytes), func(record Record) error {
+			if hasSeveralValues(record.Start) {
+				return ErrNoPosition
+			}
+			return nil
+		})
+	}
+	return at, at + 1, err
+}

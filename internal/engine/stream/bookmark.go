@@ -1,0 +1,168 @@
+package stream
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Each lease copies the checkpoint from which it starts into the stream's bookmark, while it processes records. It
+// writes its own checkpoint only after that. So the bookmark is at most one checkpoint behind, and the sink's mark has
+// all that a later job needs to catch up from there.
+
+// The bookmark's part has two objects, or none before the first checkpoint.
+const (
+	bookmarkPart                 = "stream"
+	planObject, checkpointObject = 0, 1
+)
+
+// opener opens a checkpoint.
+type opener func(context.Context) (io.ReadCloser, error)
+
+// checkpointIn returns a bookmark's checkpoint, or nil.
+func checkpointIn(s store.Store, d *bookmark.Draft) opener {
+	objects := d.Objects(bookmarkPart)
+	if len(objects) <= checkpointObject {
+		return nil
+	}
+	return func(ctx context.Context) (io.ReadCloser, error) {
+		return bookmark.Open(ctx, s, d.GetMarker().GetId(), objects[checkpointObject])
+	}
+}
+
+// Earlier returns the plan of the job that has written a bookmark's checkpoint; nil if there is none. It refuses an
+// output that lacks results from before the checkpoint. The marker can't show that, since it stays while a job runs.
+func Earlier(ctx context.Context, s store.Store, d *bookmark.Draft, output sink.Sink) (*workpb.Plan, error) {
+	open := checkpointIn(s, d)
+	if open == nil {
+		return nil, nil
+	}
+	file, err := open(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	from, err := readCheckpoint(file)
+	if err == nil {
+		_, err = io.Copy(io.Discard, from.rest) // damage shows only at the end
+	}
+	if _, keepsMarks := output.(sink.Marked); err == nil && keepsMarks {
+		err = checkOutput(ctx, d, from.head, output)
+	}
+	plan := &workpb.Plan{}
+	return plan, cmp.Or(err, d.ReadObject(ctx, d.Objects(bookmarkPart)[planObject], plan))
+}
+
+func checkOutput(ctx context.Context, d *bookmark.Draft, saved *progress, output sink.Sink) error {
+	data, err := output.Last(ctx)
+	m := &mark{}
+	if err == nil && len(data) > 0 {
+		if m, err = decodeMark(data); err != nil {
+			return processor.Fatal("read the sink's progress: %v", err)
+		}
+	}
+	id, problem := d.GetMarker().GetId(), ""
+	switch {
+	case err != nil:
+		return err
+	case saved.Bookmark == id && m.Commits < saved.Commits:
+		problem = "it lacks results that the stream has written, as a copy or a backup would"
+	case saved.Bookmark == id && m.Bookmark != id:
+		problem = "an update has moved the stream to another output"
+	case m.Job == saved.Job && m.After > saved.Epoch && saved.HasState:
+		problem = "the store is older, as a copy or a backup would be"
+	default:
+		return nil
+	}
+	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.StreamDiffers.New("output", d.GetOutput(), "bookmark", id, "problem", problem))
+}
+
+// startOf returns the checkpoint from which a lease starts, or nil. A job starts from its bookmark, unless it shares
+// that with the job that it replaces, whose own checkpoint may be newer.
+func (s *step) startOf(ctx context.Context, a *processor.Attempt, in processor.Input) (open opener, _ error) {
+	if len(in.Parts) > 0 {
+		open = in.Parts[0].Open
+	}
+	draft := s.job.GetPlan().GetBookmark()
+	if isHandedOver := open != nil && draft.GetJobId() != s.job.GetJobId(); draft == nil || a.Position > 0 || isHandedOver {
+		return open, nil
+	}
+	d, err := bookmark.Continue(ctx, s.deps.Store, draft)
+	if err != nil {
+		return nil, err
+	}
+	if saved := checkpointIn(s.deps.Store, d); saved != nil {
+		return saved, nil
+	}
+	return open, nil
+}
+
+// checkBookmark fails if a later job has continued the stream. A new keeper must not take the sink from that job.
+func (k *keeper) checkBookmark(ctx context.Context) (err error) {
+	if k.draft != nil {
+		_, err = bookmark.Continue(ctx, k.store, k.draft)
+	}
+	return err
+}
+
+// publish makes a checkpoint the bookmark's.
+func (k *keeper) publish(ctx context.Context, checkpoint io.Reader) error {
+	of := k.job.GetPlan()
+	plan, err := proto.Marshal(&workpb.Plan{Format: of.GetFormat(), Columns: of.GetColumns(), FileEncoding: of.GetFileEncoding()})
+	if err != nil {
+		return err
+	}
+	change := &workpb.BookmarkChange{Part: bookmarkPart}
+	for _, content := range []io.Reader{planObject: bytes.NewReader(plan), checkpointObject: checkpoint} {
+		object, err := bookmark.Put(ctx, k.store, k.draft, content)
+		if err != nil {
+			return fmt.Errorf("save the stream's bookmark: %w", err)
+		}
+		change.Objects = append(change.Objects, object)
+	}
+	return bookmark.Amend(ctx, k.store, k.draft, change)
+}
+
+// beginPublishing copies the lease's checkpoint into the bookmark, and returns a function that waits for that.
+func (l *lease) beginPublishing(open opener) (wait func() error) {
+	if l.draft == nil || l.a.Position == 0 {
+		return func() error { return nil }
+	}
+	wait = sync.OnceValue(func() error {
+		file, err := open(l.ctx)
+		if err != nil {
+			return err
+		}
+		defer file.Close()
+		return l.publish(l.ctx, file)
+	})
+	go wait() //nolint:errcheck // each caller gets the error
+	return wait
+}
+
+// saveLast is save for a job's last checkpoint, which no later lease can publish.
+func (l *lease) saveLast(out io.Writer) error {
+	from, to := io.Pipe()
+	published := make(chan error, 1)
+	go func() {
+		err := l.publish(l.ctx, from)
+		from.CloseWithError(err)
+		published <- err
+	}()
+	err := l.save(l.ctx, io.MultiWriter(out, to))
+	to.CloseWithError(err)
+	return cmp.Or(err, <-published)
+}

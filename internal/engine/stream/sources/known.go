@@ -1,0 +1,305 @@
+package sources
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/fileid"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Known describes the files of a stream's fragments, so that package fileid finds them again, also in a copy of
+// their folder. It is stored wherever positions are.
+type Known struct {
+	Inputs []*bookmarkpb.InputFolder `json:",omitempty"`
+	Files  map[string]KnownFile      `json:",omitempty"` // by fragment
+}
+
+// KnownFile has the fields of a bookmarkpb.KnownFile and its fingerprint. Path is empty once another file has it.
+type KnownFile struct {
+	Path        string
+	Bytes       int64
+	Start, Ends uint64
+	Gone        bool `json:",omitempty"`
+	// Key is set once a file with another key continues the fragment.
+	Key string `json:",omitempty"`
+}
+
+// key returns the latest key of the fragment id.
+func (f KnownFile) key(id string) string {
+	first, _, _ := strings.Cut(id, "~")
+	return cmp.Or(f.Key, first)
+}
+
+func (f KnownFile) fingerprint() *bookmarkpb.Fingerprint {
+	return &bookmarkpb.Fingerprint{Bytes: f.Bytes, Start: f.Start, Ends: f.Ends}
+}
+
+// Recall sets the known files, before the source runs.
+func (b *Buffer) Recall(known Known) {
+	b.known.Inputs = known.Inputs
+	maps.Copy(b.known.Files, known.Files)
+}
+
+// Known describes the files that have a position.
+func (b *Buffer) Known(among Positions) Known {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	known := Known{b.known.Inputs, maps.Clone(b.known.Files)}
+	maps.DeleteFunc(known.Files, func(id string, _ KnownFile) bool { return among[id] == 0 })
+	return known
+}
+
+// allKnown also has the files that a replay has yet to reach.
+func (b *Buffer) allKnown() Known {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	return Known{b.known.Inputs, maps.Clone(b.known.Files)}
+}
+
+func (b *Buffer) knownFile(id string) KnownFile {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	return b.known.Files[id]
+}
+
+// setPaths records a listing in one step, so that no mark has a path twice. Moved may be nil.
+func (b *Buffer) setPaths(inputs *source.Inputs, tails []*tail, moved func(string) string) {
+	paths, taken, keys := map[string]string{}, map[string]bool{}, map[string]bool{}
+	for _, t := range tails {
+		if path := inputs.Path(t.of); !t.gone {
+			paths[t.id], taken[path], keys[t.key] = path, true, true
+		}
+	}
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.known.Inputs = inputs.Folders
+	for id, f := range b.known.Files {
+		if paths[id] != "" {
+			continue
+		}
+		if f.Gone = true; moved != nil && f.Path != "" {
+			f.Path = moved(f.Path)
+		}
+		if taken[f.Path] {
+			f.Path = ""
+		}
+		if keys[f.key(id)] { // it was overwritten, so it can't come back
+			f.Ends = 0
+		}
+		b.known.Files[id] = f
+	}
+	for _, t := range tails {
+		if t.gone {
+			continue
+		}
+		f := b.known.Files[t.id]
+		if f.Path, f.Gone = paths[t.id], false; f.key(t.id) != t.key {
+			f.Key = t.key
+		}
+		b.known.Files[t.id] = f
+	}
+}
+
+// unremembered returns how many bytes a new fingerprint should cover; 0 if the present one is enough.
+func (t *tail) unremembered() int64 {
+	switch known := t.to.knownFile(t.id).Bytes; {
+	case t.compressed() && t.of.GetSizeBytes() != known:
+		return t.of.GetSizeBytes()
+	case !t.compressed() && t.at > known:
+		return t.at
+	}
+	return 0
+}
+
+// remember takes the fingerprint of the whole records that were read, or of all of a compressed file.
+func (t *tail) remember(file io.ReaderAt) error {
+	n := t.unremembered()
+	if n == 0 {
+		return nil
+	}
+	read, err := fileid.Take(file, n, false)
+	if err == io.EOF { // the next read notices the truncation
+		return nil
+	} else if err != nil {
+		return err
+	}
+	t.to.lock.Lock()
+	defer t.to.lock.Unlock()
+	f := t.to.known.Files[t.id]
+	f.Bytes, f.Start, f.Ends = read.GetBytes(), read.GetStart(), read.GetEnds()
+	t.to.known.Files[t.id] = f
+	return nil
+}
+
+// arrival is a listed file whose key this process doesn't follow yet.
+type arrival struct {
+	of   *workpb.Fragment
+	key  string
+	size int64
+}
+
+var errRenamed = errors.New("the input files keep being renamed while they are listed")
+
+func (r *tailer) openArrival(a arrival) (fileid.Content, error) {
+	file, key, err := r.files.open(a.of)
+	if key == a.key {
+		return file, nil
+	}
+	if file != nil {
+		file.Close()
+	}
+	if err == nil || errors.Is(err, errNoText) {
+		err = errRenamed
+	}
+	return nil, err
+}
+
+// admit begins to follow some files. Each continues the fragment whose content it begins with, or gets a new one.
+// It returns fileid.Comparison.Moved, or nil.
+func (r *tailer) admit(ctx context.Context, inputs *source.Inputs, arrivals []arrival) (moved func(string) string, _ error) {
+	if len(arrivals) == 0 && r.started {
+		return nil, nil
+	}
+	free := r.freeFragments()
+	ids := slices.Sorted(maps.Keys(free.Files))
+	compared, err := r.compare(ctx, inputs, arrivals, free, ids)
+	if err != nil {
+		return nil, err
+	}
+	continued := make([]string, len(arrivals))
+	for i, m := range compared.Matches {
+		if m.Kind == fileid.Unchanged || m.Kind == fileid.Grown {
+			continued[i] = ids[m.Known.GetId()]
+			delete(free.Files, continued[i])
+		}
+	}
+	if err := r.findReturned(arrivals, free, continued); err != nil {
+		return nil, err
+	}
+	r.release(continued)
+	for i, a := range arrivals {
+		if m := compared.Matches[i]; m.Kind == fileid.Changed && !m.Known.GetGone() && !r.started {
+			r.to.noteTruncated(a.of.GetName(), 0)
+		}
+		if err := r.beginArrival(a, continued[i]); err != nil {
+			return nil, err
+		}
+	}
+	return compared.Moved, nil
+}
+
+// freeFragments returns the known files that an arrival may continue. A log that was renamed out of the pattern is
+// none of them while it is open, even if its successor begins with the same lines.
+func (r *tailer) freeFragments() Known {
+	free := r.to.allKnown()
+	maps.DeleteFunc(free.Files, func(_ string, f KnownFile) bool { return f.Ends == 0 })
+	for _, t := range r.order {
+		if !t.gone || t.file != nil && hasName(t.file.File) {
+			delete(free.Files, t.id)
+		}
+	}
+	return free
+}
+
+// compare matches arrivals with known files, whose IDs are indexes into ids. After the first listing, the keys
+// show every rename.
+func (r *tailer) compare(ctx context.Context, inputs *source.Inputs, arrivals []arrival, free Known, ids []string) (*fileid.Comparison, error) {
+	known := &bookmarkpb.KnownFiles{}
+	if !r.started {
+		known.Inputs = free.Inputs
+	}
+	for i, id := range ids {
+		if f := free.Files[id]; f.Path != "" {
+			known.Files = append(known.Files, &bookmarkpb.KnownFile{Id: uint64(i), Path: f.Path, Read: f.fingerprint(), Gone: f.Gone})
+		}
+	}
+	var listed []*workpb.Fragment
+	for _, a := range arrivals {
+		listed = append(listed, a.of)
+	}
+	listing := inputs.Identify(ctx, listed)
+	listing.NoRenames, listing.AcceptsInputs = r.started, r.files.AcceptsInputs
+	listing.Open = func(i int) (fileid.Content, error) { return r.openArrival(arrivals[i]) }
+	compared, err := fileid.Compare(known, listing)
+	if lost, is := errors.AsType[*fileid.LostInput](err); is {
+		err = processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.InputsDiffer.New("folder", lost.Folder))
+	}
+	return compared, err
+}
+
+// findReturned completes continued with the files that have left the pattern, and come back under another name.
+func (r *tailer) findReturned(arrivals []arrival, free Known, continued []string) error {
+	byKey := map[string]string{}
+	for id, f := range free.Files {
+		byKey[f.key(id)] = id
+	}
+	for i, a := range arrivals {
+		id := byKey[a.key]
+		if id == "" || continued[i] != "" {
+			continue
+		}
+		file, err := r.openArrival(a)
+		if err != nil {
+			return err
+		}
+		begins, err := fileid.Begins(file, free.Files[id].fingerprint())
+		if file.Close(); err != nil {
+			return err
+		} else if begins {
+			continued[i] = id
+		}
+	}
+	return nil
+}
+
+// release drops the tails of the fragments that other files continue.
+func (r *tailer) release(ids []string) {
+	r.order = slices.DeleteFunc(r.order, func(t *tail) bool {
+		isContinued := t.gone && slices.Contains(ids, t.id)
+		if isContinued {
+			r.drop(t)
+		}
+		return isContinued
+	})
+}
+
+// beginArrival follows a file as the fragment id, or as a new one if that is empty.
+func (r *tailer) beginArrival(a arrival, id string) error {
+	if isPassedOver := r.from[a.key] > 0 && r.to.knownFile(a.key).Bytes == 0; id == "" && isPassedOver { // see Files.Since
+		id = a.key
+	} else if id == "" {
+		id = r.newID(a.key)
+	}
+	t := r.add(a.key, id, a.of)
+	if r.update(t, a.of, a.size); t.unremembered() == 0 {
+		return nil
+	}
+	file, err := r.openArrival(a)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	return t.remember(file)
+}
+
+// newID names a new fragment after its file's key. So a job and its replacement, which read side by side, choose
+// the same name.
+func (r *tailer) newID(key string) string {
+	id := key
+	for n := 1; r.from[id] > 0 || r.to.knownFile(id).Bytes > 0; n++ {
+		id = fmt.Sprintf("%s~%d", key, n)
+	}
+	return id
+}

@@ -1,0 +1,117 @@
+// Package values decides which runs of a program an incremental job still has to make, and encodes their values for
+// the job's batches. Package command says which values of a record a program gets.
+package values
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+const hashBytes = 16
+
+type hash [hashBytes]byte
+
+// Selection collects the records of an input whose runs have not succeeded. Each earlier run stands for one
+// record, so a value that occurs twice runs twice.
+type Selection struct {
+	// New has the selected records.
+	New *bookmarkpb.NewValues
+	// Seen counts all records, and Left the new ones that had no room.
+	Seen, Left int64
+
+	room        int // in bytes
+	done, added []byte
+	unmatched   map[hash]uint32 // the runs of done that have no record yet
+	buffer      []byte
+}
+
+// NewSelection begins a selection of about maxBytes at most. Hashes is as in KnownValues, and failed as in KeptJob.
+func NewSelection(hashes []byte, failed []int64, maxBytes int) *Selection {
+	count := len(hashes) / hashBytes
+	s := &Selection{New: &bookmarkpb.NewValues{}, room: maxBytes, done: make([]byte, 0, len(hashes)), unmatched: make(map[hash]uint32, count)}
+	for i := range int64(count) {
+		for len(failed) >= 2 && failed[1] <= i {
+			failed = failed[2:]
+		}
+		if len(failed) < 2 || i < failed[0] {
+			h := hash(hashes[i*hashBytes:])
+			s.done = append(s.done, h[:]...)
+			s.unmatched[h]++
+		}
+	}
+	return s
+}
+
+// Add selects a record, unless an earlier run had the same key. A record with a nil key is always new.
+func (s *Selection) Add(key []string, value func() processor.Value) error {
+	s.Seen++
+	switch h := s.hashOf(key); {
+	case key != nil && s.unmatched[h] > 0:
+		s.unmatched[h]--
+	case s.room <= 0:
+		s.Left++
+	default:
+		encoded, err := s.encode(value())
+		s.New.Values, s.added, s.room = append(s.New.Values, encoded), append(s.added, h[:]...), s.room-len(encoded)-hashBytes
+		return err
+	}
+	return nil
+}
+
+// Hashes returns the hashes of the bookmark's next KnownValues.
+func (s *Selection) Hashes() []byte { return slices.Concat(s.added, s.done) }
+
+// Count returns the number of Hashes.
+func (s *Selection) Count() int { return (len(s.added) + len(s.done)) / hashBytes }
+
+func (s *Selection) hashOf(key []string) hash {
+	s.buffer = s.buffer[:0]
+	for _, value := range key {
+		s.buffer = append(binary.AppendUvarint(s.buffer, uint64(len(value))), value...)
+	}
+	sum := sha256.Sum256(s.buffer)
+	return hash(sum[:])
+}
+
+func (s *Selection) encode(v processor.Value) ([]byte, error) {
+	if paths := s.New.Paths; len(paths) == 0 || paths[len(paths)-1] != v.File {
+		s.New.Paths = append(paths, v.File)
+	}
+	m := &bookmarkpb.Value{Record: v.Record, File: uint32(len(s.New.Paths) - 1), Offset: v.Offset, Number: v.Number, Fault: []byte(v.Fault)}
+	for _, value := range v.Columns {
+		m.Columns = append(m.Columns, []byte(value))
+	}
+	if len(v.Whole) == 1 && !slices.Equal(v.Whole, v.Columns) {
+		m.Whole = []byte(v.Whole[0])
+	}
+	return proto.Marshal(m)
+}
+
+// Decode returns the values at the positions [from, to).
+func Decode(all *bookmarkpb.NewValues, from, to int64) ([]processor.Value, error) {
+	if from < 0 || from >= to || to > int64(len(all.GetValues())) {
+		return nil, processor.Fatal("the job has no values from %d to %d", from, to)
+	}
+	list := make([]processor.Value, 0, to-from)
+	for _, encoded := range all.GetValues()[from:to] {
+		m := &bookmarkpb.Value{}
+		if proto.Unmarshal(encoded, m) != nil || int(m.GetFile()) >= len(all.GetPaths()) {
+			return nil, processor.Fatal("the job's values are damaged: run its command again")
+		}
+		v := processor.Value{File: all.GetPaths()[m.GetFile()], Offset: m.GetOffset(), Record: m.GetRecord(), Number: m.GetNumber(), Fault: string(m.GetFault())}
+		for _, value := range m.GetColumns() {
+			v.Columns = append(v.Columns, string(value))
+		}
+		if v.Whole = v.Columns; m.Whole != nil {
+			v.Whole = []string{string(m.GetWhole())}
+		}
+		list = append(list, v)
+	}
+	return list, nil
+}

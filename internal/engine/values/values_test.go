@@ -1,0 +1,66 @@
+package values
+
+import (
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+func TestARunSelectsWhatHasNotSucceeded(t *testing.T) {
+	lines := rapid.SliceOf(rapid.SampledFrom([]string{"a,b", "ab,", ",ab", "\xff,", ","}))
+	rapid.Check(t, func(t *rapid.T) {
+		var hashes []byte
+		var failed []int64
+		succeeded := map[string]int{}
+		for range 5 {
+			s, seen := NewSelection(hashes, failed, rapid.IntRange(1, 300).Draw(t, "room")), map[string]int{}
+			var want []string
+			for _, line := range lines.Draw(t, "input") {
+				if seen[line]++; seen[line] > succeeded[line] {
+					want = append(want, line)
+				}
+				fields := strings.Split(line, ",")
+				if err := s.Add(fields, func() processor.Value { return processor.Value{Whole: []string{line}, Columns: fields} }); err != nil {
+					t.Fatal(err)
+				}
+			}
+			selected := int64(len(s.New.Values))
+			if selected+s.Left != int64(len(want)) || selected == 0 && s.Left > 0 {
+				t.Fatalf("%d are selected and %d left, want %q", selected, s.Left, want)
+			}
+			hashes, failed = s.Hashes(), nil
+			for i := range selected {
+				got, err := Decode(s.New, i, i+1)
+				if err != nil || !slices.Equal(got[0].Whole, want[i:i+1]) || strings.Join(got[0].Columns, ",") != want[i] {
+					t.Fatalf("got %+v (%v), want %q", got, err, want[i])
+				}
+				if rapid.Bool().Draw(t, "fails") {
+					failed = append(failed, i, i+1)
+				} else {
+					succeeded[want[i]]++
+				}
+			}
+		}
+	})
+}
+
+func BenchmarkAMillionKnownValues(b *testing.B) {
+	run := func(hashes []byte) []byte {
+		s := NewSelection(hashes, nil, 1<<30)
+		for i := range 1_000_000 {
+			if err := s.Add([]string{strconv.Itoa(i)}, func() processor.Value { return processor.Value{} }); err != nil {
+				b.Fatal(err)
+			}
+		}
+		return s.Hashes()
+	}
+	known := run(nil)
+	for b.Loop() {
+		run(known)
+	}
+}

@@ -1,0 +1,105 @@
+package record
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bookmark"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	recordpb "github.com/millrace/millrace/internal/recordv1"
+	"github.com/millrace/millrace/internal/store"
+)
+
+// Objects returns the whole store, which also holds the bookmarks. The caller must not close it.
+func (s *Store) Objects() store.Store { return s.objects }
+
+// LockBookmark reserves a job's bookmark for this process. The lock only saves work: of two jobs that reach a
+// bookmark under different names, one fails at its commit.
+func (s *Store) LockBookmark(ctx context.Context, h *recordpb.Header) (unlock func(), err error) {
+	if h.Identity.GetBookmark() == 0 {
+		return func() {}, nil
+	}
+	unlock, err = Lock(ctx, s.objects, s.at, fmt.Sprintf("%s%x.", lockPrefix, h.Identity.GetBookmark()))
+	if !errors.Is(err, ErrLocked) {
+		return unlock, err
+	}
+	busy := s.refuseIfRunning(ctx, func(r *Record) bool { return jobspec.SameBookmark(r.Identity, h.Identity) })
+	return nil, cmp.Or(busy, fmt.Errorf("the bookmark is locked, because %w", err)) // the other run may have no record
+}
+
+// refuseIfRunning returns an error if a running job uses a bookmark.
+func (s *Store) refuseIfRunning(ctx context.Context, uses func(*Record) bool) error {
+	running, err := s.Running(ctx)
+	if i := slices.IndexFunc(running, uses); i >= 0 {
+		n := note.BookmarkBusy.New("job", running[i].id())
+		return &api.Error{Code: api.Conflict, Message: n.GetText(), Note: n}
+	}
+	return err
+}
+
+// Unfinished returns the earlier run that a new incremental job continues first, or nil.
+func (s *Store) Unfinished(ctx context.Context, h *recordpb.Header) (newest *Record) {
+	s.eachIncomplete(ctx, h, func(r *Record) {
+		hasWork := r.Job.GetRetriable() && (r.killed || r.Job.GetStats().GetBatchesDone() > 0)
+		if hasWork && r.Committed == nil && jobspec.Continues(r.Identity, h.Identity) {
+			newest = cmp.Or(newest, r)
+		}
+	})
+	return newest
+}
+
+// Bookmarks returns the store's bookmarks.
+func (s *Store) Bookmarks(ctx context.Context) (all []*pb.Bookmark, _ error) {
+	found, err := bookmark.List(ctx, s.objects)
+	for i, b := range found {
+		all = append(all, b.Public())
+		all[i].Local = true
+	}
+	return all, err
+}
+
+// RemoveBookmark deletes a bookmark and the records that it keeps, or returns ErrNotFound.
+func (s *Store) RemoveBookmark(ctx context.Context, id string) error {
+	state, err := bookmark.Load(ctx, s.objects, id)
+	if err == nil && state.GetId() == "" {
+		return ErrNotFound
+	}
+	if err := s.refuseIfRunning(ctx, func(r *Record) bool { return r.Job.GetBookmark().GetId() == id }); err != nil {
+		return err
+	}
+	if err := bookmark.Remove(ctx, s.objects, id); err != nil {
+		return err
+	}
+	for _, job := range state.GetDone().GetKeptJobs() {
+		if r, err := s.Find(ctx, job.GetJobId()); err == nil {
+			_ = r.Remove(ctx) // otherwise it expires
+		}
+	}
+	return nil
+}
+
+// isAwaited reports whether a bookmark may still wait for the job's set-aside records.
+func (r *Record) isAwaited(ctx context.Context) bool {
+	if r.AwaitedBy == "" || r.Removed {
+		return false
+	}
+	state, err := bookmark.Load(ctx, r.store.objects, r.AwaitedBy)
+	return err != nil || slices.ContainsFunc(state.GetDone().GetKeptJobs(), func(job *bookmarkpb.KeptJob) bool { return job.GetJobId() == r.id() })
+}
+
+// leftPendingCommit reports whether the job may have died in the commit of its bookmark. The next run must finish that
+// commit, because readers may have taken some of its files.
+func (r *Record) leftPendingCommit(ctx context.Context) bool {
+	if !r.killed || !r.Identity.GetIncremental() {
+		return false
+	}
+	all, err := bookmark.List(ctx, r.store.objects)
+	return err != nil || slices.ContainsFunc(all, func(b bookmark.Summary) bool { return b.GetPending().GetJobId() == r.id() })
+}

@@ -1,0 +1,164 @@
+package runner
+
+import (
+	"context"
+	"errors"
+	"io"
+	"io/fs"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/open"
+	"github.com/millrace/millrace/internal/view"
+)
+
+// checkIncremental refuses an input of an incremental job that reaches the planner only as a temporary copy. A
+// program that runs for each record may have one, because its records are known by their values.
+func checkIncremental(spec *pb.JobSpec) error {
+	if !spec.GetIncremental() || jobspec.RunsOf(spec, spec.GetStages()[0]) == jobspec.RunsPerRecord {
+		return nil
+	}
+	pipes := pipeInputs(spec)
+	isCopied := func(name string) bool { return pipes[name] != "" || jobspec.IsResult(name) }
+	if ReadsStdin(spec) || slices.ContainsFunc(spec.GetSource().GetFiles(), isCopied) {
+		return invalid("--incremental can't tell what is new in standard input, a pipe or another job's result: name files, a folder, a pattern or a topic")
+	}
+	return nil
+}
+
+// continueEarlier runs the rest of an earlier run of the same incremental job. If it returns nil without finishing
+// that run, the new job reads its input, and then supersedes it.
+func (c *recording) continueEarlier(ctx context.Context) error {
+	if !c.spec.GetIncremental() || c.local.IfChanged == Restart {
+		return nil
+	}
+	old := c.store.Unfinished(ctx, c.header)
+	if old == nil || old.Lock(ctx) != nil {
+		return nil
+	}
+	defer old.Unlock()
+	spec := c.spec
+	earlier := &recording{run: c.run, local: c.local, store: c.store}
+	if earlier.adoptLike(ctx, old) == nil {
+		if err := c.runEmbedded(ctx, c.local, earlier.runOn); err != nil && !isHopeless(c.latest.Load(), err) {
+			return err
+		}
+		c.closeSummary()
+	}
+	c.spec = spec
+	return changeDirectory(c.header.WorkDir)
+}
+
+// isHopeless reports whether a continued job has ended with an error that a new job avoids.
+func isHopeless(job *pb.Job, err error) bool {
+	switch api.CodeOf(err) {
+	case api.Failed:
+		return jobspec.IsHopeless(job.GetFailureClass())
+	case api.Conflict, api.Invalid:
+		return !note.StartedOnce.Is(api.AsError(err).Note)
+	}
+	return errors.Is(err, store.ErrDamaged)
+}
+
+// closeSummary reports on a continued job, because the run's summary describes only the new one.
+func (r *run) closeSummary() {
+	job := r.latest.Swap(nil)
+	if r.summary.Job = job; api.Finished(job.GetState()) {
+		for line := range strings.Lines(view.Summary(r.summary)) {
+			r.hintf("%s", strings.TrimSpace(line))
+		}
+		if recordsSetAside(job) > 0 {
+			r.note(note.EarlierSetAside.New("job", job.GetId()))
+		}
+	} else {
+		r.hintf("the earlier job can't be finished, so this run reads its input again")
+	}
+	r.summary = &pb.Summary{Local: &pb.LocalRun{Slots: r.summary.Local.Slots}}
+}
+
+// confirmsResult reports whether this client commits the job's bookmark, once it has written the result.
+func (r *run) confirmsResult() bool {
+	isIncremental := r.spec.GetIncremental() || r.receipt.GetIdentity().GetIncremental()
+	return isIncremental && r.readsResult() && !r.isDry
+}
+
+// continueFile waits for an incremental job's plan, and prepares the output file for its result.
+func (r *run) continueFile(calls context.Context, id string) error {
+	if !r.confirmsResult() || !r.Output.CanReset() {
+		return nil
+	}
+	for job, err := range r.client.Watch(calls, id) {
+		if err != nil {
+			return err
+		}
+		if job.GetBookmark() != nil && job.GetState() != pb.JobState_JOB_STATE_PLANNING {
+			if err = r.Output.Continue(job.GetBookmark()); err != nil {
+				r.cancel(calls, "its output file can't take the result")
+			}
+			return err
+		}
+	}
+	return nil // planning has failed
+}
+
+// commitResult puts a whole result in place, and then lets an incremental job's input count as done.
+func (r *run) commitResult(calls context.Context, job *pb.Job) error {
+	if job.GetBookmark().GetNothingNew() {
+		return nil
+	}
+	if err := r.Output.Commit(); err != nil || !r.confirmsResult() {
+		return err
+	}
+	return r.Output.Confirm(func(receipt []byte) error { return r.client.Confirm(calls, job, receipt) })
+}
+
+// ownFolders returns the folders of the user's stores, which are never input.
+func (l Local) ownFolders() (folders []string) {
+	if home, err := store.StateFolder(); err == nil {
+		folders = append(folders, home)
+	}
+	if l.Store != "" {
+		folders = append(folders, location.Redacted(l.Store))
+	}
+	return folders
+}
+
+// viewBookmarks opens the user's store for a job that must not change it.
+func (l Local) viewBookmarks(ctx context.Context) (_ store.Store, err error) {
+	at := l.Store
+	if at == "" {
+		if at, err = store.StateFolder(); err != nil {
+			return nil, err
+		}
+	}
+	lasting, err := open.View(ctx, at)
+	if errors.Is(err, fs.ErrNotExist) {
+		return store.NewMemory(), nil
+	}
+	return overlay{lasting, store.NewMemory()}, err
+}
+
+// overlay reads a store, and keeps new objects in memory. It doesn't list these.
+type overlay struct {
+	store.Store
+	added *store.Memory
+}
+
+func (o overlay) Create(ctx context.Context, name string, content io.Reader) error {
+	return o.added.Create(ctx, name, content)
+}
+
+func (o overlay) Delete(ctx context.Context, name string) error { return o.added.Delete(ctx, name) }
+
+func (o overlay) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	if content, err := o.added.Read(ctx, name, offset, length); !errors.Is(err, store.ErrMissing) {
+		return content, err
+	}
+	return o.Store.Read(ctx, name, offset, length)
+}

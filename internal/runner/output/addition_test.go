@@ -1,0 +1,39 @@
+package output
+
+import (
+	"cmp"
+	"io"
+	"os"
+	"path/filepath"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+func TestOnlyConfirmedRowsStayInAFile(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "all.txt")
+	var last []byte
+	for _, run := range []struct {
+		result       string
+		totals, dies bool // it dies between the commits of its file and its bookmark
+		want         string
+	}{
+		{"x", false, true, "x"}, {"a", false, false, "a"},
+		{"x", false, true, "ax"}, {"y", false, true, "ay"}, {"b", false, false, "ab"},
+		{"1", true, true, "1"}, {"2", true, false, "2"},
+	} {
+		w, err := Create(t.Context(), path, true)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer w.Close()
+		err = w.Continue(&pb.JobBookmark{Receipt: last, ReplacesResult: run.totals})
+		_, _ = io.WriteString(w, run.result) // Commit returns the error
+		if err = cmp.Or(err, w.Commit()); err == nil && !run.dies {
+			err = w.Confirm(func(receipt []byte) error { last = receipt; return nil })
+		}
+		if got, _ := os.ReadFile(path); err != nil || string(got) != run.want {
+			t.Fatalf("%+v: got %q, %v", run, got, err)
+		}
+	}
+}

@@ -1,0 +1,242 @@
+//go:build linux && cgo
+
+package sequences
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+)
+
+// event is something that happens between two runs of a routine.
+type event struct {
+	name       string
+	isPossible func(*routine) bool // nil if it always is
+	happen     func(*routine)
+}
+
+var (
+	adding  = event{"add a file", nil, (*routine).add}
+	growing = event{"grow a file", nil, (*routine).grow}
+	moving  = event{"move the project", (*routine).canMove, func(r *routine) { r.move("mv") }}
+
+	afterKills = []event{adding, growing, moving}
+	deliveries = []event{
+		adding, adding, growing, growing,
+		{"rename a file", nil, func(r *routine) { r.rename(r.anyFile(), r.fileName()) }},
+		{"rotate a file", nil, (*routine).rotate},
+		{"replace a file", nil, (*routine).replace},
+		{"delete a file", func(r *routine) bool { return len(r.logs()) > 1 }, func(r *routine) { r.remove(r.anyFile()) }},
+	}
+	accidents = []event{
+		moving,
+		{"copy the project", (*routine).canMove, func(r *routine) { r.move("cp", pick(r.T, "-r", "-a")) }},
+		{"deliver a copy", func(r *routine) bool { return r.policy != upserts }, (*routine).deliverCopy},
+		{"lose the store", nil, (*routine).loseStore},
+		{"restore the store", func(r *routine) bool { return r.store != "" }, func(r *routine) { r.restore(r.store) }},
+		{"restore the output", (*routine).isLocal, func(r *routine) { r.restore(r.outputName) }},
+		{"remove the output", nil, (*routine).removeOutput},
+		{"empty the table", (*routine).hasTableRows, (*routine).emptyTable},
+		{"edit the query", func(r *routine) bool { return r.program == "" }, (*routine).editQuery},
+	}
+)
+
+// happen draws one of the possible events.
+func (r *routine) happen(events []event) {
+	e := pick(r.T, slices.DeleteFunc(slices.Clone(events), func(e event) bool { return e.isPossible != nil && !e.isPossible(r) })...)
+	r.Log(e.name)
+	r.counts.add("event", e.name)
+	e.happen(r)
+}
+
+func (r *routine) drawSales() (sales []sale) {
+	for range 1 + below(r.T, 3) {
+		sales = append(sales, sale{id: r.next(), n: below(r.T, 100), shop: pick(r.T, "east", "west", "north")})
+	}
+	return sales
+}
+
+func (r *routine) fileName() string { return fmt.Sprint(pick(r.T, "a", "z"), r.next(), ".", r.format) }
+
+// logs returns the names of the files that are not compressed.
+func (r *routine) logs() []string {
+	return slices.DeleteFunc(r.names(), func(name string) bool { return r.files[name].isPacked })
+}
+
+func (r *routine) anyFile() string { return pick(r.T, r.logs()...) }
+
+// inputPath returns the path of an input file, or its key in the bucket.
+func (r *routine) inputPath(name string) string {
+	if r.isLocal() {
+		return filepath.Join(r.project, "in", name)
+	}
+	return filepath.Join(filepath.Base(r.dir), "in", name)
+}
+
+func (r *routine) write(name string, d *delivery) {
+	r.Logf("%s: %+v", name, *d)
+	if r.files[name] = d; r.isLocal() {
+		writeFile(r.inputPath(name), d.content(r.format))
+	} else {
+		r.bucket.Put(r.inputPath(name), d.content(r.format))
+	}
+}
+
+func (r *routine) remove(name string) {
+	r.Log("rm", name)
+	if delete(r.files, name); r.isLocal() {
+		must(os.Remove(r.inputPath(name)))
+	} else {
+		r.bucket.Remove(r.inputPath(name))
+	}
+}
+
+func (r *routine) rename(from, to string) {
+	if !r.isLocal() {
+		r.write(to, r.files[from])
+		r.remove(from)
+		return
+	}
+	r.Log("mv", from, to)
+	must(os.Rename(r.inputPath(from), r.inputPath(to)))
+	r.files[to] = r.files[from]
+	delete(r.files, from)
+}
+
+func (r *routine) add() { r.write(r.fileName(), &delivery{sales: r.drawSales()}) }
+
+func (r *routine) grow() {
+	name := r.anyFile()
+	d := r.files[name]
+	d.finishLine()
+	d.sales = append(d.sales, r.drawSales()...)
+	if r.isLocal() && r.policy != replaces && chance(r.T, 30) {
+		d.unfinished = &r.drawSales()[0]
+	}
+	r.write(name, d)
+}
+
+func (d *delivery) finishLine() {
+	if d.unfinished != nil {
+		d.sales, d.unfinished = append(d.sales, *d.unfinished), nil
+	}
+}
+
+// keepWriting keeps unfinished lines recent, however slow the test is.
+func (r *routine) keepWriting() {
+	for name, d := range r.files {
+		if d.unfinished != nil {
+			must(os.Chtimes(r.inputPath(name), time.Time{}, time.Now()))
+		}
+	}
+}
+
+// rotate does what logrotate does, with or without the options compress and copytruncate.
+func (r *routine) rotate() {
+	name := r.anyFile()
+	d, older := r.files[name], "old-"+name
+	if r.files[older] != nil && chance(r.T, 70) {
+		r.rename(older, "old-"+older)
+	}
+	switch below(r.T, 3) {
+	case 0:
+		r.rename(name, older)
+	case 1:
+		r.write(older, d)
+	case 2:
+		d.finishLine()
+		d.isPacked = true
+		r.write(older+".gz", d)
+	}
+	r.write(name, &delivery{sales: r.drawSales()})
+}
+
+// replace delivers other records under a name, or corrects the first one.
+func (r *routine) replace() {
+	name, sales := r.anyFile(), r.drawSales()
+	if chance(r.T, 50) {
+		sales = slices.Clone(r.files[name].sales)
+		sales[0].n++
+	}
+	r.write(name, &delivery{sales: sales})
+}
+
+// deliverCopy adds a file that begins with the records of one that has kept its name.
+func (r *routine) deliverCopy() {
+	if name := r.anyFile(); r.known[name] == r.files[name] {
+		r.write(r.fileName(), &delivery{sales: slices.Concat(r.files[name].sales, r.drawSales())})
+	}
+}
+
+func (r *routine) canMove() bool { return r.isLocal() && r.hasKnownFile() }
+
+// move continues the routine in a folder that a command makes from the project.
+func (r *routine) move(program string, flags ...string) {
+	to := filepath.Join(r.dir, r.newName())
+	must(exec.Command(program, append(flags, r.project, to)...).Run())
+	r.project = to
+}
+
+func (r *routine) loseStore() {
+	switch r.obstacles = []string{"bookmark_lost"}; {
+	case !r.isLocal():
+		r.lab.store = r.lab.t.TempDir()
+		r.lab.restartCluster()
+	case r.store == "":
+		r.store = "state"
+	default:
+		must(os.RemoveAll(filepath.Join(r.project, r.store)))
+	}
+}
+
+// restore puts a backup of the store or the output in place, which lacks the latest run.
+func (r *routine) restore(name string) {
+	path, backup := filepath.Join(r.project, name), filepath.Join(r.dir, r.newName())
+	must(exec.Command("cp", "-a", path, backup).Run())
+	r.add()
+	r.try(nil)
+	must(os.RemoveAll(path))
+	must(os.Rename(backup, path))
+	r.obstacles = []string{"bookmark_differs"}
+}
+
+func (r *routine) removeOutput() {
+	switch {
+	case r.toTable:
+		sure(r.conn.Exec(context.Background(), "DROP TABLE "+r.outputName))
+	case r.isLocal():
+		must(os.RemoveAll(filepath.Join(r.project, r.outputName)))
+	default:
+		for _, key := range r.bucket.Keys(r.outputName + "/") {
+			r.bucket.Remove(key)
+		}
+	}
+	if r.bookmark != "" {
+		r.obstacles = []string{"marker_missing"}
+	} else {
+		r.forget()
+	}
+}
+
+func (r *routine) hasTableRows() bool {
+	if !r.toTable {
+		return false
+	}
+	rows, _, err := r.destination().read()
+	return len(sure(rows, err)) > 0
+}
+
+func (r *routine) emptyTable() {
+	statement := pick(r.T, "TRUNCATE $", "DELETE FROM $", "CREATE TABLE twin (LIKE $ INCLUDING ALL); DROP TABLE $; ALTER TABLE twin RENAME TO $")
+	sure(r.conn.Exec(context.Background(), strings.ReplaceAll(statement, "$", r.outputName)))
+	r.obstacles = []string{"table_emptied"}
+}
+
+func (r *routine) editQuery() {
+	r.query, r.obstacles = strings.Replace(r.query, anyID, anyID+" - 1", 1), []string{"query_changed"}
+}

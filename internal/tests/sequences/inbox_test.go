@@ -1,0 +1,132 @@
+//go:build linux && cgo
+
+package sequences
+
+import (
+	"compress/gzip"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+)
+
+// sale is a record of a routine's input.
+type sale struct {
+	id, n int
+	shop  string
+}
+
+func (s sale) time() string { return fmt.Sprintf("2026-01-31 %02d:%02d:00", s.n%3, s.n%60) }
+
+// delivery is an input file. It stays the same one when it grows or is renamed.
+type delivery struct {
+	sales      []sale
+	unfinished *sale // only the first half of its line is written
+	isPacked   bool
+	read       int // how many of the sales earlier runs have dealt with
+}
+
+func (d *delivery) content(format string) string {
+	text, line := "id,shop,n,ts\n", "%d,%s,%d,%s\n"
+	if format == "jsonl" {
+		text, line = "", `{"id":%d,"shop":"%s","n":%d,"ts":"%s"}`+"\n"
+	}
+	spell := func(s sale) string { return fmt.Sprintf(line, s.id, s.shop, s.n, s.time()) }
+	for _, s := range d.sales {
+		text += spell(s)
+	}
+	if d.unfinished != nil {
+		whole := spell(*d.unfinished)
+		text += whole[:len(whole)/2]
+	}
+	if !d.isPacked {
+		return text
+	}
+	var packed strings.Builder
+	w := gzip.NewWriter(&packed)
+	sure(w.Write([]byte(text)))
+	must(w.Close())
+	return packed.String()
+}
+
+// inbox is the model of a routine: its input files, and the records that its output stands for.
+type inbox struct {
+	files map[string]*delivery // by name
+	known map[string]*delivery // by the name that the last run saw
+	taken map[string][]sale    // by the name of their file at the time
+}
+
+func (b *inbox) names() []string { return slices.Sorted(maps.Keys(b.files)) }
+
+// forget is the effect of --overwrite, or of another output.
+func (b *inbox) forget() {
+	b.known, b.taken = map[string]*delivery{}, map[string][]sale{}
+	for _, d := range b.files {
+		d.read = 0
+	}
+}
+
+// changed returns the known names that have other content, although their earlier file has no other name.
+func (b *inbox) changed() []string {
+	present := slices.Collect(maps.Values(b.files))
+	return slices.DeleteFunc(b.names(), func(name string) bool {
+		return b.files[name].read > 0 || b.known[name] == nil || slices.Contains(present, b.known[name])
+	})
+}
+
+// hasKnownFile reports whether some file is as the last run saw it.
+func (b *inbox) hasKnownFile() bool {
+	return slices.ContainsFunc(b.names(), func(name string) bool {
+		d := b.files[name]
+		return b.known[name] == d && d.read == len(d.sales)
+	})
+}
+
+// policy says what a run does with a changed file.
+type policy int
+
+const (
+	leavesOut policy = iota
+	skips
+	adds
+	upserts  // by the sale's ID
+	replaces // each name has an output file of its own
+)
+
+// take is the effect of a run.
+func (b *inbox) take(p policy) {
+	changed := b.changed()
+	for name, d := range b.files {
+		fresh := d.sales[d.read:]
+		switch isChanged := slices.Contains(changed, name); {
+		case isChanged && p == leavesOut:
+			continue
+		case isChanged && p == skips:
+			fresh = nil
+		case p == replaces:
+			b.taken[name], fresh = nil, d.sales
+		case p == upserts:
+			b.drop(fresh)
+		}
+		maps.DeleteFunc(b.known, func(_ string, other *delivery) bool { return other == d })
+		b.taken[name], b.known[name], d.read = append(b.taken[name], fresh...), d, len(d.sales)
+	}
+}
+
+// drop takes the earlier versions of some sales out of the output.
+func (b *inbox) drop(sales []sale) {
+	for _, s := range sales {
+		for name, taken := range b.taken {
+			b.taken[name] = slices.DeleteFunc(taken, func(old sale) bool { return old.id == s.id })
+		}
+	}
+}
+
+// overAll returns a query that reads all taken records as its input.
+func (b *inbox) overAll(query string) string {
+	var rows []string
+	for _, s := range slices.Concat(slices.Collect(maps.Values(b.taken))...) {
+		rows = append(rows, fmt.Sprintf("(%d, '%s', %d, TIMESTAMP '%s')", s.id, s.shop, s.n, s.time()))
+	}
+	return fmt.Sprintf("(WITH input(id, shop, n, ts) AS (VALUES %s) %s)", strings.Join(rows, ", "), query)
+}

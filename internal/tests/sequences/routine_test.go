@@ -1,0 +1,330 @@
+//go:build linux && cgo
+
+package sequences
+
+import (
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+	"pgregory.net/rapid"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/storetest"
+)
+
+func TestRoutinesOnOneMachine(t *testing.T) {
+	inLanes(t, func(l *lab, counts *tally) func(*rapid.T, string) {
+		l.wire.watchesFiles = true
+		l.startPython()
+		return func(t *rapid.T, dir string) { (&routine{T: t, lab: l, dir: dir, counts: counts}).run() }
+	})
+}
+
+func TestRoutinesOnACluster(t *testing.T) {
+	inLanes(t, func(l *lab, counts *tally) func(*rapid.T, string) {
+		l.startPython()
+		bucket := l.startWiredBucket()
+		conn, database := l.startPostgres()
+		l.startCluster()
+		return func(t *rapid.T, dir string) {
+			(&routine{T: t, lab: l, dir: dir, counts: counts, bucket: bucket, conn: conn, database: database}).run()
+		}
+	})
+}
+
+// chore is a job that a routine repeats.
+type chore struct {
+	name    string
+	query   string
+	program string // does the query's work on JSON, in its place
+	key     string // of an output table
+	policy  policy
+	flags   []string
+}
+
+// anyID is a condition in each query, which the user can edit without changing the answer.
+const anyID = "id > 0"
+
+var chores = []chore{
+	{name: "filter", query: "SELECT id, shop, n FROM input WHERE n % 4 > 0 AND id > 0"},
+	{name: "partitions", query: "SELECT id, shop, n FROM input WHERE id > 0", flags: []string{"--partition-by=shop"}},
+	{name: "upsert", query: "SELECT id, shop, n FROM input WHERE id > 0", key: "id", policy: upserts},
+	{name: "file by file", query: "SELECT id, n FROM input WHERE id > 0", policy: replaces, flags: []string{"--output-name={name}.parquet"}},
+	{name: "program", query: "FROM input", program: "cat", flags: []string{"--batch-bytes=1MB", "--output-format=json", "--command-format=json"}},
+	{name: "totals", query: "SELECT shop, sum(n)::BIGINT AS total, count(*) AS sales, max(id) AS latest FROM input WHERE id > 0 GROUP BY ALL", key: "shop"},
+	{name: "windows", query: "SELECT time_bucket(INTERVAL 1 HOUR, ts) AS start, (1000 * avg(n))::BIGINT AS mean FROM input WHERE id > 0 GROUP BY ALL", key: "start"},
+	{name: "distinct", query: "SELECT DISTINCT shop, n % 3 AS size FROM input WHERE id > 0"},
+}
+
+// routine is one incremental job with its runs.
+type routine struct {
+	*rapid.T
+	inbox
+	chore
+	lab    *lab
+	dir    string
+	counts *tally
+
+	// The servers of a routine on a cluster.
+	bucket   *storetest.Bucket
+	conn     *pgx.Conn
+	database string
+
+	project      string // the folder with a local routine's input and output
+	store        string // relative to the project; empty for the user's own
+	bookmark     string // the value of --key
+	format       string // of the input
+	outputFormat string
+	outputName   string
+	toTable      bool
+	serial       int      // the last number in a name or an ID
+	obstacles    []string // the next run must be refused with one of these kinds of notes
+}
+
+func (r *routine) isLocal() bool { return r.bucket == nil }
+func (r *routine) next() int     { r.serial++; return r.serial }
+
+// newName returns a name that no other routine has.
+func (r *routine) newName() string { return fmt.Sprint(filepath.Base(r.dir), "_", r.next()) }
+
+func (r *routine) run() {
+	r.begin()
+	r.add()
+	for range pick(r.T, 2, 3, 3, 4) {
+		for range pick(r.T, 0, 1, 1, 2, 2, 3) {
+			r.happen(deliveries)
+		}
+		if len(r.taken) > 0 && chance(r.T, 35) {
+			r.happen(accidents)
+		}
+		r.catchUp()
+	}
+	r.counts.add("job", r.name)
+}
+
+func (r *routine) begin() {
+	r.chore = pick(r.T, slices.DeleteFunc(slices.Clone(chores), func(c chore) bool { return r.isLocal() && c.policy == upserts })...)
+	r.toTable = r.policy == upserts || !r.isLocal() && r.flags == nil && chance(r.T, 60)
+	r.format, r.outputFormat = pick(r.T, "csv", "jsonl"), pick(r.T, "parquet", "csv", "json")
+	if r.program != "" {
+		r.format = "jsonl"
+	}
+	r.project, r.outputName, r.files = filepath.Join(r.dir, "the project"), r.newName(), map[string]*delivery{}
+	if r.isLocal() {
+		r.store = pick(r.T, "", "state", "../state")
+	}
+	if chance(r.T, 20) {
+		r.bookmark = r.newName()
+	}
+	must(os.MkdirAll(filepath.Join(r.project, "in"), 0o755))
+	r.forget()
+}
+
+func (r *routine) destination() destination {
+	switch {
+	case r.toTable:
+		return &table{conn: r.conn, address: r.database, name: r.outputName}
+	case !r.isLocal():
+		return r.lab.inBucket(r.bucket, r.outputName)
+	}
+	path := filepath.Join(r.project, r.outputName)
+	return &folder{lab: r.lab, commit: 30, files: func() map[string]string { return filesBelow(path) }}
+}
+
+// command draws a spelling of the routine's command.
+func (r *routine) command(flags []string) command {
+	c := command{Dir: pick(r.T, r.project, r.project, r.dir, filepath.Join(r.project, "in"))}
+	link := filepath.Join(r.dir, r.newName())
+	must(os.Symlink(r.project, link))
+	spell := func(name string) string {
+		path := filepath.Join(r.project, name)
+		relative := sure(filepath.Rel(c.Dir, path))
+		return pick(r.T, relative, "./"+relative, path, filepath.Join(link, name))
+	}
+	var input, output string
+	if r.isLocal() {
+		c.Args, input, output = []string{"run"}, spell("in"), spell(r.outputName)+"/"
+	} else {
+		c.Args, input, output = []string{"submit", "--wait"}, r.bucket.URL(r.inputPath("")), r.destination().output()
+	}
+	option := func(applies bool, flag string) {
+		if applies {
+			c.Args = append(c.Args, flag)
+		}
+	}
+	option(r.program == "", "--sql="+r.query)
+	option(r.program != "", "--command="+r.program)
+	option(r.store != "", "--store="+spell(r.store))
+	option(r.bookmark != "", "--key="+r.bookmark)
+	option(!r.toTable && r.flags == nil, "--output-format="+r.outputFormat)
+	option(chance(r.T, 40), pick(r.T, "--retries=5", "--timeout=1h", "--max-bad=3", "-j1"))
+	if r.toTable && r.key != "" {
+		output += "&key=" + r.key
+	}
+	inputs := []string{input + pick(r.T, "", "/", "/*", "/**")}
+	if chance(r.T, 20) { // the shell has expanded a pattern
+		inputs = nil
+		for _, name := range r.names() {
+			inputs = append(inputs, input+"/"+name)
+		}
+	}
+	c.Args = slices.Concat(c.Args, r.flags, flags, []string{"--incremental", "-o", output}, inputs)
+	r.Logf("in %s: millrace %q", c.Dir, c.Args)
+	return c
+}
+
+// catchUp runs the job, and follows its advice until it succeeds. Changed files may also be left for later.
+func (r *routine) catchUp() {
+	var flags, followed []string
+	for advice := r.try(nil); advice != nil; advice = r.try(flags) {
+		if slices.Contains(followed, advice.GetKind()) {
+			r.Fatalf("the advice of %s leads in a circle", advice.GetKind())
+		}
+		if followed = append(followed, advice.GetKind()); r.obstacles == nil && chance(r.T, 20) {
+			return
+		}
+		flags = append(flags, r.follow(advice)...)
+	}
+}
+
+// follow applies one remedy of a note, and returns the flags for one run.
+func (r *routine) follow(n *pb.Note) []string {
+	remedy := pick(r.T, n.GetRemedies()...)
+	r.counts.add("advice", n.GetKind(), remedy.GetText())
+	switch r.obstacles = nil; {
+	case remedy.GetDeletesData():
+		r.forget()
+	case !remedy.GetNeedsValue():
+	default: // another output or key; a key belongs to its output
+		if r.outputName = r.newName(); r.bookmark != "" {
+			r.bookmark = r.newName()
+		}
+		r.forget()
+		return nil
+	}
+	return remedy.GetFlags()
+}
+
+// try runs the job once, and checks the rule. Unless the run succeeds, it returns the note that says why.
+func (r *routine) try(flags []string) *pb.Note {
+	if r.obstacles != nil {
+		return r.tryInVain()
+	}
+	if chance(r.T, killPercent) {
+		r.kill(flags)
+	} else if chance(r.T, 5) {
+		r.runTwice(flags)
+	}
+	o, p := r.execute(flags), r.policy
+	if slices.Contains(flags, "--if-changed=add") {
+		p = adds
+	} else if slices.Contains(flags, "--if-changed=skip") {
+		p = skips
+	}
+	r.take(p)
+	waiting := o.note("changed_files", "changed_in_totals")
+	if want := min(len(r.changed()), 1); o.Status != want || (waiting == nil) != (want == 0) {
+		r.Fatalf("the run has status %d and the note %q, and %d changed files are left", o.Status, waiting.GetKind(), len(r.changed()))
+	}
+	r.check()
+	r.counts.add("run", fmt.Sprint("status ", o.Status))
+	return waiting
+}
+
+// tryInVain checks that the job is refused, also with --append, and changes nothing.
+func (r *routine) tryInVain() *pb.Note {
+	before := r.destination().snapshot()
+	o := r.execute(pick(r.T, nil, []string{"--append"}))
+	refusal := o.note(r.obstacles...)
+	if o.Status <= 0 || refusal == nil {
+		r.Fatalf("the run has status %d, and none of the notes %q", o.Status, r.obstacles)
+	}
+	if !maps.Equal(before, r.destination().snapshot()) {
+		r.Fatalf("the refused run has changed the output")
+	}
+	r.counts.add("run", "refused")
+	return refusal
+}
+
+func (r *routine) execute(flags []string) outcome {
+	r.keepWriting()
+	o := r.lab.readyShell().run(r.command(flags))
+	r.Logf("status %d: %s", o.Status, o.Stderr)
+	return o
+}
+
+// note returns the command's note of one of some kinds, or nil.
+func (o outcome) note(kinds ...string) *pb.Note {
+	summary := o.summary()
+	for _, n := range slices.Concat(summary.GetJob().GetFailure().GetNotes(), summary.GetJob().GetNotes(), []*pb.Note{summary.GetRefusal()}) {
+		if slices.Contains(kinds, n.GetKind()) {
+			return n
+		}
+	}
+	return nil
+}
+
+// kill kills a run, or its worker, before an operation on the output or the store. The model can't tell whether
+// that run counts, so only such events follow for which this doesn't matter.
+func (r *routine) kill(flags []string) {
+	r.keepWriting()
+	c, n, shell := r.command(flags), 1+below(r.T, 3*r.destination().operations()/2), r.lab.readyShell()
+	victim := r.lab.worker
+	if r.isLocal() {
+		victim = shell
+	}
+	killed, ended := r.lab.runOverWire(shell, c, victim, n, r.dir)
+	if killed && !r.isLocal() && chance(r.T, 50) {
+		r.lab.restartCluster()
+	} else if killed && !r.isLocal() {
+		r.lab.restartWorker()
+	}
+	r.Logf("with a kill before operation %d: %s", n, (<-ended).Stderr)
+	if !killed {
+		return
+	}
+	if r.counts.add("kill"); r.isLocal() {
+		shell.stop()
+	}
+	if flags == nil && chance(r.T, 60) {
+		r.happen(afterKills)
+	}
+}
+
+// runTwice starts two runs at once. Either may be refused.
+func (r *routine) runTwice(flags []string) {
+	r.keepWriting()
+	first, second, other := r.command(flags), r.command(flags), r.lab.start("shell")
+	defer other.stop()
+	other.run(command{Dir: r.dir, Args: []string{"run", "SELECT 1"}}) // then both shells are equally fast
+	ended := make(chan outcome)
+	go func() { ended <- other.run(second) }()
+	a, b := r.lab.readyShell().run(first), <-ended
+	if r.Logf("at once: %s\nand: %s", a.Stderr, b.Stderr); min(a.Status, b.Status) < 0 {
+		r.Fatalf("one of two runs has crashed or hangs")
+	}
+	r.counts.add("two runs at once", fmt.Sprint("status ", min(a.Status, b.Status), " and ", max(a.Status, b.Status)))
+}
+
+// check compares the output with DuckDB's answer over all records that were taken.
+func (r *routine) check() {
+	text := func(rows []seenRow) string {
+		var lines []string
+		for _, row := range rows {
+			lines = append(lines, fmt.Sprint(row))
+		}
+		slices.Sort(lines)
+		return strings.Join(lines, "\n")
+	}
+	seen, _, err := r.destination().read()
+	if got, want := text(seen), text(sure(r.lab.tool("as_text", r.overAll(r.query)))); err != nil || got != want {
+		r.Logf("error: %v\ngot\n%s\nwant\n%s\nfrom %q", err, got, want, slices.Sorted(maps.Keys(r.destination().snapshot())))
+		r.Fatalf("the output differs from DuckDB's answer")
+	}
+}

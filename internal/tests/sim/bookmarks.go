@@ -1,0 +1,67 @@
+package sim
+
+import (
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// makeIncremental replaces the jobs by runs of one bookmark. Most of them count as the same job.
+func (w *world) makeIncremental() {
+	w.clients = nil
+	for n := 0; n < 4; {
+		d := w.drawJob(n)
+		hasLimit := slices.ContainsFunc(d.plan.Stages, func(s *workpb.StagePlan) bool { return s.PrefixLimit != nil })
+		if !d.plan.Stages[len(d.plan.Stages)-1].Commits || d.planOnly || hasLimit {
+			continue
+		}
+		d.settings.User, d.settings.Once = "ann", false
+		d.settings.Identity = &workpb.JobIdentity{Output: 1, Bookmark: 1, Incremental: true, Fields: map[string]uint64{"query": uint64(n / 3)}}
+		w.clients, n = append(w.clients, &client{w: w, def: d}), n+1
+	}
+}
+
+// checkOnlyRun checks that no other job of the bookmark works, or keeps its progress, while a job finishes a range.
+func (b *checker) checkOnlyRun(id plan.JobID) {
+	for _, other := range b.durable.Jobs {
+		works := !other.Phase.Over() && other.Settings.Earlier != uint64(id)
+		isOvertaken := other.Resumable && other.Plan != nil && b.jobs[id].before == nil
+		if other.ID != id && other.Incremental() && (works || isOvertaken) {
+			b.fail("job %d runs, but job %d of its bookmark has not ended or was not dropped", id, other.ID)
+		}
+	}
+}
+
+// endsWithPartner reports whether a job has ended at the same moment as the job that it continues, or that continues it.
+func (b *checker) endsWithPartner(job *state.Job) bool {
+	ended := func(id plan.JobID) bool { return b.jobs[id] != nil && b.jobs[id].over && b.jobs[id].ended == job.Ended }
+	if earlier := plan.JobID(job.Settings.Earlier); ended(earlier) {
+		return !b.jobs[earlier].done
+	}
+	return ended(b.jobs[job.ID].continuedBy) && job.Phase == state.PhaseCancelled
+}
+
+// reopenedToAdd is reopened for an incremental job that is done. Only the set-aside records may reach its commit.
+func (b *checker) reopenedToAdd(j *jobModel) {
+	b.w.note("retry that adds")
+	old, first := j.stages, 1+slices.IndexFunc(j.stages, stageModel.hasAside)
+	j.setTail(0, j.def.plan.Stages)
+	for i, t := range old {
+		isScan := i < len(j.stages) && scans(j.plan, i+1)
+		switch {
+		case overRecords(j.plan, first) && i+1 < first:
+			j.stages[i] = t
+		case isScan || i+1 == first:
+			j.stages[i] = stageModel{width: t.width}
+			for _, x := range t.done {
+				if x.pieces = nil; !x.aside {
+					j.stages[i].done = append(j.stages[i].done, x)
+				}
+			}
+		case t.hasAside():
+			b.fail("a retry loses the set-aside records of stage %d", i+1)
+		}
+	}
+}

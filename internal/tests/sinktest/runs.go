@@ -1,0 +1,45 @@
+package sinktest
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Incremental returns an incremental job whose plan has its draft.
+func Incremental(ctx context.Context, b sink.Bookmarks, to *pb.Sink) (*workpb.JobContext, error) {
+	job := &workpb.JobContext{JobId: strings.ToLower(rand.Text()), Spec: &pb.JobSpec{Incremental: true, Sink: to}}
+	draft, err := b.Open(ctx, job)
+	if err != nil {
+		return nil, err
+	}
+	job.Plan = &workpb.Plan{Bookmark: draft.BookmarkDraft}
+	return job, nil
+}
+
+// Commit runs the last step of a job's commit. Its input is a commit list, or the lines to send.
+func Commit(ctx context.Context, b sink.Bookmarks, job *workpb.JobContext, input []byte) error {
+	a := &processor.Attempt{Read: func(int64, int64) {}, Status: func(string) {}, Reads: []processor.Read{{}}}
+	part := processor.Part{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(input)), nil }}
+	return b.Step(job, &workpb.CommitStep{Phase: workpb.CommitPhase_COMMIT_PHASE_PLACE})(ctx, a, processor.Input{Parts: []processor.Part{part}}, nil)
+}
+
+// Next returns the number of an output's next commit, or the kind of its refusal.
+func Next(ctx context.Context, b sink.Bookmarks, to *pb.Sink) string {
+	job, err := Incremental(ctx, b, to)
+	if failed, is := errors.AsType[*processor.Failure](err); is && len(failed.Detail.GetNotes()) > 0 {
+		return failed.Detail.GetNotes()[0].GetKind()
+	} else if err != nil {
+		return err.Error()
+	}
+	return fmt.Sprint(job.GetPlan().GetBookmark().GetMarker().GetNumber())
+}

@@ -1,0 +1,76 @@
+"""Repeated incremental runs give what one run over all input would."""
+
+import pytest
+
+import headrace as mill
+
+
+@pytest.fixture(params=["local", "cluster"])
+def place(request, tmp_path):
+    """Returns a client, and a folder for its input and output."""
+    client, folder = mill, tmp_path
+    if request.param == "cluster":
+        cluster = request.getfixturevalue("cluster")
+        client, folder = mill.connect(cluster.server), cluster.root / tmp_path.name
+    (folder / "in").mkdir(parents=True)
+    return client, folder
+
+
+def numbers(folder):
+    return sorted(record["n"] for record in mill.read(folder / "out"))
+
+
+def test_changed_code_applies_to_new_records(place):
+    client, folder = place
+    captured = bytes(600_000)  # it travels in a file with a random name
+
+    def run(factor):
+        data = client.read(folder / "in").map(lambda r: {"n": r["n"] * factor + captured[0]})
+        data.write(folder / "out", incremental=True)
+
+    (folder / "in/a.csv").write_text("n\n1\n")
+    run(1)
+    run(1)
+    (folder / "in/a.csv").write_text("n\n1\n2\n")
+    (folder / "in/b.csv").write_text("n\n3\n")
+    run(10)
+    assert numbers(folder) == [1, 20, 30]
+
+
+def test_a_changed_query_or_file_needs_a_choice(place):
+    client, folder = place
+    data = client.read(folder / "in", incremental=True)
+    (folder / "in/a.csv").write_text("n\n1\n")
+    data.write(folder / "out")
+    (folder / "in/a.csv").write_text("n\n20\n")
+    with pytest.raises(mill.JobError):
+        data.write(folder / "out")
+    negated = data.sql("SELECT -n AS n FROM input")
+    with pytest.raises(mill.JobError, match="if_changed='keep'"):
+        negated.write(folder / "out")
+    negated.write(folder / "out", if_changed=["keep", "add"])
+    assert numbers(folder) == [-20, 1]
+
+
+def test_a_key_gives_each_record_to_one_frame(place):
+    client, folder = place
+    data = client.read(folder / "in", incremental=True, key=folder.name)
+    for n in (1, 2):
+        (folder / f"in/{n}.csv").write_text(f"n\n{n}\n")
+        assert data.count() == n and data.explain()
+        assert data.to_arrow().to_pylist() == [{"n": n}]
+    assert len(data.to_arrow()) == len(data.to_pandas()) == len(data.to_polars()) == 0
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda **options: mill.map(abs, [1], **options),
+        lambda **options: mill.read({"n": [1]}, **options).to_arrow(),
+        lambda **options: list(mill.read("a.csv", **options)),
+        lambda **options: mill.read("a.csv", **options).__arrow_c_stream__(),
+    ],
+)
+def test_uses_that_would_lose_or_double_records_are_refused(use):
+    with pytest.raises(TypeError, match="incremental=True"):
+        use(incremental=True, key="k")

@@ -1,0 +1,44 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+)
+
+const knownFiles = 100_000
+
+// known compares an incremental run that finds one new file with the time that find takes to look at all files.
+func (b *bench) known() error {
+	folder, err := os.MkdirTemp(b.folder, "known")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(folder)
+	var ours, listings []measured
+	input, files := filepath.Join(folder, "in"), 0
+	for round := range 1 + b.runs {
+		for ; files < int(b.size*knownFiles)+round; files++ {
+			path := filepath.Join(input, fmt.Sprintf("%03d/%06d.csv", files/filesPerFolder, files))
+			if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, fmt.Appendf(nil, "n\n%d\n", files), 0o644)); err != nil {
+				return err
+			}
+		}
+		run, err := measure(exec.Command(b.program("millrace"), "run", "--incremental", "--key=count", "--store", filepath.Join(folder, "store"),
+			"SELECT count(n) AS n FROM input", input))
+		if want := fmt.Sprintf("n\n%d\n", files); err != nil || run.output != want {
+			return fmt.Errorf("the answer is %q, not %q (error: %v)", run.output, want, err)
+		}
+		listing, err := measure(exec.Command("find", input, "-size", "+1000"))
+		if err != nil {
+			return err
+		}
+		ours, listings = append(ours, run), append(listings, listing)
+	}
+	later := median(ours[1:]).Seconds()
+	fmt.Printf("%d files: the first run takes %.1f s; one new file takes %.2f s, or %.1f times as long as find\n",
+		files, ours[0].wall.Seconds(), later, later/median(listings).Seconds())
+	return nil
+}

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -53,10 +54,10 @@ func (p *planner) checkDefinition(ctx context.Context) error {
 func (p *planner) checkTimeZone() error {
 	hasZone := func(c *workpb.Column) bool {
 		isZoned := strings.Contains(c.GetType(), "TIME ZONE") || strings.Contains(c.GetType(), "TIMESTAMPTZ")
-		return isZoned && catalog.Mentions(p.spec, func(word string) bool { return strings.EqualFold(word, c.GetName()) })
+		return isZoned && catalog.Mentions(p.spec, func(word string) bool { return sqlname.Equal(word, c.GetName()) })
 	}
 	makesZone := func(word string) bool {
-		return slices.Contains([]string{"timestamptz", "to_timestamp", "make_timestamptz"}, strings.ToLower(word))
+		return slices.Contains([]string{"timestamptz", "to_timestamp", "make_timestamptz"}, sqlname.Fold(word))
 	}
 	if !slices.ContainsFunc(p.columns, hasZone) && !catalog.Mentions(p.spec, makesZone) {
 		return nil

@@ -41,12 +41,13 @@ type refusal struct {
 // message of one, and every other cell must give the right rows.
 var allowedRefusals = []refusal{
 	{`^list (filter|group|top) `, `are the arguments of a program`, "a list has arguments, and no records for SQL"},
-	{`^(pipe|list|topic) .* incremental$`, `--incremental (needs|reads whole) files`, "only files can be new"},
-	{` (file|topic|webhook) incremental$`, `--incremental (must be able|.*one file)`, "an incremental run adds only to a folder or a table"},
+	{`^pipe .* incremental$`, `can't tell what is new`, "a pipe can't be read twice"},
+	{`^list python .* incremental$`, `--incremental`, "only a program's values are remembered"},
+	{` top .* incremental$`, `combine the records of different runs`, "an incremental run doesn't see the earlier rows"},
+	{` group (table|topic|webhook) incremental$`, `totals`, "totals need an output in which they can be replaced"},
 	{`^(parquet|bucket|url|list) .* follow$`, `reads only local files|can't be followed|not streams`, "only local text grows"},
-	{`^topic top | top .* follow$`, `needs the complete input`, "a stream has no last row to sort by"},
-	{`^topic .* file | file follow$`, `can't write just the file`, "a stream can't finish one file"},
-	{`^topic .* stdout submit$`, `needs a sink`, "a cluster keeps no stream's result"},
+	{` top .* follow$`, `needs the complete input`, "a stream has no last row to sort by"},
+	{` file follow$`, `can't write just the file`, "a stream can't finish one file"},
 }
 
 // Every input has these records.
@@ -121,7 +122,7 @@ var matrixModes = map[string][]string{
 	"run":         {"run"},
 	"submit":      {"submit", "--wait"},
 	"follow":      {"run", "--follow"},
-	"incremental": {"run", "--incremental", "--store=store"},
+	"incremental": {"run", "--incremental", "--store=store", "--key=k"},
 }
 
 // cell is one combination.
@@ -129,6 +130,10 @@ type cell struct{ input, step, output, mode string }
 
 func (c cell) names() []string { return []string{c.input, c.step, c.output, c.mode} }
 func (c cell) String() string  { return strings.Join(c.names(), " ") }
+
+// isEndless reports whether the cell ends only as a dry run. The outputs that a dry run leaves alone get their
+// stream from the pipe.
+func (c cell) isEndless() bool { return c.mode == "follow" && c.input != "pipe" }
 
 func (c cell) refusals() []refusal {
 	return slices.DeleteFunc(slices.Clone(allowedRefusals), func(r refusal) bool { return !regexp.MustCompile(r.cells).MatchString(c.String()) })
@@ -139,7 +144,9 @@ func cells() (all []cell) {
 		for _, step := range slices.Sorted(maps.Keys(matrixSteps)) {
 			for _, output := range slices.Sorted(maps.Keys(matrixOutputs)) {
 				for _, mode := range slices.Sorted(maps.Keys(matrixModes)) {
-					all = append(all, cell{input, step, output, mode})
+					if c := (cell{input, step, output, mode}); !c.isEndless() || output == "stdout" || output == "webhook" {
+						all = append(all, c)
+					}
 				}
 			}
 		}
@@ -230,11 +237,12 @@ func (c cell) job() string {
 // flags returns the start of the cell's command line.
 func (c cell) flags() []string {
 	args := append(slices.Clone(matrixModes[c.mode]), "job.yaml")
-	isStream := c.mode == "follow" || c.input == "topic"
-	if isStream && c.input != "pipe" {
+	if c.isEndless() {
+		args = append(args, "--dry-run")
+	} else if c.input == "topic" && c.mode != "incremental" {
 		args = append(args, "--until=now")
 	}
-	if isStream && c.step == "group" {
+	if c.mode == "follow" && c.step == "group" {
 		args = append(args, "--results=final")
 	}
 	return args
@@ -277,7 +285,7 @@ func (m *matrix) webhook(name string) ([]string, reader) {
 	writeFile(job, string(sure(os.ReadFile(job)))+fmt.Sprintf("sink: {webhook: {url: %q, key: [id, k]}}", server.URL))
 	return nil, func(o outcome) (rows []seenRow, err error) {
 		server.Close()
-		text := o.Stdout // --until now prints the alerts
+		text := o.Stdout // --dry-run prints the alerts
 		for len(bodies) > 0 {
 			text += strings.TrimSpace(<-bodies) + "\n"
 		}

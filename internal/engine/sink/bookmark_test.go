@@ -29,6 +29,7 @@ type series struct {
 	kind    string // folder, bucket or topic
 	totals  bool   // each result has all words
 	key     string
+	user    string
 	files   *pb.FileSink
 	store   store.Store
 	objects *mapBucket
@@ -104,7 +105,7 @@ func (s *series) through(step func()) Bookmarks {
 // stage runs a job over the words that are new, and returns its commit.
 func (s *series) stage(input string) (commit func(step func()) error, _ error) {
 	ctx, b, done := s.Context(), s.through(func() {}), &workpb.Header{}
-	job := &workpb.JobContext{JobId: rand.Text(), Spec: &pb.JobSpec{Incremental: true, Bookmark: s.key, Sink: &pb.Sink{Files: s.files}}}
+	job := &workpb.JobContext{JobId: rand.Text(), User: s.user, Spec: &pb.JobSpec{Incremental: true, Bookmark: s.key, Sink: &pb.Sink{Files: s.files}}}
 	if s.kind == "topic" {
 		job.Spec.Sink = &pb.Sink{Kafka: &pb.Kafka{}}
 	} else if _, err := b.SinkOf(job).(FileTarget).FinishCommits(ctx); err != nil {
@@ -262,6 +263,7 @@ func TestRefusedOutputs(t *testing.T) {
 		change func(*series)
 	}{
 		{note.BookmarkLost, "", false, func(s *series) { s.store = store.NewMemory() }},
+		{note.BookmarkForeign, "", false, func(s *series) { s.user = "eve" }},
 		{note.MarkerMissing, "k", false, func(s *series) { must(t, os.RemoveAll(s.files.Folder)) }},
 		{note.OutputHasBookmark, "k", true, func(s *series) { s.key = "" }},
 		{note.OutputHasBookmark, "", true, func(s *series) { s.key = "k" }},
@@ -279,10 +281,7 @@ func TestRefusedOutputs(t *testing.T) {
 		s.key = c.key
 		must(t, s.run("a"))
 		c.change(s)
-		err := s.run("a b")
-		if failed, is := errors.AsType[*processor.Failure](err); !is || !c.kind.Caused(failed.Detail) {
-			t.Errorf("got %v, want %s", err, c.kind.Name)
-		}
+		wantCause(t, c.kind, s.run("a b"))
 		s.files.IfExists = pb.IfExists_IF_EXISTS_APPEND
 		if err := s.run("a b"); (err == nil) != c.adopts {
 			t.Errorf("%s with --append: %v", c.kind.Name, err)
@@ -301,4 +300,35 @@ func TestKeysShareAFolder(t *testing.T) {
 		must(t, s.run(input))
 	}
 	s.want("a b x y")
+}
+
+func wantCause(t *testing.T, kind *note.Kind, err error) {
+	t.Helper()
+	if failed, is := errors.AsType[*processor.Failure](err); !is || !kind.Caused(failed.Detail) {
+		t.Errorf("got %v, want %s", err, kind.Name)
+	}
+}
+
+func TestAnInterruptedSendSaysThatTheNextRunFinishesIt(t *testing.T) {
+	s := newSeries(t, "topic")
+	commit, err := s.stage("a b")
+	must(t, err)
+	wantCause(t, note.UnfinishedSend, commit(func() {
+		if len(s.topic.words) > 0 {
+			s.topic.writer = nil
+		}
+	}))
+	must(t, s.run("a b c"))
+	s.want("a b c")
+	s.store = store.NewMemory()
+	wantCause(t, note.TopicBookmark, s.run("a b c"))
+}
+
+func TestAnOvertakenJobCommitsNothing(t *testing.T) {
+	s := newSeries(t, "folder")
+	must(t, s.run("a"))
+	commit, err := s.stage("a b")
+	must(t, cmp.Or(err, s.run("a b c")))
+	wantCause(t, note.BookmarkMovedOn, BookmarkFailure("", commit(func() {})))
+	s.want("a b c")
 }

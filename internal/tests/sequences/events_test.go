@@ -11,6 +11,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/millrace/millrace/internal/note"
 )
 
 // event is something that happens between two runs of a routine.
@@ -183,7 +185,7 @@ func (r *routine) move(program string, flags ...string) {
 }
 
 func (r *routine) loseStore() {
-	switch r.obstacles = []string{"bookmark_lost"}; {
+	switch r.obstacles = []*note.Kind{note.BookmarkLost}; {
 	case !r.isLocal():
 		r.lab.store = r.lab.t.TempDir()
 		r.lab.restartCluster()
@@ -202,7 +204,7 @@ func (r *routine) restore(name string) {
 	r.try(nil)
 	must(os.RemoveAll(path))
 	must(os.Rename(backup, path))
-	r.obstacles = []string{"bookmark_differs"}
+	r.obstacles = []*note.Kind{note.BookmarkDiffers}
 }
 
 func (r *routine) removeOutput() {
@@ -217,7 +219,7 @@ func (r *routine) removeOutput() {
 		}
 	}
 	if r.bookmark != "" {
-		r.obstacles = []string{"marker_missing"}
+		r.obstacles = []*note.Kind{note.MarkerMissing}
 	} else {
 		r.forget()
 	}
@@ -234,9 +236,9 @@ func (r *routine) hasTableRows() bool {
 func (r *routine) emptyTable() {
 	statement := pick(r.T, "TRUNCATE $", "DELETE FROM $", "CREATE TABLE twin (LIKE $ INCLUDING ALL); DROP TABLE $; ALTER TABLE twin RENAME TO $")
 	sure(r.conn.Exec(context.Background(), strings.ReplaceAll(statement, "$", r.outputName)))
-	r.obstacles = []string{"table_emptied"}
+	r.obstacles = []*note.Kind{note.TableEmptied}
 }
 
 func (r *routine) editQuery() {
-	r.query, r.obstacles = strings.Replace(r.query, anyID, anyID+" - 1", 1), []string{"query_changed"}
+	r.query, r.obstacles = strings.Replace(r.query, anyID, anyID+" - 1", 1), []*note.Kind{note.QueryChanged}
 }

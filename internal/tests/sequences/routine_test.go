@@ -15,6 +15,7 @@ import (
 	"pgregory.net/rapid"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
@@ -83,8 +84,8 @@ type routine struct {
 	outputFormat string
 	outputName   string
 	toTable      bool
-	serial       int      // the last number in a name or an ID
-	obstacles    []string // the next run must be refused with one of these kinds of notes
+	serial       int          // the last number in a name or an ID
+	obstacles    []*note.Kind // the next run must be refused with one of these kinds of notes
 }
 
 func (r *routine) isLocal() bool { return r.bucket == nil }
@@ -228,7 +229,7 @@ func (r *routine) try(flags []string) *pb.Note {
 		p = skips
 	}
 	r.take(p)
-	waiting := o.note("changed_files", "changed_in_totals")
+	waiting := o.note(note.ChangedFiles, note.ChangedInTotals)
 	if want := min(len(r.changed()), 1); o.Status != want || (waiting == nil) != (want == 0) {
 		r.Fatalf("the run has status %d and the note %q, and %d changed files are left", o.Status, waiting.GetKind(), len(r.changed()))
 	}
@@ -243,7 +244,7 @@ func (r *routine) tryInVain() *pb.Note {
 	o := r.execute(pick(r.T, nil, []string{"--append"}))
 	refusal := o.note(r.obstacles...)
 	if o.Status <= 0 || refusal == nil {
-		r.Fatalf("the run has status %d, and none of the notes %q", o.Status, r.obstacles)
+		r.Fatalf("the run has status %d, and lacks the note %s", o.Status, r.obstacles[0].Name)
 	}
 	if !maps.Equal(before, r.destination().snapshot()) {
 		r.Fatalf("the refused run has changed the output")
@@ -260,10 +261,10 @@ func (r *routine) execute(flags []string) outcome {
 }
 
 // note returns the command's note of one of some kinds, or nil.
-func (o outcome) note(kinds ...string) *pb.Note {
+func (o outcome) note(kinds ...*note.Kind) *pb.Note {
 	summary := o.summary()
 	for _, n := range slices.Concat(summary.GetJob().GetFailure().GetNotes(), summary.GetJob().GetNotes(), []*pb.Note{summary.GetRefusal()}) {
-		if slices.Contains(kinds, n.GetKind()) {
+		if slices.ContainsFunc(kinds, func(k *note.Kind) bool { return k.Name == n.GetKind() }) {
 			return n
 		}
 	}

@@ -23,7 +23,7 @@ func TestTotalsAndKeysAreCarried(t *testing.T) {
 		{"SELECT DISTINCT shop, n FROM input"},
 		{"SELECT DISTINCT * FROM input", "SELECT shop, avg(n) AS n FROM input GROUP BY ALL", "SELECT max(shop) AS shop, median(n) AS n FROM input"},
 	} {
-		w := newSerialWorld(t, map[string]string{"job.yaml": "source: {files: [in]}\nstages: [{sql: '" + strings.Join(stages, "'}, {sql: '") + "'}]"})
+		w := newSerialWorld(t, map[string]string{"in/0.csv": "", "job.yaml": "source: {files: [in]}\nstages: [{sql: '" + strings.Join(stages, "'}, {sql: '") + "'}]"})
 		whole := "read_csv('DIR/in/*', types = {n: 'DOUBLE'})"
 		for _, query := range stages {
 			whole = "(" + strings.Replace(query, "input", whole, 1) + ")"
@@ -31,7 +31,7 @@ func TestTotalsAndKeysAreCarried(t *testing.T) {
 		for i, text := range salesOfRuns {
 			w.write(fmt.Sprintf("in/%d.csv", i), text)
 			w.want(w.line("run job.yaml --incremental -o out/ --output-format csv"), 0, "")
-			got := w.duckDB("FROM read_csv('DIR/out/*.csv', types = {n: 'DOUBLE'}) ORDER BY ALL")
+			got := w.duckDB("SELECT shop, n FROM read_csv('DIR/out/*.csv', types = {n: 'DOUBLE'}) ORDER BY ALL")
 			if want := w.duckDB("FROM " + whole + " ORDER BY ALL"); got != want {
 				t.Errorf("run %d of %q: %s, want %s", i+1, stages, got, want)
 			}
@@ -39,9 +39,21 @@ func TestTotalsAndKeysAreCarried(t *testing.T) {
 	}
 }
 
+func TestTotalsAndKeysOnACluster(t *testing.T) {
+	needSQL(t)
+	c := newWorld(t, map[string]string{
+		"in/0.csv": "", "job.yaml": "source: {files: [in]}\nstages: [{sql: SELECT DISTINCT * FROM input}, {sql: SELECT sum(n) n FROM input}]",
+	}).cluster()
+	c.worker("w")
+	for i, want := range []string{"n\n11\n", "n\n18\n", "n\n20.5\n"} {
+		c.write(fmt.Sprintf("in/%d.csv", i), salesOfRuns[i])
+		c.want(c.ask(c.words("submit --wait job.yaml --incremental --key k")...), 0, want)
+	}
+}
+
 func TestTotalsArePrintedWholeAndReplaceOneFile(t *testing.T) {
 	needSQL(t)
-	w := newWorld(t, nil)
+	w := newWorld(t, map[string]string{"in/0.csv": ""})
 	const run = "run --incremental 'SELECT sum(n) n FROM input' in --key "
 	for i, want := range []string{"n\n11\n", "n\n19\n"} {
 		w.write(fmt.Sprintf("in/%d.csv", i), salesOfRuns[i])
@@ -89,27 +101,28 @@ func TestStagesThatCombineRunsAreRefused(t *testing.T) {
 		"{sql: FROM input WHERE n < year(now())}, {sql: SELECT count(*) FROM input}":                   note.CarriedClock,
 	} {
 		w := newSerialWorld(t, map[string]string{"a.csv": salesOfRuns[0], "job.yaml": "source: {files: [a.csv]}\nstages: [" + stages + "]"})
-		args := w.words("run job.yaml --incremental -o out/")
-		w.want(w.run("", append(args, w.provoke(args, kind).GetRemedies()[0].GetFlags()...)...), 0, "")
+		args := w.words("run job.yaml -o out/")
+		allInput := w.provoke(append(args, "--incremental"), kind).GetRemedies()[0]
+		w.want(w.run("", append(args, allInput.GetFlags()...)...), 0, "")
 	}
 }
 
 func TestTotalsAreNotSentAsMessages(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"a.csv": salesOfRuns[0]})
-	const run = "run --incremental --key k 'SELECT count(*) FROM input' a.csv -o "
-	w.provoke(w.words(run+"http://127.0.0.1:1/hook"), note.TotalsNeedStream)
-	w.want(w.line(run+"out/"), 0, "")
+	const run = "run --incremental --key k 'SELECT count(*) FROM input' a.csv "
+	w.provoke(w.words(run+"--webhook http://127.0.0.1:1/hook"), note.TotalsNeedStream)
+	w.want(w.line(run+"-o out/"), 0, "")
 }
 
-// The program fails on the line 2 until it is mended. It runs before the totals, or after them.
+// The program fails on the line 2 until it is mended. It runs before the totals, or after a DISTINCT.
 func TestARetryAddsToTheCurrentTotals(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
 	const program = "{command: 'sh check.sh {}', command_options: {each_line: true}}"
 	for _, stages := range []string{
 		program + ", {sql: SELECT line FROM input GROUP BY line}",
-		"{sql: SELECT line FROM input GROUP BY line}, " + program,
+		"{sql: FROM input}, " + program + ", {sql: SELECT line FROM input GROUP BY line HAVING count(*) = 1}",
 		"{sql: SELECT DISTINCT line FROM input}, " + program,
 	} {
 		w := newSerialWorld(t, map[string]string{

@@ -57,7 +57,7 @@ func (s *streamRuns) catchesUp() {
 	s.Helper()
 	var got, want []string
 	s.eventually(fmt.Sprint("the output has ", s.records), func() bool {
-		got = slices.DeleteFunc(s.parts(s.project+"/out"), func(word string) bool { return word == "n" })
+		got = slices.DeleteFunc(s.parts(strings.TrimPrefix(s.project, s.dir)+"/out"), func(word string) bool { return word == "n" })
 		return slices.Contains(got, fmt.Sprint(s.records))
 	})
 	for n := range s.records {

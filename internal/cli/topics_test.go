@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -17,6 +18,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kfake"
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	"github.com/millrace/millrace/internal/tests/testservers"
@@ -129,6 +131,16 @@ func (w *topicWorld) untilNow(line string) outcome {
 	return w.run("", w.args("run --until now "+line)...)
 }
 
+// start starts a command, and returns its standard output and error.
+func (w *topicWorld) start(args ...string) (*exec.Cmd, io.Reader, *strings.Builder) {
+	cmd, stderr := w.command(args...), &strings.Builder{}
+	cmd.Stderr = stderr
+	stdout, err := cmd.StdoutPipe()
+	w.must(nil, err)
+	w.must(nil, cmd.Start())
+	return cmd, stdout, stderr
+}
+
 func (w *topicWorld) wantNumbers(folder, want string) {
 	w.Helper()
 	w.want(w.run("", "run", "SELECT string_agg(n, ' ' ORDER BY n) AS n FROM input", folder), 0, "n\n"+want+"\n")
@@ -166,9 +178,19 @@ func topicHoles(w *topicWorld) {
 		}
 	}
 	w.awaitEnd(0, 12)
-	w.want(w.untilNow("'SELECT *, kafka_offset o FROM input' --csv-names k,n --batch-records 1"), 0, "k,n,o\na,1,0\nb,3,6\n")
-	w.want(w.untilNow("--each-line --command 'expr {} : a'"), 1, "1\n", "holes/0 at offset 6")
+	w.want(w.untilNow("'SELECT *, kafka_offset o FROM input' --format csv --batch-records 1"), 0, "column0,column1,o\na,1,0\nb,3,6\n")
+	w.want(w.untilNow("--each-line --command 'expr {} : a' --events=events"), 1, "1\n", "b,3: exited")
+	if got := w.events("events").join(placeOfLetter); got != "holes/0 6" {
+		w.Errorf("the dead letter is at %q", got)
+	}
 	w.want(w.untilNow(`--command "awk '/b/ { exit 1 } 1'" --max-bad 1 --retries 0`), 1, "a,1\n", "holes/0 at offset 6")
+}
+
+func placeOfLetter(e *pb.Event) string {
+	if letter := e.GetDeadLetter(); letter != nil {
+		return fmt.Sprint(letter.GetFile(), " ", letter.GetOffset())
+	}
+	return ""
 }
 
 func topicCompacted(w *topicWorld) {
@@ -177,9 +199,9 @@ func topicCompacted(w *topicWorld) {
 	w.send(&kgo.Record{Key: []byte("other"), Value: []byte(`{"n":51}`), Timestamp: time.Now().Add(time.Minute)})
 	for w.compact(); ; {
 		got := w.output(w.untilNow("'SELECT n, kafka_offset o FROM input' --batches 5"))
-		if !strings.HasSuffix(got, "\n50,49\n51,50\n") {
+		if !strings.HasSuffix(got, "\n50,49\n51,50") {
 			w.Fatal(got)
-		} else if got == "n,o\n50,49\n51,50\n" {
+		} else if got == "n,o\n50,49\n51,50" {
 			return
 		}
 	}
@@ -190,7 +212,7 @@ func topicRetry(w *topicWorld) {
 	w.numbers(0, 1, 4)
 	w.write("f.sh", `[ $1 != 3 -o -e fixed ] && echo "{\"n\":$1}"`)
 	first := w.untilNow("--each-line --command 'sh f.sh {n}' --command-output json -o new/")
-	w.want(first, 1, "", "retry/0 at offset 2")
+	w.want(first, 1, "", `{"n":3}: exited`)
 	w.numbers(0, 5, 5)
 	w.numbers(1, 6, 6)
 	w.deleteBefore(1)
@@ -240,7 +262,7 @@ func topicRemadeInJob(w *topicWorld) {
 	w.numbers(0, 1, 2)
 	w.fifo("gate")
 	w.write("f.sh", "cat; if mkdir once; then cat gate; fi")
-	cmd, _, stderr := w.started(w.args("run --until now --command 'sh f.sh' --command-output json --batch-records 1 --slots 1 -j 1 -o new/")...)
+	cmd, _, stderr := w.start(w.args("run --until now --command 'sh f.sh' --command-output json --batch-records 1 --slots 1 -j 1 -o new/")...)
 	gate, err := os.OpenFile(filepath.Join(w.dir, "gate"), os.O_WRONLY, 0)
 	w.must(nil, err)
 	w.create(nil)
@@ -263,7 +285,7 @@ func topicRemadeInStream(w *topicWorld) {
 		}
 	}
 	w.numbers(0, 1, 1)
-	cmd, stdout, _ := w.started(args...)
+	cmd, stdout, _ := w.start(args...)
 	wantLines(bufio.NewReader(stdout), 1)
 	w.must(nil, cmd.Process.Signal(syscall.SIGINT))
 	_ = cmd.Wait()
@@ -271,8 +293,8 @@ func topicRemadeInStream(w *topicWorld) {
 	w.numbers(0, 2, 4)
 	w.want(w.run("", args...), 1, "", "made again", "--on-gap skip")
 
-	skipping, stdout, _ := w.started(append(slices.Clip(args), "--on-gap", "skip")...)
-	failing, other, stderr := w.started(w.args("run --command cat")...)
+	skipping, stdout, _ := w.start(append(slices.Clip(args), "--on-gap", "skip")...)
+	failing, other, stderr := w.start(w.args("run --command cat")...)
 	all, first := bufio.NewReader(stdout), bufio.NewReader(other)
 	wantLines(all, 2, 3, 4)
 	wantLines(first, 2, 3, 4)

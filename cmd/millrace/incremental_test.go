@@ -259,7 +259,7 @@ func TestIncrementalLimitIsOnlyForJoinedTables(t *testing.T) {
 	for _, query := range []string{"FROM 'in/*.csv' LIMIT 1", "WITH a AS (FROM 'in/*.csv') SELECT sum(x) FROM (FROM a LIMIT 1)"} {
 		w.fails(w.run(printingNew(query)...), "records of different runs")
 	}
-	w.done(w.run(printingNew("SELECT x, (FROM 't.csv' LIMIT 1) AS y FROM input", "in")...), "x,y\n1,7\n2,7\n")
+	w.done(w.run(printingNew("SELECT x, (SELECT y FROM 't.csv' ORDER BY y LIMIT 1) AS y FROM input", "in")...), "x,y\n1,7\n2,7\n")
 }
 
 func TestIncrementalParquetKeepsItsColumns(t *testing.T) {

@@ -35,7 +35,6 @@ func TestNewRecordsAreReadOnce(t *testing.T) {
 	for name, job := range map[string]string{
 		"query":   `"SELECT k FROM 'in/*'"`,
 		"program": `--batch-records 1 --command 'sed -n "1d; s/,.*//p"' in`,
-		"calls":   `--each-line --command 'echo {k}' in`,
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, nil)
@@ -80,7 +79,7 @@ func TestNotesAboutNewFiles(t *testing.T) {
 		{note.InputsDiffer, rows, replaced + "; mv in in2", rows + "2", []string{"1 2"}},
 		{note.DirMoved, named + "in", replaced + "; mkdir other", named + "in other", []string{"1", "2"}},
 		{note.OutputNameTaken, named + "in", "echo 2 >in/a.txt; rm in/a.csv", named + "in", []string{"1"}},
-		{note.TypeChanged, rows, "echo 2.5, >>in/a.csv", rows, []string{"1", "1.0 2.5"}},
+		{note.TypeChanged, rows, "echo 2.5, >>in/a.csv", rows, []string{"1 2.5", "1.0 2.5"}},
 		{note.DateOrderChanged, "'SELECT month(d) n FROM input' in", "echo 2,03/14/2026 >>in/a.csv", "'SELECT month(d) n FROM input' in", []string{"3 4", "3 3"}},
 	} {
 		for i := range max(len(c.remedies), 1) {

@@ -84,8 +84,8 @@ func TestRespellLeavesDataAlone(t *testing.T) {
 func TestEveryJobFlagSetsAField(t *testing.T) {
 	taken := map[string]string{}
 	for _, known := range Fields() {
-		if known.Flag == "mapper" || known.Flag == "reducer" {
-			continue // they create whole stages
+		if known.Flag == "mapper" || known.Flag == "reducer" || known.Flag == "until" {
+			continue // they create whole stages, or remove a stream's options
 		}
 		fieldAt(known.Path) // panics for a wrong path
 		if other := taken[known.Path]; other != "" && known.Path != ifExistsPath {

@@ -16,12 +16,17 @@ import (
 )
 
 // changedJob parses a job file that has some changes.
-func changedJob(t *testing.T, processor string, toTable bool, changes []*pb.JobChange) *pb.JobSpec {
+func changedJob(t *testing.T, processor, field string, changes []*pb.JobChange) *pb.JobSpec {
 	type object = map[string]any
 	stage := object{processor: "FROM input"}
 	job := object{"source": object{"files": []string{"a"}}, "stages": []any{stage}, "sink": object{"files": object{"folder": "out"}}}
-	if toTable {
+	switch {
+	case strings.HasPrefix(field, "sink.postgres"):
 		job["sink"] = object{"postgres": object{"url": "postgres://h/d?table=t"}}
+	case field == "incremental", field == "if_changed":
+		job["incremental"] = true
+	case field == "source.on_gap":
+		job["follow"] = object{}
 	}
 	for _, c := range changes {
 		at, path := job, strings.Split(c.GetField(), ".")
@@ -39,6 +44,9 @@ func changedJob(t *testing.T, processor string, toTable bool, changes []*pb.JobC
 		if json.Unmarshal([]byte(c.GetValue()), &value) != nil {
 			value = c.GetValue()
 		}
+		if word, isList := strings.CutPrefix(c.GetValue(), "["); isList && value == c.GetValue() {
+			value = []string{strings.TrimSuffix(word, "]")}
+		}
 		at[path[len(path)-1]] = value
 	}
 	text, err := json.Marshal(job)
@@ -51,7 +59,7 @@ func changedJob(t *testing.T, processor string, toTable bool, changes []*pb.JobC
 
 func TestARemedyMakesTheSameJobAsFlagsAndAsFields(t *testing.T) {
 	for _, k := range note.Kinds {
-		n := k.New("column", "v", "other", "INT", "other_name", "INT", "unit", "date", "format", "%d/%m/%Y", "types", "v INT")
+		n := k.New("column", "v", "other", "INT", "other_name", "INT", "unit", "date", "format", "%d/%m/%Y", "types", "v INT", "sink", "files")
 		for _, r := range n.GetRemedies() {
 			if len(r.GetChanges()) == 0 {
 				continue
@@ -66,8 +74,8 @@ func TestARemedyMakesTheSameJobAsFlagsAndAsFields(t *testing.T) {
 			if strings.Contains(r.Changes[0].GetField(), "command_options") {
 				processor = "command"
 			}
-			toTable := strings.HasPrefix(r.Changes[0].GetField(), "sink.postgres")
-			f, got := Add(&cobra.Command{}), changedJob(t, processor, toTable, nil)
+			field := r.Changes[0].GetField()
+			f, got := Add(&cobra.Command{}), changedJob(t, processor, field, nil)
 			if err := f.cmd.ParseFlags(r.GetFlags()); err != nil {
 				t.Fatalf("%s: %v", k.Name, err)
 			}
@@ -75,7 +83,7 @@ func TestARemedyMakesTheSameJobAsFlagsAndAsFields(t *testing.T) {
 			if err := f.resolveOutput(&Job{Spec: got}); err != nil {
 				t.Fatalf("%s: %v", k.Name, err)
 			}
-			if want := changedJob(t, processor, toTable, r.GetChanges()); !proto.Equal(got, want) {
+			if want := changedJob(t, processor, field, r.GetChanges()); !proto.Equal(got, want) {
 				t.Errorf("%s: the flags make %v, and the changes %v", k.Name, got, want)
 			}
 		}

@@ -111,6 +111,7 @@ func (p *planner) planNothing(ctx context.Context) (err error) {
 		err = p.commitNow(ctx)
 	}
 	d.Committed = true
+	p.plan.Notes = slices.DeleteFunc(p.plan.Notes, note.SkippedHidden.Is) // an idle run says one line
 	encode := &workpb.Step{Processor: &workpb.Step_Encode{Encode: &workpb.EncodeStep{Format: pb.Format_FORMAT_LINES}}}
 	p.plan.Fragments, p.plan.Format, p.plan.ResultFormat, p.heldBack = nil, pb.Format_FORMAT_LINES, pb.Format_FORMAT_LINES, nil
 	p.plan.Stages = []*workpb.StagePlan{{

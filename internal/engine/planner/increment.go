@@ -236,8 +236,12 @@ func isFinished(f *workpb.Fragment) bool {
 }
 
 // withoutUnfinishedArchives leaves out the files that are being compressed: they have just changed, and their
-// originals still exist. Once the original is gone, such a file is a renamed one.
+// originals still exist. Once the original is gone, such a file is a renamed one. An output that is named after its
+// input is replaced when that changes, so it need not wait.
 func (p *planner) withoutUnfinishedArchives(files []*workpb.Fragment) []*workpb.Fragment {
+	if p.outputName() != "" {
+		return files
+	}
 	archives, waits := map[string]*workpb.Fragment{}, map[*workpb.Fragment]bool{}
 	for _, f := range files {
 		if _, original := jobspec.CompressionOf(f.GetPath()); original != f.GetPath() && !isFinished(f) {

@@ -126,3 +126,32 @@ func TestNotesAboutOddFiles(t *testing.T) {
 		w.provoke(args, note.MisnamedFiles)
 	}
 }
+
+func TestAVanishedInputFolderIsAnError(t *testing.T) {
+	w := newWorld(t, map[string]string{"in/a.csv": "n\n1\n"})
+	const command = "run --incremental --command cat in/ -o out/"
+	w.want(w.line(command), 0, "")
+	if err := os.RemoveAll(filepath.Join(w.dir, "in")); err != nil {
+		t.Fatal(err)
+	}
+	w.want(w.line(command), 1, "", "is gone")
+}
+
+// Each step is a change, the input of the next run, and the lines that it prints.
+func TestOnlyRealRenamesAreRenames(t *testing.T) {
+	t.Parallel()
+	for name, steps := range map[string][][3]string{
+		"compressed in place": {{"echo 1 >in/a", "in", "1\n"}, {"gzip in/a; : >in/a", "in", ""}, {"old in/a.gz", "in", ""}},
+		"only unlisted":       {{"echo 1 >in/a", "in/a", "1\n"}, {"seq 2 >in/b", "in/b", "1\n2\n"}, {"mv in/a in/c", "in", ""}},
+		"moved earlier":       {{"echo 1 >in/a", "in", "1\n"}, {"mv in off; mkdir in", "in", ""}, {":", "off", ""}},
+		"another partition":   {{"mkdir in/d=1; echo 1 >in/d=1/a", "in", "1\n"}, {"mv in/d=1 in/d=2", "in", "1\n"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t, nil)
+			for _, step := range steps {
+				w.change(step[0])
+				w.want(w.line("run --incremental --key k --format lines --command cat "+step[1]), 0, step[2])
+			}
+		})
+	}
+}

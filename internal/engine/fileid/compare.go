@@ -33,6 +33,8 @@ type Listing struct {
 	Each func(n int, f func(int) error) error
 	// NoRenames makes a renamed file a new one. Whole inputs may still move.
 	NoRenames bool
+	// RulesOutRename reports whether a known file can't have got a listed file's path. It may be nil.
+	RulesOutRename func(from, to string) bool
 	// AcceptsInputs prevents a LostInput error.
 	AcceptsInputs bool
 }
@@ -163,7 +165,10 @@ func (m *matcher) matchContents(known []*bookmarkpb.KnownFile, doubtful []int) e
 			continue
 		}
 		f := m.Files[c.file]
-		if k := c.closest(f.Path, m.isMatched); k != nil {
+		fits := func(k *bookmarkpb.KnownFile) bool {
+			return k.GetPath() == f.Path || m.RulesOutRename == nil || !m.RulesOutRename(k.GetPath(), f.Path)
+		}
+		if k := c.closest(f.Path, m.isMatched, fits); k != nil {
 			lacksMiddle := MiddleBytes(c.read.GetBytes()) > 0 && c.read.GetMiddle() == 0
 			mayBeEdited := c.kind == Unchanged && !c.unpacked && k.GetVersion() != f.Version
 			m.assign(c.file, Match{Kind: c.kind, Known: k, Renamed: k.GetPath() != f.Path, Unpacked: c.unpacked, Sampled: lacksMiddle && mayBeEdited})

@@ -104,7 +104,7 @@ func TestCompare(t *testing.T) {
 		"a subfolder":             {"/p | /p/a:x /p/i/a:y", "/p/i | /p/i/a:z", "changed"},
 		"another input":           {"/a | /a/1:x", "/b | /b/1:y", "lost /a"},
 		"one more input":          {"/a | /a/1:x", "/a /b | /a/1:x /b/1:x", "unchanged new"},
-		"a moved spool":           {"i=/v/i | /v/i/a:x", "i=/w/i | /w/i/a:y /w/i/b:z", "changed new"},
+		"another project":         {"i=/v/i | /v/i/a:x", "i=/w/i | /w/i/a:y /w/i/b:z", "lost /v/i"},
 		"moved, and the parent":   {".=/v/i | /v/i/a:x /v/i/b:y", ".=/w | /w/i/a:x /w/i/b:z", "unchanged changed"},
 		"moved, with equal files": {"/v/a /v/b | /v/a/1:x /v/b/1:x /v/b/2:y", "/w/b /w/a | /w/a/1:x /w/b/1:x /w/b/2:z", "unchanged unchanged changed"},
 		"moved beside another":    {"/v/a /v/b | /v/a/1:x /v/b/1:y", "/w/a /w/b | /w/a/1:x /w/b/1:z", "unchanged changed"},
@@ -158,6 +158,7 @@ func TestCompareAgreesWithModel(t *testing.T) {
 				}
 			}
 			l, opened := listingOf(texts, "in="+folder)
+			l.AcceptsInputs = true // all known files may be gone after a move
 			c, err := Compare(known, l)
 			if err != nil {
 				t.Fatal(err)

@@ -18,14 +18,14 @@ type twins struct {
 // comparedTwins bounds the work for each of many equal files.
 const comparedTwins = 64
 
-// closest returns the unmatched file whose path ends most like another; nil if all are matched.
-func (t *twins) closest(path string, isMatched func(*bookmarkpb.KnownFile) bool) (best *bookmarkpb.KnownFile) {
+// closest returns the unmatched file whose path ends most like another; nil if none fits.
+func (t *twins) closest(path string, isMatched, fits func(*bookmarkpb.KnownFile) bool) (best *bookmarkpb.KnownFile) {
 	for len(t.files) > 0 && isMatched(t.files[0]) {
 		t.files = t.files[1:]
 	}
 	most := -1
 	for _, k := range t.files[:min(len(t.files), comparedTwins)] {
-		if shared := moveOf(k.GetPath(), path).shared; shared > most && !isMatched(k) {
+		if shared := moveOf(k.GetPath(), path).shared; shared > most && !isMatched(k) && fits(k) {
 			best, most = k, shared
 		}
 	}

@@ -11,8 +11,9 @@ import (
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 )
 
-// An input is lost if no present input lies in it or above it. Its files then show where it has moved, and so does
-// a new input with the same spelling. Known paths follow the move, so each file keeps its path below its input.
+// An input is lost if no present input lies in it or above it. Its files then show where it has moved. A folder's
+// spelling shows that only if the user agrees, because another project may have a folder of the same name.
+// Known paths follow the move, so each file keeps its path below its input.
 
 // LostInput is the error for an input of the last run whose place among the present inputs is unknown.
 type LostInput struct{ Folder string }
@@ -183,12 +184,19 @@ func gatherEvidence(lost map[string]*lostInput, known *bookmarkpb.KnownFiles, l 
 		bySpelling[in.GetSpelling()] = in.GetPath()
 	}
 	for path, in := range lost {
-		if now, found := bySpelling[in.GetSpelling()]; found {
+		if now, found := bySpelling[in.GetSpelling()]; found && (l.AcceptsInputs || in.GetOfFiles()) {
 			in.consider(path, now)
 		}
 	}
-	l.NoRenames = false
-	c, err := match(known.GetFiles(), l, true)
+	files := slices.Clone(known.GetFiles())
+	for i, k := range files {
+		if _, isLost := Deepest(lost, k.GetPath()); isLost && k.GetGone() { // its input may have moved before the last run
+			files[i] = proto.CloneOf(k)
+			files[i].Gone = false
+		}
+	}
+	l.NoRenames, l.RulesOutRename = false, nil
+	c, err := match(files, l, true)
 	if err != nil {
 		return err
 	}

@@ -5,15 +5,18 @@ import (
 	"context"
 	"errors"
 	"io"
+	"io/fs"
 	"math/rand/v2"
 	"slices"
 	"strconv"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 	"github.com/millrace/millrace/internal/engine/fileid"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
@@ -81,7 +84,7 @@ func (p *planner) selectFiles(ctx context.Context) error {
 	if err := s.makeEntries(); err != nil {
 		return err
 	}
-	next, differs := s.nextKnown(compared.Missing)
+	next, differs := s.nextKnown(ctx, compared.Missing)
 	if err := s.nameOutputs(next, compared.Moved); err != nil {
 		return err
 	}
@@ -108,6 +111,7 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 	}
 	s.listing = n.listing.Identify(ctx, files)
 	s.listing.NoRenames, s.listing.AcceptsInputs = s.outputName() != "", s.ifChanged(pb.IfChanged_IF_CHANGED_KEEP)
+	s.listing.RulesOutRename = s.renameRule(ctx)
 	compared, err := fileid.Compare(s.known, s.listing)
 	if lost, ok := errors.AsType[*fileid.LostInput](err); ok {
 		return nil, refusal(note.InputsDiffer.New("folder", lost.Folder))
@@ -118,6 +122,28 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 		s.files = append(s.files, &candidate{File: f, Match: compared.Matches[i], index: i, fragment: files[i], end: f.Size})
 	}
 	return compared, nil
+}
+
+// renameRule returns the test for renames that only seem so: the known file still has its name and is merely not
+// listed, or the folders give the two files' records different values.
+func (s *selector) renameRule(ctx context.Context) func(from, to string) bool {
+	listed := make(map[string]bool, len(s.listing.Files))
+	for _, f := range s.listing.Files {
+		listed[f.Path] = true
+	}
+	partitions := func(path string) []string {
+		return slices.DeleteFunc(strings.Split(location.Dir(path), "/"), func(name string) bool { return !strings.Contains(name, "=") })
+	}
+	return func(from, to string) bool {
+		a, b := partitions(from), partitions(to)
+		otherValues := len(a) == len(b) && !slices.Equal(a, b)
+		return otherValues || !listed[from] && s.hasContent(ctx, from)
+	}
+}
+
+func (s *selector) hasContent(ctx context.Context, path string) bool {
+	f, err := source.Current(ctx, &workpb.Fragment{Path: path, Name: path}, s.deps.Roots)
+	return err == nil && f.GetSizeBytes() > 0
 }
 
 func (p *planner) outputName() string { return p.realSpec().GetSink().GetFiles().GetName() }
@@ -275,7 +301,7 @@ func (s *selector) fingerprint(c *candidate, withMiddle bool) error {
 }
 
 // nextKnown returns the known files after this job. A missing file stays known: its disk may be mounted again.
-func (s *selector) nextKnown(missing []*bookmarkpb.KnownFile) (next *bookmarkpb.KnownFiles, differs bool) {
+func (s *selector) nextKnown(ctx context.Context, missing []*bookmarkpb.KnownFile) (next *bookmarkpb.KnownFiles, differs bool) {
 	next = &bookmarkpb.KnownFiles{Inputs: s.listing.Inputs}
 	differs = !proto.Equal(next, &bookmarkpb.KnownFiles{Inputs: s.known.GetInputs()})
 	if differs && len(s.files) == 0 { // the job may have run in a wrong directory
@@ -287,8 +313,9 @@ func (s *selector) nextKnown(missing []*bookmarkpb.KnownFile) (next *bookmarkpb.
 		}
 	}
 	for _, k := range missing {
-		next.Files, differs = append(next.Files, k), differs || !k.GetGone()
-		k.Gone = true
+		isGone := k.GetGone() || location.IsURL(k.GetPath()) || !s.hasContent(ctx, k.GetPath()) // a request for each object is too slow
+		next.Files, differs = append(next.Files, k), differs || isGone != k.GetGone()
+		k.Gone = isGone
 	}
 	return next, differs
 }
@@ -303,7 +330,24 @@ func (s *selector) keepSelection() error {
 		s.bookmark.Keep(filesPart, n.selection)
 		return nil
 	case len(n.listing.files) == 0:
-		return s.nothingNew("in an input that has no files yet")
+		return s.withoutFiles()
 	}
 	return s.nothingNew("in " + plural(int64(len(n.listing.files)), "file"))
+}
+
+// withoutFiles ends a job whose input is empty. A folder that earlier runs have read and that is gone is an error,
+// because a lost mount would otherwise look like success.
+func (s *selector) withoutFiles() error {
+	where := "the input"
+	for _, in := range s.increment.listing.Folders {
+		where = in.GetPath()
+		liesThere := func(k *bookmarkpb.KnownFile) bool { return strings.HasPrefix(k.GetPath(), where+"/") }
+		if location.IsURL(where) || !slices.ContainsFunc(s.known.GetFiles(), liesThere) {
+			continue
+		}
+		if _, err := s.deps.Roots.Stat(where); errors.Is(err, fs.ErrNotExist) {
+			return processor.InputGone("the input folder %s is gone: mount or create it", where)
+		}
+	}
+	return s.nothingNew("in " + where + ", which has no matching files yet")
 }

@@ -13,7 +13,7 @@ func commit(t *testing.T, table *Table, values ...string) error {
 	list, err := stage(t, table, values...)
 	check(t, err)
 	if list, err = table.List(t.Context(), list.GetFiles()); err == nil {
-		check(t, table.Place(t.Context(), list))
+		err = table.Place(t.Context(), list)
 	}
 	return err
 }

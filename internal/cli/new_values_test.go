@@ -113,3 +113,15 @@ func TestRecordsAreKnownByTheValuesThatTheProgramGets(t *testing.T) {
 	w.follow(args, refusal, 1, followed{})
 	w.wantRunsOf("7 8")
 }
+
+func TestTotalsFollowValues(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, valueFiles)
+	w.write("j.yaml", "source: {files: [u.txt]}\nstages: [{command: 'sh ./v.sh {}', command_options: {each_line: true}}, {sql: 'SELECT count(*) n FROM input'}]")
+	for _, step := range []struct{ text, broken, want string }{{"a\nb\n", "", "2 n"}, {"a\nb\nc\nd\n", "c", "3 n"}, {"a\nb\nc\nd\n", "", "4 n"}} {
+		w.write("u.txt", step.text)
+		w.write("broken", step.broken)
+		w.want(w.line("run --incremental j.yaml -o out/"), len(step.broken), "")
+		w.wantRunsOf(step.want)
+	}
+}

@@ -235,15 +235,11 @@ func isFinished(f *workpb.Fragment) bool {
 	return source.IsObject(f) || time.Since(time.Unix(0, f.GetModifiedUnixNanos())).Abs() >= settleTime
 }
 
-// mayBeOriginal is false for the new file that a rotation leaves under the original's name.
-func mayBeOriginal(f, archive *workpb.Fragment) bool {
-	return f.GetSizeBytes() > 0 && f.GetModifiedUnixNanos() <= archive.GetModifiedUnixNanos()
-}
-
 // withoutUnfinishedArchives leaves out the files that are being compressed: they have just changed, and their
 // originals still exist. Once the original is gone, such a file is a renamed one. An output that is named after its
 // input is replaced when that changes, so it need not wait.
-func (p *planner) withoutUnfinishedArchives(files []*workpb.Fragment) []*workpb.Fragment {
+func (p *planner) withoutUnfinishedArchives(ctx context.Context, l *growingListing) []*workpb.Fragment {
+	files := slices.Clone(l.files)
 	if p.outputName() != "" {
 		return files
 	}
@@ -254,7 +250,7 @@ func (p *planner) withoutUnfinishedArchives(files []*workpb.Fragment) []*workpb.
 		}
 	}
 	for _, f := range files {
-		if archive := archives[f.GetPath()]; archive != nil && mayBeOriginal(f, archive) {
+		if archive := archives[f.GetPath()]; archive != nil && l.MayBeOriginal(ctx, f, archive) {
 			if waits[archive] = true; len(waits) == 1 {
 				p.addNote(note.WaitingInput.New("what", archive.GetName()))
 			}

@@ -164,7 +164,7 @@ func unitedType(earlier, later string) string {
 
 // reportColumns passes the undeclared columns on to the next job, and notes those whose type has changed.
 func (p *planner) reportColumns() error {
-	if p.increment == nil || p.bookmark.Repeats() {
+	if p.increment == nil || p.bookmark.Repeats() || p.knowsByValue() {
 		return nil
 	}
 	var guessed []*workpb.Column

@@ -105,7 +105,7 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 	if err := s.bookmark.Read(ctx, filesPart, s.known); err != nil {
 		return nil, err
 	}
-	files := s.withoutUnfinishedArchives(slices.Clone(n.listing.files))
+	files := s.withoutUnfinishedArchives(ctx, n.listing)
 	if !s.hasResultPerFile() { // an empty file has no record yet
 		files = slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
 	}

@@ -57,7 +57,8 @@ func (p *planner) readInput(ctx context.Context) error {
 
 // readValues makes the new values the plan's source.
 func (p *planner) readValues(ctx context.Context) (err error) {
-	p.increment = nil // no file and no column type is remembered
+	defer func(n *increment) { p.increment = n }(p.increment) // later stages may carry totals
+	p.increment = nil                                         // no file and no column type is remembered
 	own := &bookmarkpb.NewValues{}
 	if p.bookmark.Repeats() {
 		err = p.bookmark.Kept(ctx, bookmark.Values, own)
@@ -120,7 +121,7 @@ func (p *planner) readValueSource(ctx context.Context) (*source.Inputs, error) {
 	if err != nil {
 		return nil, err
 	}
-	p.plan.Fragments = slices.DeleteFunc(p.withoutUnfinishedArchives(listing.files), func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
+	p.plan.Fragments = slices.DeleteFunc(p.withoutUnfinishedArchives(ctx, listing), func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
 	if len(p.plan.Fragments) == 0 {
 		return nil, p.nothingNew("in an input that has no values yet")
 	}

@@ -1,6 +1,7 @@
 package source
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -15,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/fileid"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -103,6 +105,21 @@ func (in *Inputs) Identify(ctx context.Context, fragments []*workpb.Fragment) fi
 		return &unpacked{ctx: ctx, fragment: f, options: o}
 	}
 	return l
+}
+
+// MayBeOriginal reports whether a file begins like the content of an archive, as far as that can be read yet.
+func (in *Inputs) MayBeOriginal(ctx context.Context, f, archive *workpb.Fragment) bool {
+	const comparedBytes = 32 << 10
+	start := func(content fileid.Content) []byte {
+		defer content.Close()
+		text := make([]byte, comparedBytes)
+		n, _ := content.ReadAt(text, 0) // the batch that reads the file reports its errors
+		return text[:n]
+	}
+	archive = proto.CloneOf(archive)
+	archive.Compression, _ = jobspec.CompressionOf(archive.GetPath())
+	file, err := openChecked(ctx, MayGrow(f), in.options)
+	return err != nil || bytes.HasPrefix(start(file), start(&unpacked{ctx: ctx, fragment: archive, options: in.options}))
 }
 
 // CheckBeginning fails unless a fragment's file still begins with the known bytes.

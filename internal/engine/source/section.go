@@ -26,7 +26,7 @@ import (
 // MayGrow returns a copy of a listed file that stays readable while the file grows.
 func MayGrow(f *workpb.Fragment) *workpb.Fragment {
 	f = proto.CloneOf(f)
-	f.Section = &workpb.Section{}
+	f.SizeBytes, f.Section = storedEnd(f), &workpb.Section{}
 	return f
 }
 

@@ -3,6 +3,7 @@ package cli
 import (
 	"errors"
 	"fmt"
+	"net/http/httptest"
 	"strings"
 	"testing"
 
@@ -109,10 +110,15 @@ func TestStagesThatCombineRunsAreRefused(t *testing.T) {
 
 func TestTotalsAreNotSentAsMessages(t *testing.T) {
 	needSQL(t)
-	w := newWorld(t, map[string]string{"a.csv": salesOfRuns[0]})
-	const run = "run --incremental --key k 'SELECT count(*) FROM input' a.csv "
-	w.provoke(w.words(run+"--webhook http://127.0.0.1:1/hook"), note.TotalsNeedStream)
-	w.want(w.line(run+"-o out/"), 0, "")
+	hook := httptest.NewServer(nil)
+	defer hook.Close()
+	w := newWorld(t, map[string]string{
+		"a.csv":    salesOfRuns[0],
+		"job.yaml": "source: {files: [a.csv]}\nstages: [{sql: SELECT count(*) FROM input}]\nsink: {webhook: {url: '" + hook.URL + "'}}",
+	})
+	const run = "run job.yaml --incremental --key k"
+	w.provoke(w.words(run), note.TotalsNeedStream)
+	w.want(w.line("run 'SELECT count(*) FROM input' a.csv --incremental --key k -o out/"), 0, "")
 }
 
 // The program fails on the line 2 until it is mended. It runs before the totals, or after a DISTINCT.

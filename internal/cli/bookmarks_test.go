@@ -2,6 +2,7 @@ package cli
 
 import (
 	"path/filepath"
+	"strings"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -44,6 +45,27 @@ func TestAnUnfinishedJobIsDroppedOnceItsInputIsCorrected(t *testing.T) {
 	w.want(w.run("", "run", "--command", "cat", "out"), 0, "a\naa\n")
 }
 
+func TestRetryOfRecordsWhoseFileWasRotated(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"in/a.log": "1\nx\n"})
+	const run = "run --incremental 'SELECT line::int n FROM input' in -o out/ --max-bad 5"
+	w.want(w.line(run), 1, "")
+	w.change("mv in/a.log a.log")
+	got := w.line("retry")
+	w.want(got, 1, "", "put it back under its name")
+	if strings.Contains(got.stderr, "--if-changed") || strings.Contains(got.stderr, "job again") {
+		t.Errorf("the advice leads nowhere:\n%s", got.stderr)
+	}
+	_, export, _ := strings.Cut(got.stderr, "from: millrace ")
+	export, _, _ = strings.Cut(export, "\n")
+	w.want(w.line(export), 0, "x\n")
+	w.change("mv a.log in/a.log")
+	w.want(w.line("retry"), 1, "", "1 record was retried")
+	w.write("in/corrected.log", "2\n")
+	w.want(w.line(run), 0, "")
+	w.want(w.line("run 'FROM input ORDER BY n' out"), 0, "n\n1\n2\n")
+}
+
 func TestIncrementalRunsIntoOneFile(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"in/1.csv": "n\n1\n", "out/old.txt": "old\n"})
@@ -54,6 +76,7 @@ func TestIncrementalRunsIntoOneFile(t *testing.T) {
 		w.want(w.run("", args(file)...), 0, "")
 	}
 	w.write("in/2.csv", "n\n2\n")
+	w.want(w.line("run --incremental 'FROM input' in --key all.csv"), 1, "", "name that file with -o")
 	for _, file := range []string{"all.csv", "all.tsv.gz"} {
 		w.want(w.run("", args(file)...), 0, "")
 		w.want(w.run("", args(file)...), 0, "", "nothing new")

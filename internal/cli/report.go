@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
 	recordpb "github.com/millrace/millrace/internal/recordv1"
 	"github.com/millrace/millrace/internal/runner"
@@ -441,7 +442,21 @@ func (r *reporter) failureHints(job *pb.Job) []*pb.Note {
 	if missing := advice.ForHosts(f); r.options.onHosts && missing != nil {
 		hints = []*pb.Note{missing}
 	}
+	if lacksDoneInput(job) {
+		export := "millrace dead export " + job.GetId()
+		if r.options.store != "" {
+			export += " --store " + shellQuoted(location.Redacted(r.options.store))
+		}
+		hints = append(hints, note.ClientHint.New("message", "the file counts as done: put it back under its name as it was, and retry; "+
+			"or put the corrected records into a new input file, from: "+export))
+	}
 	return hints
+}
+
+// lacksDoneInput reports whether the retry of an incremental job's bad records has found their file changed or gone.
+// A new run would not read these records.
+func lacksDoneInput(job *pb.Job) bool {
+	return job.GetBookmark() != nil && job.GetHasEarlierResult() && note.InputChanged.Caused(job.GetFailure())
 }
 
 // retryHints says how a local run continues. A job that has failed before its first batch is simply started again.
@@ -452,7 +467,7 @@ func (r *reporter) retryHints() (hints []*pb.Note) {
 	if id == "" || !job.GetRetriable() || isAccepted || failedAtOnce {
 		return nil
 	}
-	if note.InputChanged.Caused(job.GetFailure()) {
+	if note.InputChanged.Caused(job.GetFailure()) && !r.spec.GetIncremental() {
 		hints = append(hints, note.EditedInput.New())
 	}
 	for _, hint := range retryHintsIn(job, r.options.store) {
@@ -479,7 +494,12 @@ func (r *reporter) printHints(hints []*pb.Note) {
 func (r *reporter) printProblems() {
 	job, stderr := r.summary.GetJob(), r.app.stderr
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
-		reword := func(message string) string { return r.options.query.WithPlace(jobflags.WithFlagNames(message)) }
+		reword := func(message string) string {
+			if lacksDoneInput(job) { // failureHints has other advice
+				message, _, _ = strings.Cut(message, ": run the job again")
+			}
+			return r.options.query.WithPlace(jobflags.WithFlagNames(message))
+		}
 		view.WriteFailure(stderr, view.Subject(job), r.live.withoutShown(job.GetFailure()), reword)
 		r.printHints(r.failureHints(job))
 	}

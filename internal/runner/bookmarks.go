@@ -88,9 +88,9 @@ func (r *run) confirmsResult() bool {
 	return isIncremental && r.readsResult() && !r.isDry
 }
 
-// continueFile waits for an incremental job's plan, and prepares the output file for its result.
-func (r *run) continueFile(calls context.Context, id string) error {
-	if !r.confirmsResult() || !r.Output.CanReset() {
+// continueOutput waits for an incremental job's plan, and prepares the output for its result.
+func (r *run) continueOutput(calls context.Context, id string) error {
+	if !r.confirmsResult() {
 		return nil
 	}
 	for job, err := range r.client.Watch(calls, id) {
@@ -99,7 +99,7 @@ func (r *run) continueFile(calls context.Context, id string) error {
 		}
 		if job.GetBookmark() != nil && job.GetState() != pb.JobState_JOB_STATE_PLANNING {
 			if err = r.Output.Continue(job.GetBookmark()); err != nil {
-				r.cancel(calls, "its output file can't take the result")
+				r.cancel(calls, "its output can't take the result")
 			}
 			return err
 		}

@@ -32,7 +32,7 @@ func (r *run) follow(ctx, calls context.Context) error {
 	watched := make(chan error, 1)
 	go func() { watched <- r.watch(watching, id) }()
 
-	if err := r.continueFile(calls, id); err != nil {
+	if err := r.continueOutput(calls, id); err != nil {
 		stopWatching(err)
 		<-watched
 		return err

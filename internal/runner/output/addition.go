@@ -50,10 +50,15 @@ type addition struct {
 	header []byte // the result's CSV header so far; nil once it is complete, or if there is none
 }
 
-// Continue prepares the output file for the result of an incremental job, which is planned. The result follows the
-// rows of earlier runs, or replaces their totals. Continue does nothing for a Writer from New.
+// Continue prepares the output for the result of an incremental job, which is planned. The result follows the
+// rows of earlier runs, or replaces their totals. A Writer from New refuses a result that belongs in a file.
 func (w *Writer) Continue(b *pb.JobBookmark) error {
 	if w.file == nil {
+		if len(b.GetReceipt()) > 0 && !b.GetStartsOver() {
+			return &api.Error{Code: api.Conflict, Message: "earlier runs with this --key wrote to a file, which would miss " +
+				"the new input: name that file with -o, or choose another --key"}
+		}
+		w.showsAll = true
 		return nil
 	}
 	a := &addition{draft: w.file.draft, path: w.file.path, startsOver: b.GetStartsOver()}

@@ -5,10 +5,27 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
+
+func TestATerminalShowsAllNewRows(t *testing.T) {
+	const rows = terminalRows + 1
+	schema := arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.Null}}, nil)
+	batch := array.NewRecordBatch(schema, []arrow.Array{array.NewNull(rows)}, rows)
+	var got strings.Builder
+	w := New(&got, &Terminal{Width: 80})
+	records := w.Records()
+	err := cmp.Or(w.Continue(&pb.JobBookmark{}), records.Write(func(yield func(arrow.RecordBatch, error) bool) { yield(batch, nil) }), records.Close())
+	if err != nil || strings.Count(got.String(), "NULL") != rows {
+		t.Errorf("got %s, %v", &got, err)
+	}
+}
 
 func TestOnlyConfirmedRowsStayInAFile(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "all.txt")

@@ -40,6 +40,7 @@ type Writer struct {
 	parquet  *pb.ParquetOptions // from Prepare; nil for the defaults
 	notes    []*pb.Note         // about columns that the format changes
 	filter   bool               // Write replaces control characters with question marks
+	showsAll bool               // a table is not cut to fit the terminal, because no later run prints its rows
 	before   func()             // called once, before the next write; may be nil
 	preview  *Preview           // may be nil
 	err      error

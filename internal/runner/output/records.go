@@ -15,7 +15,7 @@ import (
 )
 
 // terminalRows is the maximum number of table rows on a terminal. A longer table shows only its first and
-// last rows. In a pipe or a file, a table shows all rows.
+// last rows. In a pipe or a file, and for an incremental job, a table shows all rows.
 const terminalRows = 40
 
 // RecordWriter combines several sequences of Arrow records into one table, file or stream.
@@ -105,7 +105,7 @@ func (w *RecordWriter) start(schema *arrow.Schema) (err error) {
 	w.to.preview.startRecords(schema)
 	if w.format == Table {
 		options := format.TableOptions{MaxRows: math.MaxInt}
-		if terminal := w.to.terminal; terminal != nil {
+		if terminal := w.to.terminal; terminal != nil && !w.to.showsAll {
 			options = format.TableOptions{Width: terminal.Width, MaxRows: terminalRows}
 		}
 		w.encoder = format.NewTable(w.to, schema, options)

@@ -43,7 +43,7 @@ func TestCheckRefusesWrongValues(t *testing.T) {
 	for _, fields := range []string{
 		"limits {max_bad {}}", "limits {max_bad {percent: nan}}", "limits {max_bad {percent: 101}}",
 		"limits {rate {calls: 1}}", "limits {rate {per {seconds: 1}}}",
-		"follow {results: 9}",
+		"sink {format: 99}",
 	} {
 		if faults := Check(specOfText(t, `source {files: "a"} stages {command: "cat"} `+fields)); len(faults) != 1 {
 			t.Errorf("%s: got %v, want one fault", fields, faults)

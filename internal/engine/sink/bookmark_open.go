@@ -37,7 +37,7 @@ func (b Bookmarks) Open(ctx context.Context, job *workpb.JobContext) (*bookmark.
 	spec, isRetry := job.GetSpec(), job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED
 	o := &opening{Bookmarks: b, job: job, draft: &workpb.BookmarkDraft{
 		Owner: job.GetUser(), Name: spec.GetBookmark(), Output: jobspec.Destination(spec.GetSink()), JobId: job.GetJobId(),
-		StartsOver: jobspec.StartsOver(spec) && !isRetry,
+		Groups: job.GetGroups(), StartsOver: jobspec.StartsOver(spec) && !isRetry,
 	}}
 	o.output, _ = b.SinkOf(outputJob(job, job.GetJobId(), 0)).(Marked)
 	for _, step := range []func(context.Context) error{o.readMarkers, o.find, o.settle, o.check} {

@@ -68,7 +68,11 @@ func (l *leader) describeEarlier(view *pb.Job, sj *state.Job) {
 	}
 	view.EarlierJob = l.names.name(id)
 	view.Notes = append(view.Notes, note.ContinuedJob.New("job", view.EarlierJob))
-	if earlier := l.ledger.State().Job(id); earlier != nil && earlier.Phase == state.PhaseDone && earlier.HasBadRecords() {
+	switch earlier := l.ledger.State().Job(id); {
+	case earlier == nil:
+	case earlier.Resumable && view.Failure != nil && earlier.Ended == sj.Ended:
+		view.Failure.Message = "job " + view.EarlierJob + ", which this run has continued, failed again: " + view.Failure.Message
+	case earlier.Phase == state.PhaseDone && earlier.HasBadRecords():
 		view.Notes = append(view.Notes, note.EarlierSetAside.New("job", view.EarlierJob))
 	}
 }

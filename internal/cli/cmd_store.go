@@ -32,9 +32,9 @@ copy the backup to a new location, run millrace store restored on the copy, and
 start the coordinators with it.`
 
 const storeCheckLong = `Read every object in a store, and verify its checksums: the log, its snapshots,
-and the jobs' outputs, uploads and logs. Check that the objects that kept jobs
-need exist and have the right size. Each problem gets one line that names the
-object. The exit status is 1 if there is a problem.
+the bookmarks, and the jobs' outputs, uploads and logs. Check that the objects
+that kept jobs need exist and have the right size. Each problem gets one line
+that names the object. The exit status is 1 if there is a problem.
 
 The check only reads. Coordinators can keep running, and the store can be a
 read-only backup.`
@@ -95,9 +95,9 @@ func (a *app) checkStore(ctx context.Context, s store.Store) error {
 	case report.Entries+report.Snapshots+runs+bookmarks+len(report.Findings) == 0:
 		return failed(errors.New("no coordinator has ever used this store"))
 	case a.json:
-		err = a.printJSON(newStoreJSON(report, runs))
+		err = a.printJSON(newStoreJSON(report, runs, bookmarks))
 	default:
-		err = a.printStoreReport(report, runs)
+		err = a.printStoreReport(report, runs, bookmarks)
 	}
 	if err == nil && len(report.Findings) > 0 {
 		return &exitError{status: statusFailed}
@@ -159,6 +159,7 @@ type storeJSON struct {
 	Snapshots int           `json:"snapshots"`
 	Readable  bool          `json:"readable"`
 	Runs      int           `json:"runs"`
+	Bookmarks int           `json:"bookmarks"`
 	Findings  []findingJSON `json:"findings"`
 }
 
@@ -168,15 +169,15 @@ type findingJSON struct {
 	Problem string `json:"problem"`
 }
 
-func newStoreJSON(r log.Report, runs int) storeJSON {
-	v := storeJSON{r.Log.String(), uint64(r.Term), r.Leader, uint64(r.Last), r.Entries, r.Snapshots, r.Readable, runs, []findingJSON{}}
+func newStoreJSON(r log.Report, runs, bookmarks int) storeJSON {
+	v := storeJSON{r.Log.String(), uint64(r.Term), r.Leader, uint64(r.Last), r.Entries, r.Snapshots, r.Readable, runs, bookmarks, []findingJSON{}}
 	for _, f := range r.Findings {
 		v.Findings = append(v.Findings, findingJSON(f))
 	}
 	return v
 }
 
-func (a *app) printStoreReport(r log.Report, runs int) error {
+func (a *app) printStoreReport(r log.Report, runs, bookmarks int) error {
 	for _, f := range r.Findings {
 		line := view.Plain(f.String())
 		if job := coordinator.JobOfObject(r.Log, f.Object); job != "" {
@@ -190,6 +191,9 @@ func (a *app) printStoreReport(r log.Report, runs int) error {
 	if r.Entries+r.Snapshots > 0 {
 		checked = append(checked, fmt.Sprintf("log %s: %d entries up to %d, %d snapshots, term %d of %s",
 			r.Log, r.Entries, r.Last, r.Snapshots, r.Term, cmp.Or(view.Plain(r.Leader), "nobody")))
+	}
+	if bookmarks > 0 {
+		checked = append(checked, view.Count(int64(bookmarks), "bookmark", "bookmarks"))
 	}
 	if runs > 0 || checked == nil {
 		checked = append(checked, view.Count(int64(runs), "job", "jobs")+" of run --store")

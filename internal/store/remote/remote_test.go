@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"strings"
@@ -229,5 +230,27 @@ func TestBrokenReadsAndWritesAreErrors(t *testing.T) {
 	}
 	if data, err := store.ReadAll(t.Context(), m, "jobs/1/b", 0, -1); !errors.Is(err, store.ErrMissing) {
 		t.Errorf("the store has %q, %v; want no object", data, err)
+	}
+}
+
+func TestOnlyABookmarkIsListed(t *testing.T) {
+	const folder, objects = "bookmarks/bu00000000000000/", 1_001 // more than one page
+	m := store.NewMemory()
+	for i := range objects {
+		if err := m.Create(t.Context(), fmt.Sprint(folder, i), strings.NewReader("")); err != nil {
+			t.Fatal(err)
+		}
+	}
+	c := client(t, m)
+	for prefix, want := range map[string]int{folder: objects, "bookmarks/": 0, "": 0} {
+		got := 0
+		for _, err := range c.List(t.Context(), prefix, "") {
+			if err == nil {
+				got++
+			}
+		}
+		if got != want {
+			t.Errorf("%q: got %d objects, want %d", prefix, got, want)
+		}
 	}
 }

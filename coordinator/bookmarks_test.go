@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -84,15 +85,22 @@ func TestARunContinuesAnUnfinishedJobWithNewVariables(t *testing.T) {
 			t.Errorf("got the refusal %v", n)
 		}
 		w.cancelled(first)
-		second := w.kept("", incremental, program("new-token"))
-		f.credit(2)
+		second := w.kept("", incremental, program("new-token"), func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: jobspec.BadRecords(1)} })
+		f.credit(3)
 		rest := f.grant()
 		token := f.contexts[rest.Context].Spec.Stages[0].CommandOptions.Env["TOKEN"]
 		if second.EarlierJob != first.Id || rest.Range.From != 1 || token != "new-token" {
 			t.Fatalf("the job waits for %q, and %v runs with %s", second.EarlierJob, rest.Range, token)
 		}
-		f.done(rest, "y")
+		o := outcome(rest, "y")
+		o.Class, o.Counters.RecordsSkipped = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS, 1
+		f.report(o)
+		f.ack()
 		f.plan(planOf(1))
-		w.waitForState(second.Id, pb.JobState_JOB_STATE_RUNNING)
+		f.done(f.grant(), "z")
+		notes := w.waitForState(second.Id, pb.JobState_JOB_STATE_PARTIAL).Notes
+		if note.ContinuedJob.In(notes) == nil || note.EarlierSetAside.In(notes) == nil {
+			t.Errorf("the notes don't report the earlier job and its bad record: %v", notes)
+		}
 	})
 }

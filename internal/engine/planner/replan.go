@@ -90,6 +90,10 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 	if !proto.Equal(plan.GetFileEncoding(), old.GetFileEncoding()) { // the output folder has changed
 		return nil
 	}
+	sameChanges := slices.Equal(plan.GetBookmark().GetChangeStages(), old.GetBookmark().GetChangeStages())
+	if !sameChanges { // the coordinator finds them by their old numbers
+		return nil
+	}
 	for _, stage := range plan.GetStages() {
 		stage.Requires = append(stage.Requires, protocol.PlanVersion)
 	}

@@ -16,7 +16,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/rpc"
 	"github.com/millrace/millrace/internal/store"
@@ -137,7 +136,7 @@ func (s *service) DeleteObject(ctx context.Context, r *workpb.DeleteObjectReques
 
 // ListObjects returns a page of the names in a bookmark.
 func (s *service) ListObjects(ctx context.Context, r *workpb.ListObjectsRequest) (*workpb.ListObjectsResponse, error) {
-	if id := bookmark.IDOf(r.GetPrefix()); id == "" || r.GetPrefix() != bookmark.Root+id+"/" {
+	if folder, isFolder := strings.CutSuffix(r.GetPrefix(), "/"); !isFolder || !isBookmark(folder) {
 		return nil, rpc.Errorf(api.Forbidden, "workers can list only the folder of a bookmark")
 	}
 	if err := s.permit(ctx, List, r.GetPrefix(), r.GetLease()); err != nil {
@@ -153,9 +152,14 @@ func (s *service) ListObjects(ctx context.Context, r *workpb.ListObjectsRequest)
 	return page, nil
 }
 
+// isBookmark reports whether a folder lies directly in bookmark.Root.
+func isBookmark(folder string) bool {
+	return path.Dir(folder) == "bookmarks" && store.CheckName(folder) == nil
+}
+
 // check authorizes a call. It rejects all access to the log, and changes to uploads.
 func (s *service) check(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error {
-	isServed := strings.HasPrefix(name, output.Root) || path.Dir(name) == bookmark.Root+bookmark.IDOf(name)
+	isServed := strings.HasPrefix(name, output.Root) || isBookmark(path.Dir(name))
 	if len(name) > maxNameBytes || !isServed || !fs.ValidPath(name) {
 		return rpc.Errorf(api.Forbidden, "%s is not the name of an output: workers can access only the objects of jobs and bookmarks", protocol.Clip(name, maxNameBytes))
 	}

@@ -240,5 +240,8 @@ func (r *routine) emptyTable() {
 }
 
 func (r *routine) editQuery() {
+	if r.hasState() { // only a run with new input compares a query with its state
+		r.add()
+	}
 	r.query, r.obstacles = strings.Replace(r.query, anyID, anyID+" - 1", 1), []*note.Kind{note.QueryChanged}
 }

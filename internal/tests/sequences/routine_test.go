@@ -49,6 +49,10 @@ type chore struct {
 	flags   []string
 }
 
+func (c chore) hasState() bool {
+	return strings.Contains(c.query, "GROUP BY") || strings.Contains(c.query, "DISTINCT")
+}
+
 // anyID is a condition in each query, which the user can edit without changing the answer.
 const anyID = "id > 0"
 
@@ -202,6 +206,9 @@ func (r *routine) follow(n *pb.Note) []string {
 	case remedy.GetDeletesData():
 		r.forget()
 	case !remedy.GetNeedsValue():
+		if n.GetKind() == note.QueryChanged.Name && r.hasState() { // it was made with the old condition
+			r.obstacles = []*note.Kind{note.CarriedDiffers}
+		}
 	default: // another output or key; a key belongs to its output
 		if r.outputName = r.newName(); r.bookmark != "" {
 			r.bookmark = r.newName()
@@ -215,7 +222,7 @@ func (r *routine) follow(n *pb.Note) []string {
 // try runs the job once, and checks the rule. Unless the run succeeds, it returns the note that says why.
 func (r *routine) try(flags []string) *pb.Note {
 	if r.obstacles != nil {
-		return r.tryInVain()
+		return r.tryInVain(flags)
 	}
 	if chance(r.T, killPercent) {
 		r.kill(flags)
@@ -239,9 +246,9 @@ func (r *routine) try(flags []string) *pb.Note {
 }
 
 // tryInVain checks that the job is refused, also with --append, and changes nothing.
-func (r *routine) tryInVain() *pb.Note {
+func (r *routine) tryInVain(flags []string) *pb.Note {
 	before := r.destination().snapshot()
-	o := r.execute(pick(r.T, nil, []string{"--append"}))
+	o := r.execute(append(pick(r.T, nil, []string{"--append"}), flags...))
 	refusal := o.note(r.obstacles...)
 	if o.Status <= 0 || refusal == nil {
 		r.Fatalf("the run has status %d, and lacks the note %s", o.Status, r.obstacles[0].Name)

@@ -88,6 +88,9 @@ func bookmarkOf(j *state.Job) *pb.JobBookmark {
 	if d == nil {
 		return nil
 	}
+	if n, unfinished := j.Current(); unfinished != nil && n == 0 { // a retry has yet to plan its own commit
+		return nil
+	}
 	return &pb.JobBookmark{
 		Id: d.Marker.GetId(), Commit: d.Marker.GetTag(), Receipt: d.Receipt,
 		NothingNew: d.NothingNew, ReplacesResult: d.ReplacesResult, StartsOver: d.StartsOver,

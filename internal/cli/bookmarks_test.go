@@ -99,3 +99,24 @@ func TestIncrementalRunsIntoOneFile(t *testing.T) {
 		t.Error(left)
 	}
 }
+
+func TestARetryAddsToOneFileAfterLaterRuns(t *testing.T) {
+	for _, start := range []string{"run", "submit --wait"} {
+		t.Run(start, func(t *testing.T) {
+			c := newWorld(t, map[string]string{"in/1.txt": "a\n", "in/2.txt": "b\n", "s.sh": `grep a "$1"`}).cluster()
+			c.worker("w")
+			c.env = c.client().Env
+			args := append(c.words(start+" --incremental --key k --retries 0 --max-bad 1 in -o all.txt --events events --command"), c.script("s.sh")+" {}")
+			c.want(c.run("", args...), 1, "")
+			id := c.events("events").end().GetJob().GetId()
+			c.write("in/3.txt", "aa\n")
+			c.want(c.run("", args...), 0, "")
+			c.want(c.run("", "retry", id, "--max-bad", "0"), 1, "")
+			c.wantText("all.txt", "a\naa\n")
+			c.write("s.sh", `cat "$1"`)
+			c.output(c.run("", "retry", id))
+			c.want(c.run("", args...), 0, "", "nothing new")
+			c.wantText("all.txt", "a\naa\nb\n")
+		})
+	}
+}

@@ -97,14 +97,14 @@ func (r *run) continueOutput(calls context.Context, id string) error {
 		if err != nil {
 			return err
 		}
-		if job.GetBookmark() != nil && job.GetState() != pb.JobState_JOB_STATE_PLANNING {
+		if hasFailed := api.Ended(job.GetState()) && !api.Finished(job.GetState()); job.GetBookmark() != nil && !hasFailed {
 			if err = r.Output.Continue(job.GetBookmark()); err != nil {
 				r.cancel(calls, "its output can't take the result")
 			}
 			return err
 		}
 	}
-	return nil // planning has failed
+	return nil
 }
 
 // commitResult puts a whole result in place, and then lets an incremental job's input count as done.

@@ -51,7 +51,8 @@ func (r *run) follow(ctx, calls context.Context) error {
 		return err
 	}
 	job = r.latest.Load()
-	if r.readsResult() && api.HasResult(job) {
+	isDelivered := job.GetHasEarlierResult() && r.confirmsResult() // a failed retry has nothing to add
+	if r.readsResult() && api.HasResult(job) && !isDelivered {
 		if job.GetKept() {
 			readErr = r.readResult(calls, job)
 		}

@@ -156,7 +156,10 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 			if err != nil || want.status != 0 || want.stdout == "" {
 				t.Fatalf("the intact store: status %d, %s %v", want.status, want.stderr, err)
 			}
-			refused := false
+			refused, unit := false, object
+			if strings.HasPrefix(object, "bookmarks/") { // a bookmark is restored or removed as a whole
+				unit = filepath.Dir(object)
+			}
 			for _, at := range []int{3, len(content) / 2, len(content) - 1} {
 				t.Run(fmt.Sprint("byte ", at), func(t *testing.T) {
 					w := &world{T: t, dir: all.dir, temp: all.temp}
@@ -165,7 +168,7 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 					if err := os.WriteFile(filepath.Join(store, object), changed, 0o600); err != nil {
 						t.Fatal(err)
 					}
-					if got := w.run("", "store", "check", store); got.status != 1 || !strings.Contains(got.stdout, object+": ") {
+					if got := w.run("", "store", "check", store); got.status != 1 || !strings.Contains(got.stdout, unit+": ") {
 						t.Errorf("store check doesn't name %s: %+v", object, got)
 					}
 					got := kind.read(w, store)
@@ -184,6 +187,7 @@ func TestOneChangedByteNeverChangesAnAnswer(t *testing.T) {
 func (w *world) wantRightOrRefused(got outcome, want, object string) {
 	folder, name := filepath.Split(object)
 	named := strings.Contains(got.stderr, filepath.Base(folder)+"/"+name) // a run's store is a folder of the store
+	named = named || strings.Contains(got.stderr, "the bookmark "+filepath.Base(folder)+" is damaged")
 	switch {
 	case got.status == 0 && got.stdout != want, !strings.HasPrefix(want, got.stdout):
 		w.Errorf("got another answer, of %d bytes in place of %d", len(got.stdout), len(want))

@@ -190,10 +190,7 @@ func TestCutFilesKeepTheirOwnHeaders(t *testing.T) {
 func TestStreamExplainsAnUnreachableSink(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, map[string]string{"a.json": "{\"id\":1}\n"})
-	args := []string{"run", "-q", "--follow", "--format=json", "SELECT id FROM input", "-o", "postgres://me@127.0.0.1:1/db?table=t"}
-	w.fails(w.run(append(args, "a.json")...), "connect to PostgreSQL") // it can't find its bookmark
-	cmd := w.command(append(args, "-")...)
-	cmd.Stdin = strings.NewReader("{\"id\":1}\n")
+	cmd := w.command("run", "-q", "--follow", "SELECT id FROM input", "a.json", "-o", "postgres://me@127.0.0.1:1/db?table=t")
 	said, err := cmd.StderrPipe()
 	if err == nil {
 		err = cmd.Start()

@@ -43,6 +43,7 @@ type allowance struct {
 func (l *Ledger) allowanceOf(t *task) allowance {
 	k, usual := t.work, t.work.job.attempts()
 	own := max(usual, t.inherited+min(usual, partAttempts))
+	startsStream := k.role == rolePlanStream && !k.job.PlanOnly
 	switch {
 	case k.job.placing():
 		return allowance{attempts: max(usual, leastPlacings), losses: unlimited, insists: true}
@@ -52,6 +53,8 @@ func (l *Ledger) allowanceOf(t *task) allowance {
 		return allowance{attempts: timedPlans, losses: unlimited}
 	case plan.SearchesBadRecord(t.kind): // lastErr is the failure of processing, not of this lease
 		return allowance{attempts: usual, losses: unlimited, insists: true}
+	case startsStream && t.lastErr.class == plan.ClassUnavailable && k.job.Settings.MaxAttempts == 0: // its output is down
+		return allowance{attempts: unlimited, losses: unlimited}
 	case !t.ofRecords():
 		return allowance{attempts: own, losses: unlimited}
 	case k.role == roleStream && k.job.Settings.MaxAttempts == 0: // a stream waits out an outage

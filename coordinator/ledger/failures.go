@@ -375,7 +375,7 @@ func (l *Ledger) backOff(t *task) {
 	wait := l.cfg.BackoffMax
 	if n := max(t.spent, 1) - 1; t.inherited >= t.work.job.attempts() {
 		wait = l.cfg.BackoffMin
-	} else if t.work.role == roleStream { // the whole stream waits for it
+	} else if t.work.endless() { // the whole stream waits for it
 		wait = min(l.cfg.BackoffMin<<min(n, 5), wait)
 	} else if n < 16 {
 		wait = min(l.cfg.BackoffMin<<n, wait)

@@ -41,7 +41,7 @@ func (p *planner) openBookmark(ctx context.Context) (err error) {
 		p.bookmark, err = p.bookmarks().Open(ctx, job)
 	}
 	if err != nil {
-		return err
+		return p.asOutage(err)
 	}
 	p.plan.Bookmark = p.bookmark.BookmarkDraft
 	if p.target != nil {

@@ -3,6 +3,7 @@ package planner
 import (
 	"cmp"
 	"context"
+	"errors"
 
 	"google.golang.org/protobuf/proto"
 
@@ -75,7 +76,7 @@ func (p *planner) continueStream(ctx context.Context) error {
 	}
 	earlier, err := p.deps.EarlierStream(ctx, p.deps.Store, d, output)
 	p.before = cmp.Or(earlier, p.before)
-	return err
+	return p.asOutage(err)
 }
 
 // keepFields gives an unchanged stream the JSON fields of its earlier jobs, whose first records may be gone.
@@ -112,5 +113,17 @@ func (p *planner) commitStream(ctx context.Context) error {
 	if d.Head != nil {
 		p.addNote(note.ContinuedStream.New("bookmark", d.Marker.GetId()))
 	}
-	return p.commitNow(ctx)
+	return p.asOutage(p.commitNow(ctx))
+}
+
+// asOutage makes a stream wait for its output and its store, as it does once it runs. It leaves an error unchanged
+// if that has a class of its own.
+func (p *planner) asOutage(err error) error {
+	if err == nil || p.planOnly || p.spec.GetFollow() == nil {
+		return err
+	}
+	if _, hasClass := errors.AsType[*processor.Failure](failure(sink.BookmarkFailure("", err))); hasClass {
+		return err
+	}
+	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE, "%v", err)
 }

@@ -207,15 +207,15 @@ var (
 var (
 	CombinesRuns = row("combines_runs", Error,
 		"stage $stage would combine the records of different runs ($reason), but --incremental carries only DISTINCT and totals "+
-			"such as count, sum, min and avg: $way for a result of each batch, or use $1 to read all input in each run", allInput)
+			"such as count, sum, min and avg: $way for a result of each batch, or change the flag to $1 to read all input in each run", allInput)
 	CarriedClock = row("carried_clock", Error,
 		"stage $stage would carry totals or keys that depend on the time of each run, as with now(): group by the records' own time "+
-			"and read the clock in a later stage, write FROM batch for a result of each batch, or use $1 to read all input in each run", allInput)
+			"and read the clock in a later stage, write FROM batch for a result of each batch, or change the flag to $1 to read all input in each run", allInput)
 	TotalsNeedKey = row("totals_need_key", Error,
 		"each run updates the table's totals by key, but $problem; or choose a folder as $1, whose totals each run replaces", otherOutput)
 	TotalsNeedStream = row("totals_need_stream", Error,
 		"a topic or a webhook can't replace the totals of earlier runs: $1 sends each change, and a folder as $2 holds the current totals",
-		both(allInput, option("follow", "true")), otherOutput)
+		both(allInput, setBy("follow", "{}", "follow", "true")), otherOutput)
 	CarriedDiffers = row("carried_differs", Error,
 		"the totals or distinct keys can't be continued, because $reason: undo that change, choose another $1 or --key, "+
 			"or use $2, which deletes the earlier result and reads all input again", otherOutput, deleting(option("overwrite", "true")))

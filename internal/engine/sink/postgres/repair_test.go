@@ -66,6 +66,7 @@ func repairs(t *testing.T, db *Table) {
 			to.Key, to.IfExists = nil, pb.IfExists_IF_EXISTS_OVERWRITE
 		}
 		job := jobOf(to, fmt.Sprint("repair-", i))
+		job.Retriable = true
 		check(t, commit(t, plan(t, job), "a", "b"))
 		check(t, db.exec(t.Context(), "%s", c.between))
 		if c.between == laterJob {

@@ -38,7 +38,7 @@ func Open(rules *network.Rules, to *pb.Kafka) (*kgo.Client, error) {
 // Read returns the committed messages at the offsets [from, to) of a partition. After an error of the type
 // *Gap, the caller may continue.
 //
-// It sends its own requests. A consumer would wait for ever for a last offset that has no message, and
+// It sends its own requests. A consumer would wait forever for a last offset that has no message, and
 // would read any topic of that name.
 func Read(ctx context.Context, client *kgo.Client, p *workpb.Partition, from, to int64) iter.Seq2[[]*kgo.Record, error] {
 	return func(yield func([]*kgo.Record, error) bool) {

@@ -33,7 +33,7 @@ const (
 	objectCost = 16
 )
 
-// action is what a job does with a listed file.
+// action is a job's treatment of a listed file.
 type action int
 
 const (

@@ -24,6 +24,8 @@ type Draft struct {
 	*workpb.BookmarkDraft
 	// Head is the commit that the draft adds to. It is nil if the bookmark starts from nothing.
 	Head *bookmarkpb.Commit
+	// Abandoned is the ID of an earlier bookmark whose output had the same place and is gone, or "".
+	Abandoned string
 
 	store   store.Store
 	repeats bool
@@ -45,6 +47,7 @@ func NewDraft(s store.Store, id string, state *bookmarkpb.State, d *workpb.Bookm
 	if d.BaseTag = head.GetMarker().GetTag(); d.GetStartsOver() {
 		head = nil
 	}
+	d.Marker.Edition = cmp.Or(head.GetMarker().GetEdition(), editionOf(d.Marker))
 	d.Generation, d.Receipt, d.Definition = cmp.Or(head.GetGeneration(), d.Marker.Tag), head.GetReceipt(), map[string]string{}
 	maps.Copy(d.Definition, head.GetDefinition())
 	if d.ReplacedTags = slices.Clone(state.GetVoidTags()); head.GetResultTag() != "" {
@@ -137,6 +140,8 @@ func (d *Draft) Kept(ctx context.Context, key string, into proto.Message) error 
 func (d *Draft) Save(ctx context.Context) (err error) {
 	if !d.GetReplacesResult() {
 		d.ReplacedTags = slices.DeleteFunc(d.ReplacedTags, func(tag string) bool { return tag == d.Head.GetResultTag() })
+	} else {
+		d.Marker.Edition = editionOf(d.Marker)
 	}
 	for _, e := range d.edits {
 		change := &workpb.BookmarkChange{Part: e.part, Replaces: e.replaces}

@@ -24,7 +24,7 @@ const (
 var (
 	idPattern     = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^(?:` + idSyntax + `)$`) })
 	markerPattern = sync.OnceValue(func() *regexp.Regexp {
-		return regexp.MustCompile(`^(` + idSyntax + `)-([1-9][0-9]{0,17})-([0-9]{8}-[0-9]{6}-[0-9a-z]{8})$`)
+		return regexp.MustCompile(`^(` + idSyntax + `)-([1-9][0-9]{0,17})-([0-9]{8}-[0-9]{6}-[0-9a-z]{8})(?:-([0-9a-z]{8}))?$`)
 	})
 )
 
@@ -66,12 +66,17 @@ func newTag() string {
 	return fmt.Sprintf("%s-%02d%.6s", now.Format("20060102-150405"), now.Nanosecond()/1e7, strings.ToLower(rand.Text()))
 }
 
+// editionOf returns the edition that begins with a commit.
+func editionOf(m *workpb.BookmarkMarker) string {
+	return m.GetTag()[strings.LastIndexByte(m.GetTag(), '-')+1:]
+}
+
 // FormatMarker returns a marker as outputs store it. It is "" for nil.
 func FormatMarker(m *workpb.BookmarkMarker) string {
 	if m == nil {
 		return ""
 	}
-	return fmt.Sprintf("%s-%d-%s", m.GetId(), m.GetNumber(), m.GetTag())
+	return strings.TrimSuffix(fmt.Sprintf("%s-%d-%s-%s", m.GetId(), m.GetNumber(), m.GetTag(), m.GetEdition()), "-")
 }
 
 // ParseMarker reverses FormatMarker. It returns nil for any other text.
@@ -81,5 +86,5 @@ func ParseMarker(text string) *workpb.BookmarkMarker {
 		return nil
 	}
 	number, _ := strconv.ParseUint(parts[2], 10, 64) // the pattern limits its digits
-	return &workpb.BookmarkMarker{Id: parts[1], Number: number, Tag: parts[3]}
+	return &workpb.BookmarkMarker{Id: parts[1], Number: number, Tag: parts[3], Edition: parts[4]}
 }

@@ -148,17 +148,19 @@ func objectsOf(c *bookmarkpb.Commit) (names []string) {
 }
 
 // NewID returns an ID for an unnamed bookmark that has no commit. Runs into one output usually get the same ID
-// until one succeeds, and that run deletes the objects of the failed ones.
-func NewID(ctx context.Context, s store.Store, owner, output string) (string, error) {
+// until one succeeds, and that run deletes the objects of the failed ones. Earlier is another bookmark that began
+// with this output, or "".
+func NewID(ctx context.Context, s store.Store, owner, output string) (id, earlier string, _ error) {
 	for i := range maxTries {
 		id := unnamedID(owner, output, i)
 		switch state, err := Load(ctx, s, id); {
 		case errors.Is(err, store.ErrDamaged):
 		case err != nil, state.GetDone() == nil:
-			return id, err
+			return id, earlier, err
 		}
+		earlier = id
 	}
-	return unnamedID(rand.Text()), nil
+	return unnamedID(rand.Text()), earlier, nil
 }
 
 // Summary describes a bookmark. The State of a damaged one has only its ID.

@@ -33,7 +33,9 @@ type KnownFiles struct {
 	// The files, each with another path.
 	Files []*KnownFile `protobuf:"bytes,2,rep,name=files,proto3" json:"files,omitempty"`
 	// The folder from which `{dir}` starts, without links; empty unless output names have it.
-	DirFolder     string `protobuf:"bytes,3,opt,name=dir_folder,json=dirFolder,proto3" json:"dir_folder,omitempty"`
+	DirFolder string `protobuf:"bytes,3,opt,name=dir_folder,json=dirFolder,proto3" json:"dir_folder,omitempty"`
+	// The markers of other bookmarks whose outputs were read, sorted.
+	Editions      []*InputEdition `protobuf:"bytes,4,rep,name=editions,proto3" json:"editions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -89,6 +91,68 @@ func (x *KnownFiles) GetDirFolder() string {
 	return ""
 }
 
+func (x *KnownFiles) GetEditions() []*InputEdition {
+	if x != nil {
+		return x.Editions
+	}
+	return nil
+}
+
+// InputEdition is a marker in a folder of the input.
+type InputEdition struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The folder's path, as in KnownFile.
+	Folder string `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
+	// BookmarkMarker.edition.
+	Edition       string `protobuf:"bytes,2,opt,name=edition,proto3" json:"edition,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InputEdition) Reset() {
+	*x = InputEdition{}
+	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InputEdition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InputEdition) ProtoMessage() {}
+
+func (x *InputEdition) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InputEdition.ProtoReflect.Descriptor instead.
+func (*InputEdition) Descriptor() ([]byte, []int) {
+	return file_millrace_bookmark_v1_files_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *InputEdition) GetFolder() string {
+	if x != nil {
+		return x.Folder
+	}
+	return ""
+}
+
+func (x *InputEdition) GetEdition() string {
+	if x != nil {
+		return x.Edition
+	}
+	return ""
+}
+
 // InputFolder is the deepest folder that holds all files that one input can name.
 type InputFolder struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -104,7 +168,7 @@ type InputFolder struct {
 
 func (x *InputFolder) Reset() {
 	*x = InputFolder{}
-	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[1]
+	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -116,7 +180,7 @@ func (x *InputFolder) String() string {
 func (*InputFolder) ProtoMessage() {}
 
 func (x *InputFolder) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[1]
+	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -129,7 +193,7 @@ func (x *InputFolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InputFolder.ProtoReflect.Descriptor instead.
 func (*InputFolder) Descriptor() ([]byte, []int) {
-	return file_millrace_bookmark_v1_files_proto_rawDescGZIP(), []int{1}
+	return file_millrace_bookmark_v1_files_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *InputFolder) GetPath() string {
@@ -175,7 +239,7 @@ type KnownFile struct {
 
 func (x *KnownFile) Reset() {
 	*x = KnownFile{}
-	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[2]
+	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -187,7 +251,7 @@ func (x *KnownFile) String() string {
 func (*KnownFile) ProtoMessage() {}
 
 func (x *KnownFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[2]
+	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -200,7 +264,7 @@ func (x *KnownFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KnownFile.ProtoReflect.Descriptor instead.
 func (*KnownFile) Descriptor() ([]byte, []int) {
-	return file_millrace_bookmark_v1_files_proto_rawDescGZIP(), []int{2}
+	return file_millrace_bookmark_v1_files_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *KnownFile) GetPath() string {
@@ -262,7 +326,7 @@ type Fingerprint struct {
 
 func (x *Fingerprint) Reset() {
 	*x = Fingerprint{}
-	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[3]
+	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -274,7 +338,7 @@ func (x *Fingerprint) String() string {
 func (*Fingerprint) ProtoMessage() {}
 
 func (x *Fingerprint) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[3]
+	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -287,7 +351,7 @@ func (x *Fingerprint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fingerprint.ProtoReflect.Descriptor instead.
 func (*Fingerprint) Descriptor() ([]byte, []int) {
-	return file_millrace_bookmark_v1_files_proto_rawDescGZIP(), []int{3}
+	return file_millrace_bookmark_v1_files_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Fingerprint) GetBytes() int64 {
@@ -337,7 +401,7 @@ type FileSelection struct {
 
 func (x *FileSelection) Reset() {
 	*x = FileSelection{}
-	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[4]
+	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -349,7 +413,7 @@ func (x *FileSelection) String() string {
 func (*FileSelection) ProtoMessage() {}
 
 func (x *FileSelection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[4]
+	mi := &file_millrace_bookmark_v1_files_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -362,7 +426,7 @@ func (x *FileSelection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileSelection.ProtoReflect.Descriptor instead.
 func (*FileSelection) Descriptor() ([]byte, []int) {
-	return file_millrace_bookmark_v1_files_proto_rawDescGZIP(), []int{4}
+	return file_millrace_bookmark_v1_files_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *FileSelection) GetFragments() []*workv1.Fragment {
@@ -404,13 +468,17 @@ var File_millrace_bookmark_v1_files_proto protoreflect.FileDescriptor
 
 const file_millrace_bookmark_v1_files_proto_rawDesc = "" +
 	"\n" +
-	" millrace/bookmark/v1/files.proto\x12\x14millrace.bookmark.v1\x1a\x15millrace/v1/job.proto\x1a\x1bmillrace/work/v1/plan.proto\"\x9d\x01\n" +
+	" millrace/bookmark/v1/files.proto\x12\x14millrace.bookmark.v1\x1a\x15millrace/v1/job.proto\x1a\x1bmillrace/work/v1/plan.proto\"\xdd\x01\n" +
 	"\n" +
 	"KnownFiles\x129\n" +
 	"\x06inputs\x18\x01 \x03(\v2!.millrace.bookmark.v1.InputFolderR\x06inputs\x125\n" +
 	"\x05files\x18\x02 \x03(\v2\x1f.millrace.bookmark.v1.KnownFileR\x05files\x12\x1d\n" +
 	"\n" +
-	"dir_folder\x18\x03 \x01(\tR\tdirFolder\"X\n" +
+	"dir_folder\x18\x03 \x01(\tR\tdirFolder\x12>\n" +
+	"\beditions\x18\x04 \x03(\v2\".millrace.bookmark.v1.InputEditionR\beditions\"@\n" +
+	"\fInputEdition\x12\x16\n" +
+	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x18\n" +
+	"\aedition\x18\x02 \x01(\tR\aedition\"X\n" +
 	"\vInputFolder\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1a\n" +
 	"\bspelling\x18\x02 \x01(\tR\bspelling\x12\x19\n" +
@@ -447,28 +515,30 @@ func file_millrace_bookmark_v1_files_proto_rawDescGZIP() []byte {
 	return file_millrace_bookmark_v1_files_proto_rawDescData
 }
 
-var file_millrace_bookmark_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_millrace_bookmark_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_millrace_bookmark_v1_files_proto_goTypes = []any{
 	(*KnownFiles)(nil),      // 0: millrace.bookmark.v1.KnownFiles
-	(*InputFolder)(nil),     // 1: millrace.bookmark.v1.InputFolder
-	(*KnownFile)(nil),       // 2: millrace.bookmark.v1.KnownFile
-	(*Fingerprint)(nil),     // 3: millrace.bookmark.v1.Fingerprint
-	(*FileSelection)(nil),   // 4: millrace.bookmark.v1.FileSelection
-	(*workv1.Fragment)(nil), // 5: millrace.work.v1.Fragment
-	(*millracev1.Csv)(nil),  // 6: millrace.v1.Csv
+	(*InputEdition)(nil),    // 1: millrace.bookmark.v1.InputEdition
+	(*InputFolder)(nil),     // 2: millrace.bookmark.v1.InputFolder
+	(*KnownFile)(nil),       // 3: millrace.bookmark.v1.KnownFile
+	(*Fingerprint)(nil),     // 4: millrace.bookmark.v1.Fingerprint
+	(*FileSelection)(nil),   // 5: millrace.bookmark.v1.FileSelection
+	(*workv1.Fragment)(nil), // 6: millrace.work.v1.Fragment
+	(*millracev1.Csv)(nil),  // 7: millrace.v1.Csv
 }
 var file_millrace_bookmark_v1_files_proto_depIdxs = []int32{
-	1, // 0: millrace.bookmark.v1.KnownFiles.inputs:type_name -> millrace.bookmark.v1.InputFolder
-	2, // 1: millrace.bookmark.v1.KnownFiles.files:type_name -> millrace.bookmark.v1.KnownFile
-	3, // 2: millrace.bookmark.v1.KnownFile.read:type_name -> millrace.bookmark.v1.Fingerprint
-	5, // 3: millrace.bookmark.v1.FileSelection.fragments:type_name -> millrace.work.v1.Fragment
-	2, // 4: millrace.bookmark.v1.FileSelection.files:type_name -> millrace.bookmark.v1.KnownFile
-	6, // 5: millrace.bookmark.v1.FileSelection.csv:type_name -> millrace.v1.Csv
-	6, // [6:6] is the sub-list for method output_type
-	6, // [6:6] is the sub-list for method input_type
-	6, // [6:6] is the sub-list for extension type_name
-	6, // [6:6] is the sub-list for extension extendee
-	0, // [0:6] is the sub-list for field type_name
+	2, // 0: millrace.bookmark.v1.KnownFiles.inputs:type_name -> millrace.bookmark.v1.InputFolder
+	3, // 1: millrace.bookmark.v1.KnownFiles.files:type_name -> millrace.bookmark.v1.KnownFile
+	1, // 2: millrace.bookmark.v1.KnownFiles.editions:type_name -> millrace.bookmark.v1.InputEdition
+	4, // 3: millrace.bookmark.v1.KnownFile.read:type_name -> millrace.bookmark.v1.Fingerprint
+	6, // 4: millrace.bookmark.v1.FileSelection.fragments:type_name -> millrace.work.v1.Fragment
+	3, // 5: millrace.bookmark.v1.FileSelection.files:type_name -> millrace.bookmark.v1.KnownFile
+	7, // 6: millrace.bookmark.v1.FileSelection.csv:type_name -> millrace.v1.Csv
+	7, // [7:7] is the sub-list for method output_type
+	7, // [7:7] is the sub-list for method input_type
+	7, // [7:7] is the sub-list for extension type_name
+	7, // [7:7] is the sub-list for extension extendee
+	0, // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_millrace_bookmark_v1_files_proto_init() }
@@ -482,7 +552,7 @@ func file_millrace_bookmark_v1_files_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_bookmark_v1_files_proto_rawDesc), len(file_millrace_bookmark_v1_files_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -45,7 +45,27 @@ func TestAnUnfinishedJobIsDroppedOnceItsInputIsCorrected(t *testing.T) {
 	w.want(w.run("", "run", "--command", "cat", "out"), 0, "a\naa\n")
 }
 
-func TestRetryOfRecordsWhoseFileWasRotated(t *testing.T) {
+func TestARetryFollowsARotatedFile(t *testing.T) {
+	for _, start := range []string{"run", "submit --wait"} {
+		t.Run(start, func(t *testing.T) {
+			c := newWorld(t, map[string]string{"s.sh": `grep -vx 2`, "in/a.log": "1\n2\n3\n"}).cluster()
+			c.worker("w")
+			c.env = c.client().Env
+			args := append(c.words(start+" --incremental --retries 0 --max-bad 1 --batch-records 1 in -o out/ --events events --command"), c.script("s.sh"))
+			c.want(c.run("", args...), 1, "")
+			id := c.events("events").end().GetJob().GetId()
+			c.change("echo 4 >>in/a.log; mv in/a.log in/a.log.1; echo 5 >in/a.log")
+			c.want(c.run("", args...), 0, "", "renamed")
+			c.change("mv in/a.log.1 in/a.log.2")
+			c.write("s.sh", "cat")
+			c.output(c.run("", "retry", id))
+			c.want(c.run("", args...), 0, "", "nothing new")
+			c.change(`test "$(echo $(sort out/part*))" = '1 2 3 4 5'`)
+		})
+	}
+}
+
+func TestRetryOfRecordsWhoseFileIsGone(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"in/a.log": "1\nx\n"})
 	const run = "run --incremental 'SELECT line::int n FROM input' in -o out/ --max-bad 5"
@@ -119,4 +139,28 @@ func TestARetryAddsToOneFileAfterLaterRuns(t *testing.T) {
 			c.wantText("all.txt", "a\naa\nb\n")
 		})
 	}
+}
+
+func TestAnOverwriteSparesTheRowsOfOtherKeys(t *testing.T) {
+	w := newWorld(t, map[string]string{"a": "a\n", "b": "b\n"})
+	const run = "run --incremental --command cat --output=out/ "
+	w.want(w.line(run+"a --key a"), 0, "")
+	w.want(w.line(run+"b --key b"), 0, "")
+	w.provoke(w.words(run+"a --key a --overwrite"), note.OutputShared)
+	w.want(w.line("run --command cat out"), 0, "a\nb\n")
+}
+
+func TestARunSaysWhatEarlierRunsHaveLeft(t *testing.T) {
+	w := newWorld(t, map[string]string{"in/1": "a\n", "in/2": "b\n", "s.sh": "grep a"})
+	args := w.words("run --incremental --retries 0 --max-bad 1 --command 'sh ./s.sh' in -o out/")
+	w.want(w.run("", args...), 1, "")
+	waiting := w.provoke(args, note.RecordsWait)
+	w.want(w.line("retry"), 0, "", waiting.GetText())
+	w.write("s.sh", "cat")
+	w.output(w.run("", waiting.Remedies[0].Command...))
+	w.want(w.line("run --command cat out"), 0, "a\nb\n")
+
+	w.change("rm -r out")
+	w.output(w.run("", w.provoke(args, note.OutputWasRemoved).Remedies[0].Command...))
+	w.want(w.run("", args...), 0, "", "nothing new")
 }

@@ -158,6 +158,11 @@ func (a *app) nothingToRetry(job *pb.Job) error {
 		state = "still running"
 	}
 	fmt.Fprintf(a.stderr, "millrace: job %s is %s, so there is nothing to retry\n", view.Plain(job.GetId()), state)
+	if waiting := note.RecordsWait.In(job.GetNotes()); waiting != nil {
+		view.WriteHints(a.stderr, waiting.GetText())
+	} else if !isLive(job) && job.GetStats().GetCounters().GetRecordsSkipped() > 0 {
+		view.WriteHints(a.stderr, "its bad records would fail again: save them with millrace dead export "+view.Plain(job.GetId())+", correct them, and run them as new input")
+	}
 	if a.json {
 		return a.printJSONLine(&pb.Summary{Job: job})
 	}

@@ -71,9 +71,11 @@ func TestNotesAboutNewFiles(t *testing.T) {
 		remedies              []string
 	}{
 		{note.RenamedFiles, rows, "mv in/a.csv in/b.csv", rows, nil},
+		{note.AssumedRenamed, rows, "mv in/a.csv in/b.csv; old in/b.csv", rows, nil},
 		{note.WaitingInput, rows, "gzip <in/a.csv >in/a.csv.gz", rows, nil},
 		{note.BrokenLinks, rows, "ln -s none in/b.csv", rows, nil},
 		{note.ChangedFiles, rows, replaced, rows, []string{"1 2", "1"}},
+		{note.SkippedChanged, rows, replaced, rows + " --if-changed skip", nil},
 		{note.GrownFiles, "--command 'cut -c1' in", "echo 2, >>in/a.csv", "--command 'cut -c1' in", []string{"1 2", "1 1 2", "1"}},
 		{note.ChangedInTotals, "'SELECT sum(n) n FROM input' in", replaced, "'SELECT sum(n) n FROM input' in", []string{"1", "2"}},
 		{note.InputsDiffer, rows, replaced + "; mv in in2", rows + "2", []string{"1 2"}},
@@ -113,6 +115,34 @@ func TestRecordThatGrowsAfterItWasReadIsAChange(t *testing.T) {
 	w.want(w.run("", args...), 1, "", "1 file that has changed")
 }
 
+func TestASkippedFileCanGrow(t *testing.T) {
+	w := newWorld(t, map[string]string{"in/log": "a\n"})
+	const command = "run --incremental --if-changed skip --key k --batch-records 1 --command cat in"
+	w.want(w.line(command), 0, "a\n")
+	w.write("in/log", "b\nc")
+	w.want(w.line(command), 0, "", "skipped 1 file")
+	w.write("in/log", "b\ncd\ne\n")
+	w.want(w.line(command), 0, "cd\ne\n")
+}
+
+func TestADecompressedFileIsAChange(t *testing.T) {
+	for choice, want := range map[string]string{"skip": "", "add": "a\n"} {
+		t.Run(choice, func(t *testing.T) {
+			w := newWorld(t, nil)
+			const command = "run --incremental --key k --batch-records 1 --command cat in"
+			w.change("echo a | gzip >in/log.gz")
+			w.want(w.line(command), 0, "a\n")
+			w.change("gunzip in/log.gz")
+			for range 2 {
+				w.want(w.line(command), 1, "", "1 file that has changed")
+			}
+			w.want(w.line(command+" --if-changed "+choice), 0, want)
+			w.change("echo b >>in/log")
+			w.want(w.line(command), 0, "b\n")
+		})
+	}
+}
+
 func TestNotesAboutOddFiles(t *testing.T) {
 	w := newWorld(t, map[string]string{"in/large": ""})
 	if err := os.Truncate(filepath.Join(w.dir, "in/large"), 1<<30); err != nil {
@@ -127,14 +157,17 @@ func TestNotesAboutOddFiles(t *testing.T) {
 	}
 }
 
-func TestAVanishedInputFolderIsAnError(t *testing.T) {
+func TestAMissingInputIsAnError(t *testing.T) {
 	w := newWorld(t, map[string]string{"in/a.csv": "n\n1\n"})
 	const command = "run --incremental --command cat in/ -o out/"
 	w.want(w.line(command), 0, "")
 	if err := os.RemoveAll(filepath.Join(w.dir, "in")); err != nil {
 		t.Fatal(err)
 	}
-	w.want(w.line(command), 1, "", "is gone")
+	w.want(w.line(command), 1, "", "doesn't exist")
+	for _, job := range []string{"--command cat typo/", "--command cat 'typo/*.csv'", "--each-line --command echo typo.txt"} {
+		w.want(w.line("run --incremental -o new/ "+job), 1, "", "doesn't exist")
+	}
 }
 
 // Each step is a change, the input of the next run, and the lines that it prints.
@@ -153,5 +186,49 @@ func TestOnlyRealRenamesAreRenames(t *testing.T) {
 				w.want(w.line("run --incremental --key k --format lines --command cat "+step[1]), 0, step[2])
 			}
 		})
+	}
+}
+
+// Each case changes the input of a first step, whose output a second step sums up.
+func TestASecondStepNoticesReplacedInput(t *testing.T) {
+	needSQL(t)
+	t.Parallel()
+	const rows, totals = "--incremental 'FROM input' ", "--incremental 'SELECT k, sum(n) n FROM input GROUP BY k' "
+	for name, c := range map[string]struct{ first, change, again string }{
+		"totals":             {totals, ":", totals},
+		"partitions":         {totals + "--partition-by k ", ":", totals + "--partition-by k "},
+		"overwritten":        {rows, ":", rows + "--overwrite "},
+		"by an ordinary job": {rows, ":", "'FROM input' --overwrite "},
+		"removed":            {rows, "rm -r middle", rows},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t, map[string]string{"in/1.csv": "k,n\na,1\n"})
+			second := w.words("run --incremental 'SELECT sum(n) n FROM input' middle -o out/")
+			w.want(w.line("run "+c.first+"in -o middle/"), 0, "")
+			w.want(w.run("", second...), 0, "")
+			w.write("in/2.csv", "k,n\na,10\n")
+			w.change(c.change)
+			w.want(w.line("run "+c.again+"in -o middle/"), 0, "")
+			for i, want := range []string{"n\n1\n", "n\n11\n"} {
+				if i == 1 {
+					w.want(w.line("run "+c.again+"--overwrite in -o middle/"), 0, "")
+				}
+				w.want(w.run("", append(second, w.provoke(second, note.InputRebuilt).Remedies[i].Flags...)...), 0, "")
+				w.want(w.run("", second...), 0, "", "nothing new")
+				w.want(w.line("run 'FROM input' out"), 0, want)
+				if name == "by an ordinary job" { // its next files have known names
+					break
+				}
+			}
+		})
+	}
+}
+
+func TestASecondStepMayDeleteItsInput(t *testing.T) {
+	w := newWorld(t, nil)
+	for _, line := range []string{"a", "b"} {
+		w.change("rm -f middle/part*; echo " + line + " >in/" + line)
+		w.want(w.line("run --incremental --command cat in -o middle/"), 0, "")
+		w.want(w.line("run --incremental --key k --command cat middle"), 0, line+"\n")
 	}
 }

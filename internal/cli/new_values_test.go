@@ -40,7 +40,8 @@ func TestOnlyNewValuesRun(t *testing.T) {
 			}
 			for _, step := range []struct{ file, text, broken, want string }{
 				{"a.txt", "", "", ""},
-				{"a.txt", "c\na", "", "a c"},
+				{"a.txt", "c", "", ""},
+				{"a.txt", "c\na\nb", "", "a c"},
 				{"a.txt", "c\na\nb\nd\na\n", "b", "a a c d"},
 				{"b.txt", "a\r\na\r\nb\r\nd\r\ne\r\n", "b", "a a c d e"},
 				{"b.txt", "c\n", "", "a a c d e"},
@@ -54,6 +55,15 @@ func TestOnlyNewValuesRun(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestAFinishedLastLineNeedsNoNewline(t *testing.T) {
+	w := newWorld(t, map[string]string{"list": "a\nb"})
+	args := w.words("run --incremental --key k --each-line --command echo")
+	w.want(w.run("", append(args, "list")...), 0, "a\n", "may still be written")
+	w.change("old list")
+	w.want(w.run("", append(args, "list")...), 0, "b\n")
+	w.want(w.run("b\nc", append(args, "-")...), 0, "c\n")
 }
 
 func TestARetryDoublesNoValue(t *testing.T) {
@@ -96,7 +106,7 @@ func TestRecordsAreKnownByTheValuesThatTheProgramGets(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{
 		"a.csv": "url,n\na,1\n", "b.csv": "n,more,url\n7,x,a\n8,y,b\n",
-		"c.jsonl": `{"url":"b"}` + "\n" + `{"url":"c"}`, "d.json": `[{"url":"d"},` + "\n" + `{"url":"a"}]`,
+		"c.jsonl": `{"url":"b"}` + "\n" + `{"url":"c"}` + "\n", "d.json": `[{"url":"d"},` + "\n" + `{"url":"a"}]`,
 	})
 	w.want(w.line(`run "SELECT unnest(['a', 'c', 'e']) AS url" -o e.parquet`), 0, "")
 	for _, file := range []string{"a.csv", "b.csv", "c.jsonl", "d.json", "e.parquet"} {

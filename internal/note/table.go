@@ -87,11 +87,18 @@ var (
 	OutputHasBookmark = row("output_has_bookmark", Error,
 		"$output was written $how --key, with the bookmark $bookmark: do the same to continue those runs; for another job, choose another $1, "+
 			"run once with $2 if all of this input is new to it, or with $3"+rebuilds, otherOutput, adoptOutput, rebuildOutput)
+	OutputShared = row("output_shared", Error,
+		"$output also has the rows of other keys, which --overwrite would delete: choose another $1; or to build all of them again, "+
+			"remove the output, and run each job with a new --key", otherOutput)
+	OutputWasRemoved = row("output_was_removed", Notice,
+		"$output has no marker any more, so this run starts from nothing; if the earlier output is gone for good, $1 removes its bookmark",
+		run("rm", "$bookmark"))
+	RecordsWait   = row("records_wait", Hint, "an earlier run has set records aside: $1 runs them again", run("retry", "$job"))
 	TopicBookmark = row("topic_bookmark", Error,
-		"$output doesn't fit the bookmark $bookmark, which $problem: use the topic and the store of the last run, "+
+		"$output doesn't fit the bookmark $bookmark, because $problem: use the topic and the store of the last run, "+
 			"or choose a new $1, which sends all input again", otherKey)
 	QueryChanged = row("query_changed", Error,
-		"$what changed since the earlier runs: add $1 once to apply that to new input only, give another job its own output or --key, "+
+		"$what has changed since the earlier runs: add $1 once $use; or give another job its own output or --key; "+
 			"or use $2, which deletes the earlier result and reads all input again",
 		setBy("if_changed", "[keep]", "if-changed", "keep"), deleting(option("overwrite", "true")))
 	OtherMode = row("other_mode", Error,
@@ -160,15 +167,22 @@ var (
 
 // The files of an incremental job.
 var (
-	RenamedFiles = row("renamed_files", Warning, "$files renamed since the last run, and not read again: $old is now $file")
+	RenamedFiles   = row("renamed_files", Warning, "$files renamed since the last run, so only new records are read: $old is now $file")
+	AssumedRenamed = row("assumed_renamed", Notice,
+		"$file begins with all that was read of $old, which is gone, so it counts as that file: those records are not read again")
+	InputRebuilt = row("input_rebuilt", Error,
+		"the job that writes $folder has replaced files that earlier runs have read, by new totals or by --overwrite: $1 ignores the new files, "+
+			"and $2 deletes this job's result and reads all input again; after totals, a job needs that in each run",
+		skipChanged, deleting(option("overwrite", "true")))
 	WaitingInput = row("waiting_input", Warning,
 		"$what may still be written: a later run reads it, at the latest once the file has been unchanged for a minute")
 	SampledFiles = row("sampled_files", Notice,
 		"$files $file, has a new time but the same size, start and end, and counts as unchanged: an edit in its middle is not read")
-	BrokenLinks   = row("broken_links", Notice, "skipped $links $file")
-	MisnamedFiles = row("misnamed_files", Notice, "skipped $files $file: rename it")
-	MoreFiles     = row("more_files", Notice, "left out $files, because one job reads at most $most: run the same command again")
-	ChangedFiles  = row("changed_files", Notice,
+	SkippedChanged = row("skipped_changed", Warning, "skipped $files $file, as --if-changed says")
+	BrokenLinks    = row("broken_links", Notice, "skipped $links $file")
+	MisnamedFiles  = row("misnamed_files", Notice, "skipped $files $file: rename it")
+	MoreFiles      = row("more_files", Notice, "left out $files, because one job reads at most $most: run the same command again")
+	ChangedFiles   = row("changed_files", Notice,
 		"left out $files $file: $1 adds all of the new content to the earlier output, and $2 ignores it",
 		addChanged, skipChanged)
 	GrownFiles = row("grown_files", Notice,
@@ -207,7 +221,7 @@ var (
 var (
 	CombinesRuns = row("combines_runs", Error,
 		"stage $stage would combine the records of different runs ($reason), but --incremental carries only DISTINCT and totals "+
-			"such as count, sum, min and avg: $way for a result of each batch, or change the flag to $1 to read all input in each run", allInput)
+			"such as count, sum, avg and arg_max, which gives a key's latest value: $way for a result of each batch, or change the flag to $1 to read all input in each run", allInput)
 	CarriedClock = row("carried_clock", Error,
 		"stage $stage would carry totals or keys that depend on the time of each run, as with now(): group by the records' own time "+
 			"and read the clock in a later stage, write FROM batch for a result of each batch, or change the flag to $1 to read all input in each run", allInput)

@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -112,6 +113,8 @@ func (r *run) drainPipes(ctx context.Context, folder string, pipes map[string]st
 			err := errors.Join(r.copyPipe(from, &countingWriter{file, &copied}), file.Close())
 			if err != nil {
 				err = fmt.Errorf("read %s: %w", name, err)
+			} else if r.spec.GetIncremental() { // the planner would wait for more of a recent file's last line
+				err = os.Chtimes(to, time.Time{}, time.Now().Add(-time.Hour))
 			}
 			done <- err
 		}()

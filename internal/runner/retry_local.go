@@ -44,8 +44,8 @@ func Reopen(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest
 	}
 	changes.Modules = map[string]string{}
 	for _, stage := range jobspec.Stages(spec) {
-		if isGenerated(stage) {
-			return nil, rpc.Errorf(api.Conflict, "job %s runs a function of a Python session: repeat that call with key=%q", rec.Job.GetId(), rec.Key)
+		if err := checkWithoutSession(rec, spec, stage); err != nil {
+			return nil, err
 		}
 		if path := rec.Modules[stage.GetPython()]; path != "" {
 			text, err := readModule(path)
@@ -56,6 +56,24 @@ func Reopen(ctx context.Context, rec *record.Record, changes *pb.RetryJobRequest
 		}
 	}
 	return reopen(rec, spec, changes)
+}
+
+// checkWithoutSession refuses the retry of a stage that needs its Python session. An incremental job with a sink
+// has nothing there, unless its function was too large for the spec.
+func checkWithoutSession(rec *record.Record, spec *pb.JobSpec, stage *pb.Stage) error {
+	wayOut := fmt.Sprintf("repeat that call with key=%q", rec.Key)
+	switch {
+	case !isGenerated(stage):
+		return nil
+	case !spec.GetIncremental():
+	case !jobspec.GoesToClient(spec.GetSink()) && directive(stage, "attach") == "":
+		return nil
+	case rec.Committed == nil:
+		wayOut = "repeat that call"
+	default:
+		wayOut = "put its bad records into a new input file, from: millrace dead export " + rec.Job.GetId()
+	}
+	return rpc.Errorf(api.Conflict, "job %s runs a function of a Python session: %s", rec.Job.GetId(), wayOut)
 }
 
 func reopen(rec *record.Record, spec *pb.JobSpec, changes *pb.RetryJobRequest) (*Reopened, error) {
@@ -81,6 +99,9 @@ func specToRetry(ctx context.Context, rec *record.Record) (*pb.JobSpec, error) {
 	}
 	running := rec.RunningSuccessor(ctx) // first, because it may commit at any time
 	switch later, err := rec.Successor(ctx); {
+	case rec.Complete && recordsSetAside(rec.Job) > 0:
+		return nil, rpc.Errorf(api.Conflict, "the bad records of job %s would fail in the same way again: "+
+			"save them with millrace dead export %[1]s, correct them, and run them as new input", id)
 	case rec.Complete:
 		return nil, rpc.Errorf(api.Conflict, "job %s is complete: there is nothing to try again", id)
 	case err != nil:

@@ -3330,7 +3330,10 @@ type BookmarkMarker struct {
 	// The commit's number, from 1.
 	Number uint64 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
 	// The time of the commit's plan, and a random text.
-	Tag           string `protobuf:"bytes,3,opt,name=tag,proto3" json:"tag,omitempty"`
+	Tag string `protobuf:"bytes,3,opt,name=tag,proto3" json:"tag,omitempty"`
+	// A random text that stays while commits only add rows. It tells a job that reads the output when new
+	// files take the place of earlier ones.
+	Edition       string `protobuf:"bytes,4,opt,name=edition,proto3" json:"edition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3382,6 +3385,13 @@ func (x *BookmarkMarker) GetNumber() uint64 {
 func (x *BookmarkMarker) GetTag() string {
 	if x != nil {
 		return x.Tag
+	}
+	return ""
+}
+
+func (x *BookmarkMarker) GetEdition() string {
+	if x != nil {
+		return x.Edition
 	}
 	return ""
 }
@@ -4704,11 +4714,12 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aY\n" +
 	"\tKeptEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x126\n" +
-	"\x05value\x18\x02 \x01(\v2 .millrace.work.v1.BookmarkObjectR\x05value:\x028\x01\"J\n" +
+	"\x05value\x18\x02 \x01(\v2 .millrace.work.v1.BookmarkObjectR\x05value:\x028\x01\"d\n" +
 	"\x0eBookmarkMarker\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x10\n" +
-	"\x03tag\x18\x03 \x01(\tR\x03tag\"|\n" +
+	"\x03tag\x18\x03 \x01(\tR\x03tag\x12\x18\n" +
+	"\aedition\x18\x04 \x01(\tR\aedition\"|\n" +
 	"\x0eBookmarkChange\x12\x12\n" +
 	"\x04part\x18\x01 \x01(\tR\x04part\x12:\n" +
 	"\aobjects\x18\x02 \x03(\v2 .millrace.work.v1.BookmarkObjectR\aobjects\x12\x1a\n" +

@@ -1,8 +1,11 @@
 """Repeated incremental runs give what one run over all input would."""
 
+import subprocess
+
 import pytest
 
 import headrace as mill
+from headrace import _program
 
 
 @pytest.fixture(params=["local", "cluster"])
@@ -74,3 +77,19 @@ def test_a_key_gives_each_record_to_one_frame(place):
 def test_uses_that_would_lose_or_double_records_are_refused(use):
     with pytest.raises(TypeError, match="incremental=True"):
         use(incremental=True, key="k")
+
+
+def test_the_command_line_retries_bad_records(place):
+    client, folder = place
+    mended = folder / "mended"
+
+    def check(record):
+        assert record["n"] != 2 or mended.exists()
+        return record
+
+    (folder / "in/a.csv").write_text("n\n1\n2\n")
+    run = client.read(folder / "in").map(check).write(folder / "out", incremental=True, max_bad=1, retries=0)
+    mended.touch()
+    server = [] if client is mill else ["--server", client._target.options["server"]]
+    subprocess.run([_program.find(), "retry", run.id, *server], check=True)
+    assert numbers(folder) == [1, 2]

@@ -215,7 +215,11 @@ func (j *Job) planned(p *workpb.Plan) error {
 	}
 	if j.Before != nil { // a retry of dead letters keeps the fragments
 		again := plan.Copy(p)
-		again.Fragments, again.FileList = j.Plan.Fragments, j.Plan.FileList
+		again.Fragments, again.FileList = slices.Clone(j.Plan.Fragments), j.Plan.FileList
+		for i, f := range p.Fragments[:min(len(p.Fragments), len(again.Fragments))] { // see sameFile
+			again.Fragments[i] = plan.Copy(again.Fragments[i])
+			again.Fragments[i].Path = f.Path
+		}
 		j.setPlan(again)
 		return nil
 	}

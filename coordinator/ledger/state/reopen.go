@@ -325,13 +325,23 @@ func (j *Job) SamePlan(p *workpb.Plan) bool {
 	}
 	had := j.Plan.Fragments
 	p.Fragments = slices.DeleteFunc(p.Fragments, func(f *workpb.Fragment) bool {
-		if len(had) == 0 || !proto.Equal(plan.WithoutCuts(f), plan.WithoutCuts(had[0])) {
+		if len(had) == 0 || !j.sameFile(f, had[0]) {
 			return true
 		}
 		had = had[1:]
 		return false
 	})
 	return len(had) == 0 && plan.SameGraph(j.Plan, p)
+}
+
+// sameFile compares a fragment with its earlier version. The planner of an incremental job knows a file by its
+// content, so that file may have been renamed.
+func (j *Job) sameFile(now, before *workpb.Fragment) bool {
+	if j.Incremental() {
+		now = plan.Copy(now)
+		now.Path = before.Path
+	}
+	return proto.Equal(plan.WithoutCuts(now), plan.WithoutCuts(before))
 }
 
 // LettersDropped reports whether the job had dead letters, and all of them were dropped.

@@ -43,7 +43,9 @@ func (p *planner) openBookmark(ctx context.Context) (err error) {
 	if err != nil {
 		return p.asOutage(err)
 	}
-	p.plan.Bookmark = p.bookmark.BookmarkDraft
+	if p.plan.Bookmark = p.bookmark.BookmarkDraft; p.bookmark.Abandoned != "" {
+		p.addNote(note.OutputWasRemoved.New("output", p.bookmark.GetOutput(), "bookmark", p.bookmark.Abandoned))
+	}
 	if p.target != nil {
 		job := proto.CloneOf(p.job)
 		job.Plan = &workpb.Plan{Bookmark: p.plan.Bookmark}
@@ -112,6 +114,9 @@ func (p *planner) planNothing(ctx context.Context) (err error) {
 	}
 	d.Committed = true
 	p.plan.Notes = slices.DeleteFunc(p.plan.Notes, note.SkippedHidden.Is) // an idle run says one line
+	if kept := d.Head.GetKeptJobs(); len(kept) > 0 {
+		p.addNote(note.RecordsWait.New("job", lastOf(kept).GetJobId()))
+	}
 	encode := &workpb.Step{Processor: &workpb.Step_Encode{Encode: &workpb.EncodeStep{Format: pb.Format_FORMAT_LINES}}}
 	p.plan.Fragments, p.plan.Format, p.plan.ResultFormat, p.heldBack = nil, pb.Format_FORMAT_LINES, pb.Format_FORMAT_LINES, nil
 	p.plan.Stages = []*workpb.StagePlan{{

@@ -14,7 +14,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
-	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/sqlname"
@@ -73,8 +72,12 @@ func (p *planner) define(what string, spellings ...string) error {
 	if p.changedQuery = p.changedQuery || changed; d.Repeats() { // an old job's retry must not bring its definition back
 		return nil
 	}
-	if changed && !p.isUpdate() && !slices.Contains(p.spec.GetIfChanged(), pb.IfChanged_IF_CHANGED_KEEP) {
-		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.QueryChanged.New("what", what+" has"))
+	if changed && !p.isUpdate() && !p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP) {
+		use := "to apply that to new input only"
+		if p.hasState() {
+			use = "if the change comes after the aggregates or the DISTINCT, as in names or ORDER BY"
+		}
+		return refusal(note.QueryChanged.New("what", what, "use", use))
 	}
 	d.Definition[what] = strings.Join(spellings, " ")
 	return nil

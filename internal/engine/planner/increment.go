@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"io/fs"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -15,6 +16,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bookmark"
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/engine/fileid"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -94,7 +96,7 @@ func (p *planner) growingTable(ctx context.Context, tables []*workpb.Table) (fou
 // newFiles returns the fragments that an incremental job reads.
 func (p *planner) newFiles(ctx context.Context) (_ []*workpb.Fragment, err error) {
 	if p.bookmark.GetRetry() {
-		err = p.checkNotTakenAgain(ctx)
+		err = cmp.Or(p.checkNotTakenAgain(ctx), p.followRenames(ctx))
 	} else if !p.bookmark.Repeats() {
 		err = p.selectFiles(ctx)
 	}
@@ -119,6 +121,27 @@ func (p *planner) checkNotTakenAgain(ctx context.Context) error {
 	return nil
 }
 
+// followRenames gives the files of a retry the paths that they have now, as after a log rotation. Their names, which
+// queries may read, stay. The readers refuse a file that was compressed since.
+func (p *planner) followRenames(ctx context.Context) error {
+	own := p.increment.selection
+	if len(p.deps.Uploads.Inputs()) > 0 || checkBeginnings(ctx, own, p.deps) == nil {
+		return nil
+	}
+	s, paths := &selector{planner: p, known: &bookmarkpb.KnownFiles{}}, map[uint64]string{}
+	if _, err := s.compare(ctx); err != nil {
+		return err
+	}
+	for _, c := range s.where(func(c *candidate) bool { return c.Kind == fileid.Unchanged || c.Kind == fileid.Grown }) {
+		paths[c.Known.GetId()] = c.fragment.GetPath()
+	}
+	for i, f := range own.GetFragments() {
+		f.Path = cmp.Or(paths[own.GetFiles()[i].GetId()], f.GetPath())
+	}
+	p.source.EarlierFormat = p.before.GetFormat() // a.csv.1 has lost its extension
+	return nil
+}
+
 // CheckFiles fails if a file of a continued incremental job has changed in another way than by growing. The job's
 // finished batches would otherwise commit content that the user has corrected since.
 func CheckFiles(ctx context.Context, job *workpb.JobContext, deps Deps) error {
@@ -135,9 +158,14 @@ func CheckFiles(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	if err == nil {
 		err = d.Kept(ctx, filesPart, own)
 	}
-	return cmp.Or(err, source.Options{Roots: deps.Roots}.ForEach(ctx, own.GetFragments(), func(i int) error {
+	return cmp.Or(err, checkBeginnings(ctx, own, deps))
+}
+
+// checkBeginnings fails unless each selected file still begins with the bytes that its job has planned.
+func checkBeginnings(ctx context.Context, own *bookmarkpb.FileSelection, deps Deps) error {
+	return source.Options{Roots: deps.Roots}.ForEach(ctx, own.GetFragments(), func(i int) error {
 		return source.CheckBeginning(ctx, own.GetFragments()[i], own.GetFiles()[i], deps.Roots)
-	}))
+	})
 }
 
 // leaveInput notes input that waits for the user, and makes the job partial.
@@ -180,6 +208,21 @@ func (p *planner) listGrowing(ctx context.Context, src *pb.Source, o source.Opti
 		return nil, err
 	}
 	return l, o.Measure(ctx, l.files)
+}
+
+// checkInputsExist fails if a local input is missing, because a misspelled name or a lost mount would otherwise
+// look like success. A known file may be missing, as during its rotation.
+func (p *planner) checkInputsExist(l *growingListing, known *bookmarkpb.KnownFiles) error {
+	for _, in := range l.Folders {
+		if location.IsURL(in.GetPath()) || len(p.deps.Uploads.Inputs()) > 0 {
+			continue
+		}
+		isInput := func(k *bookmarkpb.KnownFile) bool { return k.GetPath() == in.GetPath() }
+		if _, err := p.deps.Roots.Stat(in.GetPath()); errors.Is(err, fs.ErrNotExist) && !slices.ContainsFunc(known.GetFiles(), isInput) {
+			return processor.InputGone("the input %s doesn't exist: check its name, or mount or create it", in.GetPath()).WithKind(note.InputNotFound)
+		}
+	}
+	return nil
 }
 
 // suchAs counts things of which a note names the first.

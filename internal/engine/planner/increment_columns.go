@@ -191,7 +191,7 @@ func (p *planner) reportColumns() error {
 			isNull := p.isUntyped(c) || earlier != nil && format.Find(p.sniffed.Columns, c.GetName()) == nil
 			c.Empty = isNull && (earlier == nil || earlier.GetEmpty())
 		}
-		if guessed = append(guessed, c); earlier != nil && earlier.GetType() != c.GetType() {
+		if guessed = append(guessed, c); earlier != nil && !earlier.GetEmpty() && earlier.GetType() != c.GetType() {
 			p.source.Note(note.TypeChanged.New("column", c.GetName(), "type", protocol.Clip(c.GetType(), 200), "old", protocol.Clip(earlier.GetType(), 200)))
 		}
 	}

@@ -23,7 +23,7 @@ func (s *selector) cutSections(ctx context.Context) error {
 	text := &planner{spec: s.spec, plan: &workpb.Plan{}, source: s.sniffOptions()}
 	text.source.Note, text.source.OpenAll = nil, true
 	var cut []*candidate
-	for _, c := range s.where(func(c *candidate) bool { return c.isRead() || c.Kind == fileid.Grown }) {
+	for _, c := range s.where(func(c *candidate) bool { return c.isRead() || c.isSkipped() || c.Kind == fileid.Grown }) {
 		if formats.Of(source.FormatCalled(c.Path)).Binary() {
 			continue
 		}
@@ -83,12 +83,16 @@ func (c *candidate) cutSection(ctx context.Context, r *source.Reader, sniffed *w
 	}
 	unread, err := r.Unread(ctx, sniffed, done, c.Unpacked || isFinished(sniffed))
 	if errors.Is(err, source.ErrRecordGrown) {
-		if c.Kind, c.Unpacked = fileid.Changed, false; !c.isRead() {
+		if c.Kind, c.Unpacked = fileid.Changed, false; c.action == leaves {
 			return nil
 		}
 		return c.cutSection(ctx, r, sniffed)
 	} else if err != nil {
 		return err
+	}
+	if c.isSkipped() { // up to a record's end, so that the file can grow again
+		c.end = unread.To
+		return nil
 	}
 	f := c.fragment
 	if unread.From > unread.Head {
@@ -104,7 +108,7 @@ func (c *candidate) cutSection(ctx context.Context, r *source.Reader, sniffed *w
 	case c.waits():
 		c.action = leaves
 	case done > 0: // only a line end was added
-		c.action = passes
+		c.Kind, c.action = fileid.Unchanged, passes
 	}
 	return nil
 }

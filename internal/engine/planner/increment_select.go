@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"io/fs"
 	"math/rand/v2"
 	"slices"
 	"strconv"
@@ -16,7 +15,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 	"github.com/millrace/millrace/internal/engine/fileid"
-	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
@@ -61,9 +59,10 @@ type candidate struct {
 // selector selects the files of an incremental job.
 type selector struct {
 	*planner
-	known   *bookmarkpb.KnownFiles
-	listing fileid.Listing
-	files   []*candidate
+	known    *bookmarkpb.KnownFiles
+	listing  fileid.Listing
+	files    []*candidate
+	editions []*bookmarkpb.InputEdition // after this job
 }
 
 // selectFiles makes the job's selection, and drafts the bookmark's next list of files.
@@ -71,6 +70,9 @@ func (p *planner) selectFiles(ctx context.Context) error {
 	s := &selector{planner: p, known: &bookmarkpb.KnownFiles{}}
 	compared, err := s.compare(ctx)
 	if err != nil {
+		return err
+	}
+	if s.editions, err = s.compareEditions(ctx, compared.Moved); err != nil {
 		return err
 	}
 	for _, c := range s.files {
@@ -105,6 +107,9 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 	if err := s.bookmark.Read(ctx, filesPart, s.known); err != nil {
 		return nil, err
 	}
+	if err := s.checkInputsExist(n.listing, s.known); err != nil {
+		return nil, err
+	}
 	files := s.withoutUnfinishedArchives(ctx, n.listing)
 	if !s.hasResultPerFile() { // an empty file has no record yet
 		files = slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
@@ -118,10 +123,31 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 	} else if err != nil {
 		return nil, err
 	}
+	if !s.listing.NoRenames {
+		matchDecompressed(compared, s.listing.Files)
+	}
 	for i, f := range s.listing.Files {
 		s.files = append(s.files, &candidate{File: f, Match: compared.Matches[i], index: i, fragment: files[i], end: f.Size})
 	}
 	return compared, nil
+}
+
+// matchDecompressed makes a new file a changed one if a known archive of its name is gone, as after gunzip. The
+// archive's fingerprint is that of its compressed bytes, so only the user knows whether the records are new.
+func matchDecompressed(c *fileid.Comparison, files []fileid.File) {
+	archives := map[string]*bookmarkpb.KnownFile{}
+	for _, k := range c.Missing {
+		if _, original := jobspec.CompressionOf(k.GetPath()); original != k.GetPath() {
+			archives[original] = k
+		}
+	}
+	matched := map[*bookmarkpb.KnownFile]bool{}
+	for i, f := range files {
+		if k := archives[f.Path]; k != nil && c.Matches[i].Kind == fileid.New {
+			c.Matches[i], matched[k] = fileid.Match{Kind: fileid.Changed, Known: k}, true
+		}
+	}
+	c.Missing = slices.DeleteFunc(c.Missing, func(k *bookmarkpb.KnownFile) bool { return matched[k] })
 }
 
 // renameRule returns the test for renames that only seem so: the known file still has its name and is merely not
@@ -200,6 +226,9 @@ func (s *selector) where(test func(*candidate) bool) []*candidate {
 
 func (c *candidate) isRead() bool { return c.action == reads }
 
+// isSkipped reports whether the user has chosen to ignore the file's other content.
+func (c *candidate) isSkipped() bool { return c.action == passes && c.Kind == fileid.Changed }
+
 // waits reports whether the file's last record is left for a later run.
 func (c *candidate) waits() bool { return c.end < c.Size }
 
@@ -209,13 +238,15 @@ func (s *selector) noteFiles() {
 	if some := s.where(func(c *candidate) bool { return c.Renamed }); len(some) > 0 {
 		old := location.Base(some[0].Known.GetPath())
 		s.addNote(note.RenamedFiles.New("files", plural(int64(len(some)), "file"), "old", old, "file", some[0].name()))
+		s.noteDoubtfulRename(some)
 	}
 	if some := s.where(func(c *candidate) bool { return c.Sampled }); len(some) > 0 {
 		s.addNote(note.SampledFiles.New("files", suchAs(len(some), "large file", "large files"), "file", some[0].name()))
 	}
-	if some := s.where((*candidate).waits); len(some) > 0 {
-		s.addNote(note.WaitingInput.New("what", "the last record of "+suchAs(len(some), "file", "files")+" "+some[0].name()+","))
+	if some := s.where(func(c *candidate) bool { return c.action == passes && c.Kind != fileid.Unchanged }); len(some) > 0 {
+		s.addNote(note.SkippedChanged.New("files", suchAs(len(some), "file that has changed", "files that have changed"), "file", some[0].name()))
 	}
+	s.noteWaiting()
 	some := s.where(func(c *candidate) bool { return c.action == leaves && !c.waits() })
 	if len(some) == 0 {
 		return
@@ -227,6 +258,28 @@ func (s *selector) noteFiles() {
 		kind, how = note.GrownFiles, "grown"
 	}
 	s.leaveInput(kind.New("files", suchAs(len(some), "file that has "+how, "files that have "+how), "file", some[0].name()))
+}
+
+// noteDoubtfulRename tells of a rename for which only the content speaks, even in a quiet run. A log rotation leaves
+// a file under the old name, and mv keeps a file's time. Without either, a new delivery may just begin like an old one.
+func (s *selector) noteDoubtfulRename(renamed []*candidate) {
+	listed := map[string]bool{}
+	for _, f := range s.increment.listing.files {
+		listed[s.increment.listing.Path(f)] = true
+	}
+	for _, c := range renamed {
+		wasMoved := c.Known.GetVersion() == c.Version && !source.IsObject(c.fragment)
+		if !listed[c.Known.GetPath()] && !wasMoved && !c.Unpacked {
+			s.addNote(note.AssumedRenamed.New("file", c.name(), "old", location.Base(c.Known.GetPath())))
+			return
+		}
+	}
+}
+
+func (s *selector) noteWaiting() {
+	if some := s.where((*candidate).waits); len(some) > 0 {
+		s.addNote(note.WaitingInput.New("what", "the last record of "+suchAs(len(some), "file", "files")+" "+some[0].name()+","))
+	}
 }
 
 func (s *selector) limitFiles(most int) {
@@ -258,7 +311,7 @@ func (c *candidate) newEntry() *bookmarkpb.KnownFile {
 	if c.action == leaves || c.waits() {
 		version = ""
 	}
-	isCurrent := k == nil || !c.Renamed && !k.GetGone() && k.GetVersion() == version
+	isCurrent := k == nil || k.GetPath() == c.Path && !k.GetGone() && k.GetVersion() == version
 	if isCurrent && (c.action == leaves || c.action == confirms) {
 		return k
 	}
@@ -302,8 +355,8 @@ func (s *selector) fingerprint(c *candidate, withMiddle bool) error {
 
 // nextKnown returns the known files after this job. A missing file stays known: its disk may be mounted again.
 func (s *selector) nextKnown(ctx context.Context, missing []*bookmarkpb.KnownFile) (next *bookmarkpb.KnownFiles, differs bool) {
-	next = &bookmarkpb.KnownFiles{Inputs: s.listing.Inputs}
-	differs = !proto.Equal(next, &bookmarkpb.KnownFiles{Inputs: s.known.GetInputs()})
+	next = &bookmarkpb.KnownFiles{Inputs: s.listing.Inputs, Editions: s.editions}
+	differs = !proto.Equal(next, &bookmarkpb.KnownFiles{Inputs: s.known.GetInputs(), Editions: s.known.GetEditions()})
 	if differs && len(s.files) == 0 { // the job may have run in a wrong directory
 		return next, false
 	}
@@ -330,24 +383,7 @@ func (s *selector) keepSelection() error {
 		s.bookmark.Keep(filesPart, n.selection)
 		return nil
 	case len(n.listing.files) == 0:
-		return s.withoutFiles()
+		return s.nothingNew("in an input that has no matching files yet")
 	}
 	return s.nothingNew("in " + plural(int64(len(n.listing.files)), "file"))
-}
-
-// withoutFiles ends a job whose input is empty. A folder that earlier runs have read and that is gone is an error,
-// because a lost mount would otherwise look like success.
-func (s *selector) withoutFiles() error {
-	where := "the input"
-	for _, in := range s.increment.listing.Folders {
-		where = in.GetPath()
-		liesThere := func(k *bookmarkpb.KnownFile) bool { return strings.HasPrefix(k.GetPath(), where+"/") }
-		if location.IsURL(where) || !slices.ContainsFunc(s.known.GetFiles(), liesThere) {
-			continue
-		}
-		if _, err := s.deps.Roots.Stat(where); errors.Is(err, fs.ErrNotExist) {
-			return processor.InputGone("the input folder %s is gone: mount or create it", where)
-		}
-	}
-	return s.nothingNew("in " + where + ", which has no matching files yet")
 }

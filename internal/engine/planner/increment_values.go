@@ -118,10 +118,15 @@ func (p *planner) readValueSource(ctx context.Context) (*source.Inputs, error) {
 		return nil, p.readSource(ctx)
 	}
 	listing, err := p.listGrowing(ctx, src, p.source)
+	if err == nil {
+		err = p.checkInputsExist(listing, nil)
+	}
 	if err != nil {
 		return nil, err
 	}
-	p.plan.Fragments = slices.DeleteFunc(p.withoutUnfinishedArchives(ctx, listing), func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
+	if p.plan.Fragments, err = p.finishedRecords(ctx, p.withoutUnfinishedArchives(ctx, listing)); err != nil {
+		return nil, err
+	}
 	if len(p.plan.Fragments) == 0 {
 		return nil, p.nothingNew("in an input that has no values yet")
 	}
@@ -130,6 +135,25 @@ func (p *planner) readValueSource(ctx context.Context) (*source.Inputs, error) {
 		return nil, err
 	}
 	return listing.Inputs, p.checkFormatOptions(src, p.plan.GetFormat())
+}
+
+// finishedRecords returns the files that have records, without a last one that may still be written. Half a value
+// must not run.
+func (p *planner) finishedRecords(ctx context.Context, files []*workpb.Fragment) (finished []*workpb.Fragment, _ error) {
+	s := &selector{planner: p}
+	for _, f := range files {
+		if size := f.GetSizeBytes(); size > 0 {
+			s.files = append(s.files, &candidate{File: fileid.File{Path: f.GetPath(), Size: size}, fragment: f, action: reads, end: size})
+		}
+	}
+	if err := s.cutSections(ctx); err != nil {
+		return nil, err
+	}
+	s.noteWaiting()
+	for _, c := range s.where((*candidate).isRead) {
+		finished = append(finished, c.fragment)
+	}
+	return finished, nil
 }
 
 // listValues gives the source to a lister, through the steps that would precede the program in an ordinary job.

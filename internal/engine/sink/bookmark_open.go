@@ -15,6 +15,7 @@ import (
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -22,13 +23,14 @@ import (
 // opening is the search for one job's bookmark.
 type opening struct {
 	Bookmarks
-	job     *workpb.JobContext
-	draft   *workpb.BookmarkDraft
-	output  Marked // nil for a client or a webhook
-	markers Markers
-	id      string
-	state   *bookmarkpb.State
-	foreign bool // the bookmark is another user's
+	job       *workpb.JobContext
+	draft     *workpb.BookmarkDraft
+	output    Marked // nil for a client or a webhook
+	markers   Markers
+	id        string
+	state     *bookmarkpb.State
+	foreign   bool   // the bookmark is another user's
+	abandoned string // as in bookmark.Draft
 }
 
 // Open finds a job's bookmark, settles its pending commit, and begins the next one. It refuses an output that
@@ -36,7 +38,7 @@ type opening struct {
 func (b Bookmarks) Open(ctx context.Context, job *workpb.JobContext) (*bookmark.Draft, error) {
 	spec, isRetry := job.GetSpec(), job.GetRepair() != workpb.Repair_REPAIR_UNSPECIFIED
 	o := &opening{Bookmarks: b, job: job, draft: &workpb.BookmarkDraft{
-		Owner: job.GetUser(), Name: spec.GetBookmark(), Output: jobspec.Destination(spec.GetSink()), JobId: job.GetJobId(),
+		Owner: job.GetUser(), Name: spec.GetBookmark(), Output: outputName(spec.GetSink()), JobId: job.GetJobId(),
 		Groups: job.GetGroups(), StartsOver: jobspec.StartsOver(spec) && !isRetry,
 	}}
 	o.output, _ = b.SinkOf(outputJob(job, job.GetJobId(), 0)).(Marked)
@@ -46,6 +48,7 @@ func (b Bookmarks) Open(ctx context.Context, job *workpb.JobContext) (*bookmark.
 		}
 	}
 	draft := bookmark.NewDraft(b.Store, o.id, o.state, o.draft)
+	draft.Abandoned = o.abandoned
 	switch earlier := job.GetPlan().GetBookmark(); {
 	case !isRetry, draft.RetryOf(earlier):
 	case bookmark.HasValues(earlier):
@@ -55,6 +58,14 @@ func (b Bookmarks) Open(ctx context.Context, job *workpb.JobContext) (*bookmark.
 			"or an earlier retry has added them: run any records that the output still lacks as a new job")
 	}
 	return draft, nil
+}
+
+// outputName returns an output's name, which is the same in any working directory.
+func outputName(to *pb.Sink) string {
+	if folder, err := location.Abs(to.GetFiles().GetFolder()); to.GetFiles() != nil && err == nil {
+		return location.Clean(folder)
+	}
+	return jobspec.Destination(to)
 }
 
 func (o *opening) readMarkers(ctx context.Context) (err error) {
@@ -89,9 +100,12 @@ func (o *opening) find(ctx context.Context) error {
 		}
 	}
 	place := jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: outputJob(o.job, "", 0).GetSpec()}).GetOutput()
-	id, err := bookmark.NewID(ctx, o.Store, d.Owner, fmt.Sprint(place))
+	id, earlier, err := bookmark.NewID(ctx, o.Store, d.Owner, fmt.Sprint(place))
 	if err != nil {
 		return err
+	}
+	if !d.StartsOver {
+		o.abandoned = earlier
 	}
 	return o.load(ctx, id)
 }
@@ -165,7 +179,9 @@ func (o *opening) check(ctx context.Context) error {
 func (o *opening) misfit() *note.Kind {
 	found, done, name := o.draft.Found, o.state.GetDone(), o.draft.Name
 	adopts := jobspec.IfExistsOf(o.job.GetSpec().GetSink()) == pb.IfExists_IF_EXISTS_APPEND
-	switch {
+	switch sharesOutput := name != "" && done != nil && len(o.markers.All) > len(o.markers.named(name)); {
+	case o.draft.StartsOver && sharesOutput && o.job.GetSpec().GetSink().GetKafka() == nil:
+		return note.OutputShared
 	case o.output == nil, o.draft.StartsOver:
 	case o.foreign, found != nil && found.GetId() != o.id:
 		return note.BookmarkForeign
@@ -188,10 +204,10 @@ func (o *opening) misfit() *note.Kind {
 
 // topicProblems has the wording of each misfit for a topic, whose messages no job can replace.
 var topicProblems = map[*note.Kind]string{
-	note.BookmarkForeign: "is another user's",
-	note.BookmarkLost:    "is not in this store",
-	note.MarkerMissing:   "belongs to another topic, or to a deleted one",
-	note.BookmarkDiffers: "is at another commit",
+	note.BookmarkForeign: "that is another user's",
+	note.BookmarkLost:    "that is not in this store",
+	note.MarkerMissing:   "that belongs to another topic, or to a deleted one",
+	note.BookmarkDiffers: "that is at another commit",
 }
 
 func (o *opening) refusal(kind *note.Kind) *pb.Note {

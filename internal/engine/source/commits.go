@@ -1,14 +1,18 @@
 package source
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"io/fs"
 	"maps"
+	"path"
 	"slices"
 	"strings"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/location"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -31,6 +35,32 @@ const (
 func StagedJob(name string) (string, bool) {
 	job, ok := strings.CutPrefix(strings.TrimSuffix(name, UndoneSuffix), StagingPrefix)
 	return job, ok && !strings.HasSuffix(name, ClosedSuffix)
+}
+
+// Markers returns the names in an input folder that have BookmarkPrefix, without it. It ignores a folder that it
+// may not list.
+func (o Options) Markers(ctx context.Context, folder string) (markers []string, err error) {
+	add := func(name string) {
+		if marker, isMarker := strings.CutPrefix(name, BookmarkPrefix); isMarker {
+			markers = append(markers, marker)
+		}
+	}
+	if !location.IsURL(folder) {
+		var entries []fs.DirEntry
+		entries, err = o.Roots.ReadDir(folder)
+		for _, entry := range entries {
+			add(entry.Name())
+		}
+	} else if b, key, refused := o.Roots.Bucket(folder); refused == nil && !location.Of(folder).IsWeb() {
+		for object, failed := range b.List(ctx, folderPattern(key).folder+BookmarkPrefix, "", true) {
+			err = cmp.Or(err, failed)
+			add(path.Base(object.Key))
+		}
+	}
+	if isOutside(err) || errors.Is(err, fs.ErrPermission) {
+		return nil, nil
+	}
+	return markers, err
 }
 
 // ErrUnfinished means that a folder holds a part of a job's result, or both the old and the new files.

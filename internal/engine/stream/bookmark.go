@@ -87,7 +87,11 @@ func checkOutput(ctx context.Context, d *bookmark.Draft, saved *progress, output
 	default:
 		return nil
 	}
-	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.StreamDiffers.New("output", d.GetOutput(), "bookmark", id, "problem", problem))
+	kind := note.StreamDiffers
+	if _, canOverwrite := output.(sink.Target); !canOverwrite {
+		kind = note.TopicBookmark
+	}
+	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, kind.New("output", d.GetOutput(), "bookmark", id, "problem", problem))
 }
 
 // startOf returns the checkpoint from which a lease starts, or nil. A job starts from its bookmark, unless it shares

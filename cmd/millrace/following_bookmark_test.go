@@ -183,3 +183,26 @@ func TestADryRunChangesNothing(t *testing.T) {
 		t.Errorf("there is an output, or the bookmarks %q", bookmarks)
 	}
 }
+
+func TestAStreamNeverCountsItsTotalsAnew(t *testing.T) {
+	const highest = "SELECT max(n) AS n FROM input"
+	s := newStreamRuns(t)
+	s.once(syscall.SIGINT, highest)
+	for query, flag := range map[string]string{highest: "--types=n DOUBLE", highest + " WHERE n > 0": "--if-changed=keep"} {
+		s.fails(s.run(s.command(query, flag)...), "can't be continued")
+		s.wantNote(note.CarriedDiffers)
+	}
+	s.once(syscall.SIGINT, highest)
+}
+
+func TestAChangedStreamBuildsItsWindowsAgain(t *testing.T) {
+	const perMinute = "SELECT max(n) AS n FROM input WHERE n > %d GROUP BY time_bucket(INTERVAL 1 MINUTE, make_timestamp(2026, 1, 1, n, 0, 0))"
+	s := newStreamRuns(t)
+	s.once(syscall.SIGINT, fmt.Sprintf(perMinute, 0), "--results", "changes")
+	changed, flags := fmt.Sprintf(perMinute, -1), []string{"--results", "changes", "--if-changed", "keep"}
+	s.fails(s.run(s.command(changed, append(flags, "--since", "now")...)...), "leave out --since")
+	defer s.stop(s.spawn(millrace, s.command(changed, flags...)...), syscall.SIGINT)
+	s.add()
+	s.eventually("the next window is written", func() bool { return slices.Contains(s.parts("p/out"), "2") })
+	s.wantNote(note.RebuiltWindows)
+}

@@ -1,8 +1,12 @@
 package cli
 
 import (
+	"io"
+	"net/http"
+	"net/http/httptest"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -147,6 +151,7 @@ func TestAnOverwriteSparesTheRowsOfOtherKeys(t *testing.T) {
 	w.want(w.line(run+"a --key a"), 0, "")
 	w.want(w.line(run+"b --key b"), 0, "")
 	w.provoke(w.words(run+"a --key a --overwrite"), note.OutputShared)
+	w.want(w.line("run --incremental --command cat a --key a --if-changed keep"), 1, "", "name that output")
 	w.want(w.line("run --command cat out"), 0, "a\nb\n")
 }
 
@@ -157,10 +162,33 @@ func TestARunSaysWhatEarlierRunsHaveLeft(t *testing.T) {
 	waiting := w.provoke(args, note.RecordsWait)
 	w.want(w.line("retry"), 0, "", waiting.GetText())
 	w.write("s.sh", "cat")
-	w.output(w.run("", waiting.Remedies[0].Command...))
+	w.output(w.run("", waiting.Remedies[0].Command[1:]...))
 	w.want(w.line("run --command cat out"), 0, "a\nb\n")
 
 	w.change("rm -r out")
-	w.output(w.run("", w.provoke(args, note.OutputWasRemoved).Remedies[0].Command...))
+	w.output(w.run("", w.provoke(args, note.OutputWasRemoved).Remedies[0].Command[1:]...))
 	w.want(w.run("", args...), 0, "", "nothing new")
+}
+
+func TestARefusedAlertCanBeCorrected(t *testing.T) {
+	needSQL(t)
+	var accepted atomic.Int32
+	hook := httptest.NewServer(http.HandlerFunc(func(answer http.ResponseWriter, request *http.Request) {
+		if body, _ := io.ReadAll(request.Body); strings.Contains(string(body), "evil") {
+			answer.WriteHeader(http.StatusBadRequest)
+		} else {
+			accepted.Add(1)
+		}
+	}))
+	defer hook.Close()
+	w := newWorld(t, map[string]string{"in/a.txt": "evil\n", "j.yaml": "{source: {files: [in]}, stages: [{sql: FROM input}], sink: {webhook: {url: '" + hook.URL + "'}}}"})
+	const run = "run j.yaml --incremental --key k"
+	w.want(w.line(run), 1, "", "was refused")
+	w.want(w.line(run), 1, "", "was refused")
+	w.want(w.line(run+" --overwrite"), 2, "", "a new --key")
+	w.write("in/a.txt", "good\n")
+	w.want(w.line(run), 0, "")
+	if w.want(w.line(run), 0, "", "nothing new"); accepted.Load() != 1 {
+		t.Errorf("the webhook has accepted %d alerts, want 1", accepted.Load())
+	}
 }

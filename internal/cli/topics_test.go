@@ -255,7 +255,14 @@ func topicIncremental(w *topicWorld) {
 	w.numbers(0, 7, 13)
 	w.follow(args, w.provoke(args, note.TopicReplaced), 0, followed{})
 	w.provoke(args, note.NothingNew)
-	w.wantNumbers("new", "1 2 3 4 6 7 8 9 10 11 12 13")
+
+	w.topic += "-mirror"
+	w.create(nil)
+	w.numbers(0, 14, 14)
+	args = w.args("run --incremental 'FROM input' -o new/")
+	w.follow(args, w.provoke(args, note.TopicsDiffer), 0, followed{})
+	w.provoke(args, note.NothingNew)
+	w.wantNumbers("new", "1 2 3 4 6 7 8 9 10 11 12 13 14")
 }
 
 func topicRemadeInJob(w *topicWorld) {
@@ -292,6 +299,11 @@ func topicRemadeInStream(w *topicWorld) {
 	w.create(nil)
 	w.numbers(0, 2, 4)
 	w.want(w.run("", args...), 1, "", "made again", "--on-gap skip")
+
+	another := &topicWorld{w.world, w.broker, w.topic + "-mirror", nil}
+	another.create(nil)
+	another.numbers(0, 1, 1)
+	w.want(w.run("", another.args("run --command cat --key k")...), 1, "", "name the same topic")
 
 	skipping, stdout, _ := w.start(append(slices.Clip(args), "--on-gap", "skip")...)
 	failing, other, stderr := w.start(w.args("run --command cat")...)

@@ -105,7 +105,9 @@ var (
 		"the bookmark $bookmark belongs to runs with --$mode, and only they can continue it: keep that flag, choose another $1 or --key, "+
 			"or run once with $2, which deletes the earlier result and reads all input again", otherOutput, deleting(option("overwrite", "true")))
 	ContinuedStream = row("continued_stream", Hint, "continuing the stream from its bookmark $bookmark")
-	StreamDiffers   = row("stream_differs", Error,
+	RebuiltWindows  = row("rebuilt_windows", Notice,
+		"$change, so it first reads its input again to build its open windows: they will lack any records that are gone")
+	StreamDiffers = row("stream_differs", Error,
 		"$output doesn't fit the bookmark $bookmark, because $problem: use the output and the store of the last run, choose another $1, "+
 			"or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
 	BookmarkMovedOn = row("bookmark_moved_on", Error,
@@ -142,7 +144,8 @@ var (
 	SkippedLinks      = row("skipped_links", Warning, "skipped $links, the first because $reason")
 	SkippedSpecial    = row("skipped_special", Warning, "skipped $files $file")
 	SkippedCompressed = row("skipped_compressed", Warning,
-		"skipped $files, such as $file: only $1 reads them", option("until", "now"))
+		"skipped $files, such as $file: a stream doesn't read them, so compress a log only after it was read (delaycompress); "+
+			"a separate job with $1 reads all input", option("until", "now"))
 	SkippedContent     = row("skipped_content", Warning, "skipped the column content, because $file doesn't have that word")
 	SkippedPlaceholder = row("skipped_placeholder", Warning,
 		"skipped $placeholder when replacing placeholders, because the input has only $known")
@@ -195,6 +198,9 @@ var (
 	ValuesDiffer = row("values_differ", Error,
 		"earlier runs knew their input by $old, and this run would by $now, so it can't tell what is new: keep the columns and the "+
 			"placeholders as they were, choose another $1, or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
+	TopicsDiffer = row("topics_differ", Error,
+		"earlier runs read the topic $topic, and this one doesn't: name the same topic, give this job its own output or --key, "+
+			"or add $1 once if the messages of this input are new", keepInputs)
 	InputsDiffer = row("inputs_differ", Error,
 		"earlier runs read $folder, but none of its known files are in this input: name the same input, or add $1 once to continue with this one",
 		keepInputs)

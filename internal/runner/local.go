@@ -225,12 +225,21 @@ func (r *run) runOnce(ctx, calls context.Context) error {
 	}
 	defer context.AfterFunc(ctx, func() {
 		var delay time.Duration
-		if r.spec.GetFollow() != nil && r.latest.Load().GetState() == pb.JobState_JOB_STATE_RUNNING {
+		if r.spec.GetFollow() != nil && r.hasBegun(calls) {
 			delay = streamStopTimeout
 		}
 		r.cancelAfter(ctx, calls, delay)
 	})()
 	return r.follow(ctx, calls)
+}
+
+// hasBegun reports whether a stream may have written results, and so must end with a checkpoint. Its first
+// results can be faster than the status in r.latest.
+func (r *run) hasBegun(calls context.Context) bool {
+	calls, cancel := context.WithTimeout(calls, time.Second)
+	defer cancel()
+	job, err := r.client.Get(calls, r.latest.Load().GetId())
+	return err != nil || job.GetState() == pb.JobState_JOB_STATE_RUNNING
 }
 
 // runRevised plans the job, lets the caller revise it, and then runs it.

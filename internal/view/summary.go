@@ -25,7 +25,11 @@ func Summary(summary *pb.Summary) string {
 		fmt.Fprintln(&b, Plain(n.GetText()))
 	}
 	if n := note.NothingNew.In(job.GetNotes()); n != nil && api.Finished(job.GetState()) {
-		return b.String() + "millrace: " + Plain(n.GetText()) + "\n"
+		fmt.Fprintln(&b, "millrace:", Plain(n.GetText()))
+		if waiting := note.RecordsWait.In(job.GetNotes()); waiting != nil {
+			WriteHints(&b, waiting.GetText())
+		}
+		return b.String()
 	}
 	b.WriteString(slowSummary(job))
 	if saved := summary.GetOutput(); saved.GetFiles() > 0 {

@@ -34,7 +34,7 @@ type Listing struct {
 	// NoRenames makes a renamed file a new one. Whole inputs may still move.
 	NoRenames bool
 	// RulesOutRename reports whether a known file can't have got a listed file's path. It may be nil.
-	RulesOutRename func(from, to string) bool
+	RulesOutRename func(from, to string) (bool, error)
 	// AcceptsInputs prevents a LostInput error.
 	AcceptsInputs bool
 }
@@ -165,10 +165,18 @@ func (m *matcher) matchContents(known []*bookmarkpb.KnownFile, doubtful []int) e
 			continue
 		}
 		f := m.Files[c.file]
+		var failed error
 		fits := func(k *bookmarkpb.KnownFile) bool {
-			return k.GetPath() == f.Path || m.RulesOutRename == nil || !m.RulesOutRename(k.GetPath(), f.Path)
+			if k.GetPath() == f.Path || m.RulesOutRename == nil {
+				return true
+			}
+			isRuledOut, err := m.RulesOutRename(k.GetPath(), f.Path)
+			failed = cmp.Or(failed, err)
+			return !isRuledOut
 		}
-		if k := c.closest(f.Path, m.isMatched, fits); k != nil {
+		if k := c.closest(f.Path, m.isMatched, fits); failed != nil {
+			return failed
+		} else if k != nil {
 			lacksMiddle := MiddleBytes(c.read.GetBytes()) > 0 && c.read.GetMiddle() == 0
 			mayBeEdited := c.kind == Unchanged && !c.unpacked && k.GetVersion() != f.Version
 			m.assign(c.file, Match{Kind: c.kind, Known: k, Renamed: k.GetPath() != f.Path, Unpacked: c.unpacked, Sampled: lacksMiddle && mayBeEdited})

@@ -154,6 +154,23 @@ func (o Offsets) Knows(p *workpb.Partition) (topic, name bool) {
 	return false, name
 }
 
+// CheckTopics fails if the offsets are only those of other topics, whose messages the listed ones may repeat. It
+// ignores keys that are no partition's.
+func (o Offsets) CheckTopics(names []string) error {
+	var other string
+	for key := range o {
+		if topic, _, id := ParseKey(key); slices.Contains(names, topic) {
+			return nil
+		} else if len(id) == len(noID) && strings.Count(key, "/") == 2 {
+			other = max(other, topic)
+		}
+	}
+	if other == "" {
+		return nil
+	}
+	return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.TopicsDiffer.New("topic", other))
+}
+
 // Resume returns the offset at which a listed partition continues, and the gap before it, if there is one.
 func (o Offsets) Resume(p *workpb.Partition) (int64, *Gap) {
 	switch at, known := o[Key(p)]; {

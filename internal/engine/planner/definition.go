@@ -76,6 +76,8 @@ func (p *planner) define(what string, spellings ...string) error {
 		use := "to apply that to new input only"
 		if p.hasState() {
 			use = "if the change comes after the aggregates or the DISTINCT, as in names or ORDER BY"
+		} else if p.spec.GetFollow() != nil {
+			use = "to continue with it, unless it changes running totals"
 		}
 		return refusal(note.QueryChanged.New("what", what, "use", use))
 	}

@@ -87,7 +87,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if p.unparsed != nil {
 		return p.unparsed
 	}
-	return p.commitStream(ctx)
+	return p.commitStream(ctx, step)
 }
 
 // checkNewline refuses an encoding in which a stream can't find the ends of lines.

@@ -74,16 +74,16 @@ func (p *planner) continueStream(ctx context.Context) error {
 		output = target.Of(p.deps.Roots, p.deps.Network, job)
 		defer output.Close()
 	}
-	earlier, err := p.deps.EarlierStream(ctx, p.deps.Store, d, output)
-	p.before = cmp.Or(earlier, p.before)
+	earlier, canLoad, err := p.deps.EarlierStream(ctx, p.deps.Store, d, output)
+	p.before, p.canLoad = cmp.Or(earlier, p.before), canLoad
 	return p.asOutage(err)
 }
 
 // keepFields gives an unchanged stream the JSON fields of its earlier jobs, whose first records may be gone.
 func (p *planner) keepFields() {
-	isUnchanged := p.bookmark != nil && !p.changedQuery && !p.isUpdate()
+	mayHaveChanged := p.changedQuery || p.isUpdate() || p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP)
 	hadFields := p.before.GetFormat() == pb.Format_FORMAT_JSON && len(p.before.GetColumns()) > 0
-	if !isUnchanged || !hadFields || p.spec.GetFollow() == nil {
+	if continues := p.streamHasBookmark() && !mayHaveChanged; !continues || !hadFields {
 		return
 	}
 	var columns []*workpb.Column
@@ -93,8 +93,26 @@ func (p *planner) keepFields() {
 	p.plan.Columns = columns
 }
 
+// checkStreamState refuses a continued stream that would count its totals anew from whatever input is left. Open
+// windows need only recent input, so they are built again. An update rereads the history by design.
+func (p *planner) checkStreamState(step *workpb.StreamStep) error {
+	if needsNoState := p.canLoad == nil || len(step.GetKept()) == 0; needsNoState || p.isUpdate() || p.canLoad(step) {
+		return nil
+	}
+	const change = "the stream groups, filters or types its input in another way than in earlier runs"
+	hasGroups := len(step.GetMerge()) > 0
+	switch window := step.GetWindow(); {
+	case window == nil, hasGroups && window.GetStart() == "": // the totals after a DISTINCT span its windows
+		return carriedDiffers(change)
+	case step.Since != nil:
+		return processor.Fatal("%s, so it must read the records of its open windows again: leave out --since for one run", change)
+	}
+	p.addNote(note.RebuiltWindows.New("change", change))
+	return nil
+}
+
 // commitStream marks the output, and keeps earlier jobs from changing the bookmark.
-func (p *planner) commitStream(ctx context.Context) error {
+func (p *planner) commitStream(ctx context.Context, step *workpb.StreamStep) error {
 	d := p.bookmark
 	if d == nil {
 		return nil
@@ -109,6 +127,9 @@ func (p *planner) commitStream(ctx context.Context) error {
 		p.plan.Bookmark = proto.CloneOf(p.before.GetBookmark())
 		p.plan.Bookmark.Definition = d.Definition
 		return nil
+	}
+	if err := p.checkStreamState(step); err != nil {
+		return err
 	}
 	if d.Head != nil {
 		p.addNote(note.ContinuedStream.New("bookmark", d.Marker.GetId()))

@@ -147,7 +147,7 @@ func (p *planner) followRenames(ctx context.Context) error {
 func CheckFiles(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	draft := job.GetPlan().GetBookmark()
 	isContinued := job.GetSubmittedUnixNanos() != 0 && !draft.GetRetry()
-	if !isContinued || draft.GetKept()[filesPart] == nil || len(job.GetUploads()) > 0 {
+	if !isContinued || draft.GetKept()[filesPart] == nil {
 		return nil
 	}
 	d, err := bookmark.Continue(ctx, deps.Store, draft)
@@ -158,7 +158,11 @@ func CheckFiles(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	if err == nil {
 		err = d.Kept(ctx, filesPart, own)
 	}
-	return cmp.Or(err, checkBeginnings(ctx, own, deps))
+	mayBeInput := func(u *pb.Upload) bool { return !u.GetProgram() && (!u.GetTable() || own.GetTable() != "") }
+	if err != nil || slices.ContainsFunc(job.GetUploads(), mayBeInput) { // uploads can't change
+		return err
+	}
+	return checkBeginnings(ctx, own, deps)
 }
 
 // checkBeginnings fails unless each selected file still begins with the bytes that its job has planned.

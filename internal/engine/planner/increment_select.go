@@ -8,7 +8,6 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strconv"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -116,7 +115,6 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 	}
 	s.listing = n.listing.Identify(ctx, files)
 	s.listing.NoRenames, s.listing.AcceptsInputs = s.outputName() != "", s.ifChanged(pb.IfChanged_IF_CHANGED_KEEP)
-	s.listing.RulesOutRename = s.renameRule(ctx)
 	compared, err := fileid.Compare(s.known, s.listing)
 	if lost, ok := errors.AsType[*fileid.LostInput](err); ok {
 		return nil, refusal(note.InputsDiffer.New("folder", lost.Folder))
@@ -148,28 +146,6 @@ func matchDecompressed(c *fileid.Comparison, files []fileid.File) {
 		}
 	}
 	c.Missing = slices.DeleteFunc(c.Missing, func(k *bookmarkpb.KnownFile) bool { return matched[k] })
-}
-
-// renameRule returns the test for renames that only seem so: the known file still has its name and is merely not
-// listed, or the folders give the two files' records different values.
-func (s *selector) renameRule(ctx context.Context) func(from, to string) bool {
-	listed := make(map[string]bool, len(s.listing.Files))
-	for _, f := range s.listing.Files {
-		listed[f.Path] = true
-	}
-	partitions := func(path string) []string {
-		return slices.DeleteFunc(strings.Split(location.Dir(path), "/"), func(name string) bool { return !strings.Contains(name, "=") })
-	}
-	return func(from, to string) bool {
-		a, b := partitions(from), partitions(to)
-		otherValues := len(a) == len(b) && !slices.Equal(a, b)
-		return otherValues || !listed[from] && s.hasContent(ctx, from)
-	}
-}
-
-func (s *selector) hasContent(ctx context.Context, path string) bool {
-	f, err := source.Current(ctx, &workpb.Fragment{Path: path, Name: path}, s.deps.Roots)
-	return err == nil && f.GetSizeBytes() > 0
 }
 
 func (p *planner) outputName() string { return p.realSpec().GetSink().GetFiles().GetName() }
@@ -366,7 +342,11 @@ func (s *selector) nextKnown(ctx context.Context, missing []*bookmarkpb.KnownFil
 		}
 	}
 	for _, k := range missing {
-		isGone := k.GetGone() || location.IsURL(k.GetPath()) || !s.hasContent(ctx, k.GetPath()) // a request for each object is too slow
+		isGone := true
+		if !k.GetGone() && !location.IsURL(k.GetPath()) { // a request for each object is too slow
+			isUnlisted, _ := s.source.HasContent(ctx, k.GetPath())
+			isGone = !isUnlisted
+		}
 		next.Files, differs = append(next.Files, k), differs || isGone != k.GetGone()
 		k.Gone = isGone
 	}

@@ -68,7 +68,7 @@ type Deps struct {
 	// Begin waits for the first records of an input that never ends.
 	Begin func(ctx context.Context, of *pb.JobSpec) (*Beginning, error)
 	// EarlierStream is stream.Earlier.
-	EarlierStream func(context.Context, store.Store, *bookmark.Draft, sink.Sink) (*workpb.Plan, error)
+	EarlierStream func(context.Context, store.Store, *bookmark.Draft, sink.Sink) (_ *workpb.Plan, canLoad func(*workpb.StreamStep) bool, _ error)
 	// DryRun means that a stream ends with the existing data, and that a webhook's requests are only printed.
 	DryRun bool
 	// DryRunOf is the incremental job whose commands this dry run prints, or nil. It decides which input is new.
@@ -183,8 +183,9 @@ type planner struct {
 	knowsTables bool                       // queries has their columns
 	unparsed    error                      // the first error of tablesIn
 
-	bookmark     *bookmark.Draft // nil if the job has none, or if this planner describes a table
-	changedQuery bool            // the job differs from the earlier runs of its bookmark, and may
+	bookmark     *bookmark.Draft               // nil if the job has none, or if this planner describes a table
+	canLoad      func(*workpb.StreamStep) bool // the state of a stream's earlier runs; nil if there are none
+	changedQuery bool                          // the job differs from the earlier runs of its bookmark, and may
 
 	graph *graph // of the job's stages; nil if this planner describes a table
 

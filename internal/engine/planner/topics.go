@@ -85,6 +85,9 @@ func (p *planner) chooseOffsets(ctx context.Context, client *kgo.Client, done *b
 	} else if err != nil {
 		return nil, err
 	}
+	if err := kafka.Offsets(done.GetNext()).CheckTopics(src.GetKafka().GetTopics()); err != nil && !p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP) {
+		return nil, err
+	}
 	first, err := p.firstOffsets(ctx, client, list, done.GetNext())
 	if err != nil {
 		return nil, err

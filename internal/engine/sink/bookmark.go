@@ -90,6 +90,9 @@ func (b Bookmarks) commit(ctx context.Context, draft *workpb.BookmarkDraft, resu
 	if failed == nil {
 		return bookmark.Finish(ctx, b.Store, draft.GetMarker())
 	}
+	if f, is := errors.AsType[*processor.Failure](failed); is && f.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL && note.UnfinishedSend.Caused(f.Detail) {
+		return failed // see sendPending
+	}
 	if pending, err = bookmark.Begin(ctx, b.Store, draft, result); pending == nil { // another job has settled it
 		return err
 	}

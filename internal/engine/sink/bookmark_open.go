@@ -42,7 +42,7 @@ func (b Bookmarks) Open(ctx context.Context, job *workpb.JobContext) (*bookmark.
 		Groups: job.GetGroups(), StartsOver: jobspec.StartsOver(spec) && !isRetry,
 	}}
 	o.output, _ = b.SinkOf(outputJob(job, job.GetJobId(), 0)).(Marked)
-	for _, step := range []func(context.Context) error{o.readMarkers, o.find, o.settle, o.check} {
+	for _, step := range []func(context.Context) error{o.readMarkers, o.find, o.checkKey, o.settle, o.check} {
 		if err := step(ctx); err != nil {
 			return nil, BookmarkFailure(o.id, err)
 		}
@@ -91,16 +91,19 @@ func (o *opening) find(ctx context.Context) error {
 	if d.Name != "" {
 		return o.load(ctx, bookmark.NamedID(d.Owner, d.Name))
 	}
+	isFolder := o.job.GetSpec().GetSink().GetFiles() != nil // a table's name says nothing about its database
 	if d.Found != nil {
 		err := o.load(ctx, d.Found.GetId())
-		isFolder := o.job.GetSpec().GetSink().GetFiles() != nil // a table's name says nothing about its database
 		isOriginal := o.state.GetOutput() == d.Output && (isFolder || o.isAtDone())
 		if err != nil || !d.StartsOver || isOriginal {
 			return err
 		}
 	}
-	place := jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: outputJob(o.job, "", 0).GetSpec()}).GetOutput()
-	id, earlier, err := bookmark.NewID(ctx, o.Store, d.Owner, fmt.Sprint(place))
+	place := d.Output
+	if !isFolder {
+		place = fmt.Sprint(jobspec.IdentityOf(&pb.SubmitJobRequest{Spec: outputJob(o.job, "", 0).GetSpec()}).GetOutput())
+	}
+	id, earlier, err := bookmark.NewID(ctx, o.Store, d.Owner, place)
 	if err != nil {
 		return err
 	}
@@ -108,6 +111,17 @@ func (o *opening) find(ctx context.Context) error {
 		o.abandoned = earlier
 	}
 	return o.load(ctx, id)
+}
+
+// checkKey refuses a key of another output for one that has no marker to compare. That other output would miss
+// this job's input. An update moves a stream on purpose.
+func (o *opening) checkKey(context.Context) error {
+	isOthers := o.output == nil && o.state.GetId() != "" && o.state.GetOutput() != o.draft.Output
+	if !isOthers || o.draft.StartsOver || o.job.GetWriter() != "" {
+		return nil
+	}
+	return processor.Fatal("the key %q stands for earlier runs that wrote to %s: name that output, or choose another --key to read all input again",
+		o.draft.Name, cmp.Or(o.state.GetOutput(), "standard output or one file"))
 }
 
 // isAtDone reports whether the output's marker is that of the bookmark's last commit, or both are absent.

@@ -72,7 +72,8 @@ func (b *lastByte) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// sendPending sends the rest of a pending commit's result.
+// sendPending sends the rest of a pending commit's result. A webhook keeps no mark, and gets all records again in
+// any case. So a commit that it refuses is given up, and the next run may have a corrected input or query.
 func (b Bookmarks) sendPending(ctx context.Context, job *workpb.JobContext, pending *bookmarkpb.Commit, a *processor.Attempt) error {
 	unsent := pending.GetUnsent()
 	s := &sender{to: b.SinkOf(job).(Receiver), attempt: a, all: unsent.GetRecords(), marker: bookmark.FormatMarker(pending.GetMarker())}
@@ -89,9 +90,13 @@ func (b Bookmarks) sendPending(ctx context.Context, job *workpb.JobContext, pend
 	if unsent.GetArrow() {
 		add = s.addStreams
 	}
-	return s.send(ctx, bookmark.FormatMarker(unsent.GetFound()), func() error {
+	err := s.send(ctx, bookmark.FormatMarker(unsent.GetFound()), func() error {
 		return each(ctx, stored, func(from io.Reader) error { return add(ctx, bufio.NewReader(from)) })
 	})
+	if _, keepsMarks := s.to.(Marked); s.wasRefused && !keepsMarks {
+		return cmp.Or(bookmark.Void(ctx, b.Store, pending.GetMarker()), err)
+	}
+	return err
 }
 
 func readToEnd(from io.Reader) error {

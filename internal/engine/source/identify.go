@@ -7,12 +7,14 @@ import (
 	"errors"
 	"io"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
+	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/fileid"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
@@ -94,6 +96,7 @@ func (in *Inputs) Identify(ctx context.Context, fragments []*workpb.Fragment) fi
 	for i, f := range fragments {
 		l.Files[i] = fileid.File{Path: in.Path(f), Version: VersionOf(f), Size: f.GetSizeBytes()}
 	}
+	l.RulesOutRename = o.renameRule(ctx, l.Files)
 	l.Each = func(n int, f func(int) error) error { return o.each(ctx, n, f) }
 	l.Open = func(i int) (fileid.Content, error) { return openChecked(ctx, MayGrow(fragments[i]), o) }
 	l.Unpack = func(i int, start []byte) fileid.Content {
@@ -105,6 +108,34 @@ func (in *Inputs) Identify(ctx context.Context, fragments []*workpb.Fragment) fi
 		return &unpacked{ctx: ctx, fragment: f, options: o}
 	}
 	return l
+}
+
+// renameRule returns the test for renames that only seem so: the known file still has its name and is merely not
+// listed, or the folders give the two files' records different values.
+func (o Options) renameRule(ctx context.Context, files []fileid.File) func(from, to string) (bool, error) {
+	listed := make(map[string]bool, len(files))
+	for _, f := range files {
+		listed[f.Path] = true
+	}
+	partitions := func(path string) []string {
+		return slices.DeleteFunc(strings.Split(location.Dir(path), "/"), func(name string) bool { return !isPartition(name) })
+	}
+	return func(from, to string) (bool, error) {
+		a, b := partitions(from), partitions(to)
+		if otherValues := len(a) == len(b) && !slices.Equal(a, b); otherValues || listed[from] {
+			return otherValues, nil
+		}
+		return o.HasContent(ctx, from)
+	}
+}
+
+// HasContent reports whether a file exists and is not empty. It fails only for a bucket that doesn't answer.
+func (o Options) HasContent(ctx context.Context, path string) (bool, error) {
+	f, err := Current(ctx, &workpb.Fragment{Path: path, Name: path}, o.Roots)
+	if errors.Is(err, bucket.ErrUnavailable) {
+		return false, err
+	}
+	return err == nil && f.GetSizeBytes() > 0, nil
 }
 
 // MayBeOriginal reports whether a file begins like the content of an archive, as far as that can be read yet.

@@ -43,16 +43,17 @@ func checkpointIn(s store.Store, d *bookmark.Draft) opener {
 	}
 }
 
-// Earlier returns the plan of the job that has written a bookmark's checkpoint; nil if there is none. It refuses an
-// output that lacks results from before the checkpoint. The marker can't show that, since it stays while a job runs.
-func Earlier(ctx context.Context, s store.Store, d *bookmark.Draft, output sink.Sink) (*workpb.Plan, error) {
+// Earlier returns the plan of the job that has written a bookmark's checkpoint, and a test of whether a step can
+// load that checkpoint's state. Both are nil if there is no checkpoint. Earlier refuses an output that lacks results
+// from before the checkpoint. The marker can't show that, since it stays while a job runs.
+func Earlier(ctx context.Context, s store.Store, d *bookmark.Draft, output sink.Sink) (_ *workpb.Plan, canLoad func(*workpb.StreamStep) bool, _ error) {
 	open := checkpointIn(s, d)
 	if open == nil {
-		return nil, nil
+		return nil, nil, nil
 	}
 	file, err := open(ctx)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	defer file.Close()
 	from, err := readCheckpoint(file)
@@ -63,7 +64,10 @@ func Earlier(ctx context.Context, s store.Store, d *bookmark.Draft, output sink.
 		err = checkOutput(ctx, d, from.head, output)
 	}
 	plan := &workpb.Plan{}
-	return plan, cmp.Or(err, d.ReadObject(ctx, d.Objects(bookmarkPart)[planObject], plan))
+	canLoad = func(step *workpb.StreamStep) bool {
+		return from.head.Plan == stateDigest(step) || from.head.Spec == bookmarkedDigest(step, d.BookmarkDraft)
+	}
+	return plan, canLoad, cmp.Or(err, d.ReadObject(ctx, d.Objects(bookmarkPart)[planObject], plan))
 }
 
 func checkOutput(ctx context.Context, d *bookmark.Draft, saved *progress, output sink.Sink) error {

@@ -30,14 +30,22 @@ func stateDigest(plan *workpb.StreamStep) string {
 
 // specDigest is equal for two runs of one job, even if their samples of the input or their paths differ.
 func (k *keeper) specDigest() string {
-	s := k.job.GetSpec()
-	state := &workpb.StreamStep{Kept: k.plan.GetKept(), Combine: k.plan.GetCombine(), Changes: k.plan.GetChanges()}
 	if k.draft != nil {
-		return digest(state) + k.draft.GetDefinition()[bookmark.StreamVersion]
+		return bookmarkedDigest(k.plan, k.draft)
 	}
+	s := k.job.GetSpec()
 	source := proto.CloneOf(s.GetSource())
 	source.Files, source.Since, source.OnGap = nil, nil, 0 // a shell may expand a pattern differently for each run
-	return digest(state) + digest(&pb.JobSpec{Source: source, Stages: s.GetStages(), Tables: s.GetTables(), TableOptions: s.GetTableOptions(), TimeZone: s.GetTimeZone(), Sink: s.GetSink()})
+	return layoutDigest(k.plan) + digest(&pb.JobSpec{Source: source, Stages: s.GetStages(), Tables: s.GetTables(), TableOptions: s.GetTableOptions(), TimeZone: s.GetTimeZone(), Sink: s.GetSink()})
+}
+
+// bookmarkedDigest is specDigest for a stream with a bookmark.
+func bookmarkedDigest(plan *workpb.StreamStep, d *workpb.BookmarkDraft) string {
+	return layoutDigest(plan) + d.GetDefinition()[bookmark.StreamVersion]
+}
+
+func layoutDigest(plan *workpb.StreamStep) string {
+	return digest(&workpb.StreamStep{Kept: plan.GetKept(), Combine: plan.GetCombine(), Changes: plan.GetChanges()})
 }
 
 func digest(m proto.Message) string {

@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"regexp"
 	"slices"
 	"strconv"
@@ -135,7 +136,7 @@ func (k *Kafka) Fence(ctx context.Context) ([]byte, error) {
 	if err := createMarks(ctx, kadm.NewClient(k.clients[0])); err != nil {
 		return nil, fmt.Errorf("make the topic %s: %w", marks, err)
 	}
-	return k.Last(ctx)
+	return k.last(ctx, math.MaxInt64)
 }
 
 // readLimit finds the largest batch that the topic accepts.

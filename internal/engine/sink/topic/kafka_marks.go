@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -58,15 +59,22 @@ func (k *Kafka) markMessages(head, base []byte) (messages []*kgo.Record) {
 	return append(messages, last)
 }
 
+// commitTime is how long Last waits for an open transaction of the job. A commit takes a moment to reach all
+// partitions, but the transaction of a dead writer stays open until the next Fence, or for transactionTime.
+const commitTime = 3 * time.Second
+
 // Last returns the last mark of the job.
-func (k *Kafka) Last(ctx context.Context) ([]byte, error) {
+func (k *Kafka) Last(ctx context.Context) ([]byte, error) { return k.last(ctx, commitTime) }
+
+// last takes a transaction that stays open for longer than some patience as aborted.
+func (k *Kafka) last(ctx context.Context, patience time.Duration) ([]byte, error) {
 	if err := k.checkTopic(); err != nil {
 		return nil, err
 	}
 	var head []byte
 	var base [][]byte
 	chunks := map[string][]byte{}
-	err := k.scanMarks(ctx, func(r *kgo.Record) {
+	err := k.scanMarks(ctx, patience, func(r *kgo.Record) {
 		if key := string(r.Key); key != k.Job {
 			chunks[key] = r.Value
 		} else {
@@ -87,7 +95,7 @@ func (k *Kafka) Last(ctx context.Context) ([]byte, error) {
 
 // scanMarks visits the job's committed messages. It reads uncommitted ones too and follows their transactions itself.
 // Otherwise the open transaction of a frozen job would hide the later messages of all jobs.
-func (k *Kafka) scanMarks(ctx context.Context, visit func(*kgo.Record)) error {
+func (k *Kafka) scanMarks(ctx context.Context, patience time.Duration, visit func(*kgo.Record)) error {
 	reader, err := kafka.Connect(ctx, k.Network, k.To, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{marks: {0: kgo.NewOffset().AtStart()}}),
 		kgo.FetchIsolationLevel(kgo.ReadUncommitted()), kgo.KeepControlRecords())
 	if err != nil {
@@ -103,9 +111,9 @@ func (k *Kafka) scanMarks(ctx context.Context, visit func(*kgo.Record)) error {
 	}
 	end, _ := ends.Lookup(marks, 0)
 	var own transactions
-	for at := int64(0); err == nil && (at < end.Offset || len(own) > 0); {
+	var at int64
+	poll := func(ctx context.Context) error {
 		fetches := reader.PollFetches(ctx)
-		err = fetches.Err0()
 		fetches.EachRecord(func(r *kgo.Record) {
 			at = r.Offset + 1
 			if r.Attrs.IsControl() {
@@ -117,8 +125,25 @@ func (k *Kafka) scanMarks(ctx context.Context, visit func(*kgo.Record)) error {
 				visit(own[0].Record)
 			}
 		})
+		return fetches.Err0()
 	}
-	return err
+	for err == nil && at < end.Offset {
+		err = poll(ctx)
+	}
+	waiting, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	for err == nil && len(own) > 0 {
+		err = poll(waiting)
+	}
+	if ctx.Err() != nil || !errors.Is(err, waiting.Err()) {
+		return err
+	}
+	for _, m := range own {
+		if !m.open {
+			visit(m.Record)
+		}
+	}
+	return nil
 }
 
 func (k *Kafka) owns(key string) bool { return key == k.Job || strings.HasPrefix(key, k.Job+"/") }

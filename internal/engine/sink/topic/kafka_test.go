@@ -94,9 +94,12 @@ func TestKafkaWaitsForTheOutcomeOfItsOwnMark(t *testing.T) {
 			_, err := other.Fence(t.Context())
 			check(t, err)
 			check(t, other.Commit(t.Context(), sinktest.Texts("b"), []byte("3")))
+			if mark, err := to.last(t.Context(), time.Millisecond); string(mark) != "1" {
+				t.Errorf("got the mark %q without waiting, want 1: %v", mark, err)
+			}
 			ended := make(chan error, 1)
-			time.AfterFunc(10*time.Second, func() { ended <- client.EndTransaction(t.Context(), outcome) })
-			if mark, err := to.Last(t.Context()); string(mark) != want {
+			time.AfterFunc(time.Second, func() { ended <- client.EndTransaction(t.Context(), outcome) })
+			if mark, err := to.last(t.Context(), time.Hour); string(mark) != want {
 				t.Errorf("got the mark %q, want %s: %v", mark, want, err)
 			}
 			check(t, <-ended)

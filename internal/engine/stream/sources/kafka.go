@@ -44,6 +44,8 @@ type Kafka struct {
 	SkipGaps bool
 	// Ends means that the input ends with the existing messages.
 	Ends bool
+	// AcceptsInputs allows topics that are all others than those of the positions.
+	AcceptsInputs bool
 }
 
 // Sample waits for the first messages of the topics. It reads all partitions, also in a job that shares a topic.
@@ -121,6 +123,9 @@ func failed(fetches kgo.Fetches) error {
 // Run follows the topics, including partitions that are added later. With a consumer group it ends the buffer
 // itself and returns only when ctx ends, because the last records are processed after they are read.
 func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) error {
+	if err := kafka.Offsets(from).CheckTopics(k.Of.GetTopics()); err != nil && !k.AcceptsInputs {
+		return err
+	}
 	to.Hear(time.Now())
 	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes), kgo.KeepControlRecords(), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.ConsumeResetOffset(kgo.NoResetOffset()))

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -192,6 +193,8 @@ func (r *tailer) admit(ctx context.Context, inputs *source.Inputs, arrivals []ar
 	for i, a := range arrivals {
 		if m := compared.Matches[i]; m.Kind == fileid.Changed && !m.Known.GetGone() && !r.started {
 			r.to.noteTruncated(a.of.GetName(), 0)
+		} else if m.Renamed {
+			r.to.note(note.RenamedFiles.New("files", "1 file", "old", filepath.Base(m.Known.GetPath()), "file", a.of.GetName()).GetText())
 		}
 		if err := r.beginArrival(a, continued[i]); err != nil {
 			return nil, err

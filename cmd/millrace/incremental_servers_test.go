@@ -5,11 +5,13 @@ package main_test
 import (
 	"bytes"
 	"compress/gzip"
+	"fmt"
 	"maps"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
@@ -96,4 +98,37 @@ func TestIncrementalRunsIntoPostgres(t *testing.T) {
 	run("ALTER TABLE t DROP CONSTRAINT small", 0, "1 2 3")
 	w.write("in/1.csv", "x\n10\n")
 	run("", 0, "2 3 10", "--overwrite")
+
+	// A retry adds a missing key, but brings no older row back.
+	for _, later := range []struct {
+		key    string
+		status int
+	}{{"a", 1}, {"b", 0}} {
+		args := []string{"run", "--incremental", "SELECT k, d::INT AS d FROM input JOIN 'd.csv' USING (v)", later.key, "--max-bad=1", "-o", url + "?key=k&table=" + later.key}
+		w.write("d.csv", "v,d\nold,x\nnew,2\n")
+		w.write(later.key+"/1.csv", "k,v\na,old\nz,new\n")
+		w.want(w.run(args...), 1, "")
+		w.write(later.key+"/2.csv", "k,v\n"+later.key+",new\n")
+		w.want(w.run(args...), 0, "")
+		_, id, _ := strings.Cut(w.run(args...).stderr, "millrace retry ")
+		w.write("d.csv", "v,d\nold,1\nnew,2\n")
+		if got := w.run("retry", strings.Fields(id)[0]); got.status != later.status {
+			t.Errorf("after a later run with the key %s: %+v", later.key, got)
+		}
+	}
+
+	// A killed stream continues in the same way.
+	c := &cluster{world: w}
+	for i, stop := range []syscall.Signal{syscall.SIGKILL, syscall.SIGKILL, syscall.SIGINT} {
+		w.write(fmt.Sprint("log/", i, ".csv"), fmt.Sprint("x\n", i, "\n"))
+		p := c.spawn(millrace, "run", "--follow", "FROM input", "log", "-o", url+"?table=followed")
+		var rows, last int
+		c.eventually("the table has the new row", func() bool {
+			return db.QueryRow(t.Context(), "SELECT count(*), max(x) FROM followed").Scan(&rows, &last) == nil && last == i
+		})
+		w.signal(p.cmd, stop)
+		if c.eventually("the stream has stopped", p.exited); rows != i+1 {
+			t.Errorf("after %d runs, the table has %d rows", i+1, rows)
+		}
+	}
 }

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 
 	"github.com/twmb/franz-go/pkg/kadm"
@@ -33,7 +34,9 @@ func TestJobsWriteTopics(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
 	broker := serve(t, testservers.Kafka).Address
-	for name, test := range map[string]func(*outputTopic){"steps": topicSteps, "kills": topicKills, "interrupt": topicInterrupt, "retries": topicRetries} {
+	for name, test := range map[string]func(*outputTopic){
+		"steps": topicSteps, "kills": topicKills, "interrupt": topicInterrupt, "retries": topicRetries, "stream": topicStream,
+	} {
 		t.Run(name, func(t *testing.T) {
 			client, err := kgo.NewClient(kgo.SeedBrokers(broker), kgo.FetchIsolationLevel(kgo.ReadCommitted()))
 			if err != nil {
@@ -201,4 +204,19 @@ func TestJobsCallWebhooks(t *testing.T) {
 	if got := fmt.Sprint(rows); got != "[b b a x]" || len(clients) > 3 {
 		t.Errorf("got %s, over %d connections for 3 runs", got, len(clients))
 	}
+}
+
+// Each run of a stream is killed at its first total. The next one adds to that total, and doesn't repeat it.
+func topicStream(o *outputTopic) {
+	c, rows := &cluster{world: o.world}, "n\n"
+	var want []string
+	for i, stop := range []syscall.Signal{syscall.SIGKILL, syscall.SIGKILL, syscall.SIGINT} {
+		rows, want = rows+"1\n", append(want, fmt.Sprintf(`{"n":%d}`, i+1))
+		o.write("a.csv", rows)
+		p := c.spawn(millrace, "run", "--follow", "SELECT sum(n) AS n FROM input", "a.csv", "-o", o.url)
+		o.poll()
+		o.signal(p.cmd, stop)
+		c.eventually("the stream has stopped", p.exited)
+	}
+	o.got(want...)
 }

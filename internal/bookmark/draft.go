@@ -79,6 +79,7 @@ func Continue(ctx context.Context, s store.Store, d *workpb.BookmarkDraft) (*Dra
 // if the bookmark no longer waits for them.
 func (d *Draft) RetryOf(earlier *workpb.BookmarkDraft) bool {
 	d.Retry, d.repeats, d.BookmarkDraft.Kept, d.ReplaceableFiles = true, true, earlier.GetKept(), earlier.GetReplaceableFiles()
+	d.FollowsLaterRun = earlier.GetFollowsLaterRun() || d.GetBaseTag() != earlier.GetMarker().GetTag()
 	return slices.ContainsFunc(d.Head.GetKeptJobs(), func(job *bookmarkpb.KeptJob) bool { return job.GetTag() == earlier.GetMarker().GetTag() })
 }
 

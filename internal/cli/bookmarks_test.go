@@ -6,7 +6,7 @@ import (
 	"net/http/httptest"
 	"path/filepath"
 	"strings"
-	"sync/atomic"
+	"sync"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -150,7 +150,9 @@ func TestAnOverwriteSparesTheRowsOfOtherKeys(t *testing.T) {
 	const run = "run --incremental --command cat --output=out/ "
 	w.want(w.line(run+"a --key a"), 0, "")
 	w.want(w.line(run+"b --key b"), 0, "")
-	w.provoke(w.words(run+"a --key a --overwrite"), note.OutputShared)
+	for _, job := range []string{"a --key a", "a --key new", "a"} {
+		w.provoke(w.words(run+job+" --overwrite"), note.OutputShared)
+	}
 	w.want(w.line("run --incremental --command cat a --key a --if-changed keep"), 1, "", "name that output")
 	w.want(w.line("run --command cat out"), 0, "a\nb\n")
 }
@@ -172,23 +174,29 @@ func TestARunSaysWhatEarlierRunsHaveLeft(t *testing.T) {
 
 func TestARefusedAlertCanBeCorrected(t *testing.T) {
 	needSQL(t)
-	var accepted atomic.Int32
+	var accepted sync.Map // by Idempotency-Key
 	hook := httptest.NewServer(http.HandlerFunc(func(answer http.ResponseWriter, request *http.Request) {
 		if body, _ := io.ReadAll(request.Body); strings.Contains(string(body), "evil") {
 			answer.WriteHeader(http.StatusBadRequest)
 		} else {
-			accepted.Add(1)
+			accepted.Store(request.Header.Get("Idempotency-Key"), true)
 		}
 	}))
 	defer hook.Close()
-	w := newWorld(t, map[string]string{"in/a.txt": "evil\n", "j.yaml": "{source: {files: [in]}, stages: [{sql: FROM input}], sink: {webhook: {url: '" + hook.URL + "'}}}"})
+	w := newWorld(t, map[string]string{"in/a.txt": "first\nevil\n", "j.yaml": "{source: {files: [in]}, stages: [{sql: FROM input}], sink: {webhook: {url: '" + hook.URL + "'}}}"})
 	const run = "run j.yaml --incremental --key k"
-	w.want(w.line(run), 1, "", "was refused")
-	w.want(w.line(run), 1, "", "was refused")
+	for range 2 {
+		w.provoke(w.words(run), note.AlertRefused)
+	}
 	w.want(w.line(run+" --overwrite"), 2, "", "a new --key")
-	w.write("in/a.txt", "good\n")
+	w.write("in/a.txt", "first\ngood\n")
 	w.want(w.line(run), 0, "")
-	if w.want(w.line(run), 0, "", "nothing new"); accepted.Load() != 1 {
-		t.Errorf("the webhook has accepted %d alerts, want 1", accepted.Load())
+	w.want(w.line(run), 0, "", "nothing new")
+	keys := 0
+	for range accepted.Range {
+		keys++
+	}
+	if keys != 2 {
+		t.Errorf("the webhook has accepted %d different keys, want 2", keys)
 	}
 }

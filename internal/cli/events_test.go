@@ -206,12 +206,13 @@ func TestARetryEmitsOnlyItsOwnProgramOutput(t *testing.T) {
 	c.worker("w1")
 	command := `w=$(cat "$(dirname "$MILLRACE_FILE")/word"); echo "$w" >&2; [ "$w" = second ]`
 	id := c.submit("--retries", "0", "--shell", "--command", command, "a.txt")
-	c.ask("watch", id, "--events", "first.jsonl")
+	c.ask("watch", id)
+	for !strings.Contains(c.ask("logs", id).stdout, "first") { // a slow worker stores it after the job's end
+	}
 	c.write("word", "second")
-	c.want(c.ask("retry", id, "--events", "second.jsonl"), 0, "")
-	first, second := c.events("first.jsonl").join(programOutput), c.events("second.jsonl").join(programOutput)
-	if first != "first\n" || second != "second\n" {
-		t.Errorf("the job printed %q, and its retry %q", first, second)
+	c.want(c.ask("retry", id, "--events", "events"), 0, "")
+	if got := c.events("events").join(programOutput); got != "second\n" {
+		t.Errorf("the retry printed %q", got)
 	}
 }
 

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -132,8 +133,8 @@ func TestADecompressedFileIsAChange(t *testing.T) {
 			const command = "run --incremental --key k --batch-records 1 --command cat in"
 			w.change("echo a | gzip >in/log.gz")
 			w.want(w.line(command), 0, "a\n")
-			w.change("gunzip in/log.gz")
-			for range 2 {
+			for _, change := range []string{"gunzip in/log.gz", ":", "gzip -1 in/log", "gunzip in/log.gz"} {
+				w.change(change)
 				w.want(w.line(command), 1, "", "1 file that has changed")
 			}
 			w.want(w.line(command+" --if-changed "+choice), 0, want)
@@ -189,46 +190,42 @@ func TestOnlyRealRenamesAreRenames(t *testing.T) {
 	}
 }
 
-// Each case changes the input of a first step, whose output a second step sums up.
+// A first step replaces its output, which a second step sums up.
 func TestASecondStepNoticesReplacedInput(t *testing.T) {
 	needSQL(t)
 	t.Parallel()
-	const rows, totals = "--incremental 'FROM input' ", "--incremental 'SELECT k, sum(n) n FROM input GROUP BY k' "
+	const rows, totals = "--incremental 'FROM input' in -o middle/", "--incremental 'SELECT k, sum(n) n FROM input GROUP BY k' in -o middle/"
+	const ordinary = "'SELECT sum(n) n FROM input' in -o middle/ --overwrite"
 	for name, c := range map[string]struct{ first, change, again string }{
 		"totals":             {totals, ":", totals},
-		"partitions":         {totals + "--partition-by k ", ":", totals + "--partition-by k "},
-		"overwritten":        {rows, ":", rows + "--overwrite "},
-		"by an ordinary job": {rows, ":", "'FROM input' --overwrite "},
+		"partitions":         {totals + " --partition-by k", ":", totals + " --partition-by k"},
+		"one partition":      {rows + "day=1/", ":", rows + "day=1/ --overwrite"},
+		"by an ordinary job": {rows, ":", ordinary},
+		"ordinary jobs":      {ordinary, ":", ordinary},
 		"removed":            {rows, "rm -r middle", rows},
 	} {
-		t.Run(name, func(t *testing.T) {
-			w := newWorld(t, map[string]string{"in/1.csv": "k,n\na,1\n"})
-			second := w.words("run --incremental 'SELECT sum(n) n FROM input' middle -o out/")
-			w.want(w.line("run "+c.first+"in -o middle/"), 0, "")
-			w.want(w.run("", second...), 0, "")
-			w.write("in/2.csv", "k,n\na,10\n")
-			w.change(c.change)
-			w.want(w.line("run "+c.again+"in -o middle/"), 0, "")
-			for i, want := range []string{"n\n1\n", "n\n11\n"} {
-				if i == 1 {
-					w.want(w.line("run "+c.again+"--overwrite in -o middle/"), 0, "")
-				}
-				w.want(w.run("", append(second, w.provoke(second, note.InputRebuilt).Remedies[i].Flags...)...), 0, "")
+		for remedy, want := range []string{"n\n12\n", "n\n11\n"} {
+			t.Run(name, func(t *testing.T) {
+				w := newWorld(t, map[string]string{"in/1.csv": "k,n\na,1\n"})
+				second := w.words("run --incremental 'SELECT sum(n) n FROM input' middle -o out/")
+				w.want(w.line("run "+c.first), 0, "")
+				w.want(w.run("", second...), 0, "")
+				w.write("in/2.csv", "k,n\na,10\n")
+				w.change(c.change)
+				w.want(w.line("run "+c.again), 0, "")
+				w.want(w.run("", append(second, w.provoke(second, note.InputRebuilt).Remedies[remedy].Flags...)...), 0, "")
 				w.want(w.run("", second...), 0, "", "nothing new")
 				w.want(w.line("run 'FROM input' out"), 0, want)
-				if name == "by an ordinary job" { // its next files have known names
-					break
-				}
-			}
-		})
+			})
+		}
 	}
 }
 
 func TestASecondStepMayDeleteItsInput(t *testing.T) {
 	w := newWorld(t, nil)
-	for _, line := range []string{"a", "b"} {
-		w.change("rm -f middle/part*; echo " + line + " >in/" + line)
+	for i, text := range []string{"", "a\n", "b\n"} {
+		w.change(fmt.Sprintf("rm -f middle/part*; printf '%s' >in/%d", text, i))
 		w.want(w.line("run --incremental --command cat in -o middle/"), 0, "")
-		w.want(w.line("run --incremental --key k --command cat middle"), 0, line+"\n")
+		w.want(w.line("run --incremental --key k --command cat middle"), 0, text)
 	}
 }

@@ -60,7 +60,8 @@ func TestOnlyNewValuesRun(t *testing.T) {
 func TestAFinishedLastLineNeedsNoNewline(t *testing.T) {
 	w := newWorld(t, map[string]string{"list": "a\nb"})
 	args := w.words("run --incremental --key k --each-line --command echo")
-	w.want(w.run("", append(args, "list")...), 0, "a\n", "may still be written")
+	w.want(w.run("", append(args, "list", "--quiet")...), 0, "a\n", "end the file with a newline")
+	w.provoke(append(args, "list"), note.WaitingValue)
 	w.change("old list")
 	w.want(w.run("", append(args, "list")...), 0, "b\n")
 	w.want(w.run("b\nc", append(args, "-")...), 0, "c\n")

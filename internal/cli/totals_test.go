@@ -166,6 +166,7 @@ func TestTotalsAreUpsertedByKey(t *testing.T) {
 	for _, args := range [][]string{run("", ""), run("", "&key=total"), run("HAVING total < 11", "&key=shop")} {
 		w.provoke(args, note.TotalsNeedKey)
 	}
+	w.want(w.run("", "run", "--incremental", "SELECT 1 AS k, shop, count(*) FROM input GROUP BY ALL", "in", "-o", url+"?table=u&key=k"), 1, "", "the same key")
 	w.want(w.run("", run("", "&key=shop")...), 0, "")
 	w.write("in/2.csv", salesOfRuns[1])
 	w.want(w.run("", run("", "&key=shop")...), 0, "")

@@ -88,10 +88,10 @@ var (
 		"$output was written $how --key, with the bookmark $bookmark: do the same to continue those runs; for another job, choose another $1, "+
 			"run once with $2 if all of this input is new to it, or with $3"+rebuilds, otherOutput, adoptOutput, rebuildOutput)
 	OutputShared = row("output_shared", Error,
-		"$output also has the rows of other keys, which --overwrite would delete: choose another $1; or to build all of them again, "+
-			"remove the output, and run each job with a new --key", otherOutput)
+		"$output also has the rows of other keys, which an overwrite would delete: choose another $1; or to build all of them again, "+
+			"first remove the output, and then give each job a new --key", otherOutput)
 	OutputWasRemoved = row("output_was_removed", Notice,
-		"$output has no marker any more, so this run starts from nothing; if the earlier output is gone for good, $1 removes its bookmark",
+		"$output no longer has the marker of the bookmark $bookmark, so this run starts from nothing; if the earlier output is gone for good, $1 frees that bookmark",
 		run("rm", "$bookmark"))
 	RecordsWait   = row("records_wait", Hint, "an earlier run has set records aside: $1 runs them again", run("retry", "$job"))
 	TopicBookmark = row("topic_bookmark", Error,
@@ -112,6 +112,9 @@ var (
 			"or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
 	BookmarkMovedOn = row("bookmark_moved_on", Error,
 		"another job has changed the bookmark $bookmark or its output since this job was planned: run the command again to read what is still new")
+	AlertRefused = row("alert_refused", Error,
+		"$reason; this run's input stays new, and the next run repeats the earlier requests with their Idempotency-Keys: "+
+			"correct the record, or leave it out by a query with $1", keepInputs)
 	UnfinishedSend = row("unfinished_send", Error,
 		"$reason; $sent of $all records were sent: fix the cause, and the next run sends the rest first; a new $1 sends all input again", otherKey)
 )
@@ -174,9 +177,11 @@ var (
 	AssumedRenamed = row("assumed_renamed", Notice,
 		"$file begins with all that was read of $old, which is gone, so it counts as that file: those records are not read again")
 	InputRebuilt = row("input_rebuilt", Error,
-		"the job that writes $folder has replaced files that earlier runs have read, by new totals or by --overwrite: $1 ignores the new files, "+
-			"and $2 deletes this job's result and reads all input again; after totals, a job needs that in each run",
-		skipChanged, deleting(option("overwrite", "true")))
+		"new part files have replaced those that earlier runs have read in $folder, as by new totals or an overwrite: if the new files repeat no "+
+			"record, $1 adds them; otherwise $2 deletes this job's result and reads all input again, as a job over totals must in each run",
+		addChanged, deleting(option("overwrite", "true")))
+	WaitingValue = row("waiting_value", Notice,
+		"the last line of $file has no newline, so it runs only once the file has been unchanged for a minute: end the file with a newline")
 	WaitingInput = row("waiting_input", Warning,
 		"$what may still be written: a later run reads it, at the latest once the file has been unchanged for a minute")
 	SampledFiles = row("sampled_files", Notice,

@@ -334,6 +334,8 @@ func (c *recording) obstacle(job *pb.Job, stored *coordinator.Stored, interrupte
 		return resultNotKept
 	case note.BookmarkMovedOn.Caused(job.GetFailure()) && !job.GetHasEarlierResult():
 		return "another job has changed its bookmark"
+	case note.AlertRefused.Caused(job.GetFailure()) && !job.GetHasEarlierResult():
+		return "the next run takes its place"
 	case api.Ended(job.GetState()) && !job.GetRetriable() && !api.HasResult(job):
 		return "it ended while its files were moved into place"
 	case c.header.HasBatches:

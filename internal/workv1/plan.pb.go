@@ -3119,6 +3119,8 @@ type BookmarkDraft struct {
 	StartsOver bool `protobuf:"varint,9,opt,name=starts_over,json=startsOver,proto3" json:"starts_over,omitempty"`
 	// The job retries the records that it has set aside.
 	Retry bool `protobuf:"varint,10,opt,name=retry,proto3" json:"retry,omitempty"`
+	// Another job has committed between this retry and its job.
+	FollowsLaterRun bool `protobuf:"varint,21,opt,name=follows_later_run,json=followsLaterRun,proto3" json:"follows_later_run,omitempty"`
 	// The input has nothing new, so the job has no result.
 	NothingNew bool `protobuf:"varint,11,opt,name=nothing_new,json=nothingNew,proto3" json:"nothing_new,omitempty"`
 	// The planner has left nothing to commit.
@@ -3241,6 +3243,13 @@ func (x *BookmarkDraft) GetStartsOver() bool {
 func (x *BookmarkDraft) GetRetry() bool {
 	if x != nil {
 		return x.Retry
+	}
+	return false
+}
+
+func (x *BookmarkDraft) GetFollowsLaterRun() bool {
+	if x != nil {
+		return x.FollowsLaterRun
 	}
 	return false
 }
@@ -4679,7 +4688,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"CommitList\x122\n" +
 	"\x05files\x18\x01 \x03(\v2\x1c.millrace.work.v1.OutputFileR\x05files\x12\x16\n" +
 	"\x06remove\x18\x02 \x03(\fR\x06remove\x12K\n" +
-	"\x10bookmark_changes\x18d \x03(\v2 .millrace.work.v1.BookmarkChangeR\x0fbookmarkChanges\"\xc3\a\n" +
+	"\x10bookmark_changes\x18d \x03(\v2 .millrace.work.v1.BookmarkChangeR\x0fbookmarkChanges\"\xef\a\n" +
 	"\rBookmarkDraft\x128\n" +
 	"\x06marker\x18\x01 \x01(\v2 .millrace.work.v1.BookmarkMarkerR\x06marker\x126\n" +
 	"\x05found\x18\x02 \x01(\v2 .millrace.work.v1.BookmarkMarkerR\x05found\x12\x19\n" +
@@ -4694,7 +4703,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\vstarts_over\x18\t \x01(\bR\n" +
 	"startsOver\x12\x14\n" +
 	"\x05retry\x18\n" +
-	" \x01(\bR\x05retry\x12\x1f\n" +
+	" \x01(\bR\x05retry\x12*\n" +
+	"\x11follows_later_run\x18\x15 \x01(\bR\x0ffollowsLaterRun\x12\x1f\n" +
 	"\vnothing_new\x18\v \x01(\bR\n" +
 	"nothingNew\x12\x1c\n" +
 	"\tcommitted\x18\f \x01(\bR\tcommitted\x12O\n" +

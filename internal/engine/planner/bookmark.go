@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -43,7 +44,8 @@ func (p *planner) openBookmark(ctx context.Context) (err error) {
 	if err != nil {
 		return p.asOutage(err)
 	}
-	if p.plan.Bookmark = p.bookmark.BookmarkDraft; p.bookmark.Abandoned != "" {
+	p.plan.Bookmark = p.bookmark.BookmarkDraft
+	if p.bookmark.Abandoned != "" {
 		p.addNote(note.OutputWasRemoved.New("output", p.bookmark.GetOutput(), "bookmark", p.bookmark.Abandoned))
 	}
 	if p.target != nil {
@@ -104,6 +106,14 @@ func (p *planner) nothingNew(where string) error {
 	return errNothingNew
 }
 
+// createFolder gives the next step of a pipeline its input folder before there are any rows.
+func (p *planner) createFolder() {
+	to, changesNothing := p.spec.GetSink().GetFiles(), p.planOnly || p.deps.DryRun
+	if to != nil && !location.IsURL(to.GetFolder()) && !changesNothing {
+		_ = p.deps.Roots.MkdirAll(to.GetFolder()) // the first run with rows reports the error
+	}
+}
+
 // planNothing makes the plan of a job without new input: one stage without a batch.
 func (p *planner) planNothing(ctx context.Context) (err error) {
 	d := p.bookmark
@@ -111,6 +121,8 @@ func (p *planner) planNothing(ctx context.Context) (err error) {
 	adopts := d.Head == nil && jobspec.IfExistsOf(p.spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND
 	if d.HasEdits() || p.changedQuery || adopts {
 		err = p.commitNow(ctx)
+	} else if d.Head == nil {
+		p.createFolder()
 	}
 	d.Committed = true
 	p.plan.Notes = slices.DeleteFunc(p.plan.Notes, note.SkippedHidden.Is) // an idle run says one line

@@ -96,7 +96,9 @@ func (p *planner) growingTable(ctx context.Context, tables []*workpb.Table) (fou
 // newFiles returns the fragments that an incremental job reads.
 func (p *planner) newFiles(ctx context.Context) (_ []*workpb.Fragment, err error) {
 	if p.bookmark.GetRetry() {
-		err = cmp.Or(p.checkNotTakenAgain(ctx), p.followRenames(ctx))
+		if err = p.checkNotTakenAgain(ctx); err == nil {
+			err = p.followRenames(ctx)
+		}
 	} else if !p.bookmark.Repeats() {
 		err = p.selectFiles(ctx)
 	}
@@ -215,14 +217,17 @@ func (p *planner) listGrowing(ctx context.Context, src *pb.Source, o source.Opti
 }
 
 // checkInputsExist fails if a local input is missing, because a misspelled name or a lost mount would otherwise
-// look like success. A known file may be missing, as during its rotation.
+// look like success. A known file may be missing from its folder, as during its rotation.
 func (p *planner) checkInputsExist(l *growingListing, known *bookmarkpb.KnownFiles) error {
 	for _, in := range l.Folders {
 		if location.IsURL(in.GetPath()) || len(p.deps.Uploads.Inputs()) > 0 {
 			continue
 		}
-		isInput := func(k *bookmarkpb.KnownFile) bool { return k.GetPath() == in.GetPath() }
-		if _, err := p.deps.Roots.Stat(in.GetPath()); errors.Is(err, fs.ErrNotExist) && !slices.ContainsFunc(known.GetFiles(), isInput) {
+		path := in.GetPath()
+		if slices.ContainsFunc(known.GetFiles(), func(k *bookmarkpb.KnownFile) bool { return k.GetPath() == in.GetPath() }) {
+			path = filepath.Dir(path)
+		}
+		if _, err := p.deps.Roots.Stat(path); errors.Is(err, fs.ErrNotExist) {
 			return processor.InputGone("the input %s doesn't exist: check its name, or mount or create it", in.GetPath()).WithKind(note.InputNotFound)
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bookmark"
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 	"github.com/millrace/millrace/internal/engine/fileid"
@@ -13,35 +14,31 @@ import (
 	"github.com/millrace/millrace/internal/note"
 )
 
-// The input may be the output of another bookmark. When that replaces its files, by new totals or by an overwrite,
-// the new ones have new names, and would pass for more records. Only the edition in the folder's marker shows it.
+// The input may be the output of another job. When that job replaces its part files, by new totals or by an overwrite,
+// the new ones have new names, and would pass for more records. The edition in the folder's marker shows that. Without
+// a marker, the only sign is that all known parts of a folder are gone.
 
-// compareEditions makes the new files of such a folder changed ones, and returns the editions for the next run. Unless
-// the job has a way to treat changed files, it is refused: the rest of its input is usually no more than these.
-func (s *selector) compareEditions(ctx context.Context, moved func(path string) string) (next []*bookmarkpb.InputEdition, _ error) {
+// compareEditions handles the input folders whose files were replaced, and returns the editions for the next run.
+func (s *selector) compareEditions(ctx context.Context, compared *fileid.Comparison) (next []*bookmarkpb.InputEdition, _ error) {
 	editions := map[string][]string{}
 	for _, e := range s.known.GetEditions() {
-		editions[moved(e.GetFolder())] = append(editions[moved(e.GetFolder())], e.GetEdition())
+		folder := compared.Moved(e.GetFolder())
+		editions[folder] = append(editions[folder], e.GetEdition())
 	}
-	for folder, files := range s.newFilesOfOutputs(editions) {
-		markers, err := s.source.Markers(ctx, folder)
-		if err != nil {
-			return nil, err
+	parts, emptied := s.newParts(), s.emptiedFolders(compared.Missing, editions)
+	folders := slices.Sorted(maps.Keys(parts))
+	present, err := s.readEditions(ctx, folders)
+	if err != nil {
+		return nil, err
+	}
+	for i, folder := range folders {
+		hasEnded := func(edition string) bool { return !slices.Contains(present[i], edition) }
+		if emptied[folder] || slices.ContainsFunc(editions[folder], hasEnded) {
+			if err := s.takeRebuilt(folder, parts[folder]); err != nil {
+				return nil, err
+			}
 		}
-		var now []string
-		for _, m := range markers {
-			now = append(now, bookmark.ParseMarker(m).GetEdition())
-		}
-		isRebuilt := slices.ContainsFunc(editions[folder], func(e string) bool { return !slices.Contains(now, e) })
-		if editions[folder] = now; !isRebuilt {
-			continue
-		}
-		if s.changePolicy() == leaves {
-			return nil, refusal(note.InputRebuilt.New("folder", folder))
-		}
-		for _, c := range files {
-			c.Kind, c.Renamed = fileid.Changed, false
-		}
+		editions[folder] = present[i]
 	}
 	for _, folder := range slices.Sorted(maps.Keys(editions)) {
 		for _, e := range editions[folder] {
@@ -51,21 +48,71 @@ func (s *selector) compareEditions(ctx context.Context, moved func(path string) 
 	return next, nil
 }
 
-// newFilesOfOutputs returns the files with new names, by the folders that have had markers or may have them now.
-// The folders of uploaded files are on another machine.
-func (s *selector) newFilesOfOutputs(marked map[string][]string) map[string][]*candidate {
+func isPart(path string) bool { return strings.HasPrefix(location.Base(path), "part-") }
+
+// outputsOf returns the folders that may be the output to which a file belongs: its own, and those above a partition.
+func outputsOf(path string) []string {
+	folders := []string{location.Dir(path)}
+	for strings.Contains(location.Base(lastOf(folders)), "=") {
+		folders = append(folders, location.Dir(lastOf(folders)))
+	}
+	return folders
+}
+
+// newParts returns the part files with new names, by outputsOf.
+func (s *selector) newParts() map[string][]*candidate {
+	parts := map[string][]*candidate{}
+	for _, c := range s.where(func(c *candidate) bool { return c.Known.GetPath() != c.Path && isPart(c.Path) }) {
+		for _, folder := range outputsOf(c.Path) {
+			parts[folder] = append(parts[folder], c)
+		}
+	}
+	return parts
+}
+
+// readEditions returns the editions in each folder. The folders of uploaded files are on another machine.
+func (s *selector) readEditions(ctx context.Context, folders []string) ([][]string, error) {
+	editions := make([][]string, len(folders))
 	if len(s.deps.Uploads.Inputs()) > 0 {
-		return nil
+		return editions, nil
 	}
-	files := map[string][]*candidate{}
-	for _, c := range s.where(func(c *candidate) bool { return c.Known.GetPath() != c.Path }) {
-		folder := location.Dir(c.Path)
-		for marked[folder] == nil && strings.Contains(location.Base(folder), "=") { // a partition
-			folder = location.Dir(folder)
+	return editions, s.listing.Each(len(folders), func(i int) error {
+		markers, err := s.source.Markers(ctx, folders[i])
+		for _, m := range markers {
+			editions[i] = append(editions[i], bookmark.ParseMarker(m).GetEdition())
 		}
-		if marked[folder] != nil || strings.HasPrefix(location.Base(c.Path), "part-") {
-			files[folder] = append(files[folder], c)
+		return err
+	})
+}
+
+// takeRebuilt decides on the new files of a folder that was built again. Only an upsert can take them without the
+// user's choice.
+func (s *selector) takeRebuilt(folder string, files []*candidate) error {
+	kind, upserts := fileid.Changed, len(s.tableKey()) > 0 && !s.hasState()
+	switch {
+	case s.ifChanged(pb.IfChanged_IF_CHANGED_ADD):
+		kind = fileid.New
+	case !upserts && !s.ifChanged(pb.IfChanged_IF_CHANGED_SKIP):
+		return refusal(note.InputRebuilt.New("folder", folder))
+	}
+	for _, c := range files {
+		c.Match = fileid.Match{Kind: kind}
+	}
+	return nil
+}
+
+// emptiedFolders returns the folders without a known marker that have lost all their known parts since the last run.
+func (s *selector) emptiedFolders(missing []*bookmarkpb.KnownFile, editions map[string][]string) map[string]bool {
+	emptied, isMarked := map[string]bool{}, func(folder string) bool { return len(editions[folder]) > 0 }
+	for _, k := range missing {
+		if path := k.GetPath(); isPart(path) && !k.GetGone() && !slices.ContainsFunc(outputsOf(path), isMarked) {
+			emptied[location.Dir(path)] = true
 		}
 	}
-	return files
+	for _, c := range s.files {
+		if len(emptied) > 0 && c.Known.GetPath() == c.Path && isPart(c.Path) {
+			delete(emptied, location.Dir(c.Path))
+		}
+	}
+	return emptied
 }

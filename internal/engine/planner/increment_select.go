@@ -71,7 +71,7 @@ func (p *planner) selectFiles(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if s.editions, err = s.compareEditions(ctx, compared.Moved); err != nil {
+	if s.editions, err = s.compareEditions(ctx, compared); err != nil {
 		return err
 	}
 	for _, c := range s.files {
@@ -122,7 +122,7 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 		return nil, err
 	}
 	if !s.listing.NoRenames {
-		matchDecompressed(compared, s.listing.Files)
+		matchRecompressed(compared, s.listing.Files)
 	}
 	for i, f := range s.listing.Files {
 		s.files = append(s.files, &candidate{File: f, Match: compared.Matches[i], index: i, fragment: files[i], end: f.Size})
@@ -130,18 +130,23 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 	return compared, nil
 }
 
-// matchDecompressed makes a new file a changed one if a known archive of its name is gone, as after gunzip. The
-// archive's fingerprint is that of its compressed bytes, so only the user knows whether the records are new.
-func matchDecompressed(c *fileid.Comparison, files []fileid.File) {
-	archives := map[string]*bookmarkpb.KnownFile{}
+// matchRecompressed makes a new file a changed one if a file of its name, but with another compression, has just
+// gone, as after gunzip. An archive's fingerprint is that of its compressed bytes, so only the user knows whether the
+// records are new.
+func matchRecompressed(c *fileid.Comparison, files []fileid.File) {
+	plainPath := func(path string) string {
+		_, plain := jobspec.CompressionOf(path)
+		return plain
+	}
+	left := map[string]*bookmarkpb.KnownFile{}
 	for _, k := range c.Missing {
-		if _, original := jobspec.CompressionOf(k.GetPath()); original != k.GetPath() {
-			archives[original] = k
+		if !k.GetGone() {
+			left[plainPath(k.GetPath())] = k
 		}
 	}
 	matched := map[*bookmarkpb.KnownFile]bool{}
 	for i, f := range files {
-		if k := archives[f.Path]; k != nil && c.Matches[i].Kind == fileid.New {
+		if k := left[plainPath(f.Path)]; k != nil && !matched[k] && c.Matches[i].Kind == fileid.New {
 			c.Matches[i], matched[k] = fileid.Match{Kind: fileid.Changed, Known: k}, true
 		}
 	}
@@ -222,7 +227,9 @@ func (s *selector) noteFiles() {
 	if some := s.where(func(c *candidate) bool { return c.action == passes && c.Kind != fileid.Unchanged }); len(some) > 0 {
 		s.addNote(note.SkippedChanged.New("files", suchAs(len(some), "file that has changed", "files that have changed"), "file", some[0].name()))
 	}
-	s.noteWaiting()
+	if some := s.where((*candidate).waits); len(some) > 0 {
+		s.addNote(note.WaitingInput.New("what", "the last record of "+suchAs(len(some), "file", "files")+" "+some[0].name()+","))
+	}
 	some := s.where(func(c *candidate) bool { return c.action == leaves && !c.waits() })
 	if len(some) == 0 {
 		return
@@ -236,7 +243,7 @@ func (s *selector) noteFiles() {
 	s.leaveInput(kind.New("files", suchAs(len(some), "file that has "+how, "files that have "+how), "file", some[0].name()))
 }
 
-// noteDoubtfulRename tells of a rename for which only the content speaks, even in a quiet run. A log rotation leaves
+// noteDoubtfulRename reports a rename whose only evidence is the content, even in a quiet run. A log rotation leaves
 // a file under the old name, and mv keeps a file's time. Without either, a new delivery may just begin like an old one.
 func (s *selector) noteDoubtfulRename(renamed []*candidate) {
 	listed := map[string]bool{}
@@ -249,12 +256,6 @@ func (s *selector) noteDoubtfulRename(renamed []*candidate) {
 			s.addNote(note.AssumedRenamed.New("file", c.name(), "old", location.Base(c.Known.GetPath())))
 			return
 		}
-	}
-}
-
-func (s *selector) noteWaiting() {
-	if some := s.where((*candidate).waits); len(some) > 0 {
-		s.addNote(note.WaitingInput.New("what", "the last record of "+suchAs(len(some), "file", "files")+" "+some[0].name()+","))
 	}
 }
 

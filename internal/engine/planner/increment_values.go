@@ -49,10 +49,22 @@ func (p *planner) readInput(ctx context.Context) error {
 		return p.readValues(ctx)
 	case len(p.bookmark.Objects(bookmark.Values)) > 0:
 		return refusal(note.ValuesDiffer.New("old", "its values", "now", "its files"))
+	case p.changesKindOfInput() && !p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP):
+		return processor.Fatal("the input has changed between files and a topic since the earlier runs: name the same input, " +
+			"or add --if-changed keep once if all records of this one are new")
 	case len(p.spec.GetSource().GetLists()) > 0:
 		return processor.Fatal("with --incremental, only the first stage can read the lists: make a job for each program")
 	}
 	return p.readSource(ctx)
+}
+
+// changesKindOfInput reports whether the job is the first to read files after a topic, or the reverse.
+func (p *planner) changesKindOfInput() bool {
+	own, other := filesPart, offsetsPart
+	if p.spec.GetSource().GetKafka() != nil {
+		own, other = other, own
+	}
+	return len(p.bookmark.Objects(own)) == 0 && len(p.bookmark.Objects(other)) > 0
 }
 
 // readValues makes the new values the plan's source.
@@ -149,7 +161,9 @@ func (p *planner) finishedRecords(ctx context.Context, files []*workpb.Fragment)
 	if err := s.cutSections(ctx); err != nil {
 		return nil, err
 	}
-	s.noteWaiting()
+	if some := s.where((*candidate).waits); len(some) > 0 {
+		p.addNote(note.WaitingValue.New("file", some[0].name()))
+	}
 	for _, c := range s.where((*candidate).isRead) {
 		finished = append(finished, c.fragment)
 	}

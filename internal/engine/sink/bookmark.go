@@ -90,8 +90,8 @@ func (b Bookmarks) commit(ctx context.Context, draft *workpb.BookmarkDraft, resu
 	if failed == nil {
 		return bookmark.Finish(ctx, b.Store, draft.GetMarker())
 	}
-	if f, is := errors.AsType[*processor.Failure](failed); is && f.Class == pb.OutcomeClass_OUTCOME_CLASS_FATAL && note.UnfinishedSend.Caused(f.Detail) {
-		return failed // see sendPending
+	if isGivenUp(failed) {
+		return failed
 	}
 	if pending, err = bookmark.Begin(ctx, b.Store, draft, result); pending == nil { // another job has settled it
 		return err

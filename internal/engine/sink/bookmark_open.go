@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -193,8 +194,8 @@ func (o *opening) check(ctx context.Context) error {
 func (o *opening) misfit() *note.Kind {
 	found, done, name := o.draft.Found, o.state.GetDone(), o.draft.Name
 	adopts := jobspec.IfExistsOf(o.job.GetSpec().GetSink()) == pb.IfExists_IF_EXISTS_APPEND
-	switch sharesOutput := name != "" && done != nil && len(o.markers.All) > len(o.markers.named(name)); {
-	case o.draft.StartsOver && sharesOutput && o.job.GetSpec().GetSink().GetKafka() == nil:
+	switch {
+	case o.draft.StartsOver && o.sharesOutput():
 		return note.OutputShared
 	case o.output == nil, o.draft.StartsOver:
 	case o.foreign, found != nil && found.GetId() != o.id:
@@ -216,12 +217,24 @@ func (o *opening) misfit() *note.Kind {
 	return nil
 }
 
+// sharesOutput reports whether several bookmarks write to the output. A new bookmark may take the place of one.
+func (o *opening) sharesOutput() bool {
+	others := 0
+	for _, m := range o.markers.All {
+		if !strings.HasPrefix(m.GetId(), bookmark.Prefix(o.draft.Name)) && !slices.Contains(o.markers.Emptied, m.GetId()) {
+			others++
+		}
+	}
+	hasWritten := o.draft.Found != nil || o.state.GetDone() != nil
+	return others > 1 || others == 1 && hasWritten
+}
+
 // topicProblems has the wording of each misfit for a topic, whose messages no job can replace.
 var topicProblems = map[*note.Kind]string{
-	note.BookmarkForeign: "that is another user's",
-	note.BookmarkLost:    "that is not in this store",
-	note.MarkerMissing:   "that belongs to another topic, or to a deleted one",
-	note.BookmarkDiffers: "that is at another commit",
+	note.BookmarkForeign: "the bookmark is another user's",
+	note.BookmarkLost:    "the bookmark is not in this store",
+	note.MarkerMissing:   "the bookmark belongs to another topic, or to a deleted one",
+	note.BookmarkDiffers: "the two are at different commits",
 }
 
 func (o *opening) refusal(kind *note.Kind) *pb.Note {

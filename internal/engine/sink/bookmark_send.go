@@ -4,15 +4,19 @@ import (
 	"bufio"
 	"cmp"
 	"context"
+	"errors"
+	"fmt"
 	"io"
 	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bookmark"
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -73,10 +77,15 @@ func (b *lastByte) Write(p []byte) (int, error) {
 }
 
 // sendPending sends the rest of a pending commit's result. A webhook keeps no mark, and gets all records again in
-// any case. So a commit that it refuses is given up, and the next run may have a corrected input or query.
+// any case. So a commit that it refuses is given up, and the next run may have a corrected input or query. That
+// run's commit has the same number, and so gives the same first records the same idempotency keys.
 func (b Bookmarks) sendPending(ctx context.Context, job *workpb.JobContext, pending *bookmarkpb.Commit, a *processor.Attempt) error {
 	unsent := pending.GetUnsent()
 	s := &sender{to: b.SinkOf(job).(Receiver), attempt: a, all: unsent.GetRecords(), marker: bookmark.FormatMarker(pending.GetMarker())}
+	_, keepsMarks := s.to.(Marked)
+	if !keepsMarks {
+		s.marker = fmt.Sprint(pending.GetMarker().GetId(), "-", pending.GetMarker().GetNumber())
+	}
 	var stored []processor.Part
 	if unsent.GetObject() != nil {
 		stored = []processor.Part{{Open: func(ctx context.Context) (io.ReadCloser, error) {
@@ -93,10 +102,17 @@ func (b Bookmarks) sendPending(ctx context.Context, job *workpb.JobContext, pend
 	err := s.send(ctx, bookmark.FormatMarker(unsent.GetFound()), func() error {
 		return each(ctx, stored, func(from io.Reader) error { return add(ctx, bufio.NewReader(from)) })
 	})
-	if _, keepsMarks := s.to.(Marked); s.wasRefused && !keepsMarks {
-		return cmp.Or(bookmark.Void(ctx, b.Store, pending.GetMarker()), err)
+	if s.refused == nil || keepsMarks {
+		return err
 	}
-	return err
+	givenUp := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.AlertRefused.New("reason", s.refused.Error()))
+	return cmp.Or(bookmark.Void(ctx, b.Store, pending.GetMarker()), error(givenUp))
+}
+
+// isGivenUp reports whether sendPending has given its commit up.
+func isGivenUp(err error) bool {
+	failure, is := errors.AsType[*processor.Failure](err)
+	return is && note.AlertRefused.Caused(failure.Detail)
 }
 
 func readToEnd(from io.Reader) error {

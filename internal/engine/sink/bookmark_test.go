@@ -286,6 +286,12 @@ func TestRefusedOutputs(t *testing.T) {
 		if err := s.run("a b"); (err == nil) != c.adopts {
 			t.Errorf("%s with --append: %v", c.kind.Name, err)
 		}
+		if c.kind == note.OutputHasBookmark { // two bookmarks now share the folder
+			s.files.IfExists = pb.IfExists_IF_EXISTS_OVERWRITE
+			wantCause(t, note.OutputShared, s.run("a b c"))
+			s.key += "new"
+			must(t, os.RemoveAll(s.files.Folder))
+		}
 		for _, s.files.IfExists = range []pb.IfExists{pb.IfExists_IF_EXISTS_OVERWRITE, 0} {
 			must(t, s.run("a b c"))
 			s.want("a b c", c.kind.Name)

@@ -69,7 +69,7 @@ type sender struct {
 	epoch   Results   // the records after the mark
 	bytes   int       // of the epoch
 
-	wasRefused bool // the sink has refused a record
+	refused error // set once the sink has refused a record
 }
 
 // Send commits a job's result in order, from the sink's last mark on, and closes the sink. It may be repeated
@@ -93,8 +93,8 @@ func (s *sender) send(ctx context.Context, previous string, addAll func() error)
 	defer s.epoch.Release()
 	// A dead letter would be lost with a failed attempt, whose mark has passed the record.
 	s.to.OnReject(func(bad *processor.BadRecord) error {
-		s.wasRefused = true
-		return processor.Fatal("the record %.100s was refused: %s", bad.Record, bad.Reason)
+		s.refused = processor.Fatal("the record %.100s was refused: %s", bad.Record, bad.Reason)
+		return s.refused
 	})
 	limited, cancel := context.WithTimeout(ctx, fenceTime)
 	defer cancel()

@@ -123,7 +123,7 @@ func (f *Folder) find() (string, error) {
 		return "", fmt.Errorf("the output folder: %w", err)
 	}
 	return "", processor.Unable("this worker does not see the marker of the job in the output folder %s: "+
-		"the folder must be on a file system that all workers share", f.path).WithKind(note.OutputUnreachable)
+		"the folder must be on a file system that all workers share, and no other job may overwrite it meanwhile", f.path).WithKind(note.OutputUnreachable)
 }
 
 // Discard undoes an ended job's unfinished commit, and removes its staging folder. It touches nothing else,

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/internal/bookmark"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -172,4 +173,24 @@ func (t *Table) rivals(ctx context.Context, s *session) ([]string, error) {
 	rows, _ := s.conn.Query(ctx, "SELECT relname FROM pg_class WHERE starts_with(relname, $1) AND starts_with(obj_description(oid, 'pg_class'), $2)",
 		stagingPrefix, t.rivalPrefix()) // rows has the error
 	return pgx.CollectRows(rows, pgx.RowTo[string])
+}
+
+// checkUpsert refuses a bookmark's rows if their upsert would lose a total, or bring an older row back.
+func (t *Table) checkUpsert(ctx context.Context, s *session, key []column, winners string) error {
+	var from, problem string
+	switch names := nameList(key); {
+	case t.draft.GetReplacesResult():
+		from = fmt.Sprintf("FROM %s GROUP BY %s HAVING count(*) > 1", winners, names)
+		problem = "several totals have the same key: let &key= name all columns of the GROUP BY, and grouping() too after ROLLUP or CUBE"
+	case t.draft.GetFollowsLaterRun():
+		from = fmt.Sprintf("FROM %s JOIN %s USING (%s)", winners, s.table(), names)
+		problem = "the table has rows with the keys of the retried records, and a later run may have written them: " +
+			"put the records that still count into a new input file, from: millrace dead export " + t.draft.GetJobId()
+	default:
+		return nil
+	}
+	if found, err := s.finds(ctx, from); err != nil || !found {
+		return err
+	}
+	return processor.Fatal("%s", problem)
 }

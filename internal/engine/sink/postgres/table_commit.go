@@ -84,7 +84,10 @@ func (t *Table) insert(ctx context.Context, s *session, d destination, winners s
 	}
 	statement := fmt.Sprintf("INSERT INTO %s (%s) SELECT %[2]s FROM %s", s.table(), nameList(d.columns), winners)
 	if len(d.key) > 0 {
-		var err error
+		err := t.checkUpsert(ctx, s, d.key, winners)
+		if err != nil {
+			return r, err
+		}
 		if r.updated, err = t.mayUpdateOthers(ctx, s, d.key, winners, r); err != nil {
 			return r, err
 		}

@@ -66,7 +66,7 @@ const commitTime = 3 * time.Second
 // Last returns the last mark of the job.
 func (k *Kafka) Last(ctx context.Context) ([]byte, error) { return k.last(ctx, commitTime) }
 
-// last takes a transaction that stays open for longer than some patience as aborted.
+// last waits for an open transaction at most for the patience, and then takes it as aborted.
 func (k *Kafka) last(ctx context.Context, patience time.Duration) ([]byte, error) {
 	if err := k.checkTopic(); err != nil {
 		return nil, err

@@ -44,7 +44,7 @@ type Kafka struct {
 	SkipGaps bool
 	// Ends means that the input ends with the existing messages.
 	Ends bool
-	// AcceptsInputs allows topics that are all others than those of the positions.
+	// AcceptsInputs allows the stream to continue with other topics.
 	AcceptsInputs bool
 }
 

@@ -130,7 +130,7 @@ func TestIncrementalRefusals(t *testing.T) {
 		"in -o in/ --append":               "lies in the output folder",
 		". -o in/ --overwrite":             "holds files of the input",
 		"in -o ./":                         "which is in the output folder",
-		"none -o out/ --overwrite":         "would only delete",
+		"in/*.none -o out/ --overwrite":    "would only delete",
 		"in -o out/ --if-changed add,skip": "choose one",
 		"in -o out/ --partition-by a --overwrite-partitions": "would delete rows",
 	} {

@@ -198,10 +198,11 @@ func (r *routine) loseStore() {
 
 // restore puts a backup of the store or the output in place, which lacks the latest run.
 func (r *routine) restore(name string) {
-	path, backup := filepath.Join(r.project, name), filepath.Join(r.dir, r.newName())
-	must(exec.Command("cp", "-a", path, backup).Run())
+	backup := filepath.Join(r.dir, r.newName())
+	must(exec.Command("cp", "-a", filepath.Join(r.project, name), backup).Run())
 	r.add()
 	r.try(nil)
+	path := filepath.Join(r.project, name) // the project may have moved after a kill
 	must(os.RemoveAll(path))
 	must(os.Rename(backup, path))
 	r.obstacles = []*note.Kind{note.BookmarkDiffers}

@@ -48,7 +48,8 @@ sequences: ## Compare 2,800 sequences of writes, retries and kills with a model,
 	$(SEQUENCES) -run 'TestBucket|TestPostgres|TestMatrix' -lanes=2 -rapid.checks=100 -all-cells | $(BRIEFLY)
 	$(SEQUENCES) -run TestStories -lanes=4 -rapid.checks=50 | $(BRIEFLY)
 
-routines: ## Compare 2,200 sequences of incremental runs with DuckDB.
+routines: ## Compare 2,200 sequences of incremental runs with DuckDB, and find one new file among 100,000.
+	go test ./internal/cli -run TestOnlyTheNewFileIsOpened -known-files=100000
 	$(SEQUENCES) -exec 'env TMPDIR=/dev/shm' -run TestRoutinesOnOneMachine -lanes=4 -rapid.checks=500 | $(BRIEFLY)
 	$(SEQUENCES) -run TestRoutinesOnACluster -lanes=2 -rapid.checks=100 | $(BRIEFLY)
 

@@ -1,20 +1,21 @@
 package cli
 
 import (
+	"flag"
 	"fmt"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"syscall"
 	"testing"
-
-	"github.com/millrace/millrace/internal/tests/longtest"
 )
+
+var knownFiles = flag.Int("known-files", 1100, "the number of files that TestOnlyTheNewFileIsOpened begins with")
 
 func TestOnlyTheNewFileIsOpened(t *testing.T) {
 	needSQL(t)
 	files := map[string]string{}
-	for i := range longtest.Size(1100, 100_000) {
+	for i := range *knownFiles {
 		files[fmt.Sprintf("in/%d.csv", i)] = fmt.Sprintf("n\n%d\n", i)
 	}
 	w := newWorld(t, files)

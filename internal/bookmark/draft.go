@@ -139,10 +139,10 @@ func (d *Draft) Kept(ctx context.Context, key string, into proto.Message) error 
 
 // Save stores the draft's objects, and completes its message.
 func (d *Draft) Save(ctx context.Context) (err error) {
-	if !d.GetReplacesResult() {
-		d.ReplacedTags = slices.DeleteFunc(d.ReplacedTags, func(tag string) bool { return tag == d.Head.GetResultTag() })
-	} else {
+	if d.GetReplacesResult() {
 		d.Marker.Edition = editionOf(d.Marker)
+	} else {
+		d.ReplacedTags = slices.DeleteFunc(d.ReplacedTags, func(tag string) bool { return tag == d.Head.GetResultTag() })
 	}
 	for _, e := range d.edits {
 		change := &workpb.BookmarkChange{Part: e.part, Replaces: e.replaces}

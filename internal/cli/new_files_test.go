@@ -177,6 +177,7 @@ func TestOnlyRealRenamesAreRenames(t *testing.T) {
 	for name, steps := range map[string][][3]string{
 		"compressed in place": {{"echo 1 >in/a", "in", "1\n"}, {"gzip in/a; : >in/a", "in", ""}, {"old in/a.gz", "in", ""}},
 		"only unlisted":       {{"echo 1 >in/a", "in/a", "1\n"}, {"seq 2 >in/b", "in/b", "1\n2\n"}, {"mv in/a in/c", "in", ""}},
+		"parts one by one":    {{"echo 1 >in/part-1", "in/part-1", "1\n"}, {"echo 2 >in/part-2", "in/part-2", "2\n"}},
 		"moved earlier":       {{"echo 1 >in/a", "in", "1\n"}, {"mv in off; mkdir in", "in", ""}, {":", "off", ""}},
 		"another partition":   {{"mkdir in/d=1; echo 1 >in/d=1/a", "in", "1\n"}, {"mv in/d=1 in/d=2", "in", "1\n"}},
 	} {

@@ -25,15 +25,22 @@ func (s *selector) compareEditions(ctx context.Context, compared *fileid.Compari
 		folder := compared.Moved(e.GetFolder())
 		editions[folder] = append(editions[folder], e.GetEdition())
 	}
-	parts, emptied := s.newParts(), s.emptiedFolders(compared.Missing, editions)
+	parts, lost := s.newParts(), s.lostParts(compared.Missing, editions)
 	folders := slices.Sorted(maps.Keys(parts))
 	present, err := s.readEditions(ctx, folders)
 	if err != nil {
 		return nil, err
 	}
 	for i, folder := range folders {
-		hasEnded := func(edition string) bool { return !slices.Contains(present[i], edition) }
-		if emptied[folder] || slices.ContainsFunc(editions[folder], hasEnded) {
+		isRebuilt := slices.ContainsFunc(editions[folder], func(e string) bool { return !slices.Contains(present[i], e) })
+		if part := lost[folder]; part != "" {
+			isOnlyUnlisted, err := s.source.HasContent(ctx, part)
+			if err != nil {
+				return nil, err
+			}
+			isRebuilt = !isOnlyUnlisted
+		}
+		if isRebuilt {
 			if err := s.takeRebuilt(folder, parts[folder]); err != nil {
 				return nil, err
 			}
@@ -101,18 +108,19 @@ func (s *selector) takeRebuilt(folder string, files []*candidate) error {
 	return nil
 }
 
-// emptiedFolders returns the folders without a known marker that have lost all their known parts since the last run.
-func (s *selector) emptiedFolders(missing []*bookmarkpb.KnownFile, editions map[string][]string) map[string]bool {
-	emptied, isMarked := map[string]bool{}, func(folder string) bool { return len(editions[folder]) > 0 }
+// lostParts finds the folders without a known marker whose known parts are all missing since the last run. It returns
+// one such part for each.
+func (s *selector) lostParts(missing []*bookmarkpb.KnownFile, editions map[string][]string) map[string]string {
+	lost, isMarked := map[string]string{}, func(folder string) bool { return len(editions[folder]) > 0 }
 	for _, k := range missing {
 		if path := k.GetPath(); isPart(path) && !k.GetGone() && !slices.ContainsFunc(outputsOf(path), isMarked) {
-			emptied[location.Dir(path)] = true
+			lost[location.Dir(path)] = path
 		}
 	}
 	for _, c := range s.files {
-		if len(emptied) > 0 && c.Known.GetPath() == c.Path && isPart(c.Path) {
-			delete(emptied, location.Dir(c.Path))
+		if len(lost) > 0 && c.Known.GetPath() == c.Path && isPart(c.Path) {
+			delete(lost, location.Dir(c.Path))
 		}
 	}
-	return emptied
+	return lost
 }

@@ -130,9 +130,9 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 	return compared, nil
 }
 
-// matchRecompressed makes a new file a changed one if a file of its name, but with another compression, has just
-// gone, as after gunzip. An archive's fingerprint is that of its compressed bytes, so only the user knows whether the
-// records are new.
+// matchRecompressed treats a new file as changed if a file with the same name and another compression has just
+// vanished, as after gunzip. An archive's fingerprint is that of its compressed bytes, so only the user knows whether
+// the records are new.
 func matchRecompressed(c *fileid.Comparison, files []fileid.File) {
 	plainPath := func(path string) string {
 		_, plain := jobspec.CompressionOf(path)

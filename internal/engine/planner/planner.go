@@ -184,7 +184,7 @@ type planner struct {
 	unparsed    error                      // the first error of tablesIn
 
 	bookmark     *bookmark.Draft               // nil if the job has none, or if this planner describes a table
-	canLoad      func(*workpb.StreamStep) bool // the state of a stream's earlier runs; nil if there are none
+	canLoad      func(*workpb.StreamStep) bool // whether a step can continue the stream's saved state; nil without one
 	changedQuery bool                          // the job differs from the earlier runs of its bookmark, and may
 
 	graph *graph // of the job's stages; nil if this planner describes a table

@@ -114,7 +114,7 @@ func (o *opening) find(ctx context.Context) error {
 	return o.load(ctx, id)
 }
 
-// checkKey refuses a key of another output for one that has no marker to compare. That other output would miss
+// checkKey refuses an output without a marker if the key's earlier runs had another output, which would then miss
 // this job's input. An update moves a stream on purpose.
 func (o *opening) checkKey(context.Context) error {
 	isOthers := o.output == nil && o.state.GetId() != "" && o.state.GetOutput() != o.draft.Output

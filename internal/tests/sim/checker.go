@@ -89,10 +89,11 @@ type run struct {
 
 // stageModel holds the done ranges of a stage, sorted by position.
 type stageModel struct {
-	width   plan.Position
-	done    []doneRange
-	rounds  uint32 // that the stage has ended
-	earlier int    // how many ranges were done before the job's last retry
+	width     plan.Position
+	done      []doneRange
+	rounds    uint32 // that the stage has ended
+	earlier   int    // how many ranges were done before the job's last retry
+	wasUndone bool   // a retry has undone set-aside ranges, which still count as finished batches
 }
 
 // doneRange is a done range and its output.

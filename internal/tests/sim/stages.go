@@ -93,7 +93,7 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 	case j.sending(): // some of its result may be sent
 		b.w.note("continued send")
 		return
-	case len(j.scanned()) == 0: // it is planned again
+	case len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }): // it is planned again
 		j.stages = nil
 		return
 	case !slices.ContainsFunc(j.stages, stageModel.hasAside):
@@ -117,6 +117,7 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 			continue
 		}
 		t := stageModel{width: old[i].width, done: slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.aside })}
+		t.wasUndone = old[i].wasUndone || old[i].hasAside()
 		for n := range t.done {
 			if committed && (beforeCommit == 1 || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES) {
 				t.done[n].pieces = nil

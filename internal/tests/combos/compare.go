@@ -82,10 +82,10 @@ func (p parts) sameBytes(job *Job) error {
 	if err != nil {
 		return err
 	}
-	want := ""
+	want, isOneFile := "", !job.Sink.Folder || job.Sink.Single
 	for i := range job.Data.Files {
 		text := job.text(i)
-		if job.Sink.Folder && job.Sink.Single && text != "" && want != "" && !strings.HasSuffix(want, "\n") {
+		if lacksEnd := want != "" && !strings.HasSuffix(want, "\n"); isOneFile && lacksEnd && text != "" {
 			want += "\n" // between texts in one file
 		}
 		want += text

@@ -8,6 +8,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // A run closes its socket before it writes its record. A reader looks for that record every pollEvery, for up to
@@ -32,6 +34,10 @@ func (c *liveConn) Invoke(ctx context.Context, method string, request, reply any
 	ended, err := c.awaitEnd(ctx)
 	if err != nil {
 		return err
+	}
+	if reply, is := reply.(*pb.CancelJobResponse); is && ended.record.Job.GetState() == pb.JobState_JOB_STATE_CANCELLED {
+		reply.Job = ended.status(nil) // the request has ended the process before that could answer
+		return nil
 	}
 	return ended.Invoke(ctx, method, request, reply, options...)
 }

@@ -129,7 +129,8 @@ func (v version) begin(d *workpb.BookmarkDraft, r Result) error {
 	}
 	changes := slices.Concat(d.GetChanges(), r.Changes)
 	isNext := v.GetPending() == nil && v.GetDone().GetMarker().GetTag() == d.GetBaseTag() && !slices.Contains(v.VoidTags, d.GetMarker().GetTag())
-	if isOwn := v.number == 0 || v.GetOwner() == d.GetOwner(); !isNext || !isOwn || !v.has(changes...) {
+	isOwn := v.number == 0 || v.GetOwner() == d.GetOwner()
+	if !isNext || !isOwn || !v.has(changes...) {
 		return ErrMovedOn
 	}
 	v.Id, v.Owner, v.Name, v.Output = d.GetMarker().GetId(), d.GetOwner(), d.GetName(), d.GetOutput()

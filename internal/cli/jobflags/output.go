@@ -78,8 +78,9 @@ func (f *Flags) checkIfExists() error {
 func (f *Flags) resolveOutput(job *Job) error {
 	spec, to := job.Spec, job.Spec.GetSink().GetFiles()
 	overwrites := f.anyGiven("overwrite") && to.GetIfExists() == pb.IfExists_IF_EXISTS_OVERWRITE
+	sendsMessages := isKafka(to.GetFolder()) || jobspec.SendsMessages(spec.GetSink())
 	switch path := to.GetFolder(); {
-	case overwrites && repeats(spec) && (isKafka(path) || jobspec.SendsMessages(spec.GetSink())):
+	case overwrites && repeats(spec) && sendsMessages:
 		return errors.New("--overwrite can't take back the messages of a topic or a webhook: leave it out; a new --key sends all input again")
 	case isKafka(path):
 		return resolveTopic(spec.GetSink())

@@ -93,8 +93,8 @@ func (p *planner) keepFields() {
 	p.plan.Columns = columns
 }
 
-// checkStreamState refuses a continued stream that would count its totals anew from whatever input is left. Open
-// windows need only recent input, so they are built again. An update rereads the history by design.
+// checkStreamState refuses a continued stream that can't load its saved totals, because their input may be gone.
+// Open windows need only recent input, so they are built again. An update rereads the history by design.
 func (p *planner) checkStreamState(step *workpb.StreamStep) error {
 	if needsNoState := p.canLoad == nil || len(step.GetKept()) == 0; needsNoState || p.isUpdate() || p.canLoad(step) {
 		return nil

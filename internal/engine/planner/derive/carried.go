@@ -195,5 +195,6 @@ var widerNumbers = []string{"TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT
 // Widens reports whether the numbers of one type keep their meaning in another.
 func Widens(from, to string) bool {
 	at := slices.Index(widerNumbers, from)
-	return at >= 0 && at < slices.Index(widerNumbers, to) || strings.HasPrefix(from, "DECIMAL(") && to == "DOUBLE"
+	decimalToDouble := strings.HasPrefix(from, "DECIMAL(") && to == "DOUBLE"
+	return decimalToDouble || at >= 0 && at < slices.Index(widerNumbers, to)
 }

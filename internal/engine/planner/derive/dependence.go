@@ -11,7 +11,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Dependence is what the answers of some queries depend on, apart from their text and their records.
+// Dependence lists the columns and settings that affect the answers of some queries.
 type Dependence struct {
 	// Inputs are the columns that they use. Each field of a STRUCT counts as a column.
 	Inputs []*workpb.Column

@@ -120,7 +120,7 @@ type Derivation struct {
 	merging
 }
 
-// merging is what Spread and Carried need to know about the merge of a PartialMerge.
+// merging describes the merge of a PartialMerge, for Spread and Carried.
 type merging struct {
 	// restored are the PartialColumns in their own types.
 	restored []*workpb.Column

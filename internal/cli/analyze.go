@@ -13,8 +13,8 @@ import (
 // would go to standard output.
 func (j *newJob) applyExplain() error {
 	switch {
-	case j.Query.Explain == script.NoExplain:
-	case j.Query.Explain == script.ExplainPlan || j.report.explain:
+	case j.Queries.Explain() == script.NoExplain:
+	case j.Queries.Explain() == script.ExplainPlan || j.report.explain:
 		j.report.explain = true
 	case j.Spec.GetFollow() != nil:
 		return usage("EXPLAIN ANALYZE measures a query that ends: remove --follow, or watch the stream with --web")

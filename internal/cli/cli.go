@@ -167,10 +167,7 @@ func (a *app) checkRepeats(cmd *cobra.Command) error {
 		return err
 	}
 	err = settings.CheckRepeats(cmd.Flags(), args)
-	switch twice, ok := errors.AsType[*settings.RepeatError](err); {
-	case ok && slices.Contains(jobflags.Processors, twice.Flag.Name):
-		return fmt.Errorf("%w; to chain stages, write a job file", err)
-	case ok && slices.Contains(commaLists, twice.Flag.Name):
+	if twice, ok := errors.AsType[*settings.RepeatError](err); ok && slices.Contains(commaLists, twice.Flag.Name) {
 		return fmt.Errorf("--%s is given twice, but takes one list: join the values with commas", twice.Flag.Name)
 	}
 	return err

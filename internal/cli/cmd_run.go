@@ -45,7 +45,7 @@ Input and output can be in a bucket (s3://, gs://, az://), and input also on the
 web (https://). Credentials come from where the cloud's own tools take them,
 such as AWS_PROFILE. For MinIO or R2, also set AWS_ENDPOINT_URL.
 
-Choose one way to process the input:
+Each of these flags adds a step that processes the input:
   --sql       A DuckDB query over the table input. Plain text has one column,
               line. CSV without a header has column0, column1 and so on. You can
               also select filename. A query can name its files itself, as in
@@ -59,6 +59,10 @@ Choose one way to process the input:
               text). It returns a record or None, or yields several records.
               It can be async, or a class that is made once per process.
   --function  A Go function that is compiled into this binary.
+
+Several steps form a chain, in which each reads the output of the one before it.
+A flag such as --shell, -j or --retries then belongs to the step that it
+follows. Before the first step, it holds for each.
 
 The result goes to standard output unless you use -o. Records are printed as a
 table on a terminal, and as CSV in a pipe. A program's output is passed on
@@ -249,7 +253,7 @@ func (j *newJob) parse(args []string) (err error) {
 	if j.Job, err = j.flags.Parse(args); err != nil {
 		return &exitError{statusUsage, err}
 	}
-	j.report.file, j.report.overwrite, j.report.query = j.OutputFile, j.Overwrite, j.Query
+	j.report.file, j.report.overwrite, j.report.queries = j.OutputFile, j.Overwrite, j.Queries
 	if j.Spec.GetIncremental() { // the bookmark says whether an existing file is the job's own
 		j.report.overwrite = true
 	}

@@ -116,7 +116,7 @@ func TestUsageErrorsSuggestAFix(t *testing.T) {
 		{[]string{"run", "books"}, "millrace describe"},
 		{[]string{"list", "-o", "json"}, "did you mean --json?"},
 		{[]string{"worker", "--server", "host:7400"}, "did you mean --join?"},
-		{[]string{"run", "--sql", "SELECT 1", "--command", "cat", "books"}, "use only one of"},
+		{[]string{"run", "--sql", "SELECT 1", "--mapper", "cat", "books"}, "can't be chained"},
 		{[]string{"run", "--command", "cat", "--single", "books"}, "--output"},
 	} {
 		w.want(w.run("", test.args...), 2, "", test.stderr)

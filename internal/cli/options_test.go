@@ -29,7 +29,8 @@ func TestEveryFlagRepeatsOrIsRefused(t *testing.T) {
 func TestRepeatedFlags(t *testing.T) {
 	w := newWorld(t, map[string]string{"a": "1\n"})
 	for args, want := range map[string]string{
-		"run --sql x --sql x a":                                                "--sql is given twice, but takes one value: keep one; to chain stages",
+		"run --sql x --command x --cpus 1 --cpus 2 a":                          "step 2: --cpus is given twice",
+		"run --cpus 1 --command x --cpus 2 a":                                  "--cpus is given twice, but takes one value: keep one",
 		"run --command cat -o a.csv --output=b.parquet a":                      "--output (-o) is given twice",
 		"run --sql x --partition-by a --partition-by b":                        "join the values with commas",
 		"--log info list --log debug":                                          "--log is given twice",

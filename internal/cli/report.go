@@ -60,7 +60,7 @@ type reportOptions struct {
 	file      string // the result file from --output; empty if the result goes to standard output or a folder
 	overwrite bool
 	csv       output.Dialect
-	query     jobflags.Query // lets errors point into the query's file
+	queries   jobflags.Queries // lets errors point into a query's file
 }
 
 // addOutcomeFlags adds the flags of every command that waits for a job.
@@ -502,7 +502,7 @@ func (r *reporter) printProblems() {
 			if lacksDoneInput(job) { // failureHints has other advice
 				message, _, _ = strings.Cut(message, ": run the job again")
 			}
-			return r.options.query.WithPlace(jobflags.WithFlagNames(message))
+			return r.options.queries.WithPlace(jobflags.WithFlagNames(message))
 		}
 		view.WriteFailure(stderr, view.Subject(job), r.live.withoutShown(job.GetFailure()), reword)
 		r.printHints(r.failureHints(job))

@@ -21,8 +21,12 @@ type checker struct {
 const maxCheckFaults = MaxFiles
 
 func (c *checker) add(path, problem, hint string) {
+	c.addFault(Fault{Path: path, Problem: problem, Meant: hint})
+}
+
+func (c *checker) addFault(f Fault) {
 	if len(c.faults) < maxCheckFaults {
-		c.faults = append(c.faults, Fault{Path: path, Problem: problem, Meant: hint})
+		c.faults = append(c.faults, f)
 	}
 }
 

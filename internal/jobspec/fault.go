@@ -16,6 +16,8 @@ type Fault struct {
 	Problem string
 	// Meant describes a valid value or a fix: "at most 1000".
 	Meant string
+	// OutOfScope means that the field would have no effect where it is set.
+	OutOfScope bool
 	// File, Line and Column locate the field in a job file, counted from 1. Line is 0 if the
 	// job is not from a file, or if the field's place is unknown.
 	File         string

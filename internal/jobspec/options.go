@@ -168,7 +168,7 @@ func (c *checker) applies(path string, field protoreflect.FieldDescriptor, value
 	}
 	for _, group := range scopesOf(field) {
 		if !slices.ContainsFunc(group, func(scope pb.Scope) bool { return scopes[scope].matches(c.site) }) {
-			c.add(path, "can only be used with "+group.String(), "leave it out"+scopeHints[group[0]])
+			c.addFault(Fault{Path: path, Problem: "can only be used with " + group.String(), Meant: "leave it out" + scopeHints[group[0]], OutOfScope: true})
 			return
 		}
 	}

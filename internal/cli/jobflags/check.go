@@ -27,7 +27,7 @@ func Check(arg string) (jobspec.Faults, error) {
 			return nil, err
 		}
 		spec := queryOver([]string{"any.csv"}, q.Text) // the input is only named when the query runs
-		return q.placed(append(jobspec.Check(spec), localFaults(spec)...)), nil
+		return Queries{q}.placed(append(jobspec.Check(spec), localFaults(spec)...)), nil
 	}
 	_, err := readJob(arg, localFaults)
 	if faults, ok := errors.AsType[jobspec.Faults](err); ok {

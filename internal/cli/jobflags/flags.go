@@ -23,6 +23,8 @@ import (
 type Flags struct {
 	cmd *cobra.Command
 	all []*jobFlag
+	// steps are the uses of --sql, --command, --python and --function, in order.
+	steps []step
 	// restarts is true after --if-changed restart.
 	restarts bool
 	// fromFile is true if the job comes from a job file.
@@ -36,9 +38,17 @@ type jobFlag struct {
 	name string
 	// field is the path of the JobSpec field that the flag sets, such as stages[].sql. It is empty if
 	// the flag sets several fields.
-	field  string
-	parsed any
-	apply  func(spec *pb.JobSpec, parsed any)
+	field string
+	uses  []use
+	apply func(spec *pb.JobSpec, parsed any)
+}
+
+// last returns the parsed value of the flag's last use, or nil.
+func (flag *jobFlag) last() any {
+	if len(flag.uses) == 0 {
+		return nil
+	}
+	return flag.uses[len(flag.uses)-1].parsed
 }
 
 // shorthands are the one-letter names of job flags.
@@ -50,10 +60,18 @@ var shorthands = map[string]string{"format": "f", "output": "o", "concurrency": 
 func flag[T any](f *Flags, name, path, placeholder, usage string, parse func(string) (T, error)) *jobFlag {
 	added := &jobFlag{name: name, field: path, apply: func(spec *pb.JobSpec, v any) { setField(spec.ProtoReflect(), path, v) }}
 	f.all = append(f.all, added)
-	f.cmd.Flags().VarP(settings.Func(placeholder, func(s string) (err error) {
-		added.parsed, err = parse(s)
+	value := settings.Func(placeholder, func(s string) error {
+		parsed, err := parse(s)
+		if stageField(path) == "" {
+			added.uses = nil // the last use has all values
+		}
+		added.uses = append(added.uses, use{len(f.steps), parsed})
 		return err
-	}), name, shorthands[name], usage)
+	})
+	if stageField(path) != "" {
+		settings.OncePerStep(value)
+	}
+	f.cmd.Flags().VarP(value, name, shorthands[name], usage)
 	return added
 }
 
@@ -177,8 +195,11 @@ func (f *Flags) enum(name, path, usage string, excluded ...string) *jobFlag {
 // pairs adds a repeatable flag for a map field. Each use of the flag, such as --env NAME=VALUE, adds one
 // entry.
 func (f *Flags) pairs(name, path, usage string) *jobFlag {
-	all := map[string]string{}
+	all, steps := map[string]string{}, 0
 	return repeatable(f, name, path, "NAME=VALUE", usage, func(s string) (map[string]string, error) {
+		if stageField(path) != "" && steps < len(f.steps) { // each step has its own entries
+			all, steps = map[string]string{}, len(f.steps)
+		}
 		key, v, ok := strings.Cut(s, "=")
 		if !ok && name == "env" {
 			return nil, fmt.Errorf(`%q is not NAME=VALUE: to pass on your own value, write %[1]s="$%[1]s"`, s)

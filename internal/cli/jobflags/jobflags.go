@@ -23,9 +23,9 @@ import (
 type Job struct {
 	// Spec is the job's specification, already validated by jobspec.Check.
 	Spec *pb.JobSpec
-	// Query is the query from the command line. It is empty if the job has none, or comes from a job file.
-	Query Query
-	// File is the path of the job file or the query file, or empty.
+	// Queries are the queries from the command line, without those of a job file.
+	Queries Queries
+	// File is the path of the job file or the first query file, or empty.
 	File string
 	// OutputFile is the path of a single output file, as in -o out.parquet. The client writes this file.
 	// The path is empty if the result goes to a folder or to standard output.
@@ -48,18 +48,18 @@ type Job struct {
 // arguments are the input paths. Any error means that the user's command is wrong. If the job fails
 // validation, the error is an jobspec.Faults.
 func (f *Flags) Parse(args []string) (*Job, error) {
-	if f.countGiven(Processors...) > max(f.countGiven("mapper", "reducer"), 1) {
-		return nil, errors.New("use only one of --sql, --command, --python, --function and --mapper with --reducer; to chain stages, write a job file")
+	if len(f.steps) > 0 && f.anyGiven("mapper", "reducer") {
+		return nil, errors.New("--mapper and --reducer can't be chained with --sql, --command, --python or --function: write a job file, with exchange: sort for the reducer")
 	}
 	lists, args, err := takeLists(args)
 	if err != nil {
 		return nil, err
 	}
-	query, args, err := f.takeQuery(args)
+	queries, args, err := f.takeQueries(args)
 	if err != nil {
 		return nil, err
 	}
-	spec, file := &pb.JobSpec{}, query.File
+	spec, file := &pb.JobSpec{}, queries.file()
 	if !f.anyGiven(Processors...) && len(args) > 0 && IsJobFile(args[0]) {
 		if spec, err = readJob(args[0]); err != nil {
 			return nil, err
@@ -78,7 +78,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 			return nil, err
 		}
 	}
-	return f.finish(&Job{Spec: spec, Query: query, File: file, Warning: f.jobFileAsInput(args)})
+	return f.finish(&Job{Spec: spec, Queries: queries, File: file, Warning: f.jobFileAsInput(args)})
 }
 
 // ParseInput builds the job that reads all records of the given paths. The flags come from AddInput.
@@ -125,7 +125,7 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	}
 	faults := slices.Concat(jobspec.Check(spec), sqlsecret.Check(spec), checkTimeZone(spec.GetTimeZone()), jobspec.CheckOperators("stages", spec.GetStages()))
 	if len(faults) > 0 {
-		return nil, f.translate(job.Query.placed(faults))
+		return nil, f.translate(job.Queries.placed(faults))
 	}
 	return job, nil
 }

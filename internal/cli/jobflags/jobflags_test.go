@@ -106,6 +106,10 @@ func TestFlagsMeanJobs(t *testing.T) {
 		{command, "--ok-exit 0,1 --shell", strings.Replace(program, "%", "ok_exit: [0, 1], shell: true", 1)},
 		{command, "--command-format json --command-output lines", strings.Replace(program, "%", "input_format: json, output_format: lines", 1)},
 		{command, "--warm --env A=1 --env B=x=y", strings.Replace(program, "%", `warm: true, env: {A: "1", B: x=y}`, 1)},
+		{nil, "a --command x --shell --sql y --function f --cpus 2 --command z --ok-exit 1 --name n", "name: n\nsource: {files: [a]}\n" +
+			"stages: [{command: x, command_options: {shell: true}}, {sql: y}, {function: f, cpus: 2}, {command: z, command_options: {ok_exit: [1]}}]"},
+		{nil, "a --shell --env A=a --command x --env A=b --env B=b --sql y --command z --shell=false", "source: {files: [a]}\n" +
+			"stages: [{command: x, command_options: {shell: true, env: {A: b, B: b}}}, {sql: y}, {command: z, command_options: {env: {A: a}}}]"},
 		{job, "", file()},
 		{job, "--batches 4", file("%batch", "batches: 4")},
 		{job, "--retries 1 --name n", file("%retries", "1", "%name", "n")},

@@ -43,7 +43,7 @@ func AddInput(cmd *cobra.Command) *Flags {
 var Processors = []string{"sql", "command", "python", "function", "mapper", "reducer"}
 
 // apply updates spec with the flags that the user gave. It applies them in order of definition. Flags
-// such as --sql come first, because they create the stages that other flags configure.
+// such as --mapper come first, because they create the stages that other flags configure.
 func (f *Flags) apply(spec *pb.JobSpec) {
 	if f.anyGiven("batches", "batch-records", "batch-bytes") {
 		// A job may set at most one of these three fields. Clear any value from the job file, so that it
@@ -51,33 +51,26 @@ func (f *Flags) apply(spec *pb.JobSpec) {
 		b := ensureBatching(spec)
 		b.Batches, b.Records, b.Bytes = 0, 0, 0
 	}
+	f.addStages(spec)
 	for _, flag := range f.all {
-		if f.anyGiven(flag.name) {
-			flag.apply(spec, flag.parsed)
+		for _, u := range flag.uses {
+			f.applyUse(spec, flag, u)
 		}
 	}
 }
 
-func (f *Flags) anyGiven(names ...string) bool { return f.countGiven(names...) > 0 }
-
-// countGiven returns how many of the named flags are on the command line.
-func (f *Flags) countGiven(names ...string) int {
-	n := 0
-	for _, name := range names {
-		if f.cmd.Flags().Changed(name) {
-			n++
-		}
-	}
-	return n
+// anyGiven reports whether one of the named flags is on the command line.
+func (f *Flags) anyGiven(names ...string) bool {
+	return slices.ContainsFunc(names, f.cmd.Flags().Changed)
 }
 
 func (f *Flags) processors() {
-	f.text("sql", "stages[].sql", "query", "run a SQL query, or the one in a .sql file; FROM input reads the whole input, FROM batch one batch at a time").inStages(onlyStage)
-	f.text("command", "stages[].command", "program", "run a program for each file or batch; it reads standard input, or gets the file's path for {}").inStages(onlyStage)
-	f.text("python", "stages[].python", "FILE.py:FUNCTION", "call a Python function for each record").inStages(onlyStage)
-	f.text("function", "stages[].function", "name", "call a Go function that is compiled into this binary").inStages(onlyStage)
+	f.stepFlag("sql", "query", "run a SQL query, or the one in a .sql file; FROM input reads the whole input, FROM batch one batch at a time")
+	f.stepFlag("command", "program", "run a program for each file or batch; it reads standard input, or gets the file's path for {}")
+	f.stepFlag("python", "FILE.py:FUNCTION", "call a Python function for each record")
+	f.stepFlag("function", "name", "call a Go function that is compiled into this binary")
 	f.mapReduce()
-	f.text("columns", "stages[].columns", "columns", "the output columns of the program or Python function, such as 'id BIGINT, name VARCHAR'").inStages(lastUserCode)
+	f.text("columns", "stages[].columns", "columns", "the output columns of the program or Python function, such as 'id BIGINT, name VARCHAR'").inStages(f.columnStages)
 	f.field("table", "tables", "name a file, folder or pattern as a table, such as users=users.csv (repeatable)")
 	f.tableOptions()
 	f.timeZone()
@@ -191,8 +184,8 @@ func (f *Flags) command() {
 
 func (f *Flags) python() {
 	f.field("python-batches", "stages[].python_options.batches", "call the function with many records at once").inStages(pythonStages)
-	f.field("size", "stages[].python_options.size", "with --python-batches, the records in each call (default: by measured speed)").inStages(pythonStages)
-	f.field("python-format", "stages[].python_options.format", "with --python-batches, the type of the function's argument (default arrow)").inStages(pythonStages)
+	f.field("size", "stages[].python_options.size", "with --python-batches, the records in each call (default: by measured speed)").inStages(batchStages)
+	f.field("python-format", "stages[].python_options.format", "with --python-batches, the type of the function's argument (default arrow)").inStages(batchStages)
 	f.field("python-arg", "stages[].python_options.args", "pass a keyword argument to the class or function, such as model=small (repeatable)").inStages(pythonStages)
 	f.field("threads", "stages[].python_options.threads", "run the calls in threads of one process, for a function that mostly waits").inStages(pythonStages)
 	f.text("python-interpreter", "stages[].python_options.interpreter", "program", "the Python to run (default: the active virtual environment, or python3)").inStages(pythonStages)
@@ -219,12 +212,6 @@ func processStages(spec *pb.JobSpec) []*pb.Stage {
 	return stagesOf(spec, func(s *pb.Stage) bool { return isCommand(s) || isPython(s) })
 }
 
-// onlyStage replaces the job's stages with one empty stage, and returns the new list of stages.
-func onlyStage(spec *pb.JobSpec) []*pb.Stage {
-	spec.Stages = []*pb.Stage{{}}
-	return spec.Stages
-}
-
 func commandStages(spec *pb.JobSpec) []*pb.Stage { return stagesOf(spec, isCommand) }
 func pythonStages(spec *pb.JobSpec) []*pb.Stage  { return stagesOf(spec, isPython) }
 
@@ -233,9 +220,18 @@ func mapperStages(spec *pb.JobSpec) []*pb.Stage {
 	return stagesOf(spec, func(s *pb.Stage) bool { return isCommand(s) && !isReducer(s) })
 }
 
-// lastUserCode returns the last stage that runs a program or a Python function.
-func lastUserCode(spec *pb.JobSpec) []*pb.Stage {
+// batchStages returns the stages that call a Python function with batches.
+func batchStages(spec *pb.JobSpec) []*pb.Stage {
+	return stagesOf(&pb.JobSpec{Stages: pythonStages(spec)}, func(s *pb.Stage) bool { return s.GetPythonOptions().GetBatches() })
+}
+
+// columnStages returns the stages that run a program or a Python function. Of a job file, or of a mapper and a
+// reducer, it returns only the last.
+func (f *Flags) columnStages(spec *pb.JobSpec) []*pb.Stage {
 	stages := processStages(spec)
+	if f.isChain() {
+		return stages
+	}
 	return stages[max(len(stages)-1, 0):]
 }
 

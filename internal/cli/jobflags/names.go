@@ -64,7 +64,7 @@ func (f *Flags) translate(faults jobspec.Faults) jobspec.Faults {
 	for i, fault := range faults {
 		fault.Path = f.displayName(fault.Path)
 		fault.Problem, fault.Meant = respell(fault.Problem, name), respell(fault.Meant, name)
-		translated[i] = fault
+		translated[i] = f.withStep(fault, faults[i].Path)
 	}
 	return translated
 }
@@ -91,11 +91,15 @@ func (f *Flags) displayName(path string) string {
 	var exact, related []string
 	fallback, field := path, listIndex.ReplaceAllString(path, "")
 	for _, known := range Fields() {
-		flagField := strings.ReplaceAll(known.Path, "[]", "")
+		flagField, given := known.Path, f.anyGiven(known.Flag)
+		if n := f.stepAt(path); n > 0 {
+			flagField, given = stageField(known.Path), f.givenAfter(known.Flag, n) || !f.setsOwn(n, field) && f.givenAfter(known.Flag, 0)
+		}
+		flagField = strings.ReplaceAll(flagField, "[]", "")
 		mapKey, setsField := cutPath(field, flagField)
 		_, setsChild := cutPath(flagField, field)
 		flag := "--" + known.Flag + strings.ReplaceAll(mapKey, ".", " ")
-		switch given := f.anyGiven(known.Flag); {
+		switch {
 		case given && (field == flagField || flagField != "" && tableFields[field] == flagField):
 			exact = append(exact, flag)
 		case given && (setsField || setsChild):

@@ -9,6 +9,7 @@ import (
 
 // An error names the flags that the user typed, and the fields that came from a job file.
 func TestFaultsNameFlagsOrFields(t *testing.T) {
+	const orMove = ", or move it: a flag belongs to the step before it, and before the first step it holds for each"
 	written := jobFile(t)
 	for _, test := range []struct{ args, want string }{
 		{"--command=cat --batches=3 --batch-records=5 a", "--batches and --batch-records are given: keep one"},
@@ -55,7 +56,10 @@ func TestFaultsNameFlagsOrFields(t *testing.T) {
 		{"--reducer=cat --follow a", "--follow can't be used with a reducer (exchange: sort): a stream processes lines as they come, so it can't sort them"},
 		{"--mapper=cat --output=o --output-name={stem} a",
 			"--output-name can't be used with a reducer (exchange: sort): a reducer gets lines of all input files; leave it out"},
-		{"--mapper=cat --reducer=cat --sql=x a", "use only one of --sql, --command, --python, --function and --mapper with --reducer; to chain stages, write a job file"},
+		{"--mapper=cat --reducer=cat --sql=x a", "--mapper and --reducer can't be chained with --sql, --command, --python or --function: write a job file, with exchange: sort for the reducer"},
+		{"--warm --command=cat --sql=x --shell a", "step 2 (--sql): --shell can only be used with programs: leave it out" + orMove},
+		{"--shell --sql=x --sql=y a", "step 1 (--sql): --shell can only be used with programs: leave it out" + orMove},
+		{"--command=cat --command=echo' a", "step 2 (--command): --command has a quote that is never closed: close it, or escape it with a backslash"},
 		{written + " --format=json --csv-quote=x", "--csv-quote can only be used with CSV: leave it out"},
 		{written + " --single", "--single can't be used without sink.files.folder: name the folder that files go to"},
 	} {

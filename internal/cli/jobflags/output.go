@@ -62,7 +62,7 @@ func (f *Flags) ifExists(name string, choice pb.IfExists, usage string) {
 func (f *Flags) checkIfExists() error {
 	var chosen []string
 	for _, flag := range f.all {
-		if on, _ := flag.parsed.(bool); on && flag.field == ifExistsPath {
+		if on, _ := flag.last().(bool); on && flag.field == ifExistsPath {
 			chosen = append(chosen, "--"+flag.name)
 		}
 	}

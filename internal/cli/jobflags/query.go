@@ -1,6 +1,7 @@
 package jobflags
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"regexp"
@@ -58,25 +59,45 @@ func readQuery(arg string) (Query, error) {
 	return Query{Text: text, File: arg}, nil
 }
 
-// takeQuery finds the query of a command line, and makes its text the value of --sql. Without a flag
-// such as --sql or --command, the first argument can be the query. takeQuery returns the other arguments.
-func (f *Flags) takeQuery(args []string) (q Query, rest []string, err error) {
-	flags := f.cmd.Flags()
-	switch {
-	case f.anyGiven("sql"):
-		q, err = readQuery(flags.Lookup("sql").Value.String())
-	case !f.anyGiven(Processors...) && len(args) > 0 && IsSQL(args[0]):
-		q, err = readQuery(args[0])
+// Queries has the query of each step of a command line. The other steps have an empty one.
+type Queries []Query
+
+// takeQueries reads the queries of a command line, and makes their text that of their steps. Without a flag
+// such as --sql or --command, the first argument can be the query. takeQueries returns the other arguments.
+func (f *Flags) takeQueries(args []string) (all Queries, rest []string, err error) {
+	if !f.anyGiven(Processors...) && len(args) > 0 && IsSQL(args[0]) {
+		if err := f.cmd.Flags().Set("sql", args[0]); err != nil {
+			return nil, nil, err
+		}
 		args = args[1:]
-	default:
-		return Query{}, args, nil
 	}
-	if err != nil {
-		return Query{}, nil, err
+	all = make(Queries, len(f.steps))
+	for i, s := range f.steps {
+		if s.flag != "sql" {
+			continue
+		}
+		if all[i], err = readQuery(s.text); err != nil {
+			return nil, nil, err
+		}
+		f.steps[i].text, all[i].Explain = script.CutExplain(all[i].Text)
 	}
-	var sql string
-	sql, q.Explain = script.CutExplain(q.Text)
-	return q, args, flags.Set("sql", sql)
+	return all, args, nil
+}
+
+// file returns the path of the first query file, or "".
+func (all Queries) file() (path string) {
+	for _, q := range all {
+		path = cmp.Or(path, q.File)
+	}
+	return path
+}
+
+// Explain returns the first EXPLAIN of the queries. It is about the whole job.
+func (all Queries) Explain() (first script.Explain) {
+	for _, q := range all {
+		first = cmp.Or(first, q.Explain)
+	}
+	return first
 }
 
 // errorExcerpt matches the end of DuckDB's errors: a part of one line of the query, and a caret below
@@ -104,20 +125,28 @@ func (q Query) place(message string) (line, column int) {
 
 // WithPlace puts the file, the line and the column before an error that points into a query file. It
 // returns other messages unchanged.
-func (q Query) WithPlace(message string) string {
-	if line, column := q.place(message); line > 0 && q.File != "" {
-		return fmt.Sprintf("%s:%d:%d: %s", q.File, line, column, message)
+func (all Queries) WithPlace(message string) string {
+	for _, q := range all {
+		if line, column := q.place(message); line > 0 && q.File != "" {
+			return fmt.Sprintf("%s:%d:%d: %s", q.File, line, column, message)
+		}
 	}
 	return message
 }
 
-// placed returns the faults of a job that has this query. If the query is from a file, its faults point
+// placed returns the faults of a job that has these queries. If a query is from a file, its faults point
 // into that file.
-func (q Query) placed(faults jobspec.Faults) jobspec.Faults {
-	for i := range faults {
-		if f := &faults[i]; q.Text != "" && f.Path == "stages[0].sql" {
-			if f.Path, f.File = "the query", q.File; q.File != "" {
-				f.Line, f.Column = q.place(f.Problem + "\n" + f.Meant)
+func (all Queries) placed(faults jobspec.Faults) jobspec.Faults {
+	for n, q := range all {
+		name := "the query"
+		if len(all) > 1 {
+			name = fmt.Sprintf("the query of step %d", n+1)
+		}
+		for i := range faults {
+			if f := &faults[i]; q.Text != "" && f.Path == fmt.Sprintf("stages[%d].sql", n) {
+				if f.Path, f.File = name, q.File; q.File != "" {
+					f.Line, f.Column = q.place(f.Problem + "\n" + f.Meant)
+				}
 			}
 		}
 	}

@@ -63,7 +63,7 @@ func TestErrorsPointIntoTheQueryFile(t *testing.T) {
 		"beyond\n\nLINE 4: FROM input\n        ^":               "",
 		"no place": "",
 	} {
-		if got := q.WithPlace(message); got != want+message {
+		if got := (Queries{{}, q}).WithPlace(message); got != want+message {
 			t.Errorf("got %q, want it to begin with %q", got, want)
 		}
 	}

@@ -41,12 +41,12 @@ func (f *Flags) Changes() (*pb.RetryJobRequest, error) {
 		switch {
 		case !f.anyGiven(flag.name):
 		case flag.name == "env":
-			r.Env = flag.parsed.(map[string]string)
+			r.Env = flag.last().(map[string]string)
 		default:
 			if faults := flag.checkAlone(); len(faults) > 0 {
 				return nil, f.translate(faults)
 			}
-			flag.apply(r.Changes, flag.parsed)
+			flag.apply(r.Changes, flag.last())
 			r.Fields = append(r.Fields, flag.field)
 		}
 	}
@@ -58,6 +58,6 @@ func (flag *jobFlag) checkAlone() jobspec.Faults {
 	spec := queryOver(nil, "FROM input")
 	spec.Source.Kafka = &pb.Kafka{Brokers: []string{"broker"}, Topics: []string{"topic"}}
 	spec.Stages = append(spec.Stages, &pb.Stage{Processor: &pb.Stage_Command{Command: "cat"}})
-	flag.apply(spec, flag.parsed)
+	flag.apply(spec, flag.last())
 	return jobspec.Check(spec)
 }

@@ -26,7 +26,9 @@ type value struct {
 	show  func() string
 	parse func(string) error
 
-	repeatable bool // see Repeatable
+	repeatable  bool // see Repeatable
+	beginsStep  bool // see BeginsStep
+	oncePerStep bool // see OncePerStep
 }
 
 func (v *value) String() string     { return v.show() }

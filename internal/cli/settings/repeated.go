@@ -12,6 +12,12 @@ func Repeatable(v pflag.Value) pflag.Value {
 	return v
 }
 
+// BeginsStep marks a value from Func as one whose flag adds a step to a job.
+func BeginsStep(v pflag.Value) { v.(*value).beginsStep = true }
+
+// OncePerStep marks a value from Func as one whose flag may be given again after each of several steps.
+func OncePerStep(v pflag.Value) { v.(*value).oncePerStep = true }
+
 // IsRepeatable reports whether a flag collects the values of all its uses.
 func IsRepeatable(flag *pflag.Flag) bool {
 	switch v := flag.Value.(type) {
@@ -25,28 +31,54 @@ func IsRepeatable(flag *pflag.Flag) bool {
 
 // CheckRepeats returns an error if a command line gives a flag twice, although the flag keeps only one
 // value. A switch such as -q may be repeated with the same value. CheckRepeats sets no flag.
-func CheckRepeats(flags *pflag.FlagSet, args []string) (repeated error) {
-	parser, given := pflag.NewFlagSet("", pflag.ContinueOnError), map[*pflag.Flag]string{}
+func CheckRepeats(flags *pflag.FlagSet, args []string) error {
+	type place struct {
+		flag *pflag.Flag
+		step int
+	}
+	var places []place
+	var texts []string
+	parser, steps := pflag.NewFlagSet("", pflag.ContinueOnError), 0
 	parser.AddFlagSet(flags)
 	_ = parser.ParseAll(args, func(flag *pflag.Flag, text string) error { // the command's own parser reports other errors
-		before, twice := given[flag]
-		sameSwitch := flag.NoOptDefVal != "" && text == before
-		if twice && !sameSwitch && !IsRepeatable(flag) && repeated == nil {
-			repeated = &RepeatError{flag}
+		at := place{flag: flag}
+		if v, ours := flag.Value.(*value); ours && v.beginsStep {
+			steps++
+		} else if ours && v.oncePerStep {
+			at.step = steps
 		}
-		given[flag] = text
+		places, texts = append(places, at), append(texts, text)
 		return nil
 	})
-	return repeated
+	given := map[place]string{}
+	for i, at := range places {
+		if steps < 2 {
+			at.step = 0
+		}
+		before, twice := given[at]
+		sameSwitch := at.flag.NoOptDefVal != "" && texts[i] == before
+		if twice && !sameSwitch && !IsRepeatable(at.flag) {
+			return &RepeatError{at.flag, at.step}
+		}
+		given[at] = texts[i]
+	}
+	return nil
 }
 
 // RepeatError is the error of CheckRepeats. It doesn't quote the values, which may be secrets.
-type RepeatError struct{ Flag *pflag.Flag }
+type RepeatError struct {
+	Flag *pflag.Flag
+	// Step is the number of the step that the flag belongs to, or 0.
+	Step int
+}
 
 func (e *RepeatError) Error() string {
 	name := "--" + e.Flag.Name
 	if e.Flag.Shorthand != "" {
 		name += " (-" + e.Flag.Shorthand + ")"
+	}
+	if e.Step > 0 {
+		name = fmt.Sprintf("step %d: %s", e.Step, name)
 	}
 	return fmt.Sprintf("%s is given twice, but takes one value: keep one", name)
 }

@@ -1,0 +1,101 @@
+package jobflags
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/jobspec"
+)
+
+// Flags such as --sql and --command each add a step, and several steps are a chain. In a chain, a flag that sets
+// a field of a stage belongs to the step before it. Before the first step, it holds for each step that can have it.
+
+// step is one use of a flag such as --command.
+type step struct{ flag, text string }
+
+// use is one use of any job flag.
+type use struct {
+	// step is the number of steps before the flag.
+	step   int
+	parsed any
+}
+
+// stepFlag adds a flag that adds a step. The flag has the name of the stage's field.
+func (f *Flags) stepFlag(name, placeholder, usage string) {
+	added := repeatable(f, name, "stages[]."+name, placeholder, usage, func(text string) (string, error) {
+		f.steps = append(f.steps, step{name, text})
+		return text, nil
+	})
+	added.apply = func(*pb.JobSpec, any) {} // see addStages
+	settings.BeginsStep(f.cmd.Flags().Lookup(name).Value)
+}
+
+// addStages gives a job one stage for each step.
+func (f *Flags) addStages(spec *pb.JobSpec) {
+	for _, s := range f.steps {
+		stage := &pb.Stage{}
+		setField(stage.ProtoReflect(), s.flag, s.text)
+		spec.Stages = append(spec.Stages, stage)
+	}
+}
+
+func (f *Flags) isChain() bool { return len(f.steps) > 1 }
+
+// stageField returns the field that a flag sets when it follows a step of a chain, given the field that it
+// otherwise sets. It returns "" for a flag of the whole job.
+func stageField(path string) string {
+	if strings.HasPrefix(path, "stages[].") {
+		return path
+	}
+	return ""
+}
+
+// applyUse updates spec with one use of a flag.
+func (f *Flags) applyUse(spec *pb.JobSpec, flag *jobFlag, u use) {
+	switch own := stageField(flag.field); {
+	case !f.isChain() || u.step == 0 || own == "":
+		flag.apply(spec, u.parsed)
+	default:
+		flag.apply(&pb.JobSpec{Stages: spec.Stages[u.step-1 : u.step]}, u.parsed)
+	}
+}
+
+// stepAt returns the number of the chain's step that has a field such as stages[0].sql, or 0.
+func (f *Flags) stepAt(path string) int {
+	var index int
+	if _, err := fmt.Sscanf(path, "stages[%d]", &index); err != nil || !f.isChain() {
+		return 0
+	}
+	return index + 1
+}
+
+// givenAfter reports whether a flag is on the command line, after this many steps.
+func (f *Flags) givenAfter(name string, steps int) bool {
+	return slices.ContainsFunc(f.all, func(flag *jobFlag) bool {
+		return flag.name == name && slices.ContainsFunc(flag.uses, func(u use) bool { return u.step == steps })
+	})
+}
+
+// setsOwn reports whether a flag after a step sets a field such as stages.command_options, or a part of it.
+func (f *Flags) setsOwn(step int, field string) bool {
+	return slices.ContainsFunc(f.all, func(flag *jobFlag) bool {
+		_, sets := cutPath(strings.ReplaceAll(stageField(flag.field), "[]", ""), field)
+		return sets && f.givenAfter(flag.name, step)
+	})
+}
+
+// withStep names the step in a translated fault, if the fault's field belongs to a step of a chain.
+func (f *Flags) withStep(fault jobspec.Fault, path string) jobspec.Fault {
+	n := f.stepAt(path)
+	if n == 0 {
+		return fault
+	}
+	fault.Path = fmt.Sprintf("step %d (--%s): %s", n, f.steps[n-1].flag, fault.Path)
+	if fault.OutOfScope {
+		fault.Meant += ", or move it: a flag belongs to the step before it, and before the first step it holds for each"
+	}
+	return fault
+}

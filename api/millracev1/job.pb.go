@@ -1048,7 +1048,7 @@ type Source struct {
 	// Leave out the CSV and JSON records that can't be read. Unlike with `limits.max_bad`, they are
 	// neither counted nor kept.
 	IgnoreErrors bool `protobuf:"varint,31,opt,name=ignore_errors,json=ignoreErrors,proto3" json:"ignore_errors,omitempty"`
-	// The first stage's program runs once for each combination of one value from each list; at most
+	// Each combination of one value from each list is a record, or one run of a program; at most
 	// 1 MiB of values in total. On the command line, each list follows `:::`.
 	Lists []*ValueList `protobuf:"bytes,40,rep,name=lists,proto3" json:"lists,omitempty"`
 	// Folders and patterns also include the names that begin with a dot or an underscore.
@@ -1657,7 +1657,7 @@ type Stage struct {
 	// Options for `command`.
 	CommandOptions *CommandOptions `protobuf:"bytes,7,opt,name=command_options,json=commandOptions,proto3" json:"command_options,omitempty"`
 	// The output columns of a program or Python function: `id BIGINT, seen TIMESTAMP`. Without
-	// them, a program's output is text, and Python's results have the types of their values.
+	// them, the names and types come from the output.
 	Columns string `protobuf:"bytes,9,opt,name=columns,proto3" json:"columns,omitempty"`
 	// Options for `python`.
 	PythonOptions *PythonOptions `protobuf:"bytes,10,opt,name=python_options,json=pythonOptions,proto3" json:"python_options,omitempty"`
@@ -2046,8 +2046,10 @@ type CommandOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The format of standard input. Default: the source's; CSV for Parquet and Arrow.
 	InputFormat Format `protobuf:"varint,1,opt,name=input_format,json=inputFormat,proto3,enum=millrace.v1.Format" json:"input_format,omitempty"`
-	// The format of standard output. Default: lines, passed on unchanged.
+	// The format of standard output. Default: text, in which JSON and CSV are detected where records are needed.
 	OutputFormat Format `protobuf:"varint,2,opt,name=output_format,json=outputFormat,proto3,enum=millrace.v1.Format" json:"output_format,omitempty"`
+	// Put each run's values, or its file's name, before its output: as columns, or with a tab before each line of text.
+	Tag bool `protobuf:"varint,220,opt,name=tag,proto3" json:"tag,omitempty"`
 	// Exit statuses that mean success. Default: 0.
 	OkExit []uint32 `protobuf:"varint,3,rep,packed,name=ok_exit,json=okExit,proto3" json:"ok_exit,omitempty"`
 	// Run the command as a script of this shell. In a job file, `true` means `sh`.
@@ -2107,6 +2109,13 @@ func (x *CommandOptions) GetOutputFormat() Format {
 	return Format_FORMAT_UNSPECIFIED
 }
 
+func (x *CommandOptions) GetTag() bool {
+	if x != nil {
+		return x.Tag
+	}
+	return false
+}
+
 func (x *CommandOptions) GetOkExit() []uint32 {
 	if x != nil {
 		return x.OkExit
@@ -2149,6 +2158,9 @@ type Sink struct {
 	Files *FileSink `protobuf:"bytes,1,opt,name=files,proto3" json:"files,omitempty"`
 	// The result's format. Default: that of the last stage.
 	Format Format `protobuf:"varint,2,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
+	// The extension of the file in which the client saves a program's output, such as `.csv`. JSON or CSV that
+	// the program prints is converted to fit it, and other text stays unchanged. `-o FILE` sets it.
+	Extension string `protobuf:"bytes,220,opt,name=extension,proto3" json:"extension,omitempty"`
 	// A topic. Each row becomes a JSON message; a program's lines are sent unchanged.
 	Kafka *Kafka `protobuf:"bytes,3,opt,name=kafka,proto3" json:"kafka,omitempty"`
 	// A PostgreSQL table.
@@ -2203,6 +2215,13 @@ func (x *Sink) GetFormat() Format {
 		return x.Format
 	}
 	return Format_FORMAT_UNSPECIFIED
+}
+
+func (x *Sink) GetExtension() string {
+	if x != nil {
+		return x.Extension
+	}
+	return ""
 }
 
 func (x *Sink) GetKafka() *Kafka {
@@ -3071,10 +3090,11 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x90\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa9\x03\n" +
 	"\x0eCommandOptions\x12<\n" +
 	"\finput_format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x02R\vinputFormat\x12>\n" +
-	"\routput_format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x02R\foutputFormat\x12\x1d\n" +
+	"\routput_format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatB\x04\xc8\xf3\x18\x02R\foutputFormat\x12\x17\n" +
+	"\x03tag\x18\xdc\x01 \x01(\bB\x04\xc8\xf3\x18\x02R\x03tag\x12\x1d\n" +
 	"\aok_exit\x18\x03 \x03(\rB\x04\xc8\xf3\x18\x02R\x06okExit\x12.\n" +
 	"\x05shell\x18\x04 \x01(\x0e2\x12.millrace.v1.ShellB\x04\xc8\xf3\x18\x02R\x05shell\x12\x18\n" +
 	"\x04warm\x18\x05 \x01(\bB\x04\xc8\xf3\x18\x02R\x04warm\x12!\n" +
@@ -3083,10 +3103,11 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03env\x18\x06 \x03(\v2$.millrace.v1.CommandOptions.EnvEntryB\x04\xc8\xf3\x18\x02R\x03env\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd9\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x83\x03\n" +
 	"\x04Sink\x121\n" +
 	"\x05files\x18\x01 \x01(\v2\x15.millrace.v1.FileSinkB\x04\xc8\xf3\x18\x03R\x05files\x128\n" +
-	"\x06format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatB\v\xc8\xf3\x18\x03\xd2\xf3\x18\x03()*R\x06format\x12.\n" +
+	"\x06format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatB\v\xc8\xf3\x18\x03\xd2\xf3\x18\x03()*R\x06format\x12(\n" +
+	"\textension\x18\xdc\x01 \x01(\tB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01(R\textension\x12.\n" +
 	"\x05kafka\x18\x03 \x01(\v2\x12.millrace.v1.KafkaB\x04\xc8\xf3\x18\x03R\x05kafka\x12;\n" +
 	"\bpostgres\x18\x04 \x01(\v2\x19.millrace.v1.PostgresSinkB\x04\xc8\xf3\x18\x03R\bpostgres\x124\n" +
 	"\awebhook\x18\x05 \x01(\v2\x14.millrace.v1.WebhookB\x04\xc8\xf3\x18\x03R\awebhook\x12A\n" +

@@ -68,7 +68,7 @@ func TestPythonTakesListsAndPipes(t *testing.T) {
 	}
 	w := newWorld(t, map[string]string{"f.py": "def size(x): return len(x)\ndef odd(x): yield int(x) % 2 == 1\n"})
 	w.want(w.run("", "run", "--python", "f.py:size", ":::", `{"a":1}`, "", "007"), 0, "value\n7\n0\n3\n")
-	w.want(w.run("", "run", "--python", "f.py:size", ":::", "a", ":::", "b"), 2, "", "one list")
+	w.want(w.run("", "run", "--python", "f.py:size", ":::", "a", ":::", "b"), 0, "value\n2\n")
 	w.want(w.run("1\n2\n", "run", "--python", "f.py:odd"), 0, "value\ntrue\nfalse\n")
 	got := w.run("x\n", "run", "--retries", "1", "--python", "f.py:odd")
 	if w.want(got, 1, "", "; trying again"); strings.Contains(got.stderr, "%2F") {

@@ -31,7 +31,7 @@ var runGroups = []flagGroup{
 	{"Read the input", []string{"format", "types", "all-text", "union-by-name", "encoding", "input-compression", "hive-partitioning", "hidden", "incremental", "time-zone", "record-start", "max-record"}},
 	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", otherLimits, "key", "temporary-key", ifChangedFlag, "keep", "store"}},
 	{"Inspect the job", []string{"explain", "dry-run", "web", reportFlag, "stats", "events", "quiet", "name", "help"}},
-	{"Run a program (--command)", []string{"each-line", "shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
+	{"Run a program (--command)", []string{"each-line", "tag", "shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
 	{"Call a Python function (--python)", []string{"python-arg", "threads", "python-batches", "size", "python-format", "python-interpreter"}},
 	{"Use other machines", []string{"ssh", "upload-file"}},
 	{"Follow a stream", []string{"follow", "since", "until", "results", "late", "keep-late", "latency", "idle", "on-gap"}},

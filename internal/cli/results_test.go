@@ -22,7 +22,7 @@ func TestPythonReadsAndWritesRealValues(t *testing.T) {
 	w.want(w.run("", "run", "--python", "f.py:vary", "--batch-files", "1", "--max-bad", "1", "in"), 1, "n,more\n1.0,\n2.5,true\n", "2.csv at offset 4: three")
 }
 
-func TestProgramOutputIsDeclaredOrText(t *testing.T) {
+func TestProgramOutputWithAFormat(t *testing.T) {
 	w := newWorld(t, map[string]string{
 		"in/1.csv": "name,t\n", "in/2.csv": "name,t\nx,007\n", "in/3.csv": "name,t\ny,true\n",
 		"job.yaml": "source: {files: [in], csv: {header: true}}\nstages:\n" +
@@ -30,7 +30,7 @@ func TestProgramOutputIsDeclaredOrText(t *testing.T) {
 	})
 	cat := []string{"run", "-q", "--command", "cat", "--command-output", "csv", "in"}
 	w.want(w.run("", append(cat, "--output-format", "lines")...), 0, "name,t\nname,t\nx,007\nname,t\ny,true\n")
-	w.want(w.run("", append(cat, "--output-format", "json")...), 1, "", "CSV output is text", "--columns 'id BIGINT")
+	w.want(w.run("", append(cat, "--output-format", "json")...), 0, `{"name":"x","t":"007"}`+"\n"+`{"name":"y","t":"true"}`+"\n")
 	needSQL(t)
 	w.want(w.run("", "run", "-q", "job.yaml"), 0, "t,name\n007,x\ntrue,y\n")
 }

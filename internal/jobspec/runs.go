@@ -68,14 +68,13 @@ func (c *checker) lists(spec *pb.JobSpec) {
 		c.add(at, fmt.Sprintf("have %d bytes", size), fmt.Sprintf("at most %d in all; put the values in a file, and use each_line (--each-line)", MaxInlineBytes))
 	case Combinations(s) > MaxCombinations:
 		c.add(at, "have too many combinations", fmt.Sprintf("at most %d", MaxCombinations))
-	case slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return readsSource(spec, s) && s.GetCommand() == "" }):
-		c.add(at, "are the arguments of a program", "use command (--command), or put the values in a file")
 	}
 }
 
 // runs checks a stage whose program gets values as arguments. The planner checks the names of columns.
 func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
 	runs, options, found := RunsOf(spec, s), s.GetCommandOptions(), placeholder.In(s.GetCommand())
+	c.tag(at+".command_options", spec, s)
 	if runs == RunsPerBatch {
 		return
 	}
@@ -103,4 +102,20 @@ func readsFiles(spec *pb.JobSpec, s *pb.Stage) bool {
 	named := len(files) > 0 && !slices.Contains(files, "-") && spec.GetFollow() == nil
 	unread := format == pb.Format_FORMAT_UNSPECIFIED || format == pb.Format_FORMAT_FILES
 	return named && unread && readsSource(spec, s) && s.GetExchange() != pb.Exchange_EXCHANGE_SORT
+}
+
+// tag checks that each run of a tagged program has values or one file, and prints text.
+func (c *checker) tag(at string, spec *pb.JobSpec, s *pb.Stage) {
+	options, files := s.GetCommandOptions(), spec.GetSource().GetFiles()
+	hasFiles := len(files) > 0 && !slices.Contains(files, "-") && spec.GetFollow() == nil
+	switch {
+	case !options.GetTag():
+	case options.GetWarm(), options.GetOutputFormat() == pb.Format_FORMAT_ARROW:
+		c.add(at+".tag", "needs a program that prints text", "let this one add the columns to its Arrow records")
+	case RunsOf(spec, s) != RunsPerBatch:
+	case !hasFiles, !readsSource(spec, s), !Forwards(s.GetExchange()):
+		c.add(at+".tag", "needs a file or values for each run", "add "+at+".each_line, or tag only a first step that reads files")
+	case spec.GetBatch().GetFiles() > 1:
+		c.add(at+".tag", "needs one file for each run", "leave out batch.files")
+	}
 }

@@ -36,6 +36,10 @@ var (
 		"guessed that $file begins with a header ($1 reads it as a record)", set("source.csv.header", "false"))
 	GuessedNoHeader = row("guessed_no_header", Warning,
 		"guessed that $file has no header ($1 reads its first line as one)", set("source.csv.header", "true"))
+	GuessedOutputHeader = row("guessed_output_header", Warning,
+		"guessed that the program prints CSV with the header $header ($1 reads it as text)", set("stages[].command_options.output_format", "lines"))
+	PackedInput = row("packed_input", Notice,
+		"$file is $kind, and the program gets it still packed: if it needs the content, unpack the file in the command")
 	GuessedType = row("guessed_type", Warning,
 		"guessed $type for the column $column, which has $has ($1 changes that)", set("source.types", "$column $other"))
 	GuessedText = row("guessed_text", Warning,
@@ -292,13 +296,9 @@ var (
 	ProgramExited = row("program_exited", Error, "$program exited with status $status")
 	BadRecord     = row("bad_record", Error,
 		"a bad record$place: $reason; $1 sets up to N bad records aside and finishes the rest", maxBad)
-	InputNotFound = row("input_not_found", Error, "$reason")
-	InputChanged  = row("input_changed", Error, "$file $change: run the job again to read it as it is now")
-	UnknownFlag   = row("unknown_flag", Error, "$reason")
-	UndeclaredCSV = row("undeclared_csv", Error,
-		"the program's CSV can't be joined into one file, because each batch may or may not begin with a header: declare the "+
-			"columns' names and types with $1, or take the text as it is with $2",
-		choose(set("stages[].columns", "")), setBy("sink.format", "lines", "output-format", "lines"))
+	InputNotFound   = row("input_not_found", Error, "$reason")
+	InputChanged    = row("input_changed", Error, "$file $change: run the job again to read it as it is now")
+	UnknownFlag     = row("unknown_flag", Error, "$reason")
 	NeedsWholeInput = row("needs_whole_input", Error,
 		"the query needs the complete input ($reason), but a stream processes records as they come: each GROUP BY and PARTITION BY needs the same "+
 			"window, such as time_bucket(INTERVAL '1 minute', ts), and there can be no LIMIT; a DISTINCT before them needs a stage of its own")

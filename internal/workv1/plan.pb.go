@@ -3921,7 +3921,9 @@ type CommandStep struct {
 	// The program runs once for each record or file. The worker replaces the placeholders in `argv`.
 	Each bool `protobuf:"varint,10,opt,name=each,proto3" json:"each,omitempty"`
 	// With `each`: the declared columns of CSV output, to recognize the header of each run.
-	Header        []string `protobuf:"bytes,11,rep,name=header,proto3" json:"header,omitempty"`
+	Header []string `protobuf:"bytes,11,rep,name=header,proto3" json:"header,omitempty"`
+	// The output keeps the bounds and the tags of the runs, for a UniteStep.
+	Framed        bool `protobuf:"varint,220,opt,name=framed,proto3" json:"framed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3982,6 +3984,13 @@ func (x *CommandStep) GetHeader() []string {
 		return x.Header
 	}
 	return nil
+}
+
+func (x *CommandStep) GetFramed() bool {
+	if x != nil {
+		return x.Framed
+	}
+	return false
 }
 
 // FunctionStep calls a Go function in the worker's binary.
@@ -4113,9 +4122,11 @@ func (x *PythonStep) GetJson() bool {
 	return false
 }
 
-// UniteStep unites the undeclared columns of a Python function's batches by name.
+// UniteStep unites the undeclared columns of a Python function's batches, or of a program's runs, by name.
 type UniteStep struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Set if the input is the framed output of a program.
+	Printed       *Printed `protobuf:"bytes,220,opt,name=printed,proto3" json:"printed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4150,6 +4161,104 @@ func (*UniteStep) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
 }
 
+func (x *UniteStep) GetPrinted() *Printed {
+	if x != nil {
+		return x.Printed
+	}
+	return nil
+}
+
+// Printed says how the outputs of a program's runs become one table.
+type Printed struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The format of the outputs. If it is unspecified, it is detected for each run.
+	From millracev1.Format `protobuf:"varint,1,opt,name=from,proto3,enum=millrace.v1.Format" json:"from,omitempty"`
+	// ARROW for records. CSV or JSON for text, in which the values keep their spelling.
+	To millracev1.Format `protobuf:"varint,2,opt,name=to,proto3,enum=millrace.v1.Format" json:"to,omitempty"`
+	// The byte between the fields of the written CSV; 0 for a comma.
+	Delimiter uint32 `protobuf:"varint,3,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
+	// Only a file's name asks for the format, so text that is no table stays unchanged.
+	KeepsText bool `protobuf:"varint,4,opt,name=keeps_text,json=keepsText,proto3" json:"keeps_text,omitempty"`
+	// All undeclared columns of the records are VARCHAR.
+	AllText bool `protobuf:"varint,5,opt,name=all_text,json=allText,proto3" json:"all_text,omitempty"`
+	// The declared columns, which follow the tags.
+	Columns       []*Column `protobuf:"bytes,6,rep,name=columns,proto3" json:"columns,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Printed) Reset() {
+	*x = Printed{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Printed) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Printed) ProtoMessage() {}
+
+func (x *Printed) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Printed.ProtoReflect.Descriptor instead.
+func (*Printed) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *Printed) GetFrom() millracev1.Format {
+	if x != nil {
+		return x.From
+	}
+	return millracev1.Format(0)
+}
+
+func (x *Printed) GetTo() millracev1.Format {
+	if x != nil {
+		return x.To
+	}
+	return millracev1.Format(0)
+}
+
+func (x *Printed) GetDelimiter() uint32 {
+	if x != nil {
+		return x.Delimiter
+	}
+	return 0
+}
+
+func (x *Printed) GetKeepsText() bool {
+	if x != nil {
+		return x.KeepsText
+	}
+	return false
+}
+
+func (x *Printed) GetAllText() bool {
+	if x != nil {
+		return x.AllText
+	}
+	return false
+}
+
+func (x *Printed) GetColumns() []*Column {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
 // ReadStep converts CSV, JSON or lines to records, without DuckDB.
 type ReadStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4166,7 +4275,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4178,7 +4287,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4191,7 +4300,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -4227,7 +4336,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4239,7 +4348,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4252,7 +4361,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -4287,7 +4396,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4299,7 +4408,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4312,7 +4421,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -4390,7 +4499,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4402,7 +4511,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4415,7 +4524,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -4769,13 +4878,14 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05files\x18\x03 \x01(\v2\x16.millrace.work.v1.PlanR\x05files\x122\n" +
 	"\acolumns\x18\x04 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x12\x1b\n" +
 	"\tof_stages\x18\x05 \x01(\bR\bofStages\x12\x18\n" +
-	"\areloads\x18\x06 \x01(\bR\areloads\"\x84\x01\n" +
+	"\areloads\x18\x06 \x01(\bR\areloads\"\x9d\x01\n" +
 	"\vCommandStep\x12\x12\n" +
 	"\x04argv\x18\x01 \x03(\tR\x04argv\x125\n" +
 	"\aoptions\x18\x02 \x01(\v2\x1b.millrace.v1.CommandOptionsR\aoptions\x12\x12\n" +
 	"\x04each\x18\n" +
 	" \x01(\bR\x04each\x12\x16\n" +
-	"\x06header\x18\v \x03(\tR\x06header\"Y\n" +
+	"\x06header\x18\v \x03(\tR\x06header\x12\x17\n" +
+	"\x06framed\x18\xdc\x01 \x01(\bR\x06framed\"Y\n" +
 	"\fFunctionStep\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\x05phase\x18\x02 \x01(\x0e2\x1f.millrace.work.v1.FunctionPhaseR\x05phase\"\xa6\x01\n" +
@@ -4784,8 +4894,17 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\bfunction\x18\x01 \x01(\tR\bfunction\x124\n" +
 	"\aoptions\x18\x02 \x01(\v2\x1a.millrace.v1.PythonOptionsR\aoptions\x122\n" +
 	"\acolumns\x18\x03 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x12\x12\n" +
-	"\x04json\x18\x04 \x01(\bR\x04json\"\v\n" +
-	"\tUniteStep\"r\n" +
+	"\x04json\x18\x04 \x01(\bR\x04json\"A\n" +
+	"\tUniteStep\x124\n" +
+	"\aprinted\x18\xdc\x01 \x01(\v2\x19.millrace.work.v1.PrintedR\aprinted\"\xe3\x01\n" +
+	"\aPrinted\x12'\n" +
+	"\x04from\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x04from\x12#\n" +
+	"\x02to\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatR\x02to\x12\x1c\n" +
+	"\tdelimiter\x18\x03 \x01(\rR\tdelimiter\x12\x1d\n" +
+	"\n" +
+	"keeps_text\x18\x04 \x01(\bR\tkeepsText\x12\x19\n" +
+	"\ball_text\x18\x05 \x01(\bR\aallText\x122\n" +
+	"\acolumns\x18\x06 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\"r\n" +
 	"\bReadStep\x122\n" +
 	"\acolumns\x18\x01 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x12\x18\n" +
 	"\aprogram\x18\x02 \x01(\bR\aprogram\x12\x18\n" +
@@ -4878,7 +4997,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -4924,32 +5043,33 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*FunctionStep)(nil),              // 41: millrace.work.v1.FunctionStep
 	(*PythonStep)(nil),                // 42: millrace.work.v1.PythonStep
 	(*UniteStep)(nil),                 // 43: millrace.work.v1.UniteStep
-	(*ReadStep)(nil),                  // 44: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 45: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 46: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 47: millrace.work.v1.ExistingFiles
-	nil,                               // 48: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 49: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 50: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 51: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 52: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 53: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 54: millrace.v1.Note
-	(millracev1.Compression)(0),       // 55: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 56: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 57: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 58: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 59: millrace.v1.ParquetOptions
+	(*Printed)(nil),                   // 44: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 45: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 46: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 47: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 48: millrace.work.v1.ExistingFiles
+	nil,                               // 49: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 50: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 51: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 52: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 53: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 54: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 55: millrace.v1.Note
+	(millracev1.Compression)(0),       // 56: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 57: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 58: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 59: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 60: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	13, // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
 	15, // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	52, // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	53, // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	53, // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	54, // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
 	11, // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
 	11, // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	52, // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	54, // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	53, // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	55, // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
 	32, // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
 	10, // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
 	9,  // 10: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
@@ -4958,10 +5078,10 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	15, // 13: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
 	10, // 14: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
 	14, // 15: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
-	46, // 16: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	47, // 16: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
 	0,  // 17: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
 	0,  // 18: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	55, // 19: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	56, // 19: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
 	14, // 20: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
 	12, // 21: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
 	20, // 22: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
@@ -4969,7 +5089,7 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	19, // 24: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
 	20, // 25: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
 	3,  // 26: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	52, // 27: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	53, // 27: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
 	18, // 28: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
 	17, // 29: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
 	16, // 30: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
@@ -4979,13 +5099,13 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	36, // 34: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
 	40, // 35: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
 	41, // 36: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	46, // 37: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	47, // 37: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
 	42, // 38: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
 	29, // 39: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
 	26, // 40: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
 	43, // 41: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	44, // 42: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	45, // 43: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	45, // 42: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	46, // 43: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
 	24, // 44: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
 	25, // 45: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
 	21, // 46: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
@@ -4993,14 +5113,14 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	39, // 48: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
 	23, // 49: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
 	35, // 50: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	48, // 51: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	49, // 51: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
 	20, // 52: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
 	20, // 53: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
 	20, // 54: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
 	20, // 55: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
 	11, // 56: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
 	28, // 57: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	49, // 58: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	50, // 58: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
 	27, // 59: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
 	11, // 60: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
 	20, // 61: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
@@ -5010,9 +5130,9 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	34, // 65: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
 	33, // 66: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
 	33, // 67: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	50, // 68: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	51, // 68: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
 	34, // 69: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	51, // 70: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	52, // 70: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
 	35, // 71: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
 	11, // 72: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
 	11, // 73: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
@@ -5021,25 +5141,29 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	38, // 76: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
 	38, // 77: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
 	11, // 78: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	56, // 79: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	57, // 79: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
 	8,  // 80: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
 	11, // 81: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	57, // 82: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	58, // 82: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
 	7,  // 83: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	58, // 84: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	59, // 84: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
 	11, // 85: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	11, // 86: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	52, // 87: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	59, // 88: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	47, // 89: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	11, // 90: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	11, // 91: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	35, // 92: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	93, // [93:93] is the sub-list for method output_type
-	93, // [93:93] is the sub-list for method input_type
-	93, // [93:93] is the sub-list for extension type_name
-	93, // [93:93] is the sub-list for extension extendee
-	0,  // [0:93] is the sub-list for field type_name
+	44, // 86: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	53, // 87: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	53, // 88: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	11, // 89: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	11, // 90: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	53, // 91: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	60, // 92: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	48, // 93: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	11, // 94: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	11, // 95: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	35, // 96: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	97, // [97:97] is the sub-list for method output_type
+	97, // [97:97] is the sub-list for method input_type
+	97, // [97:97] is the sub-list for extension type_name
+	97, // [97:97] is the sub-list for extension extendee
+	0,  // [0:97] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -5071,7 +5195,7 @@ func file_millrace_work_v1_plan_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   44,
+			NumMessages:   45,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner"
+	"github.com/millrace/millrace/internal/engine/printed"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/processors/command/pool"
@@ -126,6 +127,9 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 	case *workpb.Step_Python:
 		return a.makePython(job, step)
 	case *workpb.Step_Unite:
+		if how := p.Unite.GetPrinted(); how != nil {
+			return printed.Unite(how), nil
+		}
 		return processor.StepFunc(python.Unite), nil
 	case *workpb.Step_Function:
 		return function.New(p.Function, a.config.Functions), nil

@@ -50,16 +50,14 @@ func flagNamed(cmd *cobra.Command, arg string) *pflag.Flag {
 	return nil
 }
 
-// listToLines turns the list of a job that begins with a function into lines of text, one for each value.
+// listToLines turns the only list of a job that begins with a function into lines of text, one for each value.
 func listToLines(spec *pb.JobSpec) error {
 	s, stages := spec.GetSource(), spec.GetStages()
-	if len(s.GetLists()) == 0 || len(stages) == 0 {
+	if len(s.GetLists()) != 1 || len(stages) == 0 {
 		return nil
 	}
 	switch values := s.Lists[0].GetValues(); {
 	case !isPython(stages[0]) && stages[0].GetFunction() == "":
-	case len(s.Lists) > 1:
-		return errors.New("a function takes one list after :::, so put the combinations in a CSV file")
 	case len(values) == 0:
 		return errors.New("no input: the list after ::: is empty")
 	case strings.ContainsAny(strings.Join(values, ""), "\r\n"):

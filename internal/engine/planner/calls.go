@@ -161,9 +161,9 @@ func mayEndEarly(stage *workpb.StagePlan) bool {
 func (b *builder) limitCalls(d *derive.Derivation) {
 	switch {
 	case b.current.GetCalls() == nil || !mayEndEarly(b.current):
-	case d.FirstRecords != nil:
+	case d.FirstRecords != nil && b.flow.framed == nil: // a program may print several lines for a record
 		b.current.PrefixLimit = d.FirstRecords
-	case d.Limited:
+	case d.Limited, d.FirstRecords != nil:
 		b.addNote(planDetail("stage " + b.name + ": the LIMIT can stop the calls before it only if their columns are declared, " + columnsHint))
 	}
 }

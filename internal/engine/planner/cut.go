@@ -39,6 +39,9 @@ func (b *builder) settleCut(stage *workpb.StagePlan) {
 	case cut.GetSize() > 1 && !slices.ContainsFunc(fragments, func(f *workpb.Fragment) bool { return !f.GetWhole() }):
 		reason = "files like these are read whole, so there may be fewer batches"
 	}
+	if slices.ContainsFunc(stage.GetSteps(), tagsBatches) {
+		cut.MaxFiles = 1
+	}
 	if calls := stage.GetCalls(); calls != nil && b.keepsBatchesWhole() {
 		calls.MayStop = false
 	}

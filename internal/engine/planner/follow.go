@@ -199,6 +199,8 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	sendsMessages := jobspec.SendsMessages(b.spec.GetSink())
 	if python && (b.isOneBatch() || len(b.flow.columns) > 0 || sendsMessages) { // it returns records, not text
 		err = b.table(ctx, nil)
+	} else {
+		err = b.fitPrinted(ctx)
 	}
 	if err == nil {
 		want, err = b.resultFormat(ctx)

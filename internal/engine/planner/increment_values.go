@@ -175,7 +175,7 @@ func (p *planner) listValues(ctx context.Context, lister *command.Lister) error 
 	b, stage := p.newBuilder(), p.graph.stages[0].stage
 	argv, err := argvOf(stage, true)
 	if err == nil {
-		err = b.findValues(ctx)
+		err = b.findValues(ctx, stage)
 	}
 	if err != nil {
 		return err

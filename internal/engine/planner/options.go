@@ -81,16 +81,3 @@ func (p *planner) checkFormatOptions(options *pb.Source, read ...pb.Format) erro
 	}
 	return nil
 }
-
-// checkJoinedCSV refuses to make one CSV file of a program's outputs, unless declared columns tell a header
-// from a record. Dropping equal first lines could lose records.
-func (b *builder) checkJoinedCSV() error {
-	to, last := b.spec.GetSink(), lastOf(b.spec.GetStages())
-	undeclared := last.GetCommandOptions().GetOutputFormat() == pb.Format_FORMAT_CSV && last.GetColumns() == ""
-	staysCSV := to.GetFormat() == pb.Format_FORMAT_CSV || to.GetFormat() == pb.Format_FORMAT_UNSPECIFIED
-	joined := (jobspec.GoesToClient(to) || to.GetFiles().GetSingle()) && !b.isOneBatch()
-	if undeclared && staysCSV && joined {
-		return processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_FATAL, note.UndeclaredCSV.New())
-	}
-	return nil
-}

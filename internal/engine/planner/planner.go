@@ -326,7 +326,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 		err = errHeldBack
 	}
 	if err == nil {
-		err = cmp.Or(p.checkOptions(), b.checkJoinedCSV(), b.draftCarried())
+		err = cmp.Or(p.checkOptions(), b.draftCarried())
 	}
 	if err == nil {
 		err = b.sink(ctx)

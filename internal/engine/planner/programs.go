@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/placeholder"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -31,10 +32,13 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 		return b.addRuns(ctx, s)
 	}
 	b.gather()
+	b.noteArchive(s)
 	options := commandOptions(s.GetCommandOptions(), b.flow.format)
 	want := options.GetInputFormat()
 	asItIs := want == pb.Format_FORMAT_LINES || want == b.flow.format && want != pb.Format_FORMAT_ARROW
 	switch {
+	case !asItIs && b.mayPrintAs(want):
+		b.printAs(want)
 	case !asItIs:
 		err = b.table(ctx, nil)
 	case b.flow.source && (len(b.plan.GetHeaders()) > 0 || b.spec.GetSource().GetCsv().GetSkip() > 0):
@@ -58,6 +62,16 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	return b.addSideTables(ctx, false)
 }
 
+// noteArchive notes a file that reaches a program's standard input packed, while a .gz file would not.
+func (b *builder) noteArchive(s *pb.Stage) {
+	if !b.flow.source {
+		return
+	}
+	if a := b.sniffed.Archive; a != nil && !a.UnpackedBy(s.GetCommand()) {
+		b.addNote(note.PackedInput.New("file", a.File, "kind", a.Kind))
+	}
+}
+
 // addProgram adds the step that runs a stage's program.
 func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.CommandOptions) error {
 	columns, err := b.declared(ctx, s)
@@ -77,7 +91,7 @@ func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.Comma
 	if b.deps.Uploads.HasPrograms() {
 		program = command.Any // the program may be an upload, or run one
 	}
-	b.add(&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
+	b.add(&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Command{Command: step}}, "command:"+program, b.programFlow(step, s.GetCommandOptions().GetOutputFormat(), columns))
 	return nil
 }
 
@@ -108,7 +122,7 @@ func commandOptions(given *pb.CommandOptions, input pb.Format) *pb.CommandOption
 	}
 	o := &pb.CommandOptions{
 		InputFormat: cmp.Or(given.GetInputFormat(), input), OutputFormat: cmp.Or(given.GetOutputFormat(), pb.Format_FORMAT_LINES),
-		OkExit: given.GetOkExit(), Shell: given.GetShell(), Warm: given.GetWarm(),
+		OkExit: given.GetOkExit(), Shell: given.GetShell(), Warm: given.GetWarm(), Tag: given.GetTag(),
 	}
 	if o.GetWarm() {
 		o.InputFormat, o.OutputFormat = pb.Format_FORMAT_ARROW, pb.Format_FORMAT_ARROW
@@ -185,7 +199,7 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 	if !out.python && len(columns) == 0 { // the calls of one batch may return different types
-		b.add(uniteStep(), "", flow{format: pb.Format_FORMAT_ARROW, varies: b.spec.GetFollow() == nil})
+		b.add(uniteStep(nil), "", flow{format: pb.Format_FORMAT_ARROW, varies: b.spec.GetFollow() == nil})
 	}
 	if !python.Converts(columns) {
 		b.addSQL(&workpb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, out)
@@ -213,15 +227,18 @@ func (b *builder) nextReadsJSON() bool {
 	return b.next.GetFunction() != "" || b.next == nil && b.spec.GetFollow() != nil && !b.isOneBatch()
 }
 
-// ununited reports whether the flow is the undeclared results of a Python function.
+// ununited reports whether the flow is the undeclared results of a Python function or a program.
 func (f flow) ununited() bool {
+	if f.framed != nil {
+		return true
+	}
 	return f.python && f.format == pb.Format_FORMAT_ARROW && len(f.columns) == 0
 }
 
-// unite gives undeclared results of a Python function one schema in each batch of the current stage.
+// unite gives undeclared results one schema in each batch of the current stage.
 func (b *builder) unite() {
 	if b.flow.ununited() || b.flow.varies && len(b.current.GetSteps()) == 0 {
-		b.add(uniteStep(), "", records(nil))
+		b.add(uniteStep(b.flow.framed), "", records(nil))
 	}
 }
 
@@ -231,8 +248,8 @@ func (b *builder) uniteAll() {
 	b.unite()
 }
 
-func uniteStep() *workpb.Step {
-	return &workpb.Step{Processor: &workpb.Step_Unite{Unite: &workpb.UniteStep{}}}
+func uniteStep(how *workpb.Printed) *workpb.Step {
+	return &workpb.Step{Processor: &workpb.Step_Unite{Unite: &workpb.UniteStep{Printed: how}}}
 }
 
 // declared returns the columns that a stage declares; nil if there are none.
@@ -278,6 +295,9 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 	info, err := b.function(s.GetFunction())
 	if err != nil {
 		return err
+	}
+	if info.Record != nil && b.mayPrintAs(pb.Format_FORMAT_JSON) {
+		b.printAs(pb.Format_FORMAT_JSON)
 	}
 	if info.Record != nil && b.flow.format != pb.Format_FORMAT_JSON || b.flow.source && (b.plan.GetDocuments() || len(b.plan.GetHeaders()) > 0) {
 		if err := b.table(ctx, info.Wants); err != nil {

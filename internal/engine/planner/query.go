@@ -34,6 +34,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 			b.deps.Warm()
 		}
 	}
+	b.offerPrinted(s.GetSql())
 	if err := b.queryable(ctx); err != nil {
 		return err
 	}
@@ -133,13 +134,15 @@ func (b *builder) queryable(ctx context.Context) error {
 			return err
 		}
 		b.flow.columns = slices.Concat(b.columns, b.beside)
+	case b.flow.printed != nil:
+		return b.settlePrinted(ctx)
 	case b.flow.format == pb.Format_FORMAT_LINES:
 		b.flow.columns = format.LineColumns()[:1]
 	case len(b.flow.columns) > 0:
 	case b.spec.GetFollow() != nil && !b.isOneBatch():
 		return processor.Fatal("in a stream, the output columns of a program or Python function can't be inferred: declare them, %s", columnsHint)
 	case b.flow.isProgramTable():
-		return processor.Fatal("a program's %s output is text until its columns are declared, and records are needed here: declare them, %s",
+		return processor.Fatal("the columns of a program's %s output must be known before it runs, for an incremental job's query or a kept table: declare them, %s",
 			strings.ToUpper(jobspec.ShortName(b.flow.format)), columnsHint)
 	}
 	return nil
@@ -200,6 +203,8 @@ func (b *builder) table(ctx context.Context, wanted func(*workpb.Column) string)
 	switch {
 	case b.flow.source && b.sniffed.Packed != nil:
 		return b.sniffed.Packed
+	case b.flow.printed != nil:
+		return b.printedTable(ctx, false)
 	case b.flow.ununited():
 		if err := b.queryable(ctx); err != nil {
 			return err

@@ -12,6 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
@@ -21,7 +22,7 @@ import (
 
 // addRuns adds a program that runs once for each record or file.
 func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
-	if err := b.findValues(ctx); err != nil {
+	if err := b.findValues(ctx, s); err != nil {
 		return err
 	}
 	b.noteUnknownNames(s)
@@ -45,7 +46,7 @@ func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
 
 // findValues finds the columns for a program's placeholders. The step reads the source's text itself,
 // so that values keep their spelling.
-func (b *builder) findValues(ctx context.Context) error {
+func (b *builder) findValues(ctx context.Context, s *pb.Stage) error {
 	switch {
 	case b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_FILES:
 		if b.graph.source.readers > 1 && b.spec.GetSource().GetFormat() != pb.Format_FORMAT_FILES {
@@ -56,7 +57,10 @@ func (b *builder) findValues(ctx context.Context) error {
 		return b.table(ctx, func(*workpb.Column) string { return "VARCHAR" })
 	case b.flow.source && b.flow.isText():
 		return b.queryable(ctx)
+	case b.flow.printed.suitsRuns(s):
+		return b.printedTable(ctx, true)
 	}
+	b.flow.printed = nil
 	return b.table(ctx, nil)
 }
 
@@ -82,10 +86,21 @@ func (p *planner) sourceToSniff() *pb.Source {
 
 // readLists describes a source of lists: CSV without a header, with one numbered column for each list.
 func (p *planner) readLists(fragments []*workpb.Fragment) {
-	for i := range p.spec.GetSource().GetLists() {
-		p.columns = append(p.columns, &workpb.Column{Name: strconv.Itoa(i + 1), Type: "VARCHAR"})
+	for i, list := range p.spec.GetSource().GetLists() {
+		p.columns = append(p.columns, &workpb.Column{Name: strconv.Itoa(i + 1), Type: p.listType(list)})
 	}
 	p.sniffed = &source.Sniffed{Format: pb.Format_FORMAT_CSV}
 	p.plan.Fragments, p.plan.Format, p.plan.Columns = fragments, pb.Format_FORMAT_CSV, p.columns
 	p.plan.Csv = &pb.Csv{Delimiter: proto.String(","), Quote: proto.String(`"`), Header: proto.Bool(false)}
+}
+
+// listType returns the type of a list's column. Programs and functions get text.
+func (p *planner) listType(list *pb.ValueList) string {
+	var values reader.Union
+	for _, value := range list.GetValues() {
+		if value != "" && p.spec.GetStages()[0].GetSql() != "" {
+			values.AddField(value)
+		}
+	}
+	return values.Type()
 }

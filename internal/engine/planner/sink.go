@@ -54,6 +54,9 @@ func (b *builder) prepareResult(ctx context.Context) (pb.Format, error) {
 	if b.flow.format == pb.Format_FORMAT_PARQUET {
 		return 0, processor.Fatal(writesParquet, b.name)
 	}
+	if err := b.fitPrinted(ctx); err != nil {
+		return 0, err
+	}
 	if lastOf(b.spec.GetStages()).GetPython() != "" { // it returns records, not text
 		if err := b.table(ctx, nil); err != nil {
 			return 0, err
@@ -163,6 +166,10 @@ func (b *builder) messageSink(ctx context.Context) error {
 	if b.spec.GetSink().GetKafka().GetKey() == "" && len(b.spec.GetSink().GetWebhook().GetKey()) == 0 {
 		b.unite() // messages need no common columns, so a retry can add to them
 		b.flow.varies = false
+		wantsJSON := b.sendsRecords() || b.flow.printed.isTagged() && b.spec.GetSink().GetFormat() != pb.Format_FORMAT_LINES
+		if wantsJSON && b.mayPrintAs(pb.Format_FORMAT_JSON) {
+			b.printAs(pb.Format_FORMAT_JSON)
+		}
 	}
 	if b.sendsRecords() {
 		if err := b.endWithRecords(ctx); err != nil {

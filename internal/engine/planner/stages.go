@@ -29,6 +29,10 @@ type flow struct {
 	python bool
 	// varies means that the records are undeclared tables of a Python function. Each batch has its own columns.
 	varies bool
+	// printed is set while a program's text may still become records.
+	printed *printing
+	// framed is set if the records are such a text. They are bytes until a UniteStep converts them.
+	framed *workpb.Printed
 	// table means that no step has read the files of a table yet.
 	table bool
 	// members and unread are for the query that reads files of text: see SqlStep.

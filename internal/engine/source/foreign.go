@@ -3,6 +3,7 @@ package source
 import (
 	"bytes"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"unicode/utf8"
@@ -21,6 +22,7 @@ type foreignFormat struct {
 	offset     int
 	inside     []string // if there are any, the file's start also contains one of them
 	advice     string   // how to read it; FILE stands for its path
+	tool       string   // the program that unpacks it; empty if it is no archive or compression
 }
 
 const (
@@ -50,14 +52,14 @@ var foreignFormats = []foreignFormat{
 	{name: "a Feather file of version 1", marks: []string{"FEA1"}, advice: convertAdvice},
 	{name: "a Hadoop sequence file", marks: []string{"SEQ\x06"}, advice: convertAdvice},
 
-	{name: "compressed by xz", extensions: ".xz .lzma", marks: []string{"\xfd7zXZ\x00"}, advice: "use a pipe, as in xz -dc FILE | millrace run … -"},
-	{name: "compressed by lz4", extensions: ".lz4", marks: []string{"\x04\x22\x4d\x18"}, advice: "use a pipe, as in lz4 -dc FILE | millrace run … -"},
-	{name: "compressed by Snappy", extensions: ".snappy .sz", marks: []string{"\xff\x06\x00\x00sNaPpY"}, advice: unpackAdvice},
-	{name: "compressed by lzop", extensions: ".lzo", marks: []string{"\x89LZO\x00"}, advice: unpackAdvice},
-	{name: "a ZIP archive", extensions: ".zip", marks: []string{"PK\x03\x04", "PK\x05\x06"}, advice: unpackAdvice},
-	{name: "a tar archive", extensions: ".tar .tgz", marks: []string{"ustar\x00", "ustar  \x00"}, offset: 257, advice: unpackAdvice},
-	{name: "a 7z archive", extensions: ".7z", marks: []string{"7z\xbc\xaf\x27\x1c"}, advice: unpackAdvice},
-	{name: "a RAR archive", extensions: ".rar", marks: []string{"Rar!\x1a\x07"}, advice: unpackAdvice},
+	{name: "compressed by xz", tool: "xz", extensions: ".xz .lzma", marks: []string{"\xfd7zXZ\x00"}, advice: "use a pipe, as in xz -dc FILE | millrace run … -"},
+	{name: "compressed by lz4", tool: "lz4", extensions: ".lz4", marks: []string{"\x04\x22\x4d\x18"}, advice: "use a pipe, as in lz4 -dc FILE | millrace run … -"},
+	{name: "compressed by Snappy", tool: "snzip", extensions: ".snappy .sz", marks: []string{"\xff\x06\x00\x00sNaPpY"}, advice: unpackAdvice},
+	{name: "compressed by lzop", tool: "lzo", extensions: ".lzo", marks: []string{"\x89LZO\x00"}, advice: unpackAdvice},
+	{name: "a ZIP archive", tool: "zip", extensions: ".zip", marks: []string{"PK\x03\x04", "PK\x05\x06"}, advice: unpackAdvice},
+	{name: "a tar archive", tool: "tar", extensions: ".tar .tgz", marks: []string{"ustar\x00", "ustar  \x00"}, offset: 257, advice: unpackAdvice},
+	{name: "a 7z archive", tool: "7z", extensions: ".7z", marks: []string{"7z\xbc\xaf\x27\x1c"}, advice: unpackAdvice},
+	{name: "a RAR archive", tool: "rar", extensions: ".rar", marks: []string{"Rar!\x1a\x07"}, advice: unpackAdvice},
 
 	{name: "a PDF document", extensions: ".pdf", marks: []string{"%PDF-1.", "%PDF-2."}, advice: programAdvice},
 	{name: "a PNG image", extensions: ".png", marks: []string{"\x89PNG\r\n\x1a\n"}, advice: programAdvice},
@@ -130,4 +132,24 @@ func Unwritable(path string) string {
 		return ext
 	}
 	return ""
+}
+
+// Archive is a file whose content Millrace can't unpack.
+type Archive struct {
+	// File is its name, and Kind completes "The file is …".
+	File, Kind string
+	tool       string
+}
+
+// archiveOf returns nil if the start of a file's decompressed content shows no archive.
+func archiveOf(file *workpb.Fragment, start []byte) *Archive {
+	if f := foreignOf(start); f != nil && f.tool != "" {
+		return &Archive{file.GetName(), f.name, f.tool}
+	}
+	return nil
+}
+
+// UnpackedBy reports whether a command names a tool for the archive, such as xzcat or bsdtar.
+func (a *Archive) UnpackedBy(command string) bool {
+	return regexp.MustCompile(`\b(f?un|bsd)?` + a.tool + `(cat|grep)?\b`).MatchString(command)
 }

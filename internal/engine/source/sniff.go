@@ -37,6 +37,8 @@ type Sniffed struct {
 	Mixed bool
 	// Packed is why only programs can read a file, such as an archive; nil if there is none.
 	Packed error
+	// Archive is the first file that stays packed; nil if there is none.
+	Archive *Archive
 }
 
 // peekSize is how many bytes of each file show its format.
@@ -63,7 +65,7 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*workpb.Fragment, o 
 	}
 	s.Packed = s.lakeProblem()
 	for _, t := range s.traits {
-		s.Packed = cmp.Or(s.Packed, t.packed)
+		s.Packed, s.Archive = cmp.Or(s.Packed, t.packed), cmp.Or(s.Archive, t.archive)
 	}
 	s.settleGuesses()
 	if err := s.agree(); err != nil {
@@ -110,6 +112,7 @@ type traits struct {
 	blocks   bool   // see format.Codec.HasBlocks
 	document bool   // see Sniffed.Documents
 	packed   error  // see Sniffed.Packed
+	archive  *Archive
 }
 
 // peek looks at the start of one file.
@@ -132,7 +135,7 @@ func (s *sniffer) peek(i int) error {
 		return err
 	}
 	binary := binaryFormat(head)
-	t.packed = foreignProblem(f, head)
+	t.packed, t.archive = foreignProblem(f, head), archiveOf(f, head)
 	t.format = cmp.Or(s.Format, binary, FormatCalled(f.GetPath()))
 	if hasBlocks := format.CodecOf(t.format).HasBlocks; hasBlocks != nil {
 		t.blocks = hasBlocks(head)

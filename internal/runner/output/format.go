@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/rpc"
@@ -63,9 +64,16 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 	stages := jobspec.Stages(spec)
 	last := stages[len(stages)-1]
 	records := makesRecords(last, functions)
-	if w.file != nil && records {
+	switch {
+	case w.file == nil:
+	case records:
 		w.Format = cmp.Or(w.Format, w.file.formatFor(pb.Format_FORMAT_ARROW))
-	} else if w.file != nil {
+	case last.GetColumns() != "":
+		w.Format = cmp.Or(w.Format, w.file.formatFor(pb.Format_FORMAT_CSV))
+	case w.leavesFormatToJob(spec, last):
+		spec.Sink = cmp.Or(spec.Sink, &pb.Sink{})
+		spec.Sink.Extension = w.file.extension()
+	default:
 		w.Format = cmp.Or(w.Format, w.file.formatFor(last.GetCommandOptions().GetOutputFormat()))
 	}
 	w.Format = cmp.Or(w.Format, jobspec.ShortName(spec.GetSink().GetFormat()))
@@ -90,6 +98,12 @@ func (w *Writer) Prepare(spec *pb.JobSpec, functions *function.Registry) error {
 		spec.Sink.Parquet = nil // the client applies them
 	}
 	return nil
+}
+
+// leavesFormatToJob reports whether only the file's name asks for CSV or JSON, which the program may already print.
+func (w *Writer) leavesFormatToJob(spec *pb.JobSpec, last *pb.Stage) bool {
+	isChosen := w.Format != "" || spec.GetSink().GetFormat() != pb.Format_FORMAT_UNSPECIFIED
+	return last.GetCommand() != "" && !isChosen && formats.Of(source.FormatCalled(w.file.path)).Types == formats.Guessed
 }
 
 // takeCompression moves the suffix of a format such as csv.gz to the job's folder, which may be nil.
@@ -156,7 +170,7 @@ func SetJobFormat(spec *pb.JobSpec, format pb.Format) {
 func (w *Writer) formatToProduce(last *pb.Stage) pb.Format {
 	// The client writes the CSV if the columns aren't known in advance, or if the dialect isn't the
 	// default. Workers can't handle these two cases.
-	unknownColumns := programWrites(last, pb.Format_FORMAT_ARROW) || programWrites(last, pb.Format_FORMAT_JSON)
+	unknownColumns := programWrites(last, pb.Format_FORMAT_ARROW) || last.GetPython() != ""
 	clientCSV := w.Format == CSV && (unknownColumns || w.file.options().Delimiter != 0 || w.CSV != Dialect{})
 	if w.Format == Table || !formats.Of(parseFormat(w.Format)).Piped || clientCSV {
 		return pb.Format_FORMAT_ARROW

@@ -119,8 +119,7 @@ func (w *Writer) WriteResult(job *pb.Job, result *api.Result) error {
 	if err != nil && produced == pb.Format_FORMAT_LINES && isEmpty(result) { // as when an incremental job finds nothing new
 		return nil
 	}
-	knowsColumns := produced == pb.Format_FORMAT_ARROW || len(result.Header().GetColumns()) > 0
-	if hasHeader := format == CSV && knowsColumns && !w.CSV.NoHeader; hasHeader && w.file != nil && w.file.addition != nil {
+	if hasHeader := format == CSV && !w.CSV.NoHeader; hasHeader && w.file != nil && w.file.addition != nil {
 		w.file.addition.header = []byte{}
 	}
 	switch {

@@ -239,8 +239,12 @@ func (p *pipe) Read(into []byte) (int, error) {
 	return n, nil
 }
 
-// headed reports whether a step writes the undeclared results of a Python function, after a line with their types.
+// headed reports whether a step writes the undeclared results of a Python function, after a line with their types, or
+// a program's table with its header.
 func headed(step *workpb.Step) bool {
+	if how := step.GetUnite().GetPrinted(); how != nil {
+		return how.GetTo() == pb.Format_FORMAT_CSV && !how.GetKeepsText()
+	}
 	p := step.GetPython()
 	return p != nil && len(p.GetColumns()) == 0 && !p.GetJson() && !p.GetOptions().GetBatches()
 }
@@ -251,7 +255,9 @@ func written(step *workpb.Step) pb.Format {
 	case step.GetPython() != nil:
 		return pb.Format_FORMAT_JSON
 	case step.GetUnite() != nil, step.GetRead() != nil:
-		return pb.Format_FORMAT_ARROW
+		return cmp.Or(step.GetUnite().GetPrinted().GetTo(), pb.Format_FORMAT_ARROW)
+	case step.GetCommand().GetOptions().GetTag():
+		return pb.Format_FORMAT_LINES
 	}
 	return cmp.Or(step.GetCommand().GetOptions().GetOutputFormat(), step.GetEncode().GetFormat(), pb.Format_FORMAT_LINES)
 }

@@ -132,6 +132,7 @@ func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Ite
 	if err != nil {
 		return err
 	}
+	r.output.tags = r.tagsOf(values)
 	values.Number = cmp.Or(values.Number, r.attempt.Position+r.index+1)
 	if r.launch.argv, err = r.command.Argv(values); err != nil {
 		return r.cantRun(err)

@@ -255,7 +255,7 @@ func (r *runs) jsonValues(record []byte) ([]string, error) {
 	var fields map[string]json.RawMessage
 	values := make([]string, len(r.names))
 	for i, c := range r.in.Columns {
-		if !r.command.Uses(i) {
+		if !r.command.Uses(i) && !r.step.GetOptions().GetTag() {
 			continue
 		}
 		raw := bytes.TrimSpace(record)

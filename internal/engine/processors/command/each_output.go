@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/printed"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/protocol"
 )
@@ -22,6 +23,7 @@ type runOutput struct {
 	text    protocol.Joiner
 	passed  bool // an earlier run had output
 
+	tags      []printed.Tag // of the current run
 	start     []byte
 	file      *os.File // nil until a run needs it
 	fileBytes int64
@@ -71,8 +73,10 @@ func (o *runOutput) pass() error {
 	if step.GetOptions().GetOutputFormat() == pb.Format_FORMAT_ARROW {
 		return o.program.explainArrow(CopyArrow(all, o.out))
 	}
-	o.text.Next()
-	_, err := io.Copy(&o.text, all)
+	if !step.GetFramed() {
+		o.text.Next()
+	}
+	_, err := io.Copy(o.program.textOf(o.tags, &o.text), all)
 	return err
 }
 

@@ -93,7 +93,7 @@ func (p *program) Run(ctx context.Context, a *processor.Attempt, in processor.In
 	}
 	stop := context.AfterFunc(ctx, proc.kill)
 	defer stop()
-	return p.run(ctx, proc, input, out)
+	return p.run(ctx, proc, input, textOutput{out, p.textOf(fileTags(in), out)})
 }
 
 // permit waits until the job's rate allows one more run.

@@ -1,0 +1,204 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/placeholder"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A program's output is text until a step or the sink needs records. The program's step then keeps the bounds
+// of its runs, and the output is united like the undeclared results of a Python function.
+
+// printing describes a program whose text may still become records.
+type printing struct {
+	step *workpb.CommandStep
+	// format and columns are as the job declares them.
+	format  pb.Format
+	columns []*workpb.Column
+}
+
+func (p *printing) isTagged() bool { return p != nil && p.step.GetOptions().GetTag() }
+
+// hasColumns reports whether the job declares all columns of the records.
+func (p *printing) hasColumns() bool { return p != nil && len(p.columns) > 0 && !p.isTagged() }
+
+// suitsRuns reports whether a stage's program runs for each of the text's records, and not for each line.
+func (p *printing) suitsRuns(s *pb.Stage) bool {
+	if p == nil {
+		return false
+	}
+	isDeclared := p.format != pb.Format_FORMAT_UNSPECIFIED || len(p.columns) > 0
+	return isDeclared || p.isTagged() || len(placeholder.Named(s.GetCommand())) > 0
+}
+
+// programFlow returns the output of a program, whose format and columns may be undeclared.
+func (b *builder) programFlow(step *workpb.CommandStep, declared pb.Format, columns []*workpb.Column) flow {
+	out, p := flow{format: step.GetOptions().GetOutputFormat(), columns: columns}, &printing{step, declared, columns}
+	if declared == pb.Format_FORMAT_UNSPECIFIED && slices.Equal(format.NamesOf(columns), []string{"line"}) {
+		p.format = pb.Format_FORMAT_LINES
+	}
+	switch {
+	case p.isTagged():
+		step.Header = nil
+		return flow{format: pb.Format_FORMAT_LINES, printed: p}
+	case !out.isText(), p.format == pb.Format_FORMAT_LINES:
+	case len(columns) > 0 && out.isProgramTable(): // a ReadStep converts it as it comes
+	case len(columns) > 0, b.spec.GetFollow() == nil:
+		out.printed = p
+	}
+	return out
+}
+
+// frame makes a program's text the input of a UniteStep, and returns that step's settings.
+func (b *builder) frame() *workpb.Printed {
+	p := b.flow.printed
+	p.step.Framed = true
+	b.flow = flow{format: pb.Format_FORMAT_ARROW, framed: &workpb.Printed{From: p.format, To: pb.Format_FORMAT_ARROW, Columns: p.columns}}
+	return b.flow.framed
+}
+
+// printedTable is table for a program's text. With allText, undeclared values keep their spelling.
+func (b *builder) printedTable(ctx context.Context, allText bool) error {
+	p := b.flow.printed
+	if p.isTagged() && b.spec.GetFollow() != nil {
+		return errTagsUnknown()
+	}
+	b.frame().AllText = allText
+	if !p.hasColumns() {
+		b.collectRuns()
+		b.unite()
+		return nil
+	}
+	b.unite()
+	if b.flow = records(p.columns); readsExactly(pb.Format_FORMAT_JSON, p.columns) {
+		return nil
+	}
+	return b.selectAll(ctx, p.columns)
+}
+
+// collectRuns brings the outputs of all runs into one batch, unless each input has its own output file.
+func (b *builder) collectRuns() {
+	if b.spec.GetSink().GetFiles().GetName() == "" {
+		b.collect(protocol.OneBatchLabel + "the outputs of all runs become one table")
+	}
+}
+
+// printAs converts a program's text to CSV or JSON in each batch of the current stage.
+func (b *builder) printAs(to pb.Format) *workpb.Printed {
+	how := b.frame()
+	how.To = to
+	b.add(uniteStep(how), "", flow{format: to})
+	return how
+}
+
+// mayPrintAs reports whether printAs can give the flow a format. Declared columns need records for their types.
+func (b *builder) mayPrintAs(to pb.Format) bool {
+	p := b.flow.printed
+	if p == nil || len(p.columns) > 0 {
+		return false
+	}
+	return to == pb.Format_FORMAT_JSON || to == pb.Format_FORMAT_CSV && b.spec.GetFollow() == nil
+}
+
+// offerPrinted lets a query read a program's text as records, if their columns can stay unknown until it runs.
+func (b *builder) offerPrinted(query string) {
+	p := b.flow.printed
+	if p == nil || p.hasColumns() {
+		return
+	}
+	if p.format == pb.Format_FORMAT_UNSPECIFIED && len(p.columns) == 0 && script.HasName(query, "line") {
+		p.format = pb.Format_FORMAT_LINES
+	}
+	repeats := b.spec.GetFollow() != nil || b.increment != nil || b.inRound
+	staysText := p.format == pb.Format_FORMAT_LINES && !p.isTagged()
+	if !repeats && !staysText && b.next != asTable {
+		b.frame()
+	}
+}
+
+// settlePrinted gives a program's text the columns that planning can know: the declared ones, or line.
+func (b *builder) settlePrinted(ctx context.Context) error {
+	switch p := b.flow.printed; {
+	case p.isTagged():
+		return errTagsUnknown()
+	case p.hasColumns():
+		return b.printedTable(ctx, false)
+	}
+	b.flow.printed = nil
+	return b.queryable(ctx)
+}
+
+func errTagsUnknown() error {
+	return processor.Fatal("with --tag, the columns are known only after the last run, which is too late for a stream, an incremental job's query "+
+		"and a kept table: write the result as JSON, and read that in a second job; or let the program print its values, and declare the columns, %s", columnsHint)
+}
+
+// fitPrinted converts a program's text for an output of CSV or JSON, so that the values keep their spelling.
+func (b *builder) fitPrinted(ctx context.Context) error {
+	p, to := b.flow.printed, b.spec.GetSink()
+	if p == nil {
+		return nil
+	}
+	want, name := b.formatForPrinted()
+	isJoined := to.GetFiles() == nil || to.GetFiles().GetSingle()
+	fitsFiles := len(to.GetFiles().GetPartitionBy()) > 0 || b.held != nil && to.GetFormat() != pb.Format_FORMAT_UNSPECIFIED
+	switch {
+	case want == b.flow.format && (want != pb.Format_FORMAT_CSV || !isJoined):
+		return nil
+	case b.mayPrintAs(want) && !fitsFiles:
+	case formats.Of(want).HasColumns() && (p.isTagged() || p.hasColumns()):
+		return b.printedTable(ctx, want == pb.Format_FORMAT_CSV && b.held == nil)
+	default:
+		return nil
+	}
+	delimiter := format.OptionsCalled(name).Delimiter
+	keepsText := !p.isTagged() && cmp.Or(to.GetFormat(), p.format) == pb.Format_FORMAT_UNSPECIFIED
+	grows := b.spec.GetIncremental() && to.GetExtension() != "" && want == pb.Format_FORMAT_CSV
+	switch {
+	case grows && keepsText: // the client couldn't tell whether the new text begins with a header
+		return nil
+	case grows && delimiter != 0:
+		return processor.Fatal("an incremental job can't add a program's table to a %s file: use .csv, .json or a folder", name)
+	case b.spec.GetFollow() != nil, keepsText && !isJoined:
+	case want == pb.Format_FORMAT_CSV, p.step.GetEach() && p.format != pb.Format_FORMAT_JSON: // one run's header may depend on the others
+		b.collectRuns()
+	}
+	how := b.printAs(want)
+	how.KeepsText, how.Delimiter = keepsText, uint32(delimiter)
+	if keepsText || delimiter != 0 && to.GetFormat() == pb.Format_FORMAT_UNSPECIFIED {
+		b.flow.format = pb.Format_FORMAT_LINES // the sink takes it unchanged
+	}
+	return nil
+}
+
+// formatForPrinted returns the format that the output asks of a program's text, and a name that its files have.
+func (b *builder) formatForPrinted() (want pb.Format, name string) {
+	to, isTagged := b.spec.GetSink(), b.flow.printed.isTagged()
+	name = cmp.Or(to.GetExtension(), to.GetFiles().GetExtension(), to.GetFiles().GetName())
+	if isTagged && name == "" && b.held != nil {
+		name = b.held.Files[0].GetName()
+	}
+	want = cmp.Or(to.GetFormat(), source.FormatCalled(name))
+	if isTagged && len(to.GetFiles().GetPartitionBy()) > 0 {
+		want = cmp.Or(want, pb.Format_FORMAT_CSV)
+	} else if isTagged && jobspec.SendsMessages(to) {
+		want = cmp.Or(want, pb.Format_FORMAT_JSON)
+	}
+	return cmp.Or(want, b.flow.printed.format, b.flow.format), name
+}
+
+// tagsBatches reports whether a step tags its output with the file on its standard input.
+func tagsBatches(s *workpb.Step) bool {
+	return s.GetCommand().GetOptions().GetTag() && !s.GetCommand().GetEach()
+}

@@ -1,0 +1,193 @@
+package printed
+
+import (
+	"bytes"
+	"io"
+	"regexp"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// sampleBytes is how much of a run's output decides its format.
+const sampleBytes = 64 << 10
+
+// maxHeaderBytes limits the different headers that are remembered.
+const maxHeaderBytes = 16 << 20
+
+// layout is how one run's output is written.
+type layout struct {
+	reader.Dialect
+	// header is the first record of CSV, if that may be a header.
+	header string
+	// hasRows means that records follow the header, and proven that they show it to be one.
+	hasRows, proven bool
+}
+
+// layoutOf detects the layout of a run by itself.
+func layoutOf(step *workpb.Printed, sample reader.Sample) layout {
+	from := step.GetFrom()
+	guesses := from == pb.Format_FORMAT_UNSPECIFIED
+	switch {
+	case from == pb.Format_FORMAT_LINES:
+		return layout{}
+	case from == pb.Format_FORMAT_JSON, guesses && isJSON(sample):
+		spansLines := guesses || reader.IsDocuments(sample.Text)
+		return layout{Dialect: reader.Dialect{Format: reader.JSON, Documents: spansLines}}
+	}
+	l := layout{Dialect: reader.Dialect{Format: reader.CSV, Quote: '"', Delimiter: delimiterOf(sample.Text), MaxRecord: sampleBytes}}
+	records, isEven := l.firstRecords(sample)
+	if len(records) == 0 || guesses && !isEven {
+		return l
+	}
+	names, rows := records[0], records[1:]
+	l.hasRows = len(rows) > 0
+	switch hasNumbers := slices.ContainsFunc(rows, hasNumber); {
+	case hasNumber(names), guesses && !areNames(names):
+		return l
+	case !guesses:
+		l.proven = l.hasRows
+	case len(names) > 1 && hasNumbers:
+		l.proven = true
+	case !mayBeTable(names, rows):
+		return l
+	}
+	l.header = strings.Join(names, l.Delimiter)
+	return l
+}
+
+var (
+	objectStart = regexp.MustCompile(`^\s*(\[\s*)?\{\s*["}]|^\s*\[\s*\]`)
+	columnName  = regexp.MustCompile(`^ *[\pL_%#][\pL\pN_ .%#@/()\[\]-]{0,63}$`)
+	oneWord     = regexp.MustCompile(`^[\pL_][\pL\pN_]*$`)
+)
+
+// isJSON reports whether a sample has only JSON objects, or arrays of them.
+func isJSON(s reader.Sample) bool {
+	sample := s.Text
+	if !objectStart.Match(sample) {
+		return false
+	}
+	d, isCut := &reader.Dialect{Format: reader.JSON, Documents: true, MaxRecord: sampleBytes}, !s.Whole
+	scanner, buffer := reader.NewScanner(d, bytes.NewReader(sample), -1), make([]byte, len(sample)+1)
+	for {
+		block, err := scanner.Next(buffer)
+		if err != nil {
+			return err == io.EOF || isCut
+		}
+		for len(bytes.TrimSpace(block.Text)) > 0 {
+			if record, _ := block.Next(d); reader.Members(record, func(_, _ string) {}) != nil {
+				return isCut && len(block.Text) == 0
+			}
+		}
+	}
+}
+
+// delimiterOf returns the delimiter that the first line has most often.
+func delimiterOf(sample []byte) string {
+	line, _, _ := bytes.Cut(bytes.TrimLeft(sample, "\r\n"), []byte("\n"))
+	return slices.MaxFunc([]string{",", "\t", ";"}, func(a, b string) int { return bytes.Count(line, []byte(a)) - bytes.Count(line, []byte(b)) })
+}
+
+// firstRecords returns the first records of CSV, and whether they are well-formed and equally wide.
+func (l *layout) firstRecords(s reader.Sample) (records [][]string, isEven bool) {
+	const enough = 100
+	for sample := s.Text; len(records) < enough; {
+		size := l.End(sample, s.Whole)
+		if size < 0 {
+			break
+		}
+		record := sample[:size]
+		if sample = sample[size:]; len(reader.TrimLineEnd(record)) == 0 {
+			continue
+		}
+		fields, err := l.Fields(record)
+		if records = append(records, fields); err != nil || len(fields) != len(records[0]) {
+			return records, false
+		}
+	}
+	return records, true
+}
+
+func hasNumber(fields []string) bool {
+	return slices.ContainsFunc(fields, new(reader.Dialect).IsNumber)
+}
+
+// areNames reports whether fields look like a header. The first may be empty, as pandas and R write it.
+func areNames(fields []string) bool {
+	if len(fields) > 1 && fields[0] == "" {
+		fields = fields[1:]
+	}
+	return !slices.ContainsFunc(fields, func(f string) bool {
+		return !columnName.MatchString(f) || reader.MeansNull(f) || slices.Contains([]string{"nan", "inf"}, sqlname.Fold(f))
+	})
+}
+
+// mayBeTable rules out prose, and lists of words.
+func mayBeTable(names []string, rows [][]string) bool {
+	if len(names) == 1 {
+		return oneWord.MatchString(names[0]) && !slices.ContainsFunc(rows, func(row []string) bool { return !hasNumber(row) })
+	}
+	return !slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, " ") })
+}
+
+// headers decides which first lines are headers. A line that its own run leaves in doubt is one if another
+// run proves it, or if all runs begin with it.
+type headers struct {
+	proven      map[string]bool
+	provenBytes int
+
+	runs    int    // that printed no JSON
+	common  string // the first line of all those runs; empty if they differ
+	hasRows bool
+}
+
+func (h *headers) add(l layout) {
+	if l.Format == reader.JSON {
+		return
+	}
+	if l.proven && !h.proven[l.header] && h.provenBytes < maxHeaderBytes {
+		h.proven[l.header], h.provenBytes = true, h.provenBytes+len(l.header)
+	}
+	if h.runs++; h.runs == 1 {
+		h.common = l.header
+	} else if h.common != l.header {
+		h.common = ""
+	}
+	h.hasRows = h.hasRows || l.hasRows
+}
+
+// settle decides whether a run has a header. Without one, it is CSV only if the job says so.
+func (h *headers) settle(step *workpb.Printed, l layout) reader.Dialect {
+	d, isCSV := l.Dialect, step.GetFrom() == pb.Format_FORMAT_CSV
+	isCommon := h.common != "" && (h.hasRows || isCSV)
+	switch {
+	case d.Format != reader.CSV:
+	case len(step.GetColumns()) > 0:
+		d.Delimiter = ","
+	case l.proven, h.proven[l.header], isCommon:
+		d.Header = true
+	case !isCSV:
+		return reader.Dialect{Format: reader.Lines}
+	}
+	return d
+}
+
+// inDoubt returns the header that only the agreement of the runs supports, if it has several names.
+func (h *headers) inDoubt() string {
+	if !h.hasRows || h.proven[h.common] || oneWord.MatchString(h.common) {
+		return ""
+	}
+	return h.common
+}
+
+// namesAll reports whether a record has the names of all declared columns.
+func namesAll(fields []string, columns []*workpb.Column) bool {
+	return len(columns) > 0 && !slices.ContainsFunc(columns, func(c *workpb.Column) bool {
+		return !slices.ContainsFunc(fields, func(f string) bool { return sqlname.Equal(strings.TrimSpace(f), c.GetName()) })
+	})
+}

@@ -1,0 +1,147 @@
+// Package printed makes one table of the outputs of a program's runs. It decides whether an output is JSON,
+// CSV or lines, and which columns and types the table has. The plan decides whether a table is needed.
+package printed
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"strconv"
+)
+
+// A frame is a length in digits, one of these kinds, and that many bytes. Frames add no line, so a stage
+// still counts the lines that its program has printed.
+const (
+	runFrame  = 'R' // begins a run; it has the quoted names and values of the tags
+	textFrame = 'T'
+)
+
+// maxFrameBytes limits a frame, and with it the tags of one run.
+const maxFrameBytes = 64 << 20
+
+var errFrame = errors.New("the stored output of a program is damaged")
+
+// Tag is one of the values that a run was given.
+type Tag struct{ Name, Value string }
+
+// Framed returns a writer for the output of one run, as Unite reads it. A run without output writes nothing.
+func Framed(to io.Writer, tags []Tag) io.Writer {
+	var head []byte
+	for _, t := range tags {
+		head = strconv.AppendQuote(strconv.AppendQuote(head, t.Name), t.Value)
+	}
+	return &framer{to: to, pending: appendFrame(nil, runFrame, head)}
+}
+
+type framer struct {
+	to      io.Writer
+	pending []byte
+}
+
+func (f *framer) Write(p []byte) (int, error) {
+	if len(p) == 0 {
+		return 0, nil
+	}
+	frames := appendFrame(f.pending, textFrame, p)
+	f.pending = frames[:0]
+	_, err := f.to.Write(frames)
+	return len(p), err
+}
+
+func appendFrame(to []byte, kind byte, content []byte) []byte {
+	return append(append(strconv.AppendInt(to, int64(len(content)), 10), kind), content...)
+}
+
+// Tagged returns a writer that begins each line as GNU parallel's --tag does: with the values, and a tab.
+func Tagged(to io.Writer, tags []Tag) io.Writer {
+	return &tagger{to: bufio.NewWriter(to), prefix: joinValues(tags) + "\t"}
+}
+
+type tagger struct {
+	to      *bufio.Writer
+	prefix  string
+	midLine bool
+}
+
+func (t *tagger) Write(p []byte) (int, error) {
+	for line := range bytes.Lines(p) {
+		if !t.midLine {
+			t.to.WriteString(t.prefix)
+		}
+		t.to.Write(line) // Flush returns the error
+		t.midLine = line[len(line)-1] != '\n'
+	}
+	return len(p), t.to.Flush()
+}
+
+// frames reads the runs of a framed output. Read gives the text of the current run.
+type frames struct {
+	ctx  context.Context
+	from *bufio.Reader
+	kind byte
+	left int // bytes of the current frame
+}
+
+// nextRun skips the rest of the current run, and returns the tags of the next one, or io.EOF.
+func (f *frames) nextRun() (tags []Tag, err error) {
+	if _, err := io.Copy(io.Discard, f); err != nil {
+		return nil, err
+	} else if f.kind != runFrame {
+		return nil, io.EOF
+	}
+	head := make([]byte, f.left)
+	if _, err := io.ReadFull(f.from, head); err != nil {
+		return nil, errors.Join(errFrame, err)
+	}
+	f.kind, f.left = textFrame, 0
+	for rest := string(head); rest != ""; {
+		var t Tag
+		for _, text := range []*string{&t.Name, &t.Value} {
+			quoted, err := strconv.QuotedPrefix(rest)
+			if err != nil {
+				return nil, errFrame
+			}
+			*text, _ = strconv.Unquote(quoted)
+			rest = rest[len(quoted):]
+		}
+		tags = append(tags, t)
+	}
+	return tags, nil
+}
+
+func (f *frames) Read(p []byte) (int, error) {
+	for f.left == 0 && f.kind != runFrame {
+		if err := f.nextFrame(); err != nil {
+			return 0, err
+		}
+	}
+	if f.kind == runFrame {
+		return 0, io.EOF
+	}
+	n, err := f.from.Read(p[:min(len(p), f.left)])
+	if f.left -= n; err == io.EOF && f.left > 0 {
+		err = errFrame
+	}
+	return n, err
+}
+
+func (f *frames) nextFrame() error {
+	for size := 0; size <= maxFrameBytes; {
+		switch c, err := f.from.ReadByte(); {
+		case err == io.EOF && size > 0:
+			return errFrame
+		case err != nil:
+			return err
+		case c == runFrame, c == textFrame:
+			f.kind, f.left = c, size
+			return context.Cause(f.ctx)
+		case c-'0' > 9:
+			return errFrame
+		default:
+			size = 10*size + int(c-'0')
+		}
+	}
+	return errFrame
+}

@@ -1,0 +1,117 @@
+package printed
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"io"
+	"os"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+const (
+	// heldBytes is how much of a pipe stays in memory. A longer one goes to a temporary file.
+	heldBytes = 1 << 20
+	// shownBytes is how much of a header or of a run's tags a message has.
+	shownBytes = 100
+)
+
+// run is the output of one run.
+type run struct {
+	layout
+	tags    []Tag
+	text    *bufio.Reader
+	isBlank bool
+}
+
+func (r run) describe() string {
+	if len(r.tags) == 0 {
+		return "a program's output"
+	}
+	return "the output for " + format.Excerpt([]byte(joinValues(r.tags)), shownBytes)
+}
+
+func joinValues(tags []Tag) string {
+	values := make([]string, len(tags))
+	for i, t := range tags {
+		values[i] = t.Value
+	}
+	return strings.Join(values, " ")
+}
+
+func (r run) skipBOM() {
+	if start, _ := r.text.Peek(len(reader.BOM)); string(start) == reader.BOM {
+		_, _ = r.text.Discard(len(start)) // these bytes are in the buffer
+	}
+}
+
+// eachRun visits the runs of all parts.
+func (t *table) eachRun(ctx context.Context, visit func(run) error) error {
+	text := bufio.NewReaderSize(nil, sampleBytes)
+	for _, part := range t.in.Parts {
+		framed, err := part.Open(ctx)
+		if err != nil {
+			return err
+		}
+		for f := (&frames{from: bufio.NewReader(framed), ctx: ctx}); err == nil; {
+			var r run
+			if r, err = t.nextRun(f, text); err == nil {
+				err = visit(r)
+			}
+		}
+		if framed.Close(); err != io.EOF {
+			return err
+		}
+	}
+	return nil
+}
+
+func (t *table) nextRun(f *frames, text *bufio.Reader) (run, error) {
+	tags, err := f.nextRun()
+	if err != nil {
+		return run{}, err
+	}
+	text.Reset(f)
+	sample, err := text.Peek(sampleBytes)
+	if err != nil && err != io.EOF {
+		return run{}, err
+	}
+	s := reader.Sample{Text: bytes.TrimPrefix(sample, []byte(reader.BOM)), Whole: err == io.EOF}
+	return run{layout: layoutOf(t.step, s), tags: tags, text: text, isBlank: s.Whole && len(bytes.TrimSpace(s.Text)) == 0}, nil
+}
+
+// holdPipe replaces a single part with a copy, because the output of the previous step can be read only once.
+// The caller calls release, also after an error.
+func (t *table) holdPipe(ctx context.Context) (release func(), err error) {
+	release = func() {}
+	if len(t.in.Parts) != 1 {
+		return release, nil
+	}
+	pipe, err := t.in.Parts[0].Open(ctx)
+	if err != nil {
+		return release, err
+	}
+	defer pipe.Close()
+	start, err := io.ReadAll(io.LimitReader(pipe, heldBytes))
+	var rest *os.File
+	var restBytes int64
+	t.in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) {
+		return io.NopCloser(io.MultiReader(bytes.NewReader(start), io.NewSectionReader(rest, 0, restBytes))), nil
+	}}}
+	if err != nil || len(start) < heldBytes {
+		return release, err
+	}
+	folder, err := t.attempt.TempDir()
+	if err == nil {
+		rest, err = os.CreateTemp(folder, "printed-")
+	}
+	if err != nil {
+		return release, err
+	}
+	restBytes, err = io.Copy(rest, pipe)
+	return func() { rest.Close(); os.Remove(rest.Name()) }, err
+}

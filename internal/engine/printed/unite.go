@@ -1,0 +1,228 @@
+package printed
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"io"
+	"math"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// table is the state of uniting one batch.
+type table struct {
+	step    *workpb.Printed
+	attempt *processor.Attempt
+	in      processor.Input
+	buffer  []byte
+
+	headers headers
+	hasJSON bool
+
+	columns []*column // in the order of their first appearance
+	byKey   map[columnKey]*column
+	titles  map[string]int // in lower case
+	parsed  int64          // records so far
+}
+
+// Unite makes the step that converts framed outputs to one table. The step reads them for their headers, then
+// for their columns, and then for their rows, so every value fits its column.
+func Unite(step *workpb.Printed) processor.Step {
+	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		t := &table{
+			step: step, attempt: a, in: in, buffer: make([]byte, sampleBytes),
+			headers: headers{proven: map[string]bool{}}, byKey: map[columnKey]*column{}, titles: map[string]int{},
+		}
+		release, err := t.holdPipe(ctx)
+		defer release()
+		if err != nil {
+			return err
+		}
+		return t.unite(ctx, out)
+	})
+}
+
+func (t *table) unite(ctx context.Context, out processor.Output) error {
+	err := t.eachRun(ctx, func(r run) error {
+		if !r.isBlank {
+			t.headers.add(r.layout)
+			t.hasJSON = t.hasJSON || r.Format == reader.JSON
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	if keeps, err := t.keepsText(ctx); err != nil {
+		return err
+	} else if keeps {
+		return t.copyText(ctx, out)
+	}
+	if len(t.step.GetColumns()) == 0 {
+		t.noteHeader()
+	}
+	if err := t.findColumns(ctx); err != nil {
+		return err
+	}
+	switch t.step.GetTo() {
+	case pb.Format_FORMAT_CSV:
+		return t.writeCSV(ctx, out)
+	case pb.Format_FORMAT_JSON:
+		return t.writeRows(ctx, out, appendJSON)
+	}
+	return t.writeRecords(ctx, out)
+}
+
+func (t *table) noteHeader() {
+	if header := t.headers.inDoubt(); header != "" && t.attempt.Note != nil {
+		t.attempt.Note(note.GuessedOutputHeader.New("header", protocol.Clip(header, shownBytes)))
+	}
+}
+
+func (t *table) dialectOf(r run) reader.Dialect {
+	d := t.headers.settle(t.step, r.layout)
+	if hasTables := t.hasJSON || len(t.headers.proven) > 0; r.isBlank && hasTables {
+		d.Format = reader.JSON // in which blank lines are no records
+	}
+	d.MaxRecord = t.in.MaxRecordBytes
+	return d
+}
+
+func (t *table) delimiter() string { return string(rune(cmp.Or(t.step.GetDelimiter(), ','))) }
+
+// keepsText reports whether the outputs may stay text, and either are no tables or have the wanted format.
+func (t *table) keepsText(ctx context.Context) (bool, error) {
+	toCSV := t.step.GetTo() == pb.Format_FORMAT_CSV
+	if !t.step.GetKeepsText() || toCSV && t.hasJSON {
+		return false, nil
+	}
+	hasText, fits := false, t.headers.runs == 0 || toCSV && t.headers.common != ""
+	err := t.eachRun(ctx, func(r run) error {
+		if d := t.dialectOf(r); !r.isBlank && d.Format != reader.JSON {
+			hasText = hasText || !d.Header
+			fits = fits && (d.Delimiter == t.delimiter() || t.delimiter() == ",") // a .csv file may have any delimiter
+		}
+		return nil
+	})
+	return hasText || fits, err
+}
+
+// copyText joins the outputs unchanged. A header that they all have is written once.
+func (t *table) copyText(ctx context.Context, out io.Writer) error {
+	joined, hasHeader := &protocol.Joiner{To: out}, false
+	return t.eachRun(ctx, func(r run) error {
+		if d := t.dialectOf(r); d.Header && t.headers.common != "" && !r.isBlank {
+			if hasHeader {
+				t.noteHeader()
+				sample, _ := r.text.Peek(sampleBytes)
+				size, _ := d.Head(sample, true)
+				_, _ = r.text.Discard(size) // these bytes are in the buffer
+			}
+			hasHeader = true
+		}
+		joined.Next()
+		_, err := io.Copy(joined, r.text)
+		return err
+	})
+}
+
+// findColumns finds the columns, and the types of their values.
+func (t *table) findColumns(ctx context.Context) error {
+	observe := func(row []cell) error {
+		for _, c := range row {
+			switch {
+			case c.isNull(), t.step.GetTo() == pb.Format_FORMAT_CSV:
+			case c.format == reader.CSV:
+				c.values.AddField(c.text)
+			case c.format == reader.JSON:
+				c.values.AddJSON(c.text)
+			default:
+				c.values.AddJSON(`""`) // a line is always text
+			}
+		}
+		return nil
+	}
+	ignore := func(*processor.BadRecord) error { return nil } // writeRows reports them
+	err := t.eachRun(ctx, func(r run) error { return t.readRows(r, observe, ignore) })
+	for _, c := range t.columns {
+		c.isNumeric = c.values.Type() != "VARCHAR"
+	}
+	return err
+}
+
+// writeRows writes all rows as text.
+func (t *table) writeRows(ctx context.Context, out io.Writer, appendRow func([]byte, []cell) []byte) error {
+	to := bufio.NewWriterSize(out, sampleBytes)
+	write := func(row []cell) error {
+		t.attempt.Read(1, 0)
+		_, err := to.Write(appendRow(to.AvailableBuffer(), row))
+		return err
+	}
+	if err := t.eachRun(ctx, func(r run) error { return t.readRows(r, write, t.attempt.Skip) }); err != nil {
+		return err
+	}
+	return to.Flush()
+}
+
+func (t *table) writeCSV(ctx context.Context, out io.Writer) error {
+	d, fields := reader.Dialect{Format: reader.CSV, Delimiter: t.delimiter(), Quote: '"'}, make([]string, len(t.columns))
+	for i, c := range t.columns {
+		fields[i] = c.title
+	}
+	if len(fields) == 0 {
+		out = io.Discard // there may still be bad records
+	}
+	if _, err := out.Write(d.AppendRecord(nil, fields)); err != nil {
+		return err
+	}
+	return t.writeRows(ctx, out, func(to []byte, row []cell) []byte {
+		if fillFields(fields, row); slices.Equal(fields, []string{""}) {
+			return append(to, "\"\"\n"...) // an empty line is no record
+		}
+		return d.AppendRecord(to, fields)
+	})
+}
+
+// writeRecords lets the reader of JSON convert the rows.
+func (t *table) writeRecords(ctx context.Context, out processor.Output) error {
+	a, columns := t.attempt, t.typedColumns()
+	from, to := io.Pipe()
+	written := make(chan struct{})
+	go func() { defer close(written); to.CloseWithError(t.writeRows(ctx, to, appendJSON)) }()
+	defer func() { from.Close(); <-written }()
+	lines := processor.Part{Offset: -1, Open: func(context.Context) (io.ReadCloser, error) { return from, nil }}
+	request := format.Request{Columns: columns, TimeZone: a.TimeZone, Threads: a.Threads, Note: a.Note}
+	request.Skip = func(bad *processor.BadRecord) error {
+		bad.Reason = "in " + run{}.describe() + ": " + bad.Cause.Error() // without the hints, which name the source's flags
+		return a.Skip(bad)
+	}
+	return request.Copy(ctx, processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: math.MaxInt32, Parts: []processor.Part{lines}}, out)
+}
+
+// typedColumns returns the columns of the records. A table needs one, so without any it has the column line.
+func (t *table) typedColumns() (columns []*workpb.Column) {
+	for _, c := range t.columns {
+		typ := c.values.Type()
+		if t.step.GetAllText() {
+			typ = "VARCHAR"
+		}
+		if c.isTag || len(t.step.GetColumns()) == 0 {
+			columns = append(columns, &workpb.Column{Name: c.title, Type: typ})
+		}
+	}
+	for _, c := range t.step.GetColumns() {
+		columns = append(columns, &workpb.Column{Name: t.columnOf(columnKey{name: c.GetName()}).title, Type: c.GetType()})
+	}
+	if len(columns) == 0 {
+		return format.LineColumns()[:1]
+	}
+	return columns
+}

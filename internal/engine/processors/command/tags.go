@@ -1,0 +1,56 @@
+package command
+
+import (
+	"io"
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/printed"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/placeholder"
+)
+
+// textOf returns the writer for the text of one run.
+func (p *program) textOf(tags []printed.Tag, to io.Writer) io.Writer {
+	switch isTagged := p.step.GetOptions().GetTag(); {
+	case p.step.GetFramed() && isTagged:
+		return printed.Framed(to, tags)
+	case p.step.GetFramed():
+		return printed.Framed(to, nil)
+	case isTagged:
+		return printed.Tagged(to, tags)
+	}
+	return to
+}
+
+// fileTags returns the tags of a run over one file.
+func fileTags(in processor.Input) []printed.Tag {
+	if len(in.Parts) == 0 {
+		return nil
+	}
+	return []printed.Tag{{Name: "filename", Value: in.Parts[0].Given}}
+}
+
+// tagsOf returns the tags of a run for one item. A line is named like one list, because the output may have
+// the column line.
+func (r *runs) tagsOf(values placeholder.Values) (tags []printed.Tag) {
+	switch {
+	case !r.step.GetOptions().GetTag():
+		return nil
+	case r.in.Files:
+		return fileTags(r.in)
+	case slices.Equal(r.names, []string{"line"}):
+		return []printed.Tag{{Name: "1", Value: values.Whole[0]}}
+	}
+	for i, name := range r.names {
+		tags = append(tags, printed.Tag{Name: name, Value: values.Columns[i]})
+	}
+	return tags
+}
+
+// textOutput is an output whose bytes go through another writer.
+type textOutput struct {
+	processor.Output
+	text io.Writer
+}
+
+func (o textOutput) Write(p []byte) (int, error) { return o.text.Write(p) }

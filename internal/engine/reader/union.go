@@ -1,0 +1,98 @@
+package reader
+
+import (
+	"bytes"
+	"errors"
+)
+
+// Members calls visit with each key of a JSON object, and with its value without white space.
+func Members(object []byte, visit func(key, value string)) error {
+	p := jsonParser{text: bytes.TrimSpace(object)}
+	if p.peek(0) != '{' {
+		return errors.New("the record is not a JSON object")
+	}
+	var text []byte
+	end := p.members(0, func(raw []byte, at int) int {
+		end := p.skip(at)
+		if end == failed {
+			return failed
+		}
+		key, keyFits := unescapeJSON(text[:0], raw, false)
+		both, valueFits := compactJSON(key, p.text[at:end])
+		if text = both; !keyFits || !valueFits {
+			return p.fail(errSurrogate)
+		}
+		visit(string(key), string(both[len(key):]))
+		return end
+	})
+	if p.endRecord(0, end) == failed {
+		return p.err
+	}
+	return nil
+}
+
+// Unquote returns the text of a JSON string that Members has accepted. Other values stay unchanged.
+func Unquote(value string) string {
+	if value[0] != '"' {
+		return value
+	}
+	text, _ := unescapeJSON(nil, []byte(value[1:len(value)-1]), false)
+	return string(text)
+}
+
+// IsJSONNumber reports whether a field of CSV is a number that JSON can hold in the same spelling. Codes such
+// as 007 and 12e3 are none.
+func IsJSONNumber(field string) bool {
+	p := jsonParser{text: []byte(field)}
+	if field == "" || field[len(field)-1]-'0' > 9 || p.skip(0) != len(field) {
+		return false
+	}
+	types, _ := fieldRules.dialect.numberTypes(p.text)
+	return types != 0
+}
+
+// fieldRules leave out the types that would respell a word, such as yes, or 1:30.
+var fieldRules = guessRules{never: asBoolean | asTime, dialect: Dialect{Format: CSV}}
+
+// Union finds the type of a column whose values are fields of CSV, values of JSON, or both.
+type Union struct {
+	json      jsonDetector
+	text      guess // of all values
+	hasFields bool
+}
+
+// AddField adds a field of CSV, which must not be empty.
+func (u *Union) AddField(field string) {
+	u.hasFields = true
+	u.addText(field)
+}
+
+// AddJSON adds a value that Members has accepted, other than null.
+func (u *Union) AddJSON(value string) {
+	u.json.addRecord([]byte(value))
+	u.addText(value)
+}
+
+func (u *Union) addText(text string) {
+	u.text.rules = &fieldRules
+	u.text.add([]byte(text))
+}
+
+// Type returns a type that holds all values. Plain values of several kinds are VARCHAR.
+func (u *Union) Type() string {
+	shape := &u.json.root
+	c := shape.column(Column{})
+	switch isNested := shape.kinds >= isArray; {
+	case isNested && (u.hasFields || c.Doubt.Has != ""):
+		return "JSON"
+	case isNested:
+		return c.Type
+	case u.text.nanos, shape.times.nanos:
+		return "VARCHAR"
+	case u.hasFields:
+		c.Type, _ = u.text.result()
+	case c.Type == "JSON", c.Type == "UUID":
+		return "VARCHAR"
+	}
+	return c.Type
+}

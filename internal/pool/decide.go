@@ -29,6 +29,10 @@ const (
 	recovery = 15 * time.Second
 	// lull is how long pending workers stay while jobs want fewer. Each new stage wants few at first.
 	lull = 30 * time.Second
+	// longestEnding is how long the pool waits to learn why an allocation ends.
+	longestEnding = time.Minute
+	// maxRevoked bounds site.revoked. Beyond it, the cluster manager seems to revoke every worker.
+	maxRevoked = 5
 )
 
 // state is the pool's memory. A new process rebuilds all but the pauses from one list and one answer.
@@ -52,6 +56,9 @@ type site struct {
 	pause    time.Duration // 0 if the last start has succeeded
 	failedAt time.Time
 	failure  string
+
+	revoked   int // how often allocations were revoked since a worker was last attached
+	revokedAt time.Time
 }
 
 // member is an allocation that has not ended.
@@ -60,6 +67,7 @@ type member struct {
 	start
 	startedAt           time.Time
 	runningAt           time.Time // when it was first listed as running
+	endingAt            time.Time // when it was first listed as ending
 	firstSeen, lastSeen time.Time // as an attached worker
 	// onTrial means that its end would be a failed start.
 	onTrial bool
@@ -105,6 +113,7 @@ func (s *state) answered(now time.Time, wanted int, workers []string) {
 // seen records that a worker is attached. A success ends the pause if the start followed the failure.
 func (s *state) seen(now time.Time, m *member) {
 	m.State, m.firstSeen, m.lastSeen = Running, cmp.Or(m.firstSeen, now), now
+	m.site.revoked = 0
 	if now.Sub(m.firstSeen) < s.trial {
 		return
 	}
@@ -147,16 +156,32 @@ func (s *state) listed(now time.Time, list []Allocation) {
 		if m.State == Running {
 			m.runningAt = cmp.Or(m.runningAt, now)
 		}
-		if m.State == Ended && m.onTrial {
-			m.site.failed(now, m.startedAt, cmp.Or(m.Reason, "it ended without a message"))
-		}
+		m.judgeEnd(now)
 	}
 	s.members = slices.DeleteFunc(s.members, func(m *member) bool { return m.State == Ended })
 	for _, a := range list {
-		if _, ok := unknown[a.Worker]; ok && a.State != Ended {
+		if _, ok := unknown[a.Worker]; ok && a.State < Ending {
 			s.members = append(s.members, &member{Allocation: a, start: start{s.siteOfAdopted(), s.lacksMin()}})
 			delete(unknown, a.Worker)
 		}
+	}
+}
+
+// judgeEnd records a failed start if the allocation has ended by itself during its trial.
+func (m *member) judgeEnd(now time.Time) {
+	if m.State == Ending {
+		if m.endingAt = cmp.Or(m.endingAt, now); !m.onTrial || now.Sub(m.endingAt) >= longestEnding {
+			m.State = Ended
+		}
+	}
+	if m.State != Ended || !m.onTrial {
+		return
+	}
+	if m.Revoked && !m.startedAt.Before(m.site.revokedAt) { // one scancel may take many allocations
+		m.site.revoked, m.site.revokedAt = m.site.revoked+1, now
+	}
+	if !m.Revoked || m.site.revoked > maxRevoked {
+		m.site.failed(now, m.startedAt, cmp.Or(m.Reason, "it ended without a message"))
 	}
 }
 

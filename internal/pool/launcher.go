@@ -42,6 +42,8 @@ type Allocation struct {
 	State  State
 	// Reason says why a pending allocation waits. For an ended one, it is the worker's last line. It may be empty.
 	Reason string
+	// Revoked means that a person or the cluster manager has ended the allocation, as by scancel or preemption.
+	Revoked bool
 }
 
 // State is the phase of an allocation.
@@ -51,5 +53,6 @@ type State int
 const (
 	Pending State = iota // it waits for a machine
 	Running              // its worker may not have attached yet
+	Ending               // its worker is leaving or has left, and the cluster manager doesn't say why yet
 	Ended
 )

@@ -19,7 +19,7 @@ const never = 1000 * time.Hour
 // fate is the life of a worker. Its times count from its start.
 type fate struct {
 	runs, attaches, ends time.Duration
-	refused              bool
+	refused, revoked     bool
 }
 
 var (
@@ -148,11 +148,11 @@ func (w *world) List(context.Context) (list []Allocation, _ error) {
 		switch {
 		case f.refused, f.past(f.ends) && w.omitsEnded:
 		case f.past(f.ends):
-			list = append(list, Allocation{f.Name, f.Name, Ended, "last line"})
+			list = append(list, Allocation{f.Name, f.Name, Ended, "last line", f.revoked})
 		case f.past(f.runs):
-			list = append(list, Allocation{f.Name, f.Name, Running, ""})
+			list = append(list, Allocation{f.Name, f.Name, Running, "", false})
 		default:
-			list = append(list, Allocation{f.Name, f.Name, Pending, "Priority"})
+			list = append(list, Allocation{f.Name, f.Name, Pending, "Priority", false})
 		}
 	}
 	return list, w.listErr
@@ -343,4 +343,16 @@ func TestReasonsHoldNoToken(t *testing.T) {
 	if !strings.HasPrefix(got, "bad mr1-… é") || len(got) > maxReasonBytes {
 		t.Error(got)
 	}
+}
+
+func TestARevokedWorkerIsNoFailedStart(t *testing.T) {
+	simulate(t, Config{Max: 1}, func(w *world) {
+		w.wanted, w.fates[""] = 1, fate{ends: time.Second, revoked: true}
+		w.after(19*time.Second, 10)
+		w.equal("reason", w.last.GetPool().GetReason(), "")
+
+		w.fates[""] = fate{attaches: never, ends: time.Second, revoked: true}
+		w.after(15*time.Second, 10+maxRevoked)
+		w.shows("failed to start")
+	})
 }

@@ -74,6 +74,8 @@ func (j job) allocation(p *pod) pool.Allocation {
 	default:
 		a.State = pool.Running
 	}
+	isDeleted := p == nil || !p.Metadata.DeletionTimestamp.IsZero()
+	a.Revoked = a.State == pool.Ended && isDeleted
 	return a
 }
 

@@ -132,9 +132,13 @@ func (l *Launcher) allocation(id, worker, state, reason string) pool.Allocation 
 		a.State = pool.Running
 	case bySlurm:
 		a.Reason = fmt.Sprintf("Slurm ended job %s as %s", id, state)
+		a.Revoked = state == "CANCELLED" || state == "PREEMPTED"
 	default:
 		a.Reason = cmp.Or(l.logs.lastLine(worker),
 			fmt.Sprintf("job %s wrote no log: if the nodes can't write to %s, set XDG_STATE_HOME to a shared folder", id, l.logs))
+	}
+	if state == "COMPLETING" { // it hides the final state
+		a.State = pool.Ending
 	}
 	return a
 }

@@ -107,6 +107,8 @@ func TestAllocationsHaveReasons(t *testing.T) {
 3|p-c|SUSPENDED|None
 4|p-d|PENDING|ReqNodeNotAvail, Reserved for maintenance
 5|p-e|PENDING|None
+10|p-b|COMPLETING|None
+11|p-h|PREEMPTED|None
 6|p-2-f|PENDING|Priority
 7|p-/../x|FAILED|None
 8|a name with
@@ -119,6 +121,8 @@ two lines|PENDING|None
 		{ID: "3", Worker: "p-c", State: pool.Running},
 		{ID: "4", Worker: "p-d", State: pool.Pending, Reason: "ReqNodeNotAvail, Reserved for maintenance"},
 		{ID: "5", Worker: "p-e", State: pool.Pending},
+		{ID: "10", Worker: "p-b", State: pool.Ending, Reason: "all is well"},
+		{ID: "11", Worker: "p-h", State: pool.Ended, Reason: "Slurm ended job 11 as PREEMPTED", Revoked: true},
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("got  %v\nwant %v", got, want)

@@ -124,7 +124,7 @@ func formatHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 }
 
 // missingFile matches the errors of programs and Python libraries that don't find a file.
-var missingFile = regexp.MustCompile(`FileNotFoundError|No such file or directory|NO_SUCHFILE`)
+var missingFile = regexp.MustCompile(`FileNotFoundError|No such file|NO_SUCHFILE`)
 
 // ForCluster returns the hints for a job that has failed on a cluster. The spec may be nil.
 func ForCluster(job *pb.Job, spec *pb.JobSpec) []*pb.Note {

@@ -33,10 +33,10 @@ their data roots. Relative paths start at your working directory. A single
 output file (-o out.parquet) is written on this machine, and needs --wait.
 
 Use --upload if the workers can't see your files. It copies the input and the
-tables to the coordinator's store, along with files that the command names with
-./ and local modules that a Python file imports. --upload-file adds other files,
-such as a model. Up to 1 MiB of text or JSON lines on standard input is sent
-even without --upload.
+tables to the coordinator's store, along with files that the command names by a
+relative path and local modules that a Python file imports. --upload-file adds
+other files, such as a model. Up to 1 MiB of text or JSON lines on standard
+input is sent even without --upload.
 
 An input or a table can be job:ID, the result of an earlier job. The command
 waits for that job, reads its result, and uploads it.`

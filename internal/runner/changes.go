@@ -8,9 +8,7 @@ import (
 	"io"
 	"maps"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -41,7 +39,7 @@ type fingerprint struct {
 func fingerprintWith(spec *pb.JobSpec, files []*workpb.Fragment) fingerprint {
 	f := fingerprint{Code: map[string]string{}}
 	for _, stage := range jobspec.Stages(spec) {
-		for _, path := range codeFiles(stage) {
+		for _, path := range filesOf(stage, pythonPath()).code {
 			f.Code[path] = fileVersion(path)
 		}
 	}
@@ -75,58 +73,6 @@ func tableFiles(ctx context.Context, tables []*workpb.Table) (files []*workpb.Fr
 }
 
 func hashOf(data []byte) string { return fmt.Sprintf("%x", sha256.Sum256(data)) }
-
-// scriptExtensions mark source code. Other files that a command names may be its output.
-var scriptExtensions = strings.Fields(".py .so .sh .bash .zsh .awk .sed .jq .pl .rb .js .mjs .ts .r .jl .lua .php .jar .go .sql")
-
-// codeFiles returns the programs, scripts and local Python modules that a stage runs.
-func codeFiles(stage *pb.Stage) (files []string) {
-	if self, err := os.Executable(); err == nil && stage.GetFunction() != "" {
-		return []string{self}
-	}
-	words := commandWords(stage)
-	if path, _, ok := jobspec.SplitPython(stage.GetPython()); ok {
-		words = []string{path}
-	}
-	folders := append(filepath.SplitList(os.Getenv("PYTHONPATH")), ".")
-	scripts := interpreted(words, folders)
-	files = append(files, scripts...)
-	for _, word := range slices.Concat(words, scripts) {
-		if program, err := exec.LookPath(word); err == nil {
-			files = append(files, program)
-		}
-		for _, path := range append(localImports(word, folders...), word) {
-			if slices.Contains(scriptExtensions, strings.ToLower(filepath.Ext(path))) {
-				files = append(files, path)
-			}
-		}
-	}
-	return files
-}
-
-var interpreter = regexp.MustCompile(`^((ba|da|k|z)?sh|source|[gm]?awk|python|pypy|perl|ruby|node|php|lua|julia|Rscript)[0-9.]*$`)
-
-// interpreted returns the files that the interpreters in a command may run, whatever their extensions, as
-// in "sh job" or "python -m job". It searches the folders for modules.
-func interpreted(words, folders []string) (files []string) {
-	awaitsScript := false
-	for i, word := range words {
-		switch {
-		case !awaitsScript:
-		case strings.HasPrefix(word, "-"):
-			continue
-		case words[i-1] == "-m":
-			top, _, _ := strings.Cut(word, ".")
-			for _, folder := range folders {
-				files = append(files, slices.DeleteFunc(moduleFiles(filepath.Join(folder, top)), func(file string) bool { return filepath.Ext(file) != ".py" })...)
-			}
-		default:
-			files = append(files, word)
-		}
-		awaitsScript = interpreter.MatchString(filepath.Base(word))
-	}
-	return files
-}
 
 // DefinitionIn returns the current version of a job file or a query file. It is nil if the path is no regular file.
 func DefinitionIn(path string) *recordpb.Definition {

@@ -6,9 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
-	"strings"
 	"sync"
 	"unicode/utf8"
 
@@ -85,12 +83,12 @@ func hostSetup(spec *pb.JobSpec, local Local) (*originpb.GetSetupResponse, map[s
 			return nil, nil, invalid("--upload-file: %v", err)
 		}
 	}
-	folders := filepath.SplitList(os.Getenv("PYTHONPATH"))
+	folders := pythonPath()
 	for _, stage := range jobspec.Stages(spec) {
 		if path, _, ok := jobspec.SplitPython(stage.GetPython()); ok && filepath.IsAbs(path) {
 			folders = append(folders, filepath.Dir(path))
 		}
-		paths = append(paths, namedFiles(stage, folders)...)
+		paths = append(paths, filesOf(stage, folders).sent...)
 	}
 	for _, path := range attachments(spec) {
 		paths, folders = append(paths, path), append(folders, filepath.Dir(path))
@@ -111,29 +109,4 @@ func hostSetup(spec *pb.JobSpec, local Local) (*originpb.GetSetupResponse, map[s
 		programs[path], setup.Programs = spelling, append(setup.Programs, origin.Describe(path, info))
 	}
 	return setup, programs, nil
-}
-
-// quotedWord matches a name that commandWords may cut into pieces, such as "my script.sh".
-var quotedWord = regexp.MustCompile(`"[^"]+"|'[^']+'`)
-
-// namedFiles returns the paths that a stage's program may need: a Python function's file or the words of a command,
-// and the modules that these import from the given folders or their own. A command's absolute paths are the host's.
-func namedFiles(stage *pb.Stage, folders []string) []string {
-	words := commandWords(stage)
-	for _, quoted := range quotedWord.FindAllString(stage.GetCommand(), -1) {
-		words = append(words, quoted[1:len(quoted)-1])
-	}
-	for _, word := range words {
-		if _, value, ok := strings.Cut(word, "="); ok { // as in --config=app.toml
-			words = append(words, value)
-		}
-	}
-	paths := slices.DeleteFunc(append(interpreted(words, []string{"."}), words...), filepath.IsAbs)
-	if path, _, ok := jobspec.SplitPython(stage.GetPython()); ok {
-		paths = []string{path}
-	}
-	for _, path := range paths {
-		paths = append(paths, localImports(path, append(folders, ".")...)...)
-	}
-	return paths
 }

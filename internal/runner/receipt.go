@@ -80,7 +80,7 @@ func keepFirstPaths(ctx context.Context, h *recordpb.Header, job *pb.Job) {
 func sharedScripts(spec *pb.JobSpec) map[string]string {
 	versions := map[string]string{}
 	for _, stage := range jobspec.Stages(spec) {
-		for _, path := range codeFiles(stage) {
+		for _, path := range filesOf(stage, pythonPath()).code {
 			if filepath.IsAbs(path) && strings.Contains(stage.GetCommand(), path) {
 				versions[path] = FileVersion(path)
 			}

@@ -10,7 +10,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -250,29 +249,21 @@ func lakeProblem(src *pb.Source, files []*workpb.Fragment) error {
 	return source.LakeProblem(src, parquet, nil)
 }
 
-// addPrograms adds the files that a stage's program needs. A command needs each file that it names with
-// a leading ./ or ../, such as ./clean.sh. A Python function needs its source file and the local modules
-// that the file imports.
+// addPrograms adds the files that a stage's program or function needs.
 func (u *uploadList) addPrograms(stage *pb.Stage) error {
+	files := filesOf(stage, nil).sent // workers have their own PYTHONPATH
 	if path, function, ok := jobspec.SplitPython(stage.GetPython()); ok {
-		if isGenerated(stage) || len(localImports(path)) == 0 && len(u.programs) == 0 {
+		if isGenerated(stage) || len(files) <= 1 && len(u.programs) == 0 {
 			return nil // nothing to upload: the spec already contains the Python file's text
 		}
-		if err := u.addWithImports(path); err != nil {
+		relative, err := filepath.Rel(u.workDir, path)
+		if err != nil {
 			return err
 		}
-		relative, err := filepath.Rel(u.workDir, path)
 		stage.Processor = &pb.Stage_Python{Python: relative + ":" + function}
-		return err
 	}
-	for _, word := range commandWords(stage) {
-		if !strings.HasPrefix(word, "./") && !strings.HasPrefix(word, "../") {
-			continue
-		}
-		if info, err := os.Stat(word); err != nil || !info.Mode().IsRegular() {
-			continue // the program may create this file
-		}
-		if err := u.addWithImports(word); err != nil {
+	for _, file := range files {
+		if err := u.addProgramFile(file); err != nil {
 			return err
 		}
 	}
@@ -321,13 +312,4 @@ func (u *uploadList) addProgramFile(path string) error {
 		u.add(&pb.Upload{Path: path, Name: name, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Program: true})
 	}
 	return err
-}
-
-// commandWords splits a stage's command into words.
-func commandWords(stage *pb.Stage) []string {
-	if !jobspec.HasShell(stage.GetCommandOptions()) {
-		words, _ := jobspec.SplitCommand(stage.GetCommand()) // jobspec.Check reports a malformed command
-		return words
-	}
-	return strings.FieldsFunc(stage.GetCommand(), func(c rune) bool { return strings.ContainsRune(" \t\n;|&()<>\"'`$={}", c) })
 }

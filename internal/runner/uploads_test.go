@@ -10,17 +10,18 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// A file that a command names with ./ is uploaded once. Missing files and other paths are not.
+// A file that a command names by a relative path is uploaded once. A word with a placeholder names no file.
 func TestProgramsOfACommand(t *testing.T) {
 	folder := t.TempDir()
 	t.Chdir(folder)
-	for _, name := range []string{"run", "rules", "other"} {
+	for _, name := range []string{"run", "rules", "out", ".txt", "sh"} {
 		if err := os.WriteFile(name, []byte(name), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for command, shell := range map[string]pb.Shell{
-		"./run -f './rules' ./made other /bin/sh ./run": pb.Shell_SHELL_UNSPECIFIED, "cat | ./run >./made; (./rules)": pb.Shell_SHELL_SH,
+		"./run -f './rules' ./made {out} /bin/sh ./run": pb.Shell_SHELL_UNSPECIFIED, "cat | ./run >./made; (./rules)": pb.Shell_SHELL_SH,
+		"sh run --with=rules": pb.Shell_SHELL_UNSPECIFIED, "sh -c './run {} <rules'": pb.Shell_SHELL_UNSPECIFIED, "sh run rules $out >{out}.txt": pb.Shell_SHELL_SH,
 	} {
 		u := newUploadList(folder)
 		stage := &pb.Stage{Processor: &pb.Stage_Command{Command: command}, CommandOptions: &pb.CommandOptions{Shell: shell}}

@@ -1,0 +1,123 @@
+package runner
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
+)
+
+// stageFiles are the files that a stage's program or function needs. A file may be listed twice.
+type stageFiles struct {
+	// sent go to other machines, with --upload or --ssh. A command's absolute paths, and the programs on the
+	// PATH, are each machine's own.
+	sent []string
+	// code has the programs, scripts and modules, whose changes matter to a job that continues.
+	code []string
+}
+
+// filesOf decides which files a stage needs: those that its command or function names, and the local modules
+// that these import. It searches the folders and the working directory for modules.
+func filesOf(stage *pb.Stage, folders []string) (files stageFiles) {
+	if self, err := os.Executable(); err == nil && stage.GetFunction() != "" {
+		return stageFiles{code: []string{self}}
+	}
+	words := commandWords(stage)
+	module, _, isPython := jobspec.SplitPython(stage.GetPython())
+	if isPython {
+		words = []string{module}
+	}
+	folders = append(slices.Clip(folders), ".")
+	scripts := interpreted(words, folders)
+	for i, word := range slices.Concat(words, scripts) {
+		if strings.Contains(word, varies) {
+			continue
+		}
+		if program, err := exec.LookPath(word); err == nil {
+			if files.code = append(files.code, program); i == 0 && program != word && !isPython {
+				continue // a local file of that name is not the program
+			}
+		}
+		isLocal := isPython || !filepath.IsAbs(word)
+		for _, path := range append(localImports(word, folders...), word) {
+			if slices.Contains(scripts, path) || slices.Contains(scriptExtensions, strings.ToLower(filepath.Ext(path))) {
+				files.code = append(files.code, path)
+			}
+			if info, err := os.Stat(path); isLocal && err == nil && info.Mode().IsRegular() {
+				files.sent = append(files.sent, path)
+			}
+		}
+	}
+	return files
+}
+
+func pythonPath() []string { return filepath.SplitList(os.Getenv("PYTHONPATH")) }
+
+// scriptExtensions mark source code. Other files that a command names may be its output.
+var scriptExtensions = strings.Fields(".py .so .sh .bash .zsh .awk .sed .jq .pl .rb .js .mjs .ts .r .jl .lua .php .jar .go .sql")
+
+// varies stands for a placeholder or a variable in a word. No path has this byte.
+const varies = "\x00"
+
+var (
+	variable = regexp.MustCompile(`\$?\{[^{}\s:]*\}|\$\w+`)
+	// quotedWord matches a name that scriptWords cuts into pieces, such as "my script.sh".
+	quotedWord = regexp.MustCompile(`"[^"]+"|'[^']+'`)
+	// scriptOption precedes a script, as in sh -ec.
+	scriptOption = regexp.MustCompile(`^-[a-z]*c$`)
+)
+
+// commandWords returns the words of a stage's command, and then the parts of them that may be paths.
+func commandWords(stage *pb.Stage) []string {
+	line := variable.ReplaceAllString(stage.GetCommand(), varies)
+	if jobspec.HasShell(stage.GetCommandOptions()) {
+		return scriptWords(line)
+	}
+	words, _ := jobspec.SplitCommand(line) // jobspec.Check reports a malformed command
+	for i, word := range words {
+		if i > 0 && scriptOption.MatchString(words[i-1]) {
+			words = append(words, scriptWords(word)...)
+		} else if _, value, ok := strings.Cut(word, "="); ok { // as in --config=app.toml
+			words = append(words, value)
+		}
+	}
+	return words
+}
+
+func scriptWords(script string) []string {
+	words := strings.FieldsFunc(script, func(c rune) bool { return strings.ContainsRune(" \t\n;|&()<>\"'`$={}", c) })
+	for _, quoted := range quotedWord.FindAllString(script, -1) {
+		quoted = quoted[1 : len(quoted)-1]
+		words = append(words, quoted, quoted[strings.IndexByte(quoted, '=')+1:])
+	}
+	return words
+}
+
+var interpreter = regexp.MustCompile(`^((ba|da|k|z)?sh|source|[gm]?awk|python|pypy|perl|ruby|node|php|lua|julia|Rscript)[0-9.]*$`)
+
+// interpreted returns the files that the interpreters in a command may run, whatever their extensions, as
+// in "sh job" or "python -m job". It searches the folders for modules.
+func interpreted(words, folders []string) (files []string) {
+	awaitsScript := false
+	for i, word := range words {
+		switch {
+		case !awaitsScript:
+		case strings.HasPrefix(word, "-"):
+			continue
+		case words[i-1] == "-m":
+			top, _, _ := strings.Cut(word, ".")
+			for _, folder := range folders {
+				files = append(files, slices.DeleteFunc(moduleFiles(filepath.Join(folder, top)), func(file string) bool { return filepath.Ext(file) != ".py" })...)
+			}
+		default:
+			files = append(files, word)
+		}
+		awaitsScript = interpreter.MatchString(filepath.Base(word))
+	}
+	return files
+}

@@ -159,6 +159,10 @@ func Sentence(reasons []Reason) string {
 // phrases returns the singular and the plural phrase for a reason of a worker.
 func (r Reason) phrases() (one, many string) {
 	one, many = workerPhrases[r.Kind][0], workerPhrases[r.Kind][1]
+	if program, ok := strings.CutPrefix(r.Name, "command:"); ok && r.Kind == LacksProcessor {
+		phrase := fmt.Sprintf("may not run `%s` (start a worker with --allow-command %[1]s)", program)
+		return phrase, phrase
+	}
 	if r.Name != "" {
 		one, many = fmt.Sprintf(one, r.Name), fmt.Sprintf(many, r.Name)
 	}

@@ -128,7 +128,7 @@ var mayImport = map[string][]string{
 
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist", "internal/mask"}, base...),
 	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
-	"internal/engine": {"internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
+	"internal/engine": {"internal/awake", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
 	"internal/engine/processor": {"internal/needs", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},
@@ -144,6 +144,7 @@ var mayImport = map[string][]string{
 	"internal/identity":    {"internal/mtls", "internal/connlimit", "internal/sameuser", "api"},
 	"internal/telemetry":   {"internal/identity", "internal/connlimit"},
 	"internal/connlimit":   {},
+	"internal/awake":       {},
 	"internal/sameuser":    {},
 	"internal/supervisor":  {},
 	"internal/factsv1":     {"api"},
@@ -168,7 +169,7 @@ var mayImport = map[string][]string{
 }
 
 var (
-	base = []string{"internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
+	base = []string{"internal/awake", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
 	// contract may be imported wherever api may.
 	contract  = []string{"internal/formats", "internal/note", "internal/advice", "internal/jobspec", "internal/protocol", "internal/rpc", "internal/workv1"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/log/consensus"
+	"github.com/millrace/millrace/internal/awake"
 	"github.com/millrace/millrace/internal/connlimit"
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/relay"
@@ -88,7 +89,7 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 		lasting = o.log
 	}
 	l.dispatcher = dispatch.New(l.ledger, durable, lasting, l)
-	l.now, l.ticked = l.ledger.Now(), time.Now()
+	l.now, l.ticked = l.ledger.Now(), awake.Now()
 	l.tick()
 	l.step(ledger.Ticked{})
 	l.housekeeping.sweep()
@@ -98,10 +99,13 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 // tick advances the ledger's time by the time that has passed, once for each round of calls. A wall
 // clock that was set changes only the times that users see.
 func (l *leader) tick() {
-	now := time.Now()
+	now := awake.Now()
 	l.now, l.ticked = l.now.Add(now.Sub(l.ticked)), now
-	if wall := l.c.config.wallTime(now); l.ledger.WallClockMoved(l.now, wall) {
+	if wall := l.c.config.wallTime(time.Now()); l.ledger.WallClockMoved(l.now, wall) {
 		l.step(ledger.ClockRead{Wall: wall})
+		if l.c.config.LoneWorker { // Ctrl-Z has the same effect
+			return
+		}
 		l.logger.Warn("the clock was set, or differs from the previous leader's: keep times and deadlines count only the time that has passed",
 			"skew", l.ledger.State().Skew.Round(time.Second))
 	}
@@ -119,7 +123,8 @@ func (l *leader) step(e ledger.Event) *ledger.Answer { return l.dispatcher.Step(
 // Decide steps the ledger for the dispatcher, and sets the timer for the next tick.
 func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	d := l.ledger.Step(l.now, rand.Uint64(), e)
-	if d.Wake != l.wake {
+	_, ticked := e.(ledger.Ticked)
+	if cameEarly := ticked && d.Wake > l.now; cameEarly || d.Wake != l.wake { // the timer runs on during Ctrl-Z
 		l.wake = d.Wake
 		l.timer.Reset(max(0, d.Wake.Sub(l.now)))
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/awake"
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/mask"
 )
@@ -49,7 +50,7 @@ func (l *leader) measure() {
 	if h.measurements++; h.measurements < measurementsPerSample {
 		return
 	}
-	now := l.now.Add(time.Since(l.ticked))
+	now := l.now.Add(awake.Since(l.ticked))
 	_, wanted := l.ledger.Wanted(nil, now)
 	samples := append(h.samples, &pb.ClusterSample{
 		Time: wire.Timestamp(now.Add(l.ledger.State().Skew)), Workers: uint32(u.Workers), WantedWorkers: uint32(wanted),

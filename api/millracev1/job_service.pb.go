@@ -541,7 +541,9 @@ type JobStats struct {
 	// Why the job is slower than it could be, the most costly reason first; at most 3.
 	Reasons []*SlowReason `protobuf:"bytes,21,rep,name=reasons,proto3" json:"reasons,omitempty"`
 	// A stream's latest report.
-	Stream        *StreamStatus `protobuf:"bytes,22,opt,name=stream,proto3" json:"stream,omitempty"`
+	Stream *StreamStatus `protobuf:"bytes,22,opt,name=stream,proto3" json:"stream,omitempty"`
+	// The running programs that have news, the oldest first; at most 16.
+	Programs      []*RunningProgram `protobuf:"bytes,250,rep,name=programs,proto3" json:"programs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -726,6 +728,13 @@ func (x *JobStats) GetReasons() []*SlowReason {
 func (x *JobStats) GetStream() *StreamStatus {
 	if x != nil {
 		return x.Stream
+	}
+	return nil
+}
+
+func (x *JobStats) GetPrograms() []*RunningProgram {
+	if x != nil {
+		return x.Programs
 	}
 	return nil
 }
@@ -3982,7 +3991,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"startsOver\x12-\n" +
 	"\x12needs_confirmation\x18\a \x01(\bR\x11needsConfirmation\x12!\n" +
 	"\fleaves_input\x18\b \x01(\bR\vleavesInput\x12\x1b\n" +
-	"\tkeeps_job\x18\t \x01(\bR\bkeepsJob\"\xb1\a\n" +
+	"\tkeeps_job\x18\t \x01(\bR\bkeepsJob\"\xeb\a\n" +
 	"\bJobStats\x12!\n" +
 	"\fbatches_done\x18\x01 \x01(\x03R\vbatchesDone\x12'\n" +
 	"\x0fbatches_running\x18\x02 \x01(\x03R\x0ebatchesRunning\x12%\n" +
@@ -4008,7 +4017,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04slow\x18\x13 \x03(\v2\x19.millrace.v1.RunningBatchR\x04slow\x12\x1a\n" +
 	"\bretrying\x18\x14 \x01(\tR\bretrying\x121\n" +
 	"\areasons\x18\x15 \x03(\v2\x17.millrace.v1.SlowReasonR\areasons\x121\n" +
-	"\x06stream\x18\x16 \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\"R\n" +
+	"\x06stream\x18\x16 \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\x128\n" +
+	"\bprograms\x18\xfa\x01 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\"R\n" +
 	"\n" +
 	"SlowReason\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
@@ -4351,10 +4361,11 @@ var file_millrace_v1_job_service_proto_goTypes = []any{
 	(*durationpb.Duration)(nil),     // 61: google.protobuf.Duration
 	(*BadRecord)(nil),               // 62: millrace.v1.BadRecord
 	(*StreamStatus)(nil),            // 63: millrace.v1.StreamStatus
-	(*JobSpec)(nil),                 // 64: millrace.v1.JobSpec
-	(LeaseKind)(0),                  // 65: millrace.v1.LeaseKind
-	(Format)(0),                     // 66: millrace.v1.Format
-	(*DeadLetter)(nil),              // 67: millrace.v1.DeadLetter
+	(*RunningProgram)(nil),          // 64: millrace.v1.RunningProgram
+	(*JobSpec)(nil),                 // 65: millrace.v1.JobSpec
+	(LeaseKind)(0),                  // 66: millrace.v1.LeaseKind
+	(Format)(0),                     // 67: millrace.v1.Format
+	(*DeadLetter)(nil),              // 68: millrace.v1.DeadLetter
 }
 var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Job.state:type_name -> millrace.v1.JobState
@@ -4378,92 +4389,93 @@ var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	27, // 18: millrace.v1.JobStats.slow:type_name -> millrace.v1.RunningBatch
 	4,  // 19: millrace.v1.JobStats.reasons:type_name -> millrace.v1.SlowReason
 	63, // 20: millrace.v1.JobStats.stream:type_name -> millrace.v1.StreamStatus
-	61, // 21: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
-	61, // 22: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
-	61, // 23: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
-	61, // 24: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
-	61, // 25: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
-	61, // 26: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
-	64, // 27: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	61, // 28: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
-	51, // 29: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	58, // 30: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
-	53, // 31: millrace.v1.SubmitJobRequest.real_paths:type_name -> millrace.v1.SubmitJobRequest.RealPathsEntry
-	1,  // 32: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
-	45, // 33: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
-	1,  // 34: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
-	45, // 35: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
-	1,  // 36: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 37: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
-	0,  // 38: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
-	1,  // 39: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
-	1,  // 40: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 41: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 42: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 43: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	65, // 44: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	50, // 45: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	61, // 46: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	61, // 47: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	61, // 48: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	30, // 49: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	66, // 50: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	52, // 51: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	58, // 52: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
-	35, // 53: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
-	67, // 54: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	64, // 55: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
-	54, // 56: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
-	55, // 57: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
-	51, // 58: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
-	64, // 59: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
-	1,  // 60: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	48, // 61: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	49, // 62: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	58, // 63: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
-	7,  // 64: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
-	9,  // 65: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
-	11, // 66: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
-	13, // 67: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	15, // 68: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	17, // 69: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	19, // 70: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	21, // 71: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	23, // 72: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	25, // 73: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	28, // 74: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	31, // 75: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	40, // 76: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	42, // 77: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	44, // 78: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	46, // 79: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	33, // 80: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
-	36, // 81: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
-	38, // 82: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
-	8,  // 83: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	10, // 84: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
-	12, // 85: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	14, // 86: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	16, // 87: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	18, // 88: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	20, // 89: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	22, // 90: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	24, // 91: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	26, // 92: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	29, // 93: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	32, // 94: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	41, // 95: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	43, // 96: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	45, // 97: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	47, // 98: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	34, // 99: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
-	37, // 100: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
-	39, // 101: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
-	83, // [83:102] is the sub-list for method output_type
-	64, // [64:83] is the sub-list for method input_type
-	64, // [64:64] is the sub-list for extension type_name
-	64, // [64:64] is the sub-list for extension extendee
-	0,  // [0:64] is the sub-list for field type_name
+	64, // 21: millrace.v1.JobStats.programs:type_name -> millrace.v1.RunningProgram
+	61, // 22: millrace.v1.SlotTime.useful:type_name -> google.protobuf.Duration
+	61, // 23: millrace.v1.SlotTime.retried:type_name -> google.protobuf.Duration
+	61, // 24: millrace.v1.SlotTime.bisected:type_name -> google.protobuf.Duration
+	61, // 25: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
+	61, // 26: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
+	61, // 27: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
+	65, // 28: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	61, // 29: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	51, // 30: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
+	58, // 31: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	53, // 32: millrace.v1.SubmitJobRequest.real_paths:type_name -> millrace.v1.SubmitJobRequest.RealPathsEntry
+	1,  // 33: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
+	45, // 34: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	1,  // 35: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
+	45, // 36: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	1,  // 37: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 38: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
+	0,  // 39: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
+	1,  // 40: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
+	1,  // 41: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 42: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 43: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 44: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
+	66, // 45: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	50, // 46: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	61, // 47: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	61, // 48: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	61, // 49: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	30, // 50: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	67, // 51: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	52, // 52: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	58, // 53: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
+	35, // 54: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
+	68, // 55: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	65, // 56: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
+	54, // 57: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
+	55, // 58: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
+	51, // 59: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
+	65, // 60: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
+	1,  // 61: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
+	48, // 62: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	49, // 63: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	58, // 64: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	7,  // 65: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
+	9,  // 66: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
+	11, // 67: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
+	13, // 68: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
+	15, // 69: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	17, // 70: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	19, // 71: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	21, // 72: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	23, // 73: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	25, // 74: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	28, // 75: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	31, // 76: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	40, // 77: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	42, // 78: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	44, // 79: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	46, // 80: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	33, // 81: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
+	36, // 82: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
+	38, // 83: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
+	8,  // 84: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	10, // 85: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	12, // 86: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	14, // 87: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	16, // 88: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	18, // 89: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	20, // 90: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	22, // 91: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	24, // 92: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	26, // 93: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	29, // 94: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	32, // 95: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	41, // 96: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	43, // 97: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	45, // 98: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	47, // 99: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	34, // 100: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
+	37, // 101: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
+	39, // 102: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
+	84, // [84:103] is the sub-list for method output_type
+	65, // [65:84] is the sub-list for method input_type
+	65, // [65:65] is the sub-list for extension type_name
+	65, // [65:65] is the sub-list for extension extendee
+	0,  // [0:65] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_service_proto_init() }

@@ -478,7 +478,9 @@ type Failure struct {
 	// one. Its advice follows, with the severity HINT.
 	Notes []*Note `protobuf:"bytes,9,rep,name=notes,proto3" json:"notes,omitempty"`
 	// The failed batch's input, if it was added to the message.
-	Input         string `protobuf:"bytes,10,opt,name=input,proto3" json:"input,omitempty"`
+	Input string `protobuf:"bytes,10,opt,name=input,proto3" json:"input,omitempty"`
+	// The tail of a program's standard output; at most 2 KiB. Binary data is only counted.
+	Output        string `protobuf:"bytes,250,opt,name=output,proto3" json:"output,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -583,6 +585,77 @@ func (x *Failure) GetInput() string {
 	return ""
 }
 
+func (x *Failure) GetOutput() string {
+	if x != nil {
+		return x.Output
+	}
+	return ""
+}
+
+// RunningProgram is the latest news of a program that runs.
+type RunningProgram struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The run's values, or the batch's input; at most 400 bytes.
+	Input string `protobuf:"bytes,1,opt,name=input,proto3" json:"input,omitempty"`
+	// The latest line of its standard output or standard error; at most 400 bytes.
+	Line string `protobuf:"bytes,2,opt,name=line,proto3" json:"line,omitempty"`
+	// The name of a child that keeps the output open, if the program itself has exited.
+	AwaitedChild  string `protobuf:"bytes,3,opt,name=awaited_child,json=awaitedChild,proto3" json:"awaited_child,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RunningProgram) Reset() {
+	*x = RunningProgram{}
+	mi := &file_millrace_v1_status_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RunningProgram) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RunningProgram) ProtoMessage() {}
+
+func (x *RunningProgram) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_status_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RunningProgram.ProtoReflect.Descriptor instead.
+func (*RunningProgram) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *RunningProgram) GetInput() string {
+	if x != nil {
+		return x.Input
+	}
+	return ""
+}
+
+func (x *RunningProgram) GetLine() string {
+	if x != nil {
+		return x.Line
+	}
+	return ""
+}
+
+func (x *RunningProgram) GetAwaitedChild() string {
+	if x != nil {
+		return x.AwaitedChild
+	}
+	return ""
+}
+
 // PythonCall is a call of a Python function, for a client that repeats it.
 type PythonCall struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -597,7 +670,7 @@ type PythonCall struct {
 
 func (x *PythonCall) Reset() {
 	*x = PythonCall{}
-	mi := &file_millrace_v1_status_proto_msgTypes[2]
+	mi := &file_millrace_v1_status_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -609,7 +682,7 @@ func (x *PythonCall) String() string {
 func (*PythonCall) ProtoMessage() {}
 
 func (x *PythonCall) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[2]
+	mi := &file_millrace_v1_status_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -622,7 +695,7 @@ func (x *PythonCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonCall.ProtoReflect.Descriptor instead.
 func (*PythonCall) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *PythonCall) GetFunction() string {
@@ -663,7 +736,7 @@ type Widening struct {
 
 func (x *Widening) Reset() {
 	*x = Widening{}
-	mi := &file_millrace_v1_status_proto_msgTypes[3]
+	mi := &file_millrace_v1_status_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -675,7 +748,7 @@ func (x *Widening) String() string {
 func (*Widening) ProtoMessage() {}
 
 func (x *Widening) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[3]
+	mi := &file_millrace_v1_status_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -688,7 +761,7 @@ func (x *Widening) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Widening.ProtoReflect.Descriptor instead.
 func (*Widening) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Widening) GetColumn() string {
@@ -750,14 +823,16 @@ type BadRecord struct {
 	// The start of the record; at most 200 bytes.
 	Record string `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
 	// Why the record is bad.
-	Reason        string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The last lines of Failure.output, if a program has failed on the record; at most 400 bytes.
+	Output        string `protobuf:"bytes,250,opt,name=output,proto3" json:"output,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BadRecord) Reset() {
 	*x = BadRecord{}
-	mi := &file_millrace_v1_status_proto_msgTypes[4]
+	mi := &file_millrace_v1_status_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -769,7 +844,7 @@ func (x *BadRecord) String() string {
 func (*BadRecord) ProtoMessage() {}
 
 func (x *BadRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[4]
+	mi := &file_millrace_v1_status_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -782,7 +857,7 @@ func (x *BadRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BadRecord.ProtoReflect.Descriptor instead.
 func (*BadRecord) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *BadRecord) GetFile() string {
@@ -809,6 +884,13 @@ func (x *BadRecord) GetRecord() string {
 func (x *BadRecord) GetReason() string {
 	if x != nil {
 		return x.Reason
+	}
+	return ""
+}
+
+func (x *BadRecord) GetOutput() string {
+	if x != nil {
+		return x.Output
 	}
 	return ""
 }
@@ -845,7 +927,7 @@ type DeadLetter struct {
 
 func (x *DeadLetter) Reset() {
 	*x = DeadLetter{}
-	mi := &file_millrace_v1_status_proto_msgTypes[5]
+	mi := &file_millrace_v1_status_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -857,7 +939,7 @@ func (x *DeadLetter) String() string {
 func (*DeadLetter) ProtoMessage() {}
 
 func (x *DeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[5]
+	mi := &file_millrace_v1_status_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -870,7 +952,7 @@ func (x *DeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
 func (*DeadLetter) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *DeadLetter) GetFile() string {
@@ -999,7 +1081,7 @@ type Item struct {
 
 func (x *Item) Reset() {
 	*x = Item{}
-	mi := &file_millrace_v1_status_proto_msgTypes[6]
+	mi := &file_millrace_v1_status_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1011,7 +1093,7 @@ func (x *Item) String() string {
 func (*Item) ProtoMessage() {}
 
 func (x *Item) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[6]
+	mi := &file_millrace_v1_status_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1024,7 +1106,7 @@ func (x *Item) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Item.ProtoReflect.Descriptor instead.
 func (*Item) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Item) GetName() string {
@@ -1107,7 +1189,7 @@ type Range struct {
 
 func (x *Range) Reset() {
 	*x = Range{}
-	mi := &file_millrace_v1_status_proto_msgTypes[7]
+	mi := &file_millrace_v1_status_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1119,7 +1201,7 @@ func (x *Range) String() string {
 func (*Range) ProtoMessage() {}
 
 func (x *Range) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[7]
+	mi := &file_millrace_v1_status_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1132,7 +1214,7 @@ func (x *Range) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Range.ProtoReflect.Descriptor instead.
 func (*Range) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Range) GetJob() uint64 {
@@ -1200,7 +1282,7 @@ type StreamStatus struct {
 
 func (x *StreamStatus) Reset() {
 	*x = StreamStatus{}
-	mi := &file_millrace_v1_status_proto_msgTypes[8]
+	mi := &file_millrace_v1_status_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1212,7 +1294,7 @@ func (x *StreamStatus) String() string {
 func (*StreamStatus) ProtoMessage() {}
 
 func (x *StreamStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[8]
+	mi := &file_millrace_v1_status_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1225,7 +1307,7 @@ func (x *StreamStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStatus.ProtoReflect.Descriptor instead.
 func (*StreamStatus) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StreamStatus) GetLag() *durationpb.Duration {
@@ -1343,7 +1425,7 @@ type StreamPartition struct {
 
 func (x *StreamPartition) Reset() {
 	*x = StreamPartition{}
-	mi := &file_millrace_v1_status_proto_msgTypes[9]
+	mi := &file_millrace_v1_status_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1355,7 +1437,7 @@ func (x *StreamPartition) String() string {
 func (*StreamPartition) ProtoMessage() {}
 
 func (x *StreamPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[9]
+	mi := &file_millrace_v1_status_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1368,7 +1450,7 @@ func (x *StreamPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamPartition.ProtoReflect.Descriptor instead.
 func (*StreamPartition) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *StreamPartition) GetName() string {
@@ -1414,7 +1496,7 @@ type ClosedWindow struct {
 
 func (x *ClosedWindow) Reset() {
 	*x = ClosedWindow{}
-	mi := &file_millrace_v1_status_proto_msgTypes[10]
+	mi := &file_millrace_v1_status_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1426,7 +1508,7 @@ func (x *ClosedWindow) String() string {
 func (*ClosedWindow) ProtoMessage() {}
 
 func (x *ClosedWindow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_status_proto_msgTypes[10]
+	mi := &file_millrace_v1_status_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1439,7 +1521,7 @@ func (x *ClosedWindow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClosedWindow.ProtoReflect.Descriptor instead.
 func (*ClosedWindow) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_status_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_status_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ClosedWindow) GetStart() *timestamppb.Timestamp {
@@ -1482,7 +1564,7 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x05notes\x18\t \x03(\v2\x11.millrace.v1.NoteR\x05notes\x1a9\n" +
 	"\vCustomEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xf1\x02\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\x8a\x03\n" +
 	"\aFailure\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\tR\amessage\x12\x1f\n" +
 	"\vexit_status\x18\x02 \x01(\x05R\n" +
@@ -1496,7 +1578,12 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x04call\x18\b \x01(\v2\x17.millrace.v1.PythonCallR\x04call\x12'\n" +
 	"\x05notes\x18\t \x03(\v2\x11.millrace.v1.NoteR\x05notes\x12\x14\n" +
 	"\x05input\x18\n" +
-	" \x01(\tR\x05input\"D\n" +
+	" \x01(\tR\x05input\x12\x17\n" +
+	"\x06output\x18\xfa\x01 \x01(\tR\x06output\"_\n" +
+	"\x0eRunningProgram\x12\x14\n" +
+	"\x05input\x18\x01 \x01(\tR\x05input\x12\x12\n" +
+	"\x04line\x18\x02 \x01(\tR\x04line\x12#\n" +
+	"\rawaited_child\x18\x03 \x01(\tR\fawaitedChild\"D\n" +
 	"\n" +
 	"PythonCall\x12\x1a\n" +
 	"\bfunction\x18\x01 \x01(\tR\bfunction\x12\x1a\n" +
@@ -1509,12 +1596,13 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x04file\x18\x05 \x01(\tR\x04file\x12\x14\n" +
 	"\x05table\x18\x06 \x01(\tR\x05table\x12\x1f\n" +
 	"\vtime_format\x18\a \x01(\tR\n" +
-	"timeFormat\"g\n" +
+	"timeFormat\"\x80\x01\n" +
 	"\tBadRecord\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x16\n" +
 	"\x06record\x18\x03 \x01(\tR\x06record\x12\x16\n" +
-	"\x06reason\x18\x04 \x01(\tR\x06reason\"\xcd\x02\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x17\n" +
+	"\x06output\x18\xfa\x01 \x01(\tR\x06output\"\xcd\x02\n" +
 	"\n" +
 	"DeadLetter\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x16\n" +
@@ -1631,7 +1719,7 @@ func file_millrace_v1_status_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_status_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_millrace_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_millrace_v1_status_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_millrace_v1_status_proto_goTypes = []any{
 	(OutcomeClass)(0),             // 0: millrace.v1.OutcomeClass
 	(ItemState)(0),                // 1: millrace.v1.ItemState
@@ -1639,43 +1727,44 @@ var file_millrace_v1_status_proto_goTypes = []any{
 	(StreamLimit)(0),              // 3: millrace.v1.StreamLimit
 	(*Counters)(nil),              // 4: millrace.v1.Counters
 	(*Failure)(nil),               // 5: millrace.v1.Failure
-	(*PythonCall)(nil),            // 6: millrace.v1.PythonCall
-	(*Widening)(nil),              // 7: millrace.v1.Widening
-	(*BadRecord)(nil),             // 8: millrace.v1.BadRecord
-	(*DeadLetter)(nil),            // 9: millrace.v1.DeadLetter
-	(*Item)(nil),                  // 10: millrace.v1.Item
-	(*Range)(nil),                 // 11: millrace.v1.Range
-	(*StreamStatus)(nil),          // 12: millrace.v1.StreamStatus
-	(*StreamPartition)(nil),       // 13: millrace.v1.StreamPartition
-	(*ClosedWindow)(nil),          // 14: millrace.v1.ClosedWindow
-	nil,                           // 15: millrace.v1.Counters.CustomEntry
-	(*Note)(nil),                  // 16: millrace.v1.Note
-	(*durationpb.Duration)(nil),   // 17: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 18: google.protobuf.Timestamp
+	(*RunningProgram)(nil),        // 6: millrace.v1.RunningProgram
+	(*PythonCall)(nil),            // 7: millrace.v1.PythonCall
+	(*Widening)(nil),              // 8: millrace.v1.Widening
+	(*BadRecord)(nil),             // 9: millrace.v1.BadRecord
+	(*DeadLetter)(nil),            // 10: millrace.v1.DeadLetter
+	(*Item)(nil),                  // 11: millrace.v1.Item
+	(*Range)(nil),                 // 12: millrace.v1.Range
+	(*StreamStatus)(nil),          // 13: millrace.v1.StreamStatus
+	(*StreamPartition)(nil),       // 14: millrace.v1.StreamPartition
+	(*ClosedWindow)(nil),          // 15: millrace.v1.ClosedWindow
+	nil,                           // 16: millrace.v1.Counters.CustomEntry
+	(*Note)(nil),                  // 17: millrace.v1.Note
+	(*durationpb.Duration)(nil),   // 18: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 19: google.protobuf.Timestamp
 }
 var file_millrace_v1_status_proto_depIdxs = []int32{
-	15, // 0: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	16, // 1: millrace.v1.Counters.notes:type_name -> millrace.v1.Note
-	8,  // 2: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
-	7,  // 3: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
-	6,  // 4: millrace.v1.Failure.call:type_name -> millrace.v1.PythonCall
-	16, // 5: millrace.v1.Failure.notes:type_name -> millrace.v1.Note
+	16, // 0: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	17, // 1: millrace.v1.Counters.notes:type_name -> millrace.v1.Note
+	9,  // 2: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
+	8,  // 3: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
+	7,  // 4: millrace.v1.Failure.call:type_name -> millrace.v1.PythonCall
+	17, // 5: millrace.v1.Failure.notes:type_name -> millrace.v1.Note
 	5,  // 6: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
-	11, // 7: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
+	12, // 7: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
 	1,  // 8: millrace.v1.Item.state:type_name -> millrace.v1.ItemState
-	17, // 9: millrace.v1.Item.time:type_name -> google.protobuf.Duration
-	17, // 10: millrace.v1.StreamStatus.lag:type_name -> google.protobuf.Duration
-	17, // 11: millrace.v1.StreamStatus.target:type_name -> google.protobuf.Duration
-	18, // 12: millrace.v1.StreamStatus.watermark:type_name -> google.protobuf.Timestamp
-	18, // 13: millrace.v1.StreamStatus.checkpoint:type_name -> google.protobuf.Timestamp
-	17, // 14: millrace.v1.StreamStatus.epoch_time:type_name -> google.protobuf.Duration
-	17, // 15: millrace.v1.StreamStatus.epoch_delay:type_name -> google.protobuf.Duration
-	13, // 16: millrace.v1.StreamStatus.partitions:type_name -> millrace.v1.StreamPartition
-	14, // 17: millrace.v1.StreamStatus.windows:type_name -> millrace.v1.ClosedWindow
+	18, // 9: millrace.v1.Item.time:type_name -> google.protobuf.Duration
+	18, // 10: millrace.v1.StreamStatus.lag:type_name -> google.protobuf.Duration
+	18, // 11: millrace.v1.StreamStatus.target:type_name -> google.protobuf.Duration
+	19, // 12: millrace.v1.StreamStatus.watermark:type_name -> google.protobuf.Timestamp
+	19, // 13: millrace.v1.StreamStatus.checkpoint:type_name -> google.protobuf.Timestamp
+	18, // 14: millrace.v1.StreamStatus.epoch_time:type_name -> google.protobuf.Duration
+	18, // 15: millrace.v1.StreamStatus.epoch_delay:type_name -> google.protobuf.Duration
+	14, // 16: millrace.v1.StreamStatus.partitions:type_name -> millrace.v1.StreamPartition
+	15, // 17: millrace.v1.StreamStatus.windows:type_name -> millrace.v1.ClosedWindow
 	3,  // 18: millrace.v1.StreamStatus.limit:type_name -> millrace.v1.StreamLimit
-	18, // 19: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
-	18, // 20: millrace.v1.ClosedWindow.start:type_name -> google.protobuf.Timestamp
-	18, // 21: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
+	19, // 19: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
+	19, // 20: millrace.v1.ClosedWindow.start:type_name -> google.protobuf.Timestamp
+	19, // 21: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
 	22, // [22:22] is the sub-list for method output_type
 	22, // [22:22] is the sub-list for method input_type
 	22, // [22:22] is the sub-list for extension type_name
@@ -1689,7 +1778,7 @@ func file_millrace_v1_status_proto_init() {
 		return
 	}
 	file_millrace_v1_note_proto_init()
-	file_millrace_v1_status_proto_msgTypes[5].OneofWrappers = []any{
+	file_millrace_v1_status_proto_msgTypes[6].OneofWrappers = []any{
 		(*DeadLetter_Record)(nil),
 		(*DeadLetter_BinaryRecord)(nil),
 	}
@@ -1699,7 +1788,7 @@ func file_millrace_v1_status_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_status_proto_rawDesc), len(file_millrace_v1_status_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   12,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -96,11 +96,11 @@ func TestCommandsThatDoNotListen(t *testing.T) {
 // No process that a batch started outlives the batch, even if the process has a new parent.
 func TestCommandsThatLeaveChildren(t *testing.T) {
 	for name, shell := range map[string]string{
-		"in the background": "sleep 1001 & echo done",
+		"in the background": "sleep 1001 >&- 2>&- & echo done",
 		"quiet":             "sleep 1001 >/dev/null 2>&1 </dev/null & echo done",
-		"of a child":        "(sleep 1001 & sleep 1002 &) ; echo done",
+		"of a child":        "(sleep 1001 & sleep 1002 &) >&- 2>&-; echo done",
 		"in a session":      "setsid sleep 1001 >/dev/null 2>&1 </dev/null & echo done",
-		"deaf":              "(trap '' TERM HUP INT; sleep 1001; sleep 1002) >/dev/null & echo done",
+		"deaf":              "(trap '' TERM HUP INT; sleep 1001; sleep 1002) >/dev/null 2>&1 & echo done",
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := parallel(t, map[string]string{"a.txt": "a\n"})
@@ -109,7 +109,7 @@ func TestCommandsThatLeaveChildren(t *testing.T) {
 					t.Skip("no program setsid")
 				}
 			}
-			w.done(w.run("run", "-q", "--shell", "--command", shell, "a.txt"), "done\n")
+			w.want(w.run("run", "-q", "--shell", "--command", shell, "a.txt"), 0, "done\n", "left a child running")
 			w.nothingRuns()
 		})
 	}

@@ -2,6 +2,7 @@ package main_test
 
 import (
 	"fmt"
+	"math/rand/v2"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -246,4 +247,26 @@ func TestPoolSlurmUnusedTime(t *testing.T) {
 	s.ranOnce(s.submitSteps(batches, fmt.Sprint("sleep ", seconds)), batches)
 	t.Logf("the batches took %d s, and the allocations %s s", batches*seconds,
 		s.sh("SLURM_TIME_FORMAT=%s squeue -h --states=all -o '%S %e' | awk '{sum += $2 - $1} END {print sum}'"))
+}
+
+// Slurm signals the worker and its programs. Some of them trap the signal, and exit with a status of their own.
+func TestPoolSlurmCancelledWorkers(t *testing.T) {
+	const values = 100
+	s := fullSlurm(t)
+	s.up(upForSteps + "--max 2 -- --cpus-per-task=2")
+	s.write("ran", "")
+	s.write("job", `case $1 in *[12]) trap 'exit 143' TERM;; *[34]) trap 'exit 255' TERM;; *5) trap 'exit 1' TERM;; esac
+		echo $1 >>"$WORK/ran"; sleep 1 && echo $1`)
+	id := s.sh(fmt.Sprintf(`millrace submit --command "sh $WORK/job" ::: $(seq %d)`, values))
+	for runs := 1; runs < values; runs += 8 + rand.N(8) {
+		s.begun(runs)
+		s.sh(fmt.Sprintf("sleep 0.%03d; scancel --me", rand.N(1000)))
+	}
+	s.begun(values)
+	s.done(s.try("millrace watch -q "+id+" >&2 && millrace result -q "+id), s.sh(fmt.Sprint("seq ", values))+"\n")
+	runs := strings.Count(s.read("ran"), "\n")
+	t.Logf("%d runs in %d allocations", runs, s.submitted())
+	if log := s.members["up"].log.String(); runs == values || strings.Contains(log, "failed to start") {
+		t.Errorf("after %d runs, the pool says:\n%s", runs, log)
+	}
 }

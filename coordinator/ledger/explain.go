@@ -37,7 +37,7 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 	if j := l.jobs[sj.ID]; j != nil {
 		v.Stats.Running, v.Stats.Wasted = int64(j.leases), j.wasted
 		v.Stats.Time.Add(j.time)
-		v.CutOff = j.cutOff
+		v.CutOff, v.Programs = j.cutOff, l.programsOf(j)
 		for _, k := range j.works {
 			l.addRunning(&v, k, at)
 			if v.Unable == nil && len(k.excluded)+len(k.executors.excluded) > 0 {

@@ -121,21 +121,22 @@ type lease struct {
 	granted    plan.Time
 	slots      int
 	gpus       needs.Devices
-	sliceEnd   plan.Time        // of its warm process; 0 for a new process
-	cost       int64            // the estimate charged to its job, in nanoseconds
-	limit      time.Duration    // its time limit; 0 for none
-	callFor    time.Duration    // see Lease.call_for
-	running    bool             // it has a slot, going by the grant order
-	began      plan.Time        // when it got the slot
-	started    bool             // the worker has reported its start
-	alone      bool             // its batch is isolated, and the worker has had no other lease since its start
-	duplicate  bool             // other tasks also process its range
-	read       *workpb.Progress // the last reported progress, or nil
-	slowRecord string           // from the last report
-	share      float32          // Progress.share_done of the last report
-	progressAt plan.Time        // when read last changed
-	recallAt   plan.Time        // when it may next be recalled
-	readopted  bool             // it had ended in this term, so its failure is counted already
+	sliceEnd   plan.Time            // of its warm process; 0 for a new process
+	cost       int64                // the estimate charged to its job, in nanoseconds
+	limit      time.Duration        // its time limit; 0 for none
+	callFor    time.Duration        // see Lease.call_for
+	running    bool                 // it has a slot, going by the grant order
+	began      plan.Time            // when it got the slot
+	started    bool                 // the worker has reported its start
+	alone      bool                 // its batch is isolated, and the worker has had no other lease since its start
+	duplicate  bool                 // other tasks also process its range
+	read       *workpb.Progress     // the last reported progress, or nil
+	slowRecord string               // from the last report
+	programs   []*pb.RunningProgram // from the latest report
+	share      float32              // Progress.share_done of the last report
+	progressAt plan.Time            // when read last changed
+	recallAt   plan.Time            // when it may next be recalled
+	readopted  bool                 // it had ended in this term, so its failure is counted already
 
 	attempt   chronicle.Attempt
 	ranUnseen bool            // it was adopted while running, and has not reported since

@@ -1,6 +1,8 @@
 package ledger
 
 import (
+	"cmp"
+	"slices"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -116,4 +118,22 @@ func (l *Ledger) showProgress(x *lease, p *workpb.Progress) {
 	if k := x.task.work; k.role != roleStream && (moved || x.isSlow(l.now)) {
 		l.notifyJob(k.job.ID)
 	}
+}
+
+// showPrograms keeps the news of a lease's programs, and notifies the watchers of its job.
+func (l *Ledger) showPrograms(x *lease, programs []*pb.RunningProgram) {
+	if len(x.programs)+len(programs) > 0 {
+		x.programs = programs
+		l.notifyJob(x.task.work.job.ID)
+	}
+}
+
+// programsOf returns the news of a job's programs, those of the oldest lease first.
+func (l *Ledger) programsOf(j *job) (programs []*pb.RunningProgram) {
+	leases := slices.DeleteFunc(l.leasesOf(j), func(x *lease) bool { return len(x.programs) == 0 })
+	slices.SortFunc(leases, func(a, b *lease) int { return cmp.Compare(a.fence.Lease, b.fence.Lease) })
+	for _, x := range leases {
+		programs = append(programs, x.programs...)
+	}
+	return protocol.ClipPrograms(programs)
 }

@@ -317,6 +317,7 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 	l.order(Renewed{e.Worker, e.Session, e.Sequence})
 	for _, p := range e.Progress {
 		if x := l.leases[plan.FenceOf(p.Fence)]; x != nil && x.worker == w {
+			l.showPrograms(x, p.Programs)
 			if x.executes() { // the keeper reports for the whole stream
 				x.started = true
 				continue

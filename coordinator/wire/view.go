@@ -201,6 +201,7 @@ func stats(v why.Job) *pb.JobStats {
 		Items:          &pb.Items{Unit: s.Items.Unit, Done: s.Items.Done, Total: s.Items.Total},
 		Slow:           Running(v.Plan, v.Slow),
 		Reasons:        v.Reasons,
+		Programs:       v.Programs,
 		Retrying:       protocol.Clip(s.Retrying, maxRetryingBytes),
 		Skipped:        skipped(slices.Concat(v.Skips, v.Breaks)),
 		SlotTime:       s.Time.Proto(),

@@ -73,6 +73,7 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 				Status: protocol.Clip(p.Status, protocol.MaxProgressBytes), SlowRecord: protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
 				ShareDone: clipFloat(p.ShareDone, 1), Stream: clipStream(p.Stream),
 				Input: protocol.Clip(p.Input, protocol.MaxProgressBytes), Call: protocol.ClipItem(p.Call),
+				Programs: protocol.ClipPrograms(p.Programs),
 			}
 		}
 		events = append(events, ledger.Heartbeat{

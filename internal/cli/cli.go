@@ -58,7 +58,7 @@ const (
 )
 
 // Main runs the process's command line, and exits. Jobs can call the given functions by name.
-func Main(functions ...worker.Function) { os.Exit(Run(os.Args[1:], functions...)) }
+func Main(functions ...worker.Function) { exit(Run(os.Args[1:], functions...)) }
 
 // Run runs a command line, and returns its exit status. It takes over the process's signals and logger.
 func Run(args []string, functions ...worker.Function) int {
@@ -327,7 +327,7 @@ retries failed batches, and returns the results in order.`,
 
   # Start a cluster and submit a job, each in its own terminal
   millrace coordinator
-  millrace worker --data-root /data
+  millrace worker --data-root /data --allow-command wc
   millrace submit --wait job.yaml
 
   # See more examples and all job options

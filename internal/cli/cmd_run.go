@@ -235,6 +235,7 @@ type newJob struct {
 	*jobflags.Job // nil until parse is called
 	flags         *jobflags.Flags
 	report        reportOptions
+	bashFunction  string // an exported function that a command calls, if any
 }
 
 // addJobFlags defines the common flags of `run`, `submit` and `update`. Their values are stored in the
@@ -258,6 +259,7 @@ func (j *newJob) parse(args []string) (err error) {
 		j.report.overwrite = true
 	}
 	j.report.format, j.report.csv = cmp.Or(j.report.format, j.Format), j.CSV
+	j.bashFunction = useBashFunctions(j.Spec)
 	return j.applyExplain()
 }
 
@@ -275,6 +277,9 @@ func (a *app) reporterFor(ctx context.Context, conn *connection, job *newJob) (*
 		return nil, err
 	}
 	r.note(advice.ForCommand(job.Spec))
+	if job.bashFunction != "" && (conn != nil || job.report.onHosts) {
+		r.note(note.FunctionNotSent.New("function", job.bashFunction))
+	}
 	return r, nil
 }
 
@@ -300,6 +305,7 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 		return withRetryAdvice(ctx, err, o)
 	}
 	defer r.close()
+	obeyTerminal(r.bar)
 	if o.web || r.pageFile != nil {
 		return a.runWithPage(ctx, r, job, o)
 	}

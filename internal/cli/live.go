@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"strings"
@@ -9,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -25,6 +27,7 @@ const (
 type liveText struct {
 	recent   []byte // the end of the programs' output
 	retried  bool   // the first error was shown
+	awaited  bool   // a run that waits for a child was named
 	slowAt   time.Time
 	slowSeen map[uint32]bool // by batch number
 }
@@ -46,6 +49,14 @@ func (r *reporter) showProgramOutput(text string) {
 	_, _ = io.WriteString(r.bar, text) // there is no other place to report an error
 	r.live.recent = append(r.live.recent, text...)
 	r.live.recent = r.live.recent[max(len(r.live.recent)-recentBytes, 0):]
+}
+
+// showAwaitedChild names the first run that waits for a child, because the job may hang there.
+func (r *reporter) showAwaitedChild(stats *pb.JobStats) {
+	if p := cmp.Or(stats.GetPrograms()...); p.GetAwaitedChild() != "" && !r.live.awaited {
+		r.live.awaited = true
+		r.note(note.ChildAwaited.New("input", cmp.Or(p.GetInput(), "a batch"), "child", p.GetAwaitedChild()))
+	}
 }
 
 // showTrouble prints the first error of a batch, and the batches that take unusually long.

@@ -104,6 +104,7 @@ var noteCases = []struct {
 	{note.OutputManaged, "'FROM input' a.csv --output=delta/a.parquet", []followed{{choice: "a.parquet"}}},
 	{note.Misnamed, "--command cat a.txt -o results.json", nil},
 	{note.Misnamed, "--command gzip a.csv -o new/", nil},
+	{note.ChildKilled, "--shell --command 'sleep 1000 >&- 2>&- &' a.txt", nil},
 	{note.NeedsShell, "--command 'test $MILLRACE_ATTEMPT -gt 0' a.txt --retries 0", prints("")},
 	{note.GrepInStream, "--follow --dry-run --command 'grep a' a.txt", prints("a\n")},
 	{note.StatusOne, "--command 'grep c' a.txt --retries 0", prints("")},

@@ -2,6 +2,8 @@ package cli
 
 import (
 	"fmt"
+	"io"
+	"math"
 	"os"
 	"slices"
 	"strings"
@@ -9,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/mattn/go-runewidth"
 	"github.com/vbauerster/mpb/v8"
 	"github.com/vbauerster/mpb/v8/decor"
 	"golang.org/x/term"
@@ -43,11 +46,11 @@ type progressBar struct {
 	// waiting for mu.
 	status atomic.Pointer[barStatus]
 
-	mu      sync.Mutex
-	timer   *time.Timer   // makes the bar appear after barDelay; nil before the first update
-	bars    *mpb.Progress // nil unless the bar is visible
-	bar     *mpb.Bar
-	stopped bool
+	mu     sync.Mutex
+	timer  *time.Timer   // makes the bar appear after barDelay; nil before the first update
+	bars   *mpb.Progress // nil unless the bar is visible
+	bar    *mpb.Bar
+	hidden int // calls of hide without their unhide
 }
 
 // barStatus is the content of the progress bar. It is immutable.
@@ -110,19 +113,24 @@ func (p *progressBar) update(change func(*barStatus)) {
 func (p *progressBar) show() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.stopped {
+	if p.hidden > 0 || p.bars != nil {
+		return
+	}
+	if inBackground(p.to) {
+		p.timer.Reset(barDelay)
 		return
 	}
 	p.bars = mpb.New(mpb.WithOutput(p.to), mpb.WithWidth(barWidth), mpb.WithRefreshRate(100*time.Millisecond))
 	p.bar = p.bars.New(0, mpb.BarStyle(),
 		mpb.BarRemoveOnComplete(),
+		mpb.BarBtmExtender(p.programRows()...),
 		mpb.PrependDecorators(decor.Any(func(decor.Statistics) string { return p.status.Load().headline() + " " })),
 		mpb.AppendDecorators(decor.Any(func(s decor.Statistics) string { return p.status.Load().figures(s.AvailableWidth, time.Now()) })))
 	p.advance()
 }
 
 // advance sets the bar to the current progress, if the bar is visible. It adds 1 to the total, because
-// the mpb library removes a bar that reaches its total. The bar must stay until p.stop is called.
+// the mpb library removes a bar that reaches its total. The bar must stay until p.hide is called.
 func (p *progressBar) advance() {
 	if p.bar != nil {
 		done, total := p.status.Load().position()
@@ -131,16 +139,88 @@ func (p *progressBar) advance() {
 	}
 }
 
-// stop removes the bar permanently.
-func (p *progressBar) stop() {
-	p.mu.Lock()
-	bars, bar := p.bars, p.bar
-	p.bars, p.bar, p.stopped = nil, nil, true
-	p.mu.Unlock()
-	if bars != nil {
-		bar.Abort(true)
-		bars.Wait()
+// programRows returns the rows below the bar. Each shows a running program's latest line, or takes no room.
+func (p *progressBar) programRows() (rows []mpb.BarFiller) {
+	_, height, _ := term.GetSize(int(p.to.Fd()))
+	for i := range min(protocol.MaxPrograms, height*2/3) {
+		rows = append(rows, mpb.BarFillerFunc(func(to io.Writer, s decor.Statistics) (err error) {
+			if programs := p.status.Load().job.GetStats().GetPrograms(); i < len(programs) {
+				_, err = fmt.Fprintln(to, programRow(programs[i], s.AvailableWidth))
+			}
+			return err
+		}))
 	}
+	return rows
+}
+
+// programRow describes a running program in one line that is narrower than the terminal.
+func programRow(p *pb.RunningProgram, width int) string {
+	text := strings.ReplaceAll(p.GetLine(), "\t", " ")
+	if p.GetAwaitedChild() != "" {
+		text = "waits for a child (" + p.GetAwaitedChild() + ")"
+	}
+	if p.GetInput() != "" {
+		text = view.Clip(p.GetInput(), max(width/3, 1)) + ": " + text
+	}
+	return runewidth.Truncate("  "+view.Plain(text), width-1, "…")
+}
+
+// hide removes the bar until unhide is called.
+func (p *progressBar) hide() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.hidden++; p.bars != nil {
+		p.bar.Abort(true)
+		p.bars.Wait()
+		p.bars, p.bar = nil, nil
+	}
+}
+
+// unhide lets the bar come back after barDelay.
+func (p *progressBar) unhide() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.hidden--; p.timer != nil {
+		p.timer.Reset(barDelay)
+	}
+}
+
+// pipedBytes is how much of a result in a pipe may be on its way to the terminal, as with `| grep`. A longer
+// one more likely goes to a file, and must not keep the bar away.
+const pipedBytes = 1 << 20
+
+// beside returns a writer for a result. If the result may appear on the terminal, the bar makes way for it.
+func (p *progressBar) beside(to *os.File) io.Writer {
+	switch info, err := to.Stat(); {
+	case p == nil || !p.enabled || err != nil:
+	case term.IsTerminal(int(to.Fd())):
+		return &besideBar{bar: p, to: to, left: math.MaxInt64}
+	case info.Mode()&os.ModeNamedPipe != 0:
+		return &besideBar{bar: p, to: to, left: pipedBytes}
+	}
+	return to
+}
+
+// besideBar hides a bar from the start of each line to its end. The bar would erase the text when it is redrawn.
+type besideBar struct {
+	bar     *progressBar
+	to      *os.File
+	left    int64 // bytes for which the bar still makes way
+	midLine bool
+}
+
+func (b *besideBar) Write(text []byte) (int, error) {
+	if b.left <= 0 || len(text) == 0 {
+		return b.to.Write(text)
+	}
+	if !b.midLine {
+		b.bar.hide()
+	}
+	b.left -= int64(len(text))
+	if b.midLine = b.left > 0 && text[len(text)-1] != '\n'; !b.midLine {
+		defer b.bar.unhide()
+	}
+	return b.to.Write(text)
 }
 
 // Write prints text above the bar. If the bar is not visible, the text goes straight to the underlying

@@ -188,7 +188,7 @@ func (r *reporter) openOutput(ctx context.Context) (err error) {
 	case jobspec.GoesToClient(r.spec.GetSink()) && slices.Contains([]string{o.stats, o.deadLetters, o.pageFile, r.app.events.path}, jobflags.Stdout):
 		return usage("the result goes to standard output, so no other flag can write to -: add -o FILE or -o /dev/null, or use /dev/stderr in place of -")
 	default:
-		r.out = newOutput(r.app.stdout, r.conn, r.bar.stop)
+		r.out = newOutput(r.app.stdout, r.conn, r.bar)
 	}
 	if earlier := r.options.restores; earlier != nil {
 		r.out.Restore(earlier)
@@ -202,17 +202,16 @@ func (r *reporter) openOutput(ctx context.Context) (err error) {
 }
 
 // newOutput returns a writer that prints a job's data to the given file. On a terminal, the writer
-// calls beforeResult before it prints a result. It also replaces control characters there if the job
-// belongs to another user. The parameters conn and beforeResult may be nil.
-func newOutput(to *os.File, conn *connection, beforeResult func()) *output.Writer {
+// replaces control characters if the job belongs to another user. The parameters conn and bar may be nil.
+func newOutput(to *os.File, conn *connection, bar *progressBar) *output.Writer {
 	if !term.IsTerminal(int(to.Fd())) {
-		return output.New(to, nil)
+		return output.New(bar.beside(to), nil)
 	}
-	terminal := &output.Terminal{Width: terminalWidth(to), BeforeResult: beforeResult}
+	terminal := &output.Terminal{Width: terminalWidth(to)}
 	if conn != nil {
 		terminal.Untrusted = conn.isForeign
 	}
-	return output.New(to, terminal)
+	return output.New(bar.beside(to), terminal)
 }
 
 func (r *reporter) close() {
@@ -259,6 +258,7 @@ func (r *reporter) handle(event *pb.Event) {
 		r.first = cmp.Or(r.first, e.Progress)
 		r.bar.setJob(e.Progress)
 		r.showGuesses(e.Progress)
+		r.showAwaitedChild(e.Progress.GetStats())
 		r.showTrouble(e.Progress.GetStats())
 	case *pb.Event_ProgramOutput:
 		r.showProgramOutput(e.ProgramOutput.GetText())
@@ -283,7 +283,7 @@ func (r *reporter) handle(event *pb.Event) {
 			r.app.events.write(noteEvent(warning))
 		}
 		r.summary = e.End
-		r.bar.stop()
+		r.bar.hide()
 	}
 }
 
@@ -306,8 +306,9 @@ func (r *reporter) showGuesses(job *pb.Job) {
 // has --follow.
 func (r *reporter) showWaiting(reason string) {
 	r.bar.setWaiting(reason)
+	hasBar := r.bar.enabled && !inBackground(r.bar.to)
 	isNew := reason != "" && view.WithoutDurations(reason) != view.WithoutDurations(r.waitText)
-	if r.waitText = reason; isNew && r.shouldExplainWaiting() && !r.bar.enabled {
+	if r.waitText = reason; isNew && r.shouldExplainWaiting() && !hasBar {
 		fmt.Fprintf(r.app.stderr, "millrace: job %s waits: %s\n", r.first.GetId(), reason)
 	}
 }

@@ -425,3 +425,14 @@ var (
 		"-o FOLDER is a path on the workers, also with --upload: to get the result here, use -o FILE, or millrace run --ssh")
 	Retry = row("retry", Hint, "fix the cause, then continue with: $1", run("retry", "$job"))
 )
+
+// The notes about a program's processes.
+var (
+	ChildKilled = row("child_killed", Notice,
+		"$program left a child running ($child), which was killed: if its work matters, end the script with wait")
+	ChildAwaited = row("child_awaited", Notice,
+		"the program for $input has exited, and its run waits for a child ($child) that keeps its output open: "+
+			"if the child never ends, start it with >/dev/null 2>&1")
+	FunctionNotSent = row("function_not_sent", Notice,
+		"$function is a function of your shell, and other machines and workers don't get it: put it into a script")
+)

@@ -169,6 +169,9 @@ func (r *run) restoreNames(job *pb.Job) {
 		for _, reason := range stats.GetReasons() {
 			reason.Finding = r.withNames(reason.Finding)
 		}
+		for _, program := range stats.GetPrograms() {
+			program.Input = r.withNames(program.Input)
+		}
 		for _, slow := range stats.GetSlow() {
 			slow.SlowRecord = r.withNames(slow.SlowRecord)
 			if place := slow.GetPlace(); place != nil {

@@ -27,10 +27,18 @@ func WriteFailure(to io.Writer, subject string, f *pb.Failure, reword func(strin
 	if detail := strings.TrimSpace(f.GetDetail()); detail != "" {
 		fmt.Fprintf(to, "%s\n", Indent(PlainLines(detail), "  | "))
 	}
+	writeOutput(to, "  standard output:\n", f.GetOutput())
 	if bad := f.GetBadRecords(); len(bad) == 1 && strings.Contains(message, bad[0].GetReason()) {
 		fmt.Fprintf(to, "  %s: %q\n", Plain(RecordPlace(bad[0])), bad[0].GetRecord())
 	} else {
 		WriteBadRecords(to, bad)
+	}
+}
+
+// writeOutput writes a heading and the end of a failed program's standard output, unless that is empty.
+func writeOutput(to io.Writer, heading, output string) {
+	if strings.TrimSpace(output) != "" {
+		fmt.Fprintf(to, "%s%s\n", heading, Indent(PlainLines(output), "  | "))
 	}
 }
 
@@ -64,6 +72,7 @@ func WriteFailedRuns(to io.Writer, stats *pb.JobStats, hint string) {
 	fmt.Fprintf(to, "millrace: %s failed; %s\n", Count(failed, "run", "runs"), Plain(hint))
 	for _, bad := range stats.GetSkipped() {
 		fmt.Fprintf(to, "  %s: %s\n", Plain(cmp.Or(bad.GetRecord(), `""`)), Plain(WithoutCommand(bad.GetReason())))
+		writeOutput(to, "", bad.GetOutput())
 	}
 	writeUnlisted(to, stats)
 }
@@ -81,6 +90,7 @@ func WithoutCommand(reason string) string {
 func WriteBadRecords(to io.Writer, records []*pb.BadRecord) {
 	for _, bad := range records {
 		fmt.Fprintf(to, "  %s: %s (record: %q)\n", Plain(RecordPlace(bad)), Plain(bad.GetReason()), bad.GetRecord())
+		writeOutput(to, "", bad.GetOutput())
 	}
 }
 

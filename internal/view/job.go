@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // JobState returns a job's state as one word: "uploading", "paused", or the short name of a pb.JobState.
@@ -157,6 +158,9 @@ func Job(job *pb.Job, waitReasons []string) string {
 	line("repeated", repeated(stats))
 	line("retrying", stats.GetRetrying())
 	writeSlow(&b, stats)
+	if p := cmp.Or(stats.GetPrograms()...); p.GetAwaitedChild() != "" {
+		line("child", note.ChildAwaited.New("input", cmp.Or(p.GetInput(), "a batch"), "child", p.GetAwaitedChild()).GetText())
+	}
 	line("stream", stats.GetStatus())
 	line("limit", StreamLimit(stats))
 	line("slots", strings.Join(slotTimes(stats.GetSlotTime()), ", "))

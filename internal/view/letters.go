@@ -86,6 +86,7 @@ func Letter(letter *pb.DeadLetter) string {
 	if detail := strings.TrimSpace(f.GetDetail()); detail != "" {
 		fmt.Fprintf(&b, "details\n%s\n", Indent(PlainLines(detail), "  | "))
 	}
+	writeOutput(&b, "standard output\n", f.GetOutput())
 	size := Size(letter.GetRecordBytes())
 	if IsTruncated(letter) {
 		size += ", truncated"

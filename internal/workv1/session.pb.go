@@ -858,7 +858,9 @@ type Progress struct {
 	// As in Outcome.
 	Input string `protobuf:"bytes,8,opt,name=input,proto3" json:"input,omitempty"`
 	// The record whose call is running or waits for its retry, if it is known.
-	Call          *millracev1.Item `protobuf:"bytes,9,opt,name=call,proto3" json:"call,omitempty"`
+	Call *millracev1.Item `protobuf:"bytes,9,opt,name=call,proto3" json:"call,omitempty"`
+	// The running programs that have news; at most 16.
+	Programs      []*millracev1.RunningProgram `protobuf:"bytes,250,rep,name=programs,proto3" json:"programs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -952,6 +954,13 @@ func (x *Progress) GetInput() string {
 func (x *Progress) GetCall() *millracev1.Item {
 	if x != nil {
 		return x.Call
+	}
+	return nil
+}
+
+func (x *Progress) GetPrograms() []*millracev1.RunningProgram {
+	if x != nil {
+		return x.Programs
 	}
 	return nil
 }
@@ -2627,7 +2636,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\bprogress\x18\x02 \x03(\v2\x1a.millrace.work.v1.ProgressR\bprogress\x12\x1d\n" +
 	"\n" +
 	"used_cores\x18\x03 \x01(\x02R\tusedCores\x12*\n" +
-	"\x11used_memory_bytes\x18\x04 \x01(\x03R\x0fusedMemoryBytes\"\xb1\x02\n" +
+	"\x11used_memory_bytes\x18\x04 \x01(\x03R\x0fusedMemoryBytes\"\xeb\x02\n" +
 	"\bProgress\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x03R\arecords\x12\x14\n" +
@@ -2639,7 +2648,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"share_done\x18\x06 \x01(\x02R\tshareDone\x121\n" +
 	"\x06stream\x18\a \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\x12\x14\n" +
 	"\x05input\x18\b \x01(\tR\x05input\x12%\n" +
-	"\x04call\x18\t \x01(\v2\x11.millrace.v1.ItemR\x04call\"\x95\b\n" +
+	"\x04call\x18\t \x01(\v2\x11.millrace.v1.ItemR\x04call\x128\n" +
+	"\bprograms\x18\xfa\x01 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\"\x95\b\n" +
 	"\aOutcome\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2812,46 +2822,47 @@ func file_millrace_work_v1_session_proto_rawDescGZIP() []byte {
 var file_millrace_work_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_millrace_work_v1_session_proto_goTypes = []any{
-	(Repair)(0),                     // 0: millrace.work.v1.Repair
-	(*SessionRequest)(nil),          // 1: millrace.work.v1.SessionRequest
-	(*Permits)(nil),                 // 2: millrace.work.v1.Permits
-	(*Attach)(nil),                  // 3: millrace.work.v1.Attach
-	(*Crash)(nil),                   // 4: millrace.work.v1.Crash
-	(*Fence)(nil),                   // 5: millrace.work.v1.Fence
-	(*HeldLease)(nil),               // 6: millrace.work.v1.HeldLease
-	(*Credit)(nil),                  // 7: millrace.work.v1.Credit
-	(*Heartbeat)(nil),               // 8: millrace.work.v1.Heartbeat
-	(*Progress)(nil),                // 9: millrace.work.v1.Progress
-	(*Outcome)(nil),                 // 10: millrace.work.v1.Outcome
-	(*Stop)(nil),                    // 11: millrace.work.v1.Stop
-	(*Output)(nil),                  // 12: millrace.work.v1.Output
-	(*SessionResponse)(nil),         // 13: millrace.work.v1.SessionResponse
-	(*Attached)(nil),                // 14: millrace.work.v1.Attached
-	(*JobContext)(nil),              // 15: millrace.work.v1.JobContext
-	(*Commit)(nil),                  // 16: millrace.work.v1.Commit
-	(*Overflow)(nil),                // 17: millrace.work.v1.Overflow
-	(*Lease)(nil),                   // 18: millrace.work.v1.Lease
-	(*Outputs)(nil),                 // 19: millrace.work.v1.Outputs
-	(*Split)(nil),                   // 20: millrace.work.v1.Split
-	(*OutcomeAck)(nil),              // 21: millrace.work.v1.OutcomeAck
-	(*Revoke)(nil),                  // 22: millrace.work.v1.Revoke
-	nil,                             // 23: millrace.work.v1.Attach.LabelsEntry
-	(*durationpb.Duration)(nil),     // 24: google.protobuf.Duration
-	(millracev1.LeaseKind)(0),       // 25: millrace.v1.LeaseKind
-	(*millracev1.Range)(nil),        // 26: millrace.v1.Range
-	(*millracev1.StreamStatus)(nil), // 27: millrace.v1.StreamStatus
-	(*millracev1.Item)(nil),         // 28: millrace.v1.Item
-	(millracev1.OutcomeClass)(0),    // 29: millrace.v1.OutcomeClass
-	(*millracev1.Counters)(nil),     // 30: millrace.v1.Counters
-	(*millracev1.Failure)(nil),      // 31: millrace.v1.Failure
-	(*Plan)(nil),                    // 32: millrace.work.v1.Plan
-	(OutputKind)(0),                 // 33: millrace.work.v1.OutputKind
-	(*millracev1.JobSpec)(nil),      // 34: millrace.v1.JobSpec
-	(*StagePlan)(nil),               // 35: millrace.work.v1.StagePlan
-	(*millracev1.Upload)(nil),       // 36: millrace.v1.Upload
-	(*millracev1.Widening)(nil),     // 37: millrace.v1.Widening
-	(*FileList)(nil),                // 38: millrace.work.v1.FileList
-	(*Fragment)(nil),                // 39: millrace.work.v1.Fragment
+	(Repair)(0),                       // 0: millrace.work.v1.Repair
+	(*SessionRequest)(nil),            // 1: millrace.work.v1.SessionRequest
+	(*Permits)(nil),                   // 2: millrace.work.v1.Permits
+	(*Attach)(nil),                    // 3: millrace.work.v1.Attach
+	(*Crash)(nil),                     // 4: millrace.work.v1.Crash
+	(*Fence)(nil),                     // 5: millrace.work.v1.Fence
+	(*HeldLease)(nil),                 // 6: millrace.work.v1.HeldLease
+	(*Credit)(nil),                    // 7: millrace.work.v1.Credit
+	(*Heartbeat)(nil),                 // 8: millrace.work.v1.Heartbeat
+	(*Progress)(nil),                  // 9: millrace.work.v1.Progress
+	(*Outcome)(nil),                   // 10: millrace.work.v1.Outcome
+	(*Stop)(nil),                      // 11: millrace.work.v1.Stop
+	(*Output)(nil),                    // 12: millrace.work.v1.Output
+	(*SessionResponse)(nil),           // 13: millrace.work.v1.SessionResponse
+	(*Attached)(nil),                  // 14: millrace.work.v1.Attached
+	(*JobContext)(nil),                // 15: millrace.work.v1.JobContext
+	(*Commit)(nil),                    // 16: millrace.work.v1.Commit
+	(*Overflow)(nil),                  // 17: millrace.work.v1.Overflow
+	(*Lease)(nil),                     // 18: millrace.work.v1.Lease
+	(*Outputs)(nil),                   // 19: millrace.work.v1.Outputs
+	(*Split)(nil),                     // 20: millrace.work.v1.Split
+	(*OutcomeAck)(nil),                // 21: millrace.work.v1.OutcomeAck
+	(*Revoke)(nil),                    // 22: millrace.work.v1.Revoke
+	nil,                               // 23: millrace.work.v1.Attach.LabelsEntry
+	(*durationpb.Duration)(nil),       // 24: google.protobuf.Duration
+	(millracev1.LeaseKind)(0),         // 25: millrace.v1.LeaseKind
+	(*millracev1.Range)(nil),          // 26: millrace.v1.Range
+	(*millracev1.StreamStatus)(nil),   // 27: millrace.v1.StreamStatus
+	(*millracev1.Item)(nil),           // 28: millrace.v1.Item
+	(*millracev1.RunningProgram)(nil), // 29: millrace.v1.RunningProgram
+	(millracev1.OutcomeClass)(0),      // 30: millrace.v1.OutcomeClass
+	(*millracev1.Counters)(nil),       // 31: millrace.v1.Counters
+	(*millracev1.Failure)(nil),        // 32: millrace.v1.Failure
+	(*Plan)(nil),                      // 33: millrace.work.v1.Plan
+	(OutputKind)(0),                   // 34: millrace.work.v1.OutputKind
+	(*millracev1.JobSpec)(nil),        // 35: millrace.v1.JobSpec
+	(*StagePlan)(nil),                 // 36: millrace.work.v1.StagePlan
+	(*millracev1.Upload)(nil),         // 37: millrace.v1.Upload
+	(*millracev1.Widening)(nil),       // 38: millrace.v1.Widening
+	(*FileList)(nil),                  // 39: millrace.work.v1.FileList
+	(*Fragment)(nil),                  // 40: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	3,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
@@ -2872,68 +2883,69 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	5,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
 	27, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
 	28, // 17: millrace.work.v1.Progress.call:type_name -> millrace.v1.Item
-	5,  // 18: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
-	25, // 19: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	26, // 20: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
-	29, // 21: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	12, // 22: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
-	30, // 23: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	31, // 24: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	24, // 25: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	32, // 26: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
-	12, // 27: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
-	11, // 28: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
-	24, // 29: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	24, // 30: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
-	24, // 31: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
-	24, // 32: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
-	24, // 33: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
-	28, // 34: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
-	31, // 35: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
-	28, // 36: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
-	33, // 37: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
-	14, // 38: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
-	15, // 39: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
-	18, // 40: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
-	21, // 41: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
-	22, // 42: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
-	24, // 43: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	2,  // 44: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
-	26, // 45: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	24, // 46: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
-	24, // 47: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	5,  // 48: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
-	5,  // 49: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
-	34, // 50: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	35, // 51: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
-	32, // 52: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
-	36, // 53: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	37, // 54: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	38, // 55: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
-	17, // 56: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
-	0,  // 57: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
-	16, // 58: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
-	5,  // 59: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	25, // 60: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	26, // 61: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	20, // 62: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	12, // 63: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	24, // 64: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	31, // 65: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	19, // 66: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
-	17, // 67: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
-	24, // 68: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	12, // 69: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
-	39, // 70: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	5,  // 71: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	5,  // 72: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	1,  // 73: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	13, // 74: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	74, // [74:75] is the sub-list for method output_type
-	73, // [73:74] is the sub-list for method input_type
-	73, // [73:73] is the sub-list for extension type_name
-	73, // [73:73] is the sub-list for extension extendee
-	0,  // [0:73] is the sub-list for field type_name
+	29, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
+	5,  // 19: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
+	25, // 20: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	26, // 21: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
+	30, // 22: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	12, // 23: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
+	31, // 24: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	32, // 25: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	24, // 26: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	33, // 27: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
+	12, // 28: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
+	11, // 29: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
+	24, // 30: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	24, // 31: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	24, // 32: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
+	24, // 33: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
+	24, // 34: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
+	28, // 35: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
+	32, // 36: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
+	28, // 37: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
+	34, // 38: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
+	14, // 39: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
+	15, // 40: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
+	18, // 41: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
+	21, // 42: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
+	22, // 43: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
+	24, // 44: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	2,  // 45: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
+	26, // 46: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	24, // 47: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
+	24, // 48: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	5,  // 49: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
+	5,  // 50: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
+	35, // 51: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	36, // 52: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
+	33, // 53: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
+	37, // 54: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	38, // 55: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	39, // 56: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
+	17, // 57: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
+	0,  // 58: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
+	16, // 59: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
+	5,  // 60: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	25, // 61: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	26, // 62: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	20, // 63: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	12, // 64: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	24, // 65: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	32, // 66: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	19, // 67: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
+	17, // 68: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
+	24, // 69: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	12, // 70: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
+	40, // 71: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	5,  // 72: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	5,  // 73: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	1,  // 74: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	13, // 75: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	75, // [75:76] is the sub-list for method output_type
+	74, // [74:75] is the sub-list for method input_type
+	74, // [74:74] is the sub-list for extension type_name
+	74, // [74:74] is the sub-list for extension extendee
+	0,  // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }

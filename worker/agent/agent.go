@@ -16,6 +16,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/millrace/millrace/internal/awake"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/processors/command/pool"
@@ -45,6 +46,8 @@ type Agent struct {
 
 	draining     context.Context // ends when a drain begins
 	noteDraining context.CancelFunc
+	signalled    context.Context // ends when Drain is called, which the coordinator's order doesn't do
+	noteSignal   context.CancelFunc
 
 	temp    *temp.Folder
 	access  *access // nil if the configuration has the store
@@ -109,6 +112,7 @@ func New(config Config) (*Agent, error) {
 		totals: newTotals(),
 	}
 	a.draining, a.noteDraining = context.WithCancel(context.Background())
+	a.signalled, a.noteSignal = context.WithCancel(context.Background())
 	if a.store == nil {
 		a.access = newAccess(folder.Path())
 		a.store = a.access
@@ -121,11 +125,12 @@ func New(config Config) (*Agent, error) {
 	return a, nil
 }
 
-// Drain asks the worker to leave. Waiting batches go back to the coordinator. Running batches may go on
-// for the given time; 0 means the default.
+// Drain asks the worker to leave, after a signal. Waiting batches go back to the coordinator. Running batches
+// may go on for the given time; 0 means the default. They also go back if their programs fail.
 func (a *Agent) Drain(within time.Duration) {
 	a.log.Info("worker drains")
 	a.post(func() { a.step(session.DrainAsked{Within: within}) })
+	a.noteSignal()
 }
 
 // Follow announces the leader of a term. The worker leaves an earlier leader, which may not know that
@@ -148,7 +153,7 @@ func (a *Agent) Run(parent context.Context) error {
 		go a.runSlot()
 	}
 	a.mu.Lock()
-	a.started = time.Now()
+	a.started = awake.Now()
 	a.machine = session.New(a.config.session(a.started))
 	a.ctx, a.leave = context.WithCancel(parent)
 	a.wake = time.AfterFunc(0, func() { a.post(func() { a.step(session.Ticked{}) }) })
@@ -190,7 +195,7 @@ func (a *Agent) post(do func()) {
 
 // step gives the machine an event, and carries out its effects.
 func (a *Agent) step(e session.Event) {
-	now := session.Time(time.Since(a.started))
+	now := session.Time(awake.Since(a.started))
 	for _, effect := range a.machine.Step(now, rand.Uint64(), e) {
 		a.do(effect)
 	}
@@ -220,7 +225,7 @@ func (a *Agent) do(effect session.Effect) {
 		a.fault = a.lost.err
 		a.leave()
 	case session.WakeAt:
-		a.wake.Reset(max(0, e.At.Sub(session.Time(time.Since(a.started)))))
+		a.wake.Reset(max(0, e.At.Sub(session.Time(awake.Since(a.started)))))
 	default:
 		panic(fmt.Sprintf("agent: unknown effect %T", e))
 	}

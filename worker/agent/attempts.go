@@ -6,6 +6,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/internal/awake"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store/remote"
 	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/attempt"
@@ -18,6 +20,7 @@ func (a *Agent) start(lease session.Lease) {
 	r.ctx, r.cancel = context.WithCancelCause(a.ctx)
 	r.after = a.cleanupsOf(r.lease.GetRange().GetJob())
 	r.live.WantsSlots = func() { a.post(func() { a.step(session.Progressed{}) }) }
+	r.live.Shutdown = processor.Shutdown{Begun: a.signalled.Done(), HandBack: func() { r.cancel(attempt.ErrDrained) }}
 	a.running[lease.Fence] = r
 	if lease.Guest {
 		a.workers.Go(func() { a.attempt(r) })
@@ -81,7 +84,7 @@ func (a *Agent) attempt(r *running) {
 // withTimeout applies a lease's timeout to a context.
 func withTimeout(ctx context.Context, lease *workpb.Lease) (context.Context, context.CancelFunc) {
 	if limit := lease.GetTimeout().AsDuration(); limit > 0 {
-		return context.WithTimeoutCause(ctx, limit, attempt.ErrTimeout)
+		return awake.WithTimeout(ctx, limit, attempt.ErrTimeout)
 	}
 	return ctx, func() {}
 }

@@ -503,7 +503,7 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 		f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
 			"%s ran longer than the %s %s", what, lease.GetTimeout().AsDuration().Round(time.Millisecond), whose)
 		if classified { // keep the last messages of a killed program
-			f.Detail.Detail = failure.Detail.GetDetail()
+			f.Detail.Detail, f.Detail.Output = failure.Detail.GetDetail(), failure.Detail.GetOutput()
 		}
 		return f.Class, f.Detail
 	case errors.Is(cause, ErrDrained):

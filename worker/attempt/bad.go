@@ -136,5 +136,7 @@ func badRecord(record source.Record, failure *pb.Failure) *pb.BadRecord {
 			reason = known.GetReason()
 		}
 	}
-	return protocol.ClipBadRecord(&pb.BadRecord{File: record.File, Offset: record.Offset, Record: format.Excerpt(record.Start, protocol.MaxBadRecordBytes), Reason: reason})
+	return protocol.ClipBadRecord(&pb.BadRecord{
+		File: record.File, Offset: record.Offset, Record: format.Excerpt(record.Start, protocol.MaxBadRecordBytes), Reason: reason, Output: failure.GetOutput(),
+	})
 }

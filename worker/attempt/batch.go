@@ -51,7 +51,7 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 		OnlyBatch: onlyBatch(lease, job.GetStage()), Reads: reads, Programs: files.Programs,
 		Read: live.read, Delivered: live.delivered, Status: live.setStatus, Count: live.count, Note: live.note,
 		MaySkip: lease.GetMaySkip() > 0, Divisible: cut.GetRule() != workpb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
-		Skip: b.skip, Log: b.log, TempDir: b.tempDir,
+		Skip: b.skip, Log: b.log, TempDir: b.tempDir, Show: live.show, Shutdown: live.Shutdown,
 		Last:   func() { b.outcome.Last = true },
 		Replan: func(stages []*workpb.StagePlan) { b.outcome.Plan = &workpb.Plan{Stages: stages} },
 	}

@@ -33,7 +33,7 @@ type letters struct {
 // skipped adds a record that a step has skipped.
 func (l *letters) skipped(bad *processor.BadRecord) error {
 	clipped := format.ReportOf(bad)
-	failure := &pb.Failure{Message: clipped.GetReason(), ExitStatus: -1, Detail: bad.Trace, Call: bad.Call}
+	failure := &pb.Failure{Message: clipped.GetReason(), ExitStatus: -1, Detail: bad.Trace, Call: bad.Call, Output: bad.Output}
 	return l.add(&pb.DeadLetter{
 		File: clipped.GetFile(), Offset: bad.Offset, RecordBytes: int64(len(bad.Record)),
 		Failure: protocol.ClipFailure(failure), Attempt: l.lease.GetAttempt(),

@@ -1,6 +1,7 @@
 package attempt
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -19,6 +20,8 @@ import (
 type Live struct {
 	// WantsSlots is called when a stream wants more slots than before; may be nil.
 	WantsSlots func()
+	// Shutdown is passed to the steps.
+	Shutdown processor.Shutdown
 
 	records, bytes                    atomic.Int64
 	sinkRecords, sinkBytes, sinkFiles atomic.Int64 // results that a stream delivered to its sink
@@ -37,6 +40,8 @@ type Live struct {
 	nbad   int64
 	call   *pb.PythonCall // the failed call of bad[0]; nil if it had none
 	trace  string         // of that call
+
+	programs map[int]*pb.RunningProgram // by process ID
 }
 
 // Progress returns the attempt's progress.
@@ -45,9 +50,14 @@ func (l *Live) Progress(fence *workpb.Fence) *workpb.Progress {
 	defer l.mu.Unlock()
 	slow := protocol.Clip(l.calls.Load().Report().SlowRecord, protocol.MaxProgressBytes)
 	records, bytes := l.records.Load(), l.bytes.Load()
+	var programs []*pb.RunningProgram
+	for _, pid := range slices.Sorted(maps.Keys(l.programs)) {
+		programs = append(programs, l.programs[pid])
+	}
 	return &workpb.Progress{
 		Fence: fence, Records: records, Bytes: bytes, ShareDone: l.gauge.Load().share(records, bytes),
 		Status: l.status, SlowRecord: slow, Stream: l.stream, Input: l.input, Call: l.calls.Load().Running(),
+		Programs: protocol.ClipPrograms(programs),
 	}
 }
 
@@ -66,6 +76,20 @@ func (l *Live) setStatus(text string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.status = protocol.Clip(text, protocol.MaxProgressBytes)
+}
+
+func (l *Live) show(pid int, news *pb.RunningProgram) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if news == nil {
+		delete(l.programs, pid)
+		return
+	}
+	if l.programs == nil {
+		l.programs = map[int]*pb.RunningProgram{}
+	}
+	news.Input = cmp.Or(news.Input, l.input)
+	l.programs[pid] = news
 }
 
 func (l *Live) setInput(name string) {

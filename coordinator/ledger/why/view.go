@@ -19,6 +19,8 @@ type Job struct {
 	CutOff CutOff
 	// Slow are the oldest leases that take unusually long.
 	Slow []Lease
+	// Programs has the news of the running programs.
+	Programs []*pb.RunningProgram
 	// Reasons say why the job is slower than it could be.
 	Reasons []*pb.SlowReason
 	// Expires is when an ended job is forgotten; 0 before it has ended.

@@ -121,7 +121,9 @@ func NewBadRecord(file string, offset int64, record []byte, reason string) *proc
 
 // ReportOf converts a bad record for a message, with only the start of its text.
 func ReportOf(bad *processor.BadRecord) *pb.BadRecord {
-	return protocol.ClipBadRecord(&pb.BadRecord{File: bad.File, Offset: bad.Offset, Record: Excerpt(bad.Record, protocol.MaxBadRecordBytes), Reason: bad.Reason})
+	return protocol.ClipBadRecord(&pb.BadRecord{
+		File: bad.File, Offset: bad.Offset, Record: Excerpt(bad.Record, protocol.MaxBadRecordBytes), Reason: bad.Reason, Output: bad.Output,
+	})
 }
 
 // RowText returns a row as a JSON object.

@@ -264,6 +264,10 @@ type Attempt struct {
 	Read func(records, bytes int64)
 	// Status sets a short description of the step's current activity.
 	Status func(text string)
+	// Show sets the news of the program with a process ID, and nil removes them. Show may be nil.
+	Show func(pid int, news *pb.RunningProgram)
+	// Shutdown must be checked before a failure of a program or a Python function counts.
+	Shutdown Shutdown
 	// Track sets a function that returns the finished share of the step's work, or 0 if that is unknown.
 	// After Track(nil), the function is not called any more. Track may be nil.
 	Track func(share func() float64)
@@ -329,9 +333,11 @@ type BadRecord struct {
 	Reason string
 	// Cause is the text reader's error, such as reader.Misfits; nil if a step found the record bad.
 	Cause error
-	// Call and Trace are set if a Python function has failed on the record.
+	// Call and Trace are set if a Python function has failed on the record. A program's Trace is its standard error.
 	Call  *pb.PythonCall
 	Trace string
+	// Output is the end of the standard output of a program that has failed on the record.
+	Output string
 }
 
 // Failure is an error with a class. The class decides whether and where the batch is retried.

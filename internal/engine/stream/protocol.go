@@ -160,6 +160,7 @@ func badRecordFields(c *peer.Codec, p **processor.BadRecord) {
 	peer.Bytes(c, &bad.Record)
 	peer.Bytes(c, &bad.Reason)
 	peer.Bytes(c, &bad.Trace)
+	peer.Bytes(c, &bad.Output)
 	if peer.If(c, bad.Call != nil) {
 		protoField(c, peer.Made(&bad.Call))
 	}

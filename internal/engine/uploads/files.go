@@ -104,6 +104,7 @@ func (f *Files) Name(failure *pb.Failure) {
 		defer f.mu.Unlock()
 		names := strings.NewReplacer(f.names...)
 		failure.Message, failure.Detail = names.Replace(failure.GetMessage()), names.Replace(failure.GetDetail())
+		failure.Output = names.Replace(failure.GetOutput())
 	}
 }
 

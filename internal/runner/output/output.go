@@ -20,9 +20,6 @@ type Terminal struct {
 	// Untrusted reports whether control characters in a job's result must be replaced, so that the
 	// result can't send commands to the terminal. Untrusted may be nil.
 	Untrusted func(*pb.Job) bool
-	// BeforeResult is called before the first byte of a result is written, so that the caller can erase
-	// its progress line. BeforeResult may be nil.
-	BeforeResult func()
 }
 
 // Writer is the destination of a result. It keeps the first write error, so that a failed write
@@ -41,7 +38,6 @@ type Writer struct {
 	notes    []*pb.Note         // about columns that the format changes
 	filter   bool               // Write replaces control characters with question marks
 	showsAll bool               // a table is not cut to fit the terminal, because no later run prints its rows
-	before   func()             // called once, before the next write; may be nil
 	preview  *Preview           // may be nil
 	err      error
 }
@@ -86,10 +82,6 @@ func (w *Writer) Write(p []byte) (n int, err error) {
 	if w.err != nil || len(p) == 0 {
 		return 0, w.err
 	}
-	if w.before != nil {
-		w.before()
-		w.before = nil
-	}
 	w.preview.addText(p)
 	if w.filter {
 		_, w.err = io.WriteString(w.to, view.PlainLines(string(p)))
@@ -110,9 +102,6 @@ func (w *Writer) note(n *pb.Note) { w.notes = note.Add(w.notes, n) }
 // WriteResult converts a job's result to the writer's format, and writes it.
 func (w *Writer) WriteResult(job *pb.Job, result *api.Result) error {
 	w.Guard(job)
-	if w.terminal != nil {
-		w.before = w.terminal.BeforeResult
-	}
 	produced := result.Header().GetFormat()
 	format, err := w.formatOfResult(produced)
 	w.preview.startText(format == CSV && len(result.Header().GetColumns()) > 0)

@@ -172,7 +172,7 @@ def error_of(run: Run, message: str, hints: list[str], restore: Restore | None) 
         message = for_unknown_flag(refusal["values"]["flag"])
     elif refusal and refusal["kind"] == "key_taken":
         message = for_taken_key(refusal["values"])
-    parts = [message, failure.get("detail", "").rstrip()]
+    parts = [message, failure.get("detail", "").rstrip(), failure.get("output", "").rstrip()]
     if failure.get("bad_records") or failure.get("call"):
         letter = {**(failure["bad_records"] or [{}])[0], "failure": failure}
         culprit = BadInput(letter, partial(_restored, letter, restore))

@@ -160,7 +160,7 @@ func TestNothingIsLeftInASandbox(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		s := New(&workpb.CommandStep{Argv: []string{`
 			mkfifo ` + mark + `
-			(exec 3<>` + mark + `; env -i setsid sh -c 'trap "" TERM HUP; sleep 1000 >/dev/null 2>&1' >/dev/null 2>&1) &
+			(exec 3<>` + mark + `; env -i setsid sh -c 'trap "" TERM HUP; sleep 1000 >/dev/null 2>&1') >/dev/null 2>&1 &
 			` + end}, Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH}}, f.Box)
 		_ = s.Run(ctx, &newAttempt(t).Attempt, texts(""), &lineSink{line: func(string) { cancel() }})
 		cancel()

@@ -4,12 +4,14 @@ import (
 	"bufio"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -17,6 +19,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -66,25 +69,85 @@ func (w watched) gone(t *testing.T, what string) {
 
 var members = []string{"the child", "the grandchild", "the child in a session of its own"}
 
-func TestChildrenLeftBehindAreKilled(t *testing.T) {
-	var left []watched
-	dir := t.TempDir()
-	s := New(&workpb.CommandStep{Argv: []string{family + `until [ -e "$DIR/go" ]; do sleep 0.01; done`},
-		Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH, Env: map[string]string{"DIR": dir}}}, nil)
-	defer s.Close()
-	out := &lineSink{line: func(line string) {
-		if left = append(left, watch(t, line)); len(left) == len(members) {
-			if err := os.WriteFile(dir+"/go", nil, 0o600); err != nil {
-				t.Error(err)
+// everyWay runs a test for programs with values and with standard input, in a sandbox and without one. Its
+// function makes a step whose script starts in the given folder.
+func everyWay(t *testing.T, test func(t *testing.T, folder string, step func(script string) processor.Step)) {
+	for _, way := range []string{"input", "values", "input in a sandbox", "values in a sandbox"} {
+		t.Run(way, func(t *testing.T) {
+			f, folder := fort{}, t.TempDir()
+			if strings.HasSuffix(way, "sandbox") {
+				f = newFort(t)
+				folder = f.dir + "/data"
+			}
+			test(t, folder, func(script string) processor.Step {
+				s := New(&workpb.CommandStep{
+					Argv: []string{"cd " + folder + "; : {}; " + script}, Each: strings.HasPrefix(way, "values"), Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_BASH},
+				}, f.Box)
+				t.Cleanup(func() { s.Close() })
+				return s
+			})
+		})
+	}
+}
+
+// 100 runs in all, of which 25 at a time compete for the cores.
+func TestChildrenFinishTheirFiles(t *testing.T) {
+	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
+		s := step("seq 30000 | tee >(gzip >$MILLRACE_BATCH.gz) >/dev/null")
+		var runs sync.WaitGroup
+		for i := range uint64(25) {
+			runs.Go(func() {
+				a := newAttempt(t)
+				a.Batch, a.Note = i, func(n *pb.Note) { t.Error(n.GetText()) }
+				err := s.Run(t.Context(), &a.Attempt, texts("a\n"), &sink{})
+				text, unzipErr := exec.Command("gzip", "-dc", fmt.Sprint(folder, "/", i, ".gz")).Output()
+				if err != nil || unzipErr != nil || !strings.HasSuffix(string(text), "\n30000\n") {
+					t.Errorf("run %d: %v, %v, %d bytes", i, err, unzipErr, len(text))
+				}
+			})
+		}
+		runs.Wait()
+	})
+}
+
+func beImpatient(t *testing.T) {
+	grace, quiet := childGrace, quietWait
+	t.Cleanup(func() { childGrace, quietWait = grace, quiet })
+	childGrace, quietWait = 50*time.Millisecond, 0
+}
+
+func TestARunNamesTheChildThatItWaitsFor(t *testing.T) {
+	beImpatient(t)
+	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
+		a, out := newAttempt(t), &sink{}
+		release := sync.OnceValue(func() error { return os.WriteFile(folder+"/go", []byte("late\n"), 0) })
+		a.Show = func(_ int, p *pb.RunningProgram) {
+			if p.GetAwaitedChild() == "cat" && p.GetLine() == "early" && release() != nil {
+				t.Error(release())
 			}
 		}
-	}}
-	if err := s.Run(t.Context(), &newAttempt(t).Attempt, texts(""), out); err != nil {
-		t.Fatal(err)
-	}
-	for i, w := range left {
-		w.gone(t, members[i])
-	}
+		err := step("mkfifo go; setsid cat go 2>&- & echo early").Run(t.Context(), &a.Attempt, texts("a\n"), out)
+		if err != nil || out.String() != "early\nlate\n" {
+			t.Errorf("got %q, %v", out.String(), err)
+		}
+	})
+}
+
+func TestChildrenLeftBehindAreKilledAndNamed(t *testing.T) {
+	beImpatient(t)
+	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
+		for _, child := range []string{"sleep 1000 &>/dev/null &", "setsid sleep 1000 &>/dev/null &", "sleep 1000 & exit 3"} {
+			a, named := newAttempt(t), false
+			a.Note = func(n *pb.Note) { named = note.ChildKilled.Is(n) }
+			err := step("exec 7>lock; flock 7; "+child).Run(t.Context(), &a.Attempt, texts("a\n"), &sink{})
+			if !named || (err != nil) != strings.Contains(child, "exit") {
+				t.Errorf("%s: named: %v, error: %v", child, named, err)
+			}
+			if err := exec.Command("flock", "-w", "20", folder+"/lock", "true").Run(); err != nil {
+				t.Fatalf("%s: the child lives on: %v", child, err)
+			}
+		}
+	})
 }
 
 func TestCancelKillsEverything(t *testing.T) {

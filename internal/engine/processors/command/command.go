@@ -2,8 +2,8 @@
 // results on standard output, and decides what their exit, failure or hang means. The plan decides the
 // formats. docs/reference/programs.md describes what programs see, and the protocol of warm programs.
 //
-// When a batch ends, the program's process group is killed, and on Linux also processes that have
-// left it. If the worker is killed, a guard process does the same.
+// A run ends when the program's children have closed its output. Then its process group is killed, and on
+// Linux also processes that have left it. If the worker is killed, a guard process does the same.
 package command
 
 import (

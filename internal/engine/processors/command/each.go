@@ -12,6 +12,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/awake"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/jobspec"
@@ -63,7 +64,7 @@ func (e each) Run(ctx context.Context, a *processor.Attempt, in processor.Input,
 
 func (r *runs) close() {
 	if r.firstPID != 0 {
-		killMarked(r.launch.mark, r.firstPID)
+		r.endDetached(r.attempt, r.launch.mark, r.firstPID)
 	}
 	r.output.close()
 }
@@ -121,7 +122,7 @@ func (r *runs) handBack(it item) bool { return r.attempt.Calls.HandBack(r.mark(i
 
 func (r *runs) giveUp(it item, failure *processor.Failure) error {
 	bad := it.record()
-	bad.Reason = failure.Error()
+	bad.Reason, bad.Trace, bad.Output = failure.Error(), failure.Detail.GetDetail(), failure.Detail.GetOutput()
 	failure.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(bad)}
 	return r.attempt.GiveUp(r.mark(bad), bad, failure)
 }
@@ -191,6 +192,9 @@ func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeho
 	if !failed {
 		return nil
 	}
+	if err := a.Shutdown.Check(ctx, failure.Detail, time.Since(proc.began)); err != nil {
+		return err
+	}
 	if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE { // a shell's 126 or 127 may depend on the value
 		failure.Class = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	}
@@ -208,21 +212,25 @@ func (r *runs) await(ctx context.Context, proc *process, values placeholder.Valu
 		}
 		copied <- err
 	}()
-	go func() { defer close(exited); proc.reap(); proc.limitPipes() }()
+	go func() { defer close(exited); r.awaitRun(proc) }()
+	describe := func() string { return format.Excerpt([]byte(values.Describe()), slowBytes) }
+	proc.news.setInput(describe)
 	calls := r.attempt.Calls
 	defer calls.Slow("")
-	var timeout <-chan time.Time
+	var timeout <-chan struct{}
 	if limit := calls.Rules().Timeout; limit > 0 {
-		timeout = time.After(limit)
+		limited, stop := awake.WithTimeout(context.Background(), limit, nil)
+		defer stop()
+		timeout = limited.Done()
 	}
 	for slow, done := time.After(processor.SlowCall), ctx.Done(); ; {
 		select {
 		case <-exited:
 			return timedOut, <-copied
 		case <-slow:
-			calls.Slow(format.Excerpt([]byte(values.Describe()), slowBytes))
+			calls.Slow(describe())
 		case <-timeout:
-			timedOut = true
+			timedOut, timeout = true, nil
 			proc.kill()
 		case <-done:
 			done = nil

@@ -6,10 +6,12 @@ import (
 	"log/slog"
 	"os"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/awake"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
@@ -31,11 +33,12 @@ const (
 // process is a running program. It leads its own process group.
 type process struct {
 	pid    int
-	handle *os.Process
 	mark   string
 	cell   *box.Cell
-	state  *os.ProcessState // set by wait
+	began  time.Time
+	status syscall.WaitStatus // set by reap
 	report *report
+	news   news
 	cursor *cursor // may be nil
 
 	// finish sets these if the program reached a limit.
@@ -45,8 +48,11 @@ type process struct {
 	stdout        *stdoutPipe
 	reported      chan struct{}
 
+	wantsTerminal bool        // reap has killed it for that reason
+	groupGone     atomic.Bool // pid may belong to another process
+
 	mu     sync.Mutex
-	reaped bool // pid may belong to another process
+	ended  bool // with its children
 	killed bool // by us
 }
 
@@ -84,7 +90,7 @@ func startProcess(cell *box.Cell, command *box.Command, folder string, file *os.
 	err := errors.Join(errs[:]...)
 	if err == nil {
 		files := append(theirs[:], command.More...)
-		p.handle, err = os.StartProcess(command.Path, command.Argv, &os.ProcAttr{Dir: folder, Env: command.Env, Files: files, Sys: attributes(cell)})
+		err = p.spawn(command, &os.ProcAttr{Dir: folder, Env: command.Env, Files: files, Sys: attributes(cell)})
 	}
 	for i, f := range theirs {
 		if f != nil && (i > 0 || file == nil) {
@@ -95,7 +101,7 @@ func startProcess(cell *box.Cell, command *box.Command, folder string, file *os.
 		p.close()
 		return nil, err
 	}
-	p.pid = p.handle.Pid
+	p.startNews()
 	go func() { defer close(p.reported); r.follow(p.stderr) }()
 	return p, nil
 }
@@ -137,6 +143,7 @@ func (p *process) copyOut(out io.Writer) error {
 			enlarge(p.stdout.File)
 		}
 		if n > 0 {
+			p.report.stdout.add((*buffer)[:n])
 			if _, writeErr := out.Write((*buffer)[:n]); writeErr != nil {
 				return writeErr
 			}
@@ -161,25 +168,37 @@ func SetGrace(grace time.Duration) { termGrace = grace }
 func (p *process) kill() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.reaped || p.killed {
+	if p.ended || p.killed {
 		return
 	}
 	p.killed = true
-	const longestPause = 50 * time.Millisecond
-	running, deadline := p.terminate(), time.Now().Add(termGrace)
-	for pause := time.Millisecond; running() && time.Now().Before(deadline); pause = min(2*pause, longestPause) {
-		time.Sleep(pause)
-	}
-	p.killGroup()
+	running := p.terminate()
+	p.signalGroup(syscall.SIGCONT) // a stopped program can't handle SIGTERM
+	waitWhile(running, termGrace)
+	p.signalGroup(syscall.SIGKILL)
 	killMarked(p.mark, p.pid)
 }
 
-func (p *process) killGroup() { _ = syscall.Kill(-p.pid, syscall.SIGKILL) }
+// waitWhile polls a condition until it is false, or the time is over.
+func waitWhile(holds func() bool, limit time.Duration) {
+	const longestPause = 50 * time.Millisecond
+	for pause, began := time.Millisecond, awake.Now(); holds() && awake.Since(began) < limit; pause = min(2*pause, longestPause) {
+		time.Sleep(pause)
+	}
+}
 
-// failure returns a failure whose detail is the end of the program's standard error.
+// signalGroup signals the program's process group, and reports whether that still exists. Signal 0 only asks.
+func (p *process) signalGroup(signal syscall.Signal) bool {
+	if !p.groupGone.Load() && errors.Is(syscall.Kill(-p.pid, signal), syscall.ESRCH) {
+		p.groupGone.Store(true)
+	}
+	return !p.groupGone.Load()
+}
+
+// failure returns a failure with the ends of the program's standard error and standard output.
 func (p *process) failure(class pb.OutcomeClass, format string, args ...any) *processor.Failure {
 	f := processor.Fail(class, format, args...)
-	f.Detail.Detail = p.report.end()
+	f.Detail.Detail, f.Detail.Output = p.report.end(), p.report.stdout.end()
 	return f
 }
 
@@ -188,26 +207,39 @@ func (p *process) died() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	byUs := p.killed && (p.signal() == syscall.SIGTERM || p.signal() == syscall.SIGKILL)
-	return !p.state.Success() && !byUs
+	return p.wantsTerminal || p.status.ExitStatus() != 0 && !byUs
 }
 
-// wait waits for the program's end, and kills what it left behind.
-func (p *process) wait() {
-	p.reap()
-	killMarked(p.mark, p.pid)
-	p.limitPipes()
-}
-
-// reap waits for the program's end, and kills the rest of its process group.
+// reap waits for the program's own exit. The system stops a program that uses the terminal, because its
+// process group is in the background. It could never go on, so reap kills it.
 func (p *process) reap() {
-	awaitExit(p)
-	p.mu.Lock()
-	p.killGroup() // before the PID can be reused
-	p.reaped = true
-	if p.state == nil {
-		p.state, _ = p.handle.Wait()
+	for {
+		_, err := syscall.Wait4(p.pid, &p.status, syscall.WUNTRACED, nil)
+		switch stop := p.status.StopSignal(); {
+		case errors.Is(err, syscall.EINTR):
+		case err != nil: // the status is lost, and must not count as a success
+			p.status = syscall.WaitStatus(syscall.SIGKILL)
+			return
+		case p.status.Exited(), p.status.Signaled():
+			return
+		case stop != syscall.SIGTTIN && stop != syscall.SIGTTOU:
+		case p.wantsTerminal: // it has asked again while it cleaned up
+			p.signalGroup(syscall.SIGKILL)
+		default:
+			p.wantsTerminal = true
+			go p.kill()
+		}
 	}
-	p.mu.Unlock()
+}
+
+// end kills the rest of the process group of a program that has exited.
+func (p *process) end() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.signalGroup(syscall.SIGKILL)
+	p.ended = true
+	started.Delete(p)
+	p.limitPipes()
 }
 
 // limitPipes ends the pipes of a program that has ended, even if a detached process holds them.
@@ -223,6 +255,7 @@ func (p *process) limitPipes() {
 // finish waits for the end of standard error, closes the pipes and removes the program's files.
 func (p *process) finish() {
 	<-p.reported
+	p.stopNews()
 	p.close()
 	p.lacksMemory, p.lacksProcesses = p.cell.LimitsReached()
 	if err := p.cell.Close(); err != nil {
@@ -241,9 +274,8 @@ func (p *process) close() {
 
 // signal returns the signal that ended the program; 0 if there is none.
 func (p *process) signal() syscall.Signal {
-	status, ok := p.state.Sys().(syscall.WaitStatus)
-	switch {
-	case ok && status.Signaled():
+	switch status := p.status; {
+	case status.Signaled():
 		return status.Signal()
 	case p.cell.Sandboxed() && status.ExitStatus() > bySignal && status.ExitStatus() <= bySignal+lastSignal:
 		return syscall.Signal(status.ExitStatus() - bySignal)

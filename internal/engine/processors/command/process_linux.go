@@ -38,16 +38,6 @@ func enlarge(pipe *os.File) {
 	}
 }
 
-// awaitExit waits for a child's exit without reaping it, so that its PID can't be reused yet.
-func awaitExit(p *process) {
-	for {
-		err := unix.Waitid(unix.P_PID, p.pid, nil, unix.WEXITED|unix.WNOWAIT, nil)
-		if !errors.Is(err, unix.EINTR) {
-			return
-		}
-	}
-}
-
 // maxSweeps limits the searches for marked processes. sweepPause gives killed processes time to exit.
 const (
 	maxSweeps  = 100
@@ -56,17 +46,42 @@ const (
 
 // killMarked kills the program's descendants that have left its process group.
 func killMarked(mark string, program int) {
-	want := []byte(markName + "=" + mark + "\x00")
-	for range maxSweeps {
-		last := lastPID()
-		if last == program {
-			return // nothing was started since
-		}
-		if !killEach(younger(program, last), want) {
+	for range maxSweeps { // a killed process may have forked
+		pids := marked(mark, program)
+		if len(pids) == 0 {
 			return
+		}
+		for _, pid := range pids {
+			_ = syscall.Kill(pid, syscall.SIGKILL)
 		}
 		time.Sleep(sweepPause)
 	}
+}
+
+// marked lists processes that have a mark, and are younger than a program. It is empty only if there is none.
+func marked(mark string, program int) []int {
+	for range maxSweeps {
+		last := lastPID()
+		if last == program {
+			break // nothing was started since
+		}
+		if found, unsure := withMark(younger(program, last), mark+"\x00"); len(found) > 0 || !unsure {
+			return found
+		}
+		time.Sleep(sweepPause)
+	}
+	return nil
+}
+
+// markedGroups lists the process groups of all programs' descendants, such as those that timeout(1) makes.
+func markedGroups() (groups []int) {
+	pids, _ := withMark(listYounger(0, 0), workerMark()+".")
+	for _, pid := range pids {
+		if group := groupOf(pid); group > 1 {
+			groups = append(groups, group)
+		}
+	}
+	return groups
 }
 
 // lastPID returns the PID of the newest process or thread; 0 if it is unknown.
@@ -112,21 +127,22 @@ func listYounger(program, last int) []int {
 	return pids
 }
 
-// killEach kills the processes that have the mark in their environment. It reports whether another sweep is
-// needed: a killed process may have forked, and a process in exec shows no environment.
-func killEach(pids []int, mark []byte) (again bool) {
+// withMark selects the processes whose mark begins with a text. It is unsure if a process was in exec, where it
+// shows no environment.
+func withMark(pids []int, start string) (found []int, unsure bool) {
+	mark := []byte(markName + "=" + start)
 	for _, pid := range pids {
 		proc := filepath.Join("/proc", strconv.Itoa(pid))
 		env, err := os.ReadFile(filepath.Join(proc, "environ"))
 		switch {
 		case err != nil && !errors.Is(err, unix.ESRCH):
 		case len(env) == 0: // in exec, or exiting and waiting for its sandbox
-			again = wasInExec(filepath.Join(proc, "stat")) || again
+			unsure = wasInExec(filepath.Join(proc, "stat")) || unsure
 		case bytes.Contains(env, mark):
-			again = syscall.Kill(pid, syscall.SIGKILL) == nil || again
+			found = append(found, pid)
 		}
 	}
-	return again
+	return found, unsure
 }
 
 // Fields of /proc/PID/stat, numbered as in proc(5).

@@ -15,8 +15,19 @@ func attributes(*box.Cell) *syscall.SysProcAttr { return &syscall.SysProcAttr{Se
 // enlarge does nothing: pipes have a fixed size here.
 func enlarge(*os.File) {}
 
-// awaitExit waits for the program.
-func awaitExit(p *process) { p.state, _ = p.handle.Wait() }
+// Without /proc, single processes can't be found.
+func marked(string, int) []int  { return nil }
+func markedGroups() []int       { return nil }
+func nameOfAny([]int) string    { return "" }
+func (*process) writers() []int { return nil }
+
+// members returns the ID of the program's group, if that has a process.
+func (p *process) members() []int {
+	if !p.signalGroup(0) {
+		return nil
+	}
+	return []int{p.pid}
+}
 
 // killMarked does nothing: processes that have left their group can't be found here.
 func killMarked(string, int) {}
@@ -26,6 +37,6 @@ func holdGuard() (release func()) { return func() {} }
 
 // terminate sends SIGTERM to a program's process group. The result reports whether the group still exists.
 func (p *process) terminate() (running func() bool) {
-	_ = syscall.Kill(-p.pid, syscall.SIGTERM)
-	return func() bool { return syscall.Kill(-p.pid, 0) == nil }
+	p.signalGroup(syscall.SIGTERM)
+	return func() bool { return p.signalGroup(0) }
 }

@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -109,7 +110,12 @@ func (p *program) run(ctx context.Context, proc *process, input *input, out proc
 	fed := make(chan error, 1)
 	go func() { fed <- proc.feed(input) }()
 	exited := make(chan struct{})
-	go func() { defer close(exited); proc.wait(); input.ended() }()
+	go func() {
+		defer close(exited)
+		p.awaitRun(proc)
+		p.endDetached(proc.report.current(), proc.mark, proc.pid)
+		input.ended()
+	}()
 	outErr := chain.Caught(func() error { return p.take(proc, out) })
 	enough := errors.Is(outErr, processor.ErrEnough)
 	if enough {
@@ -128,7 +134,7 @@ func (p *program) run(ctx context.Context, proc *process, input *input, out proc
 	case enough, outErr != nil && !proc.died():
 		return outErr
 	}
-	if err := p.exitFailure(proc); err != nil {
+	if err := p.judge(ctx, proc); err != nil {
 		return err
 	}
 	return outErr
@@ -151,11 +157,32 @@ func (p *program) stopped(ctx context.Context, proc *process) error {
 	return errors.Join(context.Cause(ctx), proc.failure(pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, "%s was stopped", p.name))
 }
 
+// succeeded reports whether a process has exited with a status that the step accepts.
+func (p *program) succeeded(proc *process) bool {
+	code, ok := proc.status.ExitStatus(), p.step.GetOptions().GetOkExit()
+	if code < 0 || proc.wantsTerminal {
+		return false
+	}
+	return code == 0 && len(ok) == 0 || slices.Contains(ok, uint32(code))
+}
+
+// judge is exitFailure, except that it cancels the attempt if the worker's shutdown may have caused the failure.
+func (p *program) judge(ctx context.Context, proc *process) error {
+	err := p.exitFailure(proc)
+	if f, ok := errors.AsType[*processor.Failure](err); ok {
+		return cmp.Or(proc.report.current().Shutdown.Check(ctx, f.Detail, time.Since(proc.began)), err)
+	}
+	return err
+}
+
 // exitFailure returns the failure that a process ended with; nil for success.
 func (p *program) exitFailure(proc *process) error {
-	code, ok := proc.state.ExitCode(), p.step.GetOptions().GetOkExit()
-	if code == 0 && len(ok) == 0 || code >= 0 && slices.Contains(ok, uint32(code)) {
+	if p.succeeded(proc) {
 		return nil
+	}
+	if proc.wantsTerminal {
+		return proc.failure(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s waits for the terminal, which programs can't use: "+
+			"give it the answer by an option or a file, or log in first, as with ssh-add or sudo -v", p.name)
 	}
 	if proc.lacksMemory {
 		return proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY,
@@ -167,6 +194,7 @@ func (p *program) exitFailure(proc *process) error {
 		f.Detail.Signal = name
 		return f
 	}
+	code := proc.status.ExitStatus()
 	if code == 127 && envCarriageReturn.MatchString(proc.report.end()) {
 		return processor.Unable("%s can't be run: %s", p.name, carriageReturn)
 	}
@@ -239,7 +267,7 @@ func (p *program) startWith(a *processor.Attempt, in processor.Input, l launch) 
 			return nil, errors.Join(err, cell.Close())
 		}
 	}
-	proc, err := startProcess(cell, command, folder, l.stdin, &report{attempt: a, secrets: p.secrets})
+	proc, err := startProcess(cell, command, folder, l.stdin, newReport(a, p.secrets))
 	if err != nil {
 		at.close()
 		return nil, errors.Join(startFailure(p.name, err), cell.Close())

@@ -8,10 +8,10 @@ import (
 	"strings"
 	"sync"
 	"syscall"
-	"unicode/utf8"
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 const (
@@ -27,6 +27,8 @@ const (
 type report struct {
 	secrets mask.Secrets // hidden before any text is cut or passed on
 
+	stdout, stderr recent
+
 	mu      sync.Mutex
 	attempt *processor.Attempt
 	line    []byte // the line that is not yet complete
@@ -35,24 +37,30 @@ type report struct {
 	buffer  []byte
 }
 
+func newReport(a *processor.Attempt, secrets mask.Secrets) *report {
+	return &report{attempt: a, secrets: secrets, stdout: recent{secrets: secrets}, stderr: recent{secrets: secrets}}
+}
+
+// current returns the attempt that the program works for.
+func (r *report) current() *processor.Attempt {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.attempt
+}
+
 // begin starts the report for a warm program's next attempt.
 func (r *report) begin(a *processor.Attempt) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.attempt, r.tail = a, nil
+	r.stderr.reset()
 }
 
 // end returns the end of the text, at most maxDetail bytes.
 func (r *report) end() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	all := string(r.tail) + r.secrets.Whole(string(r.line))
-	text := strings.ToValidUTF8(all[max(0, len(all)-maxDetail):], "\uFFFD")
-	from := max(0, len(text)-maxDetail)
-	for from < len(text) && !utf8.RuneStart(text[from]) {
-		from++
-	}
-	return text[from:]
+	return protocol.Tail(string(r.tail)+r.secrets.Whole(string(r.line)), maxDetail)
 }
 
 // follow reads a pipe to its end.
@@ -101,6 +109,7 @@ func (r *report) drain(fd int) bool {
 
 // take cuts text into lines.
 func (r *report) take(text []byte) {
+	r.stderr.add(text)
 	for len(text) > 0 {
 		end := bytes.IndexByte(text, '\n') + 1
 		if end == 0 {

@@ -2,21 +2,18 @@ package command
 
 import (
 	"bytes"
-	"errors"
+	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
+	"strings"
 	"syscall"
-
-	"golang.org/x/sys/unix"
 )
 
 // terminate sends SIGTERM to a program and its descendants. The result reports whether one still runs.
 func (p *process) terminate() (running func() bool) {
-	if p.cell.Sandboxed() {
-		p.suspendSandbox()
-	}
-	_ = syscall.Kill(-p.pid, syscall.SIGTERM)
+	p.signalGroup(syscall.SIGTERM)
 	left := p.family()
 	for _, pid := range left {
 		if group := groupOf(pid); group != p.pid && group != 0 {
@@ -31,29 +28,46 @@ func (p *process) terminate() (running func() bool) {
 	}
 }
 
-// suspendSandbox stops bubblewrap's outer process. It would exit on SIGTERM, or with the first program
-// inside, and its exit kills the whole sandbox.
-func (p *process) suspendSandbox() {
-	_ = syscall.Kill(p.pid, syscall.SIGSTOP)
-	for errors.Is(unix.Waitid(unix.P_PID, p.pid, nil, unix.WSTOPPED|unix.WEXITED|unix.WNOWAIT, nil), unix.EINTR) {
+// members lists the running processes in the program's group.
+func (p *process) members() []int {
+	if !p.signalGroup(0) {
+		return nil
 	}
+	return slices.DeleteFunc(append(listYounger(p.pid, lastPID()), p.pid), func(pid int) bool { return groupOf(pid) != p.pid })
 }
 
-// family lists the running processes that are in the program's group or have its mark, except a
-// suspended sandbox.
+// family lists the running processes that are in the program's group or have its mark, some of them twice.
 func (p *process) family() []int {
-	mark := []byte(markName + "=" + p.mark + "\x00")
-	pids := listYounger(p.pid, lastPID())
-	if !p.cell.Sandboxed() {
-		pids = append(pids, p.pid)
-	}
-	return slices.DeleteFunc(pids, func(pid int) bool {
-		if groupOf(pid) == p.pid {
-			return false
+	found, _ := withMark(listYounger(p.pid, lastPID()), p.mark+"\x00")
+	return append(found, p.members()...)
+}
+
+// writers lists the processes of the family that hold the program's standard output or standard error.
+func (p *process) writers() []int {
+	var pipes []string
+	for _, pipe := range []*os.File{p.stdout.File, p.stderr} {
+		if info, err := pipe.Stat(); err == nil {
+			pipes = append(pipes, fmt.Sprintf("pipe:[%d]", info.Sys().(*syscall.Stat_t).Ino))
 		}
-		env, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/environ") // empty if the process has ended
-		return !bytes.Contains(env, mark)
+	}
+	return slices.DeleteFunc(p.family(), func(pid int) bool {
+		links, _ := filepath.Glob("/proc/" + strconv.Itoa(pid) + "/fd/*")
+		return !slices.ContainsFunc(links, func(link string) bool {
+			target, _ := os.Readlink(link)
+			return slices.Contains(pipes, target)
+		})
 	})
+}
+
+// nameOfAny returns the name of the last process that is no sandbox's init process; empty if there is none.
+func nameOfAny(pids []int) string {
+	for _, pid := range slices.Backward(pids) {
+		text, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/comm")
+		if name := strings.TrimSpace(string(text)); name != "" && name != "bwrap" {
+			return strings.ToValidUTF8(name, "?")
+		}
+	}
+	return ""
 }
 
 // groupOf returns the group of a process; 0 if the process has ended.

@@ -98,7 +98,7 @@ func (w *warm) borrow(a *processor.Attempt, in processor.Input) (*warmProcess, e
 	enlarge(proc.stdout.File)
 	k := &warmProcess{process: proc, finish: sync.OnceFunc(proc.finish), exited: make(chan struct{})}
 	k.out = bufio.NewReaderSize(proc.stdout, copyBytes)
-	go func() { defer close(k.exited); proc.wait() }()
+	go func() { defer close(k.exited); proc.reap(); proc.end(); killMarked(proc.mark, proc.pid) }()
 	return k, nil
 }
 
@@ -141,7 +141,7 @@ func (w *warm) discard(ctx context.Context, k *warmProcess, err error) error {
 		return w.stopped(ctx, k.process)
 	}
 	if k.died() {
-		err = cmp.Or(w.exitFailure(k.process), err) // even an accepted status is a failure without an answer
+		err = cmp.Or(w.judge(ctx, k.process), err) // even an accepted status is a failure without an answer
 	}
 	return k.detailed(err)
 }

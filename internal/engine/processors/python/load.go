@@ -30,6 +30,9 @@ func (t *talk) acquire() error {
 		return nil
 	}
 	t.process.retired.Store(true)
+	if err := t.attempt.Shutdown.Check(t.ctx, loaded.fault.exit, time.Since(began)); err != nil {
+		return err
+	}
 	return t.failure(t.explain(new(*loaded.fault)), nil)
 }
 

@@ -217,7 +217,7 @@ func (t *talk) exchange(a *answer, b *block, end int) (*fault, error) {
 	if timeout := calls.Rules().Timeout; timeout > 0 {
 		stuck = time.After(timeout + t.grace)
 	}
-	for slow := time.After(processor.SlowCall); ; {
+	for began, slow := time.Now(), time.After(processor.SlowCall); ; {
 		var f *fault
 		select {
 		case <-slow:
@@ -229,8 +229,11 @@ func (t *talk) exchange(a *answer, b *block, end int) (*fault, error) {
 		case <-stuck:
 			f = newFault(faultStuck, "", "")
 		case <-a.done:
-			if f = a.fault; f == nil || f.exit == nil {
+			if f = a.fault; f == nil || f.kind == faultBad || f.kind == faultTimeout {
 				return nil, nil
+			}
+			if err := t.attempt.Shutdown.Check(t.ctx, f.exit, time.Since(began)); err != nil || f.exit == nil {
+				return nil, err
 			}
 		}
 		f.lost, f.shared = p.cursor(end-b.next), t.sharesProcess && !t.alone && p.overlaps(a)

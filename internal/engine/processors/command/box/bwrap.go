@@ -33,7 +33,9 @@ func (b *Box) arrange() {
 	}
 	roots := slices.Sorted(maps.Keys(bind)) // parents come before their subfolders
 	b.seen = slices.Concat(systemFolders, roots)
-	b.system = []string{"--die-with-parent", "--unshare-pid", "--unshare-ipc"}
+	// With --die-with-parent, a program's exit would kill children that still write. The sandbox ends with its
+	// init process, which is in the program's process group and has its mark.
+	b.system = []string{"--unshare-pid", "--unshare-ipc"}
 	root := os.Geteuid() == 0
 	if root { // keep only the capability to ignore file permissions
 		b.system = append(b.system, "--cap-drop", "ALL", "--cap-add", "CAP_DAC_OVERRIDE")

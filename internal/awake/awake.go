@@ -1,0 +1,49 @@
+// Package awake is a clock that stands still while the user has suspended this process with Ctrl-Z. Leases
+// and the time limits of programs use it, so that they outlast the pause.
+package awake
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+var (
+	mu     sync.RWMutex // held during a pause
+	paused time.Duration
+)
+
+// Pause stops the clock while a function runs.
+func Pause(during func()) {
+	mu.Lock()
+	defer mu.Unlock()
+	began := time.Now()
+	during()
+	paused += time.Since(began)
+}
+
+// Now returns the clock's time. Only the difference between two such times has a meaning.
+func Now() time.Time {
+	mu.RLock()
+	defer mu.RUnlock()
+	return time.Now().Add(-paused)
+}
+
+// Since returns the time that has passed since a result of Now.
+func Since(t time.Time) time.Duration { return Now().Sub(t) }
+
+// WithTimeout returns a context that is cancelled with a cause when the clock has advanced by limit.
+func WithTimeout(parent context.Context, limit time.Duration, cause error) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancelCause(parent)
+	go func(began time.Time) {
+		for left := limit; left > 0; left = limit - Since(began) {
+			select {
+			case <-time.After(left):
+			case <-ctx.Done():
+				return
+			}
+		}
+		cancel(cause)
+	}(Now())
+	return ctx, func() { cancel(nil) }
+}

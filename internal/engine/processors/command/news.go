@@ -1,0 +1,159 @@
+package command
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+	"unicode/utf8"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/mask"
+	"github.com/millrace/millrace/internal/protocol"
+)
+
+// newsEvery is the interval at which a program's latest line is passed on. A shorter run has no news.
+const newsEvery = 400 * time.Millisecond
+
+// news is the state of a process's entry in the progress display.
+type news struct {
+	mu      sync.Mutex
+	timer   *time.Timer   // nil after stopNews
+	input   func() string // describes the run's values; nil for the batch's input
+	awaited string        // as in pb.RunningProgram
+}
+
+func (n *news) setInput(describe func() string) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.input = describe
+}
+
+func (n *news) setAwaited(child string) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.awaited = child
+}
+
+func (p *process) startNews() {
+	p.news.mu.Lock()
+	defer p.news.mu.Unlock()
+	p.news.timer = time.AfterFunc(newsEvery, p.sendNews)
+}
+
+func (p *process) sendNews() {
+	n := &p.news
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.timer == nil {
+		return
+	}
+	defer n.timer.Reset(newsEvery)
+	latest := &pb.RunningProgram{Line: p.report.latestLine(), AwaitedChild: n.awaited}
+	if latest.Line == "" && latest.AwaitedChild == "" {
+		return
+	}
+	if n.input != nil {
+		latest.Input = n.input()
+	}
+	p.show(latest)
+}
+
+func (p *process) stopNews() {
+	p.news.mu.Lock()
+	defer p.news.mu.Unlock()
+	p.news.timer.Stop()
+	p.news.timer = nil
+	p.show(nil)
+}
+
+func (p *process) show(latest *pb.RunningProgram) {
+	if a := p.report.current(); a.Show != nil {
+		a.Show(p.pid, latest)
+	}
+}
+
+// latestLine returns the last line of the stream that the program has written to last.
+func (r *report) latestLine() string {
+	out, outAt := r.stdout.lastLine()
+	if line, at := r.stderr.lastLine(); at.After(outAt) {
+		return line
+	}
+	return out
+}
+
+// recent keeps the last bytes of one of a program's streams.
+type recent struct {
+	secrets mask.Secrets
+
+	mu      sync.Mutex
+	bytes   []byte
+	total   int64
+	addedAt time.Time
+	midLine bool // the last write was a full buffer, which may end anywhere, even inside a secret
+}
+
+// smallestBuffer is the size of the smallest usual output buffer, in bytes.
+const smallestBuffer = 1 << 10
+
+func (r *recent) add(data []byte) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.total, r.addedAt, r.midLine = r.total+int64(len(data)), time.Now(), len(data) >= smallestBuffer
+	keep := protocol.MaxOutputBytes + r.secrets.Longest()
+	r.bytes = append(r.bytes, data[max(0, len(data)-keep):]...)
+	r.bytes = slices.Delete(r.bytes, 0, max(0, len(r.bytes)-keep))
+}
+
+func (r *recent) reset() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.bytes, r.total = nil, 0
+}
+
+// escapes matches the sequences that set a terminal's colours and move its cursor.
+var escapes = regexp.MustCompile(`\x1b\[[0-?]*[ -/]*[@-~]`)
+
+// text returns the bytes without secrets and escapes, or false if they are binary. The caller holds mu.
+func (r *recent) text() (string, bool) {
+	text := r.secrets.Whole(string(r.bytes))
+	if r.total > int64(len(r.bytes)) { // it may begin with the rest of a secret
+		text = text[min(r.secrets.Longest(), len(text)):]
+	}
+	invalid := len(text) - len(strings.ToValidUTF8(text, ""))
+	if strings.Contains(text, "\x00") || invalid > utf8.UTFMax+len(text)/4 {
+		return "", false
+	}
+	return r.secrets.Whole(escapes.ReplaceAllString(text, "")), true // a colour may have split a secret
+}
+
+// end returns the text for Failure.output.
+func (r *recent) end() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if text, ok := r.text(); ok {
+		return protocol.Tail(text, protocol.MaxOutputBytes)
+	}
+	return fmt.Sprintf("(%d bytes of binary data)", r.total)
+}
+
+// lastLine returns the last line with text, and the time of the last write; zero values if there is no such
+// line. A carriage return also ends a line.
+func (r *recent) lastLine() (string, time.Time) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	text, _ := r.text()
+	lines := strings.Split(strings.ReplaceAll(text, "\r", "\n"), "\n")
+	if r.midLine {
+		lines = lines[:len(lines)-1]
+	}
+	for _, line := range slices.Backward(lines) {
+		line = strings.TrimSpace(strings.TrimPrefix(line, reportPrefix+"status:"))
+		if line != "" && !strings.HasPrefix(line, reportPrefix) {
+			return line, r.addedAt
+		}
+	}
+	return "", time.Time{}
+}

@@ -1,0 +1,49 @@
+package command
+
+import (
+	"os"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+)
+
+var (
+	// started has each *process that has not ended as a key.
+	started sync.Map
+	// starting keeps programs from starting during Suspend.
+	starting sync.RWMutex
+)
+
+// spawn starts the process, and adds it to started.
+func (p *process) spawn(command *box.Command, attributes *os.ProcAttr) error {
+	starting.RLock()
+	defer starting.RUnlock()
+	handle, err := os.StartProcess(command.Path, command.Argv, attributes)
+	if err != nil {
+		return err
+	}
+	p.pid, p.began = handle.Pid, time.Now()
+	started.Store(p, nil)
+	return handle.Release() // reap waits by the PID, to see stops too
+}
+
+// Suspend stops all programs while a function runs. A terminal's Ctrl-Z doesn't reach their process groups.
+func Suspend(during func()) {
+	starting.Lock()
+	defer starting.Unlock()
+	groups := markedGroups()
+	for key := range started.Range {
+		if p := key.(*process); p.signalGroup(0) {
+			groups = append(groups, p.pid)
+		}
+	}
+	slices.Sort(groups)
+	for _, group := range slices.Compact(groups) {
+		_ = syscall.Kill(-group, syscall.SIGTSTP)
+		defer syscall.Kill(-group, syscall.SIGCONT)
+	}
+	during()
+}

@@ -133,7 +133,7 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	}
 	if limits := sj.Settings.PlannedLimits; limits != nil && (stage == 0 || sj.StagePlan(stage).Replans) {
 		c.Spec = plan.Copy(c.Spec)
-		c.Spec.Limits = limits
+		c.Spec.Limits, c.PlannedStepLimits = limits, sj.Settings.PlannedStepLimits
 	}
 	if stage == 0 && len(sj.Commits) > 0 { // the folder has changed, but the retry's stages must not
 		c.Plan = &workpb.Plan{FileEncoding: sj.Plan.GetFileEncoding(), Bookmark: sj.Plan.GetBookmark()}

@@ -162,7 +162,7 @@ func (l *leader) Do(order ledger.Order) {
 		l.refused(e)
 	case ledger.Permit:
 		if out := l.to(e.Worker, e.Session); out != nil {
-			out.Permits = append(out.Permits, &workpb.Permits{Job: uint64(e.Job), Calls: uint32(e.Calls)})
+			out.Permits = append(out.Permits, &workpb.Permits{Job: uint64(e.Job), Step: e.Step, Calls: uint32(e.Calls)})
 		}
 	case ledger.StageEnded:
 		l.stageEnded(e)

@@ -164,7 +164,8 @@ func (r *replay) lease(at plan.Range) *workpb.Lease {
 	if may.Share > 0 {
 		skip++
 	}
-	return &workpb.Lease{Fence: &workpb.Fence{}, Kind: plan.KindProcess, Range: at.Proto(), Batch: 1, Attempt: 1, Slots: 1, MaySkip: skip, Timeout: r.job.Settings.Limits.GetBatchTimeout()}
+	timeout := r.job.StepLimits().OfBatches(r.job.StagePlan(at.Stage)).GetTimeout()
+	return &workpb.Lease{Fence: &workpb.Fence{}, Kind: plan.KindProcess, Range: at.Proto(), Batch: 1, Attempt: 1, Slots: 1, MaySkip: skip, Timeout: timeout}
 }
 
 // maxReplayed is the most files in a batch that a user selects.

@@ -33,6 +33,7 @@ type change struct {
 	// The job when the change was made.
 	basis        uint64
 	settings     *facts.Settings
+	stages       []*workpb.StagePlan
 	live         bool
 	keepsPlan    bool // it has ended with finished batches
 	lacksUploads bool // it has ended during an upload
@@ -48,6 +49,7 @@ func (l *leader) revise(ctx context.Context, id plan.JobID, r *pb.RetryJobReques
 			return nil, l.nothingToRetry(sj)
 		}
 		c.keepsPlan, c.lacksUploads = !c.live && sj.SourceBatches() > 0, !c.live && sj.Uploading
+		c.stages = sj.Plan.GetStages()
 		if sj.Suspended != nil {
 			suspended = sj.Suspended.Plan.GetBookmark()
 		}
@@ -76,9 +78,11 @@ func (l *leader) revise(ctx context.Context, id plan.JobID, r *pb.RetryJobReques
 	c.Revision, c.large = wire.Revision(c.settings, spec, files)
 	c.Revision.Uploading = addsFiles || c.lacksUploads
 	s := c.Revision.Settings
-	s.FormerSecrets, s.PlannedLimits = formerSecrets(s.FormerSecrets, old.Spec, spec), nil
-	if c.keepsPlan {
-		s.PlannedLimits = cmp.Or(c.settings.PlannedLimits, old.Spec.Limits, &pb.Limits{})
+	s.FormerSecrets = formerSecrets(s.FormerSecrets, old.Spec, spec)
+	if !c.keepsPlan {
+		s.PlannedLimits, s.PlannedStepLimits = nil, nil
+	} else if s.PlannedLimits == nil {
+		s.PlannedLimits, s.PlannedStepLimits = cmp.Or(old.Spec.Limits, &pb.Limits{}), jobspec.AllLimits(old.Spec)
 	}
 	return c, nil
 }
@@ -96,11 +100,14 @@ func (l *leader) checkChange(ctx context.Context, c *change, old *workpb.JobCont
 	}
 	name, isOwner := l.names.name(c.Job), caller.user == c.settings.User || l.c.config.LoneWorker
 	needsOwner := len(r.Uploads) > len(old.Uploads) || len(jobspec.OwnersChanges(old.Spec, r.Spec)) > 0
+	conflict := jobspec.AllLimits(r.Spec).Conflict(c.stages)
 	switch planned := jobspec.PlanChanges(old.Spec, r.Spec); {
 	case needsOwner && !isOwner:
 		return rpc.Errorf(api.Forbidden, "only its owner, %q, may change the variables, the code or the labels of job %s: retry it without these changes", c.settings.User, name)
 	case len(planned) > 0 && c.keepsPlan:
 		return rpc.Errorf(api.Invalid, "job %s has finished batches, whose plan depends on %s: leave that as it was, or start a new job", name, strings.Join(planned, ", "))
+	case conflict != "" && c.keepsPlan:
+		return rpc.Errorf(api.Invalid, "in job %s, %s: change it for both, or start a new job", name, conflict)
 	case proto.Size(r) > protocol.MaxMessageBytes:
 		return rpc.Errorf(api.Invalid, "with these changes, job %s has more than %d bytes: put large values in files", name, protocol.MaxMessageBytes)
 	case r.Spec.Priority > old.Spec.Priority:

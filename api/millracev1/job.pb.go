@@ -1667,7 +1667,9 @@ type Stage struct {
 	// The GPUs of each process: a whole number, or a share of one GPU such as 0.5.
 	Gpus float64 `protobuf:"fixed64,21,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	// Run this program or function only on workers that have all these labels.
-	Labels        map[string]string `protobuf:"bytes,22,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Labels map[string]string `protobuf:"bytes,22,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The limits of this program or function. Default: those of the job.
+	Limits        *StepLimits `protobuf:"bytes,210,opt,name=limits,proto3" json:"limits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1817,6 +1819,13 @@ func (x *Stage) GetLabels() map[string]string {
 	return nil
 }
 
+func (x *Stage) GetLimits() *StepLimits {
+	if x != nil {
+		return x.Limits
+	}
+	return nil
+}
+
 type isStage_Processor interface {
 	isStage_Processor()
 }
@@ -1856,6 +1865,79 @@ func (*Stage_Python) isStage_Processor() {}
 
 func (*Stage_Repeat) isStage_Processor() {}
 
+// The limits of one program or function, on all workers together.
+type StepLimits struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The most calls, runs or batches at once. Default: the job's `limits.concurrency`.
+	Concurrency uint32 `protobuf:"varint,1,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
+	// The most calls or runs, such as 100/s. Default: the job's `limits.rate`.
+	Rate *Rate `protobuf:"bytes,2,opt,name=rate,proto3" json:"rate,omitempty"`
+	// Retries of a failed call, run or batch. Default: the job's `retries`.
+	Retries *uint32 `protobuf:"varint,3,opt,name=retries,proto3,oneof" json:"retries,omitempty"`
+	// Stop a call, a run or a batch after this time. Default: the job's `limits.batch_timeout`.
+	Timeout       *durationpb.Duration `protobuf:"bytes,4,opt,name=timeout,proto3" json:"timeout,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StepLimits) Reset() {
+	*x = StepLimits{}
+	mi := &file_millrace_v1_job_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StepLimits) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StepLimits) ProtoMessage() {}
+
+func (x *StepLimits) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StepLimits.ProtoReflect.Descriptor instead.
+func (*StepLimits) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *StepLimits) GetConcurrency() uint32 {
+	if x != nil {
+		return x.Concurrency
+	}
+	return 0
+}
+
+func (x *StepLimits) GetRate() *Rate {
+	if x != nil {
+		return x.Rate
+	}
+	return nil
+}
+
+func (x *StepLimits) GetRetries() uint32 {
+	if x != nil && x.Retries != nil {
+		return *x.Retries
+	}
+	return 0
+}
+
+func (x *StepLimits) GetTimeout() *durationpb.Duration {
+	if x != nil {
+		return x.Timeout
+	}
+	return nil
+}
+
 // An iteration. Its state is first the stage's input, and then the result of the latest round. The
 // stage's name stands for the state.
 type Repeat struct {
@@ -1872,7 +1954,7 @@ type Repeat struct {
 
 func (x *Repeat) Reset() {
 	*x = Repeat{}
-	mi := &file_millrace_v1_job_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1884,7 +1966,7 @@ func (x *Repeat) String() string {
 func (*Repeat) ProtoMessage() {}
 
 func (x *Repeat) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1897,7 +1979,7 @@ func (x *Repeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Repeat.ProtoReflect.Descriptor instead.
 func (*Repeat) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Repeat) GetStages() []*Stage {
@@ -1950,7 +2032,7 @@ type PythonOptions struct {
 
 func (x *PythonOptions) Reset() {
 	*x = PythonOptions{}
-	mi := &file_millrace_v1_job_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1962,7 +2044,7 @@ func (x *PythonOptions) String() string {
 func (*PythonOptions) ProtoMessage() {}
 
 func (x *PythonOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1975,7 +2057,7 @@ func (x *PythonOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonOptions.ProtoReflect.Descriptor instead.
 func (*PythonOptions) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PythonOptions) GetModule() string {
@@ -2067,7 +2149,7 @@ type CommandOptions struct {
 
 func (x *CommandOptions) Reset() {
 	*x = CommandOptions{}
-	mi := &file_millrace_v1_job_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2079,7 +2161,7 @@ func (x *CommandOptions) String() string {
 func (*CommandOptions) ProtoMessage() {}
 
 func (x *CommandOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2092,7 +2174,7 @@ func (x *CommandOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandOptions.ProtoReflect.Descriptor instead.
 func (*CommandOptions) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CommandOptions) GetInputFormat() Format {
@@ -2175,7 +2257,7 @@ type Sink struct {
 
 func (x *Sink) Reset() {
 	*x = Sink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2187,7 +2269,7 @@ func (x *Sink) String() string {
 func (*Sink) ProtoMessage() {}
 
 func (x *Sink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2200,7 +2282,7 @@ func (x *Sink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Sink.ProtoReflect.Descriptor instead.
 func (*Sink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Sink) GetFiles() *FileSink {
@@ -2265,7 +2347,7 @@ type ParquetOptions struct {
 
 func (x *ParquetOptions) Reset() {
 	*x = ParquetOptions{}
-	mi := &file_millrace_v1_job_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2277,7 +2359,7 @@ func (x *ParquetOptions) String() string {
 func (*ParquetOptions) ProtoMessage() {}
 
 func (x *ParquetOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2290,7 +2372,7 @@ func (x *ParquetOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParquetOptions.ProtoReflect.Descriptor instead.
 func (*ParquetOptions) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ParquetOptions) GetCompression() ParquetCodec {
@@ -2325,7 +2407,7 @@ type Webhook struct {
 
 func (x *Webhook) Reset() {
 	*x = Webhook{}
-	mi := &file_millrace_v1_job_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2337,7 +2419,7 @@ func (x *Webhook) String() string {
 func (*Webhook) ProtoMessage() {}
 
 func (x *Webhook) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2350,7 +2432,7 @@ func (x *Webhook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Webhook.ProtoReflect.Descriptor instead.
 func (*Webhook) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Webhook) GetUrl() string {
@@ -2400,7 +2482,7 @@ type PostgresSink struct {
 
 func (x *PostgresSink) Reset() {
 	*x = PostgresSink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2412,7 +2494,7 @@ func (x *PostgresSink) String() string {
 func (*PostgresSink) ProtoMessage() {}
 
 func (x *PostgresSink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[15]
+	mi := &file_millrace_v1_job_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2425,7 +2507,7 @@ func (x *PostgresSink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PostgresSink.ProtoReflect.Descriptor instead.
 func (*PostgresSink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PostgresSink) GetUrl() string {
@@ -2484,7 +2566,7 @@ type FileSink struct {
 
 func (x *FileSink) Reset() {
 	*x = FileSink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2496,7 +2578,7 @@ func (x *FileSink) String() string {
 func (*FileSink) ProtoMessage() {}
 
 func (x *FileSink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[16]
+	mi := &file_millrace_v1_job_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2509,7 +2591,7 @@ func (x *FileSink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileSink.ProtoReflect.Descriptor instead.
 func (*FileSink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FileSink) GetFolder() string {
@@ -2595,7 +2677,7 @@ type Batching struct {
 
 func (x *Batching) Reset() {
 	*x = Batching{}
-	mi := &file_millrace_v1_job_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2607,7 +2689,7 @@ func (x *Batching) String() string {
 func (*Batching) ProtoMessage() {}
 
 func (x *Batching) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[17]
+	mi := &file_millrace_v1_job_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2620,7 +2702,7 @@ func (x *Batching) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batching.ProtoReflect.Descriptor instead.
 func (*Batching) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Batching) GetBatches() uint64 {
@@ -2661,7 +2743,7 @@ func (x *Batching) GetPartitions() uint32 {
 // A job's limits.
 type Limits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The most calls, runs or batches at once, in the whole job. Default: one per slot; 32 for a
+	// The most calls, runs or batches of each step at once. Default: one per slot; 32 for a
 	// function whose calls share a process.
 	Concurrency uint32 `protobuf:"varint,1,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
 	// Fail the job this long after its submission.
@@ -2675,7 +2757,7 @@ type Limits struct {
 	MaxBad *BadRecordLimit `protobuf:"bytes,5,opt,name=max_bad,json=maxBad,proto3" json:"max_bad,omitempty"`
 	// How many attempts may fail in the whole job. Default: no limit.
 	RetryBudget uint64 `protobuf:"varint,6,opt,name=retry_budget,json=retryBudget,proto3" json:"retry_budget,omitempty"`
-	// The most calls or runs in the whole job, such as 100/s, 3000/m or 500/h. Default: no limit.
+	// The most calls or runs of each step, such as 100/s, 3000/m or 500/h. Default: no limit.
 	Rate          *Rate `protobuf:"bytes,7,opt,name=rate,proto3" json:"rate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2683,7 +2765,7 @@ type Limits struct {
 
 func (x *Limits) Reset() {
 	*x = Limits{}
-	mi := &file_millrace_v1_job_proto_msgTypes[18]
+	mi := &file_millrace_v1_job_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2695,7 +2777,7 @@ func (x *Limits) String() string {
 func (*Limits) ProtoMessage() {}
 
 func (x *Limits) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[18]
+	mi := &file_millrace_v1_job_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2708,7 +2790,7 @@ func (x *Limits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Limits.ProtoReflect.Descriptor instead.
 func (*Limits) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Limits) GetConcurrency() uint32 {
@@ -2776,7 +2858,7 @@ type BadRecordLimit struct {
 
 func (x *BadRecordLimit) Reset() {
 	*x = BadRecordLimit{}
-	mi := &file_millrace_v1_job_proto_msgTypes[19]
+	mi := &file_millrace_v1_job_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2788,7 +2870,7 @@ func (x *BadRecordLimit) String() string {
 func (*BadRecordLimit) ProtoMessage() {}
 
 func (x *BadRecordLimit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[19]
+	mi := &file_millrace_v1_job_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2801,7 +2883,7 @@ func (x *BadRecordLimit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BadRecordLimit.ProtoReflect.Descriptor instead.
 func (*BadRecordLimit) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *BadRecordLimit) GetLimit() isBadRecordLimit_Limit {
@@ -2861,7 +2943,7 @@ type Rate struct {
 
 func (x *Rate) Reset() {
 	*x = Rate{}
-	mi := &file_millrace_v1_job_proto_msgTypes[20]
+	mi := &file_millrace_v1_job_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2873,7 +2955,7 @@ func (x *Rate) String() string {
 func (*Rate) ProtoMessage() {}
 
 func (x *Rate) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[20]
+	mi := &file_millrace_v1_job_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2886,7 +2968,7 @@ func (x *Rate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rate.ProtoReflect.Descriptor instead.
 func (*Rate) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Rate) GetCalls() float64 {
@@ -3046,7 +3128,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
 	"_thousandsB\x0f\n" +
 	"\r_null_paddingB\x11\n" +
-	"\x0f_check_comments\"\xc3\x05\n" +
+	"\x0f_check_comments\"\x82\x06\n" +
 	"\x05Stage\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x02R\x04name\x12\x18\n" +
 	"\x03sql\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02H\x00R\x03sql\x12 \n" +
@@ -3064,11 +3146,20 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x04cpus\x18\x14 \x01(\rB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\v\r\fR\x04cpus\x12\x1e\n" +
 	"\x04gpus\x18\x15 \x01(\x01B\n" +
 	"\xc8\xf3\x18\x04\xd2\xf3\x18\x02\v\rR\x04gpus\x12C\n" +
-	"\x06labels\x18\x16 \x03(\v2\x1e.millrace.v1.Stage.LabelsEntryB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\v\r\fR\x06labels\x1a9\n" +
+	"\x06labels\x18\x16 \x03(\v2\x1e.millrace.v1.Stage.LabelsEntryB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\v\r\fR\x06labels\x12=\n" +
+	"\x06limits\x18\xd2\x01 \x01(\v2\x17.millrace.v1.StepLimitsB\v\xc8\xf3\x18\x04\xd2\xf3\x18\x03\v\r\fR\x06limits\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +
-	"\tprocessor\"{\n" +
+	"\tprocessor\"\xcd\x01\n" +
+	"\n" +
+	"StepLimits\x12&\n" +
+	"\vconcurrency\x18\x01 \x01(\rB\x04\xc8\xf3\x18\x04R\vconcurrency\x12+\n" +
+	"\x04rate\x18\x02 \x01(\v2\x11.millrace.v1.RateB\x04\xc8\xf3\x18\x04R\x04rate\x12#\n" +
+	"\aretries\x18\x03 \x01(\rB\x04\xc8\xf3\x18\x04H\x00R\aretries\x88\x01\x01\x129\n" +
+	"\atimeout\x18\x04 \x01(\v2\x19.google.protobuf.DurationB\x04\xc8\xf3\x18\x04R\atimeoutB\n" +
+	"\n" +
+	"\b_retries\"{\n" +
 	"\x06Repeat\x120\n" +
 	"\x06stages\x18\x01 \x03(\v2\x12.millrace.v1.StageB\x04\xc8\xf3\x18\x02R\x06stages\x12\x1a\n" +
 	"\x05until\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02R\x05until\x12#\n" +
@@ -3231,7 +3322,7 @@ func file_millrace_v1_job_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_millrace_v1_job_proto_goTypes = []any{
 	(IfChanged)(0),                // 0: millrace.v1.IfChanged
 	(Gap)(0),                      // 1: millrace.v1.Gap
@@ -3252,46 +3343,47 @@ var file_millrace_v1_job_proto_goTypes = []any{
 	(*IntegerRange)(nil),          // 16: millrace.v1.IntegerRange
 	(*Csv)(nil),                   // 17: millrace.v1.Csv
 	(*Stage)(nil),                 // 18: millrace.v1.Stage
-	(*Repeat)(nil),                // 19: millrace.v1.Repeat
-	(*PythonOptions)(nil),         // 20: millrace.v1.PythonOptions
-	(*CommandOptions)(nil),        // 21: millrace.v1.CommandOptions
-	(*Sink)(nil),                  // 22: millrace.v1.Sink
-	(*ParquetOptions)(nil),        // 23: millrace.v1.ParquetOptions
-	(*Webhook)(nil),               // 24: millrace.v1.Webhook
-	(*PostgresSink)(nil),          // 25: millrace.v1.PostgresSink
-	(*FileSink)(nil),              // 26: millrace.v1.FileSink
-	(*Batching)(nil),              // 27: millrace.v1.Batching
-	(*Limits)(nil),                // 28: millrace.v1.Limits
-	(*BadRecordLimit)(nil),        // 29: millrace.v1.BadRecordLimit
-	(*Rate)(nil),                  // 30: millrace.v1.Rate
-	nil,                           // 31: millrace.v1.JobSpec.LabelsEntry
-	nil,                           // 32: millrace.v1.JobSpec.TablesEntry
-	nil,                           // 33: millrace.v1.JobSpec.TableOptionsEntry
-	nil,                           // 34: millrace.v1.Stage.LabelsEntry
-	nil,                           // 35: millrace.v1.PythonOptions.ArgsEntry
-	nil,                           // 36: millrace.v1.PythonOptions.EnvEntry
-	nil,                           // 37: millrace.v1.CommandOptions.EnvEntry
-	(*durationpb.Duration)(nil),   // 38: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 39: google.protobuf.Timestamp
+	(*StepLimits)(nil),            // 19: millrace.v1.StepLimits
+	(*Repeat)(nil),                // 20: millrace.v1.Repeat
+	(*PythonOptions)(nil),         // 21: millrace.v1.PythonOptions
+	(*CommandOptions)(nil),        // 22: millrace.v1.CommandOptions
+	(*Sink)(nil),                  // 23: millrace.v1.Sink
+	(*ParquetOptions)(nil),        // 24: millrace.v1.ParquetOptions
+	(*Webhook)(nil),               // 25: millrace.v1.Webhook
+	(*PostgresSink)(nil),          // 26: millrace.v1.PostgresSink
+	(*FileSink)(nil),              // 27: millrace.v1.FileSink
+	(*Batching)(nil),              // 28: millrace.v1.Batching
+	(*Limits)(nil),                // 29: millrace.v1.Limits
+	(*BadRecordLimit)(nil),        // 30: millrace.v1.BadRecordLimit
+	(*Rate)(nil),                  // 31: millrace.v1.Rate
+	nil,                           // 32: millrace.v1.JobSpec.LabelsEntry
+	nil,                           // 33: millrace.v1.JobSpec.TablesEntry
+	nil,                           // 34: millrace.v1.JobSpec.TableOptionsEntry
+	nil,                           // 35: millrace.v1.Stage.LabelsEntry
+	nil,                           // 36: millrace.v1.PythonOptions.ArgsEntry
+	nil,                           // 37: millrace.v1.PythonOptions.EnvEntry
+	nil,                           // 38: millrace.v1.CommandOptions.EnvEntry
+	(*durationpb.Duration)(nil),   // 39: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 40: google.protobuf.Timestamp
 }
 var file_millrace_v1_job_proto_depIdxs = []int32{
 	13, // 0: millrace.v1.JobSpec.source:type_name -> millrace.v1.Source
 	18, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
-	22, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
-	27, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
-	38, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
-	28, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
-	31, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
+	23, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
+	28, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
+	39, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
+	29, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
+	32, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
 	11, // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
-	32, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
-	33, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
+	33, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
+	34, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
 	0,  // 10: millrace.v1.JobSpec.if_changed:type_name -> millrace.v1.IfChanged
-	38, // 11: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
-	38, // 12: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
-	38, // 13: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
+	39, // 11: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
+	39, // 12: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
+	39, // 13: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
 	2,  // 14: millrace.v1.Follow.results:type_name -> millrace.v1.Results
-	39, // 15: millrace.v1.Since.time:type_name -> google.protobuf.Timestamp
-	38, // 16: millrace.v1.Since.age:type_name -> google.protobuf.Duration
+	40, // 15: millrace.v1.Since.time:type_name -> google.protobuf.Timestamp
+	39, // 16: millrace.v1.Since.age:type_name -> google.protobuf.Duration
 	16, // 17: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
 	3,  // 18: millrace.v1.Source.format:type_name -> millrace.v1.Format
 	4,  // 19: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
@@ -3300,44 +3392,47 @@ var file_millrace_v1_job_proto_depIdxs = []int32{
 	12, // 22: millrace.v1.Source.since:type_name -> millrace.v1.Since
 	1,  // 23: millrace.v1.Source.on_gap:type_name -> millrace.v1.Gap
 	14, // 24: millrace.v1.Source.lists:type_name -> millrace.v1.ValueList
-	19, // 25: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
+	20, // 25: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
 	6,  // 26: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
-	21, // 27: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
-	20, // 28: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
-	34, // 29: millrace.v1.Stage.labels:type_name -> millrace.v1.Stage.LabelsEntry
-	18, // 30: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
-	35, // 31: millrace.v1.PythonOptions.args:type_name -> millrace.v1.PythonOptions.ArgsEntry
-	5,  // 32: millrace.v1.PythonOptions.format:type_name -> millrace.v1.PythonFormat
-	36, // 33: millrace.v1.PythonOptions.env:type_name -> millrace.v1.PythonOptions.EnvEntry
-	3,  // 34: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
-	3,  // 35: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
-	7,  // 36: millrace.v1.CommandOptions.shell:type_name -> millrace.v1.Shell
-	37, // 37: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
-	26, // 38: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
-	3,  // 39: millrace.v1.Sink.format:type_name -> millrace.v1.Format
-	15, // 40: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
-	25, // 41: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
-	24, // 42: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
-	23, // 43: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
-	8,  // 44: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
-	38, // 45: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
-	38, // 46: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
-	9,  // 47: millrace.v1.PostgresSink.if_exists:type_name -> millrace.v1.IfExists
-	9,  // 48: millrace.v1.FileSink.if_exists:type_name -> millrace.v1.IfExists
-	38, // 49: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
-	4,  // 50: millrace.v1.FileSink.compression:type_name -> millrace.v1.Compression
-	3,  // 51: millrace.v1.FileSink.default_format:type_name -> millrace.v1.Format
-	38, // 52: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
-	38, // 53: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
-	29, // 54: millrace.v1.Limits.max_bad:type_name -> millrace.v1.BadRecordLimit
-	30, // 55: millrace.v1.Limits.rate:type_name -> millrace.v1.Rate
-	38, // 56: millrace.v1.Rate.per:type_name -> google.protobuf.Duration
-	13, // 57: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
-	58, // [58:58] is the sub-list for method output_type
-	58, // [58:58] is the sub-list for method input_type
-	58, // [58:58] is the sub-list for extension type_name
-	58, // [58:58] is the sub-list for extension extendee
-	0,  // [0:58] is the sub-list for field type_name
+	22, // 27: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
+	21, // 28: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
+	35, // 29: millrace.v1.Stage.labels:type_name -> millrace.v1.Stage.LabelsEntry
+	19, // 30: millrace.v1.Stage.limits:type_name -> millrace.v1.StepLimits
+	31, // 31: millrace.v1.StepLimits.rate:type_name -> millrace.v1.Rate
+	39, // 32: millrace.v1.StepLimits.timeout:type_name -> google.protobuf.Duration
+	18, // 33: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
+	36, // 34: millrace.v1.PythonOptions.args:type_name -> millrace.v1.PythonOptions.ArgsEntry
+	5,  // 35: millrace.v1.PythonOptions.format:type_name -> millrace.v1.PythonFormat
+	37, // 36: millrace.v1.PythonOptions.env:type_name -> millrace.v1.PythonOptions.EnvEntry
+	3,  // 37: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
+	3,  // 38: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
+	7,  // 39: millrace.v1.CommandOptions.shell:type_name -> millrace.v1.Shell
+	38, // 40: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
+	27, // 41: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
+	3,  // 42: millrace.v1.Sink.format:type_name -> millrace.v1.Format
+	15, // 43: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
+	26, // 44: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
+	25, // 45: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
+	24, // 46: millrace.v1.Sink.parquet:type_name -> millrace.v1.ParquetOptions
+	8,  // 47: millrace.v1.ParquetOptions.compression:type_name -> millrace.v1.ParquetCodec
+	39, // 48: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
+	39, // 49: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
+	9,  // 50: millrace.v1.PostgresSink.if_exists:type_name -> millrace.v1.IfExists
+	9,  // 51: millrace.v1.FileSink.if_exists:type_name -> millrace.v1.IfExists
+	39, // 52: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
+	4,  // 53: millrace.v1.FileSink.compression:type_name -> millrace.v1.Compression
+	3,  // 54: millrace.v1.FileSink.default_format:type_name -> millrace.v1.Format
+	39, // 55: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
+	39, // 56: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
+	30, // 57: millrace.v1.Limits.max_bad:type_name -> millrace.v1.BadRecordLimit
+	31, // 58: millrace.v1.Limits.rate:type_name -> millrace.v1.Rate
+	39, // 59: millrace.v1.Rate.per:type_name -> google.protobuf.Duration
+	13, // 60: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
+	61, // [61:61] is the sub-list for method output_type
+	61, // [61:61] is the sub-list for method input_type
+	61, // [61:61] is the sub-list for extension type_name
+	61, // [61:61] is the sub-list for extension extendee
+	0,  // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_proto_init() }
@@ -3360,7 +3455,8 @@ func file_millrace_v1_job_proto_init() {
 		(*Stage_Python)(nil),
 		(*Stage_Repeat)(nil),
 	}
-	file_millrace_v1_job_proto_msgTypes[19].OneofWrappers = []any{
+	file_millrace_v1_job_proto_msgTypes[9].OneofWrappers = []any{}
+	file_millrace_v1_job_proto_msgTypes[20].OneofWrappers = []any{
 		(*BadRecordLimit_Records)(nil),
 		(*BadRecordLimit_Percent)(nil),
 	}
@@ -3370,7 +3466,7 @@ func file_millrace_v1_job_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_proto_rawDesc), len(file_millrace_v1_job_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

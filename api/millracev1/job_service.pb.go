@@ -3267,7 +3267,10 @@ type RetryJobRequest struct {
 	DiscardFailedRetry bool `protobuf:"varint,8,opt,name=discard_failed_retry,json=discardFailedRetry,proto3" json:"discard_failed_retry,omitempty"`
 	// Before the other changes: take all limits, labels, variables and modules from this version of the job, stage by
 	// stage, as a repeated key does. Its other options are ignored.
-	Like          *JobSpec `protobuf:"bytes,9,opt,name=like,proto3" json:"like,omitempty"`
+	Like *JobSpec `protobuf:"bytes,9,opt,name=like,proto3" json:"like,omitempty"`
+	// The programs and functions that get `env`, and the concurrency, rate, retries and timeout of `changes`. Each is
+	// a stage's name, or its number from 1. Default: the whole job, which is refused for a limit that a stage sets.
+	Steps         []string `protobuf:"bytes,210,rep,name=steps,proto3" json:"steps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3361,6 +3364,13 @@ func (x *RetryJobRequest) GetDiscardFailedRetry() bool {
 func (x *RetryJobRequest) GetLike() *JobSpec {
 	if x != nil {
 		return x.Like
+	}
+	return nil
+}
+
+func (x *RetryJobRequest) GetSteps() []string {
+	if x != nil {
+		return x.Steps
 	}
 	return nil
 }
@@ -4190,7 +4200,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\aversion\x18\x02 \x01(\x06R\aversion\"(\n" +
 	"\x16DropDeadLettersRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x19\n" +
-	"\x17DropDeadLettersResponse\"\xfc\x03\n" +
+	"\x17DropDeadLettersResponse\"\x93\x04\n" +
 	"\x0fRetryJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12.\n" +
 	"\achanges\x18\x02 \x01(\v2\x14.millrace.v1.JobSpecR\achanges\x12\x16\n" +
@@ -4200,7 +4210,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\bprograms\x18\x06 \x03(\v2\x13.millrace.v1.UploadR\bprograms\x12\x12\n" +
 	"\x04user\x18\a \x01(\tR\x04user\x120\n" +
 	"\x14discard_failed_retry\x18\b \x01(\bR\x12discardFailedRetry\x12(\n" +
-	"\x04like\x18\t \x01(\v2\x14.millrace.v1.JobSpecR\x04like\x1a6\n" +
+	"\x04like\x18\t \x01(\v2\x14.millrace.v1.JobSpecR\x04like\x12\x15\n" +
+	"\x05steps\x18\xd2\x01 \x03(\tR\x05steps\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a:\n" +

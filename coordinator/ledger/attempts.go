@@ -7,8 +7,8 @@ import (
 )
 
 // attempts is the number of attempts that each batch has.
-func (j *job) attempts() uint32 {
-	if most := j.Settings.MaxAttempts; most > 0 {
+func (k *work) attempts() uint32 {
+	if most := k.maxAttempts(); most > 0 {
 		return most
 	}
 	return 4
@@ -41,7 +41,7 @@ type allowance struct {
 
 // allowanceOf returns the allowance for the task's kind of work. The first case that applies decides.
 func (l *Ledger) allowanceOf(t *task) allowance {
-	k, usual := t.work, t.work.job.attempts()
+	k, usual := t.work, t.work.attempts()
 	own := max(usual, t.inherited+min(usual, partAttempts))
 	startsStream := k.role == rolePlanStream && !k.job.PlanOnly
 	switch {

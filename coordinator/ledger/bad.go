@@ -107,7 +107,7 @@ func (l *Ledger) split(t *task, at []int64) {
 				l.excludeFromTask(n, x)
 			}
 		}
-		if from = n.to; waits && n.spent < k.job.attempts() {
+		if from = n.to; waits && n.spent < k.attempts() {
 			l.backOff(n)
 		} else {
 			l.makeReady(n)

@@ -64,7 +64,8 @@
 //   - When does a stream lose its slot? unseats in keepers.go.
 //   - When does a stream get an executor? lacksExecutor, fairTurns in executors.go.
 //   - Which positions does a stage over records have? countRecords in state/graph.go.
-//   - When may a job with a rate make its next call? permit in rate.go.
+//   - When may a step with a rate make its next call? permit in rate.go.
+//   - Which leases count against a concurrency? countedLeases in limits.go.
 //   - Does a worker have the cores and GPUs for a batch? room.go.
 //   - Which job keeps its loaded processes? chooseWarm in warm.go.
 //   - How many batches does an exchange get? batches in cut/partitions.go.

@@ -160,11 +160,12 @@ type (
 		// Unsent: the credit is that of grants that were revoked before they were sent.
 		Unsent bool
 	}
-	// PermitsAsked: calls on a worker wait for their job's rate.
+	// PermitsAsked: calls on a worker wait for their step's rate.
 	PermitsAsked struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
 		Job     plan.JobID
+		Step    uint32 // as in Step.job_stage
 		Calls   int
 	}
 	// OutcomesReported: a worker reported how attempts ended.

@@ -311,7 +311,7 @@ func (l *Ledger) failJobBy(t *task, reason string, causes ...*pb.Note) {
 		return
 	}
 	k, last := t.work, &t.lastErr
-	fault := &facts.Fault{Class: last.class, Reason: reason, Causes: causes, Detail: last.failure, Spent: t.spent >= k.job.attempts() || k.job.overBudget()}
+	fault := &facts.Fault{Class: last.class, Reason: reason, Causes: causes, Detail: last.failure, Spent: t.spent >= k.attempts() || k.job.overBudget()}
 	if t.lastCall && k.calls().GetRetries() == 0 { // this failure wasn't counted as a retry
 		fault.Spent = false
 	}
@@ -373,7 +373,7 @@ func (t *task) purpose() plan.Kind {
 // gets the shortest delay.
 func (l *Ledger) backOff(t *task) {
 	wait := l.cfg.BackoffMax
-	if n := max(t.spent, 1) - 1; t.inherited >= t.work.job.attempts() {
+	if n := max(t.spent, 1) - 1; t.inherited >= t.work.attempts() {
 		wait = l.cfg.BackoffMin
 	} else if t.work.endless() { // the whole stream waits for it
 		wait = min(l.cfg.BackoffMin<<min(n, 5), wait)

@@ -32,8 +32,8 @@ func (l *Ledger) stageBlocked(k *work) why.Reason {
 		return why.Reason{Kind: why.Earlier}
 	case j.Paused:
 		return why.Reason{Kind: why.Paused}
-	case j.full() || j.leases >= l.coresFor(k):
-		return why.Reason{Kind: why.Limit, N: j.leases}
+	case k.full() || j.leases >= l.coresFor(k):
+		return why.Reason{Kind: why.Limit, N: k.countedLeases()}
 	case l.now < due && k.scans():
 		return why.Reason{Kind: why.Delay, For: due.Sub(l.now)}
 	}
@@ -41,12 +41,6 @@ func (l *Ledger) stageBlocked(k *work) why.Reason {
 		return why.Reason{Kind: why.Alike, Name: k.breaker.reason, N: len(k.breaker.failed.List), For: max(k.breaker.until.Sub(l.now), 0)}
 	}
 	return why.Reason{}
-}
-
-// full reports whether the job is at its concurrency limit.
-func (j *job) full() bool {
-	limit := j.oldest().concurrency()
-	return limit > 0 && j.leases >= limit
 }
 
 // full reports whether the user is at the slot quota.
@@ -70,7 +64,7 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	if l.reservedForOthers(w, t) {
 		return why.Reason{Kind: why.Reserved}
 	}
-	if l.needsNoSlot(t, w) {
+	if l.needsNoSlot(t, w) || l.fillsCores(t.work, w) {
 		return why.Reason{Kind: why.Limit, N: t.work.job.leases}
 	}
 	if demand := w.Demand(); demand != workers.NoDemand { // this includes a quarantined worker on trial

@@ -24,7 +24,7 @@ func (k *work) shared() bool { return k.calls().GetShared() && k.hasRecords() }
 
 // concurrency is the most leases that the stage may have at once; 0 for no limit.
 func (k *work) concurrency() int {
-	limit := int(k.job.Settings.Limits.GetConcurrency())
+	limit := int(k.limits.GetConcurrency())
 	if k.shared() {
 		return min(cmp.Or(limit, jobspec.DefaultSharedCalls), maxSharedCalls)
 	}

@@ -45,7 +45,8 @@ type job struct {
 	waitingSince plan.Time // when it was last queued or got a lease
 
 	reserved *workers.Worker // runs empty for a batch that needs a whole worker
-	rate     rate
+	limits   jobspec.StepLimits
+	rates    []rate // one for each of limits
 	cutOff   why.CutOff
 
 	arriving   plan.Time // when its client last uploaded
@@ -67,6 +68,8 @@ type work struct {
 	needs      needs.Sum // of each lease
 	durable    *state.Stage
 	plan       *workpb.StagePlan // nil for planning
+	steps      []*workpb.Step    // its programs and functions
+	limits     *pb.StepLimits    // of its batches
 	layout     *cut.Layout       // of a stage whose positions locate records
 	reads      []*workpb.Read
 	input      cut.Exchange           // the sizes of the reads
@@ -101,9 +104,9 @@ type work struct {
 	stream    *pb.StreamStatus // see noteStream
 	executors executors
 
-	takesAtLeast time.Duration // the longest of its tasks
-	worked       time.Duration // the time of the batches that finished under this leader
-	permits      int           // the calls that this leader has permitted
+	takesAtLeast time.Duration  // the longest of its tasks
+	worked       time.Duration  // the time of the batches that finished under this leader
+	permits      map[uint32]int // the calls that this leader has permitted, by step
 }
 
 // success is the time at which a worker finished a batch.
@@ -149,7 +152,8 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	if w := sj.Settings.Weight; w > 0 {
 		j.weight = max(int64(w*1000), 1)
 	}
-	j.rate.interval = jobspec.Interval(sj.Settings.Limits.GetRate())
+	j.limits = sj.StepLimits()
+	j.startRates()
 	j.share = l.shareFor(j)
 	j.user = j.share.user
 	j.user.jobs++
@@ -180,7 +184,7 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 // too many outputs, merges of those come first.
 func (l *Ledger) beginWork(j *job, stage int) {
 	g := j.Stages[stage]
-	k := &work{job: j, stage: stage, opens: stage, role: roleOf(j.Job, stage), durable: g, plan: j.StagePlan(stage), basis: l.state.Facts}
+	k := &work{job: j, stage: stage, opens: stage, role: roleOf(j.Job, stage), durable: g, plan: j.StagePlan(stage), basis: l.state.Facts, permits: map[uint32]int{}}
 	k.pace.guess(float64(g.Done.Size), g.Elapsed)
 	from, merges := l.merges(k)
 	switch {
@@ -197,6 +201,7 @@ func (l *Ledger) beginWork(j *job, stage int) {
 	} else if k.overRecords() {
 		k.numberInputs()
 	}
+	k.steps, k.limits = jobspec.UsersSteps(k.plan.GetSteps()), j.limits.OfBatches(k.plan)
 	k.startMeter()
 	k.callPace.Calls = k.calls()
 	l.packInputs(k)

@@ -107,7 +107,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, wall plan.T
 			l.countEnded(j, 1)
 		} else {
 			live := l.startJob(j)
-			live.rate.inherit(at)
+			live.inheritRates(at)
 			l.withhold(live)
 			l.inheritStarts(live)
 		}

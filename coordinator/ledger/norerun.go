@@ -21,7 +21,7 @@ const noSecondAttempt = "a batch was interrupted, and --retries 0 forbids a seco
 // runsOnce reports whether the stage runs a user's program or function, and has no retries.
 // A stream is exempt: it replays its input from the last checkpoint by design.
 func (k *work) runsOnce() bool {
-	return k.job.Settings.MaxAttempts == 1 && k.runsUsersCode() && k.role != roleStream
+	return k.maxAttempts() == 1 && k.runsUsersCode() && k.role != roleStream
 }
 
 // runsUsersCode reports whether the stage's batches run a program or a function.

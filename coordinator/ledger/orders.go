@@ -58,11 +58,12 @@ type (
 		Fence   plan.Fence
 		Refused string
 	}
-	// Permit lets a worker start calls of a job now.
+	// Permit lets a worker start calls of a job's step now.
 	Permit struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
 		Job     plan.JobID
+		Step    uint32
 		Calls   int
 	}
 	// DrainWorker asks a worker to finish its running leases within a time, and leave.

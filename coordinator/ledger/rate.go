@@ -6,43 +6,75 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// RateSlack is the most unused time that a job's rate makes up for. It hides the round trips to the
+// RateSlack is the most unused time that a rate makes up for. It hides the round trips to the
 // workers, and it bounds a burst.
 const RateSlack = 40 * time.Millisecond
 
-// rate hands out the permits for a job's calls. A permit is valid only at once, so a worker owns no
+// rate hands out the permits for a step's calls. A permit is valid only at once, so a worker owns no
 // part of the rate, and its death or delay changes nothing for the others.
 type rate struct {
-	interval time.Duration  // between two calls; 0 if the job has no rate
+	interval time.Duration  // between two calls; 0 if the step has no rate
 	next     plan.Time      // when the next permit is due
 	asks     []PermitsAsked // unanswered, at most one per worker, the oldest first
 }
 
-// inherit delays a new leader's first permit, because the previous leader may just have given one.
-func (r *rate) inherit(now plan.Time) { r.next = now.Add(r.interval) }
+// startRates gives each step its rate.
+func (j *job) startRates() {
+	j.rates = make([]rate, len(j.limits))
+	for step, limits := range j.limits {
+		j.rates[step].interval = jobspec.Interval(limits.GetRate())
+	}
+}
+
+// inheritRates delays a new leader's first permits, because the previous leader may just have given some.
+func (j *job) inheritRates(now plan.Time) {
+	for step, r := range j.rates {
+		j.rates[step].next = now.Add(r.interval)
+	}
+}
+
+// rateOf returns the rate of a step, or nil if it has none.
+func (j *job) rateOf(step uint32) *rate {
+	if step >= uint32(len(j.rates)) || j.rates[step].interval == 0 {
+		return nil
+	}
+	return &j.rates[step]
+}
+
+// workOfStep returns the open stage that has a step, or else the oldest.
+func (j *job) workOfStep(step uint32) *work {
+	return j.works[max(slices.IndexFunc(j.works, func(k *work) bool { return k.hasStep(step) }), 0)]
+}
+
+// hasStep reports whether the stage has a step. A stage without a program or function has step 0.
+func (k *work) hasStep(step uint32) bool {
+	return step == 0 && len(k.steps) == 0 || slices.ContainsFunc(k.steps, func(s *workpb.Step) bool { return s.JobStage == step })
+}
 
 // permitsAsked queues a worker's request. A repeated request keeps its place.
 func (l *Ledger) permitsAsked(e PermitsAsked) {
 	j := l.jobs[e.Job]
-	if j == nil || j.rate.interval == 0 || !l.runsOn(j, l.fleet.Of(e.Worker, e.Session)) {
+	if j == nil || j.rateOf(e.Step) == nil || !l.runsOn(j, l.fleet.Of(e.Worker, e.Session)) {
 		return
 	}
-	r := &j.rate
+	r := j.rateOf(e.Step)
 	if i := slices.IndexFunc(r.asks, func(a PermitsAsked) bool { return a.Worker == e.Worker }); i >= 0 {
 		r.asks[i] = e
 		return
 	}
 	if r.asks = append(r.asks, e); len(r.asks) == 1 { // otherwise a timer is set
 		r.next = max(r.next, l.now.Add(-RateSlack.Truncate(r.interval))) // a low rate keeps its full gaps
-		l.permit(j)
+		l.permit(j, e.Step)
 	}
 }
 
 // permit answers requests in their order while permits are due, and sets a timer for the rest.
-func (l *Ledger) permit(j *job) {
-	r := &j.rate
+func (l *Ledger) permit(j *job, step uint32) {
+	r := &j.rates[step]
 	r.next = max(r.next, l.now.Add(-RateSlack))
 	for ; len(r.asks) > 0 && r.next <= l.now; r.asks = r.asks[1:] {
 		ask := r.asks[0]
@@ -55,11 +87,11 @@ func (l *Ledger) permit(j *job) {
 			calls += (due - calls) / 2
 		}
 		r.next = r.next.Add(time.Duration(calls) * r.interval)
-		j.oldest().permits += calls
-		l.order(Permit{ask.Worker, ask.Session, j.ID, calls})
+		j.workOfStep(step).permits[step] += calls
+		l.order(Permit{ask.Worker, ask.Session, j.ID, step, calls})
 	}
 	if len(r.asks) > 0 {
-		l.scheduleJob(j, r.next, l.permit)
+		l.scheduleJob(j, r.next, func(j *job) { l.permit(j, step) })
 	}
 }
 

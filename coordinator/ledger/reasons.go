@@ -14,7 +14,7 @@ import (
 
 // startMeter begins to measure a stage.
 func (k *work) startMeter() {
-	k.meter = slow.Stage{Plan: k.job.Plan, Limits: k.job.Settings.Limits}
+	k.meter = slow.Stage{Plan: k.job.Plan, Limits: k.limits}
 	if k.runsSteps() && !k.commits() {
 		k.meter.Number = k.stage
 	}
@@ -37,7 +37,7 @@ func (l *Ledger) waitOf(j *job) slow.Wait {
 		return slow.Tail
 	case l.readable(k) < 0:
 		return slow.Reader
-	case j.Settings.Limits.GetConcurrency() > 0 && j.full() && l.hasSpareSlots(k):
+	case k.limits.GetConcurrency() > 0 && k.full() && l.hasSpareSlots(k):
 		return slow.Limit
 	}
 	return slow.Nothing

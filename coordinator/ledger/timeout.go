@@ -16,9 +16,8 @@ func (l *Ledger) timeout(t *task) time.Duration {
 	if t.work.role == roleSend { // it takes as long as the result is large, and the sink limits each epoch
 		return 0
 	}
-	s := t.work.job.Settings
-	limit := s.Limits.GetBatchTimeout().AsDuration()
-	if t.work.calls().GetTimed() || s.Stream { // the limit is for each call
+	limit := t.work.limits.GetTimeout().AsDuration()
+	if t.work.calls().GetTimed() || t.work.job.Settings.Stream { // the limit is for each call
 		limit = 0
 	}
 	if t.work.endless() || t.work.commits() {

@@ -60,18 +60,21 @@ type want struct {
 // wantsOf divides at most that many leases among a job's open stages, the oldest first. A stage that waits
 // behind short batches wants none, because it soon gets their slots.
 func (l *Ledger) wantsOf(j *job, most int, at plan.Time) (wants []want) {
-	most = min(most, cmp.Or(j.oldest().concurrency(), most))
-	long := 0
+	long, given := 0, 0
 	for i, k := range j.works {
 		a := l.activityOf(k, at)
 		if i > 0 && long+len(a.running) == 0 {
 			continue
 		}
 		n := a.long
-		if most > 0 {
-			n = l.leasesWanted(k, a, most, at)
+		limit := cmp.Or(k.concurrency(), most)
+		if len(k.steps) == 0 { // see countedLeases
+			limit -= given
 		}
-		wants, most, long = append(wants, want{k, n, a.running}), most-n, long+a.long
+		if room := min(most-given, limit); room > 0 {
+			n = l.leasesWanted(k, a, room, at)
+		}
+		wants, given, long = append(wants, want{k, n, a.running}), given+n, long+a.long
 	}
 	return wants
 }
@@ -160,15 +163,18 @@ func (k *work) meanBatchTime() time.Duration {
 	return k.durable.Elapsed / time.Duration(max(k.durable.Batches, 1))
 }
 
-// leasesForRate returns how many leases a job's rate keeps busy: the time of a call, divided by the time
+// leasesForRate returns how many leases a stage's rates keep busy: the time of a call, divided by the time
 // between two calls. The measured time includes waiting for permits, so it is ignored while a call waits.
 func (k *work) leasesForRate(a activity) float64 {
-	switch r := &k.job.rate; {
-	case r.interval == 0 || k.calls() == nil && k.permits == 0:
-		return math.Inf(1)
-	case len(r.asks) > 0:
-		return float64(len(a.running))
-	default:
-		return float64(k.worked+a.age) / float64(max(k.permits, 1)) / float64(r.interval)
+	most := math.Inf(1)
+	for step, r := range k.job.rates {
+		switch permits := k.permits[uint32(step)]; {
+		case r.interval == 0, !k.hasStep(uint32(step)), k.calls() == nil && permits == 0:
+		case len(r.asks) > 0:
+			most = min(most, float64(len(a.running)))
+		default:
+			most = min(most, float64(k.worked+a.age)/float64(max(permits, 1))/float64(r.interval))
+		}
 	}
+	return most
 }

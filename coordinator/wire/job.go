@@ -66,7 +66,7 @@ func Revision(old *facts.Settings, spec *pb.JobSpec, files []*pb.Upload) (r *fac
 	s, now := plan.Copy(old), Settings(spec)
 	s.Priority, s.Weight, s.Delay, s.Labels = now.Priority, now.Weight, now.Delay, now.Labels
 	s.Limits, s.MaxAttempts, s.MaxBad, s.Speculate = now.Limits, now.MaxAttempts, now.MaxBad, now.Speculate
-	s.Summary, s.Overflow = Summary(spec), nil
+	s.StepLimits, s.Summary, s.Overflow = now.StepLimits, Summary(spec), nil
 	e := ledger.JobSubmitted{Settings: s, Spec: plan.Marshal(spec), Uploads: uploads(files)}
 	large = Shorten(&e, &pb.SubmitJobRequest{Spec: spec, Uploads: files})
 	return &facts.Revision{Settings: s, Spec: e.Spec, Uploads: e.Uploads, Retries: spec.Retries}, large
@@ -133,6 +133,9 @@ func Settings(spec *pb.JobSpec) *facts.Settings {
 		Labels:      spec.GetLabels(),
 		Requires:    planRequires(spec),
 		Restartable: protocol.Restartable(spec),
+	}
+	if slices.ContainsFunc(jobspec.Stages(spec), jobspec.RunsUsersCode) {
+		s.StepLimits = jobspec.AllLimits(spec)[1:]
 	}
 	if spec.Retries != nil {
 		s.MaxAttempts = spec.GetRetries() + 1

@@ -41,6 +41,7 @@ func Attached(a *workpb.Attach) ledger.WorkerAttached {
 		Session:     plan.SessionID(a.GetSession()),
 		Incarnation: a.GetIncarnation(),
 		Slots:       int(a.GetSlots()),
+		Cores:       int(a.GetCores()),
 		GPUs:        int(a.GetGpus()),
 		Memory:      a.GetMemoryBytes(),
 		Labels:      a.GetLabels(),
@@ -96,7 +97,7 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 		})
 	}
 	for _, p := range r.GetPermits()[:min(len(r.GetPermits()), maxCredit)] {
-		events = append(events, ledger.PermitsAsked{Worker: worker, Session: session, Job: plan.JobID(p.GetJob()), Calls: int(max(p.GetCalls(), 1))})
+		events = append(events, ledger.PermitsAsked{Worker: worker, Session: session, Job: plan.JobID(p.GetJob()), Step: p.GetStep(), Calls: int(max(p.GetCalls(), 1))})
 	}
 	return events
 }

@@ -412,6 +412,7 @@ var flagsOfOtherTools = []habit{
 	{"halt", "command", "--max-bad 0 stops at the first failure, and --max-bad N allows N"},
 	{"colsep", "command", "use --each-line --format csv --csv-delimiter , --csv-header=false, with {1} and {2} for the columns"},
 	{"n max-args", "command", "use --each-line for one value per run, or --command 'xargs PROGRAM' --batch-records N for several"},
+	{"max-rows rows max-rows-per-file rows-per-file max-records-per-file chunk-size split lines", "batch-records", "use --batch-records N with -o FOLDER/, which writes one file for each N records of the input"},
 	{"batch-size", "command", "use --python-batches --size N for a Python function, or --batch-records N for a program"},
 	{"endpoint-url endpoint", "format", "set AWS_ENDPOINT_URL in the environment (on a cluster, in that of the workers)"},
 	{"profile region", "format", "for S3, set AWS_PROFILE or AWS_REGION in the environment (on a cluster, in that of the workers)"},

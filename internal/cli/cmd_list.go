@@ -24,7 +24,7 @@ const maxListed = 1000
 
 func (a *app) listCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "list", Short: "List jobs, newest first", Aliases: []string{"ls", "jobs"}, SuggestFor: []string{"history", "bookmarks"},
+		Use: "list", Short: "List jobs, newest first", Aliases: []string{"ls", "jobs", "history"}, SuggestFor: []string{"bookmarks"},
 		Long: `List your runs on this machine and the jobs of the cluster, newest first. With
 --server or --store, only that place is listed.`,
 		Example: "  millrace list\n  millrace list --bookmarks\n  millrace list --user anna --live\n  millrace list --live --json | jq -r '.jobs[].id'",

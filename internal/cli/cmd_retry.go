@@ -52,6 +52,9 @@ const retryExample = `  # Continue the newest job of this directory
   # Give each call more time, and run fewer at once
   millrace retry k3x9a-7 --timeout 1m -j 4
 
+  # Change only the second step of a chain
+  millrace retry k3x9a-7 --step 2 --rate 5/s
+
   # Replace a token that has expired
   millrace retry k3x9a-7 --env TOKEN=new`
 

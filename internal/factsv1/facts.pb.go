@@ -887,9 +887,13 @@ type Settings struct {
 	// The job had variables, which were removed from its spec when it was complete.
 	VariablesForgotten bool `protobuf:"varint,35,opt,name=variables_forgotten,json=variablesForgotten" json:"variables_forgotten,omitempty"`
 	// The unfinished job of the same bookmark that this one has continued, and waits for; 0 for none.
-	Earlier       uint64 `protobuf:"varint,36,opt,name=earlier" json:"earlier,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Earlier uint64 `protobuf:"varint,36,opt,name=earlier" json:"earlier,omitempty"`
+	// The limits that hold for each stage of the spec, counting the stages of rounds. Empty if it has only queries.
+	StepLimits []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=step_limits,json=stepLimits" json:"step_limits,omitempty"`
+	// As in JobContext. It is set together with planned_limits.
+	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,211,rep,name=planned_step_limits,json=plannedStepLimits" json:"planned_step_limits,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Settings) Reset() {
@@ -1109,6 +1113,20 @@ func (x *Settings) GetEarlier() uint64 {
 		return x.Earlier
 	}
 	return 0
+}
+
+func (x *Settings) GetStepLimits() []*millracev1.StepLimits {
+	if x != nil {
+		return x.StepLimits
+	}
+	return nil
+}
+
+func (x *Settings) GetPlannedStepLimits() []*millracev1.StepLimits {
+	if x != nil {
+		return x.PlannedStepLimits
+	}
+	return nil
 }
 
 // Allowance is a number of records, or a share of all.
@@ -2734,7 +2752,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12#\n" +
-	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xaf\b\n" +
+	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xb4\t\n" +
 	"\bSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12/\n" +
@@ -2763,7 +2781,10 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x0eplanned_limits\x18! \x01(\v2\x13.millrace.v1.LimitsR\rplannedLimits\x12%\n" +
 	"\x0eformer_secrets\x18\" \x03(\tR\rformerSecrets\x12/\n" +
 	"\x13variables_forgotten\x18# \x01(\bR\x12variablesForgotten\x12\x18\n" +
-	"\aearlier\x18$ \x01(\x04R\aearlier\x1a9\n" +
+	"\aearlier\x18$ \x01(\x04R\aearlier\x129\n" +
+	"\vstep_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\n" +
+	"stepLimits\x12H\n" +
+	"\x13planned_step_limits\x18\xd3\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\";\n" +
@@ -2897,53 +2918,54 @@ func file_millrace_facts_v1_facts_proto_rawDescGZIP() []byte {
 
 var file_millrace_facts_v1_facts_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_millrace_facts_v1_facts_proto_goTypes = []any{
-	(*Fact)(nil),                 // 0: millrace.facts.v1.Fact
-	(*TermBegan)(nil),            // 1: millrace.facts.v1.TermBegan
-	(*WorkerJoined)(nil),         // 2: millrace.facts.v1.WorkerJoined
-	(*WorkerForgotten)(nil),      // 3: millrace.facts.v1.WorkerForgotten
-	(*CordonSet)(nil),            // 4: millrace.facts.v1.CordonSet
-	(*BanSet)(nil),               // 5: millrace.facts.v1.BanSet
-	(*JobAdded)(nil),             // 6: millrace.facts.v1.JobAdded
-	(*Settings)(nil),             // 7: millrace.facts.v1.Settings
-	(*Allowance)(nil),            // 8: millrace.facts.v1.Allowance
-	(*StoredSpec)(nil),           // 9: millrace.facts.v1.StoredSpec
-	(*FilesUploaded)(nil),        // 10: millrace.facts.v1.FilesUploaded
-	(*PauseSet)(nil),             // 11: millrace.facts.v1.PauseSet
-	(*HandedOut)(nil),            // 12: millrace.facts.v1.HandedOut
-	(*RangeDone)(nil),            // 13: millrace.facts.v1.RangeDone
-	(*RangeFailed)(nil),          // 14: millrace.facts.v1.RangeFailed
-	(*RangeStarted)(nil),         // 15: millrace.facts.v1.RangeStarted
-	(*RangeCrashed)(nil),         // 16: millrace.facts.v1.RangeCrashed
-	(*RangeSplit)(nil),           // 17: millrace.facts.v1.RangeSplit
-	(*RangePacked)(nil),          // 18: millrace.facts.v1.RangePacked
-	(*ResultRead)(nil),           // 19: millrace.facts.v1.ResultRead
-	(*JobEnded)(nil),             // 20: millrace.facts.v1.JobEnded
-	(*Fault)(nil),                // 21: millrace.facts.v1.Fault
-	(*JobReopened)(nil),          // 22: millrace.facts.v1.JobReopened
-	(*Revision)(nil),             // 23: millrace.facts.v1.Revision
-	(*JobRestarted)(nil),         // 24: millrace.facts.v1.JobRestarted
-	(*JobDropped)(nil),           // 25: millrace.facts.v1.JobDropped
-	(*LettersDropped)(nil),       // 26: millrace.facts.v1.LettersDropped
-	(*JobForgotten)(nil),         // 27: millrace.facts.v1.JobForgotten
-	(*KeysDropped)(nil),          // 28: millrace.facts.v1.KeysDropped
-	(*ReadingSet)(nil),           // 29: millrace.facts.v1.ReadingSet
-	(*SkewSet)(nil),              // 30: millrace.facts.v1.SkewSet
-	nil,                          // 31: millrace.facts.v1.Settings.LabelsEntry
-	(*durationpb.Duration)(nil),  // 32: google.protobuf.Duration
-	(*millracev1.Limits)(nil),    // 33: millrace.v1.Limits
-	(*workv1.JobIdentity)(nil),   // 34: millrace.work.v1.JobIdentity
-	(*millracev1.Range)(nil),     // 35: millrace.v1.Range
-	(millracev1.LeaseKind)(0),    // 36: millrace.v1.LeaseKind
-	(*workv1.Output)(nil),        // 37: millrace.work.v1.Output
-	(*millracev1.Counters)(nil),  // 38: millrace.v1.Counters
-	(*millracev1.Failure)(nil),   // 39: millrace.v1.Failure
-	(*millracev1.SlotTime)(nil),  // 40: millrace.v1.SlotTime
-	(*workv1.Plan)(nil),          // 41: millrace.work.v1.Plan
-	(*workv1.Fence)(nil),         // 42: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0), // 43: millrace.v1.OutcomeClass
-	(millracev1.JobState)(0),     // 44: millrace.v1.JobState
-	(*workv1.Split)(nil),         // 45: millrace.work.v1.Split
-	(*millracev1.Note)(nil),      // 46: millrace.v1.Note
+	(*Fact)(nil),                  // 0: millrace.facts.v1.Fact
+	(*TermBegan)(nil),             // 1: millrace.facts.v1.TermBegan
+	(*WorkerJoined)(nil),          // 2: millrace.facts.v1.WorkerJoined
+	(*WorkerForgotten)(nil),       // 3: millrace.facts.v1.WorkerForgotten
+	(*CordonSet)(nil),             // 4: millrace.facts.v1.CordonSet
+	(*BanSet)(nil),                // 5: millrace.facts.v1.BanSet
+	(*JobAdded)(nil),              // 6: millrace.facts.v1.JobAdded
+	(*Settings)(nil),              // 7: millrace.facts.v1.Settings
+	(*Allowance)(nil),             // 8: millrace.facts.v1.Allowance
+	(*StoredSpec)(nil),            // 9: millrace.facts.v1.StoredSpec
+	(*FilesUploaded)(nil),         // 10: millrace.facts.v1.FilesUploaded
+	(*PauseSet)(nil),              // 11: millrace.facts.v1.PauseSet
+	(*HandedOut)(nil),             // 12: millrace.facts.v1.HandedOut
+	(*RangeDone)(nil),             // 13: millrace.facts.v1.RangeDone
+	(*RangeFailed)(nil),           // 14: millrace.facts.v1.RangeFailed
+	(*RangeStarted)(nil),          // 15: millrace.facts.v1.RangeStarted
+	(*RangeCrashed)(nil),          // 16: millrace.facts.v1.RangeCrashed
+	(*RangeSplit)(nil),            // 17: millrace.facts.v1.RangeSplit
+	(*RangePacked)(nil),           // 18: millrace.facts.v1.RangePacked
+	(*ResultRead)(nil),            // 19: millrace.facts.v1.ResultRead
+	(*JobEnded)(nil),              // 20: millrace.facts.v1.JobEnded
+	(*Fault)(nil),                 // 21: millrace.facts.v1.Fault
+	(*JobReopened)(nil),           // 22: millrace.facts.v1.JobReopened
+	(*Revision)(nil),              // 23: millrace.facts.v1.Revision
+	(*JobRestarted)(nil),          // 24: millrace.facts.v1.JobRestarted
+	(*JobDropped)(nil),            // 25: millrace.facts.v1.JobDropped
+	(*LettersDropped)(nil),        // 26: millrace.facts.v1.LettersDropped
+	(*JobForgotten)(nil),          // 27: millrace.facts.v1.JobForgotten
+	(*KeysDropped)(nil),           // 28: millrace.facts.v1.KeysDropped
+	(*ReadingSet)(nil),            // 29: millrace.facts.v1.ReadingSet
+	(*SkewSet)(nil),               // 30: millrace.facts.v1.SkewSet
+	nil,                           // 31: millrace.facts.v1.Settings.LabelsEntry
+	(*durationpb.Duration)(nil),   // 32: google.protobuf.Duration
+	(*millracev1.Limits)(nil),     // 33: millrace.v1.Limits
+	(*workv1.JobIdentity)(nil),    // 34: millrace.work.v1.JobIdentity
+	(*millracev1.StepLimits)(nil), // 35: millrace.v1.StepLimits
+	(*millracev1.Range)(nil),      // 36: millrace.v1.Range
+	(millracev1.LeaseKind)(0),     // 37: millrace.v1.LeaseKind
+	(*workv1.Output)(nil),         // 38: millrace.work.v1.Output
+	(*millracev1.Counters)(nil),   // 39: millrace.v1.Counters
+	(*millracev1.Failure)(nil),    // 40: millrace.v1.Failure
+	(*millracev1.SlotTime)(nil),   // 41: millrace.v1.SlotTime
+	(*workv1.Plan)(nil),           // 42: millrace.work.v1.Plan
+	(*workv1.Fence)(nil),          // 43: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 44: millrace.v1.OutcomeClass
+	(millracev1.JobState)(0),      // 45: millrace.v1.JobState
+	(*workv1.Split)(nil),          // 46: millrace.work.v1.Split
+	(*millracev1.Note)(nil),       // 47: millrace.v1.Note
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -2980,45 +3002,47 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	9,  // 31: millrace.facts.v1.Settings.overflow:type_name -> millrace.facts.v1.StoredSpec
 	34, // 32: millrace.facts.v1.Settings.identity:type_name -> millrace.work.v1.JobIdentity
 	33, // 33: millrace.facts.v1.Settings.planned_limits:type_name -> millrace.v1.Limits
-	35, // 34: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
-	36, // 35: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
-	35, // 36: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
-	37, // 37: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
-	38, // 38: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
-	32, // 39: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
-	39, // 40: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
-	37, // 41: millrace.facts.v1.RangeDone.letters:type_name -> millrace.work.v1.Output
-	40, // 42: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
-	41, // 43: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	42, // 44: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	35, // 45: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	43, // 46: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	39, // 47: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	35, // 48: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	42, // 49: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	36, // 50: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	35, // 51: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	35, // 52: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	35, // 53: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
-	35, // 54: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	44, // 55: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	21, // 56: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
-	40, // 57: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
-	43, // 58: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
-	39, // 59: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
-	36, // 60: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
-	35, // 61: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
-	45, // 62: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
-	46, // 63: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
-	23, // 64: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
-	7,  // 65: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
-	39, // 66: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
-	40, // 67: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
-	68, // [68:68] is the sub-list for method output_type
-	68, // [68:68] is the sub-list for method input_type
-	68, // [68:68] is the sub-list for extension type_name
-	68, // [68:68] is the sub-list for extension extendee
-	0,  // [0:68] is the sub-list for field type_name
+	35, // 34: millrace.facts.v1.Settings.step_limits:type_name -> millrace.v1.StepLimits
+	35, // 35: millrace.facts.v1.Settings.planned_step_limits:type_name -> millrace.v1.StepLimits
+	36, // 36: millrace.facts.v1.HandedOut.range:type_name -> millrace.v1.Range
+	37, // 37: millrace.facts.v1.RangeDone.kind:type_name -> millrace.v1.LeaseKind
+	36, // 38: millrace.facts.v1.RangeDone.range:type_name -> millrace.v1.Range
+	38, // 39: millrace.facts.v1.RangeDone.output:type_name -> millrace.work.v1.Output
+	39, // 40: millrace.facts.v1.RangeDone.counters:type_name -> millrace.v1.Counters
+	32, // 41: millrace.facts.v1.RangeDone.elapsed:type_name -> google.protobuf.Duration
+	40, // 42: millrace.facts.v1.RangeDone.skips:type_name -> millrace.v1.Failure
+	38, // 43: millrace.facts.v1.RangeDone.letters:type_name -> millrace.work.v1.Output
+	41, // 44: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
+	42, // 45: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
+	43, // 46: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	36, // 47: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	44, // 48: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	40, // 49: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	36, // 50: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	43, // 51: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	37, // 52: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	36, // 53: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	36, // 54: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	36, // 55: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
+	36, // 56: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	45, // 57: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	21, // 58: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
+	41, // 59: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
+	44, // 60: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
+	40, // 61: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
+	37, // 62: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
+	36, // 63: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
+	46, // 64: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
+	47, // 65: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
+	23, // 66: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
+	7,  // 67: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
+	40, // 68: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
+	41, // 69: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
+	70, // [70:70] is the sub-list for method output_type
+	70, // [70:70] is the sub-list for method input_type
+	70, // [70:70] is the sub-list for extension type_name
+	70, // [70:70] is the sub-list for extension extendee
+	0,  // [0:70] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }

@@ -162,6 +162,8 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.ParquetOptions.row_group_size": {0, maxRowGroupSize, 0},
 		"millrace.v1.Batching.batches":              {0, MaxBatches, 0},
 		"millrace.v1.Batching.partitions":           {0, MaxPartitions, 0},
+		"millrace.v1.StepLimits.retries":            {0, MaxRetries, 0},
+		"millrace.v1.StepLimits.timeout":            {1, inf, 0},
 		"millrace.v1.Limits.deadline":               {1, inf, 0},
 		"millrace.v1.Limits.batch_timeout":          {1, inf, 0},
 	}

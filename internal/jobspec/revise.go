@@ -67,7 +67,14 @@ func Retried(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Faults) {
 		paths = append(paths, path)
 	})
 	slices.Sort(paths)
+	named := c.namedSteps(spec, r.GetSteps())
+	if len(c.faults) > 0 {
+		return spec, c.faults
+	}
 	for _, path := range slices.Compact(paths) {
+		if c.takeStepLimit(spec, named, r.GetChanges(), path) {
+			continue
+		}
 		if taken := takePath(spec.ProtoReflect(), r.GetChanges().ProtoReflect(), path); !taken {
 			c.add(path, "can't change in a retry", "leave it out, or start a new job")
 			break
@@ -78,6 +85,9 @@ func Retried(spec *pb.JobSpec, r *pb.RetryJobRequest) (*pb.JobSpec, Faults) {
 		if text, ok := r.GetModules()[stage.GetPython()]; ok && stage.GetPython() != "" {
 			proto.Merge(stage, &pb.Stage{PythonOptions: &pb.PythonOptions{Module: text}})
 			delete(modules, stage.GetPython())
+		}
+		if len(named) > 0 && !slices.Contains(named, stage) {
+			continue
 		}
 		switch {
 		case len(r.GetEnv()) == 0:
@@ -129,7 +139,7 @@ func OwnersChanges(before, after *pb.JobSpec) []string {
 // PlanChanges returns the changes that take effect only in a new plan.
 func PlanChanges(before, after *pb.JobSpec) []string {
 	paths := changed(before, after, func(field protoreflect.FieldDescriptor) bool {
-		return ClassOf(field) == pb.OptionClass_OPTION_CLASS_LIMIT && field.Parent().Name() != "JobSpec" && field.Parent().Name() != "Limits"
+		return ClassOf(field) == pb.OptionClass_OPTION_CLASS_LIMIT && !slices.Contains([]protoreflect.Name{"JobSpec", "Limits", "StepLimits"}, field.Parent().Name())
 	})
 	if HasInput(after) { // otherwise the plan's tables have the limit
 		paths = slices.DeleteFunc(paths, func(path string) bool { return path == "source.max_record_bytes" || path == "source.on_gap" })

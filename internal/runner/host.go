@@ -74,7 +74,7 @@ func hostConfig(ctx context.Context, c agent.Config, client *origin.Client) agen
 	c.SingleUser, c.AllowCommands, c.Roots, c.Labels = true, command.Allowed{command.Any}, roots.OfHost(client), spec.GetLabels()
 	c.ReadsEdited = setup.GetReadsEdited()
 	c.ProgramOutput = func(entry *pb.LogEntry) { client.Output(ctx, entry) }
-	if slices.ContainsFunc(jobspec.Stages(spec), runsUsersCode) {
+	if slices.ContainsFunc(jobspec.Stages(spec), jobspec.RunsUsersCode) {
 		c.AfterAttempt = func() { client.CheckWritten(ctx) }
 	}
 	return c

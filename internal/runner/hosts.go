@@ -71,10 +71,8 @@ func hostSetup(spec *pb.JobSpec, local Local) (*originpb.GetSetupResponse, map[s
 	if err != nil {
 		return nil, nil, fmt.Errorf("find the working directory: %w", err)
 	}
-	hosts := uint32(len(local.Hosts))
-	share := &pb.Limits{Concurrency: (spec.GetLimits().GetConcurrency() + hosts - 1) / hosts}
 	setup := &originpb.GetSetupResponse{
-		Spec:     &pb.JobSpec{Stages: spec.GetStages(), Labels: spec.GetLabels(), Limits: share, TimeZone: local.TimeZone},
+		Spec:     &pb.JobSpec{Stages: hostStages(spec, uint32(len(local.Hosts))), Labels: spec.GetLabels(), TimeZone: local.TimeZone},
 		AddSlots: local.AddSlots, WorkDir: workDir,
 	}
 	var paths []string

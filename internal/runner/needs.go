@@ -12,15 +12,18 @@ func slotsForNeeds(spec *pb.JobSpec, local Local) int {
 	if !local.AddSlots {
 		return local.Slots
 	}
-	cpus, leases := 0, 1
+	cpus, leases, concurrency := 0, 1, 0
 	for _, stage := range jobspec.Stages(spec) {
 		cpus += int(stage.GetCpus()) // the stages may run in one lease
+		if stage.GetCpus() > 0 {
+			concurrency = max(concurrency, int(jobspec.LimitsOf(spec, stage).GetConcurrency()))
+		}
 		if share := needs.Share(needs.OfSpec(stage).GetMilliGpus()); share > 0 {
 			leases = max(leases, share.FitsInto(len(local.GPUs)))
 		}
 	}
 	if cpus > 1 {
-		leases = max(leases, int(spec.GetLimits().GetConcurrency()))
+		leases = max(leases, concurrency)
 	}
 	return min(max(cpus, 1)*leases, embedded.MaxSlots)
 }

@@ -219,7 +219,7 @@ func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 		}
 	}
 	h.Durable = c.local.isDurable()
-	isCostly := h.Key != "" || slices.ContainsFunc(jobspec.Stages(c.spec), runsUsersCode)
+	isCostly := h.Key != "" || slices.ContainsFunc(jobspec.Stages(c.spec), jobspec.RunsUsersCode)
 	switch spare := c.store.Spare(); {
 	case c.local.Keep == 0:
 		return 0, nil

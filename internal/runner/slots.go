@@ -1,8 +1,9 @@
 package runner
 
 import (
-	"slices"
 	"syscall"
+
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
@@ -21,18 +22,16 @@ const (
 func (r *run) slots(local Local) int {
 	slots, limit := slotsForConcurrency(r.spec, local)
 	if limit != "" {
-		r.notef("-j is %d, but %s allows only %d at once", r.spec.GetLimits().GetConcurrency(), limit, slots)
+		_, wanted := slotStages(r.spec)
+		r.notef("-j is %d, but %s allows only %d at once", wanted, limit, slots)
 	}
 	return slots
 }
 
 // slotsForConcurrency returns the slots for a job's concurrency. If they are too few, it also names their limit.
 func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string) {
-	wanted := int(spec.GetLimits().GetConcurrency())
-	stages := slices.DeleteFunc(jobspec.Stages(spec), func(s *pb.Stage) bool {
-		return !runsUsersCode(s) || jobspec.SharesProcess(s.GetPython(), s.GetPythonOptions())
-	})
-	if wanted <= local.Slots || len(stages) == 0 {
+	stages, wanted := slotStages(spec)
+	if wanted <= local.Slots {
 		return local.Slots, ""
 	}
 	most, cause := embedded.MaxSlots, "one machine"
@@ -48,9 +47,23 @@ func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string
 	return wanted, ""
 }
 
-// runsUsersCode reports whether a stage is a program or a function.
-func runsUsersCode(s *pb.Stage) bool {
-	return s.GetCommand() != "" || s.GetPython() != "" || s.GetFunction() != ""
+// slotStages returns the stages whose calls each take a slot, and their highest concurrency.
+func slotStages(spec *pb.JobSpec) (stages []*pb.Stage, concurrency int) {
+	for _, s := range jobspec.Stages(spec) {
+		if jobspec.RunsUsersCode(s) && !jobspec.SharesProcess(s.GetPython(), s.GetPythonOptions()) {
+			stages, concurrency = append(stages, s), max(concurrency, int(jobspec.LimitsOf(spec, s).GetConcurrency()))
+		}
+	}
+	return stages, concurrency
+}
+
+// hostStages returns a job's stages, each with one host's share of its concurrency.
+func hostStages(spec *pb.JobSpec, hosts uint32) []*pb.Stage {
+	own := proto.CloneOf(&pb.JobSpec{Stages: spec.GetStages()})
+	for _, s := range jobspec.Stages(own) {
+		s.Limits = &pb.StepLimits{Concurrency: (jobspec.LimitsOf(spec, s).GetConcurrency() + hosts - 1) / hosts}
+	}
+	return own.Stages
 }
 
 // maxOpenFiles returns this process's limit. Go has raised it as far as the system allows.

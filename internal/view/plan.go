@@ -60,6 +60,7 @@ func writePlan(to io.Writer, explained *workpb.ExplainJobResponse) {
 			writeReads(to, stage)
 		}
 		writeSteps(to, stage)
+		writeLimits(to, stage, explained.GetStepLimits())
 	}
 	fmt.Fprintf(to, "result: %s\n", cmp.Or(jobspec.ShortName(plan.GetResultFormat()), "in the last stage's format"))
 	writeColumns(to, plan.GetResultColumns())
@@ -166,6 +167,33 @@ func writeSteps(to io.Writer, stage *workpb.StagePlan) {
 	isVersion := func(name string) bool { return name == protocol.PlanVersion }
 	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), isVersion); len(needs) > 0 {
 		fmt.Fprintf(to, "  needs: %s\n", Plain(strings.Join(needs, ", ")))
+	}
+}
+
+// writeLimits writes one line for each program or function of a stage that has limits.
+func writeLimits(to io.Writer, stage *workpb.StagePlan, all jobspec.StepLimits) {
+	if len(all) == 0 {
+		return
+	}
+	sameFunction := func(a, b *workpb.Step) bool { return a.GetJobStage() == b.GetJobStage() }
+	for _, step := range slices.CompactFunc(jobspec.UsersSteps(stage.GetSteps()), sameFunction) {
+		var parts []string
+		own := all.OfStep(step)
+		if own.Concurrency > 0 {
+			parts = append(parts, fmt.Sprint("concurrency ", own.Concurrency))
+		}
+		if own.Rate != nil {
+			parts = append(parts, "rate "+jobspec.FormatValue(own.Rate))
+		}
+		if own.Retries != nil {
+			parts = append(parts, fmt.Sprint("retries ", *own.Retries))
+		}
+		if own.Timeout != nil {
+			parts = append(parts, "timeout "+jobspec.FormatDuration(own.Timeout.AsDuration()))
+		}
+		if len(parts) > 0 {
+			fmt.Fprintf(to, "  limits of step %d: %s\n", step.GetJobStage(), strings.Join(parts, ", "))
+		}
 	}
 }
 

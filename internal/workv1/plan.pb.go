@@ -1637,7 +1637,7 @@ type Calls struct {
 	Final bool `protobuf:"varint,5,opt,name=final,proto3" json:"final,omitempty"`
 	// A worker's batches of this stage share one process and one slot.
 	Shared bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
-	// The steps apply the job's timeout to each call, so it doesn't limit a batch.
+	// The steps apply their timeouts to each call, so it doesn't limit a batch.
 	Timed         bool `protobuf:"varint,7,opt,name=timed,proto3" json:"timed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2000,8 +2000,8 @@ type Step struct {
 	Tables []*Table `protobuf:"bytes,30,rep,name=tables,proto3" json:"tables,omitempty"`
 	// What a program or a function needs. Absent if its stage of the job asks for nothing.
 	Needs *Needs `protobuf:"bytes,31,opt,name=needs,proto3" json:"needs,omitempty"`
-	// For a program or a Python function: the number of its stage in the job, from 1, counting the stages of
-	// rounds. The variables and the module come from there, because a retry may change them.
+	// For a program or a function: the number of its stage in the job, from 1, counting the stages of
+	// rounds. The limits, the variables and the module come from there, because a retry may change them.
 	JobStage      uint32 `protobuf:"varint,32,opt,name=job_stage,json=jobStage,proto3" json:"job_stage,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

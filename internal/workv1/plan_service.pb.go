@@ -101,7 +101,9 @@ type ExplainJobResponse struct {
 	// How the source is cut into batches, one sentence each.
 	Cutting []string `protobuf:"bytes,4,rep,name=cutting,proto3" json:"cutting,omitempty"`
 	// The leased batches, oldest first; at most 1,000.
-	Running       []*millracev1.RunningBatch `protobuf:"bytes,5,rep,name=running,proto3" json:"running,omitempty"`
+	Running []*millracev1.RunningBatch `protobuf:"bytes,5,rep,name=running,proto3" json:"running,omitempty"`
+	// The limits of the job, and then those of its steps by Step.job_stage.
+	StepLimits    []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=step_limits,json=stepLimits,proto3" json:"step_limits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -167,6 +169,13 @@ func (x *ExplainJobResponse) GetCutting() []string {
 func (x *ExplainJobResponse) GetRunning() []*millracev1.RunningBatch {
 	if x != nil {
 		return x.Running
+	}
+	return nil
+}
+
+func (x *ExplainJobResponse) GetStepLimits() []*millracev1.StepLimits {
+	if x != nil {
+		return x.StepLimits
 	}
 	return nil
 }
@@ -370,18 +379,20 @@ var File_millrace_work_v1_plan_service_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_service_proto_rawDesc = "" +
 	"\n" +
-	"#millrace/work/v1/plan_service.proto\x12\x10millrace.work.v1\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"^\n" +
+	"#millrace/work/v1/plan_service.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\x1a\x1emillrace/work/v1/session.proto\"^\n" +
 	"\x11ExplainJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\arunning\x18\x02 \x01(\bR\arunning\x12\x1f\n" +
 	"\vallow_stale\x18\x03 \x01(\bR\n" +
-	"allowStale\"\xc7\x01\n" +
+	"allowStale\"\x82\x02\n" +
 	"\x12ExplainJobResponse\x12*\n" +
 	"\x04plan\x18\x01 \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x1c\n" +
 	"\tfragments\x18\x02 \x01(\x03R\tfragments\x12\x18\n" +
 	"\awaiting\x18\x03 \x03(\tR\awaiting\x12\x18\n" +
 	"\acutting\x18\x04 \x03(\tR\acutting\x123\n" +
-	"\arunning\x18\x05 \x03(\v2\x19.millrace.v1.RunningBatchR\arunning\"u\n" +
+	"\arunning\x18\x05 \x03(\v2\x19.millrace.v1.RunningBatchR\arunning\x129\n" +
+	"\vstep_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\n" +
+	"stepLimits\"u\n" +
 	"\x0fGetBatchRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12(\n" +
@@ -422,27 +433,29 @@ var file_millrace_work_v1_plan_service_proto_goTypes = []any{
 	(*ResumeToken)(nil),             // 4: millrace.work.v1.ResumeToken
 	(*Plan)(nil),                    // 5: millrace.work.v1.Plan
 	(*millracev1.RunningBatch)(nil), // 6: millrace.v1.RunningBatch
-	(*millracev1.Range)(nil),        // 7: millrace.v1.Range
-	(*millracev1.Place)(nil),        // 8: millrace.v1.Place
-	(*JobContext)(nil),              // 9: millrace.work.v1.JobContext
-	(*Lease)(nil),                   // 10: millrace.work.v1.Lease
+	(*millracev1.StepLimits)(nil),   // 7: millrace.v1.StepLimits
+	(*millracev1.Range)(nil),        // 8: millrace.v1.Range
+	(*millracev1.Place)(nil),        // 9: millrace.v1.Place
+	(*JobContext)(nil),              // 10: millrace.work.v1.JobContext
+	(*Lease)(nil),                   // 11: millrace.work.v1.Lease
 }
 var file_millrace_work_v1_plan_service_proto_depIdxs = []int32{
 	5,  // 0: millrace.work.v1.ExplainJobResponse.plan:type_name -> millrace.work.v1.Plan
 	6,  // 1: millrace.work.v1.ExplainJobResponse.running:type_name -> millrace.v1.RunningBatch
-	7,  // 2: millrace.work.v1.GetBatchRequest.range:type_name -> millrace.v1.Range
-	8,  // 3: millrace.work.v1.GetBatchRequest.place:type_name -> millrace.v1.Place
-	9,  // 4: millrace.work.v1.GetBatchResponse.context:type_name -> millrace.work.v1.JobContext
-	10, // 5: millrace.work.v1.GetBatchResponse.lease:type_name -> millrace.work.v1.Lease
-	0,  // 6: millrace.work.v1.PlanService.ExplainJob:input_type -> millrace.work.v1.ExplainJobRequest
-	2,  // 7: millrace.work.v1.PlanService.GetBatch:input_type -> millrace.work.v1.GetBatchRequest
-	1,  // 8: millrace.work.v1.PlanService.ExplainJob:output_type -> millrace.work.v1.ExplainJobResponse
-	3,  // 9: millrace.work.v1.PlanService.GetBatch:output_type -> millrace.work.v1.GetBatchResponse
-	8,  // [8:10] is the sub-list for method output_type
-	6,  // [6:8] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	7,  // 2: millrace.work.v1.ExplainJobResponse.step_limits:type_name -> millrace.v1.StepLimits
+	8,  // 3: millrace.work.v1.GetBatchRequest.range:type_name -> millrace.v1.Range
+	9,  // 4: millrace.work.v1.GetBatchRequest.place:type_name -> millrace.v1.Place
+	10, // 5: millrace.work.v1.GetBatchResponse.context:type_name -> millrace.work.v1.JobContext
+	11, // 6: millrace.work.v1.GetBatchResponse.lease:type_name -> millrace.work.v1.Lease
+	0,  // 7: millrace.work.v1.PlanService.ExplainJob:input_type -> millrace.work.v1.ExplainJobRequest
+	2,  // 8: millrace.work.v1.PlanService.GetBatch:input_type -> millrace.work.v1.GetBatchRequest
+	1,  // 9: millrace.work.v1.PlanService.ExplainJob:output_type -> millrace.work.v1.ExplainJobResponse
+	3,  // 10: millrace.work.v1.PlanService.GetBatch:output_type -> millrace.work.v1.GetBatchResponse
+	9,  // [9:11] is the sub-list for method output_type
+	7,  // [7:9] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_service_proto_init() }

@@ -196,7 +196,9 @@ type Permits struct {
 	// The job's number.
 	Job uint64 `protobuf:"varint,1,opt,name=job,proto3" json:"job,omitempty"`
 	// The number of calls.
-	Calls         uint32 `protobuf:"varint,2,opt,name=calls,proto3" json:"calls,omitempty"`
+	Calls uint32 `protobuf:"varint,2,opt,name=calls,proto3" json:"calls,omitempty"`
+	// The step that makes the calls, as in Step.job_stage.
+	Step          uint32 `protobuf:"varint,210,opt,name=step,proto3" json:"step,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -241,6 +243,13 @@ func (x *Permits) GetJob() uint64 {
 func (x *Permits) GetCalls() uint32 {
 	if x != nil {
 		return x.Calls
+	}
+	return 0
+}
+
+func (x *Permits) GetStep() uint32 {
+	if x != nil {
+		return x.Step
 	}
 	return 0
 }
@@ -290,7 +299,9 @@ type Attach struct {
 	Gpus uint32 `protobuf:"varint,18,opt,name=gpus,proto3" json:"gpus,omitempty"`
 	// The time until the worker must stop its batches, because its allocation ends; absent if it has
 	// no end. The worker gets no batch that usually takes longer than what remains.
-	TimeLeft      *durationpb.Duration `protobuf:"bytes,19,opt,name=time_left,json=timeLeft,proto3" json:"time_left,omitempty"`
+	TimeLeft *durationpb.Duration `protobuf:"bytes,19,opt,name=time_left,json=timeLeft,proto3" json:"time_left,omitempty"`
+	// The slots that have a core. A worker of `run` adds more for its job's concurrency.
+	Cores         uint32 `protobuf:"varint,210,opt,name=cores,proto3" json:"cores,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -456,6 +467,13 @@ func (x *Attach) GetTimeLeft() *durationpb.Duration {
 		return x.TimeLeft
 	}
 	return nil
+}
+
+func (x *Attach) GetCores() uint32 {
+	if x != nil {
+		return x.Cores
+	}
+	return 0
 }
 
 // Crash describes how a worker's previous process ended.
@@ -1747,8 +1765,11 @@ type JobContext struct {
 	FailedValues []int64 `protobuf:"varint,170,rep,packed,name=failed_values,json=failedValues,proto3" json:"failed_values,omitempty"`
 	// In a stage that commits, after a retry: when the job was submitted. Newer files are another job's.
 	SubmittedUnixNanos int64 `protobuf:"varint,32,opt,name=submitted_unix_nanos,json=submittedUnixNanos,proto3" json:"submitted_unix_nanos,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// For planning after a retry has changed the job: the limits of the job, and then of each of its stages, that
+	// shaped the finished batches.
+	PlannedStepLimits []*millracev1.StepLimits `protobuf:"bytes,210,rep,name=planned_step_limits,json=plannedStepLimits,proto3" json:"planned_step_limits,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *JobContext) Reset() {
@@ -1933,6 +1954,13 @@ func (x *JobContext) GetSubmittedUnixNanos() int64 {
 		return x.SubmittedUnixNanos
 	}
 	return 0
+}
+
+func (x *JobContext) GetPlannedStepLimits() []*millracev1.StepLimits {
+	if x != nil {
+		return x.PlannedStepLimits
+	}
+	return nil
 }
 
 // Commit is a commit that a job has completed.
@@ -2574,10 +2602,11 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x05piece\x18\x06 \x01(\fR\x05piece\x12\x1d\n" +
 	"\n" +
 	"last_piece\x18\a \x01(\bR\tlastPiece\x123\n" +
-	"\apermits\x18\b \x03(\v2\x19.millrace.work.v1.PermitsR\apermits\"1\n" +
+	"\apermits\x18\b \x03(\v2\x19.millrace.work.v1.PermitsR\apermits\"F\n" +
 	"\aPermits\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
-	"\x05calls\x18\x02 \x01(\rR\x05calls\"\xe2\x05\n" +
+	"\x05calls\x18\x02 \x01(\rR\x05calls\x12\x13\n" +
+	"\x04step\x18\xd2\x01 \x01(\rR\x04step\"\xf9\x05\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +
@@ -2603,7 +2632,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"supervisor\x12-\n" +
 	"\x05crash\x18\x11 \x01(\v2\x17.millrace.work.v1.CrashR\x05crash\x12\x12\n" +
 	"\x04gpus\x18\x12 \x01(\rR\x04gpus\x126\n" +
-	"\ttime_left\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\btimeLeft\x1a9\n" +
+	"\ttime_left\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\btimeLeft\x12\x15\n" +
+	"\x05cores\x18\xd2\x01 \x01(\rR\x05cores\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"U\n" +
@@ -2719,7 +2749,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
 	"storeProbe\x12#\n" +
 	"\rstore_private\x18\n" +
-	" \x01(\bR\fstorePrivate\"\xba\x06\n" +
+	" \x01(\bR\fstorePrivate\"\x84\a\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -2744,7 +2774,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\acommits\x18\x1e \x03(\v2\x18.millrace.work.v1.CommitR\acommits\x12\x1c\n" +
 	"\tretriable\x18\x1f \x01(\bR\tretriable\x12$\n" +
 	"\rfailed_values\x18\xaa\x01 \x03(\x03R\ffailedValues\x120\n" +
-	"\x14submitted_unix_nanos\x18  \x01(\x03R\x12submittedUnixNanos\"K\n" +
+	"\x14submitted_unix_nanos\x18  \x01(\x03R\x12submittedUnixNanos\x12H\n" +
+	"\x13planned_step_limits\x18\xd2\x01 \x03(\v2\x17.millrace.v1.StepLimitsR\x11plannedStepLimits\"K\n" +
 	"\x06Commit\x12\x14\n" +
 	"\x05retry\x18\x01 \x01(\rR\x05retry\x12\x14\n" +
 	"\x05files\x18\x02 \x01(\x03R\x05files\x12\x15\n" +
@@ -2862,7 +2893,8 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*millracev1.Upload)(nil),         // 37: millrace.v1.Upload
 	(*millracev1.Widening)(nil),       // 38: millrace.v1.Widening
 	(*FileList)(nil),                  // 39: millrace.work.v1.FileList
-	(*Fragment)(nil),                  // 40: millrace.work.v1.Fragment
+	(*millracev1.StepLimits)(nil),     // 40: millrace.v1.StepLimits
+	(*Fragment)(nil),                  // 41: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	3,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
@@ -2925,27 +2957,28 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	17, // 57: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
 	0,  // 58: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
 	16, // 59: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
-	5,  // 60: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	25, // 61: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	26, // 62: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	20, // 63: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	12, // 64: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	24, // 65: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	32, // 66: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	19, // 67: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
-	17, // 68: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
-	24, // 69: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	12, // 70: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
-	40, // 71: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	5,  // 72: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	5,  // 73: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	1,  // 74: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	13, // 75: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	75, // [75:76] is the sub-list for method output_type
-	74, // [74:75] is the sub-list for method input_type
-	74, // [74:74] is the sub-list for extension type_name
-	74, // [74:74] is the sub-list for extension extendee
-	0,  // [0:74] is the sub-list for field type_name
+	40, // 60: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
+	5,  // 61: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	25, // 62: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	26, // 63: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	20, // 64: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	12, // 65: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	24, // 66: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	32, // 67: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	19, // 68: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
+	17, // 69: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
+	24, // 70: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	12, // 71: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
+	41, // 72: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	5,  // 73: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	5,  // 74: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	1,  // 75: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	13, // 76: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	76, // [76:77] is the sub-list for method output_type
+	75, // [75:76] is the sub-list for method input_type
+	75, // [75:75] is the sub-list for extension type_name
+	75, // [75:75] is the sub-list for extension extendee
+	0,  // [0:75] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }

@@ -14,14 +14,14 @@ type knownJob struct {
 	inputs   []*workpb.Output     // of the latest grant
 	tables   []*workpb.Outputs
 	overflow *workpb.Overflow
-	permits  permits
+	permits  map[uint32]*permits // by step
 }
 
 // learn keeps a context for the grants that follow it.
 func (a *Agent) learn(c *workpb.JobContext) {
 	k := a.known[c.GetJob()]
 	if k == nil {
-		k = &knownJob{}
+		k = &knownJob{permits: map[uint32]*permits{}}
 		a.known[c.GetJob()] = k
 	}
 	k.contexts = append(k.contexts, c)

@@ -11,12 +11,19 @@ import (
 // spareLife is how long a permit stays valid if no call waits for it. Saved permits would allow a burst.
 const spareLife = 50 * time.Millisecond
 
-// permits is the worker's side of one job's rate limit. Each call needs a permit from the leader, so no
+// permits is the worker's side of one step's rate limit. Each call needs a permit from the leader, so no
 // call starts without a leader. While calls wait, one request for permits is outstanding.
 type permits struct {
 	waiting []chan struct{} // one for each call, the oldest first; closed when the call may start
 	spare   int
 	expires time.Time // of the spare permits
+}
+
+func (k *knownJob) permitsOf(step uint32) *permits {
+	if k.permits[step] == nil {
+		k.permits[step] = &permits{}
+	}
+	return k.permits[step]
 }
 
 // take closes a call's channel if a permit is spare, and otherwise queues the call. It reports whether
@@ -40,12 +47,12 @@ func (p *permits) add(calls int, now time.Time) {
 	p.waiting, p.spare, p.expires = p.waiting[n:], calls-n, now.Add(spareLife)
 }
 
-// permit waits until a job's rate allows one more call.
-func (a *Agent) permit(ctx context.Context, job uint64) error {
+// permit waits until a step's rate allows one more call.
+func (a *Agent) permit(ctx context.Context, job uint64, step uint32) error {
 	granted := make(chan struct{})
 	a.post(func() {
-		if k := a.known[job]; k != nil && k.permits.take(granted, time.Now()) { // an unknown job's leases are revoked
-			a.askPermits(job)
+		if k := a.known[job]; k != nil && k.permitsOf(step).take(granted, time.Now()) { // an unknown job's leases are revoked
+			a.askStepPermits(job, step)
 		}
 	})
 	select {
@@ -55,7 +62,8 @@ func (a *Agent) permit(ctx context.Context, job uint64) error {
 	}
 	a.post(func() {
 		if k := a.known[job]; k != nil {
-			k.permits.waiting = slices.DeleteFunc(k.permits.waiting, func(c chan struct{}) bool { return c == granted })
+			p := k.permitsOf(step)
+			p.waiting = slices.DeleteFunc(p.waiting, func(c chan struct{}) bool { return c == granted })
 		}
 	})
 	return context.Cause(ctx)
@@ -63,9 +71,15 @@ func (a *Agent) permit(ctx context.Context, job uint64) error {
 
 // askPermits asks the leader for the permits of a job's waiting calls.
 func (a *Agent) askPermits(job uint64) {
-	if n := len(a.known[job].permits.waiting); n > 0 && a.machine.Attached() {
+	for step := range a.known[job].permits {
+		a.askStepPermits(job, step)
+	}
+}
+
+func (a *Agent) askStepPermits(job uint64, step uint32) {
+	if n := len(a.known[job].permitsOf(step).waiting); n > 0 && a.machine.Attached() {
 		a.link.queue(func(r *workpb.SessionRequest) {
-			r.Permits = append(r.Permits, &workpb.Permits{Job: job, Calls: uint32(n)})
+			r.Permits = append(r.Permits, &workpb.Permits{Job: job, Step: step, Calls: uint32(n)})
 		})
 	}
 }
@@ -75,8 +89,8 @@ func (a *Agent) askPermits(job uint64) {
 func (a *Agent) receivePermits(r *workpb.SessionResponse) {
 	for _, p := range r.GetPermits() {
 		if k := a.known[p.GetJob()]; k != nil {
-			k.permits.add(int(p.GetCalls()), time.Now())
-			a.askPermits(p.GetJob())
+			k.permitsOf(p.GetStep()).add(int(p.GetCalls()), time.Now())
+			a.askStepPermits(p.GetJob(), p.GetStep())
 		}
 	}
 	if r.GetAttached() != nil {

@@ -109,11 +109,15 @@ func (a *Agent) processors() []string {
 func (a *Agent) makeStep(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
 	step = planner.WithCurrentCode(step, job.GetSpec())
 	made, err := a.makeProcessor(job, step)
-	if err == nil && step.GetSaved() != nil {
+	if err != nil {
+		return nil, err
+	}
+	made = attempt.WithLimits(made, step, job)
+	if step.GetSaved() != nil {
 		made = a.savedRecords(job).WithTable(made, step.GetSaved())
 	}
-	if err != nil || len(step.GetTables()) == 0 {
-		return made, err
+	if len(step.GetTables()) == 0 {
+		return made, nil
 	}
 	return &withTables{Step: made, agent: a, job: job, planned: step}, nil
 }

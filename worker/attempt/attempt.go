@@ -33,6 +33,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/joblog"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/filelist"
@@ -85,8 +86,8 @@ type Config struct {
 	Uploads *uploads.Uploads
 	// Verify refuses a lease whose plan does not match its job; nil trusts every plan.
 	Verify func(context.Context, *workpb.Lease, *workpb.JobContext) error
-	// Permit waits until a job's rate allows one more call; nil ignores rates.
-	Permit func(ctx context.Context, job uint64) error
+	// Permit waits until the rate of a job's step allows one more call; nil ignores rates.
+	Permit func(ctx context.Context, job uint64, step uint32) error
 	// Plan makes plans.
 	Plan Planner
 	// Steps makes the processor for a step of a job's plan.
@@ -201,8 +202,8 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 // withoutFreeRerun makes a failed request use up the attempt of a batch that has no retries. The ledger would
 // take UNABLE to mean that its program has not started, and give it to another worker.
 func withoutFreeRerun(failed *processor.Failure, lease *workpb.Lease, job *workpb.JobContext) *processor.Failure {
-	spec := job.GetSpec()
-	noRetries := spec != nil && spec.Retries != nil && spec.GetRetries() == 0
+	retries := jobspec.AllLimits(job.GetSpec()).OfBatches(job.GetStage()).Retries
+	noRetries := retries != nil && *retries == 0
 	if noRetries && lease.GetKind() == pb.LeaseKind_LEASE_KIND_PROCESS && failed.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE {
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE, "%v", failed)
 	}
@@ -497,7 +498,7 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 		if lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN {
 			what = "planning"
 		}
-		if job.GetSpec().GetLimits().GetBatchTimeout().AsDuration() != lease.GetTimeout().AsDuration() {
+		if jobspec.AllLimits(job.GetSpec()).OfBatches(job.GetStage()).GetTimeout().AsDuration() != lease.GetTimeout().AsDuration() {
 			whose = "allowed (raise --timeout, up to the coordinator's --max-batch-time)"
 		}
 		f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,

@@ -59,15 +59,15 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 		b.attempt.Stream = live.setStream
 	}
 	b.attempt.LeasedGPUs = needs.Devices(lease.GetGpus())
-	if r.Permit != nil && job.GetSpec().GetLimits().GetRate() != nil {
-		b.attempt.Permit = b.permit
+	if r.Permit != nil {
+		b.attempt.PermitStep = b.permit
 	}
 }
 
-// permit waits until the job's rate allows one more call.
-func (b *batch) permit(ctx context.Context) error {
+// permit waits until a step's rate allows one more call.
+func (b *batch) permit(ctx context.Context, step uint32) error {
 	began := time.Now()
-	err := b.runner.Permit(ctx, b.job.GetJob())
+	err := b.runner.Permit(ctx, b.job.GetJob(), step)
 	b.live.rateWait.Add(int64(time.Since(began)))
 	return err
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -39,13 +40,14 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	if c.lease.GetLastCall() {
 		rules.Retries = 0
 	}
-	rules.Timeout = c.job.GetSpec().GetLimits().GetBatchTimeout().AsDuration()
+	limits := jobspec.AllLimits(c.job.GetSpec())
+	rules.Timeout = limits.OfCalls(c.job.GetStage()).GetTimeout().AsDuration()
 	calls := processor.NewCalls(rules)
 	c.live.calls.Store(calls)
 	if c.attempt.Calls = calls.Later(); rules.MayStop {
 		links = c.stoppable(links, int(planned.GetStep()), calls)
 	}
-	err := c.runSteps(ctx, links, in, out)
+	err := c.runSteps(ctx, c.withOwnRules(links, limits), in, out)
 	report := calls.Report()
 	c.outcome.Calls, c.outcome.CallRetries, c.outcome.Recovered = calls.Items(), report.Retries, report.Recovered
 	if c.lease.GetLastCall() {

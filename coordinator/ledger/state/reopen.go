@@ -2,6 +2,7 @@ package state
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -160,21 +161,22 @@ func (j *Job) revise(r *facts.Revision) {
 		return
 	}
 	j.Settings, j.Spec, j.Uploads, j.Uploading = r.Settings, r.Spec, r.Uploads, r.Uploading
-	j.setPlan(withCallRetries(j.Plan, r.Retries))
+	j.setPlan(j.withCallRetries(j.Plan, r.Retries))
 	if j.Suspended != nil {
-		j.Suspended.Plan = withCallRetries(j.Suspended.Plan, r.Retries)
+		j.Suspended.Plan = j.withCallRetries(j.Suspended.Plan, r.Retries)
 	}
 }
 
-func withCallRetries(p *workpb.Plan, retries *uint32) *workpb.Plan {
+func (j *Job) withCallRetries(p *workpb.Plan, retries *uint32) *workpb.Plan {
 	if p == nil {
 		return nil
 	}
+	limits := j.StepLimits()
 	revised := func(s *workpb.StagePlan) *workpb.StagePlan {
 		if s.Calls != nil {
 			s = plan.Copy(s)
 			s.Calls = plan.Copy(s.Calls)
-			s.Calls.Retries = jobspec.CallRetries(retries, s.Calls.Final)
+			s.Calls.Retries = jobspec.CallRetries(cmp.Or(limits.OfCalls(s).Retries, retries), s.Calls.Final)
 		}
 		return s
 	}
@@ -203,7 +205,9 @@ func (s *State) supersede(by *Job, repairs bool) {
 
 // LostOnlyAttempt reports whether the job has failed because a batch without retries was interrupted.
 func (j *Job) LostOnlyAttempt() bool {
-	return j.Fault.GetClass() == plan.ClassExpired && j.Settings.MaxAttempts == 1 && slices.ContainsFunc(j.Plan.GetStages(), plan.RunsUsersCode)
+	return j.Fault.GetClass() == plan.ClassExpired && slices.ContainsFunc(j.Plan.GetStages(), func(s *workpb.StagePlan) bool {
+		return plan.RunsUsersCode(s) && j.MaxAttempts(j.StepLimits().OfBatches(s)) == 1
+	})
 }
 
 // retryFrom returns the first stage that a retry of dead letters runs. That is stage 1, unless the first

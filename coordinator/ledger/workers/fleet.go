@@ -64,6 +64,7 @@ type Hello struct {
 	// Incarnation identifies its process, and increases with each restart; 0 if it is unknown.
 	Incarnation uint64
 	Slots       int
+	Cores       int // as in Attach; 0 if unknown
 	GPUs        int
 	Memory      int64
 	Labels      map[string]string

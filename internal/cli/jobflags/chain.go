@@ -50,6 +50,9 @@ func stageField(path string) string {
 	if strings.HasPrefix(path, "stages[].") {
 		return path
 	}
+	if own, ok := jobspec.StepLimitFields[path]; ok {
+		return "stages[]." + own
+	}
 	return ""
 }
 
@@ -58,9 +61,24 @@ func (f *Flags) applyUse(spec *pb.JobSpec, flag *jobFlag, u use) {
 	switch own := stageField(flag.field); {
 	case !f.isChain() || u.step == 0 || own == "":
 		flag.apply(spec, u.parsed)
+	case own != flag.field:
+		setField(spec.Stages[u.step-1].ProtoReflect(), strings.TrimPrefix(own, "stages[]."), u.parsed)
 	default:
 		flag.apply(&pb.JobSpec{Stages: spec.Stages[u.step-1 : u.step]}, u.parsed)
 	}
+}
+
+// ownLimitWarning returns a warning if a flag such as -j doesn't reach a stage of a job file.
+func (f *Flags) ownLimitWarning(spec *pb.JobSpec) string {
+	for _, flag := range f.all {
+		if !f.fromFile || !f.anyGiven(flag.name) {
+			continue
+		}
+		if n := jobspec.StepWithOwn(spec, flag.field); n > 0 {
+			return fmt.Sprintf("--%s doesn't hold for stage %d, which has its own: change it in the job file", flag.name, n)
+		}
+	}
+	return ""
 }
 
 // stepAt returns the number of the chain's step that has a field such as stages[0].sql, or 0.

@@ -102,7 +102,7 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if f.anyGiven("each-line", "python", "function") && jobspec.LacksInput(spec) && stdinHasData() {
 		ensureSource(spec).Stdin = true
 	}
-	job.Warning = cmp.Or(job.Warning, f.delayWarning(spec))
+	job.Warning = cmp.Or(job.Warning, f.delayWarning(spec), f.ownLimitWarning(spec))
 	if err := listToLines(spec); err != nil {
 		return nil, err
 	}

@@ -110,6 +110,8 @@ func TestFlagsMeanJobs(t *testing.T) {
 			"stages: [{command: x, command_options: {shell: true}}, {sql: y}, {function: f, cpus: 2}, {command: z, command_options: {ok_exit: [1]}}]"},
 		{nil, "a --shell --env A=a --command x --env A=b --env B=b --sql y --command z --shell=false", "source: {files: [a]}\n" +
 			"stages: [{command: x, command_options: {shell: true, env: {A: b, B: b}}}, {sql: y}, {command: z, command_options: {env: {A: a}}}]"},
+		{nil, "a -j 1 --command x -j 2 --retries 0 --function f --rate 5/s --timeout 1m", "source: {files: [a]}\nlimits: {concurrency: 1}\n" +
+			"stages: [{command: x, limits: {concurrency: 2, retries: 0}}, {function: f, limits: {rate: 5/s, timeout: 1m}}]"},
 		{job, "", file()},
 		{job, "--batches 4", file("%batch", "batches: 4")},
 		{job, "--retries 1 --name n", file("%retries", "1", "%name", "n")},

@@ -151,10 +151,10 @@ func (f *Flags) batching() {
 func (f *Flags) limits() {
 	f.field("retries", "retries", "retry a failed call or batch this many times (default 3; a program's runs with ::: or --each-line are repeated only with this flag)")
 	f.field("timeout", "limits.batch_timeout", "stop a call, a run or a batch attempt that runs longer than this")
-	flag(f, "rate", "limits.rate", "N/s", "start at most this many calls or runs in the whole job, such as 100/s, 3000/m or 500/h", parseValue[*pb.Rate])
+	flag(f, "rate", "limits.rate", "N/s", "start at most this many calls or runs of a step, on all workers together, such as 100/s, 3000/m or 500/h", parseValue[*pb.Rate])
 	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")
 	f.maxBad()
-	f.field("concurrency", "limits.concurrency", "run this many calls, programs or batches at once, in the whole job (default: one per slot; 32 for async def)")
+	f.field("concurrency", "limits.concurrency", "run this many calls, programs or batches of a step at once, on all workers together (default: one per slot; 32 for async def)")
 	f.field("speculate", "speculate", "also start a slow batch in an idle slot and use the first result (default: only for queries)")
 }
 

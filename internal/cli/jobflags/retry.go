@@ -1,6 +1,7 @@
 package jobflags
 
 import (
+	"errors"
 	"slices"
 	"strings"
 
@@ -9,6 +10,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
 )
+
+// stepsFlag names the steps that a retry changes.
+const stepsFlag = "step"
 
 // AddChanges defines the job flags that a retry may change. After cmd has parsed its command line, call
 // Flags.Changes.
@@ -22,6 +26,7 @@ func AddChanges(cmd *cobra.Command) *Flags {
 		cmd.Flags().AddFlag(defined)
 	}
 	f.cmd = cmd
+	cmd.Flags().StringSlice(stepsFlag, nil, "change -j, --rate, --retries, --timeout and --env only for these `steps`, by number or name, such as 2 or 1,3")
 	return f
 }
 
@@ -49,6 +54,11 @@ func (f *Flags) Changes() (*pb.RetryJobRequest, error) {
 			flag.apply(r.Changes, flag.last())
 			r.Fields = append(r.Fields, flag.field)
 		}
+	}
+	r.Steps, _ = f.cmd.Flags().GetStringSlice(stepsFlag) // AddChanges has defined it
+	changesStep := len(r.Env) > 0 || slices.ContainsFunc(r.Fields, func(path string) bool { return stageField(path) != "" })
+	if len(r.Steps) > 0 && !changesStep {
+		return nil, errors.New("--step says which steps get a new -j, --rate, --retries, --timeout or --env: add one of these, or leave it out")
 	}
 	return r, nil
 }

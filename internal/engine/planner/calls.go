@@ -54,7 +54,7 @@ func (b *builder) prepareCalls(how caller) error {
 	if calls == nil {
 		divisible := direct && !b.isOneBatch()
 		calls = &workpb.Calls{
-			Step: uint32(len(stage.GetSteps())), MayStop: divisible && !how.wholeBatch, Retries: jobspec.CallRetries(b.spec.Retries, how.final),
+			Step: uint32(len(stage.GetSteps())), MayStop: divisible && !how.wholeBatch, Retries: jobspec.CallRetries(jobspec.LimitsOf(b.spec, b.last.stage).Retries, how.final),
 			Final: how.final, Shared: how.shared, Timed: true,
 		}
 		stage.Calls, b.numbered = calls, b.numbered || how.numbered && scansInput(stage)
@@ -89,7 +89,8 @@ func (b *builder) joinsCalls(how caller) bool {
 	if first == nil || b.isOneBatch() || how.alone || !b.admitsNeeds() {
 		return false
 	}
-	return !first.GetShared() && !how.shared && first.GetFinal() == how.final
+	sameKind := !first.GetShared() && !how.shared && first.GetFinal() == how.final
+	return sameKind && b.admitsLimits()
 }
 
 // mayStoreInput reports whether a new stage may read the flow.
@@ -137,7 +138,7 @@ func (b *builder) isCrowded() bool {
 	isProgram := func(s *workpb.Step) bool { return s.GetCommand() != nil }
 	usersCode := b.current.GetCalls() != nil || slices.ContainsFunc(b.current.GetSteps(), isProgram)
 	slotsFollowJob := b.deps.FleetSlots == 0 || b.deps.ForHosts
-	manySlots := slotsFollowJob && int(b.spec.GetLimits().GetConcurrency()) > batchesPerThread*max(b.deps.Threads, 1)
+	manySlots := slotsFollowJob && int(b.limits().OfBatches(b.current).GetConcurrency()) > batchesPerThread*max(b.deps.Threads, 1)
 	return b.current.GetCalls().GetShared() || usersCode && manySlots
 }
 

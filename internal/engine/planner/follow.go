@@ -76,6 +76,9 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		return err
 	}
 	stage := b.streamStage()
+	if err := p.checkLimits([]*workpb.StagePlan{stage}); err != nil {
+		return err
+	}
 	step := stage.Steps[0].GetStream()
 	step.Folders, step.Start = p.followedFolders(), start.Positions
 	if !start.Since.IsZero() {

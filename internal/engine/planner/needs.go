@@ -15,8 +15,9 @@ func (b *builder) admitsNeeds() bool {
 	return needs.Of(b.current).Admits(own)
 }
 
-// separateNeeds begins a new stage unless the current one admits the needs of the next step.
+// separateNeeds begins a new stage unless the current one admits the limits and the needs of the next step.
 func (b *builder) separateNeeds() error {
+	b.separateLimits()
 	switch {
 	case b.admitsNeeds():
 	case b.spec.GetFollow() != nil || b.spec.GetSink().GetFiles().GetName() != "":

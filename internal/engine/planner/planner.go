@@ -332,7 +332,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 		err = b.sink(ctx)
 	}
 	if err == nil {
-		err = cmp.Or(p.unparsed, p.checkValueStage(), b.placeScans(ctx))
+		err = cmp.Or(p.unparsed, p.checkValueStage(), p.checkLimits(b.stages), b.placeScans(ctx))
 	}
 	if err == nil {
 		err = p.draftBookmark(ctx)

@@ -316,28 +316,28 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 	}
 	requires := "function:" + s.GetFunction()
 	if !info.Keyed {
-		b.add(phase(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
+		b.add(b.phase(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
 		if info.Batches { // only such a function can ask for a table
 			return b.addSideTables(ctx, true)
 		}
 		return nil
 	}
 	if b.exchangesValues() {
-		scatter := b.add(phase(s, workpb.FunctionPhase_FUNCTION_PHASE_SCATTER), requires, records(nil))
+		scatter := b.add(b.phase(s, workpb.FunctionPhase_FUNCTION_PHASE_SCATTER), requires, records(nil))
 		scatter.Output = workpb.OutputKind_OUTPUT_KIND_KEYED
 		explain(scatter, fmt.Sprintf("the values that %s emits are sorted and combined in each batch", s.GetFunction()))
 		b.begin(b.partitioned(&workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_RANGE, Key: "key"}), b.flow)
-		explain(b.add(phase(s, workpb.FunctionPhase_FUNCTION_PHASE_GATHER), requires, result), "each batch combines the values of a range of keys")
+		explain(b.add(b.phase(s, workpb.FunctionPhase_FUNCTION_PHASE_GATHER), requires, result), "each batch combines the values of a range of keys")
 		b.spreadAnswer = true
 		return nil
 	}
-	mapping := b.add(phase(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, flow{format: pb.Format_FORMAT_ARROW, sorted: true})
+	mapping := b.add(b.phase(s, workpb.FunctionPhase_FUNCTION_PHASE_MAP), requires, flow{format: pb.Format_FORMAT_ARROW, sorted: true})
 	if !b.isOneBatch() {
 		explain(mapping, fmt.Sprintf("the values that %s emits are sorted and combined in each batch, and merged once", s.GetFunction()))
-		mapping.Combine = phase(s, workpb.FunctionPhase_FUNCTION_PHASE_COMBINE)
+		mapping.Combine = b.phase(s, workpb.FunctionPhase_FUNCTION_PHASE_COMBINE)
 		b.collect(protocol.OneBatchLabel + "the sorted outputs are merged")
 	}
-	b.add(phase(s, workpb.FunctionPhase_FUNCTION_PHASE_REDUCE), requires, result)
+	b.add(b.phase(s, workpb.FunctionPhase_FUNCTION_PHASE_REDUCE), requires, result)
 	return nil
 }
 
@@ -350,6 +350,6 @@ func (b *builder) exchangesValues() bool {
 	return b.large() == 0 || b.deps.FleetSlots > 1 && b.sizeOf(b.input) > b.large()
 }
 
-func phase(s *pb.Stage, p workpb.FunctionPhase) *workpb.Step {
-	return &workpb.Step{Needs: needs.OfSpec(s), Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: s.GetFunction(), Phase: p}}}
+func (b *builder) phase(s *pb.Stage, p workpb.FunctionPhase) *workpb.Step {
+	return &workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Function{Function: &workpb.FunctionStep{Name: s.GetFunction(), Phase: p}}}
 }

@@ -106,6 +106,13 @@ func (c *Calls) Later() *Calls {
 	return &later
 }
 
+// WithLimits returns the Calls for a step that has its own retries and timeout.
+func (c *Calls) WithLimits(retries int, timeout time.Duration) *Calls {
+	own := *c
+	own.rules.Retries, own.rules.Timeout = retries, timeout
+	return &own
+}
+
 // Rules returns the settings.
 func (c *Calls) Rules() CallRules {
 	if c == nil {

@@ -307,8 +307,10 @@ type Attempt struct {
 
 	// Calls has the rules for a step that calls the user's code.
 	Calls *Calls
-	// Permit waits until the job's rate allows one more call. It is nil if the job has no rate.
+	// Permit waits until the step's rate allows one more call. It is nil if the step has no rate.
 	Permit func(ctx context.Context) error
+	// PermitStep is the source of each step's Permit, by Step.job_stage. Nil ignores rates.
+	PermitStep func(ctx context.Context, step uint32) error
 }
 
 // SkipUnread is Skip for a record of the input that the step leaves out of its own calls of Read. It

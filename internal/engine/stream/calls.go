@@ -31,7 +31,7 @@ func lanes(plan *workpb.StreamStep, job *workpb.JobContext) int {
 	n := 1
 	for _, step := range plan.GetRows() {
 		if p := step.GetPython(); jobspec.SharesProcess(p.GetFunction(), p.GetOptions()) {
-			n = min(cmp.Or(int(job.GetSpec().GetLimits().GetConcurrency()), jobspec.DefaultSharedCalls), maxLanes)
+			n = min(cmp.Or(int(jobspec.AllLimits(job.GetSpec()).OfStep(step).GetConcurrency()), jobspec.DefaultSharedCalls), maxLanes)
 		} else if callsUsersCode(step) {
 			return 1
 		}
@@ -53,20 +53,20 @@ func callsUsersCode(step *workpb.Step) bool {
 	return step.GetCommand() != nil || step.GetPython() != nil || step.GetFunction() != nil
 }
 
-// withCallRules returns a Deps.Make whose programs and functions follow the job's retries and timeout.
+// withCallRules returns a Deps.Make whose programs and functions follow their retries and timeout.
 func withCallRules(makeStep func(*workpb.Step) (processor.Step, error), spec *pb.JobSpec) func(*workpb.Step) (processor.Step, error) {
 	return func(planned *workpb.Step) (processor.Step, error) {
 		made, err := makeStep(planned)
 		if err != nil || !callsUsersCode(planned) {
 			return made, err
 		}
-		each := planned.GetCommand().GetEach()
-		c := &callingStep{Step: made, rules: processor.CallRules{Retries: int(spec.GetRetries()), Futile: new(atomic.Int64), Endless: true}}
+		each, limits := planned.GetCommand().GetEach(), jobspec.AllLimits(spec).OfStep(planned)
+		c := &callingStep{Step: made, rules: processor.CallRules{Retries: int(limits.GetRetries()), Futile: new(atomic.Int64), Endless: true}}
 		c.proven.Store(each || spec.GetLimits().GetMaxBad() != nil) // see allMayFail
-		if spec.Retries == nil && !each {
+		if limits.Retries == nil && !each {
 			c.rules.Retries = jobspec.DefaultRetries
 		}
-		if timeout := spec.GetLimits().GetBatchTimeout().AsDuration(); each || planned.GetPython() != nil {
+		if timeout := limits.GetTimeout().AsDuration(); jobspec.TimesItsCalls(planned) {
 			c.rules.Timeout = timeout
 		} else {
 			c.sliceTimeout = timeout

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -135,6 +136,7 @@ func (u *usualSlice) expect(bytes int64) time.Duration {
 // blamesRecords reports whether a step's crash counts as a record's fault: the lease is a retry, or none can follow.
 func (l *lease) blamesRecords() bool {
 	spec := l.job.GetSpec()
-	noRetries := spec.GetRetries() == 0 && spec.Retries != nil
+	retries := jobspec.AllLimits(spec).OfBatches(l.job.GetStage()).Retries
+	noRetries := retries != nil && *retries == 0
 	return l.a.Number > 1 || noRetries || spec.GetSource().GetStdin()
 }

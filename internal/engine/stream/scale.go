@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/stream/pace"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // sampleEvery is how often a keeper reconsiders its slots.
@@ -28,7 +29,7 @@ func (k *keeper) mostSlots() int {
 	case lanes > 1:
 		return (lanes-1)/lanesPerSlot + 1
 	}
-	return cmp.Or(int(k.job.GetSpec().GetLimits().GetConcurrency()), math.MaxInt32)
+	return cmp.Or(int(jobspec.AllLimits(k.job.GetSpec()).OfBatches(k.job.GetStage()).GetConcurrency()), math.MaxInt32)
 }
 
 // behind reports whether results are overdue because records queue up. Their age alone doesn't tell: they may

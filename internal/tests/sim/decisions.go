@@ -196,6 +196,10 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		inputs += len(t.Outputs)
 	}
 	calls, limit := j.StagePlan(r.Stage).GetCalls(), int64(j.Settings.Limits.GetConcurrency())
+	running := v.Stats.Running
+	if stepOf(j.Settings, r.Stage) > 0 {
+		limit, running = int64(j.Settings.StepLimits[0].Concurrency), int64(l.leasesOfStage(r))
+	}
 	b.checkGuest(l.anchors, g, calls)
 	if calls.GetShared() && limit == 0 && g.Lease.Kind != plan.KindMerge {
 		limit = jobspec.DefaultSharedCalls
@@ -205,8 +209,8 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		b.fail("%v has a time limit, but its job has none", r)
 	case j.Uploading || j.Paused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.Submitted.Add(j.Settings.Delay.AsDuration()):
 		b.fail("%v is leased while its job is uploading, paused or delayed", r)
-	case limit > 0 && v.Stats.Running > limit:
-		b.fail("job %d has %d leases, want at most %d", r.Job, v.Stats.Running, limit)
+	case limit > 0 && running > limit:
+		b.fail("job %d has %d leases, want at most %d", r.Job, running, limit)
 	case s.HasCordoned(g.Worker) || w.Draining:
 		b.fail("%s gets a lease while cordoned or draining", g.Worker)
 	case g.Lease.Kind == plan.KindSetAside && j.MaxBad().None():

@@ -30,7 +30,7 @@ type leader struct {
 
 	began         plan.Time
 	lastInherited plan.JobID
-	paidUntil     map[plan.JobID]plan.Time // the time that each job's permits cover at its rate
+	paidUntil     map[jobStep]plan.Time // the time that each step's permits cover at its rate
 }
 
 // lead begins a term.
@@ -42,7 +42,7 @@ func (c *coordinator) lead(term plan.Term) {
 	inherited := newHandover(c.replica.State, c.w.params.ledger, c.clock())
 	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
 	l.renewed, l.handover, l.anchors = map[plan.WorkerID]plan.Time{}, inherited, anchors{}
-	l.began, l.lastInherited, l.paidUntil = l.ledger.Now(), c.replica.State.LastJob, map[plan.JobID]plan.Time{}
+	l.began, l.lastInherited, l.paidUntil = l.ledger.Now(), c.replica.State.LastJob, map[jobStep]plan.Time{}
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
 	c.leader = l
 	c.step(ledger.Ticked{})

@@ -7,6 +7,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -19,23 +20,52 @@ const mostGPUs = 2
 // rates has the time between two calls for each rate that a job may have.
 var rates = map[string]time.Duration{"200/s": 5 * time.Millisecond, "5/s": 200 * time.Millisecond, "20/m": 3 * time.Second}
 
-// addNeeds gives some jobs a rate, and a first stage with a warm process that needs cores or GPUs.
+// addNeeds gives some jobs a rate, and a first stage with a warm process that needs cores or GPUs. That step
+// may have its own limits.
 func (w *world) addNeeds(d *jobDef) {
 	d.settings.Limits.Rate, _ = jobspec.ParseValue[*pb.Rate](one(w, []string{"", "", "", "200/s", "5/s", "20/m"})) // all are valid
 	if !w.chance(0.4) {
 		return
 	}
 	d.milliGPUs = one(w, []uint32{0, 300, 500, 1000, 1000 * mostGPUs})
+	if !d.plan.Stages[0].Cut.GetSerial() && w.chance(0.5) {
+		own := &pb.StepLimits{Concurrency: uint32(w.maybeNumber(0.5, 1, 4))}
+		own.Rate, _ = jobspec.ParseValue[*pb.Rate](one(w, []string{"", "200/s", "5/s"}))
+		d.settings.StepLimits = []*pb.StepLimits{jobspec.LimitsOf(&pb.JobSpec{Limits: d.settings.Limits}, &pb.Stage{Limits: own})}
+	}
 	d.plan.Stages[0].Steps = append(d.plan.Stages[0].Steps, &workpb.Step{
+		JobStage:  uint32(len(d.settings.StepLimits)),
 		Processor: &workpb.Step_Python{Python: &workpb.PythonStep{}},
 		Needs:     &workpb.Needs{Cpus: uint32(w.maybeNumber(0.3, 2, 3)), MilliGpus: d.milliGPUs},
 	})
 }
 
+// jobStep names a step that has a rate.
+type jobStep struct {
+	job  plan.JobID
+	step uint32
+}
+
+// stepOf returns 1 for a stage that has its own limits, and otherwise 0.
+func stepOf(s *facts.Settings, stage int) uint32 {
+	if stage != 1 {
+		return 0
+	}
+	return uint32(len(s.StepLimits))
+}
+
+func rateOf(s *facts.Settings, step uint32) *pb.Rate {
+	if step > 0 {
+		return s.StepLimits[0].Rate
+	}
+	return s.Limits.GetRate()
+}
+
 // askPermits asks for some calls of an attempt.
 func (k *worker) askPermits(a *attempt) {
-	if l := k.link; l != nil && k.machine.Attached() && a.def.settings.Limits.GetRate() != nil {
-		e := ledger.PermitsAsked{Worker: k.id, Session: plan.SessionID(l.session), Job: a.Range.Job, Calls: k.w.pick(1, 20)}
+	step := stepOf(a.def.settings, a.Range.Stage)
+	if l := k.link; l != nil && k.machine.Attached() && rateOf(a.def.settings, step) != nil {
+		e := ledger.PermitsAsked{Worker: k.id, Session: plan.SessionID(l.session), Job: a.Range.Job, Step: step, Calls: k.w.pick(1, 20)}
 		l.send(func() { l.leader.step(e) })
 	}
 }
@@ -47,13 +77,13 @@ func (b *checker) checkPermit(l *leader, p ledger.Permit) {
 	if j == nil || j.Reopened > 0 { // its rate has started again
 		return
 	}
-	interval := rates[jobspec.FormatValue(j.Settings.Limits.Rate)]
-	paidUntil, known := l.paidUntil[p.Job]
+	interval, step := rates[jobspec.FormatValue(rateOf(j.Settings, p.Step))], jobStep{p.Job, p.Step}
+	paidUntil, known := l.paidUntil[step]
 	if !known && p.Job <= l.lastInherited {
 		paidUntil = l.began.Add(interval)
 	}
-	l.paidUntil[p.Job] = max(paidUntil, now).Add(time.Duration(p.Calls) * interval)
-	if ahead := l.paidUntil[p.Job].Sub(now); p.Calls < 1 || ahead > interval+ledger.RateSlack {
+	l.paidUntil[step] = max(paidUntil, now).Add(time.Duration(p.Calls) * interval)
+	if ahead := l.paidUntil[step].Sub(now); p.Calls < 1 || ahead > interval+ledger.RateSlack {
 		b.fail("job %d gets %d permits, and is %v ahead of its rate", p.Job, p.Calls, ahead)
 	}
 }

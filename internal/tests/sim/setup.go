@@ -86,13 +86,7 @@ func (b *checker) checkSetup(l *leader, g ledger.Grant) {
 	if cores == 0 || s == nil || plan.RunsUsersCode(s) {
 		return
 	}
-	leases := 0
-	for _, x := range l.ledger.Leases(r.Job, math.MaxInt, 0) {
-		if x.Range.Stage == r.Stage {
-			leases++
-		}
-	}
-	if leases > cores {
+	if leases := l.leasesOfStage(r); leases > cores {
 		b.fail("the stage of %v has %d leases on %d cores", r, leases, cores)
 	}
 }
@@ -118,4 +112,14 @@ func (b *checker) checkCounted(j *state.Job, reasons []why.Reason, workers []why
 			b.fail("job %d may use %d workers, but waits because: %v", j.ID, allowed, r)
 		}
 	}
+}
+
+// leasesOfStage counts the leases of a range's stage.
+func (l *leader) leasesOfStage(r plan.Range) (leases int) {
+	for _, x := range l.ledger.Leases(r.Job, math.MaxInt, 0) {
+		if x.Range.Stage == r.Stage {
+			leases++
+		}
+	}
+	return leases
 }

@@ -41,7 +41,7 @@ class Dataset:
 
     `sql`, `map` and `map_batches` return a new Dataset, and run nothing. Every other use runs the job
     again, so `write` a result that was expensive. Options such as `max_bad`, `rate` and `concurrency`
-    hold for the whole job, and the last value wins.
+    hold for all steps, and the last value wins.
 
     Attributes:
         run: The statistics of the latest job that this Dataset has finished, or None.

@@ -28,7 +28,7 @@ type Stage struct {
 	Plan   *workpb.Plan
 	Number int         // in Plan, from 1; 0 unless the stage processes records
 	Layout *cut.Layout // nil unless the stage reads the source or a table
-	Limits *pb.Limits
+	Limits *pb.StepLimits
 	Slots  int // the number of batches that could run at once
 
 	wait    Wait

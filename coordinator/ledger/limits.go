@@ -1,0 +1,47 @@
+package ledger
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+)
+
+// Each program or function has its own limits, which the planner has matched to the stages. All other stages
+// have the job's limits, and share its concurrency.
+
+// maxAttempts is Settings.max_attempts for the stage.
+func (k *work) maxAttempts() uint32 { return k.job.MaxAttempts(k.limits) }
+
+// countedLeases returns the leases that count against the stage's concurrency.
+func (k *work) countedLeases() int {
+	if len(k.steps) > 0 && k.role != roleStream {
+		return k.leases
+	}
+	return k.job.leases
+}
+
+// full reports whether the stage is at its concurrency limit.
+func (k *work) full() bool {
+	limit := k.concurrency()
+	return limit > 0 && k.countedLeases() >= limit
+}
+
+// fillsCores reports whether a stage without a concurrency has a lease for each core of a worker. The worker has
+// added its other slots for the concurrency of another step.
+func (l *Ledger) fillsCores(k *work, w *workers.Worker) bool {
+	hasAddedSlots := w.Cores > 0 && w.Cores < w.Slots
+	if !hasAddedSlots || k.concurrency() > 0 || k.needs.GPUs > 0 {
+		return false
+	}
+	if !slices.ContainsFunc(k.job.limits, func(own *pb.StepLimits) bool { return own.GetConcurrency() > 0 }) {
+		return false
+	}
+	taken := 0
+	for _, x := range l.loads[w].leases {
+		if x.task.work == k {
+			taken += x.slots
+		}
+	}
+	return taken >= w.Cores
+}

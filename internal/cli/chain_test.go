@@ -1,0 +1,99 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+)
+
+// chainFiles has steps that show their limits.
+var chainFiles = map[string]string{
+	"one.txt": "a\n", "four.txt": "a\nb\nc\nd\n",
+	// It fails if another run holds the lock.
+	"alone.sh": `cd "$(dirname "$0")" && mkdir lock && sleep 0.05 && rmdir lock && echo "$1"`,
+	// It ends only if four runs overlap.
+	"meet.sh": `cd "$(dirname "$0")"; touch "met.$1"; until [ "$(ls met.* | wc -l)" -eq 4 ]; do sleep 0.02; done; echo "$1"`,
+	// It logs its runs in the file $1, and fails until there are $2.
+	"tries.sh": `cd "$(dirname "$0")"; echo x >>"$1"; [ "$(wc -l <"$1")" -ge "$2" ] && echo "$3"`,
+}
+
+// hereAndOnACluster runs a test with run, and with submit on two workers. Its function starts a job. The word
+// DIR in the job's flags is the world's folder.
+func hereAndOnACluster(t *testing.T, test func(w *world, start func(flags string) outcome)) {
+	needSQL(t)
+	t.Parallel()
+	for _, command := range []string{"run", "submit --wait"} {
+		t.Run(command, func(t *testing.T) {
+			w := newWorld(t, chainFiles)
+			if command != "run" {
+				c := w.cluster()
+				c.worker("w1")
+				c.worker("w2")
+				w.env = c.client().Env
+			}
+			test(w, func(flags string) outcome {
+				args := w.words(command + " " + flags)
+				for i, arg := range args {
+					args[i] = strings.ReplaceAll(arg, "DIR", "'"+w.dir+"'")
+				}
+				return w.run("", args...)
+			})
+		})
+	}
+}
+
+func TestEachStepHasItsLimits(t *testing.T) {
+	hereAndOnACluster(t, func(w *world, start func(string) outcome) {
+		w.want(start("four.txt --each-line -j 1 --command 'sh DIR/alone.sh' --command 'sh DIR/meet.sh' -j 4"), 0, "a\nb\nc\nd\n")
+
+		// With one rate for both, the second step would wait for an hour.
+		w.want(start("one.txt --rate 1/h --command cat --command cat"), 0, "a\n")
+		w.want(start("four.txt --each-line --command echo --command echo --rate 1/h --sql 'SELECT count(*) FROM input' --deadline 1s"), 1, "", "deadline")
+
+		w.want(start("one.txt --each-line --command 'sh DIR/tries.sh first 3' --retries 2 --command 'sh DIR/tries.sh second 9' --retries 1"), 1, "")
+		w.wantText("first", "x\nx\nx\n")
+		w.wantText("second", "x\nx\n")
+
+		w.want(start("one.txt --retries 0 --command cat --command 'sleep 600' --timeout 50ms"), 1, "", "step 2 ran longer than the 50ms")
+		w.want(start("one.txt --each-line --command echo --timeout 1h --command 'sh -c \"sleep 600\"' --timeout 50ms"), 1, "", "longer than the 50ms")
+	})
+}
+
+func TestRetryChangesOneStep(t *testing.T) {
+	hereAndOnACluster(t, func(w *world, start func(string) outcome) {
+		w.want(start("one.txt --each-line --command 'sh DIR/tries.sh first 1' --command 'sh DIR/tries.sh second 4' --retries 0 -o out/"), 1, "")
+		w.want(w.line("retry --retries 2"), 2, "", "step 2 has its own retries", "--step 2")
+		w.want(w.line("retry --step 3 --retries 2"), 2, "", `no step "3"`)
+		w.want(w.line("retry --step 2"), 2, "", "add one of these")
+		w.output(w.line("retry --step 2 --retries 2 -j 3"))
+		w.wantText("first", "x\n")
+		w.want(w.line("run --command cat out"), 0, "a\n")
+	})
+}
+
+// A retry that plans again must get the stages of the finished batches, although the limits would now give others.
+func TestRetryKeepsTheStagesOfAChain(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"in.txt": "a\nb\n", "f.py": "import os\ndef f(line):\n    assert line == 'a' or 'OK' in os.environ\n    return line\n"})
+	const job = "run in.txt --max-bad 1 --retries 0 --columns 'line VARCHAR' --python f.py:f --python f.py:f --env OK=1 "
+	w.want(w.line(job+"-j 1 -o apart/"), 1, "")
+	w.want(w.line("retry --step 1 -j 1 --env OK=1"), 0, "")
+	w.want(w.line("run 'SELECT count(*) n FROM input' apart"), 0, "n\n2\n")
+
+	w.want(w.line(job+"-o together/"), 1, "")
+	w.want(w.line("retry --step 1 -j 1"), 2, "", "steps 1 and 2", "same concurrency")
+	w.want(w.line("retry --step 1 --retries 1 --timeout 1h --env OK=1"), 0, "")
+	w.want(w.line("run 'SELECT count(*) n FROM input' together"), 0, "n\n2\n")
+}
+
+func TestLimitsOfStepsThatWorkTogether(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, chainFiles)
+	const stream = "run --follow - --each-line --command 'sh tries.sh first 2' --retries 1 --command 'sh tries.sh second 3' --retries 2 --rate 1000/s"
+	w.want(w.run("a\n", w.words(stream)...), 0, "a\n")
+	w.wantText("first", "x\nx\n")
+
+	w.want(w.run("a\n", w.words("run --follow - --command cat -j 1 --command cat")...), 1, "", "steps 1 and 2", "same concurrency")
+	w.want(w.line("run one.txt --command cat --command cat --retries 1"), 1, "", "steps 1 and 2", "same retries")
+	w.shows(w.line("run one.txt --explain -j 2 --retries 1 --command cat --rate 5/s --command cat --timeout 1m"), 0,
+		"limits of step 1: concurrency 2, rate 5/s, retries 1\n", "limits of step 2: concurrency 2, retries 1, timeout 1m\n")
+}

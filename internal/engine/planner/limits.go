@@ -1,0 +1,62 @@
+package planner
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// The steps of one stage each have their own rate and timeout. But the coordinator counts and repeats whole
+// batches, so a step with another concurrency or other retries gets a stage of its own.
+
+// limits returns the limits that shape the plan.
+func (p *planner) limits() jobspec.StepLimits {
+	if planned := p.job.GetPlannedStepLimits(); len(planned) > 0 {
+		return planned
+	}
+	return jobspec.AllLimits(p.spec)
+}
+
+// admitsLimits reports whether the steps of the current stage have the concurrency and the retries of the user's
+// stage that is being added.
+func (b *builder) admitsLimits() bool {
+	all := b.limits()
+	own := all.OfStep(&workpb.Step{JobStage: b.numberOf(b.last.stage)})
+	return !slices.ContainsFunc(jobspec.UsersSteps(b.current.GetSteps()), func(step *workpb.Step) bool {
+		other := all.OfStep(step)
+		return other.GetConcurrency() != own.GetConcurrency() || !jobspec.SameRetries(other, own)
+	})
+}
+
+// separateLimits begins a new stage unless the current one admits the limits of the next step. A new stage has other
+// batches, so it doesn't do that if the result depends on them. See checkLimits for that case.
+func (b *builder) separateLimits() {
+	switch {
+	case b.admitsLimits(), b.spec.GetFollow() != nil, b.spec.GetSink().GetFiles().GetName() != "":
+	case b.isOneBatch():
+		b.current.Name = b.input.name
+		b.end()
+	case b.isPiped(b.last.stage), b.isPiped(b.next):
+	default:
+		b.current.Name = b.input.name
+		b.begin(b.partitioned(b.forwarded()), b.flow)
+		b.spreadAnswer = true
+	}
+}
+
+// isPiped reports whether a stage, which may be nil, is a program that reads the batches of the stage before it.
+func (b *builder) isPiped(s *pb.Stage) bool {
+	return s.GetCommand() != "" && jobspec.RunsOf(b.spec, s) == jobspec.RunsPerBatch && jobspec.Forwards(s.GetExchange())
+}
+
+// checkLimits refuses a plan in which a step can't have its limits.
+func (p *planner) checkLimits(stages []*workpb.StagePlan) error {
+	if conflict := p.limits().Conflict(stages); conflict != "" {
+		return processor.Fatal("%s: set it for both, or before the first step. Steps work together "+
+			"if a program reads their output on standard input, with --output-name, and in a stream", conflict)
+	}
+	return nil
+}

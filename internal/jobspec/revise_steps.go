@@ -1,0 +1,66 @@
+package jobspec
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// RunsUsersCode reports whether a stage is a program or a function.
+func RunsUsersCode(s *pb.Stage) bool {
+	return s.GetCommand() != "" || s.GetPython() != "" || s.GetFunction() != ""
+}
+
+// namedSteps returns the stages that RetryJobRequest.steps names.
+func (c *checker) namedSteps(spec *pb.JobSpec, names []string) (named []*pb.Stage) {
+	stages := Stages(spec)
+	for _, name := range names {
+		n, err := strconv.Atoi(name)
+		if err != nil && name != "" {
+			n = 1 + slices.IndexFunc(stages, func(s *pb.Stage) bool { return strings.EqualFold(s.GetName(), name) })
+		}
+		switch {
+		case n < 1 || n > len(stages):
+			c.add("", "has no step "+quoted(name), fmt.Sprintf("give a stage's name, or a number from 1 to %d", len(stages)))
+		case !RunsUsersCode(stages[n-1]):
+			c.add("step "+name, "is neither a program nor a function", "it has the job's limits, so name no step")
+		case !slices.Contains(named, stages[n-1]):
+			named = append(named, stages[n-1])
+		}
+	}
+	return named
+}
+
+// takeStepLimit copies one of a retry's changes to the named steps, and reports whether it is meant for them. Without
+// any, it refuses a change that would not reach a step.
+func (c *checker) takeStepLimit(spec *pb.JobSpec, named []*pb.Stage, changes *pb.JobSpec, path string) bool {
+	own, ofSteps := StepLimitFields[path]
+	if !ofSteps {
+		return false
+	}
+	from := &pb.Stage{Limits: LimitsOf(changes, nil)}
+	for _, s := range named {
+		takePath(s.ProtoReflect(), from.ProtoReflect(), own)
+	}
+	if len(named) > 0 {
+		return true
+	}
+	if n := StepWithOwn(spec, path); n > 0 {
+		c.add(fmt.Sprintf("step %d", n), "has its own "+strings.TrimPrefix(own, "limits."), fmt.Sprintf("name the steps to change, as in --step %d", n))
+	}
+	return false
+}
+
+// StepWithOwn returns the number of the first stage that has its own value for a field of the job, or 0.
+func StepWithOwn(spec *pb.JobSpec, path string) int {
+	name, ofSteps := strings.CutPrefix(StepLimitFields[path], "limits.")
+	return 1 + slices.IndexFunc(Stages(spec), func(s *pb.Stage) bool {
+		own := s.GetLimits().ProtoReflect()
+		return ofSteps && own.Has(own.Descriptor().Fields().ByName(protoreflect.Name(name)))
+	})
+}

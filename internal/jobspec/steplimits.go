@@ -1,0 +1,127 @@
+package jobspec
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// StepLimitFields has the paths of the job's limits that a step can have too, each with its path in a stage.
+var StepLimitFields = map[string]string{
+	"limits.concurrency":   "limits.concurrency",
+	"limits.rate":          "limits.rate",
+	"retries":              "limits.retries",
+	"limits.batch_timeout": "limits.timeout",
+}
+
+// LimitsOf returns the limits that hold for one of a job's stages: its own, or else the job's. A nil stage has
+// only the job's. Limits that the user hasn't set stay unset.
+func LimitsOf(spec *pb.JobSpec, s *pb.Stage) *pb.StepLimits {
+	own, job := cmp.Or(s.GetLimits(), &pb.StepLimits{}), cmp.Or(spec, &pb.JobSpec{})
+	return &pb.StepLimits{
+		Concurrency: cmp.Or(own.Concurrency, job.Limits.GetConcurrency()),
+		Rate:        cmp.Or(own.Rate, job.Limits.GetRate()),
+		Retries:     cmp.Or(own.Retries, job.Retries),
+		Timeout:     cmp.Or(own.Timeout, job.Limits.GetBatchTimeout()),
+	}
+}
+
+// StepLimits has LimitsOf each stage of a job, by Step.job_stage. Entry 0 has the job's limits.
+type StepLimits []*pb.StepLimits
+
+// AllLimits returns the limits of a job and of its stages.
+func AllLimits(spec *pb.JobSpec) StepLimits {
+	all := StepLimits{LimitsOf(spec, nil)}
+	for _, s := range Stages(spec) {
+		all = append(all, LimitsOf(spec, s))
+	}
+	return all
+}
+
+// OfStep returns the limits of a plan's step. A step that the job doesn't have gets the job's.
+func (all StepLimits) OfStep(step *workpb.Step) *pb.StepLimits {
+	if n := step.GetJobStage(); n < uint32(len(all)) {
+		return all[n]
+	}
+	return all[0]
+}
+
+// OfCalls returns the limits of the first step of a stage that makes calls.
+func (all StepLimits) OfCalls(stage *workpb.StagePlan) *pb.StepLimits {
+	if n, steps := stage.GetCalls().GetStep(), stage.GetSteps(); n < uint32(len(steps)) {
+		return all.OfStep(steps[n])
+	}
+	return all[0]
+}
+
+// OfBatches returns the limits of the batches of a plan's stage, which may be nil. If its steps differ, a batch has
+// the fewest retries that any of them sets, and no timeout: the worker then times each step. The rate is the
+// lowest, and only for display.
+func (all StepLimits) OfBatches(stage *workpb.StagePlan) *pb.StepLimits {
+	steps := UsersSteps(stage.GetSteps())
+	if len(steps) == 0 {
+		return all[0]
+	}
+	first := all.OfStep(steps[0])
+	batches := &pb.StepLimits{Concurrency: first.Concurrency, Rate: first.Rate, Retries: first.Retries, Timeout: first.Timeout}
+	for _, step := range steps[1:] {
+		own := all.OfStep(step)
+		if batches.Retries == nil || own.Retries != nil && *own.Retries < *batches.Retries {
+			batches.Retries = own.Retries
+		}
+		if Interval(own.Rate) > Interval(batches.Rate) {
+			batches.Rate = own.Rate
+		}
+		if !proto.Equal(own.Timeout, batches.Timeout) {
+			batches.Timeout = nil
+		}
+	}
+	return batches
+}
+
+// UsersSteps returns the programs and functions among a stage's steps, also those inside a stream.
+func UsersSteps(steps []*workpb.Step) (found []*workpb.Step) {
+	for _, step := range steps {
+		if s := step.GetStream(); s != nil {
+			found = append(found, UsersSteps(slices.Concat(s.GetRows(), s.GetDistinct().GetRows(), s.GetPartial(), s.GetMerge()))...)
+		} else if step.GetJobStage() > 0 {
+			found = append(found, step)
+		}
+	}
+	return found
+}
+
+// TimesItsCalls reports whether a step applies its timeout to each call or run, and not to a whole batch.
+func TimesItsCalls(step *workpb.Step) bool {
+	return step.GetPython() != nil || step.GetCommand().GetEach()
+}
+
+// SameRetries reports whether two steps have the same retries, or both have none set.
+func SameRetries(a, b *pb.StepLimits) bool {
+	return (a.Retries == nil) == (b.Retries == nil) && a.GetRetries() == b.GetRetries()
+}
+
+// Conflict describes two steps of one stage of a plan that can't each have their limits, or returns "". Such steps
+// always have the same concurrency. They also share their retries if one of them can only repeat its whole batch.
+func (all StepLimits) Conflict(stages []*workpb.StagePlan) string {
+	isPiped := func(step *workpb.Step) bool { return step.GetCommand() != nil && !step.GetCommand().GetEach() }
+	for _, stage := range stages {
+		steps := UsersSteps(stage.GetSteps())
+		sharesRetries := slices.ContainsFunc(steps, isPiped) && !stage.GetCut().GetSerial()
+		for _, step := range steps {
+			const text = "steps %d and %d work on each batch together, so they need the same %s"
+			switch a, b := all.OfStep(steps[0]), all.OfStep(step); {
+			case a.Concurrency != b.Concurrency:
+				return fmt.Sprintf(text, steps[0].GetJobStage(), step.GetJobStage(), "concurrency (-j)")
+			case sharesRetries && !SameRetries(a, b):
+				return fmt.Sprintf(text, steps[0].GetJobStage(), step.GetJobStage(), "retries (--retries)")
+			}
+		}
+	}
+	return ""
+}

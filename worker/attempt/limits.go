@@ -1,0 +1,80 @@
+package attempt
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// WithLimits makes a program or a function wait for its rate. It also stops the step at its timeout, unless its
+// lease, its stream or the step itself does that.
+func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContext) processor.Step {
+	number := planned.GetJobStage()
+	if number == 0 {
+		return made
+	}
+	all, stage := jobspec.AllLimits(job.GetSpec()), job.GetStage()
+	own := all.OfStep(planned)
+	if own.GetRate() != nil {
+		made = adapted{made, func(a *processor.Attempt) {
+			if a.PermitStep != nil {
+				a.Permit = func(ctx context.Context) error { return a.PermitStep(ctx, number) }
+			}
+		}}
+	}
+	leaseIsTimed := all.OfBatches(stage).GetTimeout() != nil && !stage.GetCalls().GetTimed()
+	isTimed := leaseIsTimed || jobspec.TimesItsCalls(planned) || stage.GetCut().GetSerial()
+	if own.GetTimeout() == nil || isTimed {
+		return made
+	}
+	return timed{made, number, own.GetTimeout().AsDuration()}
+}
+
+// timed is a step with a time limit for each batch.
+type timed struct {
+	processor.Step
+	number uint32
+	limit  time.Duration
+}
+
+// Run runs the step until its limit.
+func (s timed) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	late := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME, "step %d ran longer than the %v allowed (raise its --timeout)", s.number, s.limit)
+	ctx, stop := context.WithTimeoutCause(ctx, s.limit, late)
+	defer stop()
+	err := s.Step.Run(ctx, a, in, out)
+	if err == nil || !errors.Is(context.Cause(ctx), late) {
+		return err
+	}
+	if killed, ok := errors.AsType[*processor.Failure](err); ok { // keep a program's last messages
+		late.Detail.Detail = killed.Detail.GetDetail()
+	}
+	return late
+}
+
+// withOwnRules returns links in which each program and function has its own timeout and retries. The attempt has
+// those of the first step that makes calls.
+func (c *calling) withOwnRules(links []chain.Link, all jobspec.StepLimits) []chain.Link {
+	stage := c.job.GetStage()
+	first := all.OfCalls(stage)
+	links = slices.Clone(links)
+	for i, step := range stage.GetSteps() {
+		own := all.OfStep(step)
+		if step.GetJobStage() == 0 || own == first {
+			continue
+		}
+		retries := c.attempt.Calls.Rules().Retries
+		if !jobspec.SameRetries(own, first) {
+			retries = int(jobspec.CallRetries(own.Retries, step.GetCommand() != nil))
+		}
+		links[i].Step = adapted{links[i].Step, func(a *processor.Attempt) { a.Calls = a.Calls.WithLimits(retries, own.GetTimeout().AsDuration()) }}
+	}
+	return links
+}

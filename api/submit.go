@@ -36,6 +36,12 @@ func Rereading() SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Rereads = true }
 }
 
+// ReplacingFile declares that the client will replace an existing file with the result. Unless the job
+// limits its bad records, a failed run of a program then fails it.
+func ReplacingFile() SubmitOption {
+	return func(r *pb.SubmitJobRequest) { r.ReplacesFile = true }
+}
+
 // As sets the submitting user's name, of at most 63 bytes. A client certificate overrides it.
 func As(user string) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.User = user }

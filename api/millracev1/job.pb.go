@@ -623,7 +623,7 @@ type JobSpec struct {
 	Batch *Batching `protobuf:"bytes,5,opt,name=batch,proto3" json:"batch,omitempty"`
 	// Wait this long after submission; in a stream, until each record is this old.
 	Delay *durationpb.Duration `protobuf:"bytes,6,opt,name=delay,proto3" json:"delay,omitempty"`
-	// Retries of a failed call or batch. Default: 3; 0 for the runs over `lists` or with `each_line`.
+	// Retries of a failed call or batch. Default: 3; 0 for a program's run.
 	Retries *uint32 `protobuf:"varint,7,opt,name=retries,proto3,oneof" json:"retries,omitempty"`
 	// Limits on time, memory and failures.
 	Limits *Limits `protobuf:"bytes,8,opt,name=limits,proto3" json:"limits,omitempty"`
@@ -2753,7 +2753,7 @@ type Limits struct {
 	// The job's memory on each worker. Default: the worker's limit.
 	MaxMemoryBytes int64 `protobuf:"varint,4,opt,name=max_memory_bytes,json=maxMemoryBytes,proto3" json:"max_memory_bytes,omitempty"`
 	// How many bad records to set aside before failing: a number, or a share such as 1%. Default:
-	// 0; no limit in a stream.
+	// 0; no limit in a stream, and for failed runs of programs.
 	MaxBad *BadRecordLimit `protobuf:"bytes,5,opt,name=max_bad,json=maxBad,proto3" json:"max_bad,omitempty"`
 	// How many attempts may fail in the whole job. Default: no limit.
 	RetryBudget uint64 `protobuf:"varint,6,opt,name=retry_budget,json=retryBudget,proto3" json:"retry_budget,omitempty"`

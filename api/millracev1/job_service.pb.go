@@ -996,7 +996,10 @@ type SubmitJobRequest struct {
 	LocalTimeZone bool `protobuf:"varint,11,opt,name=local_time_zone,json=localTimeZone,proto3" json:"local_time_zone,omitempty"`
 	// The job's absolute paths that lead through symbolic links on the client, each with its real path. They only
 	// serve to compare jobs.
-	RealPaths     map[string]string `protobuf:"bytes,12,rep,name=real_paths,json=realPaths,proto3" json:"real_paths,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	RealPaths map[string]string `protobuf:"bytes,12,rep,name=real_paths,json=realPaths,proto3" json:"real_paths,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The client will replace an existing file with the result. Without limits.max_bad, a failed run of a
+	// program then fails the job.
+	ReplacesFile  bool `protobuf:"varint,230,opt,name=replaces_file,json=replacesFile,proto3" json:"replaces_file,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1113,6 +1116,13 @@ func (x *SubmitJobRequest) GetRealPaths() map[string]string {
 		return x.RealPaths
 	}
 	return nil
+}
+
+func (x *SubmitJobRequest) GetReplacesFile() bool {
+	if x != nil {
+		return x.ReplacesFile
+	}
+	return false
 }
 
 // SubmitJobResponse answers SubmitJob.
@@ -4044,7 +4054,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\bbisected\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bbisected\x12/\n" +
 	"\x05raced\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x05raced\x123\n" +
 	"\arefused\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\arefused\x12-\n" +
-	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\"\xab\x04\n" +
+	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\"\xd1\x04\n" +
 	"\x10SubmitJobRequest\x12(\n" +
 	"\x04spec\x18\x01 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1b\n" +
@@ -4059,7 +4069,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	" \x01(\bR\ftemporaryKey\x12&\n" +
 	"\x0flocal_time_zone\x18\v \x01(\bR\rlocalTimeZone\x12K\n" +
 	"\n" +
-	"real_paths\x18\f \x03(\v2,.millrace.v1.SubmitJobRequest.RealPathsEntryR\trealPaths\x1a<\n" +
+	"real_paths\x18\f \x03(\v2,.millrace.v1.SubmitJobRequest.RealPathsEntryR\trealPaths\x12$\n" +
+	"\rreplaces_file\x18\xe6\x01 \x01(\bR\freplacesFile\x1a<\n" +
 	"\x0eRealPathsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xcd\x01\n" +

@@ -199,7 +199,7 @@ func (l *Ledger) setAside(t *task) {
 	switch j := t.work.job; {
 	case t.unneeded():
 		l.park(t, taskParked)
-	case uint64(j.badRecords())+1 <= min(j.maxBad(nil), j.hopeless()):
+	case t.excusesRun(), uint64(j.badRecords())+1 <= min(j.maxBad(nil), j.hopeless()):
 		l.changeKind(t, plan.KindSetAside)
 	case t.indivisible:
 		l.failJobAs(t, tooMany(j.badRecords()+1, j.MaxBad()))
@@ -248,6 +248,8 @@ func (j *job) maxBad(o *workpb.Outcome) uint64 {
 			return anyBad
 		case s.PrefixLimit != nil && out >= s.GetPrefixLimit(): // the rest of the input is never read
 			return anyBad
+		case s.Runs.GetOfFiles(): // a failed run counts as one record, so a good one does too
+			in = int64(j.Fragments)
 		}
 		all += in
 	}

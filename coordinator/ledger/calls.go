@@ -169,9 +169,10 @@ func (k *work) isFree(from, to plan.Position) bool {
 }
 
 // callFailed decides about a record that has failed in all its calls. It is bad, but first gets one
-// call on another worker, because the cause may lie in the machine. The breaker doesn't count it.
+// call on another worker, because the cause may lie in the machine. A run gets no such call. The
+// breaker counts neither.
 func (l *Ledger) callFailed(t *task, w *workers.Worker, e attemptError) {
-	if t.noteFailedCall(); !t.work.calls().Final && !t.runsOnce() {
+	if t.noteFailedCall(e); !t.failedAsRun(e) && !t.runsOnce() {
 		l.blameWorker(w, t) // a second worker's failure excuses the first
 	}
 	if !t.ran {
@@ -190,28 +191,30 @@ func (l *Ledger) callFailed(t *task, w *workers.Worker, e attemptError) {
 }
 
 // noteFailedCall adds an attempt to the task's history in which its record failed in all calls.
-func (t *task) noteFailedCall() {
-	calls := t.work.calls()
+func (t *task) noteFailedCall(e attemptError) {
+	retries := t.work.calls().GetRetries()
 	if !t.lastCall {
-		t.spent += calls.Retries
+		t.spent += retries
 	}
-	if calls.Retries > 0 {
+	if retries > 0 {
 		t.work.called.Add(t.from, t.to)
 	}
-	t.ran = t.lastCall || calls.Final || t.runsOnce()
+	t.ran = t.lastCall || t.failedAsRun(e) || t.runsOnce()
 	t.indivisible, t.lastCall = true, true
 }
 
 // giveUpCall sets a record aside that gets no further call, or fails its job.
 func (l *Ledger) giveUpCall(t *task) {
 	k := t.work
-	if !k.job.allowsBad() && t.from < k.enoughAt() {
+	if !k.job.allowsBad() && !t.excusesRun() && t.from < k.enoughAt() {
 		k.firstBad = t
 	}
 	switch {
 	case k.job.overBudget():
 		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)+overBudget))
-	case !k.calls().Final && k.job.allowsBad() && k.onlyFails(t):
+	case t.failedAsRun(t.lastErr):
+		l.giveUpRun(t)
+	case k.job.allowsBad() && k.onlyFails(t):
 		l.failJobAs(t, note.NoCallSucceeded.New())
 	default:
 		l.setAside(t)

@@ -58,6 +58,7 @@
 //   - How large is the next batch? End in cut/late.go.
 //   - How large is a batch of calls, and when does it hand records back? CallPace in cut/calls.go.
 //   - What follows a batch that ends early, or a failed call? batchStopped, callFailed in calls.go.
+//   - What does a program's failed run mean for its job? failedAsRun, runsFault, stopsEarly in runs.go.
 //   - When does a LIMIT stop the calls? callsForLimit, enoughAt in calls.go.
 //   - Which records count as repeated? withRepeats in calls.go.
 //   - Which leases share a slot? needsNoSlot, inviteGuests in guests.go.

@@ -90,18 +90,24 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 	if l.jobs[k.job.ID] != k.job || x.duplicate {
 		return
 	}
-	l.totals.countFailure(e.class)
 	k.meter.Failed(took / time.Duration(max(x.slots, 1)))
+	e.worker, e.attempt = x.worker.Worker, t.tries
+	isRun := t.kind == plan.KindProcess && t.failedAsRun(e)
+	if isRun && !t.repeatsRun(e.class) {
+		k.job.time.Retried += took
+		l.lastRunFailed(t, x.worker, e)
+		return
+	}
+	l.totals.countFailure(e.class)
 	if !plan.OfWorker(e.class) && !t.runsOnce() {
 		x.noteCalled()
 	}
 	if row.blames {
 		l.blameWorker(x.worker, t)
 	}
-	e.worker, e.attempt = x.worker.Worker, t.tries
 	l.remember(t, e)
 	l.exclude(t, x.worker, e)
-	counted, kind := row.outage && t.countsForBreaker(), t.kind
+	counted, kind := row.outage && !isRun && t.countsForBreaker(), t.kind
 	if counted {
 		l.updateBreaker(t, e.failure)
 	}
@@ -185,7 +191,7 @@ func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)))
 	case class == plan.ClassKilledMemory && t.hasHalves():
 		l.split(t, []int64{int64(t.from+t.to) / 2})
-	case row.halves && l.shouldHalve(t):
+	case row.halves && !t.failedAsRun(t.lastErr) && l.shouldHalve(t):
 		l.changeKind(t, plan.KindHalve)
 	default:
 		l.retry(t, spends)

@@ -305,7 +305,7 @@ func (l *Ledger) describe(x *lease) *workpb.Lease {
 	d := &workpb.Lease{
 		Fence: x.fence.Proto(), Kind: t.kind, Range: t.rangeOf().Proto(), Batch: t.number, Attempt: t.tries,
 		Timeout: plan.Limit(l.timeout(t)), Slots: uint32(x.slots), Gpus: uint64(x.gpus), MayRestart: t.mayRestart(),
-		CallFor: plan.Limit(x.callFor), Guest: x.guest(), LastCall: t.lastCall,
+		CallFor: plan.Limit(x.callFor), Guest: x.guest(), LastCall: t.lastCall, MaySkipRuns: t.maySkipRuns(),
 	}
 	if bad, may := uint64(j.badRecords()), j.maxBad(nil); bad < may {
 		d.MaySkip = may - bad

@@ -93,9 +93,10 @@ type work struct {
 	pace          pace
 	meter         slow.Stage
 	callPace      cut.CallPace
-	called        cut.Set  // positions that the user's code has seen in attempts that don't count
-	firstBad      *task    // the first record that fails the job unless a LIMIT ends it before; may be nil
-	anchors       []*lease // the next one to get a guest first
+	called        cut.Set      // positions that the user's code has seen in attempts that don't count
+	firstBad      *task        // the first record that fails the job unless a LIMIT ends it before; may be nil
+	failedRun     *facts.Fault // describes the first failed run that this leader has seen; may be nil
+	anchors       []*lease     // the next one to get a guest first
 	breaker       breaker
 	suspects      bool       // a task may be a suspect
 	recent        [2]success // of two different workers, the latest first
@@ -226,7 +227,7 @@ func (l *Ledger) beginWork(j *job, stage int) {
 		mayBeNewHalf := j.allowsBad() && t.lastErr.class != plan.ClassExpired // a half inherits a failure without having run
 		t.ran = t.runsOnce() && t.spent > 0 && !mayBeNewHalf
 		for range x.Value.Calls {
-			t.noteFailedCall()
+			t.noteFailedCall(t.lastErr)
 		}
 		l.backOff(t)
 	}
@@ -305,11 +306,18 @@ func (l *Ledger) jobDue(j *job) {
 
 // endJob ends a job as failed or cancelled.
 func (l *Ledger) endJob(j *job, phase state.Phase, why *facts.Fault) {
-	l.record(&facts.JobEnded{
-		At: int64(l.now), Job: uint64(j.ID), Phase: pb.JobState(phase), Fault: why, Time: l.takeSlotTime(j),
-		Resumable: l.resumable(j), Suspends: j.suspends(why), Numbered: j.batches,
-	})
+	ended := l.endOf(j, phase, why)
+	ended.Time = l.takeSlotTime(j)
+	l.record(ended)
 	l.closeJob(j)
+}
+
+// endOf returns the fact that would end a job now.
+func (l *Ledger) endOf(j *job, phase state.Phase, why *facts.Fault) *facts.JobEnded {
+	return &facts.JobEnded{
+		At: int64(l.now), Job: uint64(j.ID), Phase: pb.JobState(phase), Fault: why,
+		Resumable: l.resumable(j), Suspends: j.suspends(why), Numbered: j.batches,
+	}
 }
 
 // resumable reports whether a job could be continued if it failed now.

@@ -187,6 +187,9 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	if o.Class == plan.ClassDoneWithSkips {
 		f.Skips = o.Failure
 	}
+	if fault := k.runsFault(o); fault != nil {
+		f.EndsJob = l.endOf(j, state.PhaseFailed, fault)
+	}
 	l.chronicleDone(k, w.Worker, o)
 	l.record(f)
 	if k.role == roleStream {
@@ -268,7 +271,7 @@ func (j *job) whyFatal(o *workpb.Outcome) string {
 
 // tooManyWith returns the cause if an outcome's bad records exceed the job's limit, or else nil.
 func (j *job) tooManyWith(o *workpb.Outcome) *pb.Note {
-	if bad := j.badRecords() + o.Counters.GetRecordsSkipped(); bad > 0 && uint64(bad) > j.maxBad(o) {
+	if bad := j.badRecords() + o.Counters.GetRecordsSkipped(); bad > 0 && uint64(bad) > j.maxBad(o) && !j.ExcusesRuns() {
 		return tooMany(bad, j.MaxBad())
 	}
 	return nil
@@ -306,6 +309,9 @@ func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 		l.cancelRange(k, 0, endOfInput, "the records before it are enough")
 		l.openStages(j, k)
 		l.newWork = true
+	case k.stopsEarly():
+		l.endJob(j, state.PhaseFailed, k.faultOfRuns(note.NoRunSucceeded.New("detail", fmt.Sprintf(" among the first %d, so the job stopped early (--max-bad 100%% runs all)", firstRuns))))
+		return
 	default:
 		l.chronicleWanted(j)
 		if o.Kind != plan.KindSetAside {

@@ -73,7 +73,10 @@ func makePlan(a args) *workpb.Plan {
 	}
 	if how := a.list("calls"); how != nil {
 		last := made.Stages[len(made.Stages)-1]
-		last.Calls = &workpb.Calls{Positions: 1, MayStop: slices.Contains(how, "stop"), Final: slices.Contains(how, "final"), Shared: slices.Contains(how, "shared")}
+		last.Calls = &workpb.Calls{Positions: 1, MayStop: slices.Contains(how, "stop"), Shared: slices.Contains(how, "shared")}
+	}
+	if how := a.list("runs"); how != nil {
+		made.Stages[0].Runs = &workpb.Runs{OfFiles: slices.Contains(how, "files"), Combined: slices.Contains(how, "combined")}
 	}
 	return made
 }

@@ -488,7 +488,7 @@ func (h *harness) outcome(a args, lease string) *workpb.Outcome {
 		o.Fence = h.lease(other).Fence
 	}
 	if why, wider := a.named["why"], a.named["wider"]; why+wider != "" {
-		o.Failure = &pb.Failure{Message: why}
+		o.Failure = &pb.Failure{Message: why, FailedRun: a.has("run")}
 		if wider != "" {
 			o.Failure.Widenings = []*pb.Widening{{Wider: wider}}
 		}

@@ -28,7 +28,7 @@ func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.Jo
 		settings.FinishBy = r.GetFinishBy().AsTime().UnixNano()
 	}
 	settings.Once = r.KeepFor != nil && settings.KeepFor == nil
-	settings.Rereads = r.GetRereads()
+	settings.Rereads, settings.ReplacesFile = r.GetRereads(), r.GetReplacesFile()
 	return ledger.JobSubmitted{
 		Key:          r.GetKey(),
 		TemporaryKey: r.GetTemporaryKey(),
@@ -127,7 +127,6 @@ func Settings(spec *pb.JobSpec) *facts.Settings {
 		Weight:      spec.GetWeight(),
 		Delay:       plan.Limit(spec.GetDelay().AsDuration()),
 		Limits:      limits,
-		MaxAttempts: jobspec.DefaultRetries + 1,
 		Speculate:   spec.Speculate,
 		MaxBad:      &facts.Allowance{Records: bad.Records, Share: bad.Share},
 		Labels:      spec.GetLabels(),
@@ -142,9 +141,6 @@ func Settings(spec *pb.JobSpec) *facts.Settings {
 	}
 	if spec.GetFollow() != nil { // a stream delays each record, and by default has no limit on retries or bad records
 		s.Stream, s.Delay = true, nil
-		if spec.Retries == nil {
-			s.MaxAttempts = 0
-		}
 		if limits.GetMaxBad() == nil {
 			s.MaxBad.Records = math.MaxInt64
 		}

@@ -49,7 +49,7 @@ func TestSettings(t *testing.T) {
 	if strings.Join(s.Requires, "|") != "command:/bin/sh|command:my cat|function:f|sql" {
 		t.Errorf("planning requires %q", s.Requires)
 	}
-	if d := Settings(&pb.JobSpec{}); d.MaxAttempts != 4 || d.Weight != 0 {
+	if d := Settings(&pb.JobSpec{}); d.MaxAttempts != 0 || d.Weight != 0 {
 		t.Errorf("the defaults are %+v", d)
 	}
 }

@@ -36,7 +36,8 @@ func ForCommand(spec *pb.JobSpec) *pb.Note {
 		if hint := runsHint(line, jobspec.RunsOf(spec, stage)); hint != nil {
 			return hint
 		}
-		if spec.GetFollow() != nil && len(stage.GetCommandOptions().GetOkExit()) == 0 && endsWithGrep.MatchString(line) {
+		halves := spec.GetFollow() != nil || spec.GetBatch() != nil && spec.GetLimits().GetMaxBad() != nil
+		if halves && len(stage.GetCommandOptions().GetOkExit()) == 0 && endsWithGrep.MatchString(line) {
 			return note.GrepInStream.New()
 		}
 		if jobspec.HasShell(stage.GetCommandOptions()) {
@@ -79,14 +80,16 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	if hint := dialectHint(f, spec); hint != nil {
 		return hint
 	}
+	hasArguments := jobspec.HasRuns(spec, jobspec.RunsPerFile) || jobspec.HasRuns(spec, jobspec.RunsPerRecord)
 	switch status, mistake := f.GetExitStatus(), ForCommand(spec); {
 	case status > 0 && mistake != nil:
 		return mistake
-	case jobspec.HasRuns(spec, jobspec.RunsPerRecord), note.PartlySent.Caused(f):
-	case status == 1 && f.GetDetail() == "" && f.GetCall() == nil && slices.ContainsFunc(jobspec.Stages(spec), isCommand):
-		return note.StatusOne.New()
-	case status > 0 && usageError.MatchString(f.GetDetail()) && !jobspec.HasRuns(spec, jobspec.RunsPerFile):
+	case note.PartlySent.Caused(f):
+	case ForStatus(f) != nil:
+		return ForStatus(f)
+	case status > 0 && usageError.MatchString(f.GetDetail()) && !hasArguments:
 		return note.CheckArguments.New()
+	case note.NoRunSucceeded.Caused(f), note.RunsMissing.Caused(f): // see ForLimit
 	case note.WorkerCrashed.Caused(f):
 		return note.SeeWorkerLog.New()
 	case f.GetAfterSource():
@@ -108,7 +111,13 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	return nil
 }
 
-func isCommand(s *pb.Stage) bool { return s.GetCommand() != "" }
+// ForStatus suggests --ok-exit for a program that has exited with 1 and no message. Otherwise it returns nil.
+func ForStatus(f *pb.Failure) *pb.Note {
+	if f.GetFailedRun() && f.GetExitStatus() == 1 && f.GetDetail() == "" {
+		return note.StatusOne.New()
+	}
+	return nil
+}
 
 // formatHint suggests --format if a query failed to find its columns because the input was read as
 // lines, or because it was not. Otherwise it returns nil. The spec may be nil.
@@ -158,6 +167,8 @@ func ForLimit(job *pb.Job) *pb.Note {
 	}
 	switch f := job.GetFailure(); {
 	case !job.GetRetriable():
+	case note.RunsMissing.Caused(f):
+		return note.RetryWithoutRuns.New("job", job.GetId(), "limit", strconv.FormatInt(job.GetStats().GetCounters().GetRecordsSkipped(), 10))
 	case note.MissedDeadline.Caused(f):
 		return raise("deadline", "TIME")
 	case note.CallTimedOut.Caused(f), job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME:

@@ -59,6 +59,14 @@ func (r *reporter) showAwaitedChild(stats *pb.JobStats) {
 	}
 }
 
+// showStatusHint prints the hint about --ok-exit as soon as a run has failed with status 1.
+func (r *reporter) showStatusHint(job *pb.Job) {
+	if hint := note.StatusOne.In(job.GetNotes()); hint != nil && r.showsLiveText() && !note.Contains(r.guesses, hint) {
+		r.guesses = append(r.guesses, hint)
+		r.note(hint)
+	}
+}
+
 // showTrouble prints the first error of a batch, and the batches that take unusually long.
 func (r *reporter) showTrouble(stats *pb.JobStats) {
 	l := &r.live

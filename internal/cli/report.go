@@ -139,7 +139,7 @@ type reporter struct {
 	readsStdin bool        // true if the job reads standard input; saved early, because the runner modifies the spec
 	earlierBad bool        // an earlier job, which this command has finished first, has set records aside
 	waitText   string      // the latest explanation of why the job is waiting
-	guesses    []*pb.Note  // the notes that showGuesses has printed
+	guesses    []*pb.Note  // the notes that showGuesses and showStatusHint have printed
 	first      *pb.Job     // the job's status in the first progress event
 	summary    *pb.Summary // the job's outcome; nil until the end event arrives
 
@@ -259,6 +259,7 @@ func (r *reporter) handle(event *pb.Event) {
 		r.bar.setJob(e.Progress)
 		r.showGuesses(e.Progress)
 		r.showAwaitedChild(e.Progress.GetStats())
+		r.showStatusHint(e.Progress)
 		r.showTrouble(e.Progress.GetStats())
 	case *pb.Event_ProgramOutput:
 		r.showProgramOutput(e.ProgramOutput.GetText())
@@ -490,6 +491,9 @@ func (r *reporter) retryHints() (hints []*pb.Note) {
 
 func (r *reporter) printHints(hints []*pb.Note) {
 	for _, hint := range hints {
+		if note.Contains(r.guesses, hint) {
+			continue
+		}
 		view.WriteHints(r.app.stderr, hint.GetText())
 		r.app.events.write(noteEvent(hint))
 	}
@@ -510,8 +514,8 @@ func (r *reporter) printProblems() {
 	}
 	switch {
 	case r.options.quiet && !r.hasBadRecords():
-	case len(r.spec.GetStages()) == 1 && jobspec.HasRuns(r.spec, jobspec.RunsPerRecord) && r.spec.Stages[0].GetColumns() == "":
-		view.WriteFailedRuns(stderr, job.GetStats(), r.lettersHint())
+	case view.OnlyRunsFailed(job.GetStats()):
+		view.WriteFailedRuns(stderr, job.GetStats(), len(r.spec.GetStages()), r.lettersHint())
 	default:
 		view.WriteSetAside(stderr, job.GetStats(), r.lettersHint())
 	}

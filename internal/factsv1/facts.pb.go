@@ -843,7 +843,7 @@ type Settings struct {
 	Limits *millracev1.Limits `protobuf:"bytes,4,opt,name=limits" json:"limits,omitempty"`
 	// The target time from which the wanted slots are computed, on the wall clock; 0 for none.
 	FinishBy int64 `protobuf:"varint,5,opt,name=finish_by,json=finishBy" json:"finish_by,omitempty"`
-	// A batch's retries + 1. 0 means 4, or no limit in a serial stage.
+	// A batch's retries + 1. 0 means 4, but 1 for a program's run, and no limit in a serial stage.
 	MaxAttempts uint32 `protobuf:"varint,6,opt,name=max_attempts,json=maxAttempts" json:"max_attempts,omitempty"`
 	// As in JobSpec.
 	Speculate *bool `protobuf:"varint,7,opt,name=speculate" json:"speculate,omitempty"`
@@ -859,6 +859,8 @@ type Settings struct {
 	Restartable bool `protobuf:"varint,12,opt,name=restartable" json:"restartable,omitempty"`
 	// The reader of a read-once result can discard the rows that it has read.
 	Rereads bool `protobuf:"varint,13,opt,name=rereads" json:"rereads,omitempty"`
+	// As in SubmitJobRequest.
+	ReplacesFile bool `protobuf:"varint,230,opt,name=replaces_file,json=replacesFile" json:"replaces_file,omitempty"`
 	// The job follows an input that never ends.
 	Stream bool `protobuf:"varint,14,opt,name=stream" json:"stream,omitempty"`
 	// How long the ended job and its result are kept. Default: the coordinator's setting.
@@ -1013,6 +1015,13 @@ func (x *Settings) GetRestartable() bool {
 func (x *Settings) GetRereads() bool {
 	if x != nil {
 		return x.Rereads
+	}
+	return false
+}
+
+func (x *Settings) GetReplacesFile() bool {
+	if x != nil {
+		return x.ReplacesFile
 	}
 	return false
 }
@@ -1415,6 +1424,8 @@ type RangeDone struct {
 	Plan *workv1.Plan `protobuf:"bytes,10,opt,name=plan" json:"plan,omitempty"`
 	// The stage, or its iteration, ends with this range.
 	Last bool `protobuf:"varint,11,opt,name=last" json:"last,omitempty"`
+	// If this range completes its stage, the job ends in this way, and no later stage starts.
+	EndsJob *JobEnded `protobuf:"bytes,230,opt,name=ends_job,json=endsJob" json:"ends_job,omitempty"`
 	// As in Outcome.
 	CallRetries   uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries" json:"call_retries,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1526,6 +1537,13 @@ func (x *RangeDone) GetLast() bool {
 		return x.Last
 	}
 	return false
+}
+
+func (x *RangeDone) GetEndsJob() *JobEnded {
+	if x != nil {
+		return x.EndsJob
+	}
+	return nil
 }
 
 func (x *RangeDone) GetCallRetries() uint32 {
@@ -2752,7 +2770,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12#\n" +
-	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xb4\t\n" +
+	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xda\t\n" +
 	"\bSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12/\n" +
@@ -2767,7 +2785,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	" \x03(\tR\x06groups\x12\x12\n" +
 	"\x04once\x18\v \x01(\bR\x04once\x12 \n" +
 	"\vrestartable\x18\f \x01(\bR\vrestartable\x12\x18\n" +
-	"\arereads\x18\r \x01(\bR\arereads\x12\x16\n" +
+	"\arereads\x18\r \x01(\bR\arereads\x12$\n" +
+	"\rreplaces_file\x18\xe6\x01 \x01(\bR\freplacesFile\x12\x16\n" +
 	"\x06stream\x18\x0e \x01(\bR\x06stream\x124\n" +
 	"\bkeep_for\x18\x0f \x01(\v2\x19.google.protobuf.DurationR\akeepFor\x12?\n" +
 	"\x06labels\x18\x10 \x03(\v2'.millrace.facts.v1.Settings.LabelsEntryR\x06labels\x12\x1a\n" +
@@ -2804,7 +2823,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12\x0e\n" +
 	"\x02at\x18\x03 \x01(\x03R\x02at\"5\n" +
 	"\tHandedOut\x12(\n" +
-	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\xf9\x03\n" +
+	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\xb2\x04\n" +
 	"\tRangeDone\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x10R\x02at\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2817,7 +2836,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04time\x18\t \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12*\n" +
 	"\x04plan\x18\n" +
 	" \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x12\n" +
-	"\x04last\x18\v \x01(\bR\x04last\x12!\n" +
+	"\x04last\x18\v \x01(\bR\x04last\x127\n" +
+	"\bends_job\x18\xe6\x01 \x01(\v2\x1b.millrace.facts.v1.JobEndedR\aendsJob\x12!\n" +
 	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\x94\x02\n" +
 	"\vRangeFailed\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12(\n" +
@@ -3014,35 +3034,36 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	38, // 43: millrace.facts.v1.RangeDone.letters:type_name -> millrace.work.v1.Output
 	41, // 44: millrace.facts.v1.RangeDone.time:type_name -> millrace.v1.SlotTime
 	42, // 45: millrace.facts.v1.RangeDone.plan:type_name -> millrace.work.v1.Plan
-	43, // 46: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
-	36, // 47: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
-	44, // 48: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
-	40, // 49: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	36, // 50: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	43, // 51: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	37, // 52: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	36, // 53: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	36, // 54: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	36, // 55: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
-	36, // 56: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	45, // 57: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	21, // 58: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
-	41, // 59: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
-	44, // 60: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
-	40, // 61: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
-	37, // 62: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
-	36, // 63: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
-	46, // 64: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
-	47, // 65: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
-	23, // 66: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
-	7,  // 67: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
-	40, // 68: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
-	41, // 69: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
-	70, // [70:70] is the sub-list for method output_type
-	70, // [70:70] is the sub-list for method input_type
-	70, // [70:70] is the sub-list for extension type_name
-	70, // [70:70] is the sub-list for extension extendee
-	0,  // [0:70] is the sub-list for field type_name
+	20, // 46: millrace.facts.v1.RangeDone.ends_job:type_name -> millrace.facts.v1.JobEnded
+	43, // 47: millrace.facts.v1.RangeFailed.fence:type_name -> millrace.work.v1.Fence
+	36, // 48: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
+	44, // 49: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
+	40, // 50: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
+	36, // 51: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	43, // 52: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	37, // 53: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	36, // 54: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	36, // 55: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	36, // 56: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
+	36, // 57: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	45, // 58: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	21, // 59: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
+	41, // 60: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
+	44, // 61: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
+	40, // 62: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
+	37, // 63: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
+	36, // 64: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
+	46, // 65: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
+	47, // 66: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
+	23, // 67: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
+	7,  // 68: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
+	40, // 69: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
+	41, // 70: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
+	71, // [71:71] is the sub-list for method output_type
+	71, // [71:71] is the sub-list for method input_type
+	71, // [71:71] is the sub-list for extension type_name
+	71, // [71:71] is the sub-list for extension extendee
+	0,  // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }

@@ -23,12 +23,12 @@ func SharesProcess(function string, options *pb.PythonOptions) bool {
 	return async
 }
 
-// CallRetries returns how often a failed call is repeated, for a job's `retries`. Final is as in workpb.Calls.
-func CallRetries(retries *uint32, final bool) uint32 {
+// CallRetries returns how often a failed call is repeated, for a job's `retries`. IsRun means that it runs a program.
+func CallRetries(retries *uint32, isRun bool) uint32 {
 	switch {
 	case retries != nil:
 		return *retries
-	case final:
+	case isRun:
 		return 0
 	}
 	return DefaultRetries

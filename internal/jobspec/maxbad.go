@@ -1,7 +1,6 @@
 package jobspec
 
 import (
-	"math"
 	"strconv"
 	"strings"
 
@@ -59,12 +58,8 @@ func BadPercent(p float64) *pb.BadRecordLimit {
 	return &pb.BadRecordLimit{Limit: &pb.BadRecordLimit_Percent{Percent: p}}
 }
 
-// MaxBadOf returns the limit of a job that has passed Check. By default, a job that runs a program for each
-// record has no limit.
+// MaxBadOf returns the limit of a job that has passed Check.
 func MaxBadOf(spec *pb.JobSpec) MaxBad {
 	limit := spec.GetLimits().GetMaxBad()
-	if limit == nil && HasRuns(spec, RunsPerRecord) {
-		return MaxBad{Records: math.MaxInt64}
-	}
 	return MaxBad{Records: limit.GetRecords(), Share: limit.GetPercent() / 100}
 }

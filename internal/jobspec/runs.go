@@ -17,7 +17,7 @@ const (
 	RunsPerBatch Runs = iota
 	// RunsPerFile gives the program a file's path as an argument.
 	RunsPerFile
-	// RunsPerRecord gives the program a record's values as arguments. Failed runs are set aside.
+	// RunsPerRecord gives the program a record's values as arguments.
 	RunsPerRecord
 )
 
@@ -36,6 +36,11 @@ func RunsOf(spec *pb.JobSpec, s *pb.Stage) Runs {
 // HasRuns reports whether one of a job's programs runs this often.
 func HasRuns(spec *pb.JobSpec, runs Runs) bool {
 	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return RunsOf(spec, s) == runs })
+}
+
+// HasProgram reports whether one of a job's stages is a program.
+func HasProgram(spec *pb.JobSpec) bool {
+	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return s.GetCommand() != "" })
 }
 
 func readsSource(spec *pb.JobSpec, s *pb.Stage) bool {

@@ -290,6 +290,8 @@ var (
 	BatchFailed      = row("batch_failed", Error, "$reason")
 	NoBatchSucceeded = row("no_batch_succeeded", Error, "no batch succeeded$detail")
 	NoCallSucceeded  = row("no_call_succeeded", Error, "no call succeeded")
+	NoRunSucceeded   = row("no_run_succeeded", Error, "no run succeeded$detail")
+	RunsMissing      = row("runs_missing", Error, "$runs failed and $reason, so nothing was written (--max-bad allows failed runs)")
 	NoEligibleWorker = row("no_eligible_worker", Error, "no eligible worker can run it: $reasons")
 	WorkerCrashed    = row("worker_crashed", Error,
 		"$stage crashed a worker $times times while it ran there alone; the last time, $crash")
@@ -396,9 +398,11 @@ var AlreadyComplete = row("already_complete", Notice, "job $job with the key \"$
 
 // The limits that fail a job, and the way past them.
 var (
-	CallTimedOut   = row("call_timed_out", Error, "the call ran longer than the $timeout allowed (raise --timeout)")
-	MissedDeadline = row("missed_deadline", Error, "the job was not done $deadline after its submission")
-	TooManyBad     = row("too_many_bad", Error, "$records bad, but --max-bad allows $allowed")
+	CallTimedOut     = row("call_timed_out", Error, "the call ran longer than the $timeout allowed (raise --timeout)")
+	MissedDeadline   = row("missed_deadline", Error, "the job was not done $deadline after its submission")
+	TooManyBad       = row("too_many_bad", Error, "$records bad, but --max-bad allows $allowed")
+	RetryWithoutRuns = row("retry_without_runs", Hint, "to finish without the runs that fail again: $1",
+		remedy{command: run("retry", "$job", "--max-bad", "$limit").command, settings: option("store", "$store").settings})
 	RetryWithLimit = row("retry_with_limit", Hint,
 		"to continue with a higher limit: $1",
 		choose(remedy{command: run("retry", "$job", "--$flag", "$limit").command, settings: option("store", "$store").settings}))

@@ -181,6 +181,9 @@ func (r *run) restoreNames(job *pb.Job) {
 	}
 	for _, bad := range slices.Concat(f.GetBadRecords(), job.GetStats().GetSkipped()) {
 		bad.File, bad.Reason = cmp.Or(r.copies[bad.File], bad.File), r.withNames(bad.Reason)
+		if bad.FailedRun {
+			bad.Record = r.withNames(bad.Record)
+		}
 	}
 }
 

@@ -311,7 +311,7 @@ func (c *recording) announce(retry *pb.RetryJobResponse) {
 	text := "continuing job " + retry.GetJob().GetId()
 	if n := retry.GetRecords(); n > 0 {
 		unit := "failed record"
-		if jobspec.HasRuns(c.spec, jobspec.RunsPerRecord) || jobspec.HasRuns(c.spec, jobspec.RunsPerFile) {
+		if view.OnlyRunsFailed(c.header.Job.GetStats()) {
 			unit = "failed run"
 		}
 		text += ": " + view.Count(n, unit+" is", unit+"s are") + " tried again"

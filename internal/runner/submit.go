@@ -130,6 +130,10 @@ func (r *run) submit(ctx context.Context, key string, options ...api.SubmitOptio
 	if r.Output.CanReset() {
 		options = append(options, api.Rereading())
 	}
+	addsToFile := r.spec.GetIncremental() && !r.spec.GetStartOver()
+	if jobspec.HasProgram(r.spec) && !addsToFile && FileVersion(r.Output.Path()) != "" {
+		options = append(options, api.ReplacingFile())
+	}
 	var job *pb.Job
 	if r.Explain {
 		job, err = r.client.Plan(ctx, r.spec, options...)

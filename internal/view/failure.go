@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -62,16 +63,23 @@ func writeUnlisted(to io.Writer, stats *pb.JobStats) {
 	}
 }
 
-// WriteFailedRuns is WriteSetAside for a job whose only stage runs a program for each record. Each line has
-// the values of a run and how it ended.
-func WriteFailedRuns(to io.Writer, stats *pb.JobStats, hint string) {
+// OnlyRunsFailed reports whether a job lists bad records, and all of them are the items of failed runs.
+func OnlyRunsFailed(stats *pb.JobStats) bool {
+	listed := stats.GetSkipped()
+	return len(listed) > 0 && !slices.ContainsFunc(listed, func(bad *pb.BadRecord) bool { return !bad.GetFailedRun() })
+}
+
+// WriteFailedRuns is WriteSetAside for failed runs. Each line has the item of a run and how it ended. For a job
+// with several steps, it also has the command.
+func WriteFailedRuns(to io.Writer, stats *pb.JobStats, steps int, hint string) {
 	failed := stats.GetCounters().GetRecordsSkipped()
-	if failed == 0 {
-		return
-	}
 	fmt.Fprintf(to, "millrace: %s failed; %s\n", Count(failed, "run", "runs"), Plain(hint))
 	for _, bad := range stats.GetSkipped() {
-		fmt.Fprintf(to, "  %s: %s\n", Plain(cmp.Or(bad.GetRecord(), `""`)), Plain(WithoutCommand(bad.GetReason())))
+		reason := bad.GetReason()
+		if steps == 1 {
+			reason = WithoutCommand(reason)
+		}
+		fmt.Fprintf(to, "  %s: %s\n", Plain(cmp.Or(bad.GetRecord(), `""`)), Plain(reason))
 		writeOutput(to, "", bad.GetOutput())
 	}
 	writeUnlisted(to, stats)

@@ -1464,6 +1464,8 @@ type StagePlan struct {
 	Replans bool `protobuf:"varint,15,opt,name=replans,proto3" json:"replans,omitempty"`
 	// Set if a step calls the user's code record by record, or in groups of records.
 	Calls *Calls `protobuf:"bytes,16,opt,name=calls,proto3" json:"calls,omitempty"`
+	// Set if a step is a program, unless that is warm or gets batches that may be halved.
+	Runs *Runs `protobuf:"bytes,230,opt,name=runs,proto3" json:"runs,omitempty"`
 	// The stage's records go to the client. UUID and JSON columns have Arrow's extension types there,
 	// and are text between stages.
 	Exports       bool `protobuf:"varint,17,opt,name=exports,proto3" json:"exports,omitempty"`
@@ -1613,6 +1615,13 @@ func (x *StagePlan) GetCalls() *Calls {
 	return nil
 }
 
+func (x *StagePlan) GetRuns() *Runs {
+	if x != nil {
+		return x.Runs
+	}
+	return nil
+}
+
 func (x *StagePlan) GetExports() bool {
 	if x != nil {
 		return x.Exports
@@ -1633,8 +1642,6 @@ type Calls struct {
 	Positions int64 `protobuf:"varint,3,opt,name=positions,proto3" json:"positions,omitempty"`
 	// How often a failed call is repeated in its batch.
 	Retries uint32 `protobuf:"varint,4,opt,name=retries,proto3" json:"retries,omitempty"`
-	// A call that fails after its retries makes its record bad, even if all other calls fail too.
-	Final bool `protobuf:"varint,5,opt,name=final,proto3" json:"final,omitempty"`
 	// A worker's batches of this stage share one process and one slot.
 	Shared bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
 	// The steps apply their timeouts to each call, so it doesn't limit a batch.
@@ -1701,13 +1708,6 @@ func (x *Calls) GetRetries() uint32 {
 	return 0
 }
 
-func (x *Calls) GetFinal() bool {
-	if x != nil {
-		return x.Final
-	}
-	return false
-}
-
 func (x *Calls) GetShared() bool {
 	if x != nil {
 		return x.Shared
@@ -1718,6 +1718,70 @@ func (x *Calls) GetShared() bool {
 func (x *Calls) GetTimed() bool {
 	if x != nil {
 		return x.Timed
+	}
+	return false
+}
+
+// Runs has the facts that decide what a program's failed run means for its job.
+type Runs struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Each batch is one file, which a failed run sets aside as a whole.
+	OfFiles bool `protobuf:"varint,1,opt,name=of_files,json=ofFiles,proto3" json:"of_files,omitempty"`
+	// A later step combines the results of several runs.
+	Combined bool `protobuf:"varint,2,opt,name=combined,proto3" json:"combined,omitempty"`
+	// The job's commit deletes data that its folder or table held during planning.
+	ReplacesOutput bool `protobuf:"varint,3,opt,name=replaces_output,json=replacesOutput,proto3" json:"replaces_output,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *Runs) Reset() {
+	*x = Runs{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Runs) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Runs) ProtoMessage() {}
+
+func (x *Runs) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Runs.ProtoReflect.Descriptor instead.
+func (*Runs) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *Runs) GetOfFiles() bool {
+	if x != nil {
+		return x.OfFiles
+	}
+	return false
+}
+
+func (x *Runs) GetCombined() bool {
+	if x != nil {
+		return x.Combined
+	}
+	return false
+}
+
+func (x *Runs) GetReplacesOutput() bool {
+	if x != nil {
+		return x.ReplacesOutput
 	}
 	return false
 }
@@ -1737,7 +1801,7 @@ type Scan struct {
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1749,7 +1813,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1762,7 +1826,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Scan) GetFirst() uint32 {
@@ -1807,7 +1871,7 @@ type Read struct {
 
 func (x *Read) Reset() {
 	*x = Read{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1819,7 +1883,7 @@ func (x *Read) String() string {
 func (*Read) ProtoMessage() {}
 
 func (x *Read) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1832,7 +1896,7 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Read.ProtoReflect.Descriptor instead.
 func (*Read) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Read) GetStages() []uint32 {
@@ -1896,7 +1960,7 @@ type Cut struct {
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1908,7 +1972,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1921,7 +1985,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Cut) GetRule() CutRule {
@@ -2009,7 +2073,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2021,7 +2085,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2034,7 +2098,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Step) GetProcessor() isStep_Processor {
@@ -2295,7 +2359,7 @@ type SaveStep struct {
 
 func (x *SaveStep) Reset() {
 	*x = SaveStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2307,7 +2371,7 @@ func (x *SaveStep) String() string {
 func (*SaveStep) ProtoMessage() {}
 
 func (x *SaveStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2320,7 +2384,7 @@ func (x *SaveStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveStep.ProtoReflect.Descriptor instead.
 func (*SaveStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SaveStep) GetPart() string {
@@ -2343,7 +2407,7 @@ type SavedTable struct {
 
 func (x *SavedTable) Reset() {
 	*x = SavedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2355,7 +2419,7 @@ func (x *SavedTable) String() string {
 func (*SavedTable) ProtoMessage() {}
 
 func (x *SavedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2368,7 +2432,7 @@ func (x *SavedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedTable.ProtoReflect.Descriptor instead.
 func (*SavedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SavedTable) GetName() string {
@@ -2400,7 +2464,7 @@ type Needs struct {
 
 func (x *Needs) Reset() {
 	*x = Needs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2412,7 +2476,7 @@ func (x *Needs) String() string {
 func (*Needs) ProtoMessage() {}
 
 func (x *Needs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2425,7 +2489,7 @@ func (x *Needs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Needs.ProtoReflect.Descriptor instead.
 func (*Needs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Needs) GetCpus() uint32 {
@@ -2470,7 +2534,7 @@ type ReplanStep struct {
 
 func (x *ReplanStep) Reset() {
 	*x = ReplanStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2482,7 +2546,7 @@ func (x *ReplanStep) String() string {
 func (*ReplanStep) ProtoMessage() {}
 
 func (x *ReplanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2495,7 +2559,7 @@ func (x *ReplanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
 func (*ReplanStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ReplanStep) GetStage() uint32 {
@@ -2565,7 +2629,7 @@ type RepeatStep struct {
 
 func (x *RepeatStep) Reset() {
 	*x = RepeatStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2577,7 +2641,7 @@ func (x *RepeatStep) String() string {
 func (*RepeatStep) ProtoMessage() {}
 
 func (x *RepeatStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2590,7 +2654,7 @@ func (x *RepeatStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
 func (*RepeatStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RepeatStep) GetFirst() uint32 {
@@ -2679,7 +2743,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2691,7 +2755,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2704,7 +2768,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -2803,7 +2867,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2815,7 +2879,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2828,7 +2892,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Distinct) GetRows() []*Step {
@@ -2855,7 +2919,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2867,7 +2931,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2880,7 +2944,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Window) GetStart() string {
@@ -2923,7 +2987,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2935,7 +2999,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2948,7 +3012,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -2976,7 +3040,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2988,7 +3052,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3001,7 +3065,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -3047,7 +3111,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3059,7 +3123,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3072,7 +3136,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -3149,7 +3213,7 @@ type BookmarkDraft struct {
 
 func (x *BookmarkDraft) Reset() {
 	*x = BookmarkDraft{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3161,7 +3225,7 @@ func (x *BookmarkDraft) String() string {
 func (*BookmarkDraft) ProtoMessage() {}
 
 func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3174,7 +3238,7 @@ func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkDraft.ProtoReflect.Descriptor instead.
 func (*BookmarkDraft) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *BookmarkDraft) GetMarker() *BookmarkMarker {
@@ -3349,7 +3413,7 @@ type BookmarkMarker struct {
 
 func (x *BookmarkMarker) Reset() {
 	*x = BookmarkMarker{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3361,7 +3425,7 @@ func (x *BookmarkMarker) String() string {
 func (*BookmarkMarker) ProtoMessage() {}
 
 func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3374,7 +3438,7 @@ func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkMarker.ProtoReflect.Descriptor instead.
 func (*BookmarkMarker) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *BookmarkMarker) GetId() string {
@@ -3420,7 +3484,7 @@ type BookmarkChange struct {
 
 func (x *BookmarkChange) Reset() {
 	*x = BookmarkChange{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3432,7 +3496,7 @@ func (x *BookmarkChange) String() string {
 func (*BookmarkChange) ProtoMessage() {}
 
 func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3445,7 +3509,7 @@ func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkChange.ProtoReflect.Descriptor instead.
 func (*BookmarkChange) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *BookmarkChange) GetPart() string {
@@ -3484,7 +3548,7 @@ type BookmarkObject struct {
 
 func (x *BookmarkObject) Reset() {
 	*x = BookmarkObject{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3496,7 +3560,7 @@ func (x *BookmarkObject) String() string {
 func (*BookmarkObject) ProtoMessage() {}
 
 func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3509,7 +3573,7 @@ func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkObject.ProtoReflect.Descriptor instead.
 func (*BookmarkObject) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *BookmarkObject) GetName() string {
@@ -3569,7 +3633,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3581,7 +3645,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3594,7 +3658,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -3696,7 +3760,7 @@ type Selection struct {
 
 func (x *Selection) Reset() {
 	*x = Selection{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3708,7 +3772,7 @@ func (x *Selection) String() string {
 func (*Selection) ProtoMessage() {}
 
 func (x *Selection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3721,7 +3785,7 @@ func (x *Selection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Selection.ProtoReflect.Descriptor instead.
 func (*Selection) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Selection) GetTable() string {
@@ -3764,7 +3828,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3776,7 +3840,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3789,7 +3853,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Condition) GetOperator() string {
@@ -3841,7 +3905,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3853,7 +3917,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3866,7 +3930,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Table) GetName() string {
@@ -3930,7 +3994,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3942,7 +4006,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3955,7 +4019,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -4006,7 +4070,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4018,7 +4082,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4031,7 +4095,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -4066,7 +4130,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4078,7 +4142,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4091,7 +4155,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -4133,7 +4197,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4145,7 +4209,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4158,7 +4222,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *UniteStep) GetPrinted() *Printed {
@@ -4189,7 +4253,7 @@ type Printed struct {
 
 func (x *Printed) Reset() {
 	*x = Printed{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4201,7 +4265,7 @@ func (x *Printed) String() string {
 func (*Printed) ProtoMessage() {}
 
 func (x *Printed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4214,7 +4278,7 @@ func (x *Printed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Printed.ProtoReflect.Descriptor instead.
 func (*Printed) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Printed) GetFrom() millracev1.Format {
@@ -4275,7 +4339,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4287,7 +4351,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4300,7 +4364,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -4336,7 +4400,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4348,7 +4412,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4361,7 +4425,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -4396,7 +4460,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4408,7 +4472,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4421,7 +4485,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -4499,7 +4563,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4511,7 +4575,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4524,7 +4588,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -4651,7 +4715,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06number\x18\x03 \x01(\x05R\x06number\x12\x12\n" +
 	"\x04from\x18\x04 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x05 \x01(\x03R\x02to\x12\x14\n" +
-	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xae\x05\n" +
+	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xdb\x05\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12,\n" +
 	"\x05steps\x18\x02 \x03(\v2\x16.millrace.work.v1.StepR\x05steps\x122\n" +
@@ -4671,17 +4735,21 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"partitions\x18\x0e \x01(\rR\n" +
 	"partitions\x12\x18\n" +
 	"\areplans\x18\x0f \x01(\bR\areplans\x12-\n" +
-	"\x05calls\x18\x10 \x01(\v2\x17.millrace.work.v1.CallsR\x05calls\x12\x18\n" +
+	"\x05calls\x18\x10 \x01(\v2\x17.millrace.work.v1.CallsR\x05calls\x12+\n" +
+	"\x04runs\x18\xe6\x01 \x01(\v2\x16.millrace.work.v1.RunsR\x04runs\x12\x18\n" +
 	"\aexports\x18\x11 \x01(\bR\aexportsB\x0f\n" +
-	"\r_prefix_limit\"\xb2\x01\n" +
+	"\r_prefix_limit\"\x9c\x01\n" +
 	"\x05Calls\x12\x12\n" +
 	"\x04step\x18\x01 \x01(\rR\x04step\x12\x19\n" +
 	"\bmay_stop\x18\x02 \x01(\bR\amayStop\x12\x1c\n" +
 	"\tpositions\x18\x03 \x01(\x03R\tpositions\x12\x18\n" +
-	"\aretries\x18\x04 \x01(\rR\aretries\x12\x14\n" +
-	"\x05final\x18\x05 \x01(\bR\x05final\x12\x16\n" +
+	"\aretries\x18\x04 \x01(\rR\aretries\x12\x16\n" +
 	"\x06shared\x18\x06 \x01(\bR\x06shared\x12\x14\n" +
-	"\x05timed\x18\a \x01(\bR\x05timed\"a\n" +
+	"\x05timed\x18\a \x01(\bR\x05timed\"f\n" +
+	"\x04Runs\x12\x19\n" +
+	"\bof_files\x18\x01 \x01(\bR\aofFiles\x12\x1a\n" +
+	"\bcombined\x18\x02 \x01(\bR\bcombined\x12'\n" +
+	"\x0freplaces_output\x18\x03 \x01(\bR\x0ereplacesOutput\"a\n" +
 	"\x04Scan\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\rR\x05first\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12-\n" +
@@ -4997,7 +5065,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -5016,154 +5084,156 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*Partition)(nil),                 // 14: millrace.work.v1.Partition
 	(*StagePlan)(nil),                 // 15: millrace.work.v1.StagePlan
 	(*Calls)(nil),                     // 16: millrace.work.v1.Calls
-	(*Scan)(nil),                      // 17: millrace.work.v1.Scan
-	(*Read)(nil),                      // 18: millrace.work.v1.Read
-	(*Cut)(nil),                       // 19: millrace.work.v1.Cut
-	(*Step)(nil),                      // 20: millrace.work.v1.Step
-	(*SaveStep)(nil),                  // 21: millrace.work.v1.SaveStep
-	(*SavedTable)(nil),                // 22: millrace.work.v1.SavedTable
-	(*Needs)(nil),                     // 23: millrace.work.v1.Needs
-	(*ReplanStep)(nil),                // 24: millrace.work.v1.ReplanStep
-	(*RepeatStep)(nil),                // 25: millrace.work.v1.RepeatStep
-	(*StreamStep)(nil),                // 26: millrace.work.v1.StreamStep
-	(*Distinct)(nil),                  // 27: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 28: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 29: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 30: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 31: millrace.work.v1.CommitList
-	(*BookmarkDraft)(nil),             // 32: millrace.work.v1.BookmarkDraft
-	(*BookmarkMarker)(nil),            // 33: millrace.work.v1.BookmarkMarker
-	(*BookmarkChange)(nil),            // 34: millrace.work.v1.BookmarkChange
-	(*BookmarkObject)(nil),            // 35: millrace.work.v1.BookmarkObject
-	(*SqlStep)(nil),                   // 36: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 37: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 38: millrace.work.v1.Condition
-	(*Table)(nil),                     // 39: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 40: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 41: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 42: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 43: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 44: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 45: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 46: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 47: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 48: millrace.work.v1.ExistingFiles
-	nil,                               // 49: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 50: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 51: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 52: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 53: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 54: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 55: millrace.v1.Note
-	(millracev1.Compression)(0),       // 56: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 57: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 58: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 59: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 60: millrace.v1.ParquetOptions
+	(*Runs)(nil),                      // 17: millrace.work.v1.Runs
+	(*Scan)(nil),                      // 18: millrace.work.v1.Scan
+	(*Read)(nil),                      // 19: millrace.work.v1.Read
+	(*Cut)(nil),                       // 20: millrace.work.v1.Cut
+	(*Step)(nil),                      // 21: millrace.work.v1.Step
+	(*SaveStep)(nil),                  // 22: millrace.work.v1.SaveStep
+	(*SavedTable)(nil),                // 23: millrace.work.v1.SavedTable
+	(*Needs)(nil),                     // 24: millrace.work.v1.Needs
+	(*ReplanStep)(nil),                // 25: millrace.work.v1.ReplanStep
+	(*RepeatStep)(nil),                // 26: millrace.work.v1.RepeatStep
+	(*StreamStep)(nil),                // 27: millrace.work.v1.StreamStep
+	(*Distinct)(nil),                  // 28: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 29: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 30: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 31: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 32: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 33: millrace.work.v1.BookmarkDraft
+	(*BookmarkMarker)(nil),            // 34: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 35: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 36: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 37: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 38: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 39: millrace.work.v1.Condition
+	(*Table)(nil),                     // 40: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 41: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 42: millrace.work.v1.FunctionStep
+	(*PythonStep)(nil),                // 43: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 44: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 45: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 46: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 47: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 48: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 49: millrace.work.v1.ExistingFiles
+	nil,                               // 50: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 51: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 52: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 53: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 54: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 55: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 56: millrace.v1.Note
+	(millracev1.Compression)(0),       // 57: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 58: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 59: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 60: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 61: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	13, // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
 	15, // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	53, // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	54, // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	54, // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	55, // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
 	11, // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
 	11, // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	53, // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	55, // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	32, // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	54, // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	56, // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	33, // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
 	10, // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
 	9,  // 10: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	39, // 11: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
-	17, // 12: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
+	40, // 11: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	18, // 12: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
 	15, // 13: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
 	10, // 14: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
 	14, // 15: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
-	47, // 16: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	48, // 16: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
 	0,  // 17: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
 	0,  // 18: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	56, // 19: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	57, // 19: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
 	14, // 20: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
 	12, // 21: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
-	20, // 22: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	21, // 22: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
 	2,  // 23: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	19, // 24: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
-	20, // 25: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	20, // 24: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
+	21, // 25: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
 	3,  // 26: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	53, // 27: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	18, // 28: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
-	17, // 29: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	54, // 27: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	19, // 28: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
+	18, // 29: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
 	16, // 30: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
-	39, // 31: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,  // 32: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
-	4,  // 33: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
-	36, // 34: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	40, // 35: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	41, // 36: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	47, // 37: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	42, // 38: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	29, // 39: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	26, // 40: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	43, // 41: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	45, // 42: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	46, // 43: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	24, // 44: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	25, // 45: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	21, // 46: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
-	22, // 47: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
-	39, // 48: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	23, // 49: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	35, // 50: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	49, // 51: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	20, // 52: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	20, // 53: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	20, // 54: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	20, // 55: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	11, // 56: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	28, // 57: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	50, // 58: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	27, // 59: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	11, // 60: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	20, // 61: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,  // 62: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,  // 63: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	30, // 64: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	34, // 65: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	33, // 66: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	33, // 67: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	51, // 68: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	34, // 69: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	52, // 70: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	35, // 71: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	11, // 72: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	11, // 73: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	39, // 74: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	37, // 75: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	38, // 76: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	38, // 77: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	11, // 78: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	57, // 79: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	8,  // 80: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	11, // 81: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	58, // 82: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	7,  // 83: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	59, // 84: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	11, // 85: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	44, // 86: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	53, // 87: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	53, // 88: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	11, // 89: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	11, // 90: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	53, // 91: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	60, // 92: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	48, // 93: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	11, // 94: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	11, // 95: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	35, // 96: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	97, // [97:97] is the sub-list for method output_type
-	97, // [97:97] is the sub-list for method input_type
-	97, // [97:97] is the sub-list for extension type_name
-	97, // [97:97] is the sub-list for extension extendee
-	0,  // [0:97] is the sub-list for field type_name
+	17, // 31: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
+	40, // 32: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	1,  // 33: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
+	4,  // 34: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
+	37, // 35: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	41, // 36: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	42, // 37: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	48, // 38: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	43, // 39: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	30, // 40: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	27, // 41: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	44, // 42: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	46, // 43: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	47, // 44: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	25, // 45: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	26, // 46: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	22, // 47: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
+	23, // 48: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
+	40, // 49: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	24, // 50: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	36, // 51: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	50, // 52: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	21, // 53: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	21, // 54: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	21, // 55: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	21, // 56: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	11, // 57: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	29, // 58: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	51, // 59: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	28, // 60: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	11, // 61: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	21, // 62: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,  // 63: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,  // 64: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	31, // 65: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	35, // 66: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	34, // 67: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	34, // 68: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	52, // 69: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	35, // 70: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	53, // 71: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	36, // 72: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	11, // 73: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	11, // 74: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	40, // 75: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	38, // 76: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	39, // 77: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	39, // 78: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	11, // 79: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	58, // 80: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	8,  // 81: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	11, // 82: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	59, // 83: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	7,  // 84: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	60, // 85: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	11, // 86: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	45, // 87: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	54, // 88: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	54, // 89: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	11, // 90: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	11, // 91: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	54, // 92: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	61, // 93: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	49, // 94: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	11, // 95: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	11, // 96: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	36, // 97: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	98, // [98:98] is the sub-list for method output_type
+	98, // [98:98] is the sub-list for method input_type
+	98, // [98:98] is the sub-list for extension type_name
+	98, // [98:98] is the sub-list for extension extendee
+	0,  // [0:98] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -5173,7 +5243,7 @@ func file_millrace_work_v1_plan_proto_init() {
 	}
 	file_millrace_work_v1_plan_proto_msgTypes[3].OneofWrappers = []any{}
 	file_millrace_work_v1_plan_proto_msgTypes[7].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[12].OneofWrappers = []any{
+	file_millrace_work_v1_plan_proto_msgTypes[13].OneofWrappers = []any{
 		(*Step_Sql)(nil),
 		(*Step_Command)(nil),
 		(*Step_Function)(nil),
@@ -5188,14 +5258,14 @@ func file_millrace_work_v1_plan_proto_init() {
 		(*Step_Repeat)(nil),
 		(*Step_Save)(nil),
 	}
-	file_millrace_work_v1_plan_proto_msgTypes[18].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   45,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

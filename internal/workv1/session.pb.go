@@ -2118,6 +2118,8 @@ type Lease struct {
 	Slots uint32 `protobuf:"varint,10,opt,name=slots,proto3" json:"slots,omitempty"`
 	// The number of records that the job may still set aside.
 	MaySkip uint64 `protobuf:"varint,11,opt,name=may_skip,json=maySkip,proto3" json:"may_skip,omitempty"`
+	// The items of failed runs don't count against may_skip.
+	MaySkipRuns bool `protobuf:"varint,230,opt,name=may_skip_runs,json=maySkipRuns,proto3" json:"may_skip_runs,omitempty"`
 	// For the kinds HALVE and SET_ASIDE: the failure of the last attempt that failed on the batch's
 	// data.
 	Failure *millracev1.Failure `protobuf:"bytes,12,opt,name=failure,proto3" json:"failure,omitempty"`
@@ -2256,6 +2258,13 @@ func (x *Lease) GetMaySkip() uint64 {
 		return x.MaySkip
 	}
 	return 0
+}
+
+func (x *Lease) GetMaySkipRuns() bool {
+	if x != nil {
+		return x.MaySkipRuns
+	}
+	return false
 }
 
 func (x *Lease) GetFailure() *millracev1.Failure {
@@ -2783,7 +2792,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\bOverflow\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xfa\x06\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\x9f\a\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2796,7 +2805,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\atimeout\x18\t \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x14\n" +
 	"\x05slots\x18\n" +
 	" \x01(\rR\x05slots\x12\x19\n" +
-	"\bmay_skip\x18\v \x01(\x04R\amaySkip\x12.\n" +
+	"\bmay_skip\x18\v \x01(\x04R\amaySkip\x12#\n" +
+	"\rmay_skip_runs\x18\xe6\x01 \x01(\bR\vmaySkipRuns\x12.\n" +
 	"\afailure\x18\f \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x16\n" +
 	"\x06failed\x18\r \x01(\rR\x06failed\x12%\n" +
 	"\x0efailed_attempt\x18\x0e \x01(\rR\rfailedAttempt\x12\x1f\n" +

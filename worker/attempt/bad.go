@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/advice"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -53,6 +54,16 @@ func filePerInput(job *workpb.JobContext) bool {
 	return job.GetSpec().GetSink().GetFiles().GetName() != ""
 }
 
+// failedRun reports whether a lease sets the item of a failed run aside.
+func failedRun(lease *workpb.Lease, job *workpb.JobContext) bool {
+	return lease.GetFailure().GetFailedRun() && job.GetStage().GetRuns() != nil
+}
+
+// failedOnFile reports whether that item is a whole file.
+func failedOnFile(lease *workpb.Lease, job *workpb.JobContext) bool {
+	return failedRun(lease, job) && job.GetStage().GetRuns().GetOfFiles()
+}
+
 // recordFinder finds the units of a batch that can be set aside: see source.Reader.
 type recordFinder interface {
 	Halve(ctx context.Context, splits []*workpb.Split, bad *pb.BadRecord) (cuts []int64, err error)
@@ -89,7 +100,7 @@ func (r *Runner) records(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	if overRecords(job) {
 		return storedRecords{r.ownRecords(lease)}, nil
 	}
-	if filePerInput(job) {
+	if filePerInput(job) || failedOnFile(lease, job) {
 		return r.reader(job, files).OfFiles(), nil
 	}
 	return r.reader(job, files), nil
@@ -110,7 +121,13 @@ func (r *Runner) setAside(ctx context.Context, lease *workpb.Lease, job *workpb.
 	}
 	err = reader.Each(ctx, lease.GetSplits(), maxLetter, func(record source.Record) error {
 		live.read(1, record.Size)
-		if err := live.skip(badRecord(record, failure), lease.GetMaySkip(), false); err != nil {
+		bad := badRecord(record, failure)
+		bad.FailedRun = failedRun(lease, job)
+		isFile := failedOnFile(lease, job) || bad.FailedRun && job.GetPlan().GetFormat() == pb.Format_FORMAT_FILES
+		if splits := lease.GetSplits(); isFile && len(splits) > 0 {
+			bad.Record = format.Excerpt([]byte(givenName(splits[0].GetSource())), protocol.MaxBadRecordBytes)
+		}
+		if err := live.skip(bad, lease, false); err != nil {
 			return err
 		}
 		return letters.add(&pb.DeadLetter{
@@ -123,6 +140,9 @@ func (r *Runner) setAside(ctx context.Context, lease *workpb.Lease, job *workpb.
 	}
 	if letters.n == 0 { // no record caused the failure
 		return &processor.Failure{Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Detail: failure}
+	}
+	if hint := advice.ForStatus(failure); hint != nil {
+		live.note(hint)
 	}
 	outcome.Letters, err = letters.finish()
 	return err

@@ -58,6 +58,7 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 	if cut.GetSerial() {
 		b.attempt.Stream = live.setStream
 	}
+	b.attempt.MaySkipRuns = (b.attempt.MaySkip || lease.GetMaySkipRuns()) && !job.GetStage().GetRuns().GetOfFiles()
 	b.attempt.LeasedGPUs = needs.Devices(lease.GetGpus())
 	if r.Permit != nil {
 		b.attempt.PermitStep = b.permit
@@ -78,7 +79,7 @@ func (b *batch) skip(bad *processor.BadRecord) error {
 	}
 	atOnce := b.job.GetStage().GetCut().GetSerial() // a stream's results are visible at once, too
 	b.live.keepFirstCall(bad)
-	if err := b.live.skip(format.ReportOf(bad), b.lease.GetMaySkip(), atOnce); err != nil {
+	if err := b.live.skip(format.ReportOf(bad), b.lease, atOnce); err != nil {
 		return err
 	}
 	return b.letters.skipped(bad)

@@ -41,6 +41,8 @@ type Live struct {
 	call   *pb.PythonCall // the failed call of bad[0]; nil if it had none
 	trace  string         // of that call
 
+	excused int64 // of nbad: see Lease.may_skip_runs
+
 	programs map[int]*pb.RunningProgram // by process ID
 }
 
@@ -136,14 +138,16 @@ func (l *Live) keepFirstCall(bad *processor.BadRecord) {
 
 // skip counts a bad record. Unless atOnce is set, it collects protocol.MaxBadRecords before it fails, so that the
 // user sees several at a time.
-func (l *Live) skip(bad *pb.BadRecord, limit uint64, atOnce bool) error {
+func (l *Live) skip(bad *pb.BadRecord, lease *workpb.Lease, atOnce bool) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.nbad++
 	if len(l.bad) < protocol.MaxBadRecords {
 		l.bad = append(l.bad, bad)
 	}
-	if uint64(l.nbad) > limit && (atOnce || l.nbad >= protocol.MaxBadRecords) {
+	if bad.GetFailedRun() && lease.GetMaySkipRuns() {
+		l.excused++
+	} else if limit := lease.GetMaySkip(); uint64(l.nbad) > limit && (atOnce || l.nbad >= protocol.MaxBadRecords) {
 		return l.failure(limit)
 	}
 	return nil
@@ -153,7 +157,7 @@ func (l *Live) skip(bad *pb.BadRecord, limit uint64, atOnce bool) error {
 func (l *Live) tooManySkipped(limit uint64) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if uint64(l.nbad) > limit {
+	if uint64(l.nbad-l.excused) > limit {
 		return l.failure(limit)
 	}
 	return nil

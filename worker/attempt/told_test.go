@@ -20,7 +20,7 @@ func TestWhatIsToldCanBeSent(t *testing.T) {
 	var live Live
 	live.setStatus(strings.Repeat("é", 200)[1:])
 	live.count(odd, 1)
-	live.skip(format.ReportOf(&processor.BadRecord{File: odd, Record: []byte(odd), Reason: odd}), 9, false)
+	live.skip(format.ReportOf(&processor.BadRecord{File: odd, Record: []byte(odd), Reason: odd}), &workpb.Lease{MaySkip: 9}, false)
 	for _, m := range []proto.Message{live.Progress(nil), live.counters(nil), live.skipped()} {
 		if _, err := proto.Marshal(m); err != nil {
 			t.Errorf("%T: %v", m, err)

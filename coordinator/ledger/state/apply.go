@@ -96,15 +96,7 @@ func (s *State) applyToJob(f Fact) error {
 	case *facts.RangeSplit:
 		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.split(f) })
 	case *facts.JobEnded:
-		return s.updateLiveJob(f.Job, func(j *Job) error {
-			j.Time.Add(plan.SlotTimeOf(f.Time))
-			j.Resumable, j.Numbered = f.Resumable, f.Numbered
-			if f.Suspends {
-				j.Suspended = j.progress()
-			}
-			j.end(Phase(f.Phase), plan.Time(f.At), f.Fault)
-			return nil
-		})
+		return s.updateLiveJob(f.Job, func(j *Job) error { return j.ended(f) })
 	case *facts.LettersDropped:
 		return s.updateJob(f.Job, func(j *Job) error { return j.dropLetters() })
 	case *facts.JobReopened:
@@ -295,3 +287,13 @@ func forDisplay(p *workpb.Plan) *workpb.Plan {
 
 // keptFragments is how many inline fragments of an ended job's plan are kept for display.
 const keptFragments = 100
+
+func (j *Job) ended(f *facts.JobEnded) error {
+	j.Time.Add(plan.SlotTimeOf(f.Time))
+	j.Resumable, j.Numbered = f.Resumable, f.Numbered
+	if f.Suspends {
+		j.Suspended = j.progress()
+	}
+	j.end(Phase(f.Phase), plan.Time(f.At), f.Fault)
+	return nil
+}

@@ -227,7 +227,14 @@ func (j *Job) release(current int) {
 // maySetAside reports whether a scan that is still to run can make the job Retriable.
 func (j *Job) maySetAside() bool {
 	scansLater := func(_ int, s *workpb.StagePlan) bool { return plan.HasRecords(s) || s.Replans }
-	return !j.MaxBad().None() && !j.Consumed() && j.anyUnfinished(scansLater)
+	return (!j.MaxBad().None() || j.ExcusesRuns()) && !j.Consumed() && j.anyUnfinished(scansLater)
+}
+
+// ExcusesRuns reports whether the job may set any number of failed runs aside, but no other record. That
+// holds if it has runs, and the user has set no limit.
+func (j *Job) ExcusesRuns() bool {
+	hasRuns := func(s *workpb.StagePlan) bool { return s.Runs != nil }
+	return j.MaxBad().None() && j.Settings.Limits.GetMaxBad() == nil && slices.ContainsFunc(j.Plan.GetStages(), hasRuns)
 }
 
 // reusable reports whether a stage's outputs depend only on its fragments.

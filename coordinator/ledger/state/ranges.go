@@ -188,6 +188,9 @@ func (j *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 	} else if limit := j.StagePlan(r.Stage).PrefixLimit; f.Last || limit != nil && g.Records >= *limit {
 		g.cutOff()
 	}
+	if g.Complete() && f.EndsJob != nil {
+		return j.ended(f.EndsJob)
+	}
 	if g.Complete() {
 		j.advance(plan.Time(f.At))
 	}

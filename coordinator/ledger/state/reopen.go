@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -176,7 +177,7 @@ func (j *Job) withCallRetries(p *workpb.Plan, retries *uint32) *workpb.Plan {
 		if s.Calls != nil {
 			s = plan.Copy(s)
 			s.Calls = plan.Copy(s.Calls)
-			s.Calls.Retries = jobspec.CallRetries(cmp.Or(limits.OfCalls(s).Retries, retries), s.Calls.Final)
+			s.Calls.Retries = jobspec.CallRetries(cmp.Or(limits.OfCalls(s).Retries, retries), s.CallsProgram())
 		}
 		return s
 	}
@@ -269,6 +270,9 @@ func (g *Stage) undo(committed bool) *Stage {
 	again.Letters.List = slices.Clone(g.Letters.List)
 	again.Front, again.Records, again.Bytes = 0, 0, 0
 	again.Sum = plan.Minus(g.Sum, g.AsideSum)
+	if again.Sum != nil {
+		again.Sum.Notes = slices.DeleteFunc(again.Sum.Notes, note.StatusOne.Is) // it was about the set-aside runs
+	}
 	if committed && again.Sum.GetFilesOut() > 0 { // a retry reports only its own files
 		again.Sum.FilesOut, again.Sum.BytesOut = 0, 0
 	}

@@ -52,8 +52,14 @@ func (b *builder) addNodes(ctx context.Context, nodes []*node, after *pb.Stage) 
 				next = f.stage
 			}
 		}
+		earlier := len(b.stages)
 		if err := b.addNode(ctx, n, next); err != nil {
 			return err
+		}
+		if n.round != nil {
+			b.combined = len(b.stages)
+		} else if b.combines(n) {
+			b.combined = earlier
 		}
 	}
 	return nil

@@ -23,10 +23,10 @@ type caller struct {
 	records uint32
 	// wholeBatch means that the step can't end a batch early.
 	wholeBatch bool
-	// shared, timed and final are as in workpb.Calls. With final, calls are retried only if the job says so.
-	shared, timed, final bool
-	// alone means that the step doesn't join the stage of an earlier function.
-	alone bool
+	// shared and timed are as in workpb.Calls.
+	shared, timed bool
+	// program means that each call is a run of a program. It gets a stage of calls to itself.
+	program bool
 	// numbered means that a record's position must be the number of records before it, however large the
 	// source is. Blank lines, comments and unreadable records count.
 	numbered bool
@@ -54,8 +54,8 @@ func (b *builder) prepareCalls(how caller) error {
 	if calls == nil {
 		divisible := direct && !b.isOneBatch()
 		calls = &workpb.Calls{
-			Step: uint32(len(stage.GetSteps())), MayStop: divisible && !how.wholeBatch, Retries: jobspec.CallRetries(jobspec.LimitsOf(b.spec, b.last.stage).Retries, how.final),
-			Final: how.final, Shared: how.shared, Timed: true,
+			Step: uint32(len(stage.GetSteps())), MayStop: divisible && !how.wholeBatch, Retries: jobspec.CallRetries(jobspec.LimitsOf(b.spec, b.last.stage).Retries, how.program),
+			Shared: how.shared, Timed: true,
 		}
 		stage.Calls, b.numbered = calls, b.numbered || how.numbered && scansInput(stage)
 	}
@@ -86,10 +86,10 @@ func (b *builder) readsSourceDirectly() bool {
 // joinsCalls reports whether a step runs beside the function before it, so that the two overlap.
 func (b *builder) joinsCalls(how caller) bool {
 	first := b.current.GetCalls()
-	if first == nil || b.isOneBatch() || how.alone || !b.admitsNeeds() {
+	if first == nil || b.isOneBatch() || how.program || !b.admitsNeeds() {
 		return false
 	}
-	sameKind := !first.GetShared() && !how.shared && first.GetFinal() == how.final
+	sameKind := !first.GetShared() && !how.shared && !b.current.CallsProgram()
 	return sameKind && b.admitsLimits()
 }
 
@@ -103,7 +103,7 @@ func (b *builder) mayStoreInput(how caller) bool {
 	case b.spec.GetSink().GetFiles().GetName() != "":
 		return false
 	}
-	if how.final || b.next.GetCommandOptions().GetEachLine() {
+	if how.program || b.next.GetCommandOptions().GetEachLine() {
 		return true
 	}
 	programGetsFiles := b.next.GetCommand() != "" && scansInput(b.current) && !b.isOneBatch()

@@ -178,6 +178,8 @@ type planner struct {
 	queries *sql.Planner    // nil before the first query
 	tables  []*workpb.Table // that the job reads; openSQL finds their columns
 
+	replacesOutput bool // see wouldReplace
+
 	described   map[*workpb.Table]*planner // the planners that have found the columns of tables
 	catalog     *catalog.Catalog           // nil if this planner describes a table
 	knowsTables bool                       // queries has their columns
@@ -313,6 +315,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 		if err := p.output.Check(ctx); err != nil {
 			return p.adviseOnOutput(ctx, err)
 		}
+		p.replacesOutput = p.wouldReplace(ctx)
 	}
 	if err := p.look(ctx); err != nil {
 		return err

@@ -26,7 +26,7 @@ func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 	b.noteUnknownNames(s)
-	how := caller{timed: true, alone: true, final: jobspec.RunsOf(b.spec, s) == jobspec.RunsPerRecord}
+	how := caller{timed: true, program: true}
 	how.numbered = slices.Contains(placeholder.In(s.GetCommand()), "{#}")
 	if err := b.prepareCalls(how); err != nil {
 		return err
@@ -40,7 +40,7 @@ func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 	// The batches depend on timing, so a later program must not see their bounds.
-	b.spreadAnswer = how.final && b.spec.GetFollow() == nil && b.spec.GetSink().GetFiles().GetName() == ""
+	b.spreadAnswer = jobspec.RunsOf(b.spec, s) == jobspec.RunsPerRecord && b.spec.GetFollow() == nil && b.spec.GetSink().GetFiles().GetName() == ""
 	return b.addSideTables(ctx, false)
 }
 

@@ -218,10 +218,11 @@ func (b *builder) addCommit() {
 
 // settleStages settles the cuts of the source, and puts the stages into the plan.
 func (b *builder) settleStages() {
-	for _, stage := range b.stages {
+	for i, stage := range b.stages {
 		if scansInput(stage) {
 			b.settleCut(stage)
 		}
+		stage.Runs = b.runsOf(i)
 	}
 	b.plan.Stages = b.stages
 }

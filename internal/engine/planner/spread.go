@@ -88,7 +88,7 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 	if !needed && !wanted || d.PerMicroBatch || b.spec.GetFollow() != nil {
 		return nil, "", nil
 	}
-	lenient := !jobspec.MaxBadOf(b.spec).None()
+	lenient := !jobspec.MaxBadOf(b.spec).None() || jobspec.HasRuns(b.spec, jobspec.RunsPerRecord)
 	if !lenient {
 		b.offerSourceAsTable(tables[0])
 	}

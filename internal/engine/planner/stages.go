@@ -73,6 +73,8 @@ type builder struct {
 	bounds bounds
 	// numbered means that the positions of the source's text must be the numbers of its records.
 	numbered bool
+	// combined is the number of first stages whose results a later step combines.
+	combined int
 	// stored has the tables that are outputs of stages, by lower-case name.
 	stored map[string]stored
 	// copies has the stages that only give a table a key, each with the key's SQL.

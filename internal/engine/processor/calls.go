@@ -252,7 +252,7 @@ func (a *Attempt) GiveUp(at Mark, bad *BadRecord, failure *Failure) error {
 		return failure
 	case c.stop(at, failure): // the coordinator sets the record aside, so that it can be retried alone
 		return ErrStopped
-	case a.MaySkip:
+	case bad.FailedRun && a.MaySkipRuns, !bad.FailedRun && a.MaySkip:
 		if c.rules.BeforeSkip != nil {
 			if err := c.rules.BeforeSkip(at, failure); err != nil {
 				return err

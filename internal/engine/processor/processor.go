@@ -299,6 +299,8 @@ type Attempt struct {
 	Divisible bool
 	// MaySkip means that the job may skip bad records.
 	MaySkip bool
+	// MaySkipRuns replaces MaySkip for the items of failed runs.
+	MaySkipRuns bool
 	// Skip reports a bad record. It returns nil if the job may skip the record. Otherwise it returns a FATAL
 	// *Failure that lists the bad records, and Run must return that.
 	Skip func(bad *BadRecord) error
@@ -335,6 +337,8 @@ type BadRecord struct {
 	Reason string
 	// Cause is the text reader's error, such as reader.Misfits; nil if a step found the record bad.
 	Cause error
+	// FailedRun means that the record is the item of a failed run.
+	FailedRun bool
 	// Call and Trace are set if a Python function has failed on the record. A program's Trace is its standard error.
 	Call  *pb.PythonCall
 	Trace string

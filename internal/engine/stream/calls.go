@@ -61,11 +61,8 @@ func withCallRules(makeStep func(*workpb.Step) (processor.Step, error), spec *pb
 			return made, err
 		}
 		each, limits := planned.GetCommand().GetEach(), jobspec.AllLimits(spec).OfStep(planned)
-		c := &callingStep{Step: made, rules: processor.CallRules{Retries: int(limits.GetRetries()), Futile: new(atomic.Int64), Endless: true}}
+		c := &callingStep{Step: made, rules: processor.CallRules{Retries: int(jobspec.CallRetries(limits.Retries, each)), Futile: new(atomic.Int64), Endless: true}}
 		c.proven.Store(each || spec.GetLimits().GetMaxBad() != nil) // see allMayFail
-		if limits.Retries == nil && !each {
-			c.rules.Retries = jobspec.DefaultRetries
-		}
 		if timeout := limits.GetTimeout().AsDuration(); jobspec.TimesItsCalls(planned) {
 			c.rules.Timeout = timeout
 		} else {

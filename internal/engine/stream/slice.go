@@ -113,7 +113,7 @@ type execution struct {
 
 func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *slice) *execution {
 	e := &execution{stateless: st, slice: s, answer: &answer{high: map[string]clock.Micros{}, counters: map[string]int64{}}, ctx: ctx, a: new(*a)}
-	e.a.MaySkip = s.maySkip
+	e.a.MaySkip, e.a.MaySkipRuns = s.maySkip, s.maySkip
 	e.a.Read = func(records, bytes int64) {
 		e.lock.Lock()
 		defer e.lock.Unlock()

@@ -91,6 +91,14 @@ func checkUnmanaged(ctx context.Context, path string) error {
 // Create, and false for a Writer from New.
 func (w *Writer) CanReset() bool { return w.file != nil }
 
+// Path returns the output file's path or URL, or "" for a Writer from New.
+func (w *Writer) Path() string {
+	if w.file == nil {
+		return ""
+	}
+	return w.file.path
+}
+
 // Reset discards all data that was written to the output file. Call it only if CanReset reports true.
 func (w *Writer) Reset() error {
 	if w.err == nil {

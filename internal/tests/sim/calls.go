@@ -41,7 +41,10 @@ func (w *world) addCalls(d *jobDef) {
 	s.Requires = append(s.Requires, function)
 	s.Calls = &workpb.Calls{
 		MayStop: w.chance(0.85) && s.Cut.Rule != workpb.CutRule_CUT_RULE_ONE, Positions: width * one(w, []int64{1, 1, 3}),
-		Retries: cmp.Or(d.settings.MaxAttempts, 4) - 1, Final: w.chance(0.3), Shared: w.chance(0.4), Timed: !d.hangs(),
+		Retries: cmp.Or(d.settings.MaxAttempts, 4) - 1, Shared: w.chance(0.4), Timed: !d.hangs(),
+	}
+	if w.chance(0.3) {
+		s.Runs = &workpb.Runs{Combined: w.chance(0.5)}
 	}
 	if s.Calls.Shared {
 		d.settings.Limits.Concurrency = one(w, []uint32{0, 1, 5, 70})
@@ -88,6 +91,11 @@ func (a *attempt) calls() *workpb.Calls {
 	return a.plan.Stages[a.Range.Stage-1].Calls
 }
 
+// hasRuns reports whether the calls of an attempt's stage are runs of a program.
+func (a *attempt) hasRuns() bool {
+	return a.Range.Stage > 0 && a.plan.Stages[a.Range.Stage-1].Runs != nil
+}
+
 // positionOf returns the position at which a record begins in an attempt's stage.
 func (a *attempt) positionOf(w *world, record int) int64 {
 	if overRecords(a.plan, a.Range.Stage) {
@@ -112,6 +120,7 @@ func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 			k.w.note("failed call")
 			d.calls.failed[r] = true
 			a.stop = &workpb.Stop{At: a.positionOf(k.w, r), FailedTo: min(a.positionOf(k.w, r+1), int64(a.Range.To)), Failure: &pb.Failure{Message: "the call fails"}}
+			a.stop.Failure.FailedRun = a.hasRuns()
 		}
 	}
 	return took + d.calls.perBatch

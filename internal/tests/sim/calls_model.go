@@ -68,6 +68,25 @@ func (b *checker) mayFailByCalls(j *jobModel, job *state.Job) bool {
 	return overShare || !slices.ContainsFunc(t.done, succeeded)
 }
 
+// hasRuns reports whether the job's calls are runs of a program.
+func (j *jobModel) hasRuns() bool {
+	return slices.ContainsFunc(j.plan.Stages, func(s *workpb.StagePlan) bool { return s.Runs != nil })
+}
+
+// checkFailedRuns checks the bad records of a job with runs and without a limit. Each must be a failed run, and
+// no later stage may combine the other results.
+func (b *checker) checkFailedRuns(j *jobModel, job *state.Job, bad int) {
+	if bad > len(j.def.calls.failed) {
+		b.fail("job %d has %d bad records, but only %d failed runs", job.ID, bad, len(j.def.calls.failed))
+	}
+	for i, t := range j.stages {
+		lacksRuns := bad > 0 && t.complete() && j.plan.Stages[i].Runs.GetCombined()
+		if lacksRuns && job.Phase != state.PhaseFailed {
+			b.fail("job %d goes on without %d runs of stage %d", job.ID, bad, i+1)
+		}
+	}
+}
+
 // place is a job's stage on a worker.
 type place struct {
 	worker plan.WorkerID

@@ -213,7 +213,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		b.fail("job %d has %d leases, want at most %d", r.Job, running, limit)
 	case s.HasCordoned(g.Worker) || w.Draining:
 		b.fail("%s gets a lease while cordoned or draining", g.Worker)
-	case g.Lease.Kind == plan.KindSetAside && j.MaxBad().None():
+	case g.Lease.Kind == plan.KindSetAside && j.MaxBad().None() && !g.Lease.MaySkipRuns:
 		b.fail("%v is to be set aside, but its job allows no bad records", r)
 	case g.Lease.Kind != plan.KindMerge && inputs > b.w.params.ledger.MaxOutputs:
 		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputs)
@@ -268,7 +268,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		retried := r.fence.Basis < b.grants[a.Fence].basis                                                      // the retry may not be in the log yet
 		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
-	lastCall := a.LastCall && !a.calls().GetFinal()
+	lastCall := a.LastCall && !a.hasRuns()
 	needless := func(r *run) bool { return again(r) && !b.preempted[r.fence] && !lastCall }
 	once := b.w.params.steady && !b.w.params.onlyOutages && a.def.steady() || a.calls() != nil && b.callsOnce(a.def)
 	if once && a.Kind != plan.KindSetAside && slices.ContainsFunc(b.validRuns(job), needless) {

@@ -192,7 +192,7 @@ func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 	}
 	job := b.durable.Job(r.Job)
 	for n, g := range job.Stages[:front+1] {
-		forRetry := hasRecords(j.plan, n) && !job.MaxBad().None()
+		forRetry := hasRecords(j.plan, n) && (!job.MaxBad().None() || j.hasRuns())
 		if g.Bytes > 0 && !needed[n] && !j.nextRoundReads(n) && !forRetry {
 			b.fail("job %d keeps the outputs of stage %d after their last reader", r.Job, n)
 		}
@@ -237,6 +237,10 @@ func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
 	}
 	if letters := job.Letters.Records - int64(job.Gone.Size); letters != int64(bad) {
 		b.fail("job %d has %d dead letters, want %d", id, letters, bad)
+	}
+	if job.MaxBad().None() && j.hasRuns() {
+		b.checkFailedRuns(j, job, bad)
+		return
 	}
 	known := job.MaxBad().Share == 0 || job.Phase == state.PhaseDone // a share refers to all records
 	if most := job.MaxBad().Of(float64(read)); known && uint64(bad) > most {

@@ -123,6 +123,7 @@ func (r *runs) handBack(it item) bool { return r.attempt.Calls.HandBack(r.mark(i
 func (r *runs) giveUp(it item, failure *processor.Failure) error {
 	bad := it.record()
 	bad.Reason, bad.Trace, bad.Output = failure.Error(), failure.Detail.GetDetail(), failure.Detail.GetOutput()
+	bad.FailedRun, failure.Detail.FailedRun = true, true
 	failure.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(bad)}
 	return r.attempt.GiveUp(r.mark(bad), bad, failure)
 }

@@ -135,9 +135,17 @@ func (p *program) run(ctx context.Context, proc *process, input *input, out proc
 		return outErr
 	}
 	if err := p.judge(ctx, proc); err != nil {
-		return err
+		return asFailedRun(err)
 	}
 	return outErr
+}
+
+// asFailedRun marks the failure of a process as that of its run.
+func asFailedRun(err error) error {
+	if failure, ok := errors.AsType[*processor.Failure](err); ok {
+		failure.Detail.FailedRun = true
+	}
+	return err
 }
 
 // take passes on a program's output: bytes as they are, or the records of an Arrow stream.
@@ -154,7 +162,9 @@ func (p *program) take(proc *process, out processor.Output) error {
 
 // stopped returns the cause of a context's end, with the end of the program's standard error.
 func (p *program) stopped(ctx context.Context, proc *process) error {
-	return errors.Join(context.Cause(ctx), proc.failure(pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, "%s was stopped", p.name))
+	failure := proc.failure(pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, "%s was stopped", p.name)
+	failure.Detail.FailedRun = !p.step.GetEach() && !p.step.GetOptions().GetWarm() // the batch's time limit is the run's
+	return errors.Join(context.Cause(ctx), failure)
 }
 
 // succeeded reports whether a process has exited with a status that the step accepts.

@@ -1,0 +1,126 @@
+package ledger
+
+import (
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A run is one process of a program for one item: a file, a line or a value. A failed run is the item's
+// fault. So it is repeated only if the job sets its retries, its item is never halved, and the breaker
+// ignores it. The item is set aside, and the other runs go on.
+//
+// A job with a limit on bad records counts failed runs against that limit. Any other job may have any
+// number of them, but fails if its result would mislead: see runsFault.
+
+// firstRuns is how many runs at a stage's start must fail, without any success, to stop the job early.
+const firstRuns = 20
+
+// failedAsRun reports whether an error is a failed run of the task's program.
+func (t *task) failedAsRun(e attemptError) bool {
+	ofProgram := failures[e.class].halves || e.class == plan.ClassFatal // the other classes blame the worker
+	return t.work.plan.GetRuns() != nil && e.failure.GetFailedRun() && ofProgram
+}
+
+// repeatsRun reports whether a batch that has just failed as a run gets another attempt. With ClassFatal, the
+// worker has made the retries.
+func (t *task) repeatsRun(class plan.Class) bool {
+	return class != plan.ClassFatal && t.spent+1 < t.work.job.Settings.MaxAttempts
+}
+
+// lastRunFailed handles a batch that has failed as a run, and gets no further attempt. Only a file is an
+// item. Any other batch, such as a reducer's, fails its job.
+func (l *Ledger) lastRunFailed(t *task, w *workers.Worker, e attemptError) {
+	if t.work.plan.Runs.OfFiles {
+		l.callFailed(t, w, e)
+	} else {
+		l.totals.countFailure(e.class)
+		t.lastErr = e
+		l.failJobBy(t, FailedForGood)
+	}
+	l.requeue(t.work.job)
+}
+
+// giveUpRun sets the item of a failed run aside.
+func (l *Ledger) giveUpRun(t *task) {
+	k := t.work
+	if k.failedRun == nil || int64(t.from) < k.failedRun.Range.From {
+		k.failedRun = &facts.Fault{Class: t.lastErr.class, Detail: t.lastErr.failure}
+		t.describeIn(k.failedRun)
+	}
+	l.setAside(t)
+}
+
+// excusesRun reports whether the task is a failed run that needs no allowance of bad records.
+func (t *task) excusesRun() bool {
+	return t.lastCall && t.failedAsRun(t.lastErr) && t.work.job.ExcusesRuns()
+}
+
+// maySkipRuns returns Lease.may_skip_runs. No retry repeats a record that a batch has skipped, so a stage
+// that needs all runs skips none.
+func (t *task) maySkipRuns() bool {
+	k := t.work
+	return k.plan.GetRuns() != nil && k.job.ExcusesRuns() && (t.kind == plan.KindSetAside || k.whyAllRuns() == "")
+}
+
+// whyAllRuns returns why the job needs every run of the stage, or "".
+func (k *work) whyAllRuns() string {
+	switch runs := k.plan.GetRuns(); {
+	case k.job.Before != nil: // its result already lacks these runs
+		return ""
+	case runs.GetCombined():
+		return "a later step combines the results"
+	case runs.GetReplacesOutput(), k.job.Settings.ReplacesFile:
+		return "the result would replace existing output"
+	}
+	return ""
+}
+
+// runsFault returns the fault with which the job fails if an outcome completes the stage, or nil.
+func (k *work) runsFault(o *workpb.Outcome) *facts.Fault {
+	if k.plan.GetRuns() == nil || !k.mayEndWith(plan.RangeOf(o.Range)) || !k.job.ExcusesRuns() {
+		return nil
+	}
+	failed, allFailed := k.durable.AsideSum.GetRecordsSkipped(), k.allRunsFailed()
+	if o.Kind == plan.KindSetAside {
+		failed += o.Counters.GetRecordsSkipped()
+	} else {
+		allFailed = false
+	}
+	switch reason := k.whyAllRuns(); {
+	case failed == 0:
+	case allFailed && !k.job.Incremental(): // a bad new file must not block the later runs of its bookmark
+		return k.faultOfRuns(note.NoRunSucceeded.New())
+	case reason != "":
+		return k.faultOfRuns(note.RunsMissing.New("runs", why.Count(int(failed), "run", "runs"), "reason", reason))
+	}
+	return nil
+}
+
+// allRunsFailed reports whether all finished ranges of the stage were set aside.
+func (k *work) allRunsFailed() bool {
+	return k.durable.Done.Size == k.durable.Aside.Size && k.job.Before == nil
+}
+
+// stopsEarly reports whether the stage's first runs have all failed. They are the first in the input,
+// because failures are often faster than successes. A retry goes on to the end.
+func (k *work) stopsEarly() bool {
+	if k.failedRun == nil || k.job.Reopened != 0 || !k.job.ExcusesRuns() {
+		return false
+	}
+	return k.allRunsFailed() && k.durable.Done.After(k.durable.Front) >= firstRuns
+}
+
+// faultOfRuns returns a fault that shows the stage's first failed run, if this leader has seen one.
+func (k *work) faultOfRuns(cause *pb.Note) *facts.Fault {
+	fault := &facts.Fault{Class: plan.ClassRetryable}
+	if k.failedRun != nil {
+		fault = plan.Copy(k.failedRun)
+	}
+	fault.Reason, fault.Causes = cause.Text, []*pb.Note{cause}
+	return fault
+}

@@ -1,0 +1,131 @@
+//go:build unix
+
+package cli
+
+import (
+	"bufio"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// threeItems has three items, and a script that logs its item and prints it. It fails on b until "fixed" exists.
+var threeItems = texts{
+	"a": "a\n", "b": "b\nb\n", "c": "c\n", "lines.txt": "a\nb\nc\n",
+	"p.sh": `x=${1:-$(head -1)}; echo $x >>ran; echo $x; [ $x != b -o -e fixed ] || exit 3`,
+}
+
+// waysToGetAnItem are arguments that run p.sh for a, b and c. More steps and flags take the place of %s.
+var waysToGetAnItem = map[string]string{
+	"standard input":      "--command 'sh p.sh' %s a b c",
+	"path":                "--command 'sh p.sh {}' %s a b c",
+	"line":                "--command 'sh p.sh' --each-line %s lines.txt",
+	"value":               "--command 'sh p.sh' %s ::: a b c",
+	"second step, input":  "--command 'cat {}' --command 'sh p.sh' %s a b c",
+	"second step, a line": "--command 'head -1' --command 'sh p.sh' --each-line %s a b c",
+}
+
+// eachWay runs a test for each of waysToGetAnItem.
+func eachWay(t *testing.T, test func(w *world, run func(more string) outcome)) {
+	for name, args := range waysToGetAnItem {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t, threeItems)
+			test(w, func(more string) outcome { return w.run("", w.words("run "+fmt.Sprintf(args, more))...) })
+		})
+	}
+}
+
+// wantItemsRun checks the items of all runs of p.sh, sorted.
+func (w *world) wantItemsRun(want string) {
+	w.Helper()
+	log, _ := os.ReadFile(filepath.Join(w.dir, "ran"))
+	if got := strings.Join(slices.Sorted(strings.FieldsSeq(string(log))), ""); got != want {
+		w.Errorf("the runs were %s, want %s", got, want)
+	}
+}
+
+func TestFailedRunIsSetAside(t *testing.T) {
+	eachWay(t, func(w *world, run func(string) outcome) {
+		w.want(run(""), 1, "a\nc\n", "1 run failed", "exited with status 3")
+		w.wantItemsRun("abc")
+		w.want(w.run("", "retry", "--retries", "1"), 1, "a\nc\n", "1 run failed")
+		w.wantItemsRun("abbbc")
+	})
+}
+
+func TestFailedRunIsNotCombined(t *testing.T) {
+	needSQL(t)
+	eachWay(t, func(w *world, run func(string) outcome) {
+		got := run("--sql 'SELECT count(*) n FROM input' -o n.csv")
+		w.want(got, 1, "", "a later step combines", "--max-bad 1")
+		w.wantText("n.csv", "")
+		w.wantItemsRun("abc")
+		w.want(w.run("", "retry", "--max-bad", "1"), 1, "", "1 run failed")
+		w.wantText("n.csv", "n\n2\n")
+		w.wantItemsRun("abbc")
+	})
+}
+
+func TestFailedRunReplacesNothing(t *testing.T) {
+	for _, c := range []struct{ output, file, partial, whole string }{
+		{"out.txt", "out.txt", "a\nc\n", "a\nb\nc\n"},
+		{"out/ --output-name {name}", "out/c", "c\n", "c\n"},
+	} {
+		t.Run(c.file, func(t *testing.T) {
+			w := newWorld(t, threeItems)
+			args := w.words("run --command 'sh p.sh' a b c --overwrite -o " + c.output)
+			w.want(w.run("", args...), 1, "", "  b: exited") // there is nothing to replace yet
+			w.wantText(c.file, c.partial)
+			w.wantText("out/b", "")
+			w.write(c.file, "old")
+			w.write("ran", "")
+			w.want(w.run("", args...), 1, "", "would replace existing output")
+			w.want(w.run("", "retry"), 1, "", "would replace existing output")
+			w.wantText(c.file, "old")
+			w.write("fixed", "")
+			w.want(w.run("", "retry"), 0, "")
+			w.wantText(c.file, c.whole)
+			w.wantItemsRun("abbbc")
+		})
+	}
+}
+
+func TestFailedRunsStopAJobEarly(t *testing.T) {
+	files := texts{"z.log": "ERROR\n"}
+	for i := range 30 {
+		files[fmt.Sprint(i, ".log")] = "1\n2\n"
+	}
+	w := newWorld(t, files)
+	grep := runArgs("-j", "1", "--command", "grep ERROR", "*.log")
+	w.want(w.run("", grep...), 1, "", "stopped early", "20 runs failed", "--ok-exit")
+	w.want(w.run("", "retry"), 1, "ERROR\n", "30 runs failed")
+	w.want(w.run("", append(grep, "--max-bad", "1000")...), 1, "ERROR\n", "30 runs failed", "--ok-exit")
+}
+
+func TestFailedRunsAreAShareOfFiles(t *testing.T) {
+	w := newWorld(t, texts{"a": strings.Repeat("a\n", 100), "b": "b\n"})
+	w.want(w.run("", w.words("run --command 'grep a' a b --max-bad 40% -o out.txt")...), 1, "", "allows 40%")
+}
+
+func TestFailedRunGivesItsHintAtOnce(t *testing.T) {
+	w := newWorld(t, nil)
+	w.fifo("never")
+	cmd := w.command("run", "-j", "2", "--command", "grep x", ":::", os.DevNull, "never")
+	stderr, err := cmd.StderrPipe()
+	if err == nil {
+		err = cmd.Start()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer cmd.Wait()
+	defer cmd.Process.Signal(os.Interrupt)
+	for lines := bufio.NewScanner(stderr); !strings.Contains(lines.Text(), "--ok-exit"); {
+		if !lines.Scan() {
+			t.Fatal("the job has ended without the hint")
+		}
+	}
+}

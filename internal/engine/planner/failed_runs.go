@@ -1,0 +1,75 @@
+package planner
+
+import (
+	"context"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/sink/target"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// The ledger decides what a failed run means. This file gives it the facts, in StagePlan.runs.
+
+// runsOf describes the runs of a stage whose cut is settled. It returns nil if the stage has no program, or
+// if its programs get batches that may be halved.
+func (b *builder) runsOf(index int) *workpb.Runs {
+	stage := b.stages[index]
+	cut, steps := stage.GetCut(), stage.GetSteps()
+	if !slices.ContainsFunc(steps, isColdProgram) {
+		return nil
+	}
+	perRecord := slices.ContainsFunc(steps, func(s *workpb.Step) bool { return s.GetCommand().GetEach() })
+	oneBatch := cut.GetRule() == workpb.CutRule_CUT_RULE_ONE
+	perFile := cut.GetWholeFiles() && cut.GetMaxFiles() == 1
+	hasRecords := scansInput(stage) && !oneBatch
+	if hasRecords && !perRecord && !perFile {
+		return nil
+	}
+	perLine := steps[0].GetCommand().GetEach() && b.plan.GetFormat() != pb.Format_FORMAT_FILES
+	return &workpb.Runs{OfFiles: hasRecords && perFile && !perLine, Combined: index < b.combined, ReplacesOutput: b.replacesOutput}
+}
+
+func isColdProgram(s *workpb.Step) bool {
+	return s.GetCommand() != nil && !s.GetCommand().GetOptions().GetWarm()
+}
+
+// combines reports whether a result of the node that was just added can depend on several items.
+func (b *builder) combines(n *node) bool {
+	isOtherStage := func(read *node) bool { return read.stage != nil && read != b.input }
+	switch s := n.stage; {
+	case !jobspec.Forwards(s.GetExchange()), slices.ContainsFunc(n.reads, isOtherStage):
+		return true
+	case n.derived != nil && !n.derived.PerMicroBatch:
+		return n.derived.Kind != derive.Direct
+	case s.GetFunction() != "":
+		info, _ := b.function(s.GetFunction()) // addFunction has found it
+		return info.Keyed
+	default:
+		return s.GetPython() == "" && jobspec.RunsOf(b.spec, s) == jobspec.RunsPerBatch && b.isOneBatch()
+	}
+}
+
+// wouldReplace reports whether the commit of a job with a program may delete data. That is so if the job
+// overwrites, and a job that needs an empty output would be refused.
+func (p *planner) wouldReplace(ctx context.Context) bool {
+	mode := jobspec.IfExistsOf(p.spec.GetSink())
+	overwrites := mode == pb.IfExists_IF_EXISTS_OVERWRITE || mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
+	if !overwrites || !jobspec.HasProgram(p.spec) {
+		return false
+	}
+	to := &pb.Sink{}
+	if table := p.spec.GetSink().GetPostgres(); table != nil {
+		to.Postgres = proto.CloneOf(jobspec.ResolvePostgres(table))
+		to.Postgres.IfExists, to.Postgres.Key = pb.IfExists_IF_EXISTS_UNSPECIFIED, nil
+	} else {
+		to.Files = proto.CloneOf(p.spec.GetSink().GetFiles())
+		to.Files.IfExists = pb.IfExists_IF_EXISTS_UNSPECIFIED
+	}
+	careful := &workpb.JobContext{JobId: p.job.GetJobId(), Spec: &pb.JobSpec{Sink: to}}
+	return target.Of(p.deps.Roots, p.deps.Network, careful).Check(ctx) != nil
+}

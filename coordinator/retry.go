@@ -163,7 +163,7 @@ func checkRepair(sj *state.Job) error {
 
 // keepsFiles says whether an ended job has uncommitted output files that a retry needs.
 func keepsFiles(sj *state.Job) bool {
-	return sj != nil && (sj.Suspended != nil || sj.Resumable && sj.SourceBatches() > 0) && wire.HasCommit(sj.Spec)
+	return sj != nil && (sj.Suspended != nil || sj.Resumable && sj.HasProgress()) && wire.HasCommit(sj.Spec)
 }
 
 // release informs a worker that a job has ended, if the worker holds data for it.

@@ -48,7 +48,7 @@ func (l *leader) revise(ctx context.Context, id plan.JobID, r *pb.RetryJobReques
 		if !c.live && !sj.CanReopen() {
 			return nil, l.nothingToRetry(sj)
 		}
-		c.keepsPlan, c.lacksUploads = !c.live && sj.SourceBatches() > 0, !c.live && sj.Uploading
+		c.keepsPlan, c.lacksUploads = !c.live && sj.HasProgress(), !c.live && sj.Uploading
 		c.stages = sj.Plan.GetStages()
 		if sj.Suspended != nil {
 			suspended = sj.Suspended.Plan.GetBookmark()

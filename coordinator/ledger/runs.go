@@ -29,7 +29,7 @@ func (t *task) failedAsRun(e attemptError) bool {
 // repeatsRun reports whether a batch that has just failed as a run gets another attempt. With ClassFatal, the
 // worker has made the retries.
 func (t *task) repeatsRun(class plan.Class) bool {
-	return class != plan.ClassFatal && t.spent+1 < t.work.job.Settings.MaxAttempts
+	return class != plan.ClassFatal && t.spent+1 < t.work.maxAttempts()
 }
 
 // lastRunFailed handles a batch that has failed as a run, and gets no further attempt. Only a file is an

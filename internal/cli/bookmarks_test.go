@@ -42,7 +42,7 @@ func TestListAndRemoveBookmarks(t *testing.T) {
 
 func TestAnUnfinishedJobIsDroppedOnceItsInputIsCorrected(t *testing.T) {
 	w := newWorld(t, map[string]string{"in/1.txt": "a\n", "in/2.txt": "b\n"})
-	args := w.words("run --incremental --slots 1 --retries 0 --command 'grep a' in -o out/")
+	args := w.words("run --incremental --slots 1 --max-bad 0 --command 'grep a' in -o out/")
 	w.want(w.run("", args...), 1, "")
 	w.write("in/2.txt", "aa\n")
 	w.provoke(args, note.ClientHint)

@@ -221,7 +221,7 @@ func TestBucketOutputOnACluster(t *testing.T) {
 		w.write("picky.sh", picky)
 		w.write("n.txt", numbers(2))
 		w.write("broken", "n0000\n")
-		id := c.submit("--command", w.script("picky.sh"), "--max-bad", "1", "--retries", "0", "n.txt", "-o", url("root"), "--append")
+		id := c.submit("--command", w.script("picky.sh"), "--max-bad", "1", "--retries", "0", "--batches", "1", "n.txt", "-o", url("root"), "--append")
 		c.ask("watch", id)
 		w.wantLines("root/", "n0001")
 		w.write("broken", "none\n")

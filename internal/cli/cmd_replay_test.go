@@ -53,7 +53,7 @@ func TestTheBatchThatEndedAJobIsReplayed(t *testing.T) {
 // A dead letter can be replayed, even without its file.
 func TestADeadLetterIsReplayed(t *testing.T) {
 	c, job := failingCluster(t)
-	id := c.submit(append(job, "--max-bad", "1", "a.csv")...)
+	id := c.submit(append(job, "--max-bad", "1", "--batches", "1", "a.csv")...)
 	c.want(c.ask("watch", "-q", id), 1, "")
 	first := programStderr(c.ask("dead", "show", id).stdout)
 	replayed := c.ask("replay", id, "letter", "1")

@@ -40,7 +40,7 @@ func breaking(t *testing.T, args ...string) *cluster {
 // submitPicky runs picky on the input, and waits until the job is done. Failing lines are set aside.
 func (c *cluster) submitPicky(args ...string) string {
 	c.Helper()
-	id := c.submit(append([]string{"--max-bad", "9", "--retries", "0", "--command", c.script("picky.sh"), "?.txt"}, args...)...)
+	id := c.submit(append([]string{"--max-bad", "9", "--retries", "0", "--batch-files", "2", "--command", c.script("picky.sh"), "?.txt"}, args...)...)
 	c.want(c.ask("watch", id), 1, "", "2 bad records were set aside")
 	return id
 }
@@ -161,7 +161,7 @@ func TestNothingToRetry(t *testing.T) {
 
 // logging is a program that notes each run, and fails on 3.txt until the file "fixed" exists.
 func logging(dir string) []string {
-	return []string{"--retries", "0", "--concurrency", "1", "--shell", "--command",
+	return []string{"--max-bad", "0", "--concurrency", "1", "--shell", "--command",
 		"cd '" + dir + "'; x=$(cat); echo $x >>ran; [ \"$(echo $x)\" != 'c d' -o -e fixed ] && echo $x", "?.txt"}
 }
 
@@ -200,7 +200,7 @@ func TestRetryWithChangedInput(t *testing.T) {
 	c := newWorld(t, fourFiles).cluster()
 	c.worker("w1")
 	args := logging(c.dir)
-	some, none := c.submit(args...), c.submit(append(args[:len(args)-1], "3.txt", "--output", "out")...)
+	some, none := c.submit(args...), c.submit(append(args[2:len(args)-1], "3.txt", "--output", "out")...)
 	c.want(c.ask("watch", some), 1, "", "millrace retry")
 	c.want(c.ask("watch", none), 1, "", "millrace retry")
 	c.write("3.txt", "changed\n")

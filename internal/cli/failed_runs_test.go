@@ -59,8 +59,7 @@ func TestFailedRunIsSetAside(t *testing.T) {
 func TestFailedRunIsNotCombined(t *testing.T) {
 	needSQL(t)
 	eachWay(t, func(w *world, run func(string) outcome) {
-		got := run("--sql 'SELECT count(*) n FROM input' -o n.csv")
-		w.want(got, 1, "", "a later step combines", "--max-bad 1")
+		w.want(run("--sql 'SELECT count(*) n FROM input' -o n.csv"), 1, "", "a later step combines", "--max-bad 1")
 		w.wantText("n.csv", "")
 		w.wantItemsRun("abc")
 		w.want(w.run("", "retry", "--max-bad", "1"), 1, "", "1 run failed")
@@ -127,5 +126,20 @@ func TestFailedRunGivesItsHintAtOnce(t *testing.T) {
 		if !lines.Scan() {
 			t.Fatal("the job has ended without the hint")
 		}
+	}
+}
+
+func TestFailedRunGetsItsCorrectedFile(t *testing.T) {
+	for _, command := range []string{"grep a", "grep a {}"} {
+		t.Run(command, func(t *testing.T) {
+			w := newWorld(t, threeItems)
+			w.want(w.run("", "run", "--command", command, "a", "b", "-o", "out/", "--output-name", "{name}"), 1, "")
+			w.write("b", "still wrong\n")
+			w.want(w.run("", "retry"), 1, "", "--if-changed keep")
+			w.want(w.run("", "retry", "--if-changed", "keep"), 1, "", "1 set aside again")
+			w.write("b", "ba\n")
+			w.want(w.run("", "retry", "--if-changed", "keep"), 0, "")
+			w.wantText("out/b", "ba\n")
+		})
 	}
 }

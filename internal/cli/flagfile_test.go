@@ -70,7 +70,7 @@ func TestAFlagReplacesOnlyItsOwnOutput(t *testing.T) {
 			"--stats", stats, "--dead-letters", deadLetters, "--events", events}, inputs...)...)
 	}
 	for range 2 {
-		w.want(run("stats", "bad", "events", "?.txt"), 0, "good\n", "1 bad record")
+		w.want(run("stats", "bad", "events", "?.txt"), 0, "good\n", "1 run failed")
 	}
 	const null = os.DevNull
 	w.want(run("bad", null, null, "?.txt"), 2, "", "doesn't hold statistics")

@@ -31,7 +31,7 @@ func TestAKeyPrintsItsResultAgain(t *testing.T) {
 	args := append(runArgs("--key", "k"), logging(w.dir)...)
 	w.run("", args...)
 	w.write("fixed", "")
-	w.want(w.run("", append(args, "--max-bad=1")...), 0, "a\nb\nc d\ne\n", "after 2 of 4 files")
+	w.want(w.run("", append(args, "--retries=1")...), 0, "a\nb\nc d\ne\n", "after 2 of 4 files")
 	w.write("5.txt", "f\n")
 	w.want(w.run("", args...), 0, "a\nb\nc d\ne\n", "nothing runs, although the input has changed")
 	w.output(w.run("", "rm", w.provoke(args, note.AlreadyComplete).GetValues()["job"]))

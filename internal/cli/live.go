@@ -61,6 +61,9 @@ func (r *reporter) showAwaitedChild(stats *pb.JobStats) {
 
 // showStatusHint prints the hint about --ok-exit as soon as a run has failed with status 1.
 func (r *reporter) showStatusHint(job *pb.Job) {
+	if job.GetHasEarlierResult() { // the failed runs are from before a retry
+		return
+	}
 	if hint := note.StatusOne.In(job.GetNotes()); hint != nil && r.showsLiveText() && !note.Contains(r.guesses, hint) {
 		r.guesses = append(r.guesses, hint)
 		r.note(hint)

@@ -39,7 +39,7 @@ func (w *world) wantWhileRunning(args []string, texts ...string) {
 
 func TestRunShowsErrorsAtOnce(t *testing.T) {
 	const program = `test -e tried || { touch tried; echo oh"" no >&2; exit 3; }; until test -e seen; do sleep 0.01; done`
-	newWorld(t, twoFiles).wantWhileRunning([]string{"run", "--shell", "--command", program, "1.txt"}, "oh no\n", "retrying after an error", "status 3")
+	newWorld(t, twoFiles).wantWhileRunning([]string{"run", "--retries", "1", "--shell", "--command", program, "1.txt"}, "oh no\n", "retrying after an error", "status 3")
 }
 
 func TestRunShowsPrintsAndRowsAtOnce(t *testing.T) {

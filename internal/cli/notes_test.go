@@ -90,9 +90,11 @@ var noteCases = []struct {
 	{note.ClientNotice, "--command cat a.txt --delay 1ms", nil},
 	{note.NothingNew, "--command cat '*.new' --incremental -o new/", nil},
 	{note.Failed, "'SELECT nope FROM input' a.csv", nil},
-	{note.BatchFailed, "--command false a.txt --retries 0", nil},
+	{note.BatchFailed, "--command false a.txt --batches 1 --retries 0", nil},
 	{note.ProgramExited, "--command false a.txt --retries 0", nil},
-	{note.NoBatchSucceeded, "--shell --command 'exit 3' a.txt --retries 1 --max-bad 5", nil},
+	{note.NoBatchSucceeded, "--shell --command 'exit 3' a.txt --batches 1 --retries 1 --max-bad 5", nil},
+	{note.NoRunSucceeded, "--command false a.txt", nil},
+	{note.RunsMissing, "--command 'grep a' a.txt a.csv --overwrite --output=out/", nil},
 	{note.NoCallSucceeded, "--python f.py:fail a.txt --retries 0 --max-bad 5", nil},
 	{note.BadRecord, "'SELECT sum(v) v FROM input' short.csv --allow-bad", []followed{{choice: "1", stdout: "v\n17\n"}}},
 	{note.InputChanged, "--slots 1 --shell --command 'rm -f in/a.txt' a.txt in/a.txt", nil},
@@ -109,7 +111,7 @@ var noteCases = []struct {
 	{note.GrepInStream, "--follow --dry-run --command 'grep a' a.txt", prints("a\n")},
 	{note.StatusOne, "--command 'grep c' a.txt --retries 0", prints("")},
 	{note.SetAside, "'SELECT v::INT v FROM input' a.csv --allow-bad", []followed{{choice: "1", stdout: "v\n7\n"}}},
-	{note.FindBad, `--command "awk '/b/ {exit 3} 1'" a.txt --retries 1 --allow-bad`, []followed{{choice: "1", stdout: "a\n"}}},
+	{note.FindBad, `--command "awk '/b/ {exit 3} 1'" a.txt --batches 1 --retries 1 --allow-bad`, []followed{{choice: "1", stdout: "a\n"}}},
 	{note.WantsLines, "'SELECT max(line) a FROM input' a.csv", prints("a\n\"k,v\"\n")},
 }
 

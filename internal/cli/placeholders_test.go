@@ -66,7 +66,7 @@ func TestFailedRunsAreSetAsideAndListed(t *testing.T) {
 	w.wantContent("once", "3\n0\n127\n")
 	w.want(w.runProgram("echo {} >>twice; false", "--shell", "--retries", "1", ":::", "a"), 1, "", "1 run failed")
 	w.wantContent("twice", "a\na\n")
-	w.want(w.run(strings.Repeat("x\n", 60), "run", "-q", "--each-line", "--command", "false"), 1, "", "60 runs failed")
+	w.want(w.run(strings.Repeat("x\n", 60), "run", "-q", "--max-bad", "100%", "--each-line", "--command", "false"), 1, "", "60 runs failed")
 }
 
 func TestEachLineKeepsTheTextOfValues(t *testing.T) {

@@ -148,7 +148,7 @@ func TestNoRetryWhileTheSameJobRuns(t *testing.T) {
 
 func TestAMistakenRunKeepsFinishedBatches(t *testing.T) {
 	w := newWorld(t, texts{"1.txt": "a\n", "2.txt": "b\n", "f.sh": "grep a", "out/old.txt": "x\n"})
-	first := w.run("", w.words("run -j 1 --retries 0 --command 'sh f.sh' ?.txt -o out/ --append")...)
+	first := w.run("", w.words("run -j 1 --max-bad 0 --command 'sh f.sh' ?.txt -o out/ --append")...)
 	w.want(w.run("", w.words("run --command cat ?.txt -o out/")...), 1, "")
 	w.want(w.run("", w.words("run --command cat typo.txt -o out/ --overwrite")...), 1, "", "typo.txt")
 	w.write("f.sh", "cat")
@@ -186,7 +186,7 @@ func TestThePlainCommandStartsAgain(t *testing.T) {
 
 func TestRetryRunsOnlySetAsideRecords(t *testing.T) {
 	w := newWorld(t, map[string]string{"a.txt": numbers(2), "broken": "n0000\n", "picky.sh": picky})
-	first := w.run("", runArgs("--max-bad", "1", "--retries", "0", "--command", w.script("picky.sh"), "a.txt", "-o", "out.txt")...)
+	first := w.run("", runArgs("--max-bad", "1", "--batches", "1", "--retries", "0", "--command", w.script("picky.sh"), "a.txt", "-o", "out.txt")...)
 	second := w.run("", w.continuing(first)...)
 	w.write("broken", "n0001\n") // this record has succeeded, so it doesn't run again
 	w.want(w.run("", w.continuing(second)...), 0, "")

@@ -192,7 +192,8 @@ func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
 	if inputChanged {
 		changed = append(changed, "the input")
 	}
-	plansAgain := old.Job.GetStats() != nil && old.Job.GetStats().GetBatchesDone() == 0
+	onlyFailed := note.NoRunSucceeded.Caused(old.Job.GetFailure()) && len(c.spec.GetStages()) == 1
+	plansAgain := old.Job.GetStats() != nil && old.Job.GetStats().GetBatchesDone() == 0 || onlyFailed
 	switch {
 	case old.Complete:
 		return true, c.repeatResult(ctx, old, changed)

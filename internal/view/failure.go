@@ -50,6 +50,10 @@ func WriteSetAside(to io.Writer, stats *pb.JobStats, hint string) {
 	if bad == 0 {
 		return
 	}
+	if OnlyRunsFailed(stats) {
+		WriteFailedRuns(to, stats, 0, hint)
+		return
+	}
 	fmt.Fprintf(to, "millrace: %s set aside; %s\n", Count(bad, "bad record was", "bad records were"), Plain(hint))
 	WriteBadRecords(to, stats.GetSkipped())
 	writeUnlisted(to, stats)
@@ -69,8 +73,8 @@ func OnlyRunsFailed(stats *pb.JobStats) bool {
 	return len(listed) > 0 && !slices.ContainsFunc(listed, func(bad *pb.BadRecord) bool { return !bad.GetFailedRun() })
 }
 
-// WriteFailedRuns is WriteSetAside for failed runs. Each line has the item of a run and how it ended. For a job
-// with several steps, it also has the command.
+// WriteFailedRuns is WriteSetAside for failed runs. Each line has the item of a run and how it ended. Unless the
+// job is known to have one step, it also has the command.
 func WriteFailedRuns(to io.Writer, stats *pb.JobStats, steps int, hint string) {
 	failed := stats.GetCounters().GetRecordsSkipped()
 	fmt.Fprintf(to, "millrace: %s failed; %s\n", Count(failed, "run", "runs"), Plain(hint))

@@ -37,7 +37,7 @@ func (s *State) JobsOfBookmark(of *facts.Settings) iter.Seq[*Job] {
 // ToContinue returns the unfinished job that a new one should retry first, or nil.
 func (s *State) ToContinue(by *facts.Settings) *Job {
 	for j := range s.JobsOfBookmark(by) {
-		hasProgress := j.Resumable && j.SourceBatches() > 0 && !j.Uploading
+		hasProgress := j.Resumable && j.HasProgress() && !j.Uploading
 		if hasProgress && j.SupersededBy == 0 && jobspec.Continues(j.Settings.Identity, by.Identity) {
 			return j
 		}

@@ -103,10 +103,21 @@ func (j *Job) SourceBatches() (n int64) {
 	return n
 }
 
+// HasProgress reports whether an ended job has finished batches that a retry keeps. Otherwise a retry plans it again.
+func (j *Job) HasProgress() bool {
+	noRunSucceeded := j.failedBy(note.NoRunSucceeded) && j.Stages[1].hasAside()
+	return j.SourceBatches() > 0 && !noRunSucceeded
+}
+
 // Sending reports whether the job's result is complete, and only its send is unfinished.
 func (j *Job) Sending() bool {
 	n, unfinished := j.Current()
-	return unfinished != nil && plan.Sends(j.StagePlan(n))
+	lacksRuns := j.failedBy(note.RunsMissing) || j.failedBy(note.NoRunSucceeded)
+	return unfinished != nil && plan.Sends(j.StagePlan(n)) && !lacksRuns
+}
+
+func (j *Job) failedBy(cause *note.Kind) bool {
+	return cause.In(j.Fault.GetCauses()) != nil
 }
 
 // reopen makes an ended job live again. A job without a finished batch is planned again.
@@ -119,6 +130,7 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 	}
 	j.revise(f.Revision)
 	committed, interrupted := false, j.Fault.GetInterrupted()
+	hasProgress, sending := j.HasProgress(), j.Sending() // both depend on the fault
 	switch retry := j.Suspended; {
 	case retry != nil && !f.DiscardFailedRetry: // its staging area stays, and so does RetryNumber
 		j.Before = j.progress()
@@ -132,11 +144,14 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 	j.Rested += at.Sub(j.Ended)
 	j.Phase, j.Reopened, j.Ended, j.Fault, j.Resumable = PhaseRunning, at, 0, nil, false
 	j.EarlierRetries, j.Crashes = j.Retries, 0
-	if j.Sending() { // the result must stay as it is, so dead letters wait for the next retry
+	if sending { // the result must stay as it is, so dead letters wait for the next retry
 		j.Phase = PhaseCommitting
 		return nil
 	}
-	if j.SourceBatches() == 0 && j.Before == nil {
+	if !hasProgress && j.Before == nil {
+		if j.Retriable() {
+			j.undoSetAside(false) // to drop the dead letters
+		}
 		if !interrupted { // then no worker has cleaned up, and the same staging area serves again
 			j.Replanned++
 		}
@@ -343,11 +358,13 @@ func (j *Job) SamePlan(p *workpb.Plan) bool {
 }
 
 // sameFile compares a fragment with its earlier version. The planner of an incremental job knows a file by its
-// content, so that file may have been renamed.
+// content, so that file may have been renamed. The file of a failed run may have been corrected, which its worker checks.
 func (j *Job) sameFile(now, before *workpb.Fragment) bool {
 	if j.Incremental() {
 		now = plan.Copy(now)
 		now.Path = before.Path
+	} else if runs := j.StagePlan(1).Runs; runs.GetOfFiles() || runs != nil && j.Plan.Format == pb.Format_FORMAT_FILES {
+		return now.Path == before.Path
 	}
 	return proto.Equal(plan.WithoutCuts(now), plan.WithoutCuts(before))
 }

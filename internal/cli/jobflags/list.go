@@ -159,7 +159,7 @@ func (f *Flags) limits() {
 }
 
 func (f *Flags) maxBad() {
-	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records instead of failing (default 0)", parseValue[*pb.BadRecordLimit])
+	flag(f, "max-bad", "limits.max_bad", "N or N%", "set aside up to this many bad records instead of failing (default 0, but any number of failed runs)", parseValue[*pb.BadRecordLimit])
 }
 
 // AddSharing adds the flags for sharing a cluster with other jobs.

@@ -25,7 +25,7 @@ func (b *builder) runsOf(index int) *workpb.Runs {
 	}
 	perRecord := slices.ContainsFunc(steps, func(s *workpb.Step) bool { return s.GetCommand().GetEach() })
 	oneBatch := cut.GetRule() == workpb.CutRule_CUT_RULE_ONE
-	perFile := cut.GetWholeFiles() && cut.GetMaxFiles() == 1
+	perFile := cut.GetWholeFiles() && cut.GetMaxFiles() == 1 && b.spec.GetSource().GetKafka() == nil
 	hasRecords := scansInput(stage) && !oneBatch
 	if hasRecords && !perRecord && !perFile {
 		return nil

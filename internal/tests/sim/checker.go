@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -63,6 +64,8 @@ type jobModel struct {
 	removed    bool      // its client has asked to remove it
 	reading    bool      // its client has begun a slow read, and not finished it
 	overlong   bool      // when it ended, its current stage read more than MaxOutputs outputs
+
+	causes []*pb.Note // of its latest end
 
 	ended       plan.Time
 	continuedBy plan.JobID
@@ -173,6 +176,7 @@ func (b *checker) checkFact(f state.Fact) {
 	id := jobOf(f)
 	if job := b.durable.Job(id); job != nil && job.Phase.Over() {
 		b.jobs[id].expires = job.Ended.Add(cmp.Or(job.Settings.KeepFor.AsDuration(), b.w.params.ledger.KeepFor))
+		b.jobs[id].causes = job.Fault.GetCauses()
 	}
 	switch f := f.(type) {
 	case *facts.WorkerJoined:

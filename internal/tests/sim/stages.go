@@ -6,6 +6,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -75,6 +76,8 @@ func (j *jobModel) sending() bool {
 // reopened undoes a retried job's set-aside ranges, and all stages that depend on other stages.
 func (b *checker) reopened(j *jobModel, committed bool) {
 	j.over = false
+	noRunSucceeded := note.NoRunSucceeded.In(j.causes) != nil
+	lacksRuns := noRunSucceeded || note.RunsMissing.In(j.causes) != nil
 	adds := j.def.settings.Identity.GetIncremental()
 	switch {
 	case j.suspended != nil:
@@ -90,10 +93,10 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 			b.reopenedToAdd(j)
 			return
 		}
-	case j.sending(): // some of its result may be sent
+	case j.sending() && !lacksRuns: // some of its result may be sent
 		b.w.note("continued send")
 		return
-	case len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }): // it is planned again
+	case noRunSucceeded && j.stages[0].hasAside(), len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }): // it is planned again
 		j.stages = nil
 		return
 	case !slices.ContainsFunc(j.stages, stageModel.hasAside):

@@ -312,7 +312,7 @@ var (
 		choose(option("output", "")), deleting(option("overwrite", "true")))
 	TableNotEmpty = row("table_not_empty", Error,
 		"the table $name is not empty: replace rows by their key with &key=COLUMNS in the URL, add the whole result to its rows with $1, "+
-			"or use $2, which deletes all its rows",
+			"or use $2, which deletes all its rows; a job that has --incremental from its first run adds only new input",
 		setBy("sink.postgres.if_exists", "append", "append", "true"),
 		deleting(setBy("sink.postgres.if_exists", "overwrite", "overwrite", "true")))
 	OutputNotEmpty = row("output_not_empty", Error,

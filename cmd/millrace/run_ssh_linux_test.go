@@ -80,6 +80,7 @@ func TestRunSSHIsLikePlainRun(t *testing.T) {
 			run --shell --command '"../up per"; date +%z' *.csv; cd ..`,
 		"pipe":   `seq 200000 | run --command ./upper.sh --batch-bytes 500KB - | cksum`,
 		"names":  `mkdir out; echo old >out/old; run --command ./upper.sh in -o out --overwrite --output-name '{dir}/{stem}.txt'; grep -r . out | sort`,
+		"chain":  `run --command 'echo {}' -j 6 --rate 1000/s --command 'echo got {}' --each-line --timeout 1h ::: 1 2 3 4 5 6`,
 		"Go":     `run --function words --format lines in | sort`,
 		"Python": `run --python f.py:f --upload-file model --retries 0 --max-bad 1 --allow-bad --dead-letters out in; grep -c 'a.csv' out`,
 		"SQL": `run 'FROM input JOIN k USING (kind)' in --table k=kinds.csv -o out --append --partition-by name --output-format parquet

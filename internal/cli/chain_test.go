@@ -1,8 +1,11 @@
 package cli
 
 import (
+	"fmt"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/embedded"
 )
 
 // chainFiles has steps that show their limits.
@@ -58,6 +61,13 @@ func TestEachStepHasItsLimits(t *testing.T) {
 	})
 }
 
+func TestAStepDoesNotTakeTheSlotsAddedForAnother(t *testing.T) {
+	needSQL(t)
+	cores := embedded.Cores()
+	w := newWorld(t, map[string]string{"in.txt": strings.Repeat("a\n", cores+4), "count.sh": `touch on.$$; sleep 0.2; most=$1; set -- on.*; rm on.$$; [ $# -le $most ]`})
+	w.want(w.line(fmt.Sprintf("run in.txt --each-line --command echo -j %d --command 'sh count.sh %d'", cores+4, cores)), 0, "")
+}
+
 func TestRetryChangesOneStep(t *testing.T) {
 	hereAndOnACluster(t, func(w *world, start func(string) outcome) {
 		w.want(start("one.txt --each-line --command 'sh DIR/tries.sh first 1' --command 'sh DIR/tries.sh second 4' --retries 0 -o out/"), 1, "")
@@ -91,6 +101,10 @@ func TestLimitsOfStepsThatWorkTogether(t *testing.T) {
 	const stream = "run --follow - --each-line --command 'sh tries.sh first 2' --retries 1 --command 'sh tries.sh second 3' --retries 2 --rate 1000/s"
 	w.want(w.run("a\n", w.words(stream)...), 0, "a\n")
 	w.wantText("first", "x\nx\n")
+
+	w.want(w.line("run one.txt -o out --output-name {name} --command 'sh tries.sh third 1 {}' --command 'sh tries.sh fourth 9' --each-line --retries 2"), 1, "")
+	w.wantText("third", "x\n")
+	w.wantText("fourth", "x\nx\nx\n")
 
 	w.want(w.run("a\n", w.words("run --follow - --command cat -j 1 --command cat")...), 1, "", "steps 1 and 2", "same concurrency")
 	w.want(w.line("run one.txt --command cat --command cat --retries 1"), 1, "", "steps 1 and 2", "same retries")

@@ -54,7 +54,7 @@ func (s timed) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 		return err
 	}
 	if killed, ok := errors.AsType[*processor.Failure](err); ok { // keep a program's last messages
-		late.Detail.Detail = killed.Detail.GetDetail()
+		late.Detail.Detail, late.Detail.FailedRun = killed.Detail.GetDetail(), killed.Detail.GetFailedRun()
 	}
 	return late
 }

@@ -1,0 +1,86 @@
+package cli
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+// simulations print one result in three ways, and nothing for the value 3.
+var simulations = map[string]string{
+	"json.sh":   `[ $1 = 3 ] || printf '{\n  "id": "007",\n  "score": %s.50\n}\n' $1`,
+	"csv.sh":    `echo id,score; [ $1 = 3 ] || echo 007,$1.50`,
+	"number.sh": `[ $1 = 3 ] || echo $1.50`,
+	"flaky.sh":  `[ $1 = 1 -o -e fixed ] && sh csv.sh $1`,
+	"a.txt":     "x\ny\n", "b.txt": "z", "rows.csv": "k,v\n007,a\n", "rows.json": `{"k":1.50,"v":"a"}`,
+}
+
+func (w *world) wantTable(name, want string) {
+	w.Helper()
+	if got, _ := os.ReadFile(filepath.Join(w.dir, name)); string(got) != want {
+		w.Errorf("%s has %q, want %q", name, got, want)
+	}
+}
+
+func TestASweepGivesOneTable(t *testing.T) {
+	w := newWorld(t, simulations)
+	const table = "1,2,id,score\n1,s,007,1.50\n2,s,007,2.50\n"
+	for name, want := range map[string]string{"json": table, "csv": table, "number": "1,2,line\n1,s,1.50\n2,s,2.50\n"} {
+		w.want(w.runProgram("sh "+name+".sh {1} {2}", "--tag", "-o", name+".csv", ":::", "1", "2", "3", ":::", "s"), 0, "")
+		w.wantTable(name+".csv", want)
+	}
+	w.want(w.runProgram("sh json.sh", "-o", "plain.tsv", ":::", "1", "2"), 0, "")
+	w.wantTable("plain.tsv", "id\tscore\n007\t1.50\n007\t2.50\n")
+	w.want(w.runProgram("cat", "rows.json", "-o", "named", "--output-name", "{stem}.csv"), 0, "")
+	w.wantTable("named/rows.csv", "k,v\n1.50,a\n")
+}
+
+func TestASweepGrows(t *testing.T) {
+	w := newWorld(t, simulations)
+	const first, second = "1,id,score\n1,007,1.50\n", "2,007,2.50\n"
+	w.want(w.runProgram("sh flaky.sh", "--tag", "-o", "retried.csv", ":::", "1", "2"), 1, "", "1 run failed")
+	w.wantTable("retried.csv", first)
+	w.write("fixed", "")
+	w.want(w.run("", "retry"), 0, "")
+	w.wantTable("retried.csv", first+second)
+	for _, value := range []string{"1", "3", "2"} {
+		w.want(w.runProgram("sh json.sh", "--tag", "--incremental", "--key", "k", "-o", "grown.csv", ":::", value), 0, "")
+	}
+	w.wantTable("grown.csv", first+second)
+}
+
+func TestEachKindOfItemHasTags(t *testing.T) {
+	w := newWorld(t, simulations)
+	w.want(w.runProgram("sh csv.sh", "--tag", ":::", "1", ":::", "s"), 0, "1 s\tid,score\n1 s\t007,1.50\n")
+	w.want(w.runProgram("cat", "--tag", "--batches", "1", "a.txt", "b.txt"), 0, "a.txt\tx\na.txt\ty\nb.txt\tz")
+	for _, c := range []struct{ command, flag, file, want string }{
+		{"cat", "--each-line=false", "b.txt", "filename,line\nb.txt,z\n"},
+		{"cat {}", "--each-line=false", "b.txt", "filename,line\nb.txt,z\n"},
+		{"echo {}!", "--each-line", "b.txt", "1,line\nz,z!\n"},
+		{"echo {v}", "--each-line", "rows.csv", "k,v,line\n007,a,a\n"},
+		{"echo {v}", "--each-line", "rows.json", "k,v,line\n1.50,a,a\n"},
+	} {
+		w.want(w.runProgram(c.command, "--tag", "--output-format", "csv", c.flag, c.file), 0, c.want)
+	}
+	w.want(w.runProgram("cat", "--tag", "-"), 2, "", "--tag needs a file or values")
+	w.want(w.runProgram("cat", "--tag", "--batch-files", "2", "a.txt"), 2, "", "leave out --batch-files")
+}
+
+func TestLaterStepsGetAProgramsRecords(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, simulations)
+	then := func(program string, step ...string) outcome {
+		return w.runProgram(program, append(step, ":::", "1", "2", "3")...)
+	}
+	for _, program := range []string{"sh json.sh", "sh csv.sh"} {
+		w.want(then(program, "--sql", "SELECT id, avg(score) AS line FROM input GROUP BY id"), 0, "id,line\n007,2.0\n")
+		w.want(then(program, "--columns", "id TEXT, score DECIMAL(4,2)", "--sql", "SELECT sum(score) n FROM input"), 0, "n\n4.00\n")
+	}
+	w.want(then("sh json.sh", "--sql", "SELECT score FROM input LIMIT 2"), 0, "score\n1.5\n2.5\n")
+	w.want(then("sh json.sh", "--command", "echo {score}", "--each-line"), 0, "1.50\n2.50\n")
+	w.want(then("sh csv.sh", "--sql", "SELECT count(line) n FROM input"), 0, "n\n5\n")
+	w.want(then("sh csv.sh", "--command-output", "lines", "--sql", "SELECT count(*) n FROM input"), 0, "n\n5\n")
+	w.want(then("true", "--sql", "SELECT count(*) n FROM input"), 0, "n\n0\n")
+	w.want(w.runProgram("cat", "--sql", "SELECT count(*) n FROM batch", "a.txt", "b.txt"), 0, "n\n2\n1\n")
+	w.want(w.run("", "run", "-q", `SELECT "1" * 2 AS n, "2" FROM input`, ":::", "1", "2", ":::", "007"), 0, "n,2\n2,007\n4,007\n")
+}

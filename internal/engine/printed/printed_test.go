@@ -1,0 +1,122 @@
+package printed
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// result has a step's text, or the types of its records.
+type result struct{ bytes.Buffer }
+
+func (r *result) WriteRecords(batch arrow.RecordBatch) error {
+	r.Reset()
+	for _, f := range batch.Schema().Fields() {
+		r.WriteString(f.Name + " " + format.FieldType(f) + ";")
+	}
+	return nil
+}
+
+// united unites outputs that "|" separates, and appends the reasons of bad records and the error. With a tag, the runs
+// are numbered.
+func united(t *testing.T, step *workpb.Printed, tag, outputs string, runsInPart int) string {
+	in, number := processor.Input{MaxRecordBytes: 1 << 20}, 0
+	for runs := range slices.Chunk(strings.Split(outputs, "|"), runsInPart) {
+		var framed bytes.Buffer
+		for _, text := range runs {
+			number++
+			to := Framed(&framed, []Tag{{tag, strconv.Itoa(number)}}[:min(len(tag), 1)])
+			for piece := range slices.Chunk([]byte(text), 3+len(text)/100) {
+				to.Write(piece)
+			}
+		}
+		in.Parts = append(in.Parts, partOf(framed.String()))
+	}
+	return runStep(t, step, in)
+}
+
+func partOf(text string) processor.Part {
+	return processor.Part{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(strings.NewReader(text)), nil }}
+}
+
+func runStep(t *testing.T, step *workpb.Printed, in processor.Input) string {
+	var out result
+	var faults string
+	a := &processor.Attempt{
+		Read: func(int64, int64) {}, TempDir: func() (string, error) { return t.TempDir(), nil },
+		Skip: func(bad *processor.BadRecord) error { faults += "!" + bad.Reason; return nil },
+	}
+	if err := Unite(step).Run(t.Context(), a, in, &out); err != nil {
+		faults += "!" + err.Error()
+	}
+	return out.String() + faults
+}
+
+func TestOutputsBecomeOneTable(t *testing.T) {
+	const csv, json = pb.Format_FORMAT_CSV, pb.Format_FORMAT_JSON
+	toCSV, toJSON, typed := &workpb.Printed{To: csv}, &workpb.Printed{To: json}, &workpb.Printed{To: pb.Format_FORMAT_ARROW}
+	named, long := &workpb.Printed{To: csv, KeepsText: true}, strings.Repeat("x", 2*sampleBytes)
+	for name, c := range map[string]struct {
+		step               *workpb.Printed
+		tag, outputs, want string
+	}{
+		"JSON":               {toCSV, "n", "{\n \"a\": 1.50\n}\n||\n|[]|[{\"b\":\"x,\\u0079\"},{\"a\":null,\"b\":[1, 2]}]", "n,a,b\n1,1.50,\n5,,\"x,y\"\n5,,\"[1,2]\"\n"},
+		"other headers":      {toCSV, "n", "a,b\n|\ufeffa,b\r\n007,x\r\n|c\ta\n1\t2", "n,a,b,c\n2,007,x,\n3,2,,1\n"},
+		"one column":         {toCSV, "n", "a\n1\n|a\n2\n", "n,a\n1,1\n2,2\n"},
+		"only words":         {toCSV, "", "a,b\nx,y\n|a,b\nz,y\n", "a,b\nx,y\nz,y\n"},
+		"no header":          {toCSV, "", "a,b\nx,y\n|c,d\n|1,2\n", "line\n\"a,b\"\n\"x,y\"\n\"c,d\"\n\"1,2\"\n"},
+		"equal lines":        {toCSV, "", "a,b\n|a,b\n", "line\n\"a,b\"\n\"a,b\"\n"},
+		"prose":              {toCSV, "", "Yes, sir\n\nNo, sir\n", "line\n\"Yes, sir\"\n\"\"\n\"No, sir\"\n"},
+		"one run of text":    {toCSV, "n", `{"a":1}|{} diverged`, "n,a,line\n1,1,\n2,,{} diverged\n"},
+		"a tag's name":       {toCSV, "n", `{"n":5,"N":6}`, "n,n_1,N_2\n1,5,6\n"},
+		"a key twice":        {toCSV, "n", `{"a":1,"a":2}`, "n,a\n!in the output for 1: the name \"a\" occurs twice"},
+		"a late misfit":      {toCSV, "", strings.Repeat(`{"a":"`+long+"\"}\n", 10) + "7\n", "a\n" + strings.Repeat(long+"\n", 10) + "!in a program's output: the record is not a JSON object"},
+		"declared CSV":       {&workpb.Printed{From: csv, To: csv}, "", "a\nx\n|b\ny\n|1\n", "a,b,column0\nx,,\n,y,\n,,1\n"},
+		"spelling in JSON":   {toJSON, "", "a,b,c\n1.50,007,\n2,8,12e3\n", `{"a":1.50,"b":"007","c":null}` + "\n" + `{"a":2,"b":"8","c":"12e3"}` + "\n"},
+		"a file of text":     {named, "", "1,2|a,b\n1,2\n|\xff\x00", "1,2\na,b\n1,2\n\xff\x00"},
+		"a file of CSV":      {named, "", "a;b\n\"1\";2|\na;b\n3;4\n", "a;b\n\"1\";2\n3;4\n"},
+		"a file of two CSVs": {named, "", "a,b\n1,2|b,a\n3,4\n", "a,b\n1,2\n4,3\n"},
+		"types":              {typed, "n", "a,b,c,d\n1,1,1,3.1\n1,1,1,3.10|" + `{"a":1.5,"b":"007","c":12345678901234567890,"e":[1]}|5`, "n BIGINT;a DOUBLE;b VARCHAR;c HUGEINT;d VARCHAR;e BIGINT[];line VARCHAR;"},
+	} {
+		for _, runsInPart := range []int{1, 100} {
+			if got := united(t, c.step, c.tag, c.outputs, runsInPart); got != c.want {
+				t.Errorf("%s, %d runs in a part: got %.200q, want %.200q", name, runsInPart, got, c.want)
+			}
+		}
+	}
+}
+
+func TestColumnsAreLimited(t *testing.T) {
+	var text strings.Builder
+	for i := range maxColumns + 1 {
+		text.WriteString(`{"` + strconv.Itoa(i) + `":1}`)
+	}
+	if got := united(t, &workpb.Printed{To: pb.Format_FORMAT_CSV}, "", text.String(), 1); !strings.Contains(got, "different names") {
+		t.Errorf("got %.200q", got)
+	}
+}
+
+// The types come from all values, so the reader of JSON refuses none. Its reasons name no run.
+func FuzzUnite(f *testing.F) {
+	for _, seed := range []string{"a,b\n1,2\n|a,b\n 1.5,2026-01-02", `{"a":[1,{"b":null}]}|[{"a":"x"}]`, `6R"a""b"2Tx`, "a,b\n1, \nnan,1e3"} {
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, text string) {
+		step := &workpb.Printed{To: pb.Format_FORMAT_ARROW}
+		runStep(t, step, processor.Input{MaxRecordBytes: 1 << 20, Parts: []processor.Part{partOf(text)}})
+		if got := united(t, step, "n", text, 2); strings.Contains(got, "!in a program's output") && !strings.Contains(got, "twice") {
+			t.Error(got)
+		}
+	})
+}

@@ -88,8 +88,8 @@ func TestStreamsWriteWhatWasAskedFor(t *testing.T) {
 	w.want(run(append(csv, "--output-format", "parquet", "--output", "out")...), 0, "")
 	w.want(w.run("", "run", "-q", "--sql", "FROM input", "out/*.parquet"), 0, "id,v\n1,2\n")
 	w.want(run(append(csv, "--output", "named", "--output-name", "{stem}.txt")...), 2, "", "--output-name")
-	w.want(run("--command", "cat", "--output-format", "json"), 0, `{"id":1,"v":2}`+"\n")
-	w.want(run("--command", "cat", "--command-output", "lines", "--output-format", "json"), 0, `{"line":"id,v"}`+"\n"+`{"line":"1,2"}`+"\n")
+	w.want(run("--command", "cat", "--output-format", "json"), 0, `{"line":"id,v"}`+"\n"+`{"line":"1,2"}`+"\n")
+	w.want(run("--command", "cat", "--command-output", "csv", "--output-format", "json"), 1, "", "--columns 'id BIGINT")
 	w.want(run("--python", "f.py:f", "--output-format", "csv"), 1, "", "--columns 'id BIGINT")
 }
 

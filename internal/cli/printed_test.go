@@ -1,10 +1,6 @@
 package cli
 
-import (
-	"os"
-	"path/filepath"
-	"testing"
-)
+import "testing"
 
 // simulations print one result in three ways, and nothing for the value 3.
 var simulations = map[string]string{
@@ -15,38 +11,32 @@ var simulations = map[string]string{
 	"a.txt":     "x\ny\n", "b.txt": "z", "rows.csv": "k,v\n007,a\n", "rows.json": `{"k":1.50,"v":"a"}`,
 }
 
-func (w *world) wantTable(name, want string) {
-	w.Helper()
-	if got, _ := os.ReadFile(filepath.Join(w.dir, name)); string(got) != want {
-		w.Errorf("%s has %q, want %q", name, got, want)
-	}
-}
-
 func TestASweepGivesOneTable(t *testing.T) {
 	w := newWorld(t, simulations)
 	const table = "1,2,id,score\n1,s,007,1.50\n2,s,007,2.50\n"
 	for name, want := range map[string]string{"json": table, "csv": table, "number": "1,2,line\n1,s,1.50\n2,s,2.50\n"} {
 		w.want(w.runProgram("sh "+name+".sh {1} {2}", "--tag", "-o", name+".csv", ":::", "1", "2", "3", ":::", "s"), 0, "")
-		w.wantTable(name+".csv", want)
+		w.wantContent(name+".csv", want)
 	}
 	w.want(w.runProgram("sh json.sh", "-o", "plain.tsv", ":::", "1", "2"), 0, "")
-	w.wantTable("plain.tsv", "id\tscore\n007\t1.50\n007\t2.50\n")
+	w.wantContent("plain.tsv", "id\tscore\n007\t1.50\n007\t2.50\n")
+	w.want(w.runProgram("echo {},a", "--command-output", "csv", ":::", "1", "2"), 0, "1,a\n2,a\n")
 	w.want(w.runProgram("cat", "rows.json", "-o", "named", "--output-name", "{stem}.csv"), 0, "")
-	w.wantTable("named/rows.csv", "k,v\n1.50,a\n")
+	w.wantContent("named/rows.csv", "k,v\n1.50,a\n")
 }
 
 func TestASweepGrows(t *testing.T) {
 	w := newWorld(t, simulations)
 	const first, second = "1,id,score\n1,007,1.50\n", "2,007,2.50\n"
 	w.want(w.runProgram("sh flaky.sh", "--tag", "-o", "retried.csv", ":::", "1", "2"), 1, "", "1 run failed")
-	w.wantTable("retried.csv", first)
+	w.wantContent("retried.csv", first)
 	w.write("fixed", "")
 	w.want(w.run("", "retry"), 0, "")
-	w.wantTable("retried.csv", first+second)
+	w.wantContent("retried.csv", first+second)
 	for _, value := range []string{"1", "3", "2"} {
 		w.want(w.runProgram("sh json.sh", "--tag", "--incremental", "--key", "k", "-o", "grown.csv", ":::", value), 0, "")
 	}
-	w.wantTable("grown.csv", first+second)
+	w.wantContent("grown.csv", first+second)
 }
 
 func TestEachKindOfItemHasTags(t *testing.T) {
@@ -80,6 +70,7 @@ func TestLaterStepsGetAProgramsRecords(t *testing.T) {
 	w.want(then("sh json.sh", "--command", "echo {score}", "--each-line"), 0, "1.50\n2.50\n")
 	w.want(then("sh csv.sh", "--sql", "SELECT count(line) n FROM input"), 0, "n\n5\n")
 	w.want(then("sh csv.sh", "--command-output", "lines", "--sql", "SELECT count(*) n FROM input"), 0, "n\n5\n")
+	w.want(then("sh csv.sh", "--sql", "SELECT sum(score) FROM input", "--incremental", "--key", "k"), 1, "", "--columns")
 	w.want(then("true", "--sql", "SELECT count(*) n FROM input"), 0, "n\n0\n")
 	w.want(w.runProgram("cat", "--sql", "SELECT count(*) n FROM batch", "a.txt", "b.txt"), 0, "n\n2\n1\n")
 	w.want(w.run("", "run", "-q", `SELECT "1" * 2 AS n, "2" FROM input`, ":::", "1", "2", ":::", "007"), 0, "n,2\n2,007\n4,007\n")

@@ -37,7 +37,7 @@ var (
 	GuessedNoHeader = row("guessed_no_header", Warning,
 		"guessed that $file has no header ($1 reads its first line as one)", set("source.csv.header", "true"))
 	GuessedOutputHeader = row("guessed_output_header", Warning,
-		"guessed that the program prints CSV with the header $header ($1 reads it as text)", set("stages[].command_options.output_format", "lines"))
+		"guessed that the program prints CSV with the header $header ($1 reads it as text)", setBy("stages[].command_options.output_format", "lines", "command-output", "lines"))
 	PackedInput = row("packed_input", Notice,
 		"$file is $kind, and the program gets it still packed: if it needs the content, unpack the file in the command")
 	GuessedType = row("guessed_type", Warning,

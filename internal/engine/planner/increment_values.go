@@ -53,7 +53,7 @@ func (p *planner) readInput(ctx context.Context) error {
 		return processor.Fatal("the input has changed between files and a topic since the earlier runs: name the same input, " +
 			"or add --if-changed keep once if all records of this one are new")
 	case len(p.spec.GetSource().GetLists()) > 0:
-		return processor.Fatal("with --incremental, only the first stage can read the lists: make a job for each program")
+		return processor.Fatal("with --incremental, only the first stage can read the lists, and it must be a program: make a job for each program, or put the values in a file")
 	}
 	return p.readSource(ctx)
 }

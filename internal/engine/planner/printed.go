@@ -139,6 +139,11 @@ func (b *builder) settlePrinted(ctx context.Context) error {
 	return b.queryable(ctx)
 }
 
+// readsProgramLines reports whether the current stage gets a program's output as the column line.
+func (b *builder) readsProgramLines() bool {
+	return b.flow.format == pb.Format_FORMAT_LINES && b.input.stage.GetCommand() != ""
+}
+
 func errTagsUnknown() error {
 	return processor.Fatal("with --tag, the columns are known only after the last run, which is too late for a stream, an incremental job's query "+
 		"and a kept table: write the result as JSON, and read that in a second job; or let the program print its values, and declare the columns, %s", columnsHint)
@@ -157,11 +162,16 @@ func (b *builder) fitPrinted(ctx context.Context) error {
 	case want == b.flow.format && (want != pb.Format_FORMAT_CSV || !isJoined):
 		return nil
 	case b.mayPrintAs(want) && !fitsFiles:
+		return b.printForSink(want, name, isJoined)
 	case formats.Of(want).HasColumns() && (p.isTagged() || p.hasColumns()):
 		return b.printedTable(ctx, want == pb.Format_FORMAT_CSV && b.held == nil)
-	default:
-		return nil
 	}
+	return nil
+}
+
+// printForSink is printAs for the result, whose files have a name. IsJoined means that all batches go to one file.
+func (b *builder) printForSink(want pb.Format, name string, isJoined bool) error {
+	p, to := b.flow.printed, b.spec.GetSink()
 	delimiter := format.OptionsCalled(name).Delimiter
 	keepsText := !p.isTagged() && cmp.Or(to.GetFormat(), p.format) == pb.Format_FORMAT_UNSPECIFIED
 	grows := b.spec.GetIncremental() && to.GetExtension() != "" && want == pb.Format_FORMAT_CSV
@@ -174,8 +184,9 @@ func (b *builder) fitPrinted(ctx context.Context) error {
 	case want == pb.Format_FORMAT_CSV, p.step.GetEach() && p.format != pb.Format_FORMAT_JSON: // one run's header may depend on the others
 		b.collectRuns()
 	}
+	onlyJoins := want == b.flow.format && delimiter == 0 && !b.spec.GetIncremental()
 	how := b.printAs(want)
-	how.KeepsText, how.Delimiter = keepsText, uint32(delimiter)
+	how.KeepsText, how.Delimiter = keepsText || onlyJoins, uint32(delimiter)
 	if keepsText || delimiter != 0 && to.GetFormat() == pb.Format_FORMAT_UNSPECIFIED {
 		b.flow.format = pb.Format_FORMAT_LINES // the sink takes it unchanged
 	}

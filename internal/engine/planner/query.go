@@ -319,6 +319,9 @@ func (b *builder) queryError(s *pb.Stage, err error) error {
 		if b.spec.GetFollow() != nil && strings.Contains(refused.Message, "VARCHAR)") {
 			hint = "\nThe type was inferred from the first records: declare it, as in --types 'ts TIMESTAMP' (source.types)"
 		}
+		if b.readsProgramLines() && strings.Contains(refused.Message, "Referenced column") {
+			hint = "\nThis query gets the program's output as lines. If that is JSON or CSV, declare its columns, " + columnsHint
+		}
 		err = processor.Fatal("%s%s", refused.Message, hint)
 	}
 	if known, ok := errors.AsType[*processor.Failure](err); ok && len(jobspec.Stages(b.spec)) > 1 {

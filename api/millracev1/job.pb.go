@@ -2249,6 +2249,8 @@ type Sink struct {
 	Postgres *PostgresSink `protobuf:"bytes,4,opt,name=postgres,proto3" json:"postgres,omitempty"`
 	// A receiver of alerts.
 	Webhook *Webhook `protobuf:"bytes,5,opt,name=webhook,proto3" json:"webhook,omitempty"`
+	// Give results as the runs or calls end, instead of in the input's order.
+	Unordered bool `protobuf:"varint,240,opt,name=unordered,proto3" json:"unordered,omitempty"`
 	// How Parquet is written.
 	Parquet       *ParquetOptions `protobuf:"bytes,6,opt,name=parquet,proto3" json:"parquet,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2325,6 +2327,13 @@ func (x *Sink) GetWebhook() *Webhook {
 		return x.Webhook
 	}
 	return nil
+}
+
+func (x *Sink) GetUnordered() bool {
+	if x != nil {
+		return x.Unordered
+	}
+	return false
 }
 
 func (x *Sink) GetParquet() *ParquetOptions {
@@ -3194,14 +3203,15 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03env\x18\x06 \x03(\v2$.millrace.v1.CommandOptions.EnvEntryB\x04\xc8\xf3\x18\x02R\x03env\x1a6\n" +
 	"\bEnvEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x83\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb0\x03\n" +
 	"\x04Sink\x121\n" +
 	"\x05files\x18\x01 \x01(\v2\x15.millrace.v1.FileSinkB\x04\xc8\xf3\x18\x03R\x05files\x128\n" +
 	"\x06format\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatB\v\xc8\xf3\x18\x03\xd2\xf3\x18\x03()*R\x06format\x12(\n" +
 	"\textension\x18\xdc\x01 \x01(\tB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01(R\textension\x12.\n" +
 	"\x05kafka\x18\x03 \x01(\v2\x12.millrace.v1.KafkaB\x04\xc8\xf3\x18\x03R\x05kafka\x12;\n" +
 	"\bpostgres\x18\x04 \x01(\v2\x19.millrace.v1.PostgresSinkB\x04\xc8\xf3\x18\x03R\bpostgres\x124\n" +
-	"\awebhook\x18\x05 \x01(\v2\x14.millrace.v1.WebhookB\x04\xc8\xf3\x18\x03R\awebhook\x12A\n" +
+	"\awebhook\x18\x05 \x01(\v2\x14.millrace.v1.WebhookB\x04\xc8\xf3\x18\x03R\awebhook\x12+\n" +
+	"\tunordered\x18\xf0\x01 \x01(\bB\f\xc8\xf3\x18\x03\xd2\xf3\x18\x04(\v\r\fR\tunordered\x12A\n" +
 	"\aparquet\x18\x06 \x01(\v2\x1b.millrace.v1.ParquetOptionsB\n" +
 	"\xc8\xf3\x18\x03\xd2\xf3\x18\x02()R\aparquet\"\x7f\n" +
 	"\x0eParquetOptions\x12A\n" +

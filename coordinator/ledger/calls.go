@@ -55,7 +55,8 @@ func (k *work) learnCalls(x *lease, o *workpb.Outcome) {
 	k.callPace.Learn(cut.Timing{
 		Positions: plan.Position(o.Range.To - o.Range.From), Records: o.Counters.GetRecordsIn(),
 		Calling: workTime(o) - seeking, Seeking: seeking,
-		HandedBack: o.Stop != nil && o.Stop.Failure == nil, CallFor: x.callFor,
+		HandedBack: o.Stop != nil && o.Stop.Failure == nil || o.ReleasedFrom > 0, CallFor: x.callFor,
+		Outdated: x.granted < k.releasedAt,
 	})
 }
 
@@ -154,10 +155,15 @@ func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	}
 	if failed != nil {
 		k.job.chronicle.CallFailed(failed.rangeOf(), w.Worker, o.Stop)
-		l.callFailed(failed, w, attemptError{
+		e := attemptError{
 			class: plan.ClassRetryable, failure: o.Stop.Failure, reason: reasonOf(o.Stop.Failure),
 			fence: plan.FenceOf(o.Fence), worker: w.Worker, attempt: failed.tries, callRetries: callRetries,
-		})
+		}
+		if p := o.Stop.Postponed; failed.hasRetry(p) {
+			l.postpone(failed, e, p)
+		} else {
+			l.callFailed(failed, w, e)
+		}
 	}
 	l.requeue(k.job)
 }
@@ -200,7 +206,7 @@ func (t *task) noteFailedCall(e attemptError) {
 		t.work.called.Add(t.from, t.to)
 	}
 	t.ran = t.lastCall || t.failedAsRun(e) || t.runsOnce()
-	t.indivisible, t.lastCall = true, true
+	t.indivisible, t.lastCall, t.firstRetry = true, true, 0
 }
 
 // giveUpCall sets a record aside that gets no further call, or fails its job.

@@ -202,7 +202,7 @@ func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 	}
 	if t.kind == plan.KindProcess {
 		l.handOut(t)
-		g.After = max(g.After, k.handedOutBy(t.to))
+		g.After = max(g.After, k.handedOutBy(t.to), t.retryLogged)
 	}
 	l.order(g)
 }
@@ -306,6 +306,7 @@ func (l *Ledger) describe(x *lease) *workpb.Lease {
 		Fence: x.fence.Proto(), Kind: t.kind, Range: t.rangeOf().Proto(), Batch: t.number, Attempt: t.tries,
 		Timeout: plan.Limit(l.timeout(t)), Slots: uint32(x.slots), Gpus: uint64(x.gpus), MayRestart: t.mayRestart(),
 		CallFor: plan.Limit(x.callFor), Guest: x.guest(), LastCall: t.lastCall, MaySkipRuns: t.maySkipRuns(),
+		MayRelease: x.mayRelease(), MayPostpone: t.mayPostpone(), FirstRetry: t.firstRetry,
 	}
 	if bad, may := uint64(j.badRecords()), j.maxBad(nil); bad < may {
 		d.MaySkip = may - bad

@@ -93,6 +93,7 @@ type work struct {
 	pace          pace
 	meter         slow.Stage
 	callPace      cut.CallPace
+	releasedAt    plan.Time    // when a lease last released positions
 	called        cut.Set      // positions that the user's code has seen in attempts that don't count
 	firstBad      *task        // the first record that fails the job unless a LIMIT ends it before; may be nil
 	failedRun     *facts.Fault // describes the first failed run that this leader has seen; may be nil
@@ -229,7 +230,11 @@ func (l *Ledger) beginWork(j *job, stage int) {
 		for range x.Value.Calls {
 			t.noteFailedCall(t.lastErr)
 		}
-		l.backOff(t)
+		if p := x.Value.Postponed; t.hasRetry(p) {
+			l.awaitRetry(t, p)
+		} else {
+			l.backOff(t)
+		}
 	}
 }
 

@@ -31,6 +31,7 @@ func (l *Ledger) outcomesReported(e OutcomesReported) {
 // outcome handles the end of an attempt. A success counts if its range is still needed, even if it
 // is late or another leader granted the lease.
 func (l *Ledger) outcome(w *workers.Worker, o *workpb.Outcome) {
+	o = withoutReleased(o)
 	fence, r, elapsed := plan.FenceOf(o.Fence), reportedRange(o), o.Elapsed.AsDuration()
 	x := l.leases[fence]
 	if x != nil && x.worker != w {
@@ -44,10 +45,13 @@ func (l *Ledger) outcome(w *workers.Worker, o *workpb.Outcome) {
 		}
 		return
 	}
+	if x != nil {
+		l.release(x, o.ReleasedFrom)
+	}
 	refused := ""
 	if plan.Succeeded(o.Class) {
 		refused = cmp.Or(l.whyStale(fence, o.Kind, r), x.whyNotOf(o))
-		if refused == "" && o.Stop != nil && !l.workOf(r).mayStop() {
+		if early := o.Stop != nil || o.ReleasedFrom > 0; refused == "" && early && !l.workOf(r).mayStop() {
 			l.refuseStop(x, w, o)
 			return
 		}

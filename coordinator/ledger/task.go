@@ -39,6 +39,9 @@ type history struct {
 	lastCall     bool      // the task is one record whose calls have used up their retries
 	ran          bool      // the task has started, and may not start again
 
+	firstRetry  uint32 // see Lease.first_retry
+	retryLogged uint64 // the number of facts with the one that postponed this retry
+
 	takesAtLeast time.Duration // going by the attempts that were cut off when their workers left
 }
 

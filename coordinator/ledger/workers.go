@@ -102,12 +102,15 @@ func (l *Ledger) adopt(w *workers.Worker, h *workpb.HeldLease) bool {
 	x.gpus = needs.Devices(h.Gpus) & allGPUs(w)
 	x.started, x.progressAt, x.readopted = h.Started, l.now, fence.Term == l.term
 	x.ranUnseen = h.Started
+	if h.ReleasedFrom > 0 && t.runsOnce() { // the log may still have its whole range
+		l.logStart(x)
+	}
 	return true
 }
 
 // taskToAdopt returns the task for a lease that the ledger doesn't have, or nil if the lease must end.
 func (l *Ledger) taskToAdopt(w *workers.Worker, h *workpb.HeldLease) *task {
-	fence, r := plan.FenceOf(h.Fence), plan.RangeOf(h.Range)
+	fence, r := plan.FenceOf(h.Fence), plan.RangeOf(plan.Kept(h.Range, h.ReleasedFrom))
 	if h.Kind == plan.KindExecute {
 		return l.inheritedExecutor(fence, r)
 	}
@@ -115,6 +118,7 @@ func (l *Ledger) taskToAdopt(w *workers.Worker, h *workpb.HeldLease) *task {
 		return nil
 	}
 	k := l.workOf(r)
+	l.shrinkWaiting(k, h)
 	var t *task
 	switch known := k.tasks.Get(r.From, r.To); {
 	case k.dropsMerged(): // another merge may have deleted some of the lease's inputs
@@ -322,6 +326,7 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 				x.started = true
 				continue
 			}
+			l.release(x, p.ReleasedFrom)
 			l.noteStream(x.task.work, p.Stream)
 			l.meterWait(x.task.work.job)
 			l.meterSlots(x.task.work) // workers come and go during a long batch

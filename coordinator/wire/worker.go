@@ -74,7 +74,7 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 				Status: protocol.Clip(p.Status, protocol.MaxProgressBytes), SlowRecord: protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
 				ShareDone: clipFloat(p.ShareDone, 1), Stream: clipStream(p.Stream),
 				Input: protocol.Clip(p.Input, protocol.MaxProgressBytes), Call: protocol.ClipItem(p.Call),
-				Programs: protocol.ClipPrograms(p.Programs),
+				Programs: protocol.ClipPrograms(p.Programs), ReleasedFrom: p.ReleasedFrom,
 			}
 		}
 		events = append(events, ledger.Heartbeat{
@@ -166,9 +166,15 @@ func clipDuration(part *durationpb.Duration, whole time.Duration) *durationpb.Du
 	return durationpb.New(min(max(part.AsDuration(), 0), whole))
 }
 
+// maxPause limits the pause before a postponed retry.
+const maxPause = time.Minute
+
 // checkStop rejects a stop that lies outside its batch, or that brings the job no further.
 func checkStop(o *workpb.Outcome) error {
-	s, from, to := o.Stop, o.Range.GetFrom(), o.Range.GetTo()
+	s, from, to := o.Stop, o.Range.GetFrom(), plan.Kept(o.Range, o.ReleasedFrom).GetTo()
+	if p := s.Postponed; p != nil {
+		s.Postponed = &workpb.PostponedRetry{Number: p.Number, Pause: clipDuration(p.Pause, maxPause)}
+	}
 	s.Failure, s.Call = protocol.ClipFailure(s.Failure), protocol.ClipItem(s.Call)
 	valid := from < s.At && s.At < to
 	if s.Failure != nil {

@@ -855,6 +855,8 @@ type Settings struct {
 	Groups []string `protobuf:"bytes,10,rep,name=groups" json:"groups,omitempty"`
 	// The result is read once while the job runs, and is deleted as it is read.
 	Once bool `protobuf:"varint,11,opt,name=once" json:"once,omitempty"`
+	// As in Sink. It implies `once`.
+	Unordered bool `protobuf:"varint,240,opt,name=unordered" json:"unordered,omitempty"`
 	// The job has no side effects, so it may start again with wider column types.
 	Restartable bool `protobuf:"varint,12,opt,name=restartable" json:"restartable,omitempty"`
 	// The reader of a read-once result can discard the rows that it has read.
@@ -1001,6 +1003,13 @@ func (x *Settings) GetGroups() []string {
 func (x *Settings) GetOnce() bool {
 	if x != nil {
 		return x.Once
+	}
+	return false
+}
+
+func (x *Settings) GetUnordered() bool {
+	if x != nil {
+		return x.Unordered
 	}
 	return false
 }
@@ -1566,6 +1575,8 @@ type RangeFailed struct {
 	Spends bool `protobuf:"varint,5,opt,name=spends" json:"spends,omitempty"`
 	// The range is one record, which has failed in all its calls.
 	Call bool `protobuf:"varint,6,opt,name=call" json:"call,omitempty"`
+	// The range is one record, which waits for this retry.
+	Postponed *workv1.PostponedRetry `protobuf:"bytes,240,opt,name=postponed" json:"postponed,omitempty"`
 	// As in Outcome.
 	CallRetries   uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries" json:"call_retries,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1642,6 +1653,13 @@ func (x *RangeFailed) GetCall() bool {
 		return x.Call
 	}
 	return false
+}
+
+func (x *RangeFailed) GetPostponed() *workv1.PostponedRetry {
+	if x != nil {
+		return x.Postponed
+	}
+	return nil
 }
 
 func (x *RangeFailed) GetCallRetries() uint32 {
@@ -2770,7 +2788,7 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x04 \x01(\fR\x04spec\x12\x1b\n" +
 	"\tplan_only\x18\x05 \x01(\bR\bplanOnly\x12\x18\n" +
 	"\auploads\x18\x06 \x01(\fR\auploads\x12#\n" +
-	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xda\t\n" +
+	"\rtemporary_key\x18\a \x01(\bR\ftemporaryKey\"\xf9\t\n" +
 	"\bSettings\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\x05R\bpriority\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x01R\x06weight\x12/\n" +
@@ -2783,7 +2801,8 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04user\x18\t \x01(\tR\x04user\x12\x16\n" +
 	"\x06groups\x18\n" +
 	" \x03(\tR\x06groups\x12\x12\n" +
-	"\x04once\x18\v \x01(\bR\x04once\x12 \n" +
+	"\x04once\x18\v \x01(\bR\x04once\x12\x1d\n" +
+	"\tunordered\x18\xf0\x01 \x01(\bR\tunordered\x12 \n" +
 	"\vrestartable\x18\f \x01(\bR\vrestartable\x12\x18\n" +
 	"\arereads\x18\r \x01(\bR\arereads\x12$\n" +
 	"\rreplaces_file\x18\xe6\x01 \x01(\bR\freplacesFile\x12\x16\n" +
@@ -2838,14 +2857,15 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	" \x01(\v2\x16.millrace.work.v1.PlanR\x04plan\x12\x12\n" +
 	"\x04last\x18\v \x01(\bR\x04last\x127\n" +
 	"\bends_job\x18\xe6\x01 \x01(\v2\x1b.millrace.facts.v1.JobEndedR\aendsJob\x12!\n" +
-	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\x94\x02\n" +
+	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xd5\x02\n" +
 	"\vRangeFailed\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12/\n" +
 	"\x05class\x18\x03 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
 	"\x06detail\x18\x04 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x16\n" +
 	"\x06spends\x18\x05 \x01(\bR\x06spends\x12\x12\n" +
-	"\x04call\x18\x06 \x01(\bR\x04call\x12!\n" +
+	"\x04call\x18\x06 \x01(\bR\x04call\x12?\n" +
+	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponed\x12!\n" +
 	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\"\xa1\x01\n" +
 	"\fRangeStarted\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12\x16\n" +
@@ -2983,9 +3003,10 @@ var file_millrace_facts_v1_facts_proto_goTypes = []any{
 	(*workv1.Plan)(nil),           // 42: millrace.work.v1.Plan
 	(*workv1.Fence)(nil),          // 43: millrace.work.v1.Fence
 	(millracev1.OutcomeClass)(0),  // 44: millrace.v1.OutcomeClass
-	(millracev1.JobState)(0),      // 45: millrace.v1.JobState
-	(*workv1.Split)(nil),          // 46: millrace.work.v1.Split
-	(*millracev1.Note)(nil),       // 47: millrace.v1.Note
+	(*workv1.PostponedRetry)(nil), // 45: millrace.work.v1.PostponedRetry
+	(millracev1.JobState)(0),      // 46: millrace.v1.JobState
+	(*workv1.Split)(nil),          // 47: millrace.work.v1.Split
+	(*millracev1.Note)(nil),       // 48: millrace.v1.Note
 }
 var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Fact.term_began:type_name -> millrace.facts.v1.TermBegan
@@ -3039,31 +3060,32 @@ var file_millrace_facts_v1_facts_proto_depIdxs = []int32{
 	36, // 48: millrace.facts.v1.RangeFailed.range:type_name -> millrace.v1.Range
 	44, // 49: millrace.facts.v1.RangeFailed.class:type_name -> millrace.v1.OutcomeClass
 	40, // 50: millrace.facts.v1.RangeFailed.detail:type_name -> millrace.v1.Failure
-	36, // 51: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
-	43, // 52: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
-	37, // 53: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
-	36, // 54: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
-	36, // 55: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
-	36, // 56: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
-	36, // 57: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
-	45, // 58: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
-	21, // 59: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
-	41, // 60: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
-	44, // 61: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
-	40, // 62: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
-	37, // 63: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
-	36, // 64: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
-	46, // 65: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
-	47, // 66: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
-	23, // 67: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
-	7,  // 68: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
-	40, // 69: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
-	41, // 70: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
-	71, // [71:71] is the sub-list for method output_type
-	71, // [71:71] is the sub-list for method input_type
-	71, // [71:71] is the sub-list for extension type_name
-	71, // [71:71] is the sub-list for extension extendee
-	0,  // [0:71] is the sub-list for field type_name
+	45, // 51: millrace.facts.v1.RangeFailed.postponed:type_name -> millrace.work.v1.PostponedRetry
+	36, // 52: millrace.facts.v1.RangeStarted.range:type_name -> millrace.v1.Range
+	43, // 53: millrace.facts.v1.RangeStarted.fence:type_name -> millrace.work.v1.Fence
+	37, // 54: millrace.facts.v1.RangeCrashed.kind:type_name -> millrace.v1.LeaseKind
+	36, // 55: millrace.facts.v1.RangeCrashed.range:type_name -> millrace.v1.Range
+	36, // 56: millrace.facts.v1.RangeSplit.range:type_name -> millrace.v1.Range
+	36, // 57: millrace.facts.v1.RangePacked.range:type_name -> millrace.v1.Range
+	36, // 58: millrace.facts.v1.ResultRead.range:type_name -> millrace.v1.Range
+	46, // 59: millrace.facts.v1.JobEnded.phase:type_name -> millrace.v1.JobState
+	21, // 60: millrace.facts.v1.JobEnded.fault:type_name -> millrace.facts.v1.Fault
+	41, // 61: millrace.facts.v1.JobEnded.time:type_name -> millrace.v1.SlotTime
+	44, // 62: millrace.facts.v1.Fault.class:type_name -> millrace.v1.OutcomeClass
+	40, // 63: millrace.facts.v1.Fault.detail:type_name -> millrace.v1.Failure
+	37, // 64: millrace.facts.v1.Fault.kind:type_name -> millrace.v1.LeaseKind
+	36, // 65: millrace.facts.v1.Fault.range:type_name -> millrace.v1.Range
+	47, // 66: millrace.facts.v1.Fault.inputs:type_name -> millrace.work.v1.Split
+	48, // 67: millrace.facts.v1.Fault.causes:type_name -> millrace.v1.Note
+	23, // 68: millrace.facts.v1.JobReopened.revision:type_name -> millrace.facts.v1.Revision
+	7,  // 69: millrace.facts.v1.Revision.settings:type_name -> millrace.facts.v1.Settings
+	40, // 70: millrace.facts.v1.JobRestarted.cause:type_name -> millrace.v1.Failure
+	41, // 71: millrace.facts.v1.JobRestarted.time:type_name -> millrace.v1.SlotTime
+	72, // [72:72] is the sub-list for method output_type
+	72, // [72:72] is the sub-list for method input_type
+	72, // [72:72] is the sub-list for extension type_name
+	72, // [72:72] is the sub-list for extension extendee
+	0,  // [0:72] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_facts_proto_init() }

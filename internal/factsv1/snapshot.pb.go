@@ -1172,6 +1172,7 @@ type FailedRange struct {
 	Detail        *millracev1.Failure     `protobuf:"bytes,6,opt,name=detail" json:"detail,omitempty"`
 	Isolated      bool                    `protobuf:"varint,7,opt,name=isolated" json:"isolated,omitempty"`
 	Calls         uint32                  `protobuf:"varint,8,opt,name=calls" json:"calls,omitempty"`
+	Postponed     *workv1.PostponedRetry  `protobuf:"bytes,240,opt,name=postponed" json:"postponed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1260,6 +1261,13 @@ func (x *FailedRange) GetCalls() uint32 {
 		return x.Calls
 	}
 	return 0
+}
+
+func (x *FailedRange) GetPostponed() *workv1.PostponedRetry {
+	if x != nil {
+		return x.Postponed
+	}
+	return nil
 }
 
 var File_millrace_facts_v1_snapshot_proto protoreflect.FileDescriptor
@@ -1383,7 +1391,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06bounds\x18\x01 \x03(\x03R\x06bounds\x12\x1d\n" +
 	"\n" +
 	"has_output\x18\x02 \x03(\bR\thasOutput\x122\n" +
-	"\aoutputs\x18\x03 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"\x8d\x02\n" +
+	"\aoutputs\x18\x03 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"\xce\x02\n" +
 	"\vFailedRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x02 \x01(\x03R\x02to\x12\x14\n" +
@@ -1392,7 +1400,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x05class\x18\x05 \x01(\x0e2\x19.millrace.v1.OutcomeClassR\x05class\x12,\n" +
 	"\x06detail\x18\x06 \x01(\v2\x14.millrace.v1.FailureR\x06detail\x12\x1a\n" +
 	"\bisolated\x18\a \x01(\bR\bisolated\x12\x14\n" +
-	"\x05calls\x18\b \x01(\rR\x05callsB>Z5github.com/millrace/millrace/internal/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
+	"\x05calls\x18\b \x01(\rR\x05calls\x12?\n" +
+	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponedB>Z5github.com/millrace/millrace/internal/factsv1;factsv1\x92\x03\x04\b\x02 \x03b\beditionsp\xe8\a"
 
 var (
 	file_millrace_facts_v1_snapshot_proto_rawDescOnce sync.Once
@@ -1408,29 +1417,30 @@ func file_millrace_facts_v1_snapshot_proto_rawDescGZIP() []byte {
 
 var file_millrace_facts_v1_snapshot_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
-	(*Snapshot)(nil),             // 0: millrace.facts.v1.Snapshot
-	(*Term)(nil),                 // 1: millrace.facts.v1.Term
-	(*Key)(nil),                  // 2: millrace.facts.v1.Key
-	(*Certified)(nil),            // 3: millrace.facts.v1.Certified
-	(*Job)(nil),                  // 4: millrace.facts.v1.Job
-	(*Pauses)(nil),               // 5: millrace.facts.v1.Pauses
-	(*Before)(nil),               // 6: millrace.facts.v1.Before
-	(*Stage)(nil),                // 7: millrace.facts.v1.Stage
-	(*DoneRanges)(nil),           // 8: millrace.facts.v1.DoneRanges
-	(*FailedRange)(nil),          // 9: millrace.facts.v1.FailedRange
-	(*workv1.JobIdentity)(nil),   // 10: millrace.work.v1.JobIdentity
-	(*Settings)(nil),             // 11: millrace.facts.v1.Settings
-	(millracev1.JobState)(0),     // 12: millrace.v1.JobState
-	(*Fault)(nil),                // 13: millrace.facts.v1.Fault
-	(*workv1.Plan)(nil),          // 14: millrace.work.v1.Plan
-	(*millracev1.SlotTime)(nil),  // 15: millrace.v1.SlotTime
-	(*millracev1.Failure)(nil),   // 16: millrace.v1.Failure
-	(*workv1.Commit)(nil),        // 17: millrace.work.v1.Commit
-	(*millracev1.Counters)(nil),  // 18: millrace.v1.Counters
-	(*RangeStarted)(nil),         // 19: millrace.facts.v1.RangeStarted
-	(*workv1.Output)(nil),        // 20: millrace.work.v1.Output
-	(*workv1.Fence)(nil),         // 21: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0), // 22: millrace.v1.OutcomeClass
+	(*Snapshot)(nil),              // 0: millrace.facts.v1.Snapshot
+	(*Term)(nil),                  // 1: millrace.facts.v1.Term
+	(*Key)(nil),                   // 2: millrace.facts.v1.Key
+	(*Certified)(nil),             // 3: millrace.facts.v1.Certified
+	(*Job)(nil),                   // 4: millrace.facts.v1.Job
+	(*Pauses)(nil),                // 5: millrace.facts.v1.Pauses
+	(*Before)(nil),                // 6: millrace.facts.v1.Before
+	(*Stage)(nil),                 // 7: millrace.facts.v1.Stage
+	(*DoneRanges)(nil),            // 8: millrace.facts.v1.DoneRanges
+	(*FailedRange)(nil),           // 9: millrace.facts.v1.FailedRange
+	(*workv1.JobIdentity)(nil),    // 10: millrace.work.v1.JobIdentity
+	(*Settings)(nil),              // 11: millrace.facts.v1.Settings
+	(millracev1.JobState)(0),      // 12: millrace.v1.JobState
+	(*Fault)(nil),                 // 13: millrace.facts.v1.Fault
+	(*workv1.Plan)(nil),           // 14: millrace.work.v1.Plan
+	(*millracev1.SlotTime)(nil),   // 15: millrace.v1.SlotTime
+	(*millracev1.Failure)(nil),    // 16: millrace.v1.Failure
+	(*workv1.Commit)(nil),         // 17: millrace.work.v1.Commit
+	(*millracev1.Counters)(nil),   // 18: millrace.v1.Counters
+	(*RangeStarted)(nil),          // 19: millrace.facts.v1.RangeStarted
+	(*workv1.Output)(nil),         // 20: millrace.work.v1.Output
+	(*workv1.Fence)(nil),          // 21: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 22: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 23: millrace.work.v1.PostponedRetry
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Snapshot.terms:type_name -> millrace.facts.v1.Term
@@ -1466,11 +1476,12 @@ var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	21, // 30: millrace.facts.v1.FailedRange.reported:type_name -> millrace.work.v1.Fence
 	22, // 31: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
 	16, // 32: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	33, // [33:33] is the sub-list for method output_type
-	33, // [33:33] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	23, // 33: millrace.facts.v1.FailedRange.postponed:type_name -> millrace.work.v1.PostponedRetry
+	34, // [34:34] is the sub-list for method output_type
+	34, // [34:34] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_snapshot_proto_init() }

@@ -312,7 +312,14 @@ type ResumeToken struct {
 	// The number of bytes that the reader has after those outputs.
 	Bytes int64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// For records, a hash of the columns. For text, the end of those outputs.
-	Carried       []byte `protobuf:"bytes,4,opt,name=carried,proto3" json:"carried,omitempty"`
+	Carried []byte `protobuf:"bytes,4,opt,name=carried,proto3" json:"carried,omitempty"`
+	// In an unordered result: the start and the end of each range whose outputs the reader has in full.
+	Ranges []int64 `protobuf:"varint,240,rep,packed,name=ranges,proto3" json:"ranges,omitempty"`
+	// In an unordered result: the start of the range that is being sent, and how many of its outputs
+	// the reader has in full.
+	PartFrom int64 `protobuf:"varint,241,opt,name=part_from,json=partFrom,proto3" json:"part_from,omitempty"`
+	// See `part_from`.
+	PartOutputs   int64 `protobuf:"varint,242,opt,name=part_outputs,json=partOutputs,proto3" json:"part_outputs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -375,6 +382,27 @@ func (x *ResumeToken) GetCarried() []byte {
 	return nil
 }
 
+func (x *ResumeToken) GetRanges() []int64 {
+	if x != nil {
+		return x.Ranges
+	}
+	return nil
+}
+
+func (x *ResumeToken) GetPartFrom() int64 {
+	if x != nil {
+		return x.PartFrom
+	}
+	return 0
+}
+
+func (x *ResumeToken) GetPartOutputs() int64 {
+	if x != nil {
+		return x.PartOutputs
+	}
+	return 0
+}
+
 var File_millrace_work_v1_plan_service_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_service_proto_rawDesc = "" +
@@ -399,12 +427,15 @@ const file_millrace_work_v1_plan_service_proto_rawDesc = "" +
 	"\x05place\x18\x03 \x01(\v2\x12.millrace.v1.PlaceR\x05place\"y\n" +
 	"\x10GetBatchResponse\x126\n" +
 	"\acontext\x18\x01 \x01(\v2\x1c.millrace.work.v1.JobContextR\acontext\x12-\n" +
-	"\x05lease\x18\x02 \x01(\v2\x17.millrace.work.v1.LeaseR\x05lease\"\x82\x01\n" +
+	"\x05lease\x18\x02 \x01(\v2\x17.millrace.work.v1.LeaseR\x05lease\"\xdd\x01\n" +
 	"\vResumeToken\x12\x1d\n" +
 	"\aversion\x18\x01 \x01(\x04H\x00R\aversion\x88\x01\x01\x12\x18\n" +
 	"\aoutputs\x18\x02 \x01(\x03R\aoutputs\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x18\n" +
-	"\acarried\x18\x04 \x01(\fR\acarriedB\n" +
+	"\acarried\x18\x04 \x01(\fR\acarried\x12\x17\n" +
+	"\x06ranges\x18\xf0\x01 \x03(\x03R\x06ranges\x12\x1c\n" +
+	"\tpart_from\x18\xf1\x01 \x01(\x03R\bpartFrom\x12\"\n" +
+	"\fpart_outputs\x18\xf2\x01 \x01(\x03R\vpartOutputsB\n" +
 	"\n" +
 	"\b_version2\xb9\x01\n" +
 	"\vPlanService\x12W\n" +

@@ -643,7 +643,9 @@ type HeldLease struct {
 	// As in Lease.
 	Guest bool `protobuf:"varint,6,opt,name=guest,proto3" json:"guest,omitempty"`
 	// As in Lease.
-	Gpus          uint64 `protobuf:"varint,10,opt,name=gpus,proto3" json:"gpus,omitempty"`
+	Gpus uint64 `protobuf:"varint,10,opt,name=gpus,proto3" json:"gpus,omitempty"`
+	// As in Progress.
+	ReleasedFrom  int64 `protobuf:"varint,240,opt,name=released_from,json=releasedFrom,proto3" json:"released_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -723,6 +725,13 @@ func (x *HeldLease) GetGuest() bool {
 func (x *HeldLease) GetGpus() uint64 {
 	if x != nil {
 		return x.Gpus
+	}
+	return 0
+}
+
+func (x *HeldLease) GetReleasedFrom() int64 {
+	if x != nil {
+		return x.ReleasedFrom
 	}
 	return 0
 }
@@ -878,7 +887,10 @@ type Progress struct {
 	// The record whose call is running or waits for its retry, if it is known.
 	Call *millracev1.Item `protobuf:"bytes,9,opt,name=call,proto3" json:"call,omitempty"`
 	// The running programs that have news; at most 16.
-	Programs      []*millracev1.RunningProgram `protobuf:"bytes,250,rep,name=programs,proto3" json:"programs,omitempty"`
+	Programs []*millracev1.RunningProgram `protobuf:"bytes,250,rep,name=programs,proto3" json:"programs,omitempty"`
+	// The batch makes no call from this position on, and counts as if its range ended here; 0 if it
+	// keeps its range. All later messages about the lease repeat the value.
+	ReleasedFrom  int64 `protobuf:"varint,240,opt,name=released_from,json=releasedFrom,proto3" json:"released_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -983,6 +995,13 @@ func (x *Progress) GetPrograms() []*millracev1.RunningProgram {
 	return nil
 }
 
+func (x *Progress) GetReleasedFrom() int64 {
+	if x != nil {
+		return x.ReleasedFrom
+	}
+	return 0
+}
+
 // Outcome is the report of one attempt. The coordinator accepts it if its range is still needed,
 // even if an earlier leader granted the lease.
 type Outcome struct {
@@ -1037,7 +1056,9 @@ type Outcome struct {
 	// The calls that repeated a failed call.
 	CallRetries uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries,proto3" json:"call_retries,omitempty"`
 	// The records whose calls succeeded after a failure, including those in `calls`.
-	Recovered     uint32 `protobuf:"varint,26,opt,name=recovered,proto3" json:"recovered,omitempty"`
+	Recovered uint32 `protobuf:"varint,26,opt,name=recovered,proto3" json:"recovered,omitempty"`
+	// As in Progress.
+	ReleasedFrom  int64 `protobuf:"varint,240,opt,name=released_from,json=releasedFrom,proto3" json:"released_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1240,18 +1261,27 @@ func (x *Outcome) GetRecovered() uint32 {
 	return 0
 }
 
+func (x *Outcome) GetReleasedFrom() int64 {
+	if x != nil {
+		return x.ReleasedFrom
+	}
+	return 0
+}
+
 // Stop says where a batch of calls ended, because its time was over or a call failed. The output
 // and the counters cover only the positions before `at`. Later positions are leased again.
 type Stop struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The first position that is not done.
 	At int64 `protobuf:"varint,1,opt,name=at,proto3" json:"at,omitempty"`
-	// Set if the record at `at` failed in all its calls.
+	// Set if the record at `at` failed in all its calls so far.
 	Failure *millracev1.Failure `protobuf:"bytes,2,opt,name=failure,proto3" json:"failure,omitempty"`
 	// With `failure`: the position after that record.
 	FailedTo int64 `protobuf:"varint,3,opt,name=failed_to,json=failedTo,proto3" json:"failed_to,omitempty"`
 	// With `failure`: the calls of that record. Outcome.calls omits it.
-	Call          *millracev1.Item `protobuf:"bytes,4,opt,name=call,proto3" json:"call,omitempty"`
+	Call *millracev1.Item `protobuf:"bytes,4,opt,name=call,proto3" json:"call,omitempty"`
+	// With `failure`: the record has a retry left, which a later lease makes.
+	Postponed     *PostponedRetry `protobuf:"bytes,240,opt,name=postponed,proto3" json:"postponed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1314,6 +1344,68 @@ func (x *Stop) GetCall() *millracev1.Item {
 	return nil
 }
 
+func (x *Stop) GetPostponed() *PostponedRetry {
+	if x != nil {
+		return x.Postponed
+	}
+	return nil
+}
+
+// PostponedRetry is the retry of a call whose pause takes no slot.
+type PostponedRetry struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The retry's number, from 1.
+	Number uint32 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	// The time to wait before it.
+	Pause         *durationpb.Duration `protobuf:"bytes,2,opt,name=pause,proto3" json:"pause,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PostponedRetry) Reset() {
+	*x = PostponedRetry{}
+	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PostponedRetry) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PostponedRetry) ProtoMessage() {}
+
+func (x *PostponedRetry) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PostponedRetry.ProtoReflect.Descriptor instead.
+func (*PostponedRetry) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *PostponedRetry) GetNumber() uint32 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *PostponedRetry) GetPause() *durationpb.Duration {
+	if x != nil {
+		return x.Pause
+	}
+	return nil
+}
+
 // Output is the output of one batch, or of several batches concatenated in source order.
 //
 // A batch's output is a sequence of frames; an empty frame ends it. Frames have checksums and may be
@@ -1341,7 +1433,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1353,7 +1445,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1366,7 +1458,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{11}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Output) GetKind() OutputKind {
@@ -1456,7 +1548,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1468,7 +1560,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1481,7 +1573,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{12}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SessionResponse) GetAttached() *Attached {
@@ -1607,7 +1699,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1619,7 +1711,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1632,7 +1724,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Attached) GetTerm() uint64 {
@@ -1774,7 +1866,7 @@ type JobContext struct {
 
 func (x *JobContext) Reset() {
 	*x = JobContext{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1786,7 +1878,7 @@ func (x *JobContext) String() string {
 func (*JobContext) ProtoMessage() {}
 
 func (x *JobContext) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1799,7 +1891,7 @@ func (x *JobContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobContext.ProtoReflect.Descriptor instead.
 func (*JobContext) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *JobContext) GetDigest() string {
@@ -1978,7 +2070,7 @@ type Commit struct {
 
 func (x *Commit) Reset() {
 	*x = Commit{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1990,7 +2082,7 @@ func (x *Commit) String() string {
 func (*Commit) ProtoMessage() {}
 
 func (x *Commit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2003,7 +2095,7 @@ func (x *Commit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Commit.ProtoReflect.Descriptor instead.
 func (*Commit) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Commit) GetRetry() uint32 {
@@ -2043,7 +2135,7 @@ type Overflow struct {
 
 func (x *Overflow) Reset() {
 	*x = Overflow{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2055,7 +2147,7 @@ func (x *Overflow) String() string {
 func (*Overflow) ProtoMessage() {}
 
 func (x *Overflow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2068,7 +2160,7 @@ func (x *Overflow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Overflow.ProtoReflect.Descriptor instead.
 func (*Overflow) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Overflow) GetObject() string {
@@ -2148,14 +2240,20 @@ type Lease struct {
 	// The batch is one record whose calls have used up their retries. It gets one more call.
 	LastCall bool `protobuf:"varint,23,opt,name=last_call,json=lastCall,proto3" json:"last_call,omitempty"`
 	// The GPUs of the lease's processes: bit n stands for the worker's GPU n.
-	Gpus          uint64 `protobuf:"varint,30,opt,name=gpus,proto3" json:"gpus,omitempty"`
+	Gpus uint64 `protobuf:"varint,30,opt,name=gpus,proto3" json:"gpus,omitempty"`
+	// The batch may release the records behind a slow call: see Progress.released_from.
+	MayRelease bool `protobuf:"varint,240,opt,name=may_release,json=mayRelease,proto3" json:"may_release,omitempty"`
+	// The batch may stop instead of pausing before a retry: see Stop.postponed.
+	MayPostpone bool `protobuf:"varint,241,opt,name=may_postpone,json=mayPostpone,proto3" json:"may_postpone,omitempty"`
+	// The batch is one record, and its first call is the retry with this number; otherwise 0.
+	FirstRetry    uint32 `protobuf:"varint,242,opt,name=first_retry,json=firstRetry,proto3" json:"first_retry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2167,7 +2265,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2180,7 +2278,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -2358,6 +2456,27 @@ func (x *Lease) GetGpus() uint64 {
 	return 0
 }
 
+func (x *Lease) GetMayRelease() bool {
+	if x != nil {
+		return x.MayRelease
+	}
+	return false
+}
+
+func (x *Lease) GetMayPostpone() bool {
+	if x != nil {
+		return x.MayPostpone
+	}
+	return false
+}
+
+func (x *Lease) GetFirstRetry() uint32 {
+	if x != nil {
+		return x.FirstRetry
+	}
+	return 0
+}
+
 // Outputs is a list of outputs, in source order.
 type Outputs struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2369,7 +2488,7 @@ type Outputs struct {
 
 func (x *Outputs) Reset() {
 	*x = Outputs{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2381,7 +2500,7 @@ func (x *Outputs) String() string {
 func (*Outputs) ProtoMessage() {}
 
 func (x *Outputs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2394,7 +2513,7 @@ func (x *Outputs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
 func (*Outputs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Outputs) GetOutputs() []*Output {
@@ -2421,7 +2540,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2433,7 +2552,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2446,7 +2565,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -2491,7 +2610,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2503,7 +2622,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2516,7 +2635,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -2548,7 +2667,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2560,7 +2679,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2573,7 +2692,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -2657,7 +2776,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x14\n" +
 	"\x05lease\x18\x03 \x01(\x04R\x05lease\x12\x14\n" +
 	"\x05basis\x18\x04 \x01(\x04R\x05basis\x12\x12\n" +
-	"\x04seal\x18\x05 \x01(\fR\x04seal\"\xea\x01\n" +
+	"\x04seal\x18\x05 \x01(\fR\x04seal\"\x90\x02\n" +
 	"\tHeldLease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2666,7 +2785,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\astarted\x18\x05 \x01(\bR\astarted\x12\x14\n" +
 	"\x05guest\x18\x06 \x01(\bR\x05guest\x12\x12\n" +
 	"\x04gpus\x18\n" +
-	" \x01(\x04R\x04gpus\"Q\n" +
+	" \x01(\x04R\x04gpus\x12$\n" +
+	"\rreleased_from\x18\xf0\x01 \x01(\x03R\freleasedFrom\"Q\n" +
 	"\x06Credit\x12\x16\n" +
 	"\x06leases\x18\x01 \x01(\rR\x06leases\x12/\n" +
 	"\x05ahead\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05ahead\"\xaa\x01\n" +
@@ -2675,7 +2795,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\bprogress\x18\x02 \x03(\v2\x1a.millrace.work.v1.ProgressR\bprogress\x12\x1d\n" +
 	"\n" +
 	"used_cores\x18\x03 \x01(\x02R\tusedCores\x12*\n" +
-	"\x11used_memory_bytes\x18\x04 \x01(\x03R\x0fusedMemoryBytes\"\xeb\x02\n" +
+	"\x11used_memory_bytes\x18\x04 \x01(\x03R\x0fusedMemoryBytes\"\x91\x03\n" +
 	"\bProgress\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x03R\arecords\x12\x14\n" +
@@ -2688,7 +2808,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x06stream\x18\a \x01(\v2\x19.millrace.v1.StreamStatusR\x06stream\x12\x14\n" +
 	"\x05input\x18\b \x01(\tR\x05input\x12%\n" +
 	"\x04call\x18\t \x01(\v2\x11.millrace.v1.ItemR\x04call\x128\n" +
-	"\bprograms\x18\xfa\x01 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\"\x95\b\n" +
+	"\bprograms\x18\xfa\x01 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\x12$\n" +
+	"\rreleased_from\x18\xf0\x01 \x01(\x03R\freleasedFrom\"\xbb\b\n" +
 	"\aOutcome\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2716,12 +2837,17 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x05input\x18\x17 \x01(\tR\x05input\x12'\n" +
 	"\x05calls\x18\x18 \x03(\v2\x11.millrace.v1.ItemR\x05calls\x12!\n" +
 	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x12\x1c\n" +
-	"\trecovered\x18\x1a \x01(\rR\trecovered\"\x8a\x01\n" +
+	"\trecovered\x18\x1a \x01(\rR\trecovered\x12$\n" +
+	"\rreleased_from\x18\xf0\x01 \x01(\x03R\freleasedFrom\"\xcb\x01\n" +
 	"\x04Stop\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12.\n" +
 	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1b\n" +
 	"\tfailed_to\x18\x03 \x01(\x03R\bfailedTo\x12%\n" +
-	"\x04call\x18\x04 \x01(\v2\x11.millrace.v1.ItemR\x04call\"\xcf\x01\n" +
+	"\x04call\x18\x04 \x01(\v2\x11.millrace.v1.ItemR\x04call\x12?\n" +
+	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponed\"Y\n" +
+	"\x0ePostponedRetry\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\rR\x06number\x12/\n" +
+	"\x05pause\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05pause\"\xcf\x01\n" +
 	"\x06Output\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.millrace.work.v1.OutputKindR\x04kind\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x18\n" +
@@ -2792,7 +2918,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\bOverflow\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\x9f\a\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\x87\b\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2823,7 +2949,12 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"inputsFrom\x12\x14\n" +
 	"\x05guest\x18\x16 \x01(\bR\x05guest\x12\x1b\n" +
 	"\tlast_call\x18\x17 \x01(\bR\blastCall\x12\x12\n" +
-	"\x04gpus\x18\x1e \x01(\x04R\x04gpus\"=\n" +
+	"\x04gpus\x18\x1e \x01(\x04R\x04gpus\x12 \n" +
+	"\vmay_release\x18\xf0\x01 \x01(\bR\n" +
+	"mayRelease\x12\"\n" +
+	"\fmay_postpone\x18\xf1\x01 \x01(\bR\vmayPostpone\x12 \n" +
+	"\vfirst_retry\x18\xf2\x01 \x01(\rR\n" +
+	"firstRetry\"=\n" +
 	"\aOutputs\x122\n" +
 	"\aoutputs\x18\x01 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"{\n" +
 	"\x05Split\x12\x1a\n" +
@@ -2861,7 +2992,7 @@ func file_millrace_work_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_millrace_work_v1_session_proto_goTypes = []any{
 	(Repair)(0),                       // 0: millrace.work.v1.Repair
 	(*SessionRequest)(nil),            // 1: millrace.work.v1.SessionRequest
@@ -2875,36 +3006,37 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*Progress)(nil),                  // 9: millrace.work.v1.Progress
 	(*Outcome)(nil),                   // 10: millrace.work.v1.Outcome
 	(*Stop)(nil),                      // 11: millrace.work.v1.Stop
-	(*Output)(nil),                    // 12: millrace.work.v1.Output
-	(*SessionResponse)(nil),           // 13: millrace.work.v1.SessionResponse
-	(*Attached)(nil),                  // 14: millrace.work.v1.Attached
-	(*JobContext)(nil),                // 15: millrace.work.v1.JobContext
-	(*Commit)(nil),                    // 16: millrace.work.v1.Commit
-	(*Overflow)(nil),                  // 17: millrace.work.v1.Overflow
-	(*Lease)(nil),                     // 18: millrace.work.v1.Lease
-	(*Outputs)(nil),                   // 19: millrace.work.v1.Outputs
-	(*Split)(nil),                     // 20: millrace.work.v1.Split
-	(*OutcomeAck)(nil),                // 21: millrace.work.v1.OutcomeAck
-	(*Revoke)(nil),                    // 22: millrace.work.v1.Revoke
-	nil,                               // 23: millrace.work.v1.Attach.LabelsEntry
-	(*durationpb.Duration)(nil),       // 24: google.protobuf.Duration
-	(millracev1.LeaseKind)(0),         // 25: millrace.v1.LeaseKind
-	(*millracev1.Range)(nil),          // 26: millrace.v1.Range
-	(*millracev1.StreamStatus)(nil),   // 27: millrace.v1.StreamStatus
-	(*millracev1.Item)(nil),           // 28: millrace.v1.Item
-	(*millracev1.RunningProgram)(nil), // 29: millrace.v1.RunningProgram
-	(millracev1.OutcomeClass)(0),      // 30: millrace.v1.OutcomeClass
-	(*millracev1.Counters)(nil),       // 31: millrace.v1.Counters
-	(*millracev1.Failure)(nil),        // 32: millrace.v1.Failure
-	(*Plan)(nil),                      // 33: millrace.work.v1.Plan
-	(OutputKind)(0),                   // 34: millrace.work.v1.OutputKind
-	(*millracev1.JobSpec)(nil),        // 35: millrace.v1.JobSpec
-	(*StagePlan)(nil),                 // 36: millrace.work.v1.StagePlan
-	(*millracev1.Upload)(nil),         // 37: millrace.v1.Upload
-	(*millracev1.Widening)(nil),       // 38: millrace.v1.Widening
-	(*FileList)(nil),                  // 39: millrace.work.v1.FileList
-	(*millracev1.StepLimits)(nil),     // 40: millrace.v1.StepLimits
-	(*Fragment)(nil),                  // 41: millrace.work.v1.Fragment
+	(*PostponedRetry)(nil),            // 12: millrace.work.v1.PostponedRetry
+	(*Output)(nil),                    // 13: millrace.work.v1.Output
+	(*SessionResponse)(nil),           // 14: millrace.work.v1.SessionResponse
+	(*Attached)(nil),                  // 15: millrace.work.v1.Attached
+	(*JobContext)(nil),                // 16: millrace.work.v1.JobContext
+	(*Commit)(nil),                    // 17: millrace.work.v1.Commit
+	(*Overflow)(nil),                  // 18: millrace.work.v1.Overflow
+	(*Lease)(nil),                     // 19: millrace.work.v1.Lease
+	(*Outputs)(nil),                   // 20: millrace.work.v1.Outputs
+	(*Split)(nil),                     // 21: millrace.work.v1.Split
+	(*OutcomeAck)(nil),                // 22: millrace.work.v1.OutcomeAck
+	(*Revoke)(nil),                    // 23: millrace.work.v1.Revoke
+	nil,                               // 24: millrace.work.v1.Attach.LabelsEntry
+	(*durationpb.Duration)(nil),       // 25: google.protobuf.Duration
+	(millracev1.LeaseKind)(0),         // 26: millrace.v1.LeaseKind
+	(*millracev1.Range)(nil),          // 27: millrace.v1.Range
+	(*millracev1.StreamStatus)(nil),   // 28: millrace.v1.StreamStatus
+	(*millracev1.Item)(nil),           // 29: millrace.v1.Item
+	(*millracev1.RunningProgram)(nil), // 30: millrace.v1.RunningProgram
+	(millracev1.OutcomeClass)(0),      // 31: millrace.v1.OutcomeClass
+	(*millracev1.Counters)(nil),       // 32: millrace.v1.Counters
+	(*millracev1.Failure)(nil),        // 33: millrace.v1.Failure
+	(*Plan)(nil),                      // 34: millrace.work.v1.Plan
+	(OutputKind)(0),                   // 35: millrace.work.v1.OutputKind
+	(*millracev1.JobSpec)(nil),        // 36: millrace.v1.JobSpec
+	(*StagePlan)(nil),                 // 37: millrace.work.v1.StagePlan
+	(*millracev1.Upload)(nil),         // 38: millrace.v1.Upload
+	(*millracev1.Widening)(nil),       // 39: millrace.v1.Widening
+	(*FileList)(nil),                  // 40: millrace.work.v1.FileList
+	(*millracev1.StepLimits)(nil),     // 41: millrace.v1.StepLimits
+	(*Fragment)(nil),                  // 42: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	3,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
@@ -2912,83 +3044,85 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	10, // 2: millrace.work.v1.SessionRequest.outcomes:type_name -> millrace.work.v1.Outcome
 	8,  // 3: millrace.work.v1.SessionRequest.heartbeat:type_name -> millrace.work.v1.Heartbeat
 	2,  // 4: millrace.work.v1.SessionRequest.permits:type_name -> millrace.work.v1.Permits
-	23, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
+	24, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
 	6,  // 6: millrace.work.v1.Attach.leases:type_name -> millrace.work.v1.HeldLease
 	10, // 7: millrace.work.v1.Attach.outcomes:type_name -> millrace.work.v1.Outcome
 	4,  // 8: millrace.work.v1.Attach.crash:type_name -> millrace.work.v1.Crash
-	24, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
+	25, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
 	5,  // 10: millrace.work.v1.HeldLease.fence:type_name -> millrace.work.v1.Fence
-	25, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
-	26, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
-	24, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	26, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
+	27, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
+	25, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
 	9,  // 14: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
 	5,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
-	27, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
-	28, // 17: millrace.work.v1.Progress.call:type_name -> millrace.v1.Item
-	29, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
+	28, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
+	29, // 17: millrace.work.v1.Progress.call:type_name -> millrace.v1.Item
+	30, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
 	5,  // 19: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
-	25, // 20: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	26, // 21: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
-	30, // 22: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	12, // 23: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
-	31, // 24: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	32, // 25: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	24, // 26: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	33, // 27: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
-	12, // 28: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
+	26, // 20: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	27, // 21: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
+	31, // 22: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	13, // 23: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
+	32, // 24: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	33, // 25: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	25, // 26: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	34, // 27: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
+	13, // 28: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
 	11, // 29: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
-	24, // 30: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	24, // 31: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
-	24, // 32: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
-	24, // 33: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
-	24, // 34: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
-	28, // 35: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
-	32, // 36: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
-	28, // 37: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
-	34, // 38: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
-	14, // 39: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
-	15, // 40: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
-	18, // 41: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
-	21, // 42: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
-	22, // 43: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
-	24, // 44: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	2,  // 45: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
-	26, // 46: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	24, // 47: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
-	24, // 48: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	5,  // 49: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
-	5,  // 50: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
-	35, // 51: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	36, // 52: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
-	33, // 53: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
-	37, // 54: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	38, // 55: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	39, // 56: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
-	17, // 57: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
-	0,  // 58: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
-	16, // 59: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
-	40, // 60: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
-	5,  // 61: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	25, // 62: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	26, // 63: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	20, // 64: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	12, // 65: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	24, // 66: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	32, // 67: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	19, // 68: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
-	17, // 69: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
-	24, // 70: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	12, // 71: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
-	41, // 72: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	5,  // 73: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	5,  // 74: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	1,  // 75: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	13, // 76: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	76, // [76:77] is the sub-list for method output_type
-	75, // [75:76] is the sub-list for method input_type
-	75, // [75:75] is the sub-list for extension type_name
-	75, // [75:75] is the sub-list for extension extendee
-	0,  // [0:75] is the sub-list for field type_name
+	25, // 30: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	25, // 31: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	25, // 32: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
+	25, // 33: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
+	25, // 34: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
+	29, // 35: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
+	33, // 36: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
+	29, // 37: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
+	12, // 38: millrace.work.v1.Stop.postponed:type_name -> millrace.work.v1.PostponedRetry
+	25, // 39: millrace.work.v1.PostponedRetry.pause:type_name -> google.protobuf.Duration
+	35, // 40: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
+	15, // 41: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
+	16, // 42: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
+	19, // 43: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
+	22, // 44: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
+	23, // 45: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
+	25, // 46: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	2,  // 47: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
+	27, // 48: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	25, // 49: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
+	25, // 50: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	5,  // 51: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
+	5,  // 52: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
+	36, // 53: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	37, // 54: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
+	34, // 55: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
+	38, // 56: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	39, // 57: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	40, // 58: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
+	18, // 59: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
+	0,  // 60: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
+	17, // 61: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
+	41, // 62: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
+	5,  // 63: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	26, // 64: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	27, // 65: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	21, // 66: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	13, // 67: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	25, // 68: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	33, // 69: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	20, // 70: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
+	18, // 71: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
+	25, // 72: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	13, // 73: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
+	42, // 74: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	5,  // 75: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	5,  // 76: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	1,  // 77: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	14, // 78: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	78, // [78:79] is the sub-list for method output_type
+	77, // [77:78] is the sub-list for method input_type
+	77, // [77:77] is the sub-list for extension type_name
+	77, // [77:77] is the sub-list for extension extendee
+	0,  // [0:77] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }
@@ -3003,7 +3137,7 @@ func file_millrace_work_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_session_proto_rawDesc), len(file_millrace_work_v1_session_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   23,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -91,10 +91,11 @@ func (a *Agent) encodeAttach(attach *session.Attach) *workpb.Attach {
 		Processors: a.processors(), DataRoots: c.Roots.All(), Jobs: a.jobs(),
 		ReadsPrivateStore: a.private.readable.Load(), TimeLeft: left,
 		Leases: mapped(attach.Leases, func(held session.Held) *workpb.HeldLease {
-			lease := held.Lease.Work.(*running).lease
+			r := held.Lease.Work.(*running)
+			lease := r.lease
 			return &workpb.HeldLease{
 				Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Gpus: lease.GetGpus(),
-				Slots: uint32(held.Lease.Slots), Started: held.Started, Guest: held.Lease.Guest,
+				Slots: uint32(held.Lease.Slots), Started: held.Started, Guest: held.Lease.Guest, ReleasedFrom: r.live.ReleasedFrom(),
 			}
 		}),
 	}

@@ -27,6 +27,14 @@ type calling struct {
 
 	mu     sync.Mutex
 	unread []*processor.BadRecord
+	last   *lastRecord // nil unless the records after it are released
+	ended  bool        // the steps have returned, or were abandoned
+}
+
+// lastRecord is the last record that a batch keeps.
+type lastRecord struct {
+	processor.Mark
+	source.Located
 }
 
 // run runs the steps, and adds the stop and the timing to the outcome.
@@ -34,8 +42,12 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	started, planned := time.Now(), c.job.GetStage().GetCalls()
 	rules := processor.CallRules{
 		Retries: int(planned.GetRetries()), For: c.lease.GetCallFor().AsDuration(), Futile: futile,
-		MayStop: planned.GetMayStop() && c.source.MayLocate(c.lease.GetSplits()),
-		Locate:  func(mark processor.Mark) bool { return c.locate(ctx, mark) },
+		MayStop:    planned.GetMayStop() && c.source.MayLocate(c.lease.GetSplits()),
+		Locate:     func(mark processor.Mark) bool { return c.locate(ctx, mark) },
+		FirstRetry: int(c.lease.GetFirstRetry()), MayPostpone: c.lease.GetMayPostpone(),
+	}
+	if c.lease.GetMayRelease() {
+		rules.Release = func(last processor.Mark) bool { return c.release(ctx, last) }
 	}
 	if c.lease.GetLastCall() {
 		rules.Retries = 0
@@ -48,9 +60,10 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 		links = c.stoppable(links, int(planned.GetStep()), calls)
 	}
 	err := c.runSteps(ctx, c.withOwnRules(links, limits), in, out)
+	c.endReleasing()
 	report := calls.Report()
 	c.outcome.Calls, c.outcome.CallRetries, c.outcome.Recovered = calls.Items(), report.Retries, report.Recovered
-	if c.lease.GetLastCall() {
+	if c.lease.GetLastCall() || rules.FirstRetry > 0 {
 		c.outcome.CallRetries++
 	}
 	if err != nil {
@@ -65,7 +78,7 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 	if !report.Began.IsZero() && rules.For > 0 { // the coordinator sizes batches by it
 		c.outcome.Seeking = durationpb.New(report.Began.Sub(started) - report.LoadingFirst)
 	}
-	if c.repeated = report.Repeated; report.Failure != nil && rules.Retries > 0 {
+	if c.repeated = report.Repeated; report.Failure != nil && report.Postponed == nil && rules.Retries > 0 {
 		c.repeated = max(c.repeated-1, 0) // the failed record is counted when it is set aside
 	}
 	if !rules.MayStop {
@@ -78,11 +91,39 @@ func (c *calling) run(ctx context.Context, futile *atomic.Int64, links []chain.L
 // the batch's own reader reports that.
 func (c *calling) locate(ctx context.Context, mark processor.Mark) bool {
 	var err error
-	c.stopAt = source.Located{From: mark.Index, To: mark.Index + 1}
-	if splits := c.lease.GetSplits(); len(splits) > 0 {
-		c.stopAt, err = c.source.Locate(ctx, splits, mark)
-	}
+	c.stopAt, err = c.find(ctx, mark)
 	return err == nil
+}
+
+func (c *calling) find(ctx context.Context, mark processor.Mark) (source.Located, error) {
+	if splits := c.lease.GetSplits(); len(splits) > 0 {
+		return c.source.Locate(ctx, splits, mark)
+	}
+	return source.Located{From: mark.Index, To: mark.Index + 1}, nil
+}
+
+// release gives up the positions after a record, and reports whether there are any.
+func (c *calling) release(ctx context.Context, last processor.Mark) bool {
+	at, err := c.find(ctx, last)
+	from := c.lease.GetRange().GetFrom() + at.To
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err != nil || c.ended || from >= c.lease.GetRange().GetTo() {
+		return false
+	}
+	c.last, c.outcome.ReleasedFrom = &lastRecord{last, at}, from
+	c.live.releasedFrom.Store(from)
+	if c.live.WantsSlots != nil {
+		c.live.WantsSlots()
+	}
+	return true
+}
+
+// endReleasing keeps an abandoned step from changing the outcome.
+func (c *calling) endReleasing() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.ended = true
 }
 
 // stoppable returns links in which the calling step may end the batch early.
@@ -119,11 +160,16 @@ func (c *calling) hold(bad *processor.BadRecord) error {
 	return nil
 }
 
-// settle counts the bytes and the unreadable records up to the batch's end, or up to its stop.
+// settle counts the bytes and the unreadable records up to the batch's end, its release or its stop.
 func (c *calling) settle(report processor.CallReport, in processor.Input) error {
 	var bytes int64
 	for _, part := range in.Parts {
 		bytes += part.Bytes
+	}
+	if splits := c.lease.GetSplits(); c.last != nil {
+		if bytes = c.last.BytesTo; len(splits) > 0 {
+			c.forgetFrom(c.last.Mark, splits[c.last.Split+1:])
+		}
 	}
 	if mark := report.Stop; mark != nil {
 		at := c.stopAt
@@ -131,7 +177,7 @@ func (c *calling) settle(report processor.CallReport, in processor.Input) error 
 			c.forgetFrom(*mark, splits[at.Split+1:])
 		}
 		start := c.lease.GetRange().GetFrom()
-		bytes, c.outcome.Stop = at.BytesBefore, &workpb.Stop{At: start + at.From}
+		bytes, c.outcome.Stop = at.BytesBefore, &workpb.Stop{At: start + at.From, Postponed: report.Postponed}
 		if report.Failure != nil {
 			c.outcome.Stop.Failure, c.outcome.Stop.FailedTo, c.outcome.Stop.Call = report.Failure.Detail, start+at.To, report.StopItem
 		}

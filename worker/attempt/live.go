@@ -18,7 +18,7 @@ import (
 
 // Live is the progress of a running attempt. Its zero value is ready.
 type Live struct {
-	// WantsSlots is called when a stream wants more slots than before; may be nil.
+	// WantsSlots is called when a stream wants more slots than before, or a batch releases records; may be nil.
 	WantsSlots func()
 	// Shutdown is passed to the steps.
 	Shutdown processor.Shutdown
@@ -26,6 +26,7 @@ type Live struct {
 	records, bytes                    atomic.Int64
 	sinkRecords, sinkBytes, sinkFiles atomic.Int64 // results that a stream delivered to its sink
 	rateWait                          atomic.Int64 // nanoseconds that calls have waited for the job's rate
+	releasedFrom                      atomic.Int64
 
 	calls atomic.Pointer[processor.Calls] // nil unless the stage makes calls
 	gauge atomic.Pointer[gauge]           // see addGauge
@@ -59,9 +60,12 @@ func (l *Live) Progress(fence *workpb.Fence) *workpb.Progress {
 	return &workpb.Progress{
 		Fence: fence, Records: records, Bytes: bytes, ShareDone: l.gauge.Load().share(records, bytes),
 		Status: l.status, SlowRecord: slow, Stream: l.stream, Input: l.input, Call: l.calls.Load().Running(),
-		Programs: protocol.ClipPrograms(programs),
+		Programs: protocol.ClipPrograms(programs), ReleasedFrom: l.ReleasedFrom(),
 	}
 }
+
+// ReleasedFrom returns the position from which the attempt has given up its range, or 0.
+func (l *Live) ReleasedFrom() int64 { return l.releasedFrom.Load() }
 
 func (l *Live) read(records, bytes int64) {
 	l.records.Add(records)

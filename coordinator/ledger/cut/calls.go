@@ -40,6 +40,8 @@ type Timing struct {
 	// HandedBack means that the batch ended because its time, CallFor, was over.
 	HandedBack bool
 	CallFor    time.Duration
+	// Outdated means that the batch was cut before the latest Restart, so it lets no batch grow.
+	Outdated bool
 }
 
 const (
@@ -63,7 +65,9 @@ const (
 // Learn takes a measurement.
 func (p *CallPace) Learn(t Timing) {
 	size, seconds := float64(t.Positions), max(t.Calling.Seconds(), 1e-6)
-	p.window = max(p.window, growth*min(size, max(p.window, p.call())))
+	if !t.Outdated {
+		p.window = max(p.window, growth*min(size, max(p.window, p.call())))
+	}
 	if t.Records == 0 { // the batch lay inside a long record, or after the end of a compressed file
 		p.positions += size
 		return
@@ -80,6 +84,9 @@ func (p *CallPace) Learn(t Timing) {
 	p.positions, p.seconds = memory*p.positions+size, memory*p.seconds+seconds
 	p.seeking = memory*p.seeking + (1-memory)*t.Seeking.Seconds()
 }
+
+// Restart makes the next batches one call each.
+func (p *CallPace) Restart() { p.window = 0 }
 
 // call returns the positions of one call.
 func (p *CallPace) call() float64 { return float64(max(p.Calls.GetPositions(), 1)) }

@@ -93,3 +93,12 @@ func RangeOf(m *pb.Range) Range {
 func (r Range) Proto() *pb.Range {
 	return &pb.Range{Job: uint64(r.Job), Stage: uint32(r.Stage), From: int64(r.From), To: int64(r.To)}
 }
+
+// Kept returns a lease's range without the positions that its worker has released. It ignores a position
+// that is not inside the range.
+func Kept(r *pb.Range, releasedFrom int64) *pb.Range {
+	if releasedFrom <= r.GetFrom() || releasedFrom >= r.GetTo() {
+		return r
+	}
+	return &pb.Range{Job: r.Job, Stage: r.Stage, From: r.From, To: releasedFrom}
+}

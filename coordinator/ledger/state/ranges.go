@@ -352,6 +352,9 @@ func (j *Job) rangeFailed(f *facts.RangeFailed) error {
 			known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 		}
 	}
+	if f.Postponed != nil {
+		known.Postponed, known.Reported = f.Postponed, append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
+	}
 	if j.Repeats += int64(f.CallRetries); f.Call {
 		known.Calls++
 	} else if f.Spends {

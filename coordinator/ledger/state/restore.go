@@ -200,7 +200,7 @@ func spansFrom[T any](r *restorer, bounds []int64) (s cut.Spans[T]) {
 
 func failuresFrom(list []*facts.FailedRange) (s cut.Spans[Failure]) {
 	for _, m := range list {
-		f := Failure{Spent: m.Spent, Reported: convert(m.Reported, plan.FenceOf), Class: m.Class, Detail: m.Detail, Isolated: m.Isolated, Calls: m.Calls}
+		f := Failure{Spent: m.Spent, Reported: convert(m.Reported, plan.FenceOf), Class: m.Class, Detail: m.Detail, Isolated: m.Isolated, Calls: m.Calls, Postponed: m.Postponed}
 		s.Put(plan.Position(m.From), plan.Position(m.To), f)
 	}
 	return s

@@ -164,6 +164,7 @@ func storedFailure(x cut.Span[Failure]) *facts.FailedRange {
 	return &facts.FailedRange{
 		From: int64(x.From), To: int64(x.To),
 		Spent: f.Spent, Reported: convert(f.Reported, plan.Fence.Proto), Class: f.Class, Detail: f.Detail, Isolated: f.Isolated, Calls: f.Calls,
+		Postponed: f.Postponed,
 	}
 }
 

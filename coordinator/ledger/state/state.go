@@ -202,11 +202,13 @@ type Span = cut.Span[*workpb.Output]
 // Failure is the history of a failed range.
 type Failure struct {
 	Spent    uint32       // attempts
-	Reported []plan.Fence // the spent attempts that workers reported
+	Reported []plan.Fence // the spent and the postponing attempts that workers reported
 	Class    plan.Class
 	Detail   *pb.Failure // the first error that had any detail, unless plan.Replaces applies
 	Isolated bool        // its worker crashed, so its next attempt runs alone
 	Calls    uint32      // attempts in which its only record failed in all calls
+	// Postponed is the latest retry that its only record has waited for, or nil.
+	Postponed *workpb.PostponedRetry
 }
 
 // Complete reports whether every position is done.

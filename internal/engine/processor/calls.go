@@ -2,12 +2,14 @@ package processor
 
 import (
 	"errors"
+	"math"
 	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Calls has the rules for calling the user's code in one batch, and notes how the calls went. It is
@@ -18,9 +20,10 @@ import (
 //  1. It calls Begin when it has the first record. It reports the start of a process with Loaded.
 //  2. When Left is over, it calls HandBack for the next record. If that succeeds, it finishes its output,
 //     and returns nil.
-//  3. It reports a call that Failed, drops its output, and repeats it up to Retries times, after a Pause.
-//     Then it calls Retried and, if no call succeeded, GiveUp.
+//  3. It reports a call that Failed, drops its output, and repeats it up to Retries times. Before each
+//     retry it tries to Postpone it, or else makes a Pause. Then it calls Retried and, if no call succeeded, GiveUp.
 //  4. It adds the calls of a failed or slow record to an Item.
+//  5. If a call still runs when the batch is late, it calls Release for the records behind it.
 //
 // A step counts a record with Attempt.Read, or skips it, only when the records before it are finished.
 type Calls struct {
@@ -32,6 +35,10 @@ type Calls struct {
 type CallRules struct {
 	// Retries is how often a failed call is repeated.
 	Retries int
+	// FirstRetry is the number of the retry with which a batch of one record begins; otherwise 0.
+	FirstRetry int
+	// MayPostpone means that a batch that may stop can leave a retry to a later batch.
+	MayPostpone bool
 	// Timeout limits each call; 0 for no limit.
 	Timeout time.Duration
 	// MayStop means that the batch can end before any record of the step.
@@ -41,6 +48,8 @@ type CallRules struct {
 	Locate func(Mark) bool
 	// For is the time after which a batch that may stop starts no further call; 0 for no limit.
 	For time.Duration
+	// Release gives up the positions after a record, and reports whether it could. It may be nil.
+	Release func(last Mark) bool
 	// Futile counts the stage's records in a row whose calls all failed in an instant. It may be nil.
 	Futile *atomic.Int64
 	// Endless means that the batch is a slice of a stream.
@@ -53,8 +62,12 @@ type CallRules struct {
 type callNotes struct {
 	mu      sync.Mutex
 	report  CallReport
-	retryAt time.Time   // the end of the latest pause
+	retryAt time.Time   // the end of the latest pause, or else the start of the first call
 	refused atomic.Bool // Locate has refused a record
+
+	created time.Time
+	asked   atomic.Bool  // Release was called
+	kept    atomic.Int64 // the number of records before the released ones; 0 if none are released
 
 	items     []*pb.Item // see Items
 	current   *Item      // nil if no step follows a record
@@ -81,6 +94,8 @@ type CallReport struct {
 	// Failure and StopItem are set if that record has failed.
 	Failure  *Failure
 	StopItem *pb.Item
+	// Postponed is set if that record has a retry left.
+	Postponed *workpb.PostponedRetry
 }
 
 // Mark locates a record of a step's input.
@@ -93,7 +108,7 @@ type Mark struct {
 }
 
 // NewCalls returns the Calls for one attempt.
-func NewCalls(rules CallRules) *Calls { return &Calls{rules, &callNotes{}} }
+func NewCalls(rules CallRules) *Calls { return &Calls{rules, &callNotes{created: time.Now()}} }
 
 // Later returns the Calls for the steps after the first one that makes calls. Their records are not
 // those of the stage's input, so they can't end the batch early.
@@ -102,7 +117,7 @@ func (c *Calls) Later() *Calls {
 		return c
 	}
 	later := *c
-	later.rules.MayStop = false
+	later.rules.MayStop, later.rules.FirstRetry = false, 0
 	return &later
 }
 
@@ -140,6 +155,7 @@ func (c *Calls) Begin() {
 	c.locked(func() {
 		if c.report.Began.IsZero() {
 			c.report.Began, c.report.LoadingFirst = time.Now(), c.report.Loading
+			c.retryAt = c.report.Began
 		}
 	})
 }
@@ -161,12 +177,12 @@ func (c *Calls) Left() (left time.Duration, limited bool) {
 // Overdue reports whether the batch should hand its remaining records back.
 func (c *Calls) Overdue() bool {
 	left, limited := c.Left()
-	return limited && left <= 0
+	return limited && left <= 0 || c.Released(math.MaxInt64)
 }
 
 // HandBack ends an overdue batch before a record that has had no call. It returns false if the batch
 // can't end there, and the step then continues.
-func (c *Calls) HandBack(next Mark) bool { return c.stop(next, nil) }
+func (c *Calls) HandBack(next Mark) bool { return c.Released(next.Index) || c.stop(next, nil) }
 
 func (c *Calls) mayStop() bool { return c.Rules().MayStop && !c.refused.Load() }
 
@@ -208,14 +224,19 @@ func (c *Calls) Failed(took time.Duration, message string) {
 // The pause before a retry starts at firstPause, and grows fourfold up to longestPause.
 const firstPause, longestPause = 100 * time.Millisecond, 30 * time.Second
 
-// Pause returns how long to wait before a retry, counted from 1. Each record in a row whose calls all
+// pause draws the time to wait before a retry, counted from 1. Each record in a row whose calls all
 // failed in an instant halves the pauses, because thousands of bad records would otherwise take hours.
-func (c *Calls) Pause(retry int) time.Duration {
+func (c *Calls) pause(retry int) time.Duration {
 	pause := min(firstPause<<(2*min(retry-1, 10)), longestPause)
 	if futile := c.Rules().Futile; futile != nil {
 		pause >>= futile.Load()
 	}
-	pause -= rand.N(pause/2 + 1)
+	return pause - rand.N(pause/2+1)
+}
+
+// Pause counts a retry that the step makes itself, and returns how long to wait before it.
+func (c *Calls) Pause(retry int) time.Duration {
+	pause := c.pause(retry)
 	c.locked(func() {
 		c.retryAt, c.report.RetryTime = time.Now().Add(pause), c.report.RetryTime+pause
 		c.report.Retries++

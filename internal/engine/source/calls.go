@@ -99,9 +99,9 @@ func (r *Reader) count(ctx context.Context, f *workpb.Fragment, most int64) (rec
 type Located struct {
 	// From and To are its positions, counted from the batch's start.
 	From, To int64
-	// Split is the index of its split, and BytesBefore estimates the batch's bytes before it.
-	Split       int
-	BytesBefore int64
+	// Split is the index of its split. BytesBefore and BytesTo estimate the batch's bytes up to its start and its end.
+	Split                int
+	BytesBefore, BytesTo int64
 }
 
 // MayLocate reports whether Locate can tell the records of a batch apart. It can't if the batch has a text
@@ -137,7 +137,10 @@ func (r *Reader) Locate(ctx context.Context, splits []*workpb.Split, mark proces
 			}
 		}
 		if start := before.From - s.GetFrom(); to > 0 {
-			return Located{start + from, start + to, i, before.BytesBefore + splitBytes(&workpb.Split{From: s.GetFrom(), To: from, Source: f})}, nil
+			bytesTo := func(at int64) int64 {
+				return before.BytesBefore + splitBytes(&workpb.Split{From: s.GetFrom(), To: at, Source: f})
+			}
+			return Located{start + from, start + to, i, bytesTo(from), bytesTo(to)}, nil
 		}
 		before.From, before.BytesBefore = before.From+s.GetTo()-s.GetFrom(), before.BytesBefore+splitBytes(s)
 	}

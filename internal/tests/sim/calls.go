@@ -5,9 +5,12 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/worker/session"
 )
 
 // This file draws and runs stages of calls. A job has at most one: its scan, or a stage over the
@@ -20,13 +23,14 @@ const function = "function:f"
 type callsDef struct {
 	slow     map[int]time.Duration // the records that don't take jobDef.perRecord
 	bad      map[int]bool          // the records whose calls fail until the job is fixed
+	flaky    map[int]uint32        // the records whose first calls fail, and how many
 	perBatch time.Duration         // the time that a batch takes after its calls
 	failed   map[int]bool          // the records that have failed so far, for any reason
 }
 
 // addCalls gives a chain of stages a stage of calls.
 func (w *world) addCalls(d *jobDef) {
-	d.calls = callsDef{slow: map[int]time.Duration{}, bad: map[int]bool{}, failed: map[int]bool{}, perBatch: w.maybeDuration(0.1, 300*time.Millisecond)}
+	d.calls = callsDef{slow: map[int]time.Duration{}, bad: map[int]bool{}, flaky: map[int]uint32{}, failed: map[int]bool{}, perBatch: w.maybeDuration(0.1, 300*time.Millisecond)}
 	d.perRecord = one(w, []time.Duration{time.Microsecond, time.Millisecond, d.perRecord})
 	if w.chance(0.6) { // only its calls can fail
 		d.flaws, d.flaky, d.memory, d.bad, d.hidden = nil, 0, 0, 0, 0
@@ -51,6 +55,9 @@ func (w *world) addCalls(d *jobDef) {
 	}
 	for range w.maybeNumber(0.6, 1, 6) {
 		d.calls.bad[w.IntN(records)] = true
+	}
+	for range w.maybeNumber(0.6, 1, 6) {
+		d.calls.flaky[w.IntN(records)] = uint32(w.IntN(int(s.Calls.Retries) + 1))
 	}
 	if !d.hangs() { // or the timeout would stop slow records too
 		for range w.maybeNumber(0.6, 1, 4) {
@@ -108,22 +115,53 @@ func (a *attempt) positionOf(w *world, record int) int64 {
 func (k *worker) makeCalls(a *attempt) (took time.Duration) {
 	d, mayStop := a.def, a.calls().MayStop
 	from, to := a.records(k.w)
-	for r := from; r < to && a.stop == nil; r++ {
+	for r := from; r < to && a.stop == nil && a.releases == 0; r++ {
 		if a.CallFor != nil && took > a.CallFor.AsDuration() {
 			k.w.note("hand back")
 			a.stop = &workpb.Stop{At: a.positionOf(k.w, r)}
 			break
 		}
 		took += time.Duration(float64(cmp.Or(d.calls.slow[r], d.perRecord)) / k.speed)
+		next := min(a.positionOf(k.w, r+1), int64(a.Range.To))
+		if late := a.CallFor.AsDuration() + lateAfter; a.MayRelease && took > late && next < int64(a.Range.To) {
+			a.releases = next
+			k.later(late, func() { k.release(a) })
+		}
 		bad, outage := d.calls.bad[r] && !d.fixed, k.w.down && d.remote
-		if mayStop && (bad || outage) {
+		retry := k.postponed(a, r, bad || outage)
+		if mayStop && (bad || outage || retry != nil) {
 			k.w.note("failed call")
 			d.calls.failed[r] = true
-			a.stop = &workpb.Stop{At: a.positionOf(k.w, r), FailedTo: min(a.positionOf(k.w, r+1), int64(a.Range.To)), Failure: &pb.Failure{Message: "the call fails"}}
+			a.stop = &workpb.Stop{At: a.positionOf(k.w, r), FailedTo: next, Postponed: retry, Failure: &pb.Failure{Message: "the call fails"}}
 			a.stop.Failure.FailedRun = a.hasRuns()
 		}
 	}
 	return took + d.calls.perBatch
+}
+
+// lateAfter is how long an overdue attempt waits for its call before it releases the later records.
+const lateAfter = 100 * time.Millisecond
+
+// release gives up the records behind an attempt's slow call.
+func (k *worker) release(a *attempt) {
+	if slices.Contains(k.attempts, a) {
+		k.w.note("release")
+		k.released[a.Fence] = a.releases
+		k.step(session.Progressed{})
+	}
+}
+
+// postponed returns the retry that an attempt leaves to a later one, or nil if it makes all calls of a record.
+func (k *worker) postponed(a *attempt, record int, alwaysFails bool) *workpb.PostponedRetry {
+	failing := a.def.calls.flaky[record]
+	if alwaysFails {
+		failing = a.calls().Retries
+	}
+	if !a.MayPostpone || a.LastCall || a.FirstRetry >= failing {
+		return nil
+	}
+	k.w.note("postponed retry")
+	return &workpb.PostponedRetry{Number: a.FirstRetry + 1, Pause: durationpb.New(k.w.between(0, time.Second))}
 }
 
 // callOnRecords runs a batch of a stage over records.

@@ -20,6 +20,13 @@ func (b *checker) callsOnce(d *jobDef) bool {
 	return calm && d.steady() && !d.settings.GetSpeculate()
 }
 
+// isDueRetry reports whether an attempt makes a retry that an earlier one has postponed, or a later retry,
+// and has waited for the pause. Clocks drift a little.
+func (b *checker) isDueRetry(a *attempt, earlier *run) bool {
+	p := earlier.retry
+	return p != nil && a.FirstRetry >= p.Number && b.w.now-earlier.ended >= p.Pause.AsDuration()*9/10
+}
+
 // checkRepeated checks that records count as repeated only if there was a reason to repeat them.
 func (b *checker) checkRepeated(j *jobModel, f *facts.RangeDone) {
 	n, r := f.Counters.GetRecordsRepeated(), plan.RangeOf(f.Range)

@@ -83,9 +83,10 @@ type run struct {
 	plan.Range
 	fence plan.Fence
 	kind  plan.Kind
-	class plan.Class // ClassExpired until its outcome is known
-	read  int64      // bytes read
-	hangs bool       // its range has a record that hangs
+	class plan.Class             // ClassExpired until its outcome is known
+	read  int64                  // bytes read
+	retry *workpb.PostponedRetry // that it leaves to a later attempt
+	hangs bool                   // its range has a record that hangs
 	began moment
 	ended moment // 0 until its outcome is known
 }

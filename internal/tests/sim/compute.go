@@ -25,6 +25,8 @@ func (a *attempt) records(w *world) (from, to int) {
 	end := a.Range.To
 	if a.stop != nil {
 		end = plan.Position(a.stop.At)
+	} else if a.releases > 0 {
+		end = plan.Position(a.releases)
 	}
 	switch {
 	case !overRecords(a.plan, a.Range.Stage):

@@ -269,7 +269,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
 	lastCall := a.LastCall && !a.hasRuns()
-	needless := func(r *run) bool { return again(r) && !b.preempted[r.fence] && !lastCall }
+	needless := func(r *run) bool { return again(r) && !b.preempted[r.fence] && !lastCall && !b.isDueRetry(a, r) }
 	once := b.w.params.steady && !b.w.params.onlyOutages && a.def.steady() || a.calls() != nil && b.callsOnce(a.def)
 	if once && a.Kind != plan.KindSetAside && slices.ContainsFunc(b.validRuns(job), needless) {
 		b.fail("%v runs twice", a.Range)
@@ -285,7 +285,9 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	f := a.flaw(b.w)
 	a.run = &run{Range: a.Range, fence: a.Fence, kind: a.Kind, class: plan.ClassExpired, hangs: f != nil && f.kind == hangs, began: b.w.now}
 	if a.stop != nil { // later records get no call
-		a.run.To = plan.Position(max(a.stop.At, a.stop.FailedTo))
+		a.run.To, a.run.retry = plan.Position(max(a.stop.At, a.stop.FailedTo)), a.stop.Postponed
+	} else if a.releases > 0 {
+		a.run.To = plan.Position(a.releases)
 	}
 	b.runs[job] = append(b.runs[job], a.run)
 }

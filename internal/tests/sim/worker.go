@@ -39,21 +39,23 @@ type worker struct {
 	incarnation uint64
 	machine     *session.Machine
 	link        *link
-	attempts    []*attempt // running
-	wakes       int        // counts timers; only the last one fires
+	attempts    []*attempt           // running
+	released    map[plan.Fence]int64 // see Progress.released_from
+	wakes       int                  // counts timers; only the last one fires
 }
 
 // attempt is a running lease.
 type attempt struct {
 	work
-	killed  bool
-	revoked bool         // it is about to be killed
-	stop    *workpb.Stop // set if its calls end early
-	run     *run
-	keeper  *keeper // set in a batch of a serial stage
-	began   moment
-	lasts   time.Duration // how long it reads
-	reads   int64         // the bytes that it reads in that time
+	killed   bool
+	revoked  bool         // it is about to be killed
+	stop     *workpb.Stop // set if its calls end early
+	releases int64        // the position from which it releases its range when it is late, or 0
+	run      *run
+	keeper   *keeper // set in a batch of a serial stage
+	began    moment
+	lasts    time.Duration // how long it reads
+	reads    int64         // the bytes that it reads in that time
 }
 
 // read returns how many bytes an attempt has read.
@@ -73,7 +75,7 @@ func (k *worker) start() {
 		k.supervisor, k.crashes = k.incarnation<<8|uint64(k.index), 0
 	}
 	k.machine = session.New(session.Config{Session: session.Number(k.incarnation), Slots: k.slots, Drain: 5 * time.Second, Until: k.drawUntil()})
-	k.link, k.attempts = nil, nil
+	k.link, k.attempts, k.released = nil, nil, map[plan.Fence]int64{}
 	k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
 	k.step(session.Ticked{})
 }
@@ -172,7 +174,7 @@ func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 	b := ledger.Heartbeat{Worker: k.id, Session: plan.SessionID(e.Session), Sequence: e.Sequence}
 	for _, a := range k.attempts {
 		if e.Progress {
-			b.Progress = append(b.Progress, &workpb.Progress{Fence: a.Lease.Fence, Bytes: a.read(k.w.now), Stream: a.keeper.status()})
+			b.Progress = append(b.Progress, &workpb.Progress{Fence: a.Lease.Fence, Bytes: a.read(k.w.now), Stream: a.keeper.status(), ReleasedFrom: k.released[a.Fence]})
 		}
 	}
 	l := k.link
@@ -193,7 +195,8 @@ func (l *link) receive(m session.Message) {
 		}}
 		for _, h := range m.Attach.Leases {
 			x := h.Lease.Work.(work)
-			hello.Leases = append(hello.Leases, &workpb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus, Guest: x.Guest, Started: h.Started})
+			hello.Leases = append(hello.Leases, &workpb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Gpus: x.Gpus, Guest: x.Guest, Started: h.Started,
+				ReleasedFrom: k.released[x.Fence]})
 		}
 		c.step(hello)
 	}
@@ -241,7 +244,7 @@ func (k *worker) launch(a *attempt) {
 		default:
 			o := k.compute(a)
 			if plan.Succeeded(o.Class) {
-				o.Stop = a.stop
+				o.Stop, k.released[a.Fence] = a.stop, a.releases
 			}
 			o.Elapsed = durationpb.New(k.w.now - a.began)
 			a.def.slotTime += (k.w.now - a.began) * time.Duration(a.Slots)
@@ -271,13 +274,13 @@ func (k *worker) kill(e session.Kill) {
 
 func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	k.attempts = slices.DeleteFunc(k.attempts, func(x *attempt) bool { return x == a })
-	o.Fence, o.Kind, o.Range = a.Lease.Fence, a.Kind, a.Lease.Range
+	o.Fence, o.Kind, o.Range, o.ReleasedFrom = a.Lease.Fence, a.Kind, a.Lease.Range, k.released[a.Fence]
 	k.w.checker.reports[fence(a.Fence)], a.run.read, a.run.ended = o, a.read(k.w.now), k.w.now
 	if a.run.class == plan.ClassExpired { // the leader may have timed it out already
 		a.run.class = o.Class
 	}
 	if failing(o.Class) && o.Stop == nil { // it counts against the whole range, wherever it would have stopped
-		a.run.To = a.Range.To
+		a.run.To = plan.Position(plan.Kept(o.Range, o.ReleasedFrom).To)
 	}
 	k.step(session.Finished{Fence: fence(a.Fence), Result: o, Bytes: int64(len(o.Output.GetData()))})
 }

@@ -92,18 +92,25 @@ func (r *runs) cantRun(reason any) error {
 func (r *runs) runItem(ctx context.Context, it item) error {
 	a := r.attempt
 	a.Calls.Begin()
+	if a.Calls.Released(r.index) {
+		return processor.ErrStopped
+	}
 	mayHandBack := r.firstPID != 0 && a.Calls.Rules().MayStop
 	if mayHandBack && a.Calls.Overdue() && r.handBack(it) {
 		return processor.ErrStopped
 	}
-	shown := a.Calls.Item(format.ReportOf(it.record()))
+	record := it.record()
+	shown, at := a.Calls.Item(format.ReportOf(record)), r.mark(record)
+	stop := a.Calls.WhenLate(func() { a.Calls.Release(at) })
 	err := r.runWithRetries(ctx, it, shown)
+	stop()
 	switch failed, ok := errors.AsType[failedRun](err); {
 	case ok:
 		err = shown.GaveUp(failed.Error(), r.giveUp(it, failed.Failure))
 	case err == nil:
 		shown.Succeeded()
 		err = r.output.pass()
+	case errors.Is(err, processor.ErrStopped): // its retry is postponed
 	case mayHandBack && ctx.Err() == nil && r.handBack(it): // keep the finished runs, and let the next batch meet the error
 		return processor.ErrStopped
 	}
@@ -120,11 +127,17 @@ func (r *runs) mark(record *processor.BadRecord) processor.Mark {
 
 func (r *runs) handBack(it item) bool { return r.attempt.Calls.HandBack(r.mark(it.record())) }
 
-func (r *runs) giveUp(it item, failure *processor.Failure) error {
+// blame names an item in the failure of its run.
+func blame(it item, failure *processor.Failure) *processor.BadRecord {
 	bad := it.record()
 	bad.Reason, bad.Trace, bad.Output = failure.Error(), failure.Detail.GetDetail(), failure.Detail.GetOutput()
 	bad.FailedRun, failure.Detail.FailedRun = true, true
 	failure.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(bad)}
+	return bad
+}
+
+func (r *runs) giveUp(it item, failure *processor.Failure) error {
+	bad := blame(it, failure)
 	return r.attempt.GiveUp(r.mark(bad), bad, failure)
 }
 
@@ -140,7 +153,7 @@ func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Ite
 		return r.cantRun(err)
 	}
 	calls, a := r.attempt.Calls, *r.attempt
-	for retries := 0; ; retries++ {
+	for retries := calls.Rules().FirstRetry; ; retries++ {
 		if err := permit(ctx, &a); err != nil {
 			return err
 		}
@@ -150,7 +163,8 @@ func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Ite
 			reason = err.Error()
 		}
 		shown.Called(time.Since(began), reason)
-		if _, failed := errors.AsType[failedRun](err); !failed || retries >= calls.Rules().Retries {
+		run, failed := errors.AsType[failedRun](err)
+		if !failed || retries >= calls.Rules().Retries {
 			if retries > 0 {
 				calls.Retried(1, err == nil)
 			}
@@ -159,6 +173,9 @@ func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Ite
 		calls.Failed(time.Since(began), reason)
 		if a.Log != nil && !r.logged.Swap(true) {
 			a.Log(fmt.Appendf(nil, "%v (input: %s); trying again\n", err, format.Excerpt([]byte(values.Describe()), slowBytes)))
+		}
+		if calls.Postpone(retries+1, r.mark(blame(it, run.Failure)), run.Failure) {
+			return shown.GaveUp(reason, processor.ErrStopped)
 		}
 		select {
 		case <-time.After(calls.Pause(retries + 1)):

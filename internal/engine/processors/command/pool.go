@@ -95,7 +95,7 @@ func (c *cursor) open(a *processor.Attempt, command *box.Command) error {
 	}
 	defer os.Remove(theirs.Name())
 	c.fd, command.More = 3+len(command.More), append(command.More, theirs)
-	if err = binary.Write(theirs, binary.NativeEndian, uint32(0)); err == nil {
+	if err = binary.Write(theirs, binary.NativeEndian, [2]uint32{}); err == nil {
 		c.file, err = os.Open(theirs.Name())
 	}
 	return err
@@ -106,6 +106,13 @@ func (k *warmProcess) CursorFD() int { return k.cursor.fd }
 
 // Cursor returns the number that the process has last written to its cursor.
 func (k *warmProcess) Cursor() uint32 { return k.cursor.read() }
+
+// Calling reports whether the process has set the number after its cursor, as it does while it makes calls.
+func (k *warmProcess) Calling() bool {
+	var value [4]byte
+	_, err := k.cursor.file.ReadAt(value[:], 4)
+	return err == nil && value != [4]byte{}
+}
 
 func (c *cursor) read() uint32 {
 	var value [4]byte

@@ -18,6 +18,10 @@ import (
 // a microsecond each. A function that makes more calls in a pulse is cheap to repeat.
 const carefulCalls = 512
 
+// openCalls is how many calls after each pulse can release the records behind them. That costs about 10 ns
+// each, which would slow a function that makes more calls.
+const openCalls = 1 << 17
+
 // caller calls a function of one record under the rules of processor.Calls.
 type caller[R any] struct {
 	*env
@@ -25,10 +29,16 @@ type caller[R any] struct {
 	f       func(R) error
 	results results
 	took    time.Duration // of the latest call; 0 unless it was careful
+	isRetry bool          // the batch begins with a retry
 
 	slow     *time.Timer
 	mu       sync.Mutex
 	watching bool // a call runs, so the current record doesn't change
+
+	// moving is locked except during an open call, so that release finds the current record.
+	moving   sync.Mutex
+	ended    bool
+	stopLate func() // nil before the first call
 }
 
 // callEach calls f for each record, until the batch ends or stops.
@@ -36,19 +46,43 @@ func callEach[R any](ctx context.Context, e *env, read reader[R], results result
 	c := &caller[R]{env: e, ctx: ctx, f: f, results: results}
 	c.slow = time.AfterFunc(processor.SlowCall, c.showSlow)
 	defer c.slow.Stop()
+	c.moving.Lock()
+	defer c.end()
 	if err := read(ctx, e, c.call); err != processor.ErrStopped {
 		return err
 	}
 	return nil
 }
 
+// end waits until release can't run any more.
+func (c *caller[R]) end() {
+	c.ended = true
+	c.moving.Unlock()
+	if c.stopLate != nil {
+		c.stopLate()
+	}
+}
+
+// release gives up the records behind the running call.
+func (c *caller[R]) release() {
+	c.moving.Lock()
+	defer c.moving.Unlock()
+	if !c.ended {
+		c.Calls.Release(c.mark())
+		c.isLast = c.Calls.Released(c.index + 1)
+	}
+}
+
 func (c *caller[R]) call(record R) error {
+	if c.stopLate == nil {
+		c.stopLate, c.isRetry = c.Calls.WhenLate(c.release), c.Calls.Rules().FirstRetry > 0
+	}
 	c.sincePulse++
 	if c.careful = c.sincePulse <= carefulCalls; c.careful && c.index > 0 && c.Calls.Overdue() && c.Calls.HandBack(c.mark()) {
 		return processor.ErrStopped
 	}
 	err := c.try(record)
-	if err == nil && c.took < processor.NotableCall {
+	if err == nil && c.took < processor.NotableCall && !c.isRetry {
 		return c.results.keep()
 	}
 	return c.settle(record, err)
@@ -67,7 +101,14 @@ func (c *caller[R]) try(record R) (err error) {
 		began = time.Now()
 		c.watch(true)
 	}
+	open := c.sincePulse <= openCalls
+	if open {
+		c.moving.Unlock()
+	}
 	defer func() {
+		if open {
+			c.moving.Lock()
+		}
 		if c.careful {
 			c.took = time.Since(began)
 			c.watch(false)
@@ -91,7 +132,7 @@ func (c *caller[R]) try(record R) (err error) {
 // record up if no call succeeds.
 func (c *caller[R]) settle(record R, err error) error {
 	shown := c.Calls.Item(format.ReportOf(c.bad("")))
-	for retry := 1; ; retry++ {
+	for retry := c.Calls.Rules().FirstRetry + 1; ; retry++ {
 		failure, failed := err.(*processor.Failure)
 		var reason string
 		if failed {
@@ -119,6 +160,9 @@ func (c *caller[R]) settle(record R, err error) error {
 		c.Calls.Failed(c.took, reason)
 		if retry == 1 && c.Log != nil && !c.logged.Swap(true) {
 			c.Log(fmt.Appendf(nil, "%v; trying again\n", failure))
+		}
+		if c.Calls.Postpone(retry, c.mark(), failure) {
+			return shown.GaveUp(reason, processor.ErrStopped)
 		}
 		select {
 		case <-time.After(c.Calls.Pause(retry)):

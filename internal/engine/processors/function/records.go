@@ -78,7 +78,7 @@ func (p *progress) done(err error) error {
 		return cmp.Or(p.report(), err)
 	}
 	p.env.index++
-	if p.records++; err == nil && !p.due.Load() {
+	if p.records++; err == nil && !p.due.Load() && !p.env.isLast {
 		return nil
 	}
 	if bad, ok := errors.AsType[*BadRecord](err); ok {
@@ -86,6 +86,9 @@ func (p *progress) done(err error) error {
 	}
 	if err != nil {
 		return err
+	}
+	if p.env.isLast {
+		return p.done(processor.ErrStopped)
 	}
 	return p.report()
 }

@@ -72,6 +72,8 @@ type env struct {
 	each bool
 	// careful says that the current call may be costly: see carefulCalls.
 	careful bool
+	// isLast says that the records after the current one are released.
+	isLast bool
 	// index is the number of finished records, and sincePulse that of the calls since the last pulse.
 	index, sincePulse int64
 

@@ -171,11 +171,12 @@ class Serial:
         self.wire, self.loop = wire, None
         self.timeout, self.window = settings["timeout"], settings["window"]
         # The worker reads the index of the current record here if a call is slow or crashes.
+        # A second number is 1 from the start of a window until its calls have ended.
         try:
-            page = mmap.mmap(settings["cursor"], 4)
+            page = mmap.mmap(settings["cursor"], 8)
             os.close(settings["cursor"])
         except (OSError, ValueError):  # a script around the interpreter has closed the file
-            page = bytearray(4)
+            page = bytearray(8)
         self.cursor = memoryview(page).cast("I")
         self.function, _ = load(settings, self.wait)
 
@@ -193,6 +194,7 @@ class Serial:
             if self.timeout:
                 _signal.signal(_signal.SIGALRM, lambda *_: None)
                 _signal.setitimer(_signal.ITIMER_REAL, 0)
+            self.cursor[1] = 0
             self.cursor[0] = 0
             self.wire.answer(request, *outcome)
             del arguments, outcome
@@ -205,9 +207,12 @@ class Serial:
         dump, tell, reduced = results.pickler.dump, results.pickled.tell, results.reduced
         sent = waiting = 0
         end = now() + self.window
+        cursor[1] = 1
         try:
             for group in groups:
                 for cursor[0], record in enumerate(pickle.loads(group), cursor[0]):
+                    if now() > end and cursor[0]:  # after the cursor has moved: see release.go
+                        return cursor[0], results.flush(), None
                     result = function(record)
                     if result is not None:
                         kind = type(result)
@@ -220,8 +225,6 @@ class Serial:
                             self.take(result, results)
                             sent = results.sent
                         waiting = tell()
-                    if now() > end:
-                        return cursor[0] + 1, results.flush(), None
                 cursor[0] += 1
         except BaseException as error:
             results.flush()
@@ -232,10 +235,13 @@ class Serial:
         """Is call_each for a module that has a codec."""
         cursor, now, values, codec = self.cursor, time.monotonic, results.values, results.codec
         end, size = now() + self.window, 0
+        cursor[1] = 1
         try:
             for group in groups:
                 function, records = codec.bind(self.function, pickle.loads(group))
                 for cursor[0], record in enumerate(records, len(values)):
+                    if now() > end and values:
+                        return self.end_coded(results, None)
                     result = function(record)
                     if type(result) in SCALARS:
                         values.append(result)
@@ -247,8 +253,6 @@ class Serial:
                         size += len(values[-1])
                         if size >= PIECE:
                             end = 0
-                    if now() > end:
-                        return self.end_coded(results, None)
         except BaseException as error:
             return self.end_coded(results, error)
         return self.end_coded(results, None)

@@ -217,9 +217,13 @@ func (t *talk) exchange(a *answer, b *block, end int) (*fault, error) {
 	if timeout := calls.Rules().Timeout; timeout > 0 {
 		stuck = time.After(timeout + t.grace)
 	}
+	late := newLateRequest(calls)
 	for began, slow := time.Now(), time.After(processor.SlowCall); ; {
 		var f *fault
 		select {
+		case <-late.due:
+			late.look(t, b, end)
+			continue
 		case <-slow:
 			calls.Slow(t.describe(b, end))
 			defer calls.Slow("")

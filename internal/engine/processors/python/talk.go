@@ -68,6 +68,8 @@ func (t *talk) callBlock(b *block) error {
 		switch {
 		case t.finished > 0 && t.attempt.Calls.Overdue() && t.attempt.Calls.HandBack(t.mark(b)):
 			err = processor.ErrStopped
+		case t.attempt.Calls.Rules().FirstRetry > 0:
+			err = t.resume(b)
 		case t.options.GetBatches():
 			err = t.callBatch(b, b.len())
 		case t.sharesProcess, t.attempt.Permit != nil, t.attempt.Calls.Overdue():
@@ -107,6 +109,9 @@ func (t *talk) finish(b *block, n int) error {
 	t.attempt.Read(int64(n), b.bytes(b.next, b.next+n))
 	b.next, t.finished = b.next+n, t.finished+int64(n)
 	for ; len(b.unfit) > 0 && b.unfit[0].before <= b.next; b.unfit = b.unfit[1:] {
+		if t.attempt.Calls.Released(t.finished) {
+			return processor.ErrStopped
+		}
 		t.finished++
 		if err := t.attempt.SkipUnread(b.unfit[0].BadRecord); err != nil {
 			return err
@@ -118,6 +123,17 @@ func (t *talk) finish(b *block, n int) error {
 // mayRepeat reports whether a good record may be called again, to get past a bad one.
 func (t *talk) mayRepeat() bool {
 	return t.attempt.Calls != nil && (t.attempt.Calls.Rules().Retries > 0 || t.attempt.MaySkip)
+}
+
+// resume makes the postponed retry of the batch's only record.
+func (t *talk) resume(b *block) error {
+	b.repeats = b.next + 1
+	f, err := t.request(b, b.next+1)
+	if f != nil {
+		return t.settle(b, f)
+	}
+	t.attempt.Calls.Retried(0, err == nil)
+	return err
 }
 
 // callEach calls a function of records for at least one of the block's records before end.
@@ -170,6 +186,9 @@ func (t *talk) callBatch(b *block, end int) error {
 
 // settle handles the failed call of the block's next record: it retries, skips or gives up.
 func (t *talk) settle(b *block, f *fault) error {
+	if t.attempt.Calls.Released(t.finished) { // the process has failed between two calls
+		return processor.ErrStopped
+	}
 	t.retried = t.attempt.Calls.Item(format.ReportOf(b.bad(b.next, ""))).Called(f.took, f.reason)
 	defer func() { t.retried = nil }()
 	f, err := t.retry(b, b.next+1, f)
@@ -194,14 +213,20 @@ func (t *talk) settle(b *block, f *fault) error {
 // another call may have caused is never the last one.
 func (t *talk) retry(b *block, end int, f *fault) (_ *fault, err error) {
 	calls := t.attempt.Calls
-	retries := calls.Rules().Retries
-	again := retries > 0 || f.shared && t.mayRepeat()
-	for n := 1; again && f.kind != faultBad; n++ {
+	made, retries := calls.Rules().FirstRetry, calls.Rules().Retries
+	again := made < retries || f.shared && t.mayRepeat()
+	if made > 0 && !again {
+		calls.Retried(0, false)
+	}
+	for n := made + 1; again && f.kind != faultBad; n++ {
+		if t.mayPostpone(b, f) && calls.Postpone(n, t.mark(b), t.failure(f, t.failedRecord(f, b, b.next))) {
+			return nil, t.retried.GaveUp(f.reason, processor.ErrStopped)
+		}
 		if err := t.pause(calls.Pause(n)); err != nil {
 			return nil, err
 		}
 		b.repeats = max(b.repeats, end)
-		if n >= retries && (f.shared || f.kind == faultCrash && t.sharesProcess) {
+		if n >= retries && t.endsAlone(f) {
 			f, err = t.requestAlone(b, end)
 		} else {
 			f, err = t.request(b, end)
@@ -211,6 +236,15 @@ func (t *talk) retry(b *block, end int, f *fault) (_ *fault, err error) {
 		}
 	}
 	return f, err
+}
+
+// endsAlone reports whether the last retry after a fault needs its own process.
+func (t *talk) endsAlone(f *fault) bool { return f.shared || f.kind == faultCrash && t.sharesProcess }
+
+// mayPostpone reports whether another batch could make the next retry. That batch would know neither the
+// fault, nor that later records have had a call.
+func (t *talk) mayPostpone(b *block, f *fault) bool {
+	return t.retried != nil && !t.endsAlone(f) && b.repeats <= b.next+1
 }
 
 func (t *talk) pause(length time.Duration) error {

@@ -1,0 +1,68 @@
+package ledger
+
+import (
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A worker releases the records behind a slow call: it promises to call none of them, and its lease shrinks.
+// The log needs no fact, because every later message about the lease repeats the promise.
+
+// mayRelease reports whether a lease may shrink. A range with a logged failure keeps its bounds, because the
+// next leader makes its task from the log.
+func (x *lease) mayRelease() bool {
+	t := x.task
+	return x.callFor > 0 && t.to-t.from > 1 && !t.work.durable.Failed.Overlaps(t.from, t.to)
+}
+
+// canEndAt reports whether a task can give up its positions from one on.
+func (t *task) canEndAt(at plan.Position) bool {
+	inside := t.from < at && at < t.to
+	return inside && t.kind == plan.KindProcess && t.work.mayStop()
+}
+
+// release shrinks a lease, if its worker has newly released positions.
+func (l *Ledger) release(x *lease, from int64) {
+	t, at := x.task, plan.Position(from)
+	if !t.canEndAt(at) {
+		return
+	}
+	if x.duplicate { // its task is dropped, and other tasks have the positions
+		t.to = at
+		return
+	}
+	l.shrink(t, at)
+	if t.runsOnce() {
+		l.logStart(x)
+	}
+}
+
+// shrink frees a task's positions from one on. Slow records are often adjacent, so batches start small again.
+func (l *Ledger) shrink(t *task, at plan.Position) {
+	k := t.work
+	k.tasks.RemoveOverlapping(t.from, t.to)
+	k.tasks.Put(t.from, at, t)
+	k.free.Add(at, t.to)
+	t.to, k.releasedAt, l.newWork = at, l.now, true
+	k.callPace.Restart()
+	l.requeue(k.job)
+}
+
+// withoutReleased returns an outcome as if its lease never had the released positions.
+func withoutReleased(o *workpb.Outcome) *workpb.Outcome {
+	if o.ReleasedFrom == 0 {
+		return o
+	}
+	kept := plan.Copy(o)
+	kept.Range = plan.Kept(o.Range, o.ReleasedFrom)
+	return kept
+}
+
+// shrinkWaiting shrinks the task of an expired lease to the range that its worker still has, so that the
+// lease can be adopted.
+func (l *Ledger) shrinkWaiting(k *work, h *workpb.HeldLease) {
+	r, at := plan.RangeOf(h.Range), plan.Position(h.ReleasedFrom)
+	if x := k.tasks.Get(r.From, r.To); x != nil && x.Value.pending() && x.Value.canEndAt(at) {
+		l.shrink(x.Value, at)
+	}
+}

@@ -1,0 +1,82 @@
+package processor
+
+import (
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// This file keeps records from waiting behind a slow call, or behind the pause before a retry.
+
+const (
+	// lateAfter is how long an overdue batch waits for its running call. A quicker call ends the batch with HandBack.
+	lateAfter = 100 * time.Millisecond
+	// shortestPostponed is the shortest pause that is worth another batch.
+	shortestPostponed = 20 * time.Millisecond
+)
+
+// seeking returns how long the batch took to find its first record. Each further batch costs as much.
+func (c *Calls) seeking() time.Duration {
+	r := c.Report()
+	return r.Began.Sub(c.created) - r.LoadingFirst
+}
+
+// LateIn returns the time until the step should call Release, and false if it never should.
+func (c *Calls) LateIn() (time.Duration, bool) {
+	left, limited := c.Left()
+	if !limited || c.rules.Release == nil || c.asked.Load() {
+		return 0, false
+	}
+	return left + max(lateAfter, c.seeking()), true
+}
+
+// WhenLate calls f in another goroutine when LateIn is over. Stop prevents that, or waits until f has returned.
+func (c *Calls) WhenLate(f func()) (stop func()) {
+	wait, ever := c.LateIn()
+	if !ever {
+		return func() {}
+	}
+	done := make(chan struct{})
+	timer := time.AfterFunc(wait, func() { defer close(done); f() })
+	return func() {
+		if !timer.Stop() {
+			<-done
+		}
+	}
+}
+
+// Release lets other batches have the records after last, if they have positions. The step must not have
+// touched any of them, and must wait for Release before it goes on to the next.
+func (c *Calls) Release(last Mark) {
+	if !c.asked.Swap(true) && c.rules.Release(last) {
+		c.kept.Store(last.Index + 1)
+	}
+}
+
+// Released reports whether the record with an index belongs to another batch by now. The step then ends as
+// after ErrStopped.
+func (c *Calls) Released(index int64) bool {
+	if c == nil || !c.rules.MayStop {
+		return false
+	}
+	kept := c.kept.Load()
+	return kept > 0 && index >= kept
+}
+
+// Postpone ends the batch before a failed record, so that the pause before its retry takes no slot. It
+// reports whether it did. The step then ends its Item with ErrStopped. The failure is as for GiveUp.
+func (c *Calls) Postpone(retry int, at Mark, failure *Failure) bool {
+	if !c.Rules().MayPostpone {
+		return false
+	}
+	pause := c.pause(retry)
+	if pause < max(shortestPostponed, 2*c.seeking()) || !c.stop(at, failure) {
+		return false
+	}
+	c.locked(func() {
+		c.report.Postponed = &workpb.PostponedRetry{Number: uint32(retry), Pause: durationpb.New(pause)}
+	})
+	return true
+}

@@ -78,7 +78,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	fits, release := s.c.reserveSpace(proto.Size(r))
 	defer release()
 	e := wire.Submission(r, owned.user, owned.groups...)
-	e.Settings.Replaces, e.Settings.RetainBytes = uint64(old), s.c.config.RetainBytes
+	e.Settings.Replaces, e.Settings.RetainBytes = uint64(old), max(e.Settings.RetainBytes, s.c.config.RetainBytes)
 	large := wire.Shorten(&e, r)
 	earlier, err := l.continuation(ctx, e, r)
 	if err != nil {

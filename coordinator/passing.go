@@ -26,10 +26,10 @@ const maxData = 1 << 20
 // readFile sends a job's result as the chunks of one file.
 func (l *leader) readFile(ctx context.Context, id plan.JobID, token []byte, send func(*pb.ReadResultResponse) error) error {
 	f := &resultFile{out: chunks{send: send}}
-	var from *workpb.ResumeToken
+	from := &f.out.at
 	if len(token) > 0 {
-		from = &f.out.at
-		if proto.Unmarshal(token, from) != nil || from.Version == nil || from.Outputs < 0 || from.Bytes < 0 {
+		isToken := proto.Unmarshal(token, from) == nil && from.Version != nil
+		if !isToken || min(from.Outputs, from.Bytes) < 0 || !hasValidRanges(from) {
 			return rpc.Errorf(api.Invalid, "resume_token is not valid: send that of the last chunk, unchanged")
 		}
 		f.out.skip = from.Bytes

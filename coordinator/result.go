@@ -28,6 +28,7 @@ import (
 // A result is the outputs of a job's last stage, in source order. A kept result is read when the
 // job is done. A read-once result is streamed while the job runs, and deleted behind its reader.
 // The deletion lags enough for a client to resume after a broken connection.
+// An unordered result is a read-once result whose parts don't wait for earlier ones.
 
 const (
 	// inFlight is how many sent bytes a client may not have read yet: its window, which gRPC grows
@@ -74,6 +75,9 @@ type reading struct {
 	parts   int64 // parts sent
 	behind  []delivered
 	buffer  frameBuffer
+
+	token     *workpb.ResumeToken
+	unordered *unordered // nil if the parts come in source order
 }
 
 // delivered is a position in a result, with the bytes and parts sent up to it.
@@ -85,7 +89,7 @@ type delivered struct {
 // part is a done range of a result.
 type part struct {
 	*workpb.Output
-	to plan.Position
+	from, to plan.Position
 }
 
 // found is the next piece of a result.
@@ -98,6 +102,7 @@ type found struct {
 }
 
 // read writes the result of a job, after the outputs that the token counts. The token may be nil.
+// An unordered result keeps its ranges up to date.
 func (l *leader) read(ctx context.Context, id plan.JobID, from *workpb.ResumeToken, to resultWriter) error {
 	if allowsStale(ctx) {
 		secrets, err := l.askSecrets(ctx, id)
@@ -107,9 +112,8 @@ func (l *leader) read(ctx context.Context, id plan.JobID, from *workpb.ResumeTok
 		to = withheld{to, secrets}
 	}
 	r := &reading{l: l, id: id, to: to, peeks: allowsStale(ctx), buffer: l.c.newFrameBuffer(ctx)}
-	if from != nil {
-		r.version, r.skip = from.Version, from.Outputs
-	}
+	r.token = cmp.Or(from, &workpb.ResumeToken{})
+	r.version, r.skip = r.token.Version, r.token.Outputs
 	return l.subscribe(ctx, id, l.readers, r.run)
 }
 
@@ -218,9 +222,15 @@ func (r *reading) find() (found, error) {
 			empty:        sj.Plan.EmptyResult,
 		}
 	}
+	if r.unordered != nil {
+		var err error
+		f.parts, err = r.unordered.next(g)
+		f.last = done && len(f.parts) == 0
+		return f, err
+	}
 	list := g.Done.List
 	for i := g.Done.After(r.at); i < len(list) && list[i].To <= g.Front && len(f.parts) < partsAtOnce; i++ {
-		f.parts = append(f.parts, part{list[i].Value, list[i].To})
+		f.parts = append(f.parts, part{list[i].Value, list[i].From, list[i].To})
 		r.at = list[i].To
 	}
 	f.last = done && r.at == g.Width
@@ -233,6 +243,10 @@ func (r *reading) open(sj *state.Job) error {
 		r.opened, r.version = true, proto.Uint64(sj.Basis)
 		r.skip -= sj.ReadOutputs
 		r.at = sj.Read
+		if sj.Unordered(sj.ResultStage()) {
+			r.unordered = newUnordered(r.token)
+			r.skip, r.at = 0, r.unordered.gapFrom(0)
+		}
 	}
 	if r.skip < 0 || r.at < sj.Read {
 		return rpc.Errorf(api.Conflict, "the result of job %s was read already, and can be read once; submit the job again", r.l.names.name(r.id))
@@ -249,15 +263,16 @@ func (r *reading) pass(ctx context.Context, f found) error {
 		}
 	}
 	for _, p := range f.parts {
-		if err := r.passPart(ctx, p); err != nil {
+		front, err := r.passNext(ctx, p)
+		if err != nil {
 			return err
 		}
 		if f.once {
-			r.releaseDelivered(p.to)
+			r.releaseDelivered(front)
 		}
 	}
 	if f.once && len(f.parts) > 0 {
-		r.report(ledger.ResultSent{Job: r.id, To: f.parts[len(f.parts)-1].to})
+		r.report(ledger.ResultSent{Job: r.id, To: r.at})
 	}
 	if f.last && r.skip > 0 {
 		return rpc.Errorf(api.Conflict, "the resume position is %d outputs past the end of the result; read it again from its beginning", r.skip)
@@ -298,8 +313,18 @@ func (r *reading) releaseDelivered(to plan.Position) {
 	}
 }
 
-// passPart writes the outputs of a part that the client doesn't have yet.
-func (r *reading) passPart(ctx context.Context, p part) error {
+// passNext writes a part, and returns the position up to which all parts are written.
+func (r *reading) passNext(ctx context.Context, p part) (plan.Position, error) {
+	if r.unordered == nil {
+		return p.to, r.passPart(ctx, p, func() {})
+	}
+	err := r.passUnordered(ctx, p)
+	r.at = r.unordered.gapFrom(0)
+	return r.at, err
+}
+
+// passPart writes the outputs of a part that the client doesn't have yet. It calls ending before the end of each.
+func (r *reading) passPart(ctx context.Context, p part, ending func()) error {
 	if r.skip >= p.GetCount() {
 		r.skip -= p.GetCount()
 		return nil
@@ -311,7 +336,9 @@ func (r *reading) passPart(ctx context.Context, p part) error {
 			}
 			return nil
 		}
-		r.sent += int64(len(frame))
+		if r.sent += int64(len(frame)); frame == nil {
+			ending()
+		}
 		return r.to.take(frame)
 	})
 }

@@ -34,6 +34,17 @@ func (k *work) sizedByCalls() bool {
 	return bySpeed && k.calls() != nil && k.hasRecords()
 }
 
+// haste says how soon the stage's results are wanted.
+func (k *work) haste() cut.Haste {
+	switch {
+	case !k.job.Unordered(k.stage):
+		return cut.NoHaste
+	case slices.ContainsFunc(k.plan.Steps, func(s *workpb.Step) bool { return s.GetCommand().GetEach() }):
+		return cut.EachCall
+	}
+	return cut.Soon
+}
+
 // mayStop reports whether the stage's batches may end early.
 func (k *work) mayStop() bool {
 	return k.calls().GetMayStop() && k.hasRecords() && !plan.Whole(k.plan)

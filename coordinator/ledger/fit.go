@@ -190,6 +190,10 @@ func (l *Ledger) leasable(t *task) bool {
 // inputsFit reports whether a lease can carry the stage's inputs.
 func (k *work) inputsFit() bool { return !k.unpacked && !k.tooManyInputs }
 
+// unorderedLead multiplies UnreadOutputs for an unordered result, whose outputs behind a slow batch count
+// although they are sent.
+const unorderedLead = 50
+
 // readable is the last position at which a batch may start. In a serial stage, that is the end of
 // the previous batch. When too much of a read-once result is unread, only the batch that the reader
 // waits for may start. Outputs that were already sent don't count toward UnreadOutputs.
@@ -198,8 +202,11 @@ func (l *Ledger) readable(k *work) plan.Position {
 	if k.role == roleStream {
 		return g.Front
 	}
-	read := max(k.job.Read, k.job.sent)
-	if !g.Apart || g.Bytes < l.cfg.UnreadBytes && len(g.Done.List)-g.Done.After(read) < l.cfg.UnreadOutputs {
+	read, most := max(k.job.Read, k.job.sent), l.cfg.UnreadOutputs
+	if k.job.Unordered(k.stage) {
+		most *= unorderedLead
+	}
+	if !g.Apart || g.Bytes < l.cfg.UnreadBytes && len(g.Done.List)-g.Done.After(read) < most {
 		return k.enoughAt()
 	}
 	if read == g.Front {

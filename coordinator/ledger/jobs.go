@@ -205,7 +205,7 @@ func (l *Ledger) beginWork(j *job, stage int) {
 	}
 	k.steps, k.limits = jobspec.UsersSteps(k.plan.GetSteps()), j.limits.OfBatches(k.plan)
 	k.startMeter()
-	k.callPace.Calls = k.calls()
+	k.callPace.Calls, k.callPace.Haste = k.calls(), k.haste()
 	l.packInputs(k)
 	k.group = l.acquireGroup(k)
 	j.works = append(j.works, k)

@@ -29,6 +29,10 @@ func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.Jo
 	}
 	settings.Once = r.KeepFor != nil && settings.KeepFor == nil
 	settings.Rereads, settings.ReplacesFile = r.GetRereads(), r.GetReplacesFile()
+	settings.Unordered = r.GetSpec().GetSink().GetUnordered()
+	if settings.Unordered && !settings.Once {
+		settings.Once, settings.RetainBytes = true, retainedUnordered
+	}
 	return ledger.JobSubmitted{
 		Key:          r.GetKey(),
 		TemporaryKey: r.GetTemporaryKey(),
@@ -38,6 +42,9 @@ func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.Jo
 		Uploads:      uploads(r.GetUploads()),
 	}
 }
+
+// retainedUnordered is the size up to which an unordered result stays after it was read, for a retry.
+const retainedUnordered = 256 << 20
 
 // InlineSpecBytes is the largest spec, with its list of uploads, that the ledger holds.
 const InlineSpecBytes = 64 << 10

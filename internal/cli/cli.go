@@ -401,7 +401,6 @@ var flagsOfOtherTools = []habit{
 	{"o output", "json", ""},
 	{"server", "join", ""},
 	{"csv json markdown", "output-format", ""}, // DuckDB writes these with one dash
-	{"k keep-order", "command", "leave it out; outputs always keep the input's order"},
 	{"0 null", "command", "name the files with a pattern such as '**/*.txt', or pipe into: xargs -0 millrace run --command PROGRAM :::"},
 	{"bar eta progress", "command", "leave it out; a terminal shows progress unless you add --quiet"},
 	{"joblog", ifChangedFlag, "leave it out; millrace list shows every run, and millrace dead list ID its failures"},

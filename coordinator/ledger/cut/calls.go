@@ -21,6 +21,7 @@ func OfRecords(c *workpb.Cut, records plan.Position, bytes int64) *Layout {
 type CallPace struct {
 	// Calls describes the stage.
 	Calls *workpb.Calls
+	Haste Haste
 
 	window             float64 // the largest next batch, in positions; at least one call
 	positions, seconds float64 // of recent batches, without seeking and loading
@@ -29,6 +30,18 @@ type CallPace struct {
 	cheapest           float64 // the least seconds per call of any batch
 	handsBack          bool    // a batch about as quick as the quickest has run out of time between two calls
 }
+
+// Haste limits how long a result waits for the later calls of its batch.
+type Haste uint8
+
+const (
+	// NoHaste gives batches their usual time.
+	NoHaste Haste = iota
+	// Soon makes batches as short as finding their first record allows.
+	Soon
+	// EachCall makes each call a batch. It is like Soon in a file that each batch must read from its start.
+	EachCall
+)
 
 // Timing is the measurement of one batch of calls.
 type Timing struct {
@@ -113,6 +126,9 @@ func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
 	if !p.handsBack { // the quickest batch's time may be the same for any number of records
 		seconds = max(seconds, fixedShare*p.quickest)
 	}
+	if p.Haste != NoHaste {
+		seconds = max(shortestBatch, p.seeking)
+	}
 	size := math.Ceil(float64(a.Left) / float64(2*max(a.Slots, 1)))
 	if speed := p.speed(); speed > 0 {
 		size = min(max(size, speed*max(shortestBatch, p.seeking+p.fixed())), speed*seconds)
@@ -126,6 +142,9 @@ func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
 // End returns the end of a batch at the start of the free range [from, end).
 func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	want, f := p.wanted(s, a, y.bounds(s).most), y.at(from)
+	if p.Haste == EachCall && !y.whole[f] {
+		want = plan.Position(p.call())
+	}
 	last := min(y.starts[f+1], end)
 	switch {
 	case last-from <= want, y.whole[f] && !p.Calls.GetMayStop():
@@ -142,7 +161,7 @@ func (p *CallPace) End(y *Layout, from, end plan.Position, s *Sizes, a Ask) plan
 // decompress all earlier parts again.
 func (p *CallPace) takesWhole(size plan.Position, s *Sizes, a Ask) bool {
 	othersHaveWork := size <= a.Left/plan.Position(max(a.Slots, 1))
-	return othersHaveWork && float64(size) <= wholeTargets*min(p.window, p.speed()*p.target(s))
+	return othersHaveWork && p.Haste == NoHaste && float64(size) <= wholeTargets*min(p.window, p.speed()*p.target(s))
 }
 
 // CallFor returns the time after which the batch [from, to) starts no further call.

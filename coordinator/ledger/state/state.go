@@ -312,6 +312,16 @@ func (j *Job) ResultStage() int {
 	return last
 }
 
+// Unordered reports whether a client gets a stage's outputs as soon as they are done. A LIMIT may discard
+// outputs, and a query's order may be part of its answer.
+func (j *Job) Unordered(stage int) bool {
+	if !j.Settings.Unordered || stage == 0 || stage != j.ResultStage() {
+		return false
+	}
+	s := j.StagePlan(stage)
+	return plan.RunsUsersCode(s) && s.PrefixLimit == nil
+}
+
 // Result returns the stage whose outputs are the result, nil when there is none.
 func (j *Job) Result() *Stage {
 	if i := j.ResultStage(); i > 0 {

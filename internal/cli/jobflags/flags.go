@@ -52,7 +52,7 @@ func (flag *jobFlag) last() any {
 }
 
 // shorthands are the one-letter names of job flags.
-var shorthands = map[string]string{"format": "f", "output": "o", "concurrency": "j"}
+var shorthands = map[string]string{"format": "f", "output": "o", "concurrency": "j", "keep-order": "k"}
 
 // flag adds a command-line flag to f. The flag calls parse to convert its value, and stores the result
 // in a JobSpec field. The parameter path names that field. The placeholder stands for the value in

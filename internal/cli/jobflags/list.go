@@ -132,11 +132,21 @@ func (f *Flags) sink() {
 	f.ifExists("overwrite", pb.IfExists_IF_EXISTS_OVERWRITE, "replace the output file, or everything in the output folder or table, once the result is complete")
 	f.ifExists("append", pb.IfExists_IF_EXISTS_APPEND, "add to the output folder or table, and delete nothing; new files get the folder's format, columns and partitions")
 	f.ifExists("overwrite-partitions", pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS, "in a partitioned folder, replace only the partitions that the result has rows for")
+	f.field("unordered", "sink.unordered", "give results as the runs or calls end, instead of in the input's order")
+	f.boolean("keep-order", "", "keep the input's order, which is the default").apply = keepOrder
+	f.cmd.Flags().Lookup("keep-order").Hidden = true
 	f.field("single", "sink.files.single", "in the output folder, write one file instead of one per batch")
 	f.text("output-name", "sink.files.name", "pattern", "in the output folder, write one file per input file, named with {dir}, {name}, {stem} and {ext}")
 	flag(f, "partition-by", "sink.files.partition_by", "columns", "in the output folder, write one file per value of these columns, in folders such as country=AT/year=2026", parseList)
 	f.field("compression", "sink.parquet.compression", "the compression of Parquet output (default snappy), or of the text files in a folder")
 	f.field("row-group-size", "sink.parquet.row_group_size", "the most rows in a row group of Parquet output (default 122880)")
+}
+
+// keepOrder applies GNU parallel's -k, which wins over --unordered.
+func keepOrder(spec *pb.JobSpec, keep any) {
+	if keep.(bool) && spec.GetSink().GetUnordered() {
+		spec.Sink.Unordered = false
+	}
 }
 
 func (f *Flags) batching() {

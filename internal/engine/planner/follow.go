@@ -80,6 +80,9 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		return err
 	}
 	step := stage.Steps[0].GetStream()
+	if err := b.checkUnorderedStream(step); err != nil {
+		return err
+	}
 	step.Folders, step.Start = p.followedFolders(), start.Positions
 	if !start.Since.IsZero() {
 		step.Since = new(start.Since.UnixMicro())

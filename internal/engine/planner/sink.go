@@ -42,7 +42,7 @@ func (b *builder) sink(ctx context.Context) (err error) {
 	if b.spec.GetSink().GetFiles() != nil {
 		b.writeToFolder(want)
 	} else {
-		err = b.writeToClient(want)
+		err = cmp.Or(b.writeToClient(want), b.checkUnordered())
 	}
 	b.settleStages()
 	return err
@@ -58,6 +58,9 @@ func (b *builder) prepareResult(ctx context.Context) (pb.Format, error) {
 		return 0, err
 	}
 	if lastOf(b.spec.GetStages()).GetPython() != "" { // it returns records, not text
+		if to := b.spec.GetSink(); to.GetUnordered() && to.GetFormat() == pb.Format_FORMAT_JSON {
+			b.unite() // lines of JSON need no common columns
+		}
 		if err := b.table(ctx, nil); err != nil {
 			return 0, err
 		}

@@ -33,6 +33,8 @@ type progress struct {
 	Epoch uint64
 	// Positions of the next records.
 	Positions sources.Positions
+	// Early has the records after those positions whose results are written.
+	Early []early `json:",omitempty"`
 	// Missing holds the Unix time since which each deleted file is gone. Marks omit it.
 	Missing map[string]int64 `json:",omitempty"`
 	// Known describes the files that have positions.

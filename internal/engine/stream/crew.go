@@ -22,8 +22,9 @@ type task struct {
 	bytes int64
 	cut   time.Time
 
-	answer *answer // the first one
-	err    error   // came with it
+	answer  *answer // the first one
+	err     error   // came with it
+	written bool    // see writeEarly
 
 	recorded *end // the close that a replay repeats
 }

@@ -30,6 +30,9 @@ func firstSliceBytes(plan *workpb.StreamStep) int64 {
 
 // nextSlice returns how many bytes the next slice may have, and how long a record waits for it to fill.
 func (k *keeper) nextSlice(behind bool) (bytes int64, interval time.Duration) {
+	if k.unordered() {
+		return 1, 0
+	}
 	if spreads(k.plan) {
 		return k.slices.Size(behind), min(k.pace.Interval(), k.slices.LongestWait())
 	}
@@ -71,7 +74,7 @@ func (l *lease) feed(now time.Time) time.Time {
 
 // enlargedSlice returns the size of slices at which the slots take all waiting bytes; 0 if slices don't grow.
 func (k *keeper) enlargedSlice() int64 {
-	if !spreads(k.plan) || k.delay > 0 {
+	if !spreads(k.plan) || k.delay > 0 || k.unordered() {
 		return 0
 	}
 	size, _, _, _ := k.buffer.Waiting() //nolint:errcheck // the caller's loop handles it

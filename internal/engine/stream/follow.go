@@ -129,6 +129,11 @@ func (l *lease) epochDue() time.Time {
 // advance takes the executors' answers, and applies them if an epoch is due.
 func (l *lease) advance() error {
 	l.crew.collect()
+	if l.unordered() {
+		if err := l.writeEarly(); err != nil {
+			return err
+		}
+	}
 	now := time.Now()
 	if due := l.epochDue(); due.IsZero() || due.After(now) {
 		return nil
@@ -157,6 +162,9 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 			return last, nil
 		}
 		t, got := last.Value, last.Value.answer
+		if l.wroteEarly(t.slice) {
+			got.made.Release()
+		}
 		e.made.Take(&got.made)
 		if err := l.checkFirstRecords(got); err != nil {
 			return nil, err

@@ -101,6 +101,7 @@ func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
 	k.crew, k.own = newCrew(k.learn), &ownExecutor{steps: k.stateless}
 	k.slices = pace.Slices{Target: k.pace.Ceiling, First: firstSliceBytes(plan)}
 	k.crew.queue.Speculate, k.crew.queue.Lanes = job.GetSpec().GetSpeculate(), lanes(plan, job)
+	k.crew.queue.NoPrefetch = k.unordered()
 	k.crew.executors[k.crew.queue.Join(true)] = k.own
 	k.clock.Patient = follow.GetIdle() == nil
 	maps.Copy(k.Positions, plan.GetStart())
@@ -265,6 +266,7 @@ func (k *keeper) pass(pieces []sources.Piece) {
 	for _, p := range pieces {
 		k.Positions[p.Fragment], k.moved[p.Fragment] = p.To, p.To
 	}
+	k.forgetEarly()
 }
 
 // tick tells the clock what the source knows.

@@ -58,6 +58,9 @@ func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
 	arrived, backlog := k.buffer.Flow()
 	before := c.Wanted()
 	c.Learn(pace.Sample{Work: c.work, Slots: slots, Arrived: arrived - c.arrived, Backlog: backlog, Behind: behind, Cost: k.slices.Cost(behind) / float64(atOnce)})
+	if k.unordered() && behind && c.work.Slices == 0 { // records wait behind slow calls, which give no measurement
+		c.Raise(2 * slots)
+	}
 	c.work, c.sampled, c.arrived = pace.Work{}, now, arrived
 	return c.Wanted() != before
 }

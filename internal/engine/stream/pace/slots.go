@@ -211,6 +211,9 @@ func (c *Slots) grow(needed int) {
 	c.wanted = max(c.wanted, min(needed, 2*c.trial.slots))
 }
 
+// Raise asks for at least some slots, without a trial.
+func (c *Slots) Raise(slots int) { c.wanted = max(c.wanted, min(slots, c.Most)) }
+
 // shrink gives up the slots that have been spare for shrinkAfter.
 func (c *Slots) shrink(needed int, s Sample) {
 	if s.Behind || needed >= c.Wanted() {

@@ -131,7 +131,7 @@ func (q *Queue[T]) accepts(x *executor[T], now time.Time) bool {
 		return false
 	case len(x.open) == 0, q.Lanes > 1:
 		return true
-	case len(x.open) >= MaxOpen:
+	case len(x.open) >= MaxOpen, q.NoPrefetch:
 		return false
 	}
 	return !x.own && !slices.ContainsFunc(x.open[0].runs, func(r run) bool { return r.by == x.id && q.straggles(r, now) })

@@ -47,6 +47,8 @@ type Queue[T any] struct {
 	Speculate bool
 	// Lanes, if above 1, is how many slices run at once. Each executor then runs any number of them.
 	Lanes int
+	// NoPrefetch means that no slice waits at an executor, where it could be behind a slow one.
+	NoPrefetch bool
 
 	last      Name
 	bound     clock.Micros

@@ -1,0 +1,86 @@
+package coordinator
+
+import (
+	"context"
+	"slices"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// unordered is a reader's place in a result whose parts are sent as soon as they are done. The ledger
+// doesn't know their order, so the reader's token lists the ranges that it has.
+type unordered struct {
+	has   cut.Set
+	token *workpb.ResumeToken
+}
+
+func newUnordered(token *workpb.ResumeToken) *unordered {
+	u := &unordered{token: token}
+	for r := range slices.Chunk(token.Ranges, 2) {
+		u.has.Add(plan.Position(r[0]), plan.Position(r[1]))
+	}
+	return u
+}
+
+// hasValidRanges reports whether a client's token is fit for newUnordered.
+func hasValidRanges(token *workpb.ResumeToken) bool {
+	r := token.Ranges
+	return token.PartOutputs >= 0 && len(r)%2 == 0 && slices.IsSorted(append([]int64{0}, r...))
+}
+
+// gapFrom returns the first position from one on that the reader lacks.
+func (u *unordered) gapFrom(at plan.Position) plan.Position {
+	if u.has.Overlaps(at, at+1) {
+		return u.has.List[u.has.After(at)].To
+	}
+	return at
+}
+
+// next returns done parts that the reader lacks. A part that it has begun comes first.
+func (u *unordered) next(g *state.Stage) (parts []part, _ error) {
+	at, most := u.gapFrom(0), partsAtOnce
+	if begun := plan.Position(u.token.PartFrom); u.gapFrom(begun) == begun && g.Done.Overlaps(begun, begun+1) {
+		at, most = begun, 1
+	}
+	for i := g.Done.After(at); i < len(g.Done.List) && len(parts) < most; i = g.Done.After(at) {
+		x := g.Done.List[i]
+		if at = u.gapFrom(x.To); u.gapFrom(x.From) >= x.To {
+			continue
+		}
+		if x.Value != nil && u.has.Overlaps(x.From, x.To) { // they were joined behind another reader
+			return nil, rpc.Errorf(api.Conflict, "an unordered result can't be resumed from this place: read it again from its beginning")
+		}
+		parts = append(parts, part{x.Value, x.From, x.To})
+	}
+	return parts, nil
+}
+
+// add notes that the reader has a part.
+func (u *unordered) add(p part) {
+	u.has.Add(p.from, p.to)
+	u.token.Ranges, u.token.PartOutputs = u.token.Ranges[:0], 0
+	for _, x := range u.has.List {
+		u.token.Ranges = append(u.token.Ranges, int64(x.From), int64(x.To))
+	}
+}
+
+// passUnordered is passPart for an unordered result. The end of an output sends the token, so the token
+// must count that output first.
+func (r *reading) passUnordered(ctx context.Context, p part) error {
+	u := r.unordered
+	if u.token.PartOutputs >= p.GetCount() {
+		u.add(p)
+		return nil
+	}
+	u.token.PartFrom, r.skip = int64(p.from), u.token.PartOutputs
+	return r.passPart(ctx, p, func() {
+		if u.token.PartOutputs++; u.token.PartOutputs == p.Count {
+			u.add(p)
+		}
+	})
+}

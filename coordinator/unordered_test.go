@@ -1,0 +1,49 @@
+package coordinator
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+func TestUnorderedResultResumesAfterEachChunk(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		f := w.dial()
+		f.handshake(&workpb.Attach{Worker: "w1", Session: 1, Incarnation: 1, Protocol: protocol.Version, Slots: 4, Processors: []string{"sql", "command:*"}})
+		id := w.submit("", func(s *pb.JobSpec) {
+			s.Sink, s.Stages = &pb.Sink{Unordered: true}, []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}}
+		}).GetId()
+		outputs := []string{"a\n", strings.Repeat("b", maxData+10) + "\n", "c\n", "d\n"}
+		p := planOf(4)
+		p.ResultFormat, p.Stages[0].Requires = pb.Format_FORMAT_LINES, []string{"command:cat"}
+		f.credit(10)
+		f.plan(p)
+		leases := f.grants(4)
+		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: id})
+		w.must(err)
+		var all []*pb.ReadResultResponse
+		want := ""
+		for _, i := range []int{3, 1, 0, 2} {
+			f.report(f.stored(leases[i], outputs[i]))
+			for want += outputs[i]; len(joinChunks(all)) < len(want); {
+				m, err := stream.Recv()
+				w.must(err)
+				all = append(all, m)
+			}
+		}
+		if joinChunks(all) != want {
+			t.Fatal("the outputs are not in the order of their ends")
+		}
+		for i, last := range all {
+			rest, err := w.chunks(id, last.GetResumeToken())
+			got := slices.Sorted(strings.Lines(joinChunks(all[:i+1]) + joinChunks(rest)))
+			if err != nil || !slices.Equal(got, outputs) {
+				t.Errorf("resumed after chunk %d: got %.20q, %v", i, got, err)
+			}
+		}
+	})
+}

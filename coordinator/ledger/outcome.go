@@ -105,7 +105,11 @@ func (l *Ledger) batchFailed(x *lease, o *workpb.Outcome) {
 // whyNotOf returns a reason to refuse an outcome that carries the fence of the active lease x, but
 // reports other work. Only a faulty worker sends one. It returns "" if they match, or x is nil.
 func (x *lease) whyNotOf(o *workpb.Outcome) string {
-	if x == nil || o.Kind == x.kind && plan.RangeOf(o.Range) == x.task.rangeOf() {
+	if x == nil {
+		return ""
+	}
+	called := plan.Kept(o.Range, max(o.Stop.GetAt(), o.Stop.GetFailedTo())) // a lease that is adopted after its stop has only these
+	if own := x.task.rangeOf(); o.Kind == x.kind && (own == plan.RangeOf(o.Range) || own == plan.RangeOf(called)) {
 		return ""
 	}
 	return "its lease was granted for other work"

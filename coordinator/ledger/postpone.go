@@ -15,7 +15,7 @@ const waitingTasks, waitingPerLease = 100, 4
 // mayPostpone reports whether a batch may stop instead of pausing. Bounds that the user has chosen stay.
 func (t *task) mayPostpone() bool {
 	k := t.work
-	if !t.ofRecords() || !k.mayStop() || k.calls().Retries == 0 {
+	if retries := k.calls().GetRetries() > 0 && !t.runsOnce(); !retries || !t.ofRecords() || !k.mayStop() {
 		return false
 	}
 	hasRoom := t.firstRetry > 0 || len(k.tasks.List)-k.leases < waitingTasks+waitingPerLease*k.leases

@@ -644,7 +644,7 @@ type HeldLease struct {
 	Guest bool `protobuf:"varint,6,opt,name=guest,proto3" json:"guest,omitempty"`
 	// As in Lease.
 	Gpus uint64 `protobuf:"varint,10,opt,name=gpus,proto3" json:"gpus,omitempty"`
-	// As in Progress.
+	// As in Progress. After a stop, it is the first position that has had no call.
 	ReleasedFrom  int64 `protobuf:"varint,240,opt,name=released_from,json=releasedFrom,proto3" json:"released_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -76,6 +76,7 @@ func (a *Agent) attempt(r *running) {
 	a.totals.add(outcome)
 	a.post(func() {
 		delete(a.running, ended.Fence)
+		r.live.Ended(outcome)
 		a.step(ended)
 		a.startCleanups()
 	})

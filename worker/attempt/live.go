@@ -67,6 +67,14 @@ func (l *Live) Progress(fence *workpb.Fence) *workpb.Progress {
 // ReleasedFrom returns the position from which the attempt has given up its range, or 0.
 func (l *Live) ReleasedFrom() int64 { return l.releasedFrom.Load() }
 
+// Ended releases the positions after an attempt's stop. Other leases may have them before a failover, and
+// the next leader would otherwise drop those.
+func (l *Live) Ended(o *workpb.Outcome) {
+	if stop := o.GetStop(); stop != nil {
+		l.releasedFrom.Store(max(stop.GetAt(), stop.GetFailedTo()))
+	}
+}
+
 func (l *Live) read(records, bytes int64) {
 	l.records.Add(records)
 	l.bytes.Add(bytes)

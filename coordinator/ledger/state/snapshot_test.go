@@ -87,7 +87,7 @@ func fill(t *testing.T, r *rand.Rand, v reflect.Value) {
 func fillMessage(t *testing.T, r *rand.Rand, m proto.Message) {
 	v := reflect.ValueOf(m).Elem()
 	for i := range v.NumField() {
-		if field := v.Field(i); field.CanSet() && (field.Kind() == reflect.String || field.Kind() == reflect.Int64 || field.Kind() == reflect.Uint64) {
+		if field := v.Field(i); field.CanSet() && (field.Kind() == reflect.String || field.Kind() == reflect.Int64 || field.CanUint()) {
 			fill(t, r, field)
 			return
 		}

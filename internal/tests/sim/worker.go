@@ -282,6 +282,9 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	if failing(o.Class) && o.Stop == nil { // it counts against the whole range, wherever it would have stopped
 		a.run.To = plan.Position(plan.Kept(o.Range, o.ReleasedFrom).To)
 	}
+	if o.Stop != nil {
+		k.released[a.Fence] = max(o.Stop.At, o.Stop.FailedTo)
+	}
 	k.step(session.Finished{Fence: fence(a.Fence), Result: o, Bytes: int64(len(o.Output.GetData()))})
 }
 

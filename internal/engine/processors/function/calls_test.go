@@ -84,3 +84,36 @@ func TestSlowCallIsShownAndEndsItsBatch(t *testing.T) {
 		})
 	}
 }
+
+func TestSlowCallReleasesLaterRecords(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const fast = 2 * carefulCalls
+		released, calls := make(chan processor.Mark), 0
+		var last processor.Mark
+		f := Map("slow", func(line string, emit func(string)) error {
+			if calls++; line == "slow" {
+				last = <-released
+			}
+			return nil
+		})
+		rules := processor.NewCalls(processor.CallRules{MayStop: true, For: pulse, Release: func(m processor.Mark) bool { released <- m; return true }})
+		_, err := runCalls(t, f, rules, strings.Repeat("a\n", fast)+"slow\nz\n")
+		if err != nil || last.Index != fast || calls != fast+1 {
+			t.Errorf("got %v after %d calls, and a release after %+v", err, calls, last)
+		}
+	})
+}
+
+func TestPostponedRetriesContinueTheirCount(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		calls := 0
+		f := Map("bad", func(string, func(string)) error { calls++; return errors.New("always") })
+		for first, next := range []uint32{1, 2, 0} {
+			rules := processor.NewCalls(processor.CallRules{Retries: 2, FirstRetry: first, MayStop: true, MayPostpone: true})
+			_, err := runCalls(t, f, rules, "a\n")
+			if r := rules.Report(); err != nil || calls != first+1 || r.Postponed.GetNumber() != next {
+				t.Errorf("from retry %d: got %v after %d calls, %+v", first, err, calls, r)
+			}
+		}
+	})
+}

@@ -53,11 +53,11 @@ func TestAllowedPrograms(t *testing.T) {
 	c.done(c.submit("-q", "--command", "wc -l", "a.txt"), "2\n")
 	id := c.begin("--command", "cat", "a.txt")
 	c.eventually("explain says what is missing", func() bool {
-		return strings.Contains(c.run("explain", id).stdout, "command:cat")
+		return strings.Contains(c.run("explain", id).stdout, "--allow-command cat")
 	})
 	shell := c.begin("--shell", "--command", "cat | wc -l", "a.txt")
 	c.eventually("a shell is a program", func() bool {
-		return strings.Contains(c.run("explain", shell).stdout, "command:/bin/sh")
+		return strings.Contains(c.run("explain", shell).stdout, "--allow-command /bin/sh")
 	})
 	c.startProgram(millrace, "w2", "--data-root", c.dir, "--allow-command", "*")
 	c.ends(id, "done")

@@ -257,7 +257,7 @@ func TestPoolSlurmCancelledWorkers(t *testing.T) {
 	s.write("ran", "")
 	s.write("job", `case $1 in *[12]) trap 'exit 143' TERM;; *[34]) trap 'exit 255' TERM;; *5) trap 'exit 1' TERM;; esac
 		echo $1 >>"$WORK/ran"; sleep 1 && echo $1`)
-	id := s.sh(fmt.Sprintf(`millrace submit --command "sh $WORK/job" ::: $(seq %d)`, values))
+	id := s.sh(fmt.Sprintf(`millrace submit --command "sh '$WORK/job'" ::: $(seq %d)`, values))
 	for runs := 1; runs < values; runs += 8 + rand.N(8) {
 		s.begun(runs)
 		s.sh(fmt.Sprintf("sleep 0.%03d; scancel --me", rand.N(1000)))

@@ -113,7 +113,7 @@ func TestUploadedProgramsAreNotAllowedByName(t *testing.T) {
 	c.done(c.finish(c.onLaptop("submit", "--upload", "--wait", "-q", "--command", "sh -c 'wc -l'", "data/country=DE/two.csv")), "2\n")
 	got := c.finish(c.onLaptop("submit", "--upload", "-q", "--command", "sh ./clean.sh ./lib.sh", "data/country=DE/two.csv"))
 	id := strings.TrimSpace(got.stdout)
-	c.eventually("explain says what is missing", func() bool { return strings.Contains(c.run("explain", id).stdout, "command:*") })
+	c.eventually("explain says what is missing", func() bool { return strings.Contains(c.run("explain", id).stdout, "--allow-command '*'") })
 }
 
 // Uploaded files survive a failover, and an unfinished upload continues with the new leader.

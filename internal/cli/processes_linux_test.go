@@ -38,19 +38,33 @@ func TestASignalToWorkerAndProgramIsALostWorker(t *testing.T) {
 	longtest.Skip(t)
 	const once = "if ! mkdir \"${0%/*}/ran\" 2>&-; then echo ok; exit; fi; "
 	const afterExit = "setsid sh -c \"while kill -0 $$; do :; done; kill $PPID\" >&- 2>&- & until kill -0 -$! 2>&-; do :; done; "
-	for name, script := range map[string]string{
-		"the worker first":  "kill $PPID $$",
-		"the program first": afterExit + "kill $$",
-		"status 143":        afterExit + "exit 143",
-		"status 255":        "kill $PPID; exit 255",
+	const function = `import os, time
+def f(ran):
+    if os.path.exists(ran):
+        return "ok"
+    os.mkdir(ran)
+    os.system(f"kill {os.getppid()} {os.getpid()}")
+    time.sleep(1000)
+`
+	const value, input = `--command "sh '@/job'" ::: a`, `--command "sh '@/job'" job`
+	for name, test := range map[string]struct{ script, args string }{
+		"the worker first":  {"kill $PPID $$", value},
+		"the program first": {afterExit + "kill $$", value},
+		"status 143":        {afterExit + "exit 143", value},
+		"status 255":        {"kill $PPID; exit 255", value},
+		"standard input":    {afterExit + "kill $$", input},
+		"Python":            {"", "--python f.py:f --output-format lines ::: '@/ran'"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := newWorld(t, map[string]string{"job": once + script})
+			w := newWorld(t, map[string]string{"job": once + test.script, "f.py": function})
 			c := w.cluster()
 			for _, worker := range []string{"a", "b"} {
-				c.worker(worker, "--allow-command", "*", "--sandbox", "off")
+				c.worker(worker, "--sandbox", "off")
 			}
-			w.want(c.ask("submit", "-q", "--wait", "--command", w.script("job"), ":::", "a"), 0, "ok\n")
+			w.want(c.ask(w.words("submit --wait "+strings.ReplaceAll(test.args, "@", w.dir))...), 0, "ok\n", "ran more than once")
+			if retries := c.job(c.jobs()[0].GetId()).GetStats().GetRetries(); retries != 0 {
+				t.Errorf("the signal has cost %d retries", retries)
+			}
 		})
 	}
 }

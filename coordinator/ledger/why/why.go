@@ -161,6 +161,9 @@ func (r Reason) phrases() (one, many string) {
 	one, many = workerPhrases[r.Kind][0], workerPhrases[r.Kind][1]
 	if program, ok := strings.CutPrefix(r.Name, "command:"); ok && r.Kind == LacksProcessor {
 		phrase := fmt.Sprintf("may not run `%s` (start a worker with --allow-command %[1]s)", program)
+		if program == "*" {
+			phrase = "may not run uploaded programs (start a worker with --allow-command '*')"
+		}
 		return phrase, phrase
 	}
 	if r.Name != "" {

@@ -252,3 +252,21 @@ func TestWhoChangesIsLookedAtAgain(t *testing.T) {
 		t.Error("no process is changing")
 	}
 }
+
+// The program has exited, and its child has neither its group nor its mark.
+func TestASandboxEndsWithAWorkerThatIsKilled(t *testing.T) {
+	f := newFort(t)
+	s := New(&workpb.CommandStep{
+		Argv:    []string{`env -i setsid sh -c "while kill -0 $$; do :; done; echo; sleep 1000" &`},
+		Options: &pb.CommandOptions{Shell: pb.Shell_SHELL_SH},
+	}, f.Box)
+	defer s.Close()
+	defer func(before time.Duration) { childGrace = before }(childGrace)
+	childGrace = time.Hour
+	ctx, cancel := context.WithTimeout(t.Context(), patience*time.Millisecond)
+	defer cancel()
+	die := func(string) { guard.mu.Lock(); defer guard.mu.Unlock(); guard.pipe.Close() } // all that the guard sees of a death
+	if _ = s.Run(ctx, &newAttempt(t).Attempt, texts(""), &lineSink{line: die}); ctx.Err() != nil {
+		t.Error("the child lives on")
+	}
+}

@@ -10,6 +10,7 @@ import (
 	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/mask"
 	"github.com/millrace/millrace/internal/protocol"
 )
@@ -20,9 +21,10 @@ const newsEvery = 400 * time.Millisecond
 // news is the state of a process's entry in the progress display.
 type news struct {
 	mu      sync.Mutex
-	timer   *time.Timer   // nil after stopNews
-	input   func() string // describes the run's values; nil for the batch's input
-	awaited string        // as in pb.RunningProgram
+	timer   *time.Timer        // nil after stopNews
+	input   func() string      // describes the run's values; nil for the batch's input
+	awaited string             // as in pb.RunningProgram
+	shownIn *processor.Attempt // nil before the first entry
 }
 
 func (n *news) setInput(describe func() string) {
@@ -69,8 +71,14 @@ func (p *process) stopNews() {
 	p.show(nil)
 }
 
+// show replaces the process's entry. A warm process may have moved to another attempt. The caller holds news.mu.
 func (p *process) show(latest *pb.RunningProgram) {
-	if a := p.report.current(); a.Show != nil {
+	a, before := p.report.current(), p.news.shownIn
+	if before != nil && before != a {
+		before.Show(p.pid, nil)
+	}
+	if a.Show != nil {
+		p.news.shownIn = a
 		a.Show(p.pid, latest)
 	}
 }

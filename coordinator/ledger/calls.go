@@ -15,9 +15,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// In a stage of calls, a record may be slow, and costly to repeat. The worker retries a failed call
-// itself. A batch may stop early, when its time is over or a record has failed in all its calls. The
-// positions before the stop are then done, the failed record becomes a task, and the rest is free again.
+// In a stage of calls, a record may be slow, and costly to repeat. A batch may stop early, when its time
+// is over or a call has failed. The positions before the stop are then done, the failed record becomes a
+// task, and the rest is free again.
 
 // calls describes the stage's calls; nil if it makes none.
 func (k *work) calls() *workpb.Calls {

@@ -44,8 +44,8 @@
 // # Stages of calls
 //
 // A batch that calls the user's code may stop before any record. The positions before the stop are
-// done, and the later ones are free again. A failed record becomes a task of its own. It gets at most
-// one more call, on another worker, and is then set aside without halving.
+// done, and the later ones are free again. A failed record becomes a task of its own. After its retries
+// it gets at most one more call, on another worker, and is then set aside without halving.
 //
 // No batch is stopped for being slow, unless its job or the operator has set a time limit.
 //
@@ -59,6 +59,8 @@
 //   - How large is a batch of calls, and when does it hand records back? CallPace in cut/calls.go.
 //   - What follows a batch that ends early, or a failed call? batchStopped, callFailed in calls.go.
 //   - What does a program's failed run mean for its job? failedAsRun, runsFault, stopsEarly in runs.go.
+//   - When does a running batch lose its later records? release in release.go.
+//   - When does a retry wait without a slot? mayPostpone, postpone in postpone.go.
 //   - When does a LIMIT stop the calls? callsForLimit, enoughAt in calls.go.
 //   - Which records count as repeated? withRepeats in calls.go.
 //   - Which leases share a slot? needsNoSlot, inviteGuests in guests.go.

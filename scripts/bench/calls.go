@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -71,6 +72,37 @@ func (b *bench) calls() error {
 			fmt.Printf(", %d MB in both processes", memory/1e6)
 		}
 		fmt.Println()
+	}
+	return nil
+}
+
+// sleepingModule has functions that sleep for as many seconds as their record says.
+const sleepingModule = `import asyncio, time
+def plain(x):
+    if x != "0":
+        time.sleep(int(x))
+async def waits(x):
+    if x != "0":
+        await asyncio.sleep(int(x))
+`
+
+// adjacent puts one slow record for each slot between 60,000 fast ones. The ideal time is that of one slow record.
+func (b *bench) adjacent() error {
+	module, input := filepath.Join(b.folder, "sleeping.py"), filepath.Join(b.folder, "adjacent.txt")
+	for _, c := range []struct {
+		function       string
+		slots, seconds int
+	}{{"plain", 8, 20}, {"plain", 8, 30}, {"waits", 64, 20}} {
+		fast, slow := strings.Repeat("0\n", 30_000), strings.Repeat(fmt.Sprintln(c.seconds), c.slots)
+		if err := errors.Join(os.WriteFile(module, []byte(sleepingModule), 0o600), os.WriteFile(input, []byte(fast+slow+fast), 0o600)); err != nil {
+			return err
+		}
+		run, err := measure(exec.Command(b.program("millrace"), "run", "-q", "-j", strconv.Itoa(c.slots), "--format", "lines", "--python", module+":"+c.function, input))
+		if err != nil {
+			return err
+		}
+		took := run.wall.Seconds()
+		fmt.Printf("%s, %d records of %d s: %.1f s, %.2f of the ideal\n", c.function, c.slots, c.seconds, took, took/float64(c.seconds))
 	}
 	return nil
 }

@@ -32,6 +32,7 @@ var measurements = []measurement{
 	{"small", "jobs of one batch, from their submission to their results (wanted: 200 a second over 20 connections, and p50 under 50 ms over one)", (*bench).small},
 	{"tiny", "batches of one line in one process (wanted: 28,500 a second of a function, and of SQL half the rate of the same queries on DuckDB alone)", (*bench).tiny},
 	{"calls", "Python functions that wait, against the ideal time (wanted: 1.3 in 20 processes; 1.25 and 80 MB for async calls)", (*bench).calls},
+	{"adjacent", "adjacent slow records among fast ones, against the ideal time (wanted: 1.2)", (*bench).adjacent},
 	{"headrace", "the Python package against the standard library, Daft and Ray Data (each task prints what is wanted)", (*bench).headrace},
 	{"crowd", "small jobs of one client while ten hostile clients attack the coordinator, against the same jobs alone (wanted: at most 2 times as long)", (*bench).crowd},
 	{"watchers", "2,000 clients follow a job, each over its own TLS connection, with --max-memory 1GiB (wanted: all served, at most 100 kB each)", (*bench).watchers},

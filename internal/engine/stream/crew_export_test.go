@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -33,6 +34,12 @@ func WithCrew(of processor.Step, last processor.Step, fates ...Fate) processor.S
 func Speculate(of processor.Step, on bool) {
 	s, _ := of.(*step)
 	s.job.Spec.Speculate = &on
+}
+
+// Unorder sets sink.unordered in a stream's job.
+func Unorder(of processor.Step) {
+	s, _ := of.(*step)
+	s.job.Spec.Sink = &pb.Sink{Unordered: true}
 }
 
 type crewed struct {

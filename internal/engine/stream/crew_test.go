@@ -3,9 +3,11 @@
 package stream_test
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -60,6 +62,7 @@ type crewedRun struct {
 	every     time.Duration
 	late      time.Duration
 	speculate bool
+	unordered bool
 	fates     []stream.Fate
 
 	slow slowCopy
@@ -75,6 +78,9 @@ func (c *crewedRun) player(t *testing.T) *player {
 		Sink:   func() (sink.Sink, error) { return &writer{table: &c.to}, nil },
 	})
 	stream.Speculate(plain(), c.speculate)
+	if c.unordered {
+		stream.Unorder(plain())
+	}
 	p := &player{t: t, random: c.to.random, fails: c.to.fails, again: func() processor.Step { return stream.WithCrew(plain(), &c.slow, c.fates...) }}
 	p.step = p.again()
 	t.Cleanup(p.leave)
@@ -186,4 +192,22 @@ func TestShortLeasesKeepReplaysShort(t *testing.T) {
 			}
 		})
 	}
+}
+
+// Results overtake slow slices, and then keepers and commits fail.
+func TestUnorderedResultsAreWrittenOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		slow := func() (time.Duration, bool) { return 300 * time.Millisecond, false }
+		c := &crewedRun{query: copyKeys, from: numberedKeys(80), every: 200 * time.Millisecond, fates: []stream.Fate{slow}, unordered: true}
+		c.to.fails = 0.1
+		for p := c.player(t); !p.ended; {
+			p.lease()
+		}
+		byNumber := func(a, b row) int { return cmp.Or(len(a.Key)-len(b.Key), cmp.Compare(a.Key, b.Key)) }
+		if slices.IsSortedFunc(c.to.rows, byNumber) {
+			t.Error("no result has overtaken another")
+		}
+		slices.SortFunc(c.to.rows, byNumber)
+		c.checkOrder(t)
+	})
 }

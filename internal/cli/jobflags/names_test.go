@@ -93,6 +93,9 @@ func TestEveryJobFlagSetsAField(t *testing.T) {
 		if known.Flag == "mapper" || known.Flag == "reducer" || known.Flag == "until" {
 			continue // they create whole stages, or remove a stream's options
 		}
+		if known.Flag == "keep-order" {
+			continue // it only undoes --unordered
+		}
 		fieldAt(known.Path) // panics for a wrong path
 		if other := taken[known.Path]; other != "" && known.Path != ifExistsPath {
 			t.Errorf("--%s sets %q, and so does --%s", known.Flag, known.Path, other)

@@ -21,6 +21,8 @@ func (b *builder) checkUnordered() error {
 	case slices.ContainsFunc(last.GetSteps(), isUsersCode) && last.PrefixLimit == nil:
 	case lastOf(jobspec.Stages(b.spec)).GetSql() != "":
 		return processor.Fatal(cantBeUnordered, "the query after them waits for all", "")
+	case lastOf(jobspec.Stages(b.spec)).GetCommand() != "":
+		return processor.Fatal(cantBeUnordered, "all outputs become one table", "write text, or JSON with --command-output json, or ")
 	default:
 		return processor.Fatal(cantBeUnordered, "the output's columns or format need all of them first", "add --columns or --output-format json, or ")
 	}

@@ -73,7 +73,7 @@ func TestCommandsThatFail(t *testing.T) {
 func TestCommandsAreTriedAgain(t *testing.T) {
 	const flaky = `cat; echo x >>tries; test $(wc -l <tries) -ge 3`
 	w := parallel(t, map[string]string{"a.txt": "a\n"})
-	w.done(w.run("run", "--shell", "--command", flaky, "--stats", "stats.json", "a.txt"), "a\n", "2 retries")
+	w.done(w.run("run", "--retries", "3", "--shell", "--command", flaky, "--stats", "stats.json", "a.txt"), "a\n", "2 retries")
 	if s := w.stats("stats.json").GetJob().GetStats(); s.GetRetries() != 2 || s.GetCounters().GetRecordsIn() != 1 || s.GetCounters().GetRecordsOut() != 1 {
 		t.Errorf("%+v", s)
 	}

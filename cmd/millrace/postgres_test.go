@@ -277,7 +277,7 @@ func (w *world) refusesRewrite(sink, reason string) {
 	w.write("xy.txt", "x\ny\n")
 	w.write("rewrite.yaml", "source: {files: [xy.txt], format: lines}\nsink: "+sink+
 		"\nstages: [{command: \"awk '/y/ { exit 3 } 1'\"}, {sql: SELECT max(line) AS k FROM input}]\n")
-	args := []string{"run", "rewrite.yaml", "--store", w.TempDir(), "--key=k", "--retries", "0", "--max-bad", "1"}
+	args := []string{"run", "rewrite.yaml", "--store", w.TempDir(), "--key=k", "--batches=1", "--retries", "0", "--max-bad", "1"}
 	w.fails(w.run(args...), "wrote 1 row")
 	w.fails(w.run(args...), reason)
 }
@@ -295,11 +295,20 @@ func tableRetries(s *schema) {
 				s.run("retry", "--store", table)
 				continue
 			}
-			s.load(table, append(flags, "xy.txt", "--store", table, "--retries", "0", "--max-bad", "1", "--columns", "line VARCHAR",
+			s.load(table, append(flags, "xy.txt", "--store", table, "--batches=1", "--retries", "0", "--max-bad", "1", "--columns", "line VARCHAR",
 				"--command", `awk '$0 == ENVIRON["BAD"] { exit 3 } 1'`)...)
 		}
 		s.is("TABLE "+table, "x y")
 	}
+
+	s.write("z.txt", "z\n")
+	failsOnZ := []string{"xy.txt", "z.txt", "--store", "runs", "--overwrite", "--columns", "line VARCHAR", "--command", "grep x"}
+	s.fails(s.load("plain", failsOnZ...), "would replace existing output")
+	s.is("TABLE plain", "x y")
+	s.fails(s.run("retry", "--store", "runs", "--max-bad", "1"), "1 run failed")
+	s.is("TABLE plain", "x")
+	s.fails(s.load("fresh", failsOnZ...), "1 run failed")
+	s.is("TABLE fresh", "x")
 
 	s.done(s.load("j", `SELECT '{"a": 1, "a": 2}'::JSON j`), "", "equal keys")
 	s.query("ALTER TABLE millrace_commits DROP transactions")

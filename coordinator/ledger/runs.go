@@ -93,7 +93,7 @@ func (k *work) runsFault(o *workpb.Outcome) *facts.Fault {
 	}
 	switch reason := k.whyAllRuns(); {
 	case failed == 0:
-	case allFailed && !k.job.Incremental(): // a bad new file must not block the later runs of its bookmark
+	case allFailed && (reason != "" || !k.job.Incremental()): // a bad new file must not block the later runs of its bookmark
 		return k.faultOfRuns(note.NoRunSucceeded.New())
 	case reason != "":
 		return k.faultOfRuns(note.RunsMissing.New("runs", why.Count(int(failed), "run", "runs"), "reason", reason))

@@ -143,3 +143,12 @@ func TestFailedRunGetsItsCorrectedFile(t *testing.T) {
 		})
 	}
 }
+
+func TestFailedRunByTimeout(t *testing.T) {
+	for _, before := range []string{"", "--command cat"} {
+		t.Run(before, func(t *testing.T) {
+			w := newWorld(t, threeItems)
+			w.want(w.run("", w.words("run a b "+before+" --command 'sleep 1000' --timeout 10ms")...), 1, "", "2 runs failed", " 0 retries")
+		})
+	}
+}

@@ -129,10 +129,12 @@ func TestTotalsFollowValues(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, valueFiles)
 	w.write("j.yaml", "source: {files: [u.txt]}\nstages: [{command: 'sh ./v.sh {}', command_options: {each_line: true}}, {sql: 'SELECT count(*) n FROM input'}]")
-	for _, step := range []struct{ text, broken, want string }{{"a\nb\n", "", "2 n"}, {"a\nb\nc\nd\n", "c", "3 n"}, {"a\nb\nc\nd\n", "", "4 n"}} {
+	for _, step := range []struct{ text, broken, flags, want string }{
+		{"a\nb\n", "", "", "2 n"}, {"a\nb\nc\nd\n", "c", "", "2 n"}, {"a\nb\nc\nd\n", "c", "--max-bad 1", "3 n"}, {"a\nb\nc\nd\n", "", "", "4 n"},
+	} {
 		w.write("u.txt", step.text)
 		w.write("broken", step.broken)
-		w.want(w.line("run --incremental j.yaml -o out/"), len(step.broken), "")
+		w.want(w.line("run --incremental j.yaml -o out/ "+step.flags), len(step.broken), "")
 		w.wantRunsOf(step.want)
 	}
 }

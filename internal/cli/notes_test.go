@@ -94,7 +94,7 @@ var noteCases = []struct {
 	{note.ProgramExited, "--command false a.txt --retries 0", nil},
 	{note.NoBatchSucceeded, "--shell --command 'exit 3' a.txt --batches 1 --retries 1 --max-bad 5", nil},
 	{note.NoRunSucceeded, "--command false a.txt", nil},
-	{note.RunsMissing, "--command 'grep a' a.txt a.csv --overwrite --output=out/", nil},
+	{note.RunsMissing, "--command 'grep b' a.txt in/a.txt --overwrite --output=out/", nil},
 	{note.NoCallSucceeded, "--python f.py:fail a.txt --retries 0 --max-bad 5", nil},
 	{note.BadRecord, "'SELECT sum(v) v FROM input' short.csv --allow-bad", []followed{{choice: "1", stdout: "v\n17\n"}}},
 	{note.InputChanged, "--slots 1 --shell --command 'rm -f in/a.txt' a.txt in/a.txt", nil},

@@ -37,6 +37,8 @@ func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContex
 	return timed{made, number, own.GetTimeout().AsDuration()}
 }
 
+var errStepTimeout = errors.New("the step ran too long")
+
 // timed is a step with a time limit for each batch.
 type timed struct {
 	processor.Step
@@ -47,14 +49,15 @@ type timed struct {
 // Run runs the step until its limit.
 func (s timed) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	late := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME, "step %d ran longer than the %v allowed (raise its --timeout)", s.number, s.limit)
-	ctx, stop := context.WithTimeoutCause(ctx, s.limit, late)
+	ctx, stop := context.WithTimeoutCause(ctx, s.limit, errStepTimeout)
 	defer stop()
 	err := s.Step.Run(ctx, a, in, out)
-	if err == nil || !errors.Is(context.Cause(ctx), late) {
+	if err == nil || !errors.Is(context.Cause(ctx), errStepTimeout) {
 		return err
 	}
 	if killed, ok := errors.AsType[*processor.Failure](err); ok { // keep a program's last messages
 		late.Detail.Detail, late.Detail.FailedRun = killed.Detail.GetDetail(), killed.Detail.GetFailedRun()
+		late.Detail.Output = killed.Detail.GetOutput()
 	}
 	return late
 }
@@ -71,8 +74,8 @@ func (c *calling) withOwnRules(links []chain.Link, all jobspec.StepLimits) []cha
 			continue
 		}
 		retries := c.attempt.Calls.Rules().Retries
-		if !jobspec.SameRetries(own, first) {
-			retries = int(jobspec.CallRetries(own.Retries, step.GetCommand() != nil))
+		if isRun := step.GetCommand() != nil; !jobspec.SameRetries(own, first) || isRun != stage.CallsProgram() {
+			retries = int(jobspec.CallRetries(own.Retries, isRun))
 		}
 		links[i].Step = adapted{links[i].Step, func(a *processor.Attempt) { a.Calls = a.Calls.WithLimits(retries, own.GetTimeout().AsDuration()) }}
 	}

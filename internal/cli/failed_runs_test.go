@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/note"
 )
 
 // threeItems has three items, and a script that logs its item and prints it. It fails on b until "fixed" exists.
@@ -151,4 +153,20 @@ func TestFailedRunByTimeout(t *testing.T) {
 			w.want(w.run("", w.words("run a b "+before+" --command 'sleep 1000' --timeout 10ms")...), 1, "", "2 runs failed", " 0 retries")
 		})
 	}
+}
+
+func TestFailedRunsCanBeAccepted(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.write("out.txt", "old")
+	advice := w.provoke(w.words("run --command 'sh p.sh' a b c --overwrite -o out.txt"), note.RetryWithoutRuns)
+	w.want(w.run("", advice.GetRemedies()[0].GetCommand()[1:]...), 1, "", "1 run failed")
+	w.wantText("out.txt", "a\nc\n")
+}
+
+func TestFailedRunsOfALaterStepKeepTheEarlierOnes(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.want(w.run("", w.words("run a b c --command 'sh p.sh' --command 'test -e fixed -a {}' --each-line")...), 1, "", "no run succeeded")
+	w.write("fixed", "")
+	w.want(w.run("", "retry"), 0, "")
+	w.wantItemsRun("abbc")
 }

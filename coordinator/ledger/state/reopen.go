@@ -105,7 +105,7 @@ func (j *Job) SourceBatches() (n int64) {
 
 // HasProgress reports whether an ended job has finished batches that a retry keeps. Otherwise a retry plans it again.
 func (j *Job) HasProgress() bool {
-	noRunSucceeded := j.failedBy(note.NoRunSucceeded) && j.Stages[1].hasAside()
+	noRunSucceeded := j.failedBy(note.NoRunSucceeded) && j.Stages[1].Done.Size == j.Stages[1].Aside.Size
 	return j.SourceBatches() > 0 && !noRunSucceeded
 }
 

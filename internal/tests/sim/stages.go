@@ -96,7 +96,7 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 	case j.sending() && !lacksRuns: // some of its result may be sent
 		b.w.note("continued send")
 		return
-	case noRunSucceeded && j.stages[0].hasAside(), len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }): // it is planned again
+	case noRunSucceeded && j.plan.Stages[0].Runs != nil, len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }): // it is planned again
 		j.stages = nil
 		return
 	case !slices.ContainsFunc(j.stages, stageModel.hasAside):

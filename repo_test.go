@@ -130,7 +130,7 @@ var mayImport = map[string][]string{
 	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
 	"internal/engine": {"internal/awake", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
-	"internal/engine/processor": {"internal/needs", "api"},
+	"internal/engine/processor": {"internal/needs", "internal/placeholder", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},
 
 	"internal/bookmark":    {"internal/bookmarkv1", "internal/store", "api"},
@@ -162,7 +162,7 @@ var mayImport = map[string][]string{
 	"internal/rpc":         {"api"},
 	"internal/workv1":      {"api/millracev1"},
 	"internal/needs":       {"api"},
-	"internal/placeholder": {},
+	"internal/placeholder": {"internal/location"},
 	"internal/formats":     {"api/millracev1"},
 	"internal/mtls":        {},
 	"internal/private":     {},
@@ -367,6 +367,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 		"roots/", "server/", "temp/", "uploads/", "excerpt/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
 		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go", "agent/tables.go", "agent/usage.go",
 		"processors/command/each.go", "processors/command/each_input.go", "processors/command/terminate_linux.go", "processors/command/pool.go",
+		"processors/command/out.go", "processors/command/out_files.go",
 		"processors/sql/planner.go",
 	}
 	for _, path := range append(goFiles(t, "worker", shipped), goFiles(t, "internal/engine", shipped)...) {

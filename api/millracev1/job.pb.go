@@ -563,6 +563,9 @@ const (
 	IfExists_IF_EXISTS_OVERWRITE IfExists = 2
 	// Replace only the folders of `partition_by` that the job writes to.
 	IfExists_IF_EXISTS_OVERWRITE_PARTITIONS IfExists = 3
+	// With a folder's `name`: run only the items whose output is missing, and put each output in place
+	// as soon as it is done.
+	IfExists_IF_EXISTS_SKIP_EXISTING IfExists = 4
 )
 
 // Enum value maps for IfExists.
@@ -572,12 +575,14 @@ var (
 		1: "IF_EXISTS_APPEND",
 		2: "IF_EXISTS_OVERWRITE",
 		3: "IF_EXISTS_OVERWRITE_PARTITIONS",
+		4: "IF_EXISTS_SKIP_EXISTING",
 	}
 	IfExists_value = map[string]int32{
 		"IF_EXISTS_UNSPECIFIED":          0,
 		"IF_EXISTS_APPEND":               1,
 		"IF_EXISTS_OVERWRITE":            2,
 		"IF_EXISTS_OVERWRITE_PARTITIONS": 3,
+		"IF_EXISTS_SKIP_EXISTING":        4,
 	}
 )
 
@@ -1836,7 +1841,8 @@ type Stage_Sql struct {
 }
 
 type Stage_Command struct {
-	// A program that writes standard output. It reads standard input, or gets each file's path for `{}`.
+	// A program. It reads standard input, or gets each file's path for `{}`. It writes standard output, or
+	// a file or folder at `{out}`.
 	Command string `protobuf:"bytes,3,opt,name=command,proto3,oneof"`
 }
 
@@ -2556,7 +2562,8 @@ type FileSink struct {
 	IfExists IfExists `protobuf:"varint,7,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
 	// Write one file instead of one per batch.
 	Single bool `protobuf:"varint,3,opt,name=single,proto3" json:"single,omitempty"`
-	// Write one file per input file, with a name such as `{stem}.txt`.
+	// Write one file for each input file, or for each run over `lists` or with `each_line`. The name has
+	// a command's placeholders, as in `{dir}/{stem}.txt` or `{sample}.bam`.
 	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
 	// How often a stream finishes a file; 1s to 10m. Default: 20s.
 	Every *durationpb.Duration `protobuf:"bytes,5,opt,name=every,proto3" json:"every,omitempty"`
@@ -3226,13 +3233,12 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03url\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x03url\x12\x1a\n" +
 	"\x05table\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x03R\x05table\x12\x16\n" +
 	"\x03key\x18\x03 \x03(\tB\x04\xc8\xf3\x18\x03R\x03key\x128\n" +
-	"\tif_exists\x18\x04 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\"\xb2\x03\n" +
+	"\tif_exists\x18\x04 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\"\xb1\x03\n" +
 	"\bFileSink\x12\x1c\n" +
 	"\x06folder\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x06folder\x128\n" +
 	"\tif_exists\x18\a \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\x12!\n" +
-	"\x06single\x18\x03 \x01(\bB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x01R\x06single\x12\x1e\n" +
-	"\x04name\x18\x04 \x01(\tB\n" +
-	"\xc8\xf3\x18\x03\xd2\xf3\x18\x02\x01\x14R\x04name\x12:\n" +
+	"\x06single\x18\x03 \x01(\bB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x01R\x06single\x12\x1d\n" +
+	"\x04name\x18\x04 \x01(\tB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x01R\x04name\x12:\n" +
 	"\x05every\x18\x05 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x05every\x12'\n" +
 	"\fpartition_by\x18\x06 \x03(\tB\x04\xc8\xf3\x18\x03R\vpartitionBy\x12@\n" +
 	"\vcompression\x18\b \x01(\x0e2\x18.millrace.v1.CompressionB\x04\xc8\xf3\x18\x03R\vcompression\x12\"\n" +
@@ -3312,12 +3318,13 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x12PARQUET_CODEC_NONE\x10\x01\x12\x18\n" +
 	"\x14PARQUET_CODEC_SNAPPY\x10\x02\x12\x16\n" +
 	"\x12PARQUET_CODEC_ZSTD\x10\x03\x12\x16\n" +
-	"\x12PARQUET_CODEC_GZIP\x10\x04*x\n" +
+	"\x12PARQUET_CODEC_GZIP\x10\x04*\x95\x01\n" +
 	"\bIfExists\x12\x19\n" +
 	"\x15IF_EXISTS_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10IF_EXISTS_APPEND\x10\x01\x12\x17\n" +
 	"\x13IF_EXISTS_OVERWRITE\x10\x02\x12\"\n" +
-	"\x1eIF_EXISTS_OVERWRITE_PARTITIONS\x10\x03B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\x1eIF_EXISTS_OVERWRITE_PARTITIONS\x10\x03\x12\x1b\n" +
+	"\x17IF_EXISTS_SKIP_EXISTING\x10\x04B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_job_proto_rawDescOnce sync.Once

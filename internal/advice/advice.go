@@ -18,8 +18,6 @@ var (
 	shellSyntax = regexp.MustCompile(`^(\||&&$|<|[12&]?>)`)
 	// ownBraces matches a {} that is probably meant for the program itself.
 	ownBraces = regexp.MustCompile(`(\bxargs\b.* -[Ii] ?['"]?|\s-exec(dir)?\s.*[^{]|\s(=|//)\s+)\{\}`)
-	// unsupported matches the placeholders of GNU parallel that Millrace lacks.
-	unsupported = regexp.MustCompile(`\{%\}|\{=.*=\}`)
 	// readsOneLine matches a script that reads one line into a variable, and then uses a variable.
 	readsOneLine = regexp.MustCompile(`^\s*(IFS=\S* +)?read\s[^;&\n]+[;&\n]+[^;&|\n]*\$[^;\n]*;?\s*$`)
 	// endsWithGrep matches a command whose exit status is that of grep.
@@ -62,8 +60,6 @@ func runsHint(line string, runs jobspec.Runs) *pb.Note {
 	case runs == jobspec.RunsPerBatch:
 	case ownBraces.MatchString(line):
 		return note.OwnBraces.New()
-	case unsupported.MatchString(line):
-		return note.UnknownPlaceholder.New("placeholder", unsupported.FindString(line))
 	}
 	return nil
 }

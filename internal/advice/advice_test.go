@@ -12,7 +12,7 @@ func TestCommandHint(t *testing.T) {
 	for line, want := range map[string]bool{
 		"a | b": true, "a >f": true, "a 2>&1": true, `a "$MILLRACE_FILE"`: true, "convert - out/{/.}.png": false,
 		"xargs -I {{}} echo {{}}": false, "read u; curl $u": true, "while read u; do curl $u; done": false, "read h; echo $h; sort": false,
-		"sh -c 'wc {}'": false, `sh -c 'wc "$0"' {}`: false, "train {%} {}": true, "jq '.a // {}'": true,
+		"sh -c 'wc {}'": false, `sh -c 'wc "$0"' {}`: false, "jq '.a // {}'": true,
 		"tr '|' ,": false, "awk '$1 > 2'": false, "xargs -I {} echo {}": true, `sh -c 'wc "$MILLRACE_FILE"'`: false,
 	} {
 		spec := &pb.JobSpec{Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: line}}}}
@@ -31,7 +31,6 @@ func TestForFailure(t *testing.T) {
 	}{
 		{"read u; curl $u", &pb.Failure{ExitStatus: 2}, note.ReadsOneLine},
 		{"xargs -I {} echo {}", &pb.Failure{ExitStatus: 2}, note.OwnBraces},
-		{"train {%} {}", &pb.Failure{ExitStatus: 2}, note.UnknownPlaceholder},
 		{"a", &pb.Failure{ExitStatus: 2, Detail: "Usage: a FILE"}, note.CheckArguments},
 		{"a", &pb.Failure{Notes: []*pb.Note{note.WorkerCrashed.New()}}, note.SeeWorkerLog},
 		{"a", &pb.Failure{Notes: []*pb.Note{note.NoCallSucceeded.New()}}, note.AllBad},

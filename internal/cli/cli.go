@@ -391,7 +391,7 @@ var flagsOfOtherTools = []habit{
 	{"sshloginfile slf hostfile", "ssh", `use --ssh "$(cat FILE)"`},
 	{"basefile bf", "upload-file", ""},
 	{"transfer transferfile tf cleanup", "ssh", "leave it out; --ssh sends the input files, and removes the copies"},
-	{"trc return", "ssh", "--ssh sends the input files, and returns only standard output: save that with -o FOLDER --output-name '{stem}.out'"},
+	{"trc return", "ssh", "--ssh sends the input files, and returns standard output or {out}: name that with -o FOLDER --output-name '{stem}.out'"},
 	{"jobs workers n-workers replicas max-workers max-worker-count maximum maximum-jobs", "idle-exit", "--max N limits the workers, and --min N keeps some without a job"},
 	{"idle-timeout", "idle-exit", ""},
 	{"n namespace context dry-run", "image", "this command only prints manifests, so give that flag to kubectl apply"},

@@ -114,9 +114,9 @@ const runExample = `  # Count requests by status
   # Count the words in each file, four files at a time
   millrace run -j 4 --command 'wc -w' 'books/**/*.txt'
 
-  # Write one output file per input file
-  millrace run --shell --command 'sort | uniq -c' 'books/**/*.txt' \
-    -o counts/ --output-name '{dir}/{stem}.txt'
+  # Convert the files whose output is missing
+  millrace run --command 'ffmpeg -i {} {out}' 'videos/**/*.avi' \
+    -o small --output-name '{dir}/{stem}.mp4' --skip-existing
 
   # Do the work on two other machines
   millrace run --ssh node1,node2 --command 'wc -w' 'books/**/*.txt'

@@ -55,7 +55,7 @@ func TestDryRunOnlyPrints(t *testing.T) {
 	w := newWorld(t, map[string]string{"in/a.txt": "", "in/it's $x.txt": ""})
 	w.want(w.runProgram("rm {} ''", "--dry-run", "in/*.txt", "-o", "in/out/", "--store", "in/state"), 0, "rm in/a.txt ''\nrm 'in/it'\\''s $x.txt' ''\n")
 	w.want(w.runProgram("nowhere -n", "--dry-run", "-o", "in/out.txt", ":::", "a b", ":::", "c"), 0, "nowhere -n 'a b' c\n")
-	w.want(w.runProgram("rm {}", "--dry-run", "--shell", "in/a.txt"), 2, "", "echo 'SCRIPT'")
+	w.want(w.runProgram(`rm {} >"{stem}"`, "--dry-run", "--shell", "in/it*"), 0, `rm 'in/it'\''s $x.txt' >"it's \$x"`+"\n")
 	w.want(w.runProgram("cat", "--dry-run", "in/a.txt"), 2, "", "--explain")
 	if files := w.list("in"); len(files) != 2 {
 		t.Errorf("the files have changed: %q", files)

@@ -27,7 +27,7 @@ const otherLimits = "limits.*"
 // runGroups are the sections of flags in `run --help`. The most commonly used sections come first.
 var runGroups = []flagGroup{
 	{"Process the input", append(jobflags.Processors, "table", "table-option")},
-	{"Write the result", []string{"output", "output-format", "unordered", "keep-order", "overwrite", "append", "output-name", "partition-by", "overwrite-partitions", "single", "compression", "row-group-size"}},
+	{"Write the result", []string{"output", "output-format", "unordered", "keep-order", "overwrite", "append", "output-name", "skip-existing", "partition-by", "overwrite-partitions", "single", "compression", "row-group-size"}},
 	{"Read the input", []string{"format", "types", "all-text", "union-by-name", "encoding", "input-compression", "hive-partitioning", "hidden", "incremental", "time-zone", "record-start", "max-record"}},
 	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", otherLimits, "key", "temporary-key", ifChangedFlag, "keep", "store"}},
 	{"Inspect the job", []string{"explain", "dry-run", "web", reportFlag, "stats", "events", "quiet", "name", "help"}},

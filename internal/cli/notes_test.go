@@ -77,7 +77,9 @@ var noteCases = []struct {
 	{note.SkippedHidden, "--command cat in", nil},
 	{note.SkippedSpecial, "--command cat in", nil},
 	{note.SkippedContent, "--python f.py:f --format files a.txt", nil},
-	{note.SkippedPlaceholder, "--each-line --command 'echo {k} {w}' a.csv", nil},
+	{note.SkippedExisting, "--command cat a.csv -o done --output-name {name} --skip-existing", nil},
+	{note.BesideOut, "--command 'tee {out} {out}.log' a.csv -o beside --output-name {name}", nil},
+	{note.DryRunEnds, "--dry-run --command 'cat {}' --command cat a.csv", nil},
 	{note.ChangedOnWrite, `"SELECT 'nan'::DOUBLE x FROM input" a.csv -o new/ --output-format json`, nil},
 	{note.ChangedOnRead, "'FROM input' zone.arrow -o b.parquet", nil},
 	{note.DroppedMetadata, "'FROM input' zone.arrow -o b.parquet", nil},
@@ -121,6 +123,7 @@ var noteSetups = map[*note.Kind]func(*world){
 		w.write("late.csv", lateCSV("2026-01-02 10:00:00.123456", "2026-01-02 10:00:00.123456789"))
 	},
 	note.Restarted:       func(w *world) { w.write("late.csv", lateCSV("2000", "01220")) },
+	note.SkippedExisting: func(w *world) { w.want(w.runNamed("cat", "done", "{name}", "a.csv"), 0, "") },
 	note.SkippedSpecial:  func(w *world) { w.fifo("in/pipe") },
 	note.ChangedOnRead:   writeZoned,
 	note.DroppedMetadata: writeZoned,

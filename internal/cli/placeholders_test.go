@@ -75,10 +75,10 @@ func TestEachLineKeepsTheTextOfValues(t *testing.T) {
 		"a.jsonl": `{"n": 1.50, "s": "a\"b", "o": [1, 2]}` + "\n" + `{"n": null}` + "\n",
 	})
 	w.want(w.runProgram("echo '<{}>'", "--each-line", "a.txt"), 0, "<a,b>\n<>\n<\xe9>\n")
-	w.want(w.runProgram("echo {depth} {1} {3} ${rate}", "--each-line", "grid.csv"), 0, "007 1.50 {3} ${rate}\na,b 1e-3 {3} ${rate}\n")
+	w.want(w.runProgram("echo {depth} {1} {{3}} ${rate}", "--each-line", "grid.csv"), 0, "007 1.50 {3} ${rate}\na,b 1e-3 {3} ${rate}\n")
 	w.want(w.runProgram("echo {n}/{s}/{o}", "--each-line", "a.jsonl"), 0, "1.50/a\"b/[1, 2]\n//\n")
 	w.want(w.runProgram("echo", "--each-line", "a.jsonl"), 0, w.contentOf("a.jsonl"))
-	w.want(w.run(w.contentOf("grid.csv"), "run", "--each-line", "--command", "echo {rate} {dept}"), 0, "1.50 {dept}\n1e-3 {dept}\n", "only {rate}, {depth}")
+	w.want(w.run(w.contentOf("grid.csv"), "run", "--each-line", "--command", "echo {rate} {dept}"), 1, "", "{dept}", "{rate}, {depth}")
 	w.want(w.runProgram("./{rate}", "--each-line", "grid.csv"), 1, "", "first word")
 	w.want(w.runProgram("echo {}", "-"), 2, "", "--each-line")
 }

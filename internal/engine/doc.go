@@ -74,6 +74,8 @@
 //   - Does an iteration run another round? RoundEnd in planner/rounds.go.
 //   - Does a function get a stage of its own? prepareCalls in planner/calls.go.
 //   - What happens after a failed call? Pause and GiveUp in processor/calls.go.
+//   - Where does a program's {out} go? useOf in planner/out.go.
+//   - Which items does --skip-existing leave out? nameFiles in planner/output_names.go, Claim in sink/named.go.
 //   - Does a plan match its job? Verify in planner/verify.go.
 //   - How are lines sorted for reducers, and records for partitioned files? sortBy in planner/sort.go.
 //   - In which type does a value leave DuckDB, and in which does a file store it? ExportedType in

@@ -23,6 +23,10 @@ func (c *checker) ifExists(spec *pb.JobSpec) {
 	partitions := IfExistsOf(to) == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
 	replaces := partitions || IfExistsOf(to) == pb.IfExists_IF_EXISTS_OVERWRITE
 	switch {
+	case SkipsExisting(spec) && to.GetFiles().GetName() == "":
+		c.add(at, "can only skip files that are named after their items", "add sink.files.name, such as '{dir}/{stem}.txt', and write to a folder")
+	case SkipsExisting(spec) && spec.GetIncremental():
+		c.add(at, "and incremental (--incremental) would both decide what is done", "keep one")
 	case partitions && spec.GetFollow() != nil:
 		c.add(at, "can't replace partitions in a stream", "leave it out; a stream keeps adding to its output")
 	case replaces && spec.GetFollow() != nil && spec.GetSource().GetStdin():

@@ -3,37 +3,38 @@ package jobspec
 import (
 	"path"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"unicode"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/placeholder"
 )
 
-// placeholders may appear in sink.files.name.
-var placeholders = []string{"{stem}", "{name}", "{ext}", "{dir}"}
+// NamingStage returns the stage whose runs each get an output file: the last program that runs for each record. It
+// is nil if the job names its outputs after its input files, or not at all.
+func NamingStage(spec *pb.JobSpec) *pb.Stage {
+	if spec.GetSink().GetFiles().GetName() == "" {
+		return nil
+	}
+	for _, s := range slices.Backward(spec.GetStages()) {
+		getsFiles := readsSource(spec, s) && spec.GetSource().GetFormat() == pb.Format_FORMAT_FILES
+		if RunsOf(spec, s) == RunsPerRecord && !getsFiles {
+			return s
+		}
+	}
+	return nil
+}
 
-// OutputName returns the path of an input file's output, relative to the output folder. It
-// replaces {stem}, {name}, {ext} and {dir} in pattern. Dir is the input's folder relative to
-// the common folder of all inputs, and may be empty. If the input has no extension, ".{ext}"
-// expands to nothing.
-func OutputName(pattern, dir, file string) string {
-	_, plain := CompressionOf(file)
-	if plain == "" {
-		plain = file
-	}
-	ext := path.Ext(plain)
-	stem := strings.TrimSuffix(plain, ext)
-	if stem == "" { // .profile has no extension
-		stem, ext = plain, ""
-	}
-	if dir == "" {
-		pattern = strings.TrimPrefix(pattern, "{dir}/")
-	}
-	parts := strings.NewReplacer("{stem}", stem, "{name}", file, ".{ext}", ext, "{ext}", strings.TrimPrefix(ext, "."), "{dir}", dir)
-	return path.Clean(parts.Replace(pattern))
+// HasFilePerInput reports whether each of a job's input files gets an output file.
+func HasFilePerInput(spec *pb.JobSpec) bool {
+	return spec.GetSink().GetFiles().GetName() != "" && NamingStage(spec) == nil
+}
+
+// SkipsExisting reports whether a job runs only the items whose output file is missing.
+func SkipsExisting(spec *pb.JobSpec) bool {
+	return IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_SKIP_EXISTING
 }
 
 // CompressionOf returns the compression that a file's extension indicates, and the name
@@ -52,36 +53,30 @@ func CompressionOf(name string) (pb.Compression, string) {
 	return pb.Compression_COMPRESSION_UNSPECIFIED, name
 }
 
-// braced matches a placeholder or an unmatched brace.
-var braced = regexp.MustCompile(`\{[^{}]*\}|[{}]`)
-
-// outputName checks the pattern in sink.files.name.
-func (c *checker) outputName(name string) {
-	for _, part := range braced.FindAllString(name, -1) {
-		if !slices.Contains(placeholders, part) {
-			c.add("sink.files.name", "has "+part, "the placeholders are {stem}, {name}, {ext} and {dir}")
-		}
+// outputName checks the pattern in sink.files.name. The planner checks the names of columns.
+func (c *checker) outputName(spec *pb.JobSpec, name string) {
+	if HasFilePerInput(spec) {
+		c.addMistake("sink.files.name", placeholder.Items{Files: true}.CheckName(name))
 	}
-	sample := OutputName(name, "dir", "name.ext")
+	sample := placeholder.Names(nil).OutputName(name, placeholder.Values{Whole: []string{"dir/name.ext"}, Out: "out"})
 	if !filepath.IsLocal(sample) || sample == "." || strings.HasSuffix(name, "/") || strings.ContainsRune(name, 0) {
 		c.add("sink.files.name", "is "+quoted(name), "the name of a file below the output folder, such as {dir}/{stem}.txt")
 	}
 }
 
-// namedOutputs checks that a job with sink.files.name has exactly one input file for each
-// output file.
+// namedOutputs checks that a job with sink.files.name has exactly one item for each output file.
 func (c *checker) namedOutputs(spec *pb.JobSpec) {
 	files, source, batch := spec.GetSink().GetFiles(), spec.GetSource(), spec.GetBatch()
 	c.fileTypes(files)
 	if files.GetName() == "" {
 		return
 	}
-	c.outputName(files.GetName())
-	if slices.Contains(source.GetFiles(), "-") {
-		c.add("sink.files.name", "names files after their inputs, but the input is not a file", "leave it out, or name input files")
+	c.outputName(spec, files.GetName())
+	if hasFiles := siteOf(spec).readsFiles() && !slices.Contains(source.GetFiles(), "-"); HasFilePerInput(spec) && !hasFiles {
+		c.add("sink.files.name", "names files after their inputs, but the input is not a file", "name input files, or run a program with --each-line")
 	}
 	for _, other := range append(batchSizeFields(batch), presence{"batch.files", batch.GetFiles() > 1}, presence{"sink.files.single", files.GetSingle()}) {
-		c.exclusive("keep one, because each named output file comes from exactly one input file", other, presence{"sink.files.name", true})
+		c.exclusive("keep one, because each named output file comes from exactly one item", other, presence{"sink.files.name", true})
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/placeholder"
@@ -43,6 +44,30 @@ func HasProgram(spec *pb.JobSpec) bool {
 	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return s.GetCommand() != "" })
 }
 
+// GivesPaths reports whether one of a job's programs gets the paths of the source's files.
+func GivesPaths(spec *pb.JobSpec) bool {
+	return slices.ContainsFunc(Stages(spec), func(s *pb.Stage) bool { return RunsOf(spec, s) == RunsPerFile && readsSource(spec, s) })
+}
+
+// MayGetFiles reports whether a stage, which may be nil, would run for each file of a program's {out}.
+func MayGetFiles(s *pb.Stage) bool {
+	o := s.GetCommandOptions()
+	wantsRecords := o.GetEachLine() || o.GetWarm() || o.GetInputFormat() != pb.Format_FORMAT_UNSPECIFIED
+	return s.GetCommand() != "" && !wantsRecords && Forwards(s.GetExchange())
+}
+
+// FollowsOut reports whether a stage's program runs for each file that the program before it makes at {out}. Only the
+// planner knows whether that is a column instead.
+func FollowsOut(spec *pb.JobSpec, s *pb.Stage) bool {
+	all := Stages(spec)
+	i := slices.Index(all, s)
+	if i < 1 || !MayGetFiles(s) {
+		return false
+	}
+	readsPrevious := s.GetReads() == "" || strings.EqualFold(s.GetReads(), all[i-1].GetName())
+	return readsPrevious && placeholder.Names(nil).HasOut(all[i-1].GetCommand())
+}
+
 func readsSource(spec *pb.JobSpec, s *pb.Stage) bool {
 	return IsInputName(s.GetReads()) || s.GetReads() == "" && s == spec.GetStages()[0]
 }
@@ -76,11 +101,18 @@ func (c *checker) lists(spec *pb.JobSpec) {
 	}
 }
 
-// runs checks a stage whose program gets values as arguments. The planner checks the names of columns.
+// runs checks the placeholders of a stage's program. The planner checks the names of columns.
 func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
 	runs, options, found := RunsOf(spec, s), s.GetCommandOptions(), placeholder.In(s.GetCommand())
 	c.tag(at+".command_options", spec, s)
+	followsOut := FollowsOut(spec, s)
+	if runs != RunsPerRecord && !followsOut && c.addMistake(at+".command", placeholder.Items{Files: true}.CheckCommand(s.GetCommand())) {
+		return
+	}
 	if runs == RunsPerBatch {
+		if options.GetWarm() && placeholder.Any(s.GetCommand()) {
+			c.add(at+".command", "has {out} or {%}, which differ for each run", "leave out "+at+".command_options.warm")
+		}
 		return
 	}
 	argv, _ := CommandArgv(s.GetCommand(), options) // a malformed command has its own fault
@@ -88,9 +120,9 @@ func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
 	switch mistake, misplaced := errors.AsType[*placeholder.Mistake](err); {
 	case misplaced && !errors.Is(err, placeholder.ErrNoPlace):
 		c.add(at+".command", mistake.Problem, mistake.Advice)
-	case runs == RunsPerFile && !readsFiles(spec, s):
+	case runs == RunsPerFile && !readsFiles(spec, s) && !followsOut:
 		c.add(at+".command", "has "+found[0]+", but its input is not whole files",
-			"add "+at+".command_options.each_line to run it for each line or record, or write {"+found[0]+"} to pass the braces on")
+			"add "+at+".command_options.each_line to run it for each line or record, let the program before it write to {out}, or write {"+found[0]+"} to pass the braces on")
 	case options.GetWarm() || options.GetInputFormat() != pb.Format_FORMAT_UNSPECIFIED:
 		c.add(at+".command", "gets its values as arguments, and nothing on standard input",
 			"leave out "+at+".command_options.warm and "+at+".command_options.input_format, or write {{}} to pass braces on")
@@ -99,6 +131,15 @@ func (c *checker) runs(at string, spec *pb.JobSpec, s *pb.Stage) {
 	case spec.GetSource().GetKafka() != nil && readsSource(spec, s) && slices.Contains(found, "{#}"):
 		c.add(at+".command", "has {#}", "messages have no numbers; select kafka_offset in a stage before it")
 	}
+}
+
+// addMistake adds the fault of a misplaced placeholder, and reports whether there is one.
+func (c *checker) addMistake(at string, err error) bool {
+	mistake, found := errors.AsType[*placeholder.Mistake](err)
+	if found {
+		c.add(at, mistake.Problem, mistake.Advice)
+	}
+	return found
 }
 
 // readsFiles reports whether a stage can get the paths of the source's files.

@@ -153,9 +153,11 @@ var (
 	SkippedCompressed = row("skipped_compressed", Warning,
 		"skipped $files, such as $file: a stream doesn't read them, so compress a log only after it was read (delaycompress); "+
 			"a separate job with $1 reads all input", option("until", "now"))
-	SkippedContent     = row("skipped_content", Warning, "skipped the column content, because $file doesn't have that word")
-	SkippedPlaceholder = row("skipped_placeholder", Warning,
-		"skipped $placeholder when replacing placeholders, because the input has only $known")
+	SkippedContent  = row("skipped_content", Warning, "skipped the column content, because $file doesn't have that word")
+	SkippedExisting = row("skipped_existing", Warning, "$count of $items skipped: the output exists")
+	DryRunEnds      = row("dry_run_ends", Notice, "the dry run ends with stage $stage, because the later ones depend on its output")
+	BesideOut       = row("beside_out", Notice,
+		"$program also made a file $file beside {out}, which is not kept: to keep several files, write them into a folder, as in {out}/NAME")
 	DroppedLate = row("dropped_late", Notice,
 		"$records dropped; $1 keeps windows open longer, and $2 sets such records aside",
 		choose(set("follow.late", "")), set("follow.keep_late", "true"))
@@ -365,8 +367,6 @@ var (
 		"read takes only the first line of each file or batch: to run a program for each line, use --each-line, with {} for the line")
 	OwnBraces = row("own_braces", Hint,
 		"{} is replaced before the program starts, and standard input is empty: write {{}} for braces that the program should get")
-	UnknownPlaceholder = row("unknown_placeholder", Hint,
-		"$placeholder is not replaced: the placeholders are {}, {.}, {/}, {//}, {/.}, {#}, {1} and {name}")
 	CheckArguments = row("check_arguments", Hint,
 		"check the program's arguments: it gets the file on standard input; for its path, write {}")
 	OtherDialect = row("other_dialect", Hint, "$advice")

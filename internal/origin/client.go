@@ -100,10 +100,26 @@ func (c *Client) read(ctx context.Context, file *originpb.File, offset, length i
 }
 
 // Stage implements roots.Origin.
-func (c *Client) Stage(ctx context.Context, file roots.Staged) (io.WriteCloser, error) {
+func (c *Client) Stage(ctx context.Context, file roots.Staged, packed bool) (io.WriteCloser, error) {
 	stream, err := c.stub.StageFile(ctx)
-	first := &originpb.StageFileRequest{Folder: file.Folder, Job: file.Job, Marker: file.Marker, Name: file.Name}
+	first := &originpb.StageFileRequest{File: stagedMessage(file), Packed: packed}
 	return &upload{ctx: ctx, folder: file.Folder, stream: stream, unsent: first}, requestError(ctx, file.Folder, err)
+}
+
+func stagedMessage(file roots.Staged) *originpb.Staged {
+	return &originpb.Staged{Folder: file.Folder, Job: file.Job, Marker: file.Marker, Name: file.Name}
+}
+
+// Claim implements roots.Origin.
+func (c *Client) Claim(ctx context.Context, staging roots.Staged, name, item string) (bool, error) {
+	r, err := c.stub.ClaimOutput(ctx, &originpb.ClaimOutputRequest{Staging: stagedMessage(staging), Name: name, Item: []byte(item)})
+	return r.GetExists(), requestError(ctx, staging.Folder, err)
+}
+
+// Publish implements roots.Origin.
+func (c *Client) Publish(ctx context.Context, file roots.Staged, name string) error {
+	_, err := c.stub.PublishOutput(ctx, &originpb.PublishOutputRequest{File: stagedMessage(file), Name: name})
+	return requestError(ctx, file.Folder, err)
 }
 
 // upload is an open call of StageFile.

@@ -111,8 +111,7 @@ func (s *Server) StageFile(stream originpb.OriginService_StageFileServer) error 
 	if err != nil {
 		return err
 	}
-	file := roots.Staged{Folder: first.GetFolder(), Job: first.GetJob(), Marker: first.GetMarker(), Name: first.GetName()}
-	err = sink.Stage(file, &chunks{rest: first.GetData(), next: func() ([]byte, error) {
+	err = sink.Stage(stagedOf(first.GetFile()), first.GetPacked(), &chunks{rest: first.GetData(), next: func() ([]byte, error) {
 		chunk, err := stream.Recv()
 		return chunk.GetData(), err
 	}})
@@ -120,6 +119,21 @@ func (s *Server) StageFile(stream originpb.OriginService_StageFileServer) error 
 		return statusOf(err)
 	}
 	return stream.SendAndClose(&originpb.StageFileResponse{})
+}
+
+func stagedOf(file *originpb.Staged) roots.Staged {
+	return roots.Staged{Folder: file.GetFolder(), Job: file.GetJob(), Marker: file.GetMarker(), Name: file.GetName()}
+}
+
+// ClaimOutput implements OriginService.
+func (s *Server) ClaimOutput(_ context.Context, r *originpb.ClaimOutputRequest) (*originpb.ClaimOutputResponse, error) {
+	exists, err := sink.Claim(stagedOf(r.GetStaging()), r.GetName(), string(r.GetItem()))
+	return &originpb.ClaimOutputResponse{Exists: exists}, statusOf(err)
+}
+
+// PublishOutput implements OriginService.
+func (s *Server) PublishOutput(_ context.Context, r *originpb.PublishOutputRequest) (*originpb.PublishOutputResponse, error) {
+	return &originpb.PublishOutputResponse{}, statusOf(sink.Publish(stagedOf(r.GetFile()), r.GetName()))
 }
 
 // chunks reads the data of a stream's messages.

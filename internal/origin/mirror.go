@@ -177,7 +177,7 @@ func (c *Client) CheckWritten(ctx context.Context) {
 	if c.written, c.nextCheck = path != "", began.Add(checkShare*time.Since(began)); c.written {
 		name, _ := filepath.Rel(c.Setup.GetWorkDir(), path) // both are absolute
 		c.Note(ctx, fmt.Sprintf("a program has written %q. Such files don't come back, and stay on that host in %s: "+
-			"write to standard output instead, with -o FOLDER --output-name PATTERN", name, filepath.Join(c.keepAs, c.Setup.GetWorkDir())))
+			"write to {out} instead, with -o FOLDER --output-name PATTERN", name, filepath.Join(c.keepAs, c.Setup.GetWorkDir())))
 	}
 }
 

@@ -93,7 +93,7 @@ func TestHostWritesOnlyIntoStaging(t *testing.T) {
 	marker, err := sink.In(nil, job).Mark(t.Context())
 	must(t, err)
 	stage := func(job, marker, name string) error {
-		to, err := c.Stage(t.Context(), roots.Staged{Folder: dir, Job: job, Marker: marker, Name: name})
+		to, err := c.Stage(t.Context(), roots.Staged{Folder: dir, Job: job, Marker: marker, Name: name}, false)
 		must(t, err)
 		_, err = io.WriteString(to, content)
 		return errors.Join(err, to.Close())

@@ -446,8 +446,8 @@ func (x *ReadFileResponse) GetExecutable() bool {
 	return false
 }
 
-// StageFileRequest is a chunk of a file. Only the first one has other fields than data.
-type StageFileRequest struct {
+// Staged names a file in a staging folder.
+type Staged struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The output folder, as the job names it.
 	Folder string `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
@@ -456,16 +456,85 @@ type StageFileRequest struct {
 	// The staging folder's marker. Only the job's workers know it, so it is their permission.
 	Marker string `protobuf:"bytes,3,opt,name=marker,proto3" json:"marker,omitempty"`
 	// The file's name in the staging folder.
-	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
+	Name          string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Staged) Reset() {
+	*x = Staged{}
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Staged) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Staged) ProtoMessage() {}
+
+func (x *Staged) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Staged.ProtoReflect.Descriptor instead.
+func (*Staged) Descriptor() ([]byte, []int) {
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *Staged) GetFolder() string {
+	if x != nil {
+		return x.Folder
+	}
+	return ""
+}
+
+func (x *Staged) GetJob() string {
+	if x != nil {
+		return x.Job
+	}
+	return ""
+}
+
+func (x *Staged) GetMarker() string {
+	if x != nil {
+		return x.Marker
+	}
+	return ""
+}
+
+func (x *Staged) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+// StageFileRequest is a chunk of a file. Only the first one has other fields than data.
+type StageFileRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The file.
+	File *Staged `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
+	// The bytes are a tar archive of a file or a folder, whose own entry is called ".".
+	Packed bool `protobuf:"varint,2,opt,name=packed,proto3" json:"packed,omitempty"`
 	// The bytes.
-	Data          []byte `protobuf:"bytes,5,opt,name=data,proto3" json:"data,omitempty"`
+	Data          []byte `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StageFileRequest) Reset() {
 	*x = StageFileRequest{}
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[7]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -477,7 +546,7 @@ func (x *StageFileRequest) String() string {
 func (*StageFileRequest) ProtoMessage() {}
 
 func (x *StageFileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[7]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -490,35 +559,21 @@ func (x *StageFileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageFileRequest.ProtoReflect.Descriptor instead.
 func (*StageFileRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{7}
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{8}
 }
 
-func (x *StageFileRequest) GetFolder() string {
+func (x *StageFileRequest) GetFile() *Staged {
 	if x != nil {
-		return x.Folder
+		return x.File
 	}
-	return ""
+	return nil
 }
 
-func (x *StageFileRequest) GetJob() string {
+func (x *StageFileRequest) GetPacked() bool {
 	if x != nil {
-		return x.Job
+		return x.Packed
 	}
-	return ""
-}
-
-func (x *StageFileRequest) GetMarker() string {
-	if x != nil {
-		return x.Marker
-	}
-	return ""
-}
-
-func (x *StageFileRequest) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
+	return false
 }
 
 func (x *StageFileRequest) GetData() []byte {
@@ -537,7 +592,7 @@ type StageFileResponse struct {
 
 func (x *StageFileResponse) Reset() {
 	*x = StageFileResponse{}
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[8]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -549,7 +604,7 @@ func (x *StageFileResponse) String() string {
 func (*StageFileResponse) ProtoMessage() {}
 
 func (x *StageFileResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[8]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -562,7 +617,209 @@ func (x *StageFileResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageFileResponse.ProtoReflect.Descriptor instead.
 func (*StageFileResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{8}
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{9}
+}
+
+// ClaimOutputRequest asks for an item's output file.
+type ClaimOutputRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The staging folder, without a name.
+	Staging *Staged `protobuf:"bytes,1,opt,name=staging,proto3" json:"staging,omitempty"`
+	// The path below the output folder.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// The item's values, for which the name is reserved; empty if the planner has compared all names.
+	Item          []byte `protobuf:"bytes,3,opt,name=item,proto3" json:"item,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClaimOutputRequest) Reset() {
+	*x = ClaimOutputRequest{}
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClaimOutputRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClaimOutputRequest) ProtoMessage() {}
+
+func (x *ClaimOutputRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClaimOutputRequest.ProtoReflect.Descriptor instead.
+func (*ClaimOutputRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ClaimOutputRequest) GetStaging() *Staged {
+	if x != nil {
+		return x.Staging
+	}
+	return nil
+}
+
+func (x *ClaimOutputRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ClaimOutputRequest) GetItem() []byte {
+	if x != nil {
+		return x.Item
+	}
+	return nil
+}
+
+// ClaimOutputResponse says whether the item needs a run.
+type ClaimOutputResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The output folder has the name.
+	Exists        bool `protobuf:"varint,1,opt,name=exists,proto3" json:"exists,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClaimOutputResponse) Reset() {
+	*x = ClaimOutputResponse{}
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClaimOutputResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClaimOutputResponse) ProtoMessage() {}
+
+func (x *ClaimOutputResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClaimOutputResponse.ProtoReflect.Descriptor instead.
+func (*ClaimOutputResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ClaimOutputResponse) GetExists() bool {
+	if x != nil {
+		return x.Exists
+	}
+	return false
+}
+
+// PublishOutputRequest names a complete file.
+type PublishOutputRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The file.
+	File *Staged `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
+	// Its path below the output folder.
+	Name          string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PublishOutputRequest) Reset() {
+	*x = PublishOutputRequest{}
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PublishOutputRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PublishOutputRequest) ProtoMessage() {}
+
+func (x *PublishOutputRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PublishOutputRequest.ProtoReflect.Descriptor instead.
+func (*PublishOutputRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *PublishOutputRequest) GetFile() *Staged {
+	if x != nil {
+		return x.File
+	}
+	return nil
+}
+
+func (x *PublishOutputRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+// PublishOutputResponse confirms that the output folder has the name.
+type PublishOutputResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PublishOutputResponse) Reset() {
+	*x = PublishOutputResponse{}
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PublishOutputResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PublishOutputResponse) ProtoMessage() {}
+
+func (x *PublishOutputResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PublishOutputResponse.ProtoReflect.Descriptor instead.
+func (*PublishOutputResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{13}
 }
 
 // TellRequest has one of its fields.
@@ -578,7 +835,7 @@ type TellRequest struct {
 
 func (x *TellRequest) Reset() {
 	*x = TellRequest{}
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[9]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -590,7 +847,7 @@ func (x *TellRequest) String() string {
 func (*TellRequest) ProtoMessage() {}
 
 func (x *TellRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[9]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -603,7 +860,7 @@ func (x *TellRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TellRequest.ProtoReflect.Descriptor instead.
 func (*TellRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{9}
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *TellRequest) GetOutput() *millracev1.LogEntry {
@@ -629,7 +886,7 @@ type TellResponse struct {
 
 func (x *TellResponse) Reset() {
 	*x = TellResponse{}
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[10]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -641,7 +898,7 @@ func (x *TellResponse) String() string {
 func (*TellResponse) ProtoMessage() {}
 
 func (x *TellResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[10]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -654,7 +911,7 @@ func (x *TellResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TellResponse.ProtoReflect.Descriptor instead.
 func (*TellResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{10}
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{15}
 }
 
 var File_millrace_origin_v1_origin_proto protoreflect.FileDescriptor
@@ -692,23 +949,38 @@ const file_millrace_origin_v1_origin_proto_rawDesc = "" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12\x1e\n" +
 	"\n" +
 	"executable\x18\x02 \x01(\bR\n" +
-	"executable\"|\n" +
-	"\x10StageFileRequest\x12\x16\n" +
+	"executable\"^\n" +
+	"\x06Staged\x12\x16\n" +
 	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\tR\x03job\x12\x16\n" +
 	"\x06marker\x18\x03 \x01(\tR\x06marker\x12\x12\n" +
-	"\x04name\x18\x04 \x01(\tR\x04name\x12\x12\n" +
-	"\x04data\x18\x05 \x01(\fR\x04data\"\x13\n" +
-	"\x11StageFileResponse\"P\n" +
+	"\x04name\x18\x04 \x01(\tR\x04name\"n\n" +
+	"\x10StageFileRequest\x12.\n" +
+	"\x04file\x18\x01 \x01(\v2\x1a.millrace.origin.v1.StagedR\x04file\x12\x16\n" +
+	"\x06packed\x18\x02 \x01(\bR\x06packed\x12\x12\n" +
+	"\x04data\x18\x03 \x01(\fR\x04data\"\x13\n" +
+	"\x11StageFileResponse\"r\n" +
+	"\x12ClaimOutputRequest\x124\n" +
+	"\astaging\x18\x01 \x01(\v2\x1a.millrace.origin.v1.StagedR\astaging\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
+	"\x04item\x18\x03 \x01(\fR\x04item\"-\n" +
+	"\x13ClaimOutputResponse\x12\x16\n" +
+	"\x06exists\x18\x01 \x01(\bR\x06exists\"Z\n" +
+	"\x14PublishOutputRequest\x12.\n" +
+	"\x04file\x18\x01 \x01(\v2\x1a.millrace.origin.v1.StagedR\x04file\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\x17\n" +
+	"\x15PublishOutputResponse\"P\n" +
 	"\vTellRequest\x12-\n" +
 	"\x06output\x18\x01 \x01(\v2\x15.millrace.v1.LogEntryR\x06output\x12\x12\n" +
 	"\x04note\x18\x02 \x01(\tR\x04note\"\x0e\n" +
-	"\fTellResponse2\xbd\x03\n" +
+	"\fTellResponse2\x83\x05\n" +
 	"\rOriginService\x12U\n" +
 	"\bGetSetup\x12#.millrace.origin.v1.GetSetupRequest\x1a$.millrace.origin.v1.GetSetupResponse\x12U\n" +
 	"\bStatFile\x12#.millrace.origin.v1.StatFileRequest\x1a$.millrace.origin.v1.StatFileResponse\x12W\n" +
 	"\bReadFile\x12#.millrace.origin.v1.ReadFileRequest\x1a$.millrace.origin.v1.ReadFileResponse0\x01\x12Z\n" +
-	"\tStageFile\x12$.millrace.origin.v1.StageFileRequest\x1a%.millrace.origin.v1.StageFileResponse(\x01\x12I\n" +
+	"\tStageFile\x12$.millrace.origin.v1.StageFileRequest\x1a%.millrace.origin.v1.StageFileResponse(\x01\x12^\n" +
+	"\vClaimOutput\x12&.millrace.origin.v1.ClaimOutputRequest\x1a'.millrace.origin.v1.ClaimOutputResponse\x12d\n" +
+	"\rPublishOutput\x12(.millrace.origin.v1.PublishOutputRequest\x1a).millrace.origin.v1.PublishOutputResponse\x12I\n" +
 	"\x04Tell\x12\x1f.millrace.origin.v1.TellRequest\x1a .millrace.origin.v1.TellResponseB9Z7github.com/millrace/millrace/internal/originv1;originv1b\x06proto3"
 
 var (
@@ -723,43 +995,55 @@ func file_millrace_origin_v1_origin_proto_rawDescGZIP() []byte {
 	return file_millrace_origin_v1_origin_proto_rawDescData
 }
 
-var file_millrace_origin_v1_origin_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_millrace_origin_v1_origin_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_millrace_origin_v1_origin_proto_goTypes = []any{
-	(*File)(nil),                // 0: millrace.origin.v1.File
-	(*GetSetupRequest)(nil),     // 1: millrace.origin.v1.GetSetupRequest
-	(*GetSetupResponse)(nil),    // 2: millrace.origin.v1.GetSetupResponse
-	(*StatFileRequest)(nil),     // 3: millrace.origin.v1.StatFileRequest
-	(*StatFileResponse)(nil),    // 4: millrace.origin.v1.StatFileResponse
-	(*ReadFileRequest)(nil),     // 5: millrace.origin.v1.ReadFileRequest
-	(*ReadFileResponse)(nil),    // 6: millrace.origin.v1.ReadFileResponse
-	(*StageFileRequest)(nil),    // 7: millrace.origin.v1.StageFileRequest
-	(*StageFileResponse)(nil),   // 8: millrace.origin.v1.StageFileResponse
-	(*TellRequest)(nil),         // 9: millrace.origin.v1.TellRequest
-	(*TellResponse)(nil),        // 10: millrace.origin.v1.TellResponse
-	(*millracev1.JobSpec)(nil),  // 11: millrace.v1.JobSpec
-	(*millracev1.LogEntry)(nil), // 12: millrace.v1.LogEntry
+	(*File)(nil),                  // 0: millrace.origin.v1.File
+	(*GetSetupRequest)(nil),       // 1: millrace.origin.v1.GetSetupRequest
+	(*GetSetupResponse)(nil),      // 2: millrace.origin.v1.GetSetupResponse
+	(*StatFileRequest)(nil),       // 3: millrace.origin.v1.StatFileRequest
+	(*StatFileResponse)(nil),      // 4: millrace.origin.v1.StatFileResponse
+	(*ReadFileRequest)(nil),       // 5: millrace.origin.v1.ReadFileRequest
+	(*ReadFileResponse)(nil),      // 6: millrace.origin.v1.ReadFileResponse
+	(*Staged)(nil),                // 7: millrace.origin.v1.Staged
+	(*StageFileRequest)(nil),      // 8: millrace.origin.v1.StageFileRequest
+	(*StageFileResponse)(nil),     // 9: millrace.origin.v1.StageFileResponse
+	(*ClaimOutputRequest)(nil),    // 10: millrace.origin.v1.ClaimOutputRequest
+	(*ClaimOutputResponse)(nil),   // 11: millrace.origin.v1.ClaimOutputResponse
+	(*PublishOutputRequest)(nil),  // 12: millrace.origin.v1.PublishOutputRequest
+	(*PublishOutputResponse)(nil), // 13: millrace.origin.v1.PublishOutputResponse
+	(*TellRequest)(nil),           // 14: millrace.origin.v1.TellRequest
+	(*TellResponse)(nil),          // 15: millrace.origin.v1.TellResponse
+	(*millracev1.JobSpec)(nil),    // 16: millrace.v1.JobSpec
+	(*millracev1.LogEntry)(nil),   // 17: millrace.v1.LogEntry
 }
 var file_millrace_origin_v1_origin_proto_depIdxs = []int32{
-	11, // 0: millrace.origin.v1.GetSetupResponse.spec:type_name -> millrace.v1.JobSpec
+	16, // 0: millrace.origin.v1.GetSetupResponse.spec:type_name -> millrace.v1.JobSpec
 	0,  // 1: millrace.origin.v1.GetSetupResponse.programs:type_name -> millrace.origin.v1.File
 	0,  // 2: millrace.origin.v1.StatFileResponse.file:type_name -> millrace.origin.v1.File
 	0,  // 3: millrace.origin.v1.ReadFileRequest.file:type_name -> millrace.origin.v1.File
-	12, // 4: millrace.origin.v1.TellRequest.output:type_name -> millrace.v1.LogEntry
-	1,  // 5: millrace.origin.v1.OriginService.GetSetup:input_type -> millrace.origin.v1.GetSetupRequest
-	3,  // 6: millrace.origin.v1.OriginService.StatFile:input_type -> millrace.origin.v1.StatFileRequest
-	5,  // 7: millrace.origin.v1.OriginService.ReadFile:input_type -> millrace.origin.v1.ReadFileRequest
-	7,  // 8: millrace.origin.v1.OriginService.StageFile:input_type -> millrace.origin.v1.StageFileRequest
-	9,  // 9: millrace.origin.v1.OriginService.Tell:input_type -> millrace.origin.v1.TellRequest
-	2,  // 10: millrace.origin.v1.OriginService.GetSetup:output_type -> millrace.origin.v1.GetSetupResponse
-	4,  // 11: millrace.origin.v1.OriginService.StatFile:output_type -> millrace.origin.v1.StatFileResponse
-	6,  // 12: millrace.origin.v1.OriginService.ReadFile:output_type -> millrace.origin.v1.ReadFileResponse
-	8,  // 13: millrace.origin.v1.OriginService.StageFile:output_type -> millrace.origin.v1.StageFileResponse
-	10, // 14: millrace.origin.v1.OriginService.Tell:output_type -> millrace.origin.v1.TellResponse
-	10, // [10:15] is the sub-list for method output_type
-	5,  // [5:10] is the sub-list for method input_type
-	5,  // [5:5] is the sub-list for extension type_name
-	5,  // [5:5] is the sub-list for extension extendee
-	0,  // [0:5] is the sub-list for field type_name
+	7,  // 4: millrace.origin.v1.StageFileRequest.file:type_name -> millrace.origin.v1.Staged
+	7,  // 5: millrace.origin.v1.ClaimOutputRequest.staging:type_name -> millrace.origin.v1.Staged
+	7,  // 6: millrace.origin.v1.PublishOutputRequest.file:type_name -> millrace.origin.v1.Staged
+	17, // 7: millrace.origin.v1.TellRequest.output:type_name -> millrace.v1.LogEntry
+	1,  // 8: millrace.origin.v1.OriginService.GetSetup:input_type -> millrace.origin.v1.GetSetupRequest
+	3,  // 9: millrace.origin.v1.OriginService.StatFile:input_type -> millrace.origin.v1.StatFileRequest
+	5,  // 10: millrace.origin.v1.OriginService.ReadFile:input_type -> millrace.origin.v1.ReadFileRequest
+	8,  // 11: millrace.origin.v1.OriginService.StageFile:input_type -> millrace.origin.v1.StageFileRequest
+	10, // 12: millrace.origin.v1.OriginService.ClaimOutput:input_type -> millrace.origin.v1.ClaimOutputRequest
+	12, // 13: millrace.origin.v1.OriginService.PublishOutput:input_type -> millrace.origin.v1.PublishOutputRequest
+	14, // 14: millrace.origin.v1.OriginService.Tell:input_type -> millrace.origin.v1.TellRequest
+	2,  // 15: millrace.origin.v1.OriginService.GetSetup:output_type -> millrace.origin.v1.GetSetupResponse
+	4,  // 16: millrace.origin.v1.OriginService.StatFile:output_type -> millrace.origin.v1.StatFileResponse
+	6,  // 17: millrace.origin.v1.OriginService.ReadFile:output_type -> millrace.origin.v1.ReadFileResponse
+	9,  // 18: millrace.origin.v1.OriginService.StageFile:output_type -> millrace.origin.v1.StageFileResponse
+	11, // 19: millrace.origin.v1.OriginService.ClaimOutput:output_type -> millrace.origin.v1.ClaimOutputResponse
+	13, // 20: millrace.origin.v1.OriginService.PublishOutput:output_type -> millrace.origin.v1.PublishOutputResponse
+	15, // 21: millrace.origin.v1.OriginService.Tell:output_type -> millrace.origin.v1.TellResponse
+	15, // [15:22] is the sub-list for method output_type
+	8,  // [8:15] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_millrace_origin_v1_origin_proto_init() }
@@ -773,7 +1057,7 @@ func file_millrace_origin_v1_origin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_origin_v1_origin_proto_rawDesc), len(file_millrace_origin_v1_origin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -22,11 +22,13 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	OriginService_GetSetup_FullMethodName  = "/millrace.origin.v1.OriginService/GetSetup"
-	OriginService_StatFile_FullMethodName  = "/millrace.origin.v1.OriginService/StatFile"
-	OriginService_ReadFile_FullMethodName  = "/millrace.origin.v1.OriginService/ReadFile"
-	OriginService_StageFile_FullMethodName = "/millrace.origin.v1.OriginService/StageFile"
-	OriginService_Tell_FullMethodName      = "/millrace.origin.v1.OriginService/Tell"
+	OriginService_GetSetup_FullMethodName      = "/millrace.origin.v1.OriginService/GetSetup"
+	OriginService_StatFile_FullMethodName      = "/millrace.origin.v1.OriginService/StatFile"
+	OriginService_ReadFile_FullMethodName      = "/millrace.origin.v1.OriginService/ReadFile"
+	OriginService_StageFile_FullMethodName     = "/millrace.origin.v1.OriginService/StageFile"
+	OriginService_ClaimOutput_FullMethodName   = "/millrace.origin.v1.OriginService/ClaimOutput"
+	OriginService_PublishOutput_FullMethodName = "/millrace.origin.v1.OriginService/PublishOutput"
+	OriginService_Tell_FullMethodName          = "/millrace.origin.v1.OriginService/Tell"
 )
 
 // OriginServiceClient is the client API for OriginService service.
@@ -43,6 +45,10 @@ type OriginServiceClient interface {
 	ReadFile(ctx context.Context, in *ReadFileRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadFileResponse], error)
 	// StageFile writes a file into the job's staging folder, and answers when it is durable.
 	StageFile(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[StageFileRequest, StageFileResponse], error)
+	// ClaimOutput looks for an output file, in a job that skips existing ones.
+	ClaimOutput(ctx context.Context, in *ClaimOutputRequest, opts ...grpc.CallOption) (*ClaimOutputResponse, error)
+	// PublishOutput gives a staged file of such a job its name, unless that is taken.
+	PublishOutput(ctx context.Context, in *PublishOutputRequest, opts ...grpc.CallOption) (*PublishOutputResponse, error)
 	// Tell shows a text to the user.
 	Tell(ctx context.Context, in *TellRequest, opts ...grpc.CallOption) (*TellResponse, error)
 }
@@ -107,6 +113,26 @@ func (c *originServiceClient) StageFile(ctx context.Context, opts ...grpc.CallOp
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type OriginService_StageFileClient = grpc.ClientStreamingClient[StageFileRequest, StageFileResponse]
 
+func (c *originServiceClient) ClaimOutput(ctx context.Context, in *ClaimOutputRequest, opts ...grpc.CallOption) (*ClaimOutputResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ClaimOutputResponse)
+	err := c.cc.Invoke(ctx, OriginService_ClaimOutput_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *originServiceClient) PublishOutput(ctx context.Context, in *PublishOutputRequest, opts ...grpc.CallOption) (*PublishOutputResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PublishOutputResponse)
+	err := c.cc.Invoke(ctx, OriginService_PublishOutput_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *originServiceClient) Tell(ctx context.Context, in *TellRequest, opts ...grpc.CallOption) (*TellResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(TellResponse)
@@ -131,6 +157,10 @@ type OriginServiceServer interface {
 	ReadFile(*ReadFileRequest, grpc.ServerStreamingServer[ReadFileResponse]) error
 	// StageFile writes a file into the job's staging folder, and answers when it is durable.
 	StageFile(grpc.ClientStreamingServer[StageFileRequest, StageFileResponse]) error
+	// ClaimOutput looks for an output file, in a job that skips existing ones.
+	ClaimOutput(context.Context, *ClaimOutputRequest) (*ClaimOutputResponse, error)
+	// PublishOutput gives a staged file of such a job its name, unless that is taken.
+	PublishOutput(context.Context, *PublishOutputRequest) (*PublishOutputResponse, error)
 	// Tell shows a text to the user.
 	Tell(context.Context, *TellRequest) (*TellResponse, error)
 	mustEmbedUnimplementedOriginServiceServer()
@@ -154,6 +184,12 @@ func (UnimplementedOriginServiceServer) ReadFile(*ReadFileRequest, grpc.ServerSt
 }
 func (UnimplementedOriginServiceServer) StageFile(grpc.ClientStreamingServer[StageFileRequest, StageFileResponse]) error {
 	return status.Error(codes.Unimplemented, "method StageFile not implemented")
+}
+func (UnimplementedOriginServiceServer) ClaimOutput(context.Context, *ClaimOutputRequest) (*ClaimOutputResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ClaimOutput not implemented")
+}
+func (UnimplementedOriginServiceServer) PublishOutput(context.Context, *PublishOutputRequest) (*PublishOutputResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PublishOutput not implemented")
 }
 func (UnimplementedOriginServiceServer) Tell(context.Context, *TellRequest) (*TellResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Tell not implemented")
@@ -233,6 +269,42 @@ func _OriginService_StageFile_Handler(srv interface{}, stream grpc.ServerStream)
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type OriginService_StageFileServer = grpc.ClientStreamingServer[StageFileRequest, StageFileResponse]
 
+func _OriginService_ClaimOutput_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ClaimOutputRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(OriginServiceServer).ClaimOutput(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: OriginService_ClaimOutput_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(OriginServiceServer).ClaimOutput(ctx, req.(*ClaimOutputRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _OriginService_PublishOutput_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PublishOutputRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(OriginServiceServer).PublishOutput(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: OriginService_PublishOutput_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(OriginServiceServer).PublishOutput(ctx, req.(*PublishOutputRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _OriginService_Tell_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(TellRequest)
 	if err := dec(in); err != nil {
@@ -265,6 +337,14 @@ var OriginService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "StatFile",
 			Handler:    _OriginService_StatFile_Handler,
+		},
+		{
+			MethodName: "ClaimOutput",
+			Handler:    _OriginService_ClaimOutput_Handler,
+		},
+		{
+			MethodName: "PublishOutput",
+			Handler:    _OriginService_PublishOutput_Handler,
 		},
 		{
 			MethodName: "Tell",

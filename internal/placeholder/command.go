@@ -10,7 +10,13 @@ import (
 
 // Command is a command line with placeholders.
 type Command struct {
-	words []word
+	// Out describes the command's {out}; nil if it has none.
+	Out *Out
+
+	// words are ready to run. In written, the scripts still have their own quotes.
+	words, written []word
+	// isScript means that the user has written only the last word.
+	isScript bool
 	// parser is a program that parses values as shell code, such as eval or ssh. It is empty if there is none.
 	parser string
 	// shells get values as parameters.
@@ -19,30 +25,40 @@ type Command struct {
 	usesArrays bool
 }
 
-// New parses a program and its arguments. A command without placeholders gets {} at its end. With shell,
-// that is the end of the last argument, which is a script. The error continues a sentence about the command.
+// New is Parse for a program that gets its item as arguments. If no placeholder stands for the item, the command
+// gets {} at its end.
 func New(argv []string, shell bool, names Names) (_ *Command, err error) {
+	namesItem := func(text string) bool { return slices.ContainsFunc(names.parse(text).holes, hole.isOfItem) }
+	switch argv = slices.Clone(argv); {
+	case len(argv) == 0, slices.ContainsFunc(argv, namesItem):
+	case shell:
+		if argv[len(argv)-1], err = withItem(argv[len(argv)-1]); err != nil {
+			return nil, err
+		}
+	default:
+		argv = append(argv, "{}")
+	}
+	return Parse(argv, shell, names)
+}
+
+// Parse parses a program and its arguments. With shell, the last argument is a script. The error continues a
+// sentence about the command.
+func Parse(argv []string, shell bool, names Names) (_ *Command, err error) {
 	if len(argv) == 0 {
 		return nil, errors.New("is empty")
 	}
-	c := &Command{}
+	c := &Command{isScript: shell}
 	for _, text := range argv {
 		c.words = append(c.words, names.parse(text))
 	}
-	if c.words[0].rest != argv[0] {
+	if c.words[0].rest != argv[0] || shell && c.words[len(argv)-1].isAlone() {
 		return nil, ErrFirstWord
 	}
-	if last := len(argv) - 1; shell {
-		if c.words[last], err = withPlaceholder(argv[last], names); err != nil {
-			return nil, err
-		}
-	} else if !slices.ContainsFunc(c.words, func(w word) bool { return len(w.holes) > 0 }) {
-		c.words = append(c.words, names.parse("{}"))
-	}
-	if err := c.findScripts(); err != nil {
+	if c.Out, err = takeOut(c.words); err != nil {
 		return nil, err
 	}
-	return c, nil
+	c.written = slices.Clone(c.words)
+	return c, c.findScripts()
 }
 
 // ErrFirstWord is the error for a command whose program would depend on a value.
@@ -55,8 +71,14 @@ func (c *Command) Uses(column int) bool {
 	})
 }
 
-// UsesWhole reports whether the command has {} or one of its parts.
-func (c *Command) UsesWhole() bool { return c.Uses(whole) }
+// UsesWhole reports whether the command has {} or one of its parts, such as {/} and {stem}.
+func (c *Command) UsesWhole() bool { return c.Uses(whole) || c.UsesFileName() }
+
+// UsesFileName reports whether the command has {name}, {stem}, {ext} or {dir}.
+func (c *Command) UsesFileName() bool { return c.Uses(ofFile) }
+
+// UsesSlot reports whether the command has {%}.
+func (c *Command) UsesSlot() bool { return c.Uses(slot) }
 
 // Argv returns the program and its arguments for one run. The error is the fault of a value.
 func (c *Command) Argv(v Values) (argv []string, err error) {
@@ -64,16 +86,21 @@ func (c *Command) Argv(v Values) (argv []string, err error) {
 		return nil, err
 	}
 	for _, w := range slices.Backward(c.words) { // a script's values go among the words after it
-		switch {
-		case w.shell != "":
+		if w.shell != "" {
 			argv = w.scriptArgv(v, argv)
-		case w.isAlone():
-			argv = slices.Insert(argv, 0, w.holes[0].values(v)...)
-		default:
-			argv = slices.Insert(argv, 0, w.fill(func(h hole) string { return strings.Join(h.values(v), " ") }))
+		} else {
+			argv = append(w.arguments(v), argv...)
 		}
 	}
 	return argv, nil
+}
+
+// arguments returns the arguments for a word that is no script.
+func (w word) arguments(v Values) []string {
+	if w.isAlone() {
+		return w.holes[0].values(v)
+	}
+	return []string{w.fill(func(h hole) string { return strings.Join(h.values(v), " ") })}
 }
 
 // isAlone reports whether a word is one placeholder and nothing else.

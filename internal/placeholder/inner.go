@@ -17,7 +17,7 @@ const (
 // outline returns a word with marks for its placeholders.
 func (w word) outline() string {
 	return w.fill(func(h hole) string {
-		if h.column == number {
+		if h.column == number || h.column == slot {
 			return "1"
 		}
 		return valueMark
@@ -169,21 +169,20 @@ func (c *Command) findScripts() (err error) {
 	for _, w := range c.words {
 		outlines = append(outlines, w.outline())
 	}
-	first := slices.Index(outlines[:min(len(outlines), dryRunWords)], DryRun) + 1
-	for i := first; i < len(outlines) && c.parser == "" && !startsNothing(outlines[first]); i++ {
+	for i := 0; i < len(outlines) && c.parser == "" && !startsNothing(outlines[0]); i++ {
 		at := i + scriptIndex(outlines[i:])
 		losesValues := at > i && slices.ContainsFunc(outlines[:i], func(program string) bool {
 			// Values follow $0, which xargs may append. systemd-run expands the script's variables itself.
 			return path.Base(program) == "xargs" && at == len(outlines)-1 || path.Base(program) == "systemd-run"
 		})
 		if at == i || losesValues || len(c.words[at].holes) == 0 || outlines[at] == valueMark {
-			c.inspect(outlines[i:], i == first)
+			c.inspect(outlines[i:], i == 0)
 			continue
 		}
 		if c.words[at], err = newScript(c.words[at], outlines[i]); err != nil {
 			return err
 		}
-		c.noteShell(outlines[i], i == first)
+		c.noteShell(outlines[i], i == 0)
 		c.inspectScript(outlines[at])
 		i = at
 	}

@@ -1,5 +1,5 @@
-// Package placeholder puts a record's values into a command line, in place of {}, {1}, {name} and
-// their like. A value never chooses the program, and reaches the shells that the command names only as data.
+// Package placeholder puts an item's values into a command line or an output's name, in place of {}, {1}, {stem}
+// and their like. A value never chooses the program, and reaches the shells that the command names only as data.
 // The package doesn't decide which commands have placeholders, or where the values come from.
 package placeholder
 
@@ -21,12 +21,26 @@ type Values struct {
 	Columns []string
 	// Number stands for {#}.
 	Number int64
-	// Paths means that the values are paths of files.
+	// Paths means that Whole is the path of a file.
 	Paths bool
+	// Dir stands for {dir} if Paths is set. It is relative, and may be empty.
+	Dir string
+	// Slot stands for {%}, and Out for {out}.
+	Slot int
+	Out  string
 }
 
-// The columns of {} and {#}.
-const whole, number = -1, -2
+// The columns of the built-in placeholders.
+const (
+	whole = -1 - iota
+	number
+	slot
+	out
+	ofFile // {name}, {stem}, {ext} and {dir}
+)
+
+// builtIn has the placeholders that take no part of a path.
+var builtIn = map[string]int{"{#}": number, "{%}": slot, "{name}": ofFile, "{stem}": ofFile, "{ext}": ofFile, "{dir}": ofFile}
 
 // hole is a placeholder, with the literal text before it.
 type hole struct {
@@ -41,25 +55,31 @@ type hole struct {
 // parts are the suffixes that select a part of a path.
 var parts = []string{"", "/.", "//", "/", "."}
 
-// resolve returns the placeholder that a text in braces stands for.
+// resolve returns the placeholder that a text in braces stands for. A column wins over a built-in name.
 func (n Names) resolve(text string) (hole, bool) {
-	if text == "{#}" {
-		return hole{text: text, column: number}, true
+	column, isBuiltIn := builtIn[text]
+	if isBuiltIn && column != ofFile {
+		return hole{text: text, column: column}, true
 	}
 	for _, part := range parts {
-		name, ok := strings.CutSuffix(text[1:len(text)-1], part)
-		if !ok {
-			continue
-		}
-		if name == "" {
+		switch name, ok := strings.CutSuffix(text[1:len(text)-1], part); {
+		case !ok:
+		case name == "":
 			return hole{text: text, column: whole, part: part}, true
-		}
-		if column := n.index(name); column >= 0 {
-			return hole{text: text, column: column, part: part}, true
+		case n.index(name) >= 0:
+			return hole{text: text, column: n.index(name), part: part}, true
+		case name == "out":
+			return hole{text: text, column: out, part: part}, true
 		}
 	}
-	return hole{}, false
+	return hole{text: text, column: column}, isBuiltIn
 }
+
+// isBuiltInWord reports whether a placeholder is built in, and yet looks like a column.
+func (h hole) isBuiltInWord() bool { return h.column == ofFile || h.column == out }
+
+// isOfItem reports whether a placeholder tells a program which item it has.
+func (h hole) isOfItem() bool { return h.column != slot && h.column != out }
 
 // index finds a column by its name, or else by its number from 1; -1 if there is none.
 func (n Names) index(name string) int {
@@ -72,7 +92,11 @@ func (n Names) index(name string) int {
 	return -1
 }
 
-var braces = regexp.MustCompile(`\{[^{}]*\}`)
+var (
+	braces = regexp.MustCompile(`\{[^{}]*\}`)
+	// wordInBraces matches a text that may be meant as a placeholder.
+	wordInBraces = regexp.MustCompile(`^\{([#%]|=.*=|([\pL\pN_][\pL\pN_-]*)?(|\.|/|//|/\.))\}$`)
+)
 
 // word is a text with placeholders.
 type word struct {
@@ -88,10 +112,11 @@ func (n Names) parse(text string) (w word) {
 	for _, span := range braces.FindAllStringIndex(text, -1) {
 		from, to := span[0], span[1]
 		switch h, ok := n.resolve(text[from:to]); {
-		case !ok || strings.HasSuffix(text[:from], "$"):
-		case strings.HasSuffix(text[:from], "{") && strings.HasPrefix(text[to:], "}"):
+		case isEscaped(text, from, to) && (ok || wordInBraces.MatchString(h.text)):
 			literal.WriteString(text[done:from-1] + h.text)
 			done = to + 1
+		case !ok, strings.HasSuffix(text[:from], "$"):
+		case h.isBuiltInWord() && strings.HasSuffix(text[:from], "%"): // as in rpm's %{name}
 		default:
 			h.before = literal.String() + text[done:from]
 			w.holes, done = append(w.holes, h), to
@@ -102,36 +127,58 @@ func (n Names) parse(text string) (w word) {
 	return w
 }
 
-// In returns the placeholders of a text that need no column, such as {} and {#}.
+func isEscaped(text string, from, to int) bool {
+	return strings.HasSuffix(text[:from], "{") && strings.HasPrefix(text[to:], "}")
+}
+
+// after returns the literal text that follows a word's placeholder.
+func (w *word) after(i int) *string {
+	if i+1 < len(w.holes) {
+		return &w.holes[i+1].before
+	}
+	return &w.rest
+}
+
+// In returns the built-in placeholders of a text that stand for its item, such as {}, {stem} and {#}.
 func In(text string) (found []string) {
 	for _, h := range Names(nil).parse(text).holes {
-		found = append(found, h.text)
+		if h.isOfItem() {
+			found = append(found, h.text)
+		}
 	}
 	return found
 }
 
-var anyNamed = regexp.MustCompile(`[${%@]?\{([\pL_][\pL\pN_]*)\}`)
-
-// Named returns the texts in braces that look like a column's name, such as {rate}, and not like awk's
-// {print} or curl's %{url}.
-func Named(text string) []string {
-	return slices.DeleteFunc(anyNamed.FindAllString(text, -1), func(found string) bool {
-		return found[1] == '{' || slices.Contains([]string{"{line}", "{print}", "{next}", "{exit}"}, found)
-	})
+// Uses reports whether a text refers to a column. A placeholder such as {stem} refers to an item's only one.
+func (n Names) Uses(text string, column int) bool {
+	return slices.ContainsFunc(n.parse(text).holes, func(h hole) bool { return h.column == column || h.column == ofFile && len(n) == 1 })
 }
 
-// Has reports whether a text in braces is a placeholder.
-func (n Names) Has(text string) bool {
-	_, ok := n.resolve(text)
-	return ok
+// Any reports whether a text has a built-in placeholder.
+func Any(text string) bool { return len(Names(nil).parse(text).holes) > 0 }
+
+var anyNamed = regexp.MustCompile(`[${%@]?\{([\pL_][\pL\pN_-]*)[./]*\}`)
+
+// Named returns the names in braces that may be columns, such as that of {rate}, and not those of awk's {print} or
+// curl's %{url}.
+func Named(text string) (names []string) {
+	for _, found := range anyNamed.FindAllStringSubmatch(text, -1) {
+		isLikelyBuiltIn := slices.Contains([]string{"line", "out", "stem", "ext", "dir"}, found[1])
+		if found[0][1] != '{' && !isLikelyBuiltIn && !isAwk(found[0]) {
+			names = append(names, found[1])
+		}
+	}
+	return names
 }
 
-var anyPlain = regexp.MustCompile(`\$?\{(|#|\.|/|//|/\.)\}`)
+func isAwk(text string) bool { return slices.Contains([]string{"{print}", "{next}", "{exit}"}, text) }
 
-// Escape returns a text in which In finds nothing. Unescape reverses it.
+var bracesOrVariable = regexp.MustCompile(`\$?` + braces.String())
+
+// Escape returns a text without placeholders. Unescape reverses it.
 func Escape(text string) string {
-	return anyPlain.ReplaceAllStringFunc(text, func(found string) string {
-		if found[0] == '$' {
+	return bracesOrVariable.ReplaceAllStringFunc(text, func(found string) string {
+		if !wordInBraces.MatchString(found) {
 			return found
 		}
 		return "{" + found + "}"
@@ -153,20 +200,37 @@ func (w word) fill(value func(hole) string) string {
 	return text.String() + w.rest
 }
 
-// values returns the values that a placeholder stands for.
-func (h hole) values(v Values) []string {
-	if h.column == number {
-		return []string{strconv.FormatInt(v.Number, 10)}
-	}
+// texts returns the texts that a placeholder stands for.
+func (h hole) texts(v Values) (texts []string) {
 	values := v.Whole
-	if h.column != whole {
+	switch h.column {
+	case number:
+		return []string{strconv.FormatInt(v.Number, 10)}
+	case slot:
+		return []string{strconv.Itoa(v.Slot)}
+	case ofFile:
+		return []string{v.fileValue(h.text)}
+	case out:
+		values = []string{v.Out}
+	case whole:
+	default:
 		values = v.Columns[h.column : h.column+1]
 	}
-	values = slices.Clone(values)
+	for _, value := range values {
+		texts = append(texts, partOf(value, h.part))
+	}
+	return texts
+}
+
+// values returns the texts of a placeholder as a program needs them.
+func (h hole) values(v Values) []string {
+	values := h.texts(v)
+	isPath := v.Paths && h.column < 0 || h.column == ofFile
 	for i, value := range values {
-		values[i] = partOf(value, h.part)
-		if v.Paths && strings.HasPrefix(values[i], "-") && !insideName.MatchString(h.before) {
-			values[i] = "./" + values[i] // a program would take it for an option
+		if isPath && strings.HasPrefix(value, "-") && !insideName.MatchString(h.before) {
+			values[i] = "./" + value // a program would take it for an option
+		} else if isPath && value == "" && h.text == "{dir}" {
+			values[i] = "."
 		}
 	}
 	return values
@@ -198,10 +262,3 @@ func partOf(path, part string) string {
 	}
 	return path
 }
-
-// DryRun is a word in the command with which --dry-run prints commands. That command opens no file, so it
-// gets an object's URL, and no copy is made.
-const DryRun = "millrace-dry-run"
-
-// dryRunWords is the number of words before the printed command: sh, -c, a script and DryRun.
-const dryRunWords = 4

@@ -33,7 +33,7 @@ func TestArguments(t *testing.T) {
 		{all + " x/{/} x_{/} if={}", Values{Whole: []string{"-d/-f.x"}, Paths: true}, "./-d/-f.x|./-d/-f|./-f.x|./-d|./-f|x/-f.x|x_-f.x|if=./-d/-f.x"},
 		{"-v", row, "-v|a b|d/{}.x"},
 		{"{2} {name} {file/.} <{}>", row, "d/{}.x|a b|{}|<a b d/{}.x>"},
-		{"{1} {0} {3} {print} ${1} ${name} ${#} {{}} {{name}} {{other}} {a:{1}}", row, "a b|{0}|{3}|{print}|${1}|${name}|${#}|{}|{name}|{{other}}|{a:a b}"},
+		{"{1} {0} {3} {print} ${1} ${name} ${#} {{}} {{name}} {{other}} {a:{1}}", row, "a b|{0}|{3}|{print}|${1}|${name}|${#}|{}|{name}|{other}|{a:a b}"},
 	} {
 		argv, err := argvOf(strings.Fields("p "+test.line), false, Names{"name", "file"}[:len(test.values.Columns)], test.values)
 		if got := strings.Join(argv, "|"); err != nil || got != "p|"+test.want {
@@ -55,9 +55,16 @@ func TestValuesAreNeverScriptText(t *testing.T) {
 		"cat <<EOF\n'{}\nEOF\nprintf %s '{}'":                  "'V\nV",
 		`printf '[%s]' $(({#} << 1)) ${none:-{}}`:              "[14][V]",
 	} {
-		argv, err := argvOf([]string{script}, true, nil, Values{Whole: []string{value}, Number: 7})
+		values := Values{Whole: []string{value}, Number: 7}
+		argv, err := argvOf([]string{script}, true, nil, values)
 		if err != nil {
 			t.Fatalf("%s: %v", script, err)
+		}
+		c, _ := New([]string{"sh", "-c", script}, true, nil)
+		line, _ := c.Line(values)
+		hasNoSpelling := strings.Contains(script, "`") || strings.Contains(script, "<<EOF") // the value would end these
+		if got, _ := exec.Command("sh", "-c", line).Output(); !hasNoSpelling && string(got) != strings.ReplaceAll(want, "V", value) {
+			t.Errorf("the dry run's line %s gives %q", line, got)
 		}
 		for _, shell := range []string{"/bin/sh", "bash"} {
 			if _, err := exec.LookPath(shell); err != nil {

@@ -16,21 +16,14 @@ var (
 // ErrNoPlace is the error for a script without placeholders, to which no value can be appended.
 var ErrNoPlace error = &Mistake{"has no place for the value at its end", "write {} where the value belongs"}
 
-// withPlaceholder returns a script that has a placeholder, at its end if it had none.
-func withPlaceholder(text string, names Names) (word, error) {
-	w := names.parse(text)
-	if len(w.holes) == 0 {
-		text = strings.TrimSpace(text)
-		var q quoting
-		if q.read(text); len(q.open) > 0 || beforeCommand.MatchString(text) {
-			return w, ErrNoPlace
-		}
-		w = names.parse(text + " {}")
+// withItem returns a script with {} at its end.
+func withItem(script string) (string, error) {
+	script = strings.TrimSpace(script)
+	var q quoting
+	if q.read(script); len(q.open) > 0 || beforeCommand.MatchString(script) {
+		return "", ErrNoPlace
 	}
-	if w.isAlone() {
-		return w, ErrFirstWord
-	}
-	return w, nil
+	return script + " {}", nil
 }
 
 // newScript changes the quotes of a shell's script, so that a variable expands at each placeholder.
@@ -40,6 +33,7 @@ func newScript(w word, shell string) (word, error) {
 	}
 	var q quoting
 	reopen := ""
+	w.holes = slices.Clone(w.holes)
 	for i, h := range w.holes {
 		escaping := q.read(h.before)
 		h.before, reopen = reopen+h.before, ""

@@ -68,7 +68,7 @@ type Local struct {
 	OutputFile     string
 	FilledTimeZone bool
 
-	// DryRunOf is the incremental job whose commands this job prints, or nil. Store is then only read.
+	// DryRunOf is the job whose commands this job prints, or nil. Store is then only read.
 	DryRunOf *pb.JobSpec
 
 	// IfChanged says what to do if the code or the input of a continued job has changed: Keep or Restart.

@@ -59,7 +59,7 @@ func (r *run) copyPipes(ctx context.Context, folder string) error {
 	switch piped := slices.ContainsFunc(s.GetFiles(), func(name string) bool { return pipes[name] != "" }); {
 	case piped && isStream:
 		return invalid("a stream can follow a pipe only as standard input: write PROGRAM | millrace run --follow … -")
-	case piped && r.spec.GetSink().GetFiles().GetName() != "":
+	case piped && jobspec.HasFilePerInput(r.spec):
 		return invalid("--output-name names files after their inputs, but an input is a pipe: leave it out, or name input files")
 	}
 	switch {

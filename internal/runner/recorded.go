@@ -258,7 +258,7 @@ func sharesFolder(spec *pb.JobSpec) bool {
 	if spec.GetIncremental() {
 		return mode != pb.IfExists_IF_EXISTS_OVERWRITE
 	}
-	return mode == pb.IfExists_IF_EXISTS_APPEND || mode == pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS
+	return mode != pb.IfExists_IF_EXISTS_UNSPECIFIED && mode != pb.IfExists_IF_EXISTS_OVERWRITE
 }
 
 // inspect returns the job's detail for its record, or nil.

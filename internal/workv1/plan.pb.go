@@ -452,6 +452,71 @@ func (CommitPhase) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{6}
 }
 
+// OutUse says what happens to the file or folder that a program makes at `{out}`.
+type OutUse int32
+
+const (
+	// The command has no `{out}`.
+	OutUse_OUT_USE_UNSPECIFIED OutUse = 0
+	// It becomes the item's output file.
+	OutUse_OUT_USE_RESULT OutUse = 1
+	// The next step is a program, which runs for each of the files.
+	OutUse_OUT_USE_NEXT_PROGRAM OutUse = 2
+	// The text or the records of the files are the step's output.
+	OutUse_OUT_USE_CONTENT OutUse = 3
+	// Each file is a record of the step's output, with the columns path, size and content.
+	OutUse_OUT_USE_WHOLE_FILES OutUse = 4
+	// The same without content. The files stay until the batch ends.
+	OutUse_OUT_USE_PATHS OutUse = 5
+)
+
+// Enum value maps for OutUse.
+var (
+	OutUse_name = map[int32]string{
+		0: "OUT_USE_UNSPECIFIED",
+		1: "OUT_USE_RESULT",
+		2: "OUT_USE_NEXT_PROGRAM",
+		3: "OUT_USE_CONTENT",
+		4: "OUT_USE_WHOLE_FILES",
+		5: "OUT_USE_PATHS",
+	}
+	OutUse_value = map[string]int32{
+		"OUT_USE_UNSPECIFIED":  0,
+		"OUT_USE_RESULT":       1,
+		"OUT_USE_NEXT_PROGRAM": 2,
+		"OUT_USE_CONTENT":      3,
+		"OUT_USE_WHOLE_FILES":  4,
+		"OUT_USE_PATHS":        5,
+	}
+)
+
+func (x OutUse) Enum() *OutUse {
+	p := new(OutUse)
+	*p = x
+	return p
+}
+
+func (x OutUse) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (OutUse) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_work_v1_plan_proto_enumTypes[7].Descriptor()
+}
+
+func (OutUse) Type() protoreflect.EnumType {
+	return &file_millrace_work_v1_plan_proto_enumTypes[7]
+}
+
+func (x OutUse) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use OutUse.Descriptor instead.
+func (OutUse) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
+}
+
 // FunctionPhase is a map-reduce phase of a keyed function.
 type FunctionPhase int32
 
@@ -501,11 +566,11 @@ func (x FunctionPhase) String() string {
 }
 
 func (FunctionPhase) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_plan_proto_enumTypes[7].Descriptor()
+	return file_millrace_work_v1_plan_proto_enumTypes[8].Descriptor()
 }
 
 func (FunctionPhase) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_plan_proto_enumTypes[7]
+	return &file_millrace_work_v1_plan_proto_enumTypes[8]
 }
 
 func (x FunctionPhase) Number() protoreflect.EnumNumber {
@@ -514,7 +579,7 @@ func (x FunctionPhase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FunctionPhase.Descriptor instead.
 func (FunctionPhase) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
 }
 
 // Plan lists a job's input fragments and the stages that run over them. A worker makes it in the
@@ -553,9 +618,12 @@ type Plan struct {
 	Documents bool `protobuf:"varint,10,opt,name=documents,proto3" json:"documents,omitempty"`
 	// With union_by_name: the CSV headers that differ from `columns` in names or order.
 	Headers []*Header `protobuf:"bytes,11,rep,name=headers,proto3" json:"headers,omitempty"`
-	// The deepest folder that contains all source files, if output files are named after them.
-	// `{dir}` in an output name is relative to it.
+	// The folder from which `{dir}` starts, if the job has that placeholder.
 	InputFolder string `protobuf:"bytes,12,opt,name=input_folder,json=inputFolder,proto3" json:"input_folder,omitempty"`
+	// The planner has compared the names of all output files.
+	NamesChecked bool `protobuf:"varint,200,opt,name=names_checked,json=namesChecked,proto3" json:"names_checked,omitempty"`
+	// In a dry run: the output folder of the real job, if that names its files after the printed runs.
+	DryOutput *millracev1.FileSink `protobuf:"bytes,201,opt,name=dry_output,json=dryOutput,proto3" json:"dry_output,omitempty"`
 	// The Parquet files differ in their columns or types. Each is converted to `columns`.
 	Mixed bool `protobuf:"varint,13,opt,name=mixed,proto3" json:"mixed,omitempty"`
 	// The encoding of the files' text, as the job names it.
@@ -720,6 +788,20 @@ func (x *Plan) GetInputFolder() string {
 		return x.InputFolder
 	}
 	return ""
+}
+
+func (x *Plan) GetNamesChecked() bool {
+	if x != nil {
+		return x.NamesChecked
+	}
+	return false
+}
+
+func (x *Plan) GetDryOutput() *millracev1.FileSink {
+	if x != nil {
+		return x.DryOutput
+	}
+	return nil
 }
 
 func (x *Plan) GetMixed() bool {
@@ -1450,6 +1532,10 @@ type StagePlan struct {
 	PrefixLimit *int64 `protobuf:"varint,10,opt,name=prefix_limit,json=prefixLimit,proto3,oneof" json:"prefix_limit,omitempty"`
 	// The stage is part of the commit: it only moves staged files into the sink's folder.
 	Commits bool `protobuf:"varint,11,opt,name=commits,proto3" json:"commits,omitempty"`
+	// Each batch is one item, because its output gets a name, or its steps hand files to each other.
+	ByItem bool `protobuf:"varint,200,opt,name=by_item,json=byItem,proto3" json:"by_item,omitempty"`
+	// The tables of later stages that this stage's programs and functions must not write to.
+	LaterTables []*ListedTable `protobuf:"bytes,201,rep,name=later_tables,json=laterTables,proto3" json:"later_tables,omitempty"`
 	// The outputs of earlier stages that this stage reads. If it reads no fragments, the first is the
 	// input of its first step; without any, that is all outputs of the previous stage.
 	Reads []*Read `protobuf:"bytes,12,rep,name=reads,proto3" json:"reads,omitempty"`
@@ -1580,6 +1666,20 @@ func (x *StagePlan) GetCommits() bool {
 	return false
 }
 
+func (x *StagePlan) GetByItem() bool {
+	if x != nil {
+		return x.ByItem
+	}
+	return false
+}
+
+func (x *StagePlan) GetLaterTables() []*ListedTable {
+	if x != nil {
+		return x.LaterTables
+	}
+	return nil
+}
+
 func (x *StagePlan) GetReads() []*Read {
 	if x != nil {
 		return x.Reads
@@ -1629,6 +1729,70 @@ func (x *StagePlan) GetExports() bool {
 	return false
 }
 
+// ListedTable is a table as the planner has found it.
+type ListedTable struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The table, with only its name and its source.
+	Table *Table `protobuf:"bytes,1,opt,name=table,proto3" json:"table,omitempty"`
+	// The number of its files.
+	Files int64 `protobuf:"varint,2,opt,name=files,proto3" json:"files,omitempty"`
+	// A SHA-256 over their paths, sizes and times.
+	Digest        []byte `protobuf:"bytes,3,opt,name=digest,proto3" json:"digest,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListedTable) Reset() {
+	*x = ListedTable{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListedTable) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListedTable) ProtoMessage() {}
+
+func (x *ListedTable) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListedTable.ProtoReflect.Descriptor instead.
+func (*ListedTable) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ListedTable) GetTable() *Table {
+	if x != nil {
+		return x.Table
+	}
+	return nil
+}
+
+func (x *ListedTable) GetFiles() int64 {
+	if x != nil {
+		return x.Files
+	}
+	return 0
+}
+
+func (x *ListedTable) GetDigest() []byte {
+	if x != nil {
+		return x.Digest
+	}
+	return nil
+}
+
 // Calls describes a stage whose records may be slow, and costly to repeat. Its batches start with
 // one call, and grow by measured time. A batch makes one call at a time.
 type Calls struct {
@@ -1652,7 +1816,7 @@ type Calls struct {
 
 func (x *Calls) Reset() {
 	*x = Calls{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1664,7 +1828,7 @@ func (x *Calls) String() string {
 func (*Calls) ProtoMessage() {}
 
 func (x *Calls) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1677,7 +1841,7 @@ func (x *Calls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Calls.ProtoReflect.Descriptor instead.
 func (*Calls) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Calls) GetStep() uint32 {
@@ -1737,7 +1901,7 @@ type Runs struct {
 
 func (x *Runs) Reset() {
 	*x = Runs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1749,7 +1913,7 @@ func (x *Runs) String() string {
 func (*Runs) ProtoMessage() {}
 
 func (x *Runs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1762,7 +1926,7 @@ func (x *Runs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Runs.ProtoReflect.Descriptor instead.
 func (*Runs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Runs) GetOfFiles() bool {
@@ -1801,7 +1965,7 @@ type Scan struct {
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1813,7 +1977,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1826,7 +1990,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Scan) GetFirst() uint32 {
@@ -1871,7 +2035,7 @@ type Read struct {
 
 func (x *Read) Reset() {
 	*x = Read{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1883,7 +2047,7 @@ func (x *Read) String() string {
 func (*Read) ProtoMessage() {}
 
 func (x *Read) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1896,7 +2060,7 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Read.ProtoReflect.Descriptor instead.
 func (*Read) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Read) GetStages() []uint32 {
@@ -1960,7 +2124,7 @@ type Cut struct {
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1972,7 +2136,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1985,7 +2149,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Cut) GetRule() CutRule {
@@ -2073,7 +2237,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2085,7 +2249,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2098,7 +2262,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Step) GetProcessor() isStep_Processor {
@@ -2359,7 +2523,7 @@ type SaveStep struct {
 
 func (x *SaveStep) Reset() {
 	*x = SaveStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2371,7 +2535,7 @@ func (x *SaveStep) String() string {
 func (*SaveStep) ProtoMessage() {}
 
 func (x *SaveStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2384,7 +2548,7 @@ func (x *SaveStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveStep.ProtoReflect.Descriptor instead.
 func (*SaveStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SaveStep) GetPart() string {
@@ -2407,7 +2571,7 @@ type SavedTable struct {
 
 func (x *SavedTable) Reset() {
 	*x = SavedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2419,7 +2583,7 @@ func (x *SavedTable) String() string {
 func (*SavedTable) ProtoMessage() {}
 
 func (x *SavedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2432,7 +2596,7 @@ func (x *SavedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedTable.ProtoReflect.Descriptor instead.
 func (*SavedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SavedTable) GetName() string {
@@ -2464,7 +2628,7 @@ type Needs struct {
 
 func (x *Needs) Reset() {
 	*x = Needs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2476,7 +2640,7 @@ func (x *Needs) String() string {
 func (*Needs) ProtoMessage() {}
 
 func (x *Needs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2489,7 +2653,7 @@ func (x *Needs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Needs.ProtoReflect.Descriptor instead.
 func (*Needs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Needs) GetCpus() uint32 {
@@ -2534,7 +2698,7 @@ type ReplanStep struct {
 
 func (x *ReplanStep) Reset() {
 	*x = ReplanStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2546,7 +2710,7 @@ func (x *ReplanStep) String() string {
 func (*ReplanStep) ProtoMessage() {}
 
 func (x *ReplanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2559,7 +2723,7 @@ func (x *ReplanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
 func (*ReplanStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ReplanStep) GetStage() uint32 {
@@ -2629,7 +2793,7 @@ type RepeatStep struct {
 
 func (x *RepeatStep) Reset() {
 	*x = RepeatStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2641,7 +2805,7 @@ func (x *RepeatStep) String() string {
 func (*RepeatStep) ProtoMessage() {}
 
 func (x *RepeatStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2654,7 +2818,7 @@ func (x *RepeatStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
 func (*RepeatStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RepeatStep) GetFirst() uint32 {
@@ -2743,7 +2907,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2755,7 +2919,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2768,7 +2932,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -2867,7 +3031,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2879,7 +3043,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2892,7 +3056,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Distinct) GetRows() []*Step {
@@ -2919,7 +3083,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2931,7 +3095,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2944,7 +3108,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Window) GetStart() string {
@@ -2987,7 +3151,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2999,7 +3163,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3012,7 +3176,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -3033,14 +3197,16 @@ type OutputFile struct {
 	// The file's size.
 	Bytes int64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The worker that wrote the file, for messages.
-	Worker        string `protobuf:"bytes,4,opt,name=worker,proto3" json:"worker,omitempty"`
+	Worker string `protobuf:"bytes,4,opt,name=worker,proto3" json:"worker,omitempty"`
+	// It is a folder, and `bytes` is the size of all files in it.
+	Folder        bool `protobuf:"varint,200,opt,name=folder,proto3" json:"folder,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3052,7 +3218,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3065,7 +3231,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -3096,6 +3262,13 @@ func (x *OutputFile) GetWorker() string {
 	return ""
 }
 
+func (x *OutputFile) GetFolder() bool {
+	if x != nil {
+		return x.Folder
+	}
+	return false
+}
+
 // CommitList lists the changes that a commit makes.
 type CommitList struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3111,7 +3284,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3123,7 +3296,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3136,7 +3309,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -3213,7 +3386,7 @@ type BookmarkDraft struct {
 
 func (x *BookmarkDraft) Reset() {
 	*x = BookmarkDraft{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3225,7 +3398,7 @@ func (x *BookmarkDraft) String() string {
 func (*BookmarkDraft) ProtoMessage() {}
 
 func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3238,7 +3411,7 @@ func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkDraft.ProtoReflect.Descriptor instead.
 func (*BookmarkDraft) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *BookmarkDraft) GetMarker() *BookmarkMarker {
@@ -3413,7 +3586,7 @@ type BookmarkMarker struct {
 
 func (x *BookmarkMarker) Reset() {
 	*x = BookmarkMarker{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3425,7 +3598,7 @@ func (x *BookmarkMarker) String() string {
 func (*BookmarkMarker) ProtoMessage() {}
 
 func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3438,7 +3611,7 @@ func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkMarker.ProtoReflect.Descriptor instead.
 func (*BookmarkMarker) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *BookmarkMarker) GetId() string {
@@ -3484,7 +3657,7 @@ type BookmarkChange struct {
 
 func (x *BookmarkChange) Reset() {
 	*x = BookmarkChange{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3496,7 +3669,7 @@ func (x *BookmarkChange) String() string {
 func (*BookmarkChange) ProtoMessage() {}
 
 func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3509,7 +3682,7 @@ func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkChange.ProtoReflect.Descriptor instead.
 func (*BookmarkChange) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *BookmarkChange) GetPart() string {
@@ -3548,7 +3721,7 @@ type BookmarkObject struct {
 
 func (x *BookmarkObject) Reset() {
 	*x = BookmarkObject{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3560,7 +3733,7 @@ func (x *BookmarkObject) String() string {
 func (*BookmarkObject) ProtoMessage() {}
 
 func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3573,7 +3746,7 @@ func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkObject.ProtoReflect.Descriptor instead.
 func (*BookmarkObject) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BookmarkObject) GetName() string {
@@ -3633,7 +3806,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3645,7 +3818,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3658,7 +3831,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -3760,7 +3933,7 @@ type Selection struct {
 
 func (x *Selection) Reset() {
 	*x = Selection{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3772,7 +3945,7 @@ func (x *Selection) String() string {
 func (*Selection) ProtoMessage() {}
 
 func (x *Selection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3785,7 +3958,7 @@ func (x *Selection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Selection.ProtoReflect.Descriptor instead.
 func (*Selection) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Selection) GetTable() string {
@@ -3828,7 +4001,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3840,7 +4013,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3853,7 +4026,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Condition) GetOperator() string {
@@ -3905,7 +4078,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3917,7 +4090,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3930,7 +4103,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Table) GetName() string {
@@ -3980,6 +4153,18 @@ type CommandStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The program and its arguments.
 	Argv []string `protobuf:"bytes,1,rep,name=argv,proto3" json:"argv,omitempty"`
+	// Where the program's `{out}` goes.
+	Out OutUse `protobuf:"varint,200,opt,name=out,proto3,enum=millrace.work.v1.OutUse" json:"out,omitempty"`
+	// With `each`: the items are the files that the previous step has made.
+	GetsFiles bool `protobuf:"varint,201,opt,name=gets_files,json=getsFiles,proto3" json:"gets_files,omitempty"`
+	// The program reads standard input, and yet `argv` has placeholders and escapes for the worker.
+	ReadsStdin bool `protobuf:"varint,202,opt,name=reads_stdin,json=readsStdin,proto3" json:"reads_stdin,omitempty"`
+	// The values of the batch's run name its output file.
+	NamesOutput bool `protobuf:"varint,203,opt,name=names_output,json=namesOutput,proto3" json:"names_output,omitempty"`
+	// The step prints the commands, and runs none.
+	Prints bool `protobuf:"varint,204,opt,name=prints,proto3" json:"prints,omitempty"`
+	// The command as written, if only the worker knows the columns that its placeholders may name.
+	Unchecked string `protobuf:"bytes,205,opt,name=unchecked,proto3" json:"unchecked,omitempty"`
 	// How to run the program. Every format is set.
 	Options *millracev1.CommandOptions `protobuf:"bytes,2,opt,name=options,proto3" json:"options,omitempty"`
 	// The program runs once for each record or file. The worker replaces the placeholders in `argv`.
@@ -3994,7 +4179,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4006,7 +4191,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4019,7 +4204,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -4027,6 +4212,48 @@ func (x *CommandStep) GetArgv() []string {
 		return x.Argv
 	}
 	return nil
+}
+
+func (x *CommandStep) GetOut() OutUse {
+	if x != nil {
+		return x.Out
+	}
+	return OutUse_OUT_USE_UNSPECIFIED
+}
+
+func (x *CommandStep) GetGetsFiles() bool {
+	if x != nil {
+		return x.GetsFiles
+	}
+	return false
+}
+
+func (x *CommandStep) GetReadsStdin() bool {
+	if x != nil {
+		return x.ReadsStdin
+	}
+	return false
+}
+
+func (x *CommandStep) GetNamesOutput() bool {
+	if x != nil {
+		return x.NamesOutput
+	}
+	return false
+}
+
+func (x *CommandStep) GetPrints() bool {
+	if x != nil {
+		return x.Prints
+	}
+	return false
+}
+
+func (x *CommandStep) GetUnchecked() string {
+	if x != nil {
+		return x.Unchecked
+	}
+	return ""
 }
 
 func (x *CommandStep) GetOptions() *millracev1.CommandOptions {
@@ -4070,7 +4297,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4082,7 +4309,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4095,7 +4322,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -4123,14 +4350,17 @@ type PythonStep struct {
 	// UniteStep follows a function that is called for each record.
 	Columns []*Column `protobuf:"bytes,3,rep,name=columns,proto3" json:"columns,omitempty"`
 	// Write undeclared results as JSON lines, which need no common schema.
-	Json          bool `protobuf:"varint,4,opt,name=json,proto3" json:"json,omitempty"`
+	Json bool `protobuf:"varint,4,opt,name=json,proto3" json:"json,omitempty"`
+	// The records come from a program. If they have only the column line, the function gets a str, as for a
+	// text file.
+	AfterProgram  bool `protobuf:"varint,200,opt,name=after_program,json=afterProgram,proto3" json:"after_program,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4142,7 +4372,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4155,7 +4385,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -4186,6 +4416,13 @@ func (x *PythonStep) GetJson() bool {
 	return false
 }
 
+func (x *PythonStep) GetAfterProgram() bool {
+	if x != nil {
+		return x.AfterProgram
+	}
+	return false
+}
+
 // UniteStep unites the undeclared columns of a Python function's batches, or of a program's runs, by name.
 type UniteStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4197,7 +4434,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4209,7 +4446,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4222,7 +4459,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *UniteStep) GetPrinted() *Printed {
@@ -4253,7 +4490,7 @@ type Printed struct {
 
 func (x *Printed) Reset() {
 	*x = Printed{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4265,7 +4502,7 @@ func (x *Printed) String() string {
 func (*Printed) ProtoMessage() {}
 
 func (x *Printed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4278,7 +4515,7 @@ func (x *Printed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Printed.ProtoReflect.Descriptor instead.
 func (*Printed) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Printed) GetFrom() millracev1.Format {
@@ -4339,7 +4576,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4351,7 +4588,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4364,7 +4601,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -4400,7 +4637,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4412,7 +4649,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4425,7 +4662,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -4460,7 +4697,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4472,7 +4709,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4485,7 +4722,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -4563,7 +4800,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4575,7 +4812,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4588,7 +4825,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -4630,7 +4867,8 @@ var File_millrace_work_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xbe\t\n" +
+	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\x9b\n" +
+	"\n" +
 	"\x04Plan\x128\n" +
 	"\tfragments\x18\x01 \x03(\v2\x1a.millrace.work.v1.FragmentR\tfragments\x123\n" +
 	"\x06stages\x18\x02 \x03(\v2\x1b.millrace.work.v1.StagePlanR\x06stages\x12+\n" +
@@ -4648,7 +4886,10 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\tdocuments\x18\n" +
 	" \x01(\bR\tdocuments\x122\n" +
 	"\aheaders\x18\v \x03(\v2\x18.millrace.work.v1.HeaderR\aheaders\x12!\n" +
-	"\finput_folder\x18\f \x01(\tR\vinputFolder\x12\x14\n" +
+	"\finput_folder\x18\f \x01(\tR\vinputFolder\x12$\n" +
+	"\rnames_checked\x18\xc8\x01 \x01(\bR\fnamesChecked\x125\n" +
+	"\n" +
+	"dry_output\x18\xc9\x01 \x01(\v2\x15.millrace.v1.FileSinkR\tdryOutput\x12\x14\n" +
 	"\x05mixed\x18\r \x01(\bR\x05mixed\x12\x1a\n" +
 	"\bencoding\x18\x0f \x01(\tR\bencoding\x12\x1b\n" +
 	"\tpassed_on\x18\x14 \x03(\tR\bpassedOn\x127\n" +
@@ -4715,7 +4956,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06number\x18\x03 \x01(\x05R\x06number\x12\x12\n" +
 	"\x04from\x18\x04 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x05 \x01(\x03R\x02to\x12\x14\n" +
-	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xdb\x05\n" +
+	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xb8\x06\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12,\n" +
 	"\x05steps\x18\x02 \x03(\v2\x16.millrace.work.v1.StepR\x05steps\x122\n" +
@@ -4728,7 +4969,9 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\finput_format\x18\t \x01(\x0e2\x13.millrace.v1.FormatR\vinputFormat\x12&\n" +
 	"\fprefix_limit\x18\n" +
 	" \x01(\x03H\x00R\vprefixLimit\x88\x01\x01\x12\x18\n" +
-	"\acommits\x18\v \x01(\bR\acommits\x12,\n" +
+	"\acommits\x18\v \x01(\bR\acommits\x12\x18\n" +
+	"\aby_item\x18\xc8\x01 \x01(\bR\x06byItem\x12A\n" +
+	"\flater_tables\x18\xc9\x01 \x03(\v2\x1d.millrace.work.v1.ListedTableR\vlaterTables\x12,\n" +
 	"\x05reads\x18\f \x03(\v2\x16.millrace.work.v1.ReadR\x05reads\x12*\n" +
 	"\x04scan\x18\r \x01(\v2\x16.millrace.work.v1.ScanR\x04scan\x12\x1e\n" +
 	"\n" +
@@ -4738,7 +4981,11 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05calls\x18\x10 \x01(\v2\x17.millrace.work.v1.CallsR\x05calls\x12+\n" +
 	"\x04runs\x18\xe6\x01 \x01(\v2\x16.millrace.work.v1.RunsR\x04runs\x12\x18\n" +
 	"\aexports\x18\x11 \x01(\bR\aexportsB\x0f\n" +
-	"\r_prefix_limit\"\x9c\x01\n" +
+	"\r_prefix_limit\"j\n" +
+	"\vListedTable\x12-\n" +
+	"\x05table\x18\x01 \x01(\v2\x17.millrace.work.v1.TableR\x05table\x12\x14\n" +
+	"\x05files\x18\x02 \x01(\x03R\x05files\x12\x16\n" +
+	"\x06digest\x18\x03 \x01(\fR\x06digest\"\x9c\x01\n" +
 	"\x05Calls\x12\x12\n" +
 	"\x04step\x18\x01 \x01(\rR\x04step\x12\x19\n" +
 	"\bmay_stop\x18\x02 \x01(\bR\amayStop\x12\x1c\n" +
@@ -4854,13 +5101,14 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04kind\x18\x04 \x01(\x0e2\x1c.millrace.work.v1.WindowKindR\x04kind\"A\n" +
 	"\n" +
 	"CommitStep\x123\n" +
-	"\x05phase\x18\x01 \x01(\x0e2\x1d.millrace.work.v1.CommitPhaseR\x05phase\"d\n" +
+	"\x05phase\x18\x01 \x01(\x0e2\x1d.millrace.work.v1.CommitPhaseR\x05phase\"}\n" +
 	"\n" +
 	"OutputFile\x12\x14\n" +
 	"\x05aside\x18\x01 \x01(\tR\x05aside\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x16\n" +
-	"\x06worker\x18\x04 \x01(\tR\x06worker\"\xa5\x01\n" +
+	"\x06worker\x18\x04 \x01(\tR\x06worker\x12\x17\n" +
+	"\x06folder\x18\xc8\x01 \x01(\bR\x06folder\"\xa5\x01\n" +
 	"\n" +
 	"CommitList\x122\n" +
 	"\x05files\x18\x01 \x03(\v2\x1c.millrace.work.v1.OutputFileR\x05files\x12\x16\n" +
@@ -4946,9 +5194,17 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05files\x18\x03 \x01(\v2\x16.millrace.work.v1.PlanR\x05files\x122\n" +
 	"\acolumns\x18\x04 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x12\x1b\n" +
 	"\tof_stages\x18\x05 \x01(\bR\bofStages\x12\x18\n" +
-	"\areloads\x18\x06 \x01(\bR\areloads\"\x9d\x01\n" +
+	"\areloads\x18\x06 \x01(\bR\areloads\"\xe8\x02\n" +
 	"\vCommandStep\x12\x12\n" +
-	"\x04argv\x18\x01 \x03(\tR\x04argv\x125\n" +
+	"\x04argv\x18\x01 \x03(\tR\x04argv\x12+\n" +
+	"\x03out\x18\xc8\x01 \x01(\x0e2\x18.millrace.work.v1.OutUseR\x03out\x12\x1e\n" +
+	"\n" +
+	"gets_files\x18\xc9\x01 \x01(\bR\tgetsFiles\x12 \n" +
+	"\vreads_stdin\x18\xca\x01 \x01(\bR\n" +
+	"readsStdin\x12\"\n" +
+	"\fnames_output\x18\xcb\x01 \x01(\bR\vnamesOutput\x12\x17\n" +
+	"\x06prints\x18\xcc\x01 \x01(\bR\x06prints\x12\x1d\n" +
+	"\tunchecked\x18\xcd\x01 \x01(\tR\tunchecked\x125\n" +
 	"\aoptions\x18\x02 \x01(\v2\x1b.millrace.v1.CommandOptionsR\aoptions\x12\x12\n" +
 	"\x04each\x18\n" +
 	" \x01(\bR\x04each\x12\x16\n" +
@@ -4956,13 +5212,14 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06framed\x18\xdc\x01 \x01(\bR\x06framed\"Y\n" +
 	"\fFunctionStep\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
-	"\x05phase\x18\x02 \x01(\x0e2\x1f.millrace.work.v1.FunctionPhaseR\x05phase\"\xa6\x01\n" +
+	"\x05phase\x18\x02 \x01(\x0e2\x1f.millrace.work.v1.FunctionPhaseR\x05phase\"\xcc\x01\n" +
 	"\n" +
 	"PythonStep\x12\x1a\n" +
 	"\bfunction\x18\x01 \x01(\tR\bfunction\x124\n" +
 	"\aoptions\x18\x02 \x01(\v2\x1a.millrace.v1.PythonOptionsR\aoptions\x122\n" +
 	"\acolumns\x18\x03 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x12\x12\n" +
-	"\x04json\x18\x04 \x01(\bR\x04json\"A\n" +
+	"\x04json\x18\x04 \x01(\bR\x04json\x12$\n" +
+	"\rafter_program\x18\xc8\x01 \x01(\bR\fafterProgram\"A\n" +
 	"\tUniteStep\x124\n" +
 	"\aprinted\x18\xdc\x01 \x01(\v2\x19.millrace.work.v1.PrintedR\aprinted\"\xe3\x01\n" +
 	"\aPrinted\x12'\n" +
@@ -5043,7 +5300,14 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x18COMMIT_PHASE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11COMMIT_PHASE_LIST\x10\x01\x12\x16\n" +
 	"\x12COMMIT_PHASE_PLACE\x10\x02\x12\x15\n" +
-	"\x11COMMIT_PHASE_SEND\x10\x03*\xb5\x01\n" +
+	"\x11COMMIT_PHASE_SEND\x10\x03*\x90\x01\n" +
+	"\x06OutUse\x12\x17\n" +
+	"\x13OUT_USE_UNSPECIFIED\x10\x00\x12\x12\n" +
+	"\x0eOUT_USE_RESULT\x10\x01\x12\x18\n" +
+	"\x14OUT_USE_NEXT_PROGRAM\x10\x02\x12\x13\n" +
+	"\x0fOUT_USE_CONTENT\x10\x03\x12\x17\n" +
+	"\x13OUT_USE_WHOLE_FILES\x10\x04\x12\x11\n" +
+	"\rOUT_USE_PATHS\x10\x05*\xb5\x01\n" +
 	"\rFunctionPhase\x12\x1e\n" +
 	"\x1aFUNCTION_PHASE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12FUNCTION_PHASE_MAP\x10\x01\x12\x1a\n" +
@@ -5064,8 +5328,8 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 	return file_millrace_work_v1_plan_proto_rawDescData
 }
 
-var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -5074,166 +5338,173 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(CutRule)(0),                      // 4: millrace.work.v1.CutRule
 	(WindowKind)(0),                   // 5: millrace.work.v1.WindowKind
 	(CommitPhase)(0),                  // 6: millrace.work.v1.CommitPhase
-	(FunctionPhase)(0),                // 7: millrace.work.v1.FunctionPhase
-	(*Plan)(nil),                      // 8: millrace.work.v1.Plan
-	(*FileList)(nil),                  // 9: millrace.work.v1.FileList
-	(*Header)(nil),                    // 10: millrace.work.v1.Header
-	(*Column)(nil),                    // 11: millrace.work.v1.Column
-	(*Section)(nil),                   // 12: millrace.work.v1.Section
-	(*Fragment)(nil),                  // 13: millrace.work.v1.Fragment
-	(*Partition)(nil),                 // 14: millrace.work.v1.Partition
-	(*StagePlan)(nil),                 // 15: millrace.work.v1.StagePlan
-	(*Calls)(nil),                     // 16: millrace.work.v1.Calls
-	(*Runs)(nil),                      // 17: millrace.work.v1.Runs
-	(*Scan)(nil),                      // 18: millrace.work.v1.Scan
-	(*Read)(nil),                      // 19: millrace.work.v1.Read
-	(*Cut)(nil),                       // 20: millrace.work.v1.Cut
-	(*Step)(nil),                      // 21: millrace.work.v1.Step
-	(*SaveStep)(nil),                  // 22: millrace.work.v1.SaveStep
-	(*SavedTable)(nil),                // 23: millrace.work.v1.SavedTable
-	(*Needs)(nil),                     // 24: millrace.work.v1.Needs
-	(*ReplanStep)(nil),                // 25: millrace.work.v1.ReplanStep
-	(*RepeatStep)(nil),                // 26: millrace.work.v1.RepeatStep
-	(*StreamStep)(nil),                // 27: millrace.work.v1.StreamStep
-	(*Distinct)(nil),                  // 28: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 29: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 30: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 31: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 32: millrace.work.v1.CommitList
-	(*BookmarkDraft)(nil),             // 33: millrace.work.v1.BookmarkDraft
-	(*BookmarkMarker)(nil),            // 34: millrace.work.v1.BookmarkMarker
-	(*BookmarkChange)(nil),            // 35: millrace.work.v1.BookmarkChange
-	(*BookmarkObject)(nil),            // 36: millrace.work.v1.BookmarkObject
-	(*SqlStep)(nil),                   // 37: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 38: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 39: millrace.work.v1.Condition
-	(*Table)(nil),                     // 40: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 41: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 42: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 43: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 44: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 45: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 46: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 47: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 48: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 49: millrace.work.v1.ExistingFiles
-	nil,                               // 50: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 51: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 52: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 53: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 54: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 55: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 56: millrace.v1.Note
-	(millracev1.Compression)(0),       // 57: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 58: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 59: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 60: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 61: millrace.v1.ParquetOptions
+	(OutUse)(0),                       // 7: millrace.work.v1.OutUse
+	(FunctionPhase)(0),                // 8: millrace.work.v1.FunctionPhase
+	(*Plan)(nil),                      // 9: millrace.work.v1.Plan
+	(*FileList)(nil),                  // 10: millrace.work.v1.FileList
+	(*Header)(nil),                    // 11: millrace.work.v1.Header
+	(*Column)(nil),                    // 12: millrace.work.v1.Column
+	(*Section)(nil),                   // 13: millrace.work.v1.Section
+	(*Fragment)(nil),                  // 14: millrace.work.v1.Fragment
+	(*Partition)(nil),                 // 15: millrace.work.v1.Partition
+	(*StagePlan)(nil),                 // 16: millrace.work.v1.StagePlan
+	(*ListedTable)(nil),               // 17: millrace.work.v1.ListedTable
+	(*Calls)(nil),                     // 18: millrace.work.v1.Calls
+	(*Runs)(nil),                      // 19: millrace.work.v1.Runs
+	(*Scan)(nil),                      // 20: millrace.work.v1.Scan
+	(*Read)(nil),                      // 21: millrace.work.v1.Read
+	(*Cut)(nil),                       // 22: millrace.work.v1.Cut
+	(*Step)(nil),                      // 23: millrace.work.v1.Step
+	(*SaveStep)(nil),                  // 24: millrace.work.v1.SaveStep
+	(*SavedTable)(nil),                // 25: millrace.work.v1.SavedTable
+	(*Needs)(nil),                     // 26: millrace.work.v1.Needs
+	(*ReplanStep)(nil),                // 27: millrace.work.v1.ReplanStep
+	(*RepeatStep)(nil),                // 28: millrace.work.v1.RepeatStep
+	(*StreamStep)(nil),                // 29: millrace.work.v1.StreamStep
+	(*Distinct)(nil),                  // 30: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 31: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 32: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 33: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 34: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 35: millrace.work.v1.BookmarkDraft
+	(*BookmarkMarker)(nil),            // 36: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 37: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 38: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 39: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 40: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 41: millrace.work.v1.Condition
+	(*Table)(nil),                     // 42: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 43: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 44: millrace.work.v1.FunctionStep
+	(*PythonStep)(nil),                // 45: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 46: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 47: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 48: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 49: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 50: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 51: millrace.work.v1.ExistingFiles
+	nil,                               // 52: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 53: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 54: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 55: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 56: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 57: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 58: millrace.v1.Note
+	(*millracev1.FileSink)(nil),       // 59: millrace.v1.FileSink
+	(millracev1.Compression)(0),       // 60: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 61: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 62: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 63: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 64: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
-	13, // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
-	15, // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	54, // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	55, // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
-	11, // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
-	11, // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	54, // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	56, // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	33, // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
-	10, // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	9,  // 10: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	40, // 11: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
-	18, // 12: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
-	15, // 13: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
-	10, // 14: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	14, // 15: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
-	48, // 16: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
-	0,  // 17: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
-	0,  // 18: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	57, // 19: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	14, // 20: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
-	12, // 21: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
-	21, // 22: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
-	2,  // 23: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	20, // 24: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
-	21, // 25: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
-	3,  // 26: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	54, // 27: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	19, // 28: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
-	18, // 29: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	16, // 30: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
-	17, // 31: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
-	40, // 32: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,  // 33: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
-	4,  // 34: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
-	37, // 35: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	41, // 36: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	42, // 37: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	48, // 38: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	43, // 39: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	30, // 40: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	27, // 41: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	44, // 42: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	46, // 43: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	47, // 44: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	25, // 45: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	26, // 46: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	22, // 47: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
-	23, // 48: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
-	40, // 49: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	24, // 50: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	36, // 51: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	50, // 52: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	21, // 53: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	21, // 54: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	21, // 55: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	21, // 56: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	11, // 57: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	29, // 58: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	51, // 59: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	28, // 60: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	11, // 61: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	21, // 62: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,  // 63: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,  // 64: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	31, // 65: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	35, // 66: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	34, // 67: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	34, // 68: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	52, // 69: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	35, // 70: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	53, // 71: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	36, // 72: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	11, // 73: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	11, // 74: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	40, // 75: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	38, // 76: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	39, // 77: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	39, // 78: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	11, // 79: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	58, // 80: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	8,  // 81: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	11, // 82: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	59, // 83: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	7,  // 84: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	60, // 85: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	11, // 86: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	45, // 87: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	54, // 88: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	54, // 89: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	11, // 90: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	11, // 91: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	54, // 92: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	61, // 93: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	49, // 94: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	11, // 95: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	11, // 96: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	36, // 97: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	98, // [98:98] is the sub-list for method output_type
-	98, // [98:98] is the sub-list for method input_type
-	98, // [98:98] is the sub-list for extension type_name
-	98, // [98:98] is the sub-list for extension extendee
-	0,  // [0:98] is the sub-list for field type_name
+	14,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
+	16,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
+	56,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	57,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	12,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
+	12,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
+	56,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	58,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	35,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	11,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
+	59,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
+	10,  // 11: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
+	42,  // 12: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	20,  // 13: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
+	16,  // 14: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
+	11,  // 15: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
+	15,  // 16: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
+	50,  // 17: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	0,   // 18: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
+	0,   // 19: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
+	60,  // 20: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	15,  // 21: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
+	13,  // 22: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
+	23,  // 23: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	2,   // 24: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
+	22,  // 25: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
+	23,  // 26: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	3,   // 27: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
+	56,  // 28: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	17,  // 29: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
+	21,  // 30: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
+	20,  // 31: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	18,  // 32: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
+	19,  // 33: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
+	42,  // 34: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
+	42,  // 35: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	1,   // 36: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
+	4,   // 37: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
+	39,  // 38: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	43,  // 39: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	44,  // 40: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	50,  // 41: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	45,  // 42: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	32,  // 43: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	29,  // 44: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	46,  // 45: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	48,  // 46: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	49,  // 47: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	27,  // 48: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	28,  // 49: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	24,  // 50: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
+	25,  // 51: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
+	42,  // 52: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	26,  // 53: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	38,  // 54: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	52,  // 55: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	23,  // 56: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	23,  // 57: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	23,  // 58: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	23,  // 59: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	12,  // 60: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	31,  // 61: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	53,  // 62: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	30,  // 63: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	12,  // 64: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	23,  // 65: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,   // 66: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,   // 67: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	33,  // 68: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	37,  // 69: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	36,  // 70: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	36,  // 71: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	54,  // 72: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	37,  // 73: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	55,  // 74: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	38,  // 75: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	12,  // 76: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	12,  // 77: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	42,  // 78: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	40,  // 79: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	41,  // 80: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	41,  // 81: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	12,  // 82: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	61,  // 83: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	9,   // 84: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	12,  // 85: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	7,   // 86: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
+	62,  // 87: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	8,   // 88: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	63,  // 89: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	12,  // 90: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	47,  // 91: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	56,  // 92: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	56,  // 93: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	12,  // 94: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	12,  // 95: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	56,  // 96: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	64,  // 97: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	51,  // 98: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	12,  // 99: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	12,  // 100: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	38,  // 101: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	102, // [102:102] is the sub-list for method output_type
+	102, // [102:102] is the sub-list for method input_type
+	102, // [102:102] is the sub-list for extension type_name
+	102, // [102:102] is the sub-list for extension extendee
+	0,   // [0:102] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -5243,7 +5514,7 @@ func file_millrace_work_v1_plan_proto_init() {
 	}
 	file_millrace_work_v1_plan_proto_msgTypes[3].OneofWrappers = []any{}
 	file_millrace_work_v1_plan_proto_msgTypes[7].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[13].OneofWrappers = []any{
+	file_millrace_work_v1_plan_proto_msgTypes[14].OneofWrappers = []any{
 		(*Step_Sql)(nil),
 		(*Step_Command)(nil),
 		(*Step_Function)(nil),
@@ -5258,14 +5529,14 @@ func file_millrace_work_v1_plan_proto_init() {
 		(*Step_Repeat)(nil),
 		(*Step_Save)(nil),
 	}
-	file_millrace_work_v1_plan_proto_msgTypes[19].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[20].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
-			NumEnums:      8,
-			NumMessages:   46,
+			NumEnums:      9,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/roots"
@@ -332,7 +333,10 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	}
 	name := output.Name(lease.GetRange(), lease.GetFence())
 	out, err := r.output(ctx, name, lease, job)
-	if err != nil {
+	if errors.Is(err, processor.ErrNothingToDo) {
+		out.Abandon()
+		return nil
+	} else if err != nil {
 		return err
 	}
 	if noter, is := out.(sink.Noter); is {
@@ -353,6 +357,9 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	from = from.WithNotes(live.note)
 	links, last := b.tap.insert(stage.links)
 	b.describe(files, reads)
+	if b.attempt.Output, _ = out.(processor.NamedOutput); b.attempt.Output == nil {
+		b.attempt.Output = sink.Preview(ctx, r.Roots, job.GetPlan())
+	}
 	if job.GetStage().GetCut().GetSerial() {
 		early := &earlyWriter{writer: out, drop: func(o *workpb.Output) { exchange.Drop(ctx, r.Store, o) }}
 		out, b.attempt.FinishOutput = early, early.finish
@@ -364,7 +371,15 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	} else {
 		err = b.runSteps(ctx, links, in, last)
 	}
-	if err = cmp.Or(b.wider.failure(), err); err != nil || b.stoppedAtStart() {
+	return b.finish(ctx, cmp.Or(b.wider.failure(), err), out, name, links[len(links)-1].Headed)
+}
+
+// finish ends a batch whose steps have returned. All checks come first, because an output may be in place at once.
+func (b *batch) finish(ctx context.Context, err error, out writer, name string, headed bool) error {
+	if err == nil {
+		err = cmp.Or(b.live.tooManySkipped(b.lease.GetMaySkip()), planner.CheckLaterTables(ctx, b.job.GetStage(), b.attempt.Position == 0, b.runner.Roots))
+	}
+	if err != nil || b.stoppedAtStart() {
 		out.Abandon()
 		b.letters.abandon()
 		return err
@@ -372,7 +387,7 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	if err := b.finishOutput(ctx, out, name); err != nil {
 		return err
 	}
-	b.countOutput(out, links[len(links)-1].Headed)
+	b.countOutput(out, headed)
 	return ctx.Err()
 }
 
@@ -384,7 +399,7 @@ func (b *batch) finishOutput(ctx context.Context, out writer, name string) (err 
 		out.Abandon()
 		return err
 	}
-	if b.job.GetStage().GetReplans() {
+	if b.job.GetStage().GetReplans() || b.idle {
 		out.Abandon()
 	} else if b.outcome.Output, err = out.Finish(); err != nil {
 		return err

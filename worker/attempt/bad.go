@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -51,7 +52,7 @@ func (r *Runner) halve(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 
 // filePerInput reports whether each input file has its own output file, and so can't be split.
 func filePerInput(job *workpb.JobContext) bool {
-	return job.GetSpec().GetSink().GetFiles().GetName() != ""
+	return jobspec.HasFilePerInput(job.GetSpec())
 }
 
 // failedRun reports whether a lease sets the item of a failed run aside.
@@ -61,7 +62,7 @@ func failedRun(lease *workpb.Lease, job *workpb.JobContext) bool {
 
 // failedOnFile reports whether that item is a whole file.
 func failedOnFile(lease *workpb.Lease, job *workpb.JobContext) bool {
-	return failedRun(lease, job) && job.GetStage().GetRuns().GetOfFiles()
+	return failedRun(lease, job) && job.GetStage().GetRuns().GetOfFiles() && job.GetStage().GetCut().GetWholeFiles()
 }
 
 // recordFinder finds the units of a batch that can be set aside: see source.Reader.

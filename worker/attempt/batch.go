@@ -32,6 +32,7 @@ type batch struct {
 	letters  letters
 	wider    restart
 	repeated int64 // records with more than one call
+	idle     bool  // see processor.ErrNothingToDo
 
 	tempOnce sync.Once
 	tempPath string // empty until a step asks for the folder
@@ -59,6 +60,9 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 		b.attempt.Stream = live.setStream
 	}
 	b.attempt.MaySkipRuns = (b.attempt.MaySkip || lease.GetMaySkipRuns()) && !job.GetStage().GetRuns().GetOfFiles()
+	if job.GetStage().GetByItem() {
+		b.attempt.Single = &processor.Single{}
+	}
 	b.attempt.LeasedGPUs = needs.Devices(lease.GetGpus())
 	if r.Permit != nil {
 		b.attempt.PermitStep = b.permit

@@ -2,6 +2,7 @@ package attempt
 
 import (
 	"context"
+	"errors"
 	"sync/atomic"
 	"time"
 
@@ -35,6 +36,9 @@ func (b *batch) runSteps(ctx context.Context, links []chain.Link, in processor.I
 		for _, took := range times {
 			b.outcome.StepTimes = append(b.outcome.StepTimes, durationpb.New(took*time.Duration(a.Threads))) // slot time, as for its stage
 		}
+	}
+	if b.idle = errors.Is(err, processor.ErrNothingToDo); b.idle {
+		return nil
 	}
 	return err
 }

@@ -59,6 +59,9 @@ func stageField(path string) string {
 // applyUse updates spec with one use of a flag.
 func (f *Flags) applyUse(spec *pb.JobSpec, flag *jobFlag, u use) {
 	switch own := stageField(flag.field); {
+	case f.isChain() && u.step == 0 && flag.name == "each-line": // it describes the input, and not the files of an {out}
+		getsFiles := func(s *pb.Stage) bool { return jobspec.FollowsOut(spec, s) }
+		flag.apply(&pb.JobSpec{Stages: slices.DeleteFunc(slices.Clone(spec.Stages), getsFiles)}, u.parsed)
 	case !f.isChain() || u.step == 0 || own == "":
 		flag.apply(spec, u.parsed)
 	case own != flag.field:

@@ -66,7 +66,7 @@ func (f *Flags) anyGiven(names ...string) bool {
 
 func (f *Flags) processors() {
 	f.stepFlag("sql", "query", "run a SQL query, or the one in a .sql file; FROM input reads the whole input, FROM batch one batch at a time")
-	f.stepFlag("command", "program", "run a program for each file or batch; it reads standard input, or gets the file's path for {}")
+	f.stepFlag("command", "program", "run a program for each file or batch; it reads standard input, or gets the file's path for {}, and writes standard output or {out}")
 	f.stepFlag("python", "FILE.py:FUNCTION", "call a Python function for each record")
 	f.stepFlag("function", "name", "call a Go function that is compiled into this binary")
 	f.mapReduce()
@@ -136,7 +136,8 @@ func (f *Flags) sink() {
 	f.boolean("keep-order", "", "keep the input's order, which is the default").apply = keepOrder
 	f.cmd.Flags().Lookup("keep-order").Hidden = true
 	f.field("single", "sink.files.single", "in the output folder, write one file instead of one per batch")
-	f.text("output-name", "sink.files.name", "pattern", "in the output folder, write one file per input file, named with {dir}, {name}, {stem} and {ext}")
+	f.text("output-name", "sink.files.name", "pattern", "in the output folder, write one file for each input file, line or value, named with placeholders such as {dir}/{stem}.txt")
+	f.ifExists("skip-existing", pb.IfExists_IF_EXISTS_SKIP_EXISTING, "with --output-name, run only the items whose output is missing, and put each in place when it is done")
 	flag(f, "partition-by", "sink.files.partition_by", "columns", "in the output folder, write one file per value of these columns, in folders such as country=AT/year=2026", parseList)
 	f.field("compression", "sink.parquet.compression", "the compression of Parquet output (default snappy), or of the text files in a folder")
 	f.field("row-group-size", "sink.parquet.row_group_size", "the most rows in a row group of Parquet output (default 122880)")

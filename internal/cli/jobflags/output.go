@@ -43,7 +43,7 @@ func namesFolder(path string) bool {
 	return strings.Contains(location.Base(path), "*") || path != Stdout && !isFileName(path)
 }
 
-// ifExistsPath is the field of --overwrite, --append and --overwrite-partitions.
+// ifExistsPath is the field of --overwrite, --append and their like.
 const ifExistsPath = "sink.files.if_exists"
 
 // ifExists adds a switch that chooses what happens to an existing output. With =false, it takes back the
@@ -92,6 +92,8 @@ func (f *Flags) resolveOutput(job *Job) error {
 		return f.resolveFolder(spec.GetSink())
 	case f.anyGiven("output-name"):
 		return errors.New("--output-name writes many files, so --output must be a folder, such as out/")
+	case f.anyGiven("skip-existing"):
+		return errors.New("--skip-existing needs --output-name and a folder, as in -o out/ --output-name '{stem}.txt'")
 	case len(to.GetPartitionBy()) > 0:
 		return errors.New("--partition-by writes many files, so --output must be a folder, such as out/")
 	case f.anyGiven("append", "overwrite-partitions"):

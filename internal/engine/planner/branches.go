@@ -102,6 +102,7 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 	default:
 		err = b.addFunction(ctx, s)
 	}
+	b.watchLaterTables(n.stage)
 	if n.bytes = b.sizeOf(in); b.isOneBatch() && n.merges() {
 		n.bytes = min(n.bytes/mergeShrinks, mergedBytes)
 	}

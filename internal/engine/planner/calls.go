@@ -100,7 +100,7 @@ func (b *builder) mayStoreInput(how caller) bool {
 		return false
 	case !jobspec.Forwards(b.last.stage.GetExchange()): // the user has chosen the batches
 		return false
-	case b.spec.GetSink().GetFiles().GetName() != "":
+	case b.keepsItems():
 		return false
 	}
 	if how.program || b.next.GetCommandOptions().GetEachLine() {
@@ -145,7 +145,7 @@ func (b *builder) isCrowded() bool {
 // leaveCrowdedStage begins a new stage after a crowded one. Each of its batches would otherwise need its
 // own instance of DuckDB, or write its own file.
 func (b *builder) leaveCrowdedStage() {
-	keepsBatches := b.isOneBatch() || b.spec.GetSink().GetFiles().GetName() != "" || b.spec.GetFollow() != nil
+	keepsBatches := b.isOneBatch() || b.keepsItems() || b.spec.GetFollow() != nil
 	if b.isCrowded() && !keepsBatches && len(b.flow.columns) > 0 {
 		b.begin(b.partitioned(b.forwarded()), b.flow)
 		b.spreadAnswer = true

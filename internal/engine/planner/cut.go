@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -30,8 +31,8 @@ func (b *builder) settleCut(stage *workpb.StagePlan) {
 	cut, fragments, reason := stage.GetCut(), b.plan.GetFragments(), ""
 	cut.Seen = b.bounds != boundsHidden
 	switch ofFiles := len(fragments) == 0 || fragments[0].Place() != ""; {
-	case b.spec.GetSink().GetFiles().GetName() != "":
-		cut.WholeFiles, cut.MaxFiles = true, 1
+	case jobspec.HasFilePerInput(b.spec):
+		cut.WholeFiles, cut.MaxFiles, stage.ByItem = true, 1, true
 		reason = "one file per batch, because outputs are named after inputs"
 	case b.bounds == boundsMatter && cut.GetRule() == workpb.CutRule_CUT_RULE_LATE && ofFiles:
 		cut.WholeFiles, cut.MaxFiles = true, cmp.Or(cut.GetMaxFiles(), 1)
@@ -42,7 +43,7 @@ func (b *builder) settleCut(stage *workpb.StagePlan) {
 	if slices.ContainsFunc(stage.GetSteps(), tagsBatches) {
 		cut.MaxFiles = 1
 	}
-	if calls := stage.GetCalls(); calls != nil && b.keepsBatchesWhole() {
+	if calls := stage.GetCalls(); calls != nil && b.keepsBatchesWhole() && !hasOneRecord(stage) {
 		calls.MayStop = false
 	}
 	stage.Reason = join(reason, stage.GetReason())
@@ -50,7 +51,7 @@ func (b *builder) settleCut(stage *workpb.StagePlan) {
 
 // keepsBatchesWhole reports whether a batch of the source that ended early would change the result.
 func (b *builder) keepsBatchesWhole() bool {
-	filePerInput := b.spec.GetSink().GetFiles().GetName() != ""
+	filePerInput := jobspec.HasFilePerInput(b.spec)
 	return b.bounds == boundsMatter || filePerInput && b.plan.GetFormat() != pb.Format_FORMAT_FILES
 }
 
@@ -76,4 +77,9 @@ func plural(n int64, what string) string {
 		return "1 " + what
 	}
 	return fmt.Sprintf("%d %ss", n, what)
+}
+
+// hasOneRecord reports whether each batch of a stage is one line, row or value.
+func hasOneRecord(stage *workpb.StagePlan) bool {
+	return stage.GetByItem() && stage.GetCut().GetRule() == workpb.CutRule_CUT_RULE_RECORDS && stage.GetCut().GetSize() == 1
 }

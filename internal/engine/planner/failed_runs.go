@@ -31,7 +31,8 @@ func (b *builder) runsOf(index int) *workpb.Runs {
 		return nil
 	}
 	perLine := steps[0].GetCommand().GetEach() && b.plan.GetFormat() != pb.Format_FORMAT_FILES
-	return &workpb.Runs{OfFiles: hasRecords && perFile && !perLine, Combined: index < b.combined, ReplacesOutput: b.replacesOutput}
+	isFile := hasRecords && perFile && !perLine
+	return &workpb.Runs{OfFiles: isFile || hasOneRecord(stage), Combined: index < b.combined, ReplacesOutput: b.replacesOutput}
 }
 
 func isColdProgram(s *workpb.Step) bool {

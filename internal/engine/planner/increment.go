@@ -292,7 +292,7 @@ func isFinished(f *workpb.Fragment) bool {
 // input is replaced when that changes, so it need not wait.
 func (p *planner) withoutUnfinishedArchives(ctx context.Context, l *growingListing) []*workpb.Fragment {
 	files := slices.Clone(l.files)
-	if p.outputName() != "" {
+	if p.hasFilePerInput() {
 		return files
 	}
 	archives, waits := map[string]*workpb.Fragment{}, map[*workpb.Fragment]bool{}

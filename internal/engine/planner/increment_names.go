@@ -14,7 +14,7 @@ import (
 // nameOutputs records the output file of each input, if it has its own. A changed file may replace its output, but
 // no file may replace that of another.
 func (s *selector) nameOutputs(next *bookmarkpb.KnownFiles, moved func(path string) string) error {
-	if s.outputName() == "" {
+	if !s.hasFilePerInput() {
 		return nil
 	}
 	if strings.Contains(s.outputName(), "{dir}") {
@@ -26,8 +26,8 @@ func (s *selector) nameOutputs(next *bookmarkpb.KnownFiles, moved func(path stri
 	for _, k := range next.GetFiles() {
 		writers[k.GetOutput()] = k
 	}
-	for _, c := range s.where((*candidate).isRead) {
-		name := sink.NameOf(s.outputName(), s.increment.selection.GetDirFolder(), c.fragment.GetPath())
+	for i, c := range s.where((*candidate).isRead) {
+		name := sink.NameOf(s.outputName(), c.fragment, i, s.increment.selection.GetDirFolder()).Name
 		if other := writers[name]; other == c.entry {
 			s.bookmark.ReplaceableFiles = append(s.bookmark.ReplaceableFiles, name)
 		} else if other != nil {

@@ -114,7 +114,7 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 		files = slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
 	}
 	s.listing = n.listing.Identify(ctx, files)
-	s.listing.NoRenames, s.listing.AcceptsInputs = s.outputName() != "", s.ifChanged(pb.IfChanged_IF_CHANGED_KEEP)
+	s.listing.NoRenames, s.listing.AcceptsInputs = s.hasFilePerInput(), s.ifChanged(pb.IfChanged_IF_CHANGED_KEEP)
 	compared, err := fileid.Compare(s.known, s.listing)
 	if lost, ok := errors.AsType[*fileid.LostInput](err); ok {
 		return nil, refusal(note.InputsDiffer.New("folder", lost.Folder))
@@ -153,15 +153,13 @@ func matchRecompressed(c *fileid.Comparison, files []fileid.File) {
 	c.Missing = slices.DeleteFunc(c.Missing, func(k *bookmarkpb.KnownFile) bool { return matched[k] })
 }
 
-func (p *planner) outputName() string { return p.realSpec().GetSink().GetFiles().GetName() }
-
 func (p *planner) ifChanged(choice pb.IfChanged) bool {
 	return slices.Contains(p.spec.GetIfChanged(), choice)
 }
 
 // hasResultPerFile reports whether each file is one record, or has an output file of its own.
 func (p *planner) hasResultPerFile() bool {
-	return p.outputName() != "" || p.sourceToSniff().GetFormat() == pb.Format_FORMAT_FILES
+	return p.hasFilePerInput() || p.sourceToSniff().GetFormat() == pb.Format_FORMAT_FILES
 }
 
 // programGetsFiles reports whether a program reads one whole file in each batch. See settleCut.
@@ -174,7 +172,7 @@ func (p *planner) programGetsFiles() bool {
 
 // changePolicy returns what the job does with a changed file.
 func (p *planner) changePolicy() action {
-	replacesOutput := p.outputName() != "" || len(p.tableKey()) > 0 && !p.hasState() // DISTINCT would drop corrected rows
+	replacesOutput := p.hasFilePerInput() || len(p.tableKey()) > 0 && !p.hasState() // DISTINCT would drop corrected rows
 	switch {
 	case p.ifChanged(pb.IfChanged_IF_CHANGED_SKIP):
 		return passes

@@ -80,7 +80,7 @@ func (p *planner) readValues(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	p.sniffed, p.columns = &source.Sniffed{Format: pb.Format_FORMAT_LINES}, nil
+	p.sniffed, p.columns, p.newValues = &source.Sniffed{Format: pb.Format_FORMAT_LINES}, nil, own
 	for _, name := range own.GetColumns() {
 		p.columns = append(p.columns, &workpb.Column{Name: name, Type: "VARCHAR"})
 	}
@@ -101,7 +101,7 @@ func (p *planner) selectValues(ctx context.Context) (*bookmarkpb.NewValues, erro
 	}
 	s := values.NewSelection(known.GetHashes(), p.bookmark.FailedValues(), maxNewValueBytes)
 	hasSucceeded, lister := s.Count() > 0, &command.Lister{Visit: s.Add}
-	switch err := p.listValues(ctx, lister); {
+	switch err := p.listValues(ctx, p.graph.stages[0].stage, lister); {
 	case err != nil:
 		return nil, err
 	case hasSucceeded && s.Seen > 0 && !slices.Equal(known.GetColumns(), lister.KeyColumns):
@@ -171,16 +171,17 @@ func (p *planner) finishedRecords(ctx context.Context, files []*workpb.Fragment)
 }
 
 // listValues gives the source to a lister, through the steps that would precede the program in an ordinary job.
-func (p *planner) listValues(ctx context.Context, lister *command.Lister) error {
-	b, stage := p.newBuilder(), p.graph.stages[0].stage
-	argv, err := argvOf(stage, true)
+func (p *planner) listValues(ctx context.Context, stage *pb.Stage, lister *command.Lister) error {
+	b := p.newBuilder()
+	step, err := commandStep(p.spec, stage, false)
 	if err == nil {
 		err = b.findValues(ctx, stage)
 	}
 	if err != nil {
 		return err
 	}
-	lister.Step = &workpb.CommandStep{Argv: argv, Options: stage.GetCommandOptions()}
+	step.Options = stage.GetCommandOptions()
+	lister.Step, lister.Others = step, p.placeholdersOf(stage)
 	var links []chain.Link
 	for _, step := range b.current.GetSteps() {
 		links = append(links, chain.Link{Step: p.readerOf(step), Format: pb.Format_FORMAT_ARROW})

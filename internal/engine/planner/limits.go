@@ -35,7 +35,7 @@ func (b *builder) admitsLimits() bool {
 // batches, so it doesn't do that if the result depends on them. See checkLimits for that case.
 func (b *builder) separateLimits() {
 	switch {
-	case b.admitsLimits(), b.spec.GetFollow() != nil, b.spec.GetSink().GetFiles().GetName() != "":
+	case b.admitsLimits(), b.spec.GetFollow() != nil, b.keepsItems():
 	case b.isOneBatch():
 		b.current.Name = b.input.name
 		b.end()
@@ -56,7 +56,7 @@ func (b *builder) isPiped(s *pb.Stage) bool {
 func (p *planner) checkLimits(stages []*workpb.StagePlan) error {
 	if conflict := p.limits().Conflict(stages); conflict != "" {
 		return processor.Fatal("%s: set it for both, or before the first step. Steps work together "+
-			"if a program reads their output on standard input, with --output-name, and in a stream", conflict)
+			"if a program reads their output on standard input, with --output-name or {out}, and in a stream", conflict)
 	}
 	return nil
 }

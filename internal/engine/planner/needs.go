@@ -20,8 +20,8 @@ func (b *builder) separateNeeds() error {
 	b.separateLimits()
 	switch {
 	case b.admitsNeeds():
-	case b.spec.GetFollow() != nil || b.spec.GetSink().GetFiles().GetName() != "":
-		return processor.Fatal("stage %s: in a stream, and with --output-name, all stages run on one worker: "+
+	case b.spec.GetFollow() != nil || b.keepsItems():
+		return processor.Fatal("stage %s: in a stream, and with --output-name or {out}, all stages run on one worker: "+
 			"give them the same labels, and shares of one GPU that add up to at most 1", b.name)
 	case b.isOneBatch():
 		b.current.Name = b.input.name

@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bookmark"
+	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
@@ -71,7 +72,7 @@ type Deps struct {
 	EarlierStream func(context.Context, store.Store, *bookmark.Draft, sink.Sink) (_ *workpb.Plan, canLoad func(*workpb.StreamStep) bool, _ error)
 	// DryRun means that a stream ends with the existing data, and that a webhook's requests are only printed.
 	DryRun bool
-	// DryRunOf is the incremental job whose commands this dry run prints, or nil. It decides which input is new.
+	// DryRunOf is the job whose commands this dry run prints, or nil. It decides which input needs a run.
 	DryRunOf *pb.JobSpec
 }
 
@@ -98,7 +99,7 @@ func newPlanner(job *workpb.JobContext, deps Deps) *planner {
 	p := &planner{
 		job: job, spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), planOnly: job.GetPlanOnly(), deps: deps, plan: &workpb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
 		source:    source.Options{Roots: deps.Roots, Network: deps.Network, Uploads: deps.Uploads, Threads: deps.Threads},
-		described: map[*workpb.Table]*planner{},
+		described: map[*workpb.Table]*planner{}, listings: map[*workpb.Table]*workpb.ListedTable{},
 	}
 	p.source.Note = p.addNote
 	p.useOutputOf(job)
@@ -167,7 +168,8 @@ type planner struct {
 	measured  []int64        // the sizes of results, in a job that is planned again
 	now       int64          // see clock; 0 until a query reads it
 	deps      Deps
-	increment *increment // nil unless this planner reads the source of an incremental job
+	increment *increment            // nil unless this planner reads the source of an incremental job
+	newValues *bookmarkpb.NewValues // the source, if the job knows its records by value
 	plan      *workpb.Plan
 
 	source  source.Options
@@ -180,10 +182,11 @@ type planner struct {
 
 	replacesOutput bool // see wouldReplace
 
-	described   map[*workpb.Table]*planner // the planners that have found the columns of tables
-	catalog     *catalog.Catalog           // nil if this planner describes a table
-	knowsTables bool                       // queries has their columns
-	unparsed    error                      // the first error of tablesIn
+	described   map[*workpb.Table]*planner            // the planners that have found the columns of tables
+	listings    map[*workpb.Table]*workpb.ListedTable // of the tables that are not uploads
+	catalog     *catalog.Catalog                      // nil if this planner describes a table
+	knowsTables bool                                  // queries has their columns
+	unparsed    error                                 // the first error of tablesIn
 
 	bookmark     *bookmark.Draft               // nil if the job has none, or if this planner describes a table
 	canLoad      func(*workpb.StreamStep) bool // whether a step can continue the stream's saved state; nil without one
@@ -384,7 +387,7 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 		return p.placeOutputs(fragments)
 	}
 	p.plan.Fragments = fragments
-	if err := p.placeOutputs(fragments); err != nil {
+	if err := cmp.Or(p.nameFiles(ctx), p.placeOutputs(fragments)); err != nil {
 		return err
 	}
 	p.holdBack(ctx)
@@ -394,7 +397,7 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 func (p *planner) sniffOptions() source.Options {
 	options, stages := p.source, p.spec.GetStages()
 	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
-	options.AsLines, options.FlagTable = options.AsLines || source.TakesBytes(p.spec), p.flagTable()
+	options.AsLines, options.FlagTable = options.AsLines || source.TakesBytes(cmp.Or(p.deps.DryRunOf, p.spec)), p.flagTable()
 	return options
 }
 
@@ -411,19 +414,10 @@ func (p *planner) sniff(ctx context.Context) (err error) {
 	return nil
 }
 
-// placeOutputs checks that output files can be named after the inputs, and don't overwrite them.
-func (p *planner) placeOutputs(fragments []*workpb.Fragment) (err error) {
+// placeOutputs checks that the output files don't overwrite the inputs.
+func (p *planner) placeOutputs(fragments []*workpb.Fragment) error {
 	if p.folder == nil {
 		return nil
-	}
-	if p.spec.GetSink().GetFiles().GetName() != "" {
-		var folders []string
-		if folder := p.increment.selected().GetDirFolder(); folder != "" {
-			folders = append(folders, folder)
-		}
-		if p.plan.InputFolder, err = p.folder.NameAfter(fragments, folders...); err != nil {
-			return err
-		}
 	}
 	var read []*workpb.Fragment
 	if len(p.source.Uploads.Inputs()) == 0 { // uploaded files come from another machine

@@ -33,13 +33,13 @@ func (p *printing) isTagged() bool { return p != nil && p.step.GetOptions().GetT
 // hasColumns reports whether the job declares all columns of the records.
 func (p *printing) hasColumns() bool { return p != nil && len(p.columns) > 0 && !p.isTagged() }
 
-// suitsRuns reports whether a stage's program runs for each of the text's records, and not for each line.
-func (p *printing) suitsRuns(s *pb.Stage) bool {
+// suitsRuns reports whether a program with some placeholders runs for each of the text's records, and not for each line.
+func (p *printing) suitsRuns(placeholders string) bool {
 	if p == nil {
 		return false
 	}
 	isDeclared := p.format != pb.Format_FORMAT_UNSPECIFIED || len(p.columns) > 0
-	return isDeclared || p.isTagged() || len(placeholder.Named(s.GetCommand())) > 0
+	return isDeclared || p.isTagged() || len(placeholder.Named(placeholders)) > 0
 }
 
 // programFlow returns the output of a program, whose format and columns may be undeclared.
@@ -50,7 +50,6 @@ func (b *builder) programFlow(step *workpb.CommandStep, declared pb.Format, colu
 	}
 	switch {
 	case p.isTagged():
-		step.Header = nil
 		return flow{format: pb.Format_FORMAT_LINES, printed: p}
 	case !out.isText(), p.format == pb.Format_FORMAT_LINES:
 	case len(columns) > 0 && out.isProgramTable(): // a ReadStep converts it as it comes
@@ -89,7 +88,7 @@ func (b *builder) printedTable(ctx context.Context, allText bool) error {
 
 // collectRuns brings the outputs of all runs into one batch, unless each input has its own output file.
 func (b *builder) collectRuns() {
-	if b.spec.GetSink().GetFiles().GetName() == "" {
+	if !b.hasOutputNames {
 		b.collect(protocol.OneBatchLabel + "the outputs of all runs become one table")
 	}
 }

@@ -28,6 +28,9 @@ import (
 
 // addCommand adds a program to the current stage.
 func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
+	if b.flow.made != nil {
+		return b.addFileRuns(ctx, s)
+	}
 	if jobspec.RunsOf(b.spec, s) != jobspec.RunsPerBatch {
 		return b.addRuns(ctx, s)
 	}
@@ -53,6 +56,7 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	if err := b.addProgram(ctx, s, options); err != nil {
 		return err
 	}
+	b.current.ByItem = b.current.ByItem || b.flow.made != nil
 	if calls := b.current.GetCalls(); calls != nil {
 		calls.Timed = false // this program has only the time limit of its batch
 	}
@@ -78,31 +82,38 @@ func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.Comma
 	if err != nil {
 		return err
 	}
-	each := jobspec.RunsOf(b.spec, s) != jobspec.RunsPerBatch
-	argv, err := argvOf(s, each)
+	step, err := commandStep(b.spec, s, b.flow.made != nil)
 	if err != nil {
 		return processor.Fatal("stage %s: %v", b.name, err)
 	}
-	step := &workpb.CommandStep{Argv: argv, Options: options, Each: each}
-	if each && options.GetOutputFormat() == pb.Format_FORMAT_CSV {
+	step.Options, step.NamesOutput = options, jobspec.NamingStage(b.spec) == s
+	if b.deps.DryRunOf != nil {
+		b.makeDry(s, step)
+	}
+	out, err := b.planPlaceholders(s, step, columns)
+	if err != nil {
+		return err
+	}
+	if step.GetEach() && out.format == pb.Format_FORMAT_CSV {
 		step.Header = format.NamesOf(columns)
 	}
 	program := command.Program(step)
 	if b.deps.Uploads.HasPrograms() {
 		program = command.Any // the program may be an upload, or run one
 	}
-	b.add(&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Command{Command: step}}, "command:"+program, b.programFlow(step, s.GetCommandOptions().GetOutputFormat(), columns))
+	b.add(&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Command{Command: step}}, "command:"+program, out)
 	return nil
 }
 
-// argvOf returns the program and arguments of a stage's command. With each, they keep their placeholders
-// and escapes for the worker.
-func argvOf(s *pb.Stage, each bool) ([]string, error) {
-	line := s.GetCommand()
-	if !each {
+// commandStep returns the step of a stage's program, without its options. GetsFiles is as in the step.
+func commandStep(spec *pb.JobSpec, s *pb.Stage, getsFiles bool) (_ *workpb.CommandStep, err error) {
+	line, hasArguments := s.GetCommand(), jobspec.RunsOf(spec, s) != jobspec.RunsPerBatch
+	step := &workpb.CommandStep{Each: hasArguments || getsFiles, GetsFiles: getsFiles}
+	if step.ReadsStdin = !hasArguments && (getsFiles || placeholder.Any(line)); !hasArguments && !step.ReadsStdin {
 		line = placeholder.Unescape(line)
 	}
-	return jobspec.CommandArgv(line, s.GetCommandOptions())
+	step.Argv, err = jobspec.CommandArgv(line, s.GetCommandOptions())
+	return step, err
 }
 
 // rewriteCSV adds steps that make uniform CSV of files that differ or have a preamble. The values keep
@@ -167,7 +178,7 @@ func jobStageOf(step *workpb.Step, spec *pb.JobSpec) *pb.Stage {
 
 // addPython adds a Python function to the current stage.
 func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
-	step := &workpb.PythonStep{Function: s.GetPython(), Options: pythonOptions(s)}
+	step := &workpb.PythonStep{Function: s.GetPython(), Options: pythonOptions(s), AfterProgram: b.input.stage.GetCommand() != ""}
 	if err := python.Check(step); err != nil {
 		return processor.Fatal("stage %s: %v", b.name, err)
 	}
@@ -242,9 +253,11 @@ func (b *builder) unite() {
 	}
 }
 
-// uniteAll gives undeclared results of a Python function one schema for the whole job.
+// uniteAll gives undeclared results of a Python function one schema for the whole job, or for each named file.
 func (b *builder) uniteAll() {
-	b.collect(protocol.OneBatchLabel + "the columns of all batches are united (`columns` declares them)")
+	if !b.hasOutputNames {
+		b.collect(protocol.OneBatchLabel + "the columns of all batches are united (`columns` declares them)")
+	}
 	b.unite()
 }
 

@@ -1,33 +1,39 @@
 package planner
 
 import (
+	"cmp"
 	"context"
-	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/placeholder"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // addRuns adds a program that runs once for each record or file.
 func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
+	if jobspec.RunsOf(b.spec, s) == jobspec.RunsPerFile && !b.flow.source {
+		return processor.Fatal("stage %s gets no files: the stage before it needs an {out} that is no column, and no other reader", b.name)
+	}
+	readsSource := b.flow.source
 	if err := b.findValues(ctx, s); err != nil {
 		return err
 	}
-	b.noteUnknownNames(s)
+	namesOutputs := b.namesOutputs(s)
+	if namesOutputs {
+		if err := b.checkRunNames(ctx, s, readsSource); err != nil {
+			return err
+		}
+	}
 	how := caller{timed: true, program: true}
-	how.numbered = slices.Contains(placeholder.In(s.GetCommand()), "{#}")
+	how.numbered = slices.Contains(placeholder.In(b.placeholdersOf(s)), "{#}")
 	if err := b.prepareCalls(how); err != nil {
 		return err
 	}
@@ -39,8 +45,14 @@ func (b *builder) addRuns(ctx context.Context, s *pb.Stage) error {
 	if err := b.addProgram(ctx, s, commandOptions(s.GetCommandOptions(), b.flow.format)); err != nil {
 		return err
 	}
+	if namesOutputs && b.deps.DryRunOf == nil {
+		b.hasOutputNames, b.namedStage = true, len(b.stages)-1
+	}
+	if b.keepsItems() {
+		return cmp.Or(b.cutByItem(hasPositions), b.addSideTables(ctx, false))
+	}
 	// The batches depend on timing, so a later program must not see their bounds.
-	b.spreadAnswer = jobspec.RunsOf(b.spec, s) == jobspec.RunsPerRecord && b.spec.GetFollow() == nil && b.spec.GetSink().GetFiles().GetName() == ""
+	b.spreadAnswer = jobspec.RunsOf(b.spec, s) == jobspec.RunsPerRecord && b.spec.GetFollow() == nil
 	return b.addSideTables(ctx, false)
 }
 
@@ -57,28 +69,16 @@ func (b *builder) findValues(ctx context.Context, s *pb.Stage) error {
 		return b.table(ctx, func(*workpb.Column) string { return "VARCHAR" })
 	case b.flow.source && b.flow.isText():
 		return b.queryable(ctx)
-	case b.flow.printed.suitsRuns(s):
+	case b.flow.printed.suitsRuns(b.placeholdersOf(s)):
 		return b.printedTable(ctx, true)
 	}
 	b.flow.printed = nil
 	return b.table(ctx, nil)
 }
 
-// noteUnknownNames notes a text in braces that may be a misspelled column.
-func (b *builder) noteUnknownNames(s *pb.Stage) {
-	names := placeholder.Names(format.NamesOf(b.flow.columns))
-	if b.flow.source {
-		names = format.NamesOf(b.plan.GetColumns())
-	}
-	unknown := slices.DeleteFunc(placeholder.Named(s.GetCommand()), names.Has)
-	if len(unknown) > 0 && len(names) > 0 && jobspec.RunsOf(b.spec, s) == jobspec.RunsPerRecord {
-		b.source.Note(note.SkippedPlaceholder.New("placeholder", fmt.Sprintf("%.100s", unknown[0]), "known", fmt.Sprintf("{%.300s}", strings.Join(names, "}, {"))))
-	}
-}
-
 // sourceToSniff returns the job's source, with the format files if a program gets paths.
 func (p *planner) sourceToSniff() *pb.Source {
-	if jobspec.HasRuns(p.spec, jobspec.RunsPerFile) {
+	if jobspec.GivesPaths(p.spec) {
 		return &pb.Source{Format: pb.Format_FORMAT_FILES}
 	}
 	return p.spec.GetSource()

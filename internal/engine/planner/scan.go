@@ -51,6 +51,9 @@ func (b *builder) placeScans(ctx context.Context) error {
 		if err := b.measureCalls(ctx); err != nil {
 			return err
 		}
+		if byRecord := slices.IndexFunc(b.stages, hasOneRecord); byRecord >= 0 && scansInput(b.stages[byRecord]) {
+			i = byRecord
+		}
 		if err := b.index(ctx, b.reader(), b.plan, b.stages[i].GetCut()); err != nil {
 			return err
 		}

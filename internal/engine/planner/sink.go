@@ -24,6 +24,12 @@ func (b *builder) sink(ctx context.Context) (err error) {
 	if jobspec.SendsMessages(b.spec.GetSink()) {
 		return b.messageSink(ctx)
 	}
+	if b.flow.made != nil { // the program writes the files
+		b.plan.ResultFormat, err = b.flow.format, b.divideIntoFiles(b.flow.format)
+		b.addCommit()
+		b.settleStages()
+		return err
+	}
 	want, err := b.prepareResult(ctx)
 	if err != nil {
 		return err
@@ -102,7 +108,7 @@ func (b *builder) divideIntoFiles(want pb.Format) error {
 		b.name = lastOf(b.stages).GetName()
 		explain(b.open(), protocol.OneBatchLabel+"the results become one file")
 	}
-	if files.GetName() != "" && (len(b.stages) > 1 || b.isOneBatch()) {
+	if files.GetName() != "" && (len(b.stages) > b.namedStage+1 || b.isOneBatch()) {
 		return processor.Fatal("there can't be a file for each input, because stage %s combines all inputs (%s): write FROM batch to query "+
 			"each file separately, or leave out the job's sink.files.name", b.name, lastOf(b.stages).GetReason())
 	}

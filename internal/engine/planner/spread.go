@@ -83,7 +83,7 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 	needed := slices.ContainsFunc(tables[1:], func(t *derive.Relation) bool { return !t.Whole })
 	wanted := (b.deps.FleetSlots > 0 || b.large() == 0) && !b.isOneBatch() && bytesOf(tables) > b.large()
 	if d.Kind == derive.Direct {
-		wanted = wanted && bytesOf(tables[1:]) > b.large() && b.spec.GetSink().GetFiles().GetName() == ""
+		wanted = wanted && bytesOf(tables[1:]) > b.large() && !b.hasOutputNames
 	}
 	if !needed && !wanted || d.PerMicroBatch || b.spec.GetFollow() != nil {
 		return nil, "", nil

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -33,6 +34,8 @@ type flow struct {
 	printed *printing
 	// framed is set if the records are such a text. They are bytes until a UniteStep converts them.
 	framed *workpb.Printed
+	// made is set if the output is files on the worker's disk.
+	made *madeFiles
 	// table means that no step has read the files of a table yet.
 	table bool
 	// members and unread are for the query that reads files of text: see SqlStep.
@@ -75,6 +78,9 @@ type builder struct {
 	numbered bool
 	// combined is the number of first stages whose results a later step combines.
 	combined int
+	// hasOutputNames means that each batch of the stage with the index namedStage has a named output file.
+	hasOutputNames bool
+	namedStage     int
 	// stored has the tables that are outputs of stages, by lower-case name.
 	stored map[string]stored
 	// copies has the stages that only give a table a key, each with the key's SQL.
@@ -119,7 +125,7 @@ func (b *builder) isOneBatch() bool {
 func (p *planner) newBuilder() *builder {
 	b := &builder{planner: p, flow: flow{format: source.StepFormat(p.plan.GetFormat()), columns: p.plan.GetColumns(), source: true}}
 	b.stored, b.copies = map[string]stored{}, map[*workpb.StagePlan]string{}
-	b.last = p.graph.source
+	b.last, b.hasOutputNames = p.graph.source, jobspec.HasFilePerInput(p.spec)
 	return b
 }
 

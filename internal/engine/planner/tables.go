@@ -88,8 +88,13 @@ func (p *planner) listTables(ctx context.Context, tables []*workpb.Table) error 
 		options := p.source
 		options.Uploads = p.deps.Uploads.Table(t)
 		fragments, err := source.List(ctx, t.GetSource(), options)
-		if err != nil {
+		if problem, ok := errors.AsType[*source.Problem](err); ok && problem.Kind == source.NoMatch && p.spec.GetStages()[0].GetCommand() != "" {
+			return reword(ofTable(t, err), func(message string) string { return message + "\nIf a stage writes them: " + ownFilesAdvice })
+		} else if err != nil {
 			return ofTable(t, err)
+		}
+		if options.Uploads == nil && len(jobspec.Stages(p.spec)) > 1 {
+			p.listings[t] = listingOf(t, fragments)
 		}
 		t.Files = &workpb.Plan{Fragments: fragments, Encoding: t.GetSource().GetEncoding()}
 		t.Reloads = p.spec.GetFollow() != nil

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/needs"
+	"github.com/millrace/millrace/internal/placeholder"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -33,6 +34,9 @@ func Verify(ctx context.Context, job *workpb.JobContext, deps Deps) error {
 	}
 	if d := job.GetPlan().GetBookmark(); d != nil && (d.GetOwner() != job.GetUser() || d.GetName() != job.GetSpec().GetBookmark()) {
 		return Forged("it has another bookmark")
+	}
+	if job.GetPlan().GetDryOutput() != nil {
+		return Forged("it is a dry run")
 	}
 	tables := sync.OnceValues(func() ([]*workpb.Table, error) { return tablesOf(ctx, job.GetSpec(), deps) })
 	return jobspec.Walk(planned.ProtoReflect(), func(_ protoreflect.FieldDescriptor, value any) error {
@@ -170,12 +174,7 @@ func Forged(format string, args ...any) error {
 func asksFor(spec *pb.JobSpec, s *pb.Stage, step proto.Message) bool {
 	switch p := step.(type) {
 	case *workpb.CommandStep:
-		if each := jobspec.RunsOf(spec, s) != jobspec.RunsPerBatch; each != p.GetEach() {
-			return false
-		}
-		argv, err := argvOf(s, p.GetEach())
-		options := commandOptions(s.GetCommandOptions(), p.GetOptions().GetInputFormat())
-		return s.GetCommand() != "" && err == nil && slices.Equal(argv, p.GetArgv()) && proto.Equal(options, p.GetOptions())
+		return s.GetCommand() != "" && asksForCommand(spec, s, p)
 	case *workpb.PythonStep:
 		options := pythonOptions(s)
 		options.Module = p.GetOptions().GetModule() // the spec's module runs in its place
@@ -184,6 +183,17 @@ func asksFor(spec *pb.JobSpec, s *pb.Stage, step proto.Message) bool {
 		return s.GetFunction() != "" && s.GetFunction() == p.GetName()
 	}
 	return false
+}
+
+// asksForCommand is asksFor for a program. The planner may choose only how its output goes on.
+func asksForCommand(spec *pb.JobSpec, s *pb.Stage, p *workpb.CommandStep) bool {
+	want, err := commandStep(spec, s, p.GetGetsFiles() && jobspec.FollowsOut(spec, s))
+	want.Options = commandOptions(s.GetCommandOptions(), p.GetOptions().GetInputFormat())
+	if placeholder.Names(nil).HasOut(s.GetCommand()) {
+		want.Out, want.Options.OutputFormat, want.Options.Tag = p.GetOut(), p.GetOptions().GetOutputFormat(), p.GetOptions().GetTag()
+	}
+	want.Header, want.Framed, want.Unchecked, want.NamesOutput = p.GetHeader(), p.GetFramed(), p.GetUnchecked(), jobspec.NamingStage(spec) == s
+	return err == nil && proto.Equal(want, p)
 }
 
 // verifyTable checks that a table is one of the job's, and has only its own files.

@@ -77,6 +77,8 @@ type Input struct {
 	MaxRecordBytes int64
 	// Folder contains the files of Part.Path; empty if they are in the data roots.
 	Folder string
+	// DirFolder is the folder from which the placeholder {dir} starts.
+	DirFolder string
 	// Parts of the batch.
 	Parts []Part
 	// Values replace the content of the only part, if the planner has selected the records by value.
@@ -306,6 +308,11 @@ type Attempt struct {
 	Skip func(bad *BadRecord) error
 	// Unread replaces SkipUnread in a batch that may end before the record. It may be nil.
 	Unread func(bad *BadRecord) error
+
+	// Single is set if the batch is one item.
+	Single *Single
+	// Output is the output file of that item, or of a dry run's latest one; nil unless the job names them.
+	Output NamedOutput
 
 	// Calls has the rules for a step that calls the user's code.
 	Calls *Calls

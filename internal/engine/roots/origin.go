@@ -16,8 +16,14 @@ type Origin interface {
 	// Borrow copies a file for a program. The path is the user's spelling if that is relative. The caller
 	// calls release, also after an error.
 	Borrow(ctx context.Context, file bucket.Object, spelling string) (path string, release func(), err error)
-	// Stage creates a file in a staging folder. The file is durable when Close succeeds.
-	Stage(ctx context.Context, file Staged) (io.WriteCloser, error)
+	// Stage creates a file in a staging folder. The file is durable when Close succeeds. With packed, the bytes
+	// are a tar archive of a file or a folder.
+	Stage(ctx context.Context, file Staged, packed bool) (io.WriteCloser, error)
+	// Claim reports whether the output folder has a name, and reserves it for an item unless that is empty.
+	Claim(ctx context.Context, staging Staged, name, item string) (exists bool, _ error)
+	// Publish gives a staged file its name, unless that is taken. Like Claim, it needs a job that skips existing
+	// outputs.
+	Publish(ctx context.Context, file Staged, name string) error
 }
 
 // Staged names a file in a job's staging folder.

@@ -169,7 +169,7 @@ func (f *bucketFolder) Begin(ctx context.Context, worker, attempt string, splits
 		return nil, err
 	}
 	attempt += "-" + rand.Text()[:8] // a job that was started anew repeats its attempts' names, and Create replaces nothing
-	return f.newWriter(newUploader(ctx, f.bucket, f.staged("")), worker, attempt, splits)
+	return f.begin(f.stager(ctx), worker, attempt, splits)
 }
 
 // List implements Target.

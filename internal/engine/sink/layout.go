@@ -3,6 +3,7 @@ package sink
 import (
 	"cmp"
 	"fmt"
+	"io/fs"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -36,10 +37,11 @@ const (
 	overwrites           = mode(pb.IfExists_IF_EXISTS_OVERWRITE)
 	appends              = mode(pb.IfExists_IF_EXISTS_APPEND)
 	overwritesPartitions = mode(pb.IfExists_IF_EXISTS_OVERWRITE_PARTITIONS)
+	skipsExisting        = mode(pb.IfExists_IF_EXISTS_SKIP_EXISTING)
 )
 
 // shares reports whether the folder also holds the results of other jobs, which may commit at the same time.
-func (m mode) shares() bool { return m == appends || m == overwritesPartitions }
+func (m mode) shares() bool { return m != needsEmpty && m != overwrites }
 
 // removes reports whether the commit removes previous files.
 func (m mode) removes() bool { return m == overwrites || m == overwritesPartitions }
@@ -57,8 +59,10 @@ type layout struct {
 	readable    *roots.Roots // for looking at the folder
 	marker      string       // see Target.Mark
 	partitionBy []string     // the columns that name subfolders
-	pattern     string       // names files after their inputs; empty for numbered files
-	inputs      string       // the common folder of all inputs, if there is a pattern
+	pattern     string       // names files after their items; empty for numbered files
+	namesRuns   bool         // the items are the runs of a program, and not the input files
+	namesLate   bool         // the items come from an earlier stage
+	inputs      string       // the folder from which {dir} starts
 	repair      repair
 	draft       *workpb.BookmarkDraft // nil without a bookmark
 	replaceable []string              // BookmarkDraft.replaceable_files, sorted
@@ -84,6 +88,8 @@ func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
 		extension:   extensionOf(job.GetPlan()),
 		marker:      job.GetPlan().GetSinkMarker(),
 		pattern:     files.GetName(),
+		namesRuns:   jobspec.NamingStage(job.GetSpec()) != nil,
+		namesLate:   !job.GetPlan().GetNamesChecked(),
 		partitionBy: partitionsOf(job),
 		inputs:      job.GetPlan().GetInputFolder(),
 	}
@@ -161,8 +167,11 @@ func (f *layout) names(files []*workpb.OutputFile) (map[string]bool, error) {
 		if f.pattern == "" {
 			file.Name = filepath.Join(file.GetName(), f.partName(i, len(files)))
 		}
-		if _, taken := names[file.GetName()]; taken || !filepath.IsLocal(file.GetName()) {
+		if !filepath.IsLocal(file.GetName()) {
 			return nil, processor.Fatal("the output file %q of worker %s can't have that name", file.GetName(), file.GetWorker())
+		}
+		if _, taken := names[file.GetName()]; taken || liesIn(names, file.GetName()) {
+			return nil, sameName(file.GetName(), "one item", "another")
 		}
 		names[file.GetName()] = true
 		for folder := filepath.Dir(file.GetName()); folder != "."; folder = filepath.Dir(folder) {
@@ -191,4 +200,9 @@ func (f *layout) cleared(files []*workpb.OutputFile, aliases []string) []string 
 	}
 	slices.Sort(folders)
 	return slices.Compact(folders)
+}
+
+// isComplete reports whether an entry is a file as its worker wrote it.
+func isComplete(info fs.FileInfo, file *workpb.OutputFile) bool {
+	return info.IsDir() == file.GetFolder() && (info.IsDir() || info.Size() == file.GetBytes())
 }

@@ -69,19 +69,27 @@ func (f *Folder) checkFree(staging string, files []*workpb.OutputFile) error {
 	if !f.mode.shares() {
 		return nil
 	}
-	checked := map[string]bool{".": true}
+	checked := map[string]bool{}
 	for _, file := range files {
 		name := file.GetName()
-		for dir := filepath.Dir(name); !checked[dir]; dir = filepath.Dir(dir) {
-			checked[dir] = true
-			if info, err := f.roots.Lstat(filepath.Join(f.path, dir)); err == nil && !info.IsDir() {
-				return f.taken(dir)
-			}
+		if err := f.checkParents(name, checked); err != nil {
+			return err
 		}
 		info, err := f.roots.Lstat(filepath.Join(f.path, name))
-		inTheWay := err == nil && (info.IsDir() || !f.mayReplace(name))
+		inTheWay := err == nil && (info.IsDir() != file.GetFolder() || !f.mayReplace(name))
 		if inTheWay && f.isStaged(staging, file) {
 			return f.taken(name)
+		}
+	}
+	return nil
+}
+
+// checkParents fails if a file or a link has the place of one of a name's folders. Checked remembers the others.
+func (f *Folder) checkParents(name string, checked map[string]bool) error {
+	for dir := filepath.Dir(name); dir != "." && !checked[dir]; dir = filepath.Dir(dir) {
+		checked[dir] = true
+		if info, err := f.roots.Lstat(filepath.Join(f.path, dir)); err == nil && !info.IsDir() {
+			return f.taken(dir)
 		}
 	}
 	return nil
@@ -107,7 +115,7 @@ func (f *Folder) checkFiles(ctx context.Context, staging string, files []*workpb
 		if err != nil {
 			return fmt.Errorf("the output file %s: %w", file.GetAside(), err)
 		}
-		if info.Size() != file.GetBytes() {
+		if !isComplete(info, file) {
 			return processor.InputGone("the output file %s in %s has %d bytes, and worker %s wrote %d",
 				file.GetAside(), f.path, info.Size(), file.GetWorker(), file.GetBytes())
 		}

@@ -17,7 +17,7 @@ import (
 
 // Look implements FileTarget.
 func (f *layout) Look(ctx context.Context, wanted pb.Format) (held *source.Held, err error) {
-	if f.mode == appends && f.pattern != "" { // the subfolders may hold anything, such as the backup of a Delta table
+	if f.mode.shares() && f.pattern != "" { // the subfolders may hold anything, such as the backup of a Delta table
 		err = source.CheckUnmanaged(ctx, f.readable, f.path)
 	} else {
 		held, err = source.Survey{Roots: f.readable, Folder: f.path, Adds: f.mode.shares() && f.pattern == "", Format: wanted, Replaced: f.isReplaced}.Look(ctx)

@@ -2,48 +2,106 @@ package sink
 
 import (
 	"cmp"
+	"context"
 	"iter"
 	"path/filepath"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/placeholder"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // maxNameBytes is the longest file name that common file systems accept.
 const maxNameBytes = 255
 
-// NameAfter implements FileTarget.
-func (f *layout) NameAfter(inputs []*workpb.Fragment, folders ...string) (string, error) {
-	for _, input := range inputs {
-		folders = append(folders, location.Dir(input.GetPath()))
+// Named is the output file of an item.
+type Named struct {
+	// Name is relative to the output folder. Item is for messages.
+	Name, Item string
+}
+
+// CheckPattern fails if the items have no value for one of a pattern's placeholders.
+func CheckPattern(pattern string, items placeholder.Items) error {
+	if err := items.CheckName(pattern); err != nil {
+		return processor.Fatal("the job's sink.files.name %v", err)
 	}
-	f.inputs = CommonFolder(slices.Values(folders))
-	of := make(map[string]int, len(inputs)) // the index of the input for each name
-	for i, input := range inputs {
-		name := f.nameOf(input)
-		if err := checkName(name, input.GetPath()); err != nil {
-			return "", err
+	return nil
+}
+
+// CheckNames checks that each item has a valid name of its own.
+func CheckNames(outputs []Named) error {
+	items := make(map[string]string, len(outputs))
+	for _, o := range outputs {
+		if err := checkName(o.Name, o.Item); err != nil {
+			return err
 		}
-		if other, taken := of[name]; taken {
-			return "", sameName(name, inputs[other].GetPath(), input.GetPath())
+		if other, taken := items[o.Name]; taken {
+			return sameName(o.Name, other, o.Item)
 		}
-		of[name] = i
+		items[o.Name] = o.Item
 	}
-	for _, input := range inputs {
-		name := f.nameOf(input)
-		for folder := filepath.Dir(name); folder != "."; folder = filepath.Dir(folder) {
-			if other, taken := of[folder]; taken {
-				return "", processor.Fatal("the output files of %s and %s would be %s and %s, one of them inside of the other: change the job's sink.files.name",
-					inputs[other].GetPath(), input.GetPath(), folder, name)
+	for _, o := range outputs {
+		for folder := filepath.Dir(o.Name); folder != "."; folder = filepath.Dir(folder) {
+			if other, taken := items[folder]; taken {
+				return processor.Fatal("the output files of %s and %s would be %s and %s, one of them inside of the other: change the job's sink.files.name",
+					other, o.Item, folder, o.Name)
 			}
 		}
 	}
-	return f.inputs, nil
+	return nil
+}
+
+// Existing implements FileTarget.
+func (f *Folder) Existing(ctx context.Context, outputs []Named) ([]bool, error) {
+	checked := map[string]bool{}
+	for i := 0; i < len(outputs) && f.mode.shares(); i++ {
+		if err := f.checkParents(outputs[i].Name, checked); err != nil {
+			return nil, err
+		}
+	}
+	return f.existing(ctx, outputs, func(_ context.Context, name string) (bool, error) { return f.exists(filepath.Join(f.path, name)), nil })
+}
+
+// Existing implements FileTarget.
+func (f *bucketFolder) Existing(ctx context.Context, outputs []Named) ([]bool, error) {
+	if f.refused != nil {
+		return nil, f.refused
+	}
+	return f.existing(ctx, outputs, f.has)
+}
+
+func (f *bucketFolder) has(ctx context.Context, name string) (bool, error) {
+	if hasDots(name) {
+		return false, badName(name, "an item", leavesFolder)
+	}
+	if err := f.checkKeys([]*workpb.OutputFile{{Name: name}}); err != nil {
+		return false, err
+	}
+	_, err := f.bucket.Stat(ctx, f.prefix+name)
+	return err == nil, missingIsNil(err)
+}
+
+func (f *layout) existing(ctx context.Context, outputs []Named, has func(context.Context, string) (bool, error)) ([]bool, error) {
+	found := make([]bool, len(outputs))
+	if !f.mode.shares() {
+		return found, nil
+	}
+	err := atOnce(ctx, outputs, func(i int, o Named) (err error) {
+		if !f.mayReplace(o.Name) {
+			found[i], err = has(ctx, o.Name)
+		}
+		return err
+	})
+	if first := slices.Index(found, true); first >= 0 && f.mode != skipsExisting {
+		return nil, processor.Fatal("%v; to run only the items whose output is missing, use --skip-existing in place of --append or --incremental",
+			f.taken(outputs[first].Name))
+	}
+	return found, err
 }
 
 // CommonFolder returns the deepest folder that holds all folders. It is "" if they are in different buckets.
@@ -65,17 +123,19 @@ func within(path, folder string) bool {
 	return ok
 }
 
-func (f *layout) nameOf(input *workpb.Fragment) string {
-	return NameOf(f.pattern, f.inputs, input.GetPath())
+// ValuesOf returns the values of the placeholders for the input file with an index. {dir} starts from the folder.
+func ValuesOf(input *workpb.Fragment, index int, folder string) placeholder.Values {
+	given := location.WithoutQuery(cmp.Or(input.GetName(), input.GetPath()))
+	return placeholder.Values{Whole: []string{given}, Paths: true, Dir: placeholder.DirOf(input.GetPath(), folder), Number: int64(index) + 1}
 }
 
-// NameOf returns the path of an input's output file, relative to the output folder. If the inputs have no common
-// folder, {dir} begins with the bucket's name.
-func NameOf(pattern, commonFolder, input string) string {
-	folder, file := filepath.Split(location.WithoutQuery(input))
-	below := location.Of(strings.TrimPrefix(folder, strings.TrimSuffix(commonFolder, "/")))
-	return jobspec.OutputName(pattern, strings.Trim(below.Bucket+"/"+below.Key, "/"), file)
+// NameOf returns the output file of an input file. The last arguments are as in ValuesOf.
+func NameOf(pattern string, input *workpb.Fragment, index int, folder string) Named {
+	values := ValuesOf(input, index, folder)
+	return Named{placeholder.Names(nil).OutputName(pattern, values), values.Describe()}
 }
+
+const leavesFolder = "is not below the output folder"
 
 // checkName refuses names that leave the folder, are reserved, or are too long.
 func checkName(name, input string) error {
@@ -83,7 +143,9 @@ func checkName(name, input string) error {
 	why := ""
 	switch {
 	case name == ".", !filepath.IsLocal(name):
-		why = "is not below the output folder"
+		why = leavesFolder
+	case !utf8.ValidString(name), strings.ContainsRune(name, 0):
+		why = "is not text"
 	case strings.HasPrefix(first, SuccessMark), strings.HasPrefix(first, stagingPrefix), strings.HasPrefix(first, source.BookmarkPrefix):
 		why = "is a name that Millrace reserves"
 	}
@@ -95,6 +157,10 @@ func checkName(name, input string) error {
 	if why == "" {
 		return nil
 	}
+	return badName(name, input, why)
+}
+
+func badName(name, input, why string) error {
 	return processor.Fatal("the output file of %s would be %q, which %s: change the job's sink.files.name", input, name, why)
 }
 
@@ -102,6 +168,6 @@ func sameName(name, one, other string) error {
 	if one == other {
 		return processor.Fatal("%s is given twice, and %s can be the output of one only: give it once, or leave out the job's sink.files.name", one, name)
 	}
-	return processor.Fatal("the output files of %s and %s would both be %s: make the job's sink.files.name unique, such as {dir}/{name}",
+	return processor.Fatal("the output files of %s and %s would both be %s: make the job's sink.files.name unique, with {dir}/{name}, more columns or {#}",
 		one, other, name)
 }

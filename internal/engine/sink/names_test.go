@@ -1,23 +1,32 @@
 package sink
 
 import (
+	"archive/tar"
 	"bytes"
+	"cmp"
 	"compress/gzip"
 	"io"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/location"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-func inputs(paths ...string) []*workpb.Fragment {
-	list := make([]*workpb.Fragment, len(paths))
-	for i, path := range paths {
-		list[i] = &workpb.Fragment{Path: path}
+// outputsOf names the outputs of some files, with {dir} below their common folder.
+func outputsOf(pattern string, paths ...string) (outputs []Named) {
+	var folders []string
+	for _, path := range paths {
+		folders = append(folders, location.Dir(path))
 	}
-	return list
+	for i, path := range paths {
+		outputs = append(outputs, NameOf(pattern, &workpb.Fragment{Path: path}, i, CommonFolder(slices.Values(folders))))
+	}
+	return outputs
 }
 
 func TestNamesThatCantBe(t *testing.T) {
@@ -36,17 +45,15 @@ func TestNamesThatCantBe(t *testing.T) {
 		{"{dir}/../{name}", []string{"/a/x"}, []string{"not below"}},
 		{"{name}.markdown", []string{"/a/" + long}, []string{"too long"}},
 	} {
-		f := in("job", "", &pb.FileSink{Folder: "out", Name: test.pattern})
-		_, err := f.NameAfter(inputs(test.inputs...))
+		err := CheckNames(outputsOf(test.pattern, test.inputs...))
 		for _, said := range test.said {
 			if err == nil || !strings.Contains(err.Error(), said) {
 				t.Errorf("%s of %.40v: %v, want %q", test.pattern, test.inputs, err, said)
 			}
 		}
 	}
-	f := in("job", "", &pb.FileSink{Folder: "out", Name: "{dir}/{name}"})
-	if common, err := f.NameAfter(inputs("/a/b/x", "/a/bc/x", "/a/b/c/x")); common != "/a" || err != nil {
-		t.Errorf("the common folder is %q, %v", common, err)
+	if common := CommonFolder(slices.Values([]string{"/a/b", "/a/bc", "/a/b/c"})); common != "/a" {
+		t.Errorf("the common folder is %q", common)
 	}
 }
 
@@ -60,7 +67,7 @@ func TestEachInputHasItsFile(t *testing.T) {
 	if o, err := w.Finish(); o.GetCount() != 1 || err != nil {
 		t.Fatalf("it left %v, %v", o, err)
 	}
-	if err := f.Place(t.Context(), listed(t, f, w.(*fileWriter).info)); err != nil {
+	if err := f.Place(t.Context(), listed(t, f, w.(namedWriter).info)); err != nil {
 		t.Fatal(err)
 	}
 	if got := tree(t, f.path); got != `_SUCCESS= _SUCCESS-j= a.txt= ` {
@@ -87,7 +94,7 @@ func TestNamesOfCompressedFiles(t *testing.T) {
 		if _, err := w.Finish(); err != nil {
 			t.Fatal(err)
 		}
-		if err := f.Place(t.Context(), listed(t, f, w.(*fileWriter).info)); err != nil {
+		if err := f.Place(t.Context(), listed(t, f, w.(namedWriter).info)); err != nil {
 			t.Fatal(err)
 		}
 		file, err := os.Open(f.path + "/a.gz")
@@ -115,9 +122,39 @@ func TestNamesOfCompressedFiles(t *testing.T) {
 
 func TestNamesAfterURLs(t *testing.T) {
 	for other, want := range map[string]string{"s3://b/x/z": "y/a.csv", "s3://b/z": "x/y/a.csv", "s3://b2/z": "b/x/y/a.csv", "/z": "b/x/y/a.csv"} {
-		f, both := in("j", "", &pb.FileSink{Name: "{dir}/{name}"}), []*workpb.Fragment{{Path: "s3://b/x/y/a.csv"}, {Path: other}}
-		if _, err := f.NameAfter(both); err != nil || f.nameOf(both[0]) != want {
-			t.Errorf("with %s: %s, %v", other, f.nameOf(both[0]), err)
+		if got := outputsOf("{dir}/{name}", "s3://b/x/y/a.csv", other)[0].Name; got != want {
+			t.Errorf("with %s: %s", other, got)
+		}
+	}
+}
+
+func TestAHostStaysInTheOutputFolder(t *testing.T) {
+	around := t.TempDir()
+	staged := func(mode pb.IfExists) roots.Staged {
+		job := &workpb.JobContext{JobId: mode.String(), Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: around + "/out", Name: "{}", IfExists: mode}}}}
+		marker, err := In(nil, job).Mark(t.Context())
+		file := roots.Staged{Folder: around + "/out", Job: job.JobId, Marker: marker, Name: "a-1-1"}
+		if err = cmp.Or(err, Stage(file, false, strings.NewReader("x"))); err != nil {
+			t.Fatal(err)
+		}
+		return file
+	}
+	if Publish(staged(pb.IfExists_IF_EXISTS_APPEND), "a") == nil {
+		t.Error("a job that appends has published a file")
+	}
+	file := staged(pb.IfExists_IF_EXISTS_SKIP_EXISTING)
+	if err := os.Symlink(around, around+"/out/link"); err != nil {
+		t.Fatal(err)
+	}
+	for _, name := range []string{"../a", around + "/a", "link/a", "b/../_millrace-x/a", "_SUCCESS", ""} {
+		if _, err := Claim(file, name, ""); err == nil || Publish(file, name) == nil {
+			t.Errorf("%q is accepted", name)
+		}
+	}
+	for _, h := range []tar.Header{{Name: "../../../a"}, {Name: ".", Typeflag: tar.TypeSymlink, Linkname: "/"}} {
+		var archive bytes.Buffer
+		if err := tar.NewWriter(&archive).WriteHeader(&h); err != nil || Stage(file, true, &archive) == nil {
+			t.Errorf("%+v is accepted, or: %v", h, err)
 		}
 	}
 }

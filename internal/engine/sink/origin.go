@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"io"
+	"io/fs"
 	"regexp"
 
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -21,10 +22,35 @@ type originStager struct {
 	bytes  int64
 }
 
-func (o *originStager) create(name string) (err error) {
+func (o *originStager) staged(name string) roots.Staged {
+	return roots.Staged{Folder: o.folder.path, Job: o.folder.job, Marker: o.folder.marker, Name: name}
+}
+
+func (o *originStager) create(name string) error { return o.open(name, false) }
+
+func (o *originStager) open(name string, packed bool) (err error) {
 	o.bytes = 0
-	o.file, err = o.origin.Stage(o.ctx, roots.Staged{Folder: o.folder.path, Job: o.folder.job, Marker: o.folder.marker, Name: name})
+	o.file, err = o.origin.Stage(o.ctx, o.staged(name), packed)
 	return source.ReportFailure(o.ctx, err)
+}
+
+func (o *originStager) take(from fs.FS, name, as string) (bytes int64, err error) {
+	if err = o.open(as, true); err == nil {
+		bytes, err = pack(o, from, name)
+	}
+	if err == nil {
+		_, err = o.end()
+	}
+	return bytes, err
+}
+
+func (o *originStager) claim(name, item string) (bool, error) {
+	exists, err := o.origin.Claim(o.ctx, o.staged(""), name, item)
+	return exists, source.ReportFailure(o.ctx, err)
+}
+
+func (o *originStager) publish(file *workpb.OutputFile) error {
+	return source.ReportFailure(o.ctx, o.origin.Publish(o.ctx, o.staged(file.GetAside()), file.GetName()))
 }
 
 func (o *originStager) Write(p []byte) (int, error) {
@@ -45,25 +71,53 @@ func (o *originStager) abandon([]*workpb.OutputFile) {}
 // attemptFile matches the names of attempts' files, and none of the staging folder's own entries.
 var attemptFile = regexp.MustCompile(`^[0-9a-f]+-[0-9]+-[0-9]+(\.[0-9]+)?$`)
 
-// Stage stores a file that a host sends. The host is not trusted: it reaches only a staging folder whose marker
-// it knows.
-func Stage(file roots.Staged, content io.Reader) error {
+// stagerFor returns the stager for a host's request. The host is not trusted: it reaches only a staging folder whose
+// marker it knows.
+func stagerFor(file roots.Staged, namesFile bool) (diskOutput, error) {
 	f := &Folder{layout: layout{path: file.Folder, job: file.Job, marker: file.Marker}, roots: (*roots.Roots)(nil)}
-	if !isPlainName(file.Job) || !attemptFile.MatchString(file.Name) {
-		return f.forged(file.Name)
+	if !isPlainName(file.Job) || namesFile && !attemptFile.MatchString(file.Name) {
+		return diskOutput{}, f.forged(file.Name)
 	}
-	staging, err := f.find()
+	disk, err := f.stager()
 	if err != nil {
-		return processor.Fatal("the job's staging folder %s was removed: run the job again", f.hidden())
+		return disk, processor.Fatal("the job's staging folder %s was removed: run the job again", f.hidden())
 	}
-	disk := &diskStager{roots: f.roots, folder: staging}
-	if err := disk.create(file.Name); err != nil {
+	return disk, nil
+}
+
+// Stage is the origin's side of roots.Origin.Stage.
+func Stage(file roots.Staged, packed bool, content io.Reader) error {
+	disk, err := stagerFor(file, true)
+	if err != nil {
 		return err
 	}
-	_, err = io.Copy(disk.file, content)
-	_, unsynced := disk.end()
-	if err = cmp.Or(err, unsynced); err != nil {
+	if packed {
+		err = disk.unpack(file.Name, content)
+	} else if err = disk.create(file.Name); err == nil {
+		_, err = io.Copy(disk.file, content)
+		_, unsynced := disk.end()
+		err = cmp.Or(err, unsynced)
+	}
+	if err != nil {
 		disk.abandon([]*workpb.OutputFile{{Aside: file.Name}})
 	}
 	return err
+}
+
+// Claim is the origin's side of roots.Origin.Claim.
+func Claim(staging roots.Staged, name, item string) (bool, error) {
+	disk, err := stagerFor(staging, false)
+	if err != nil {
+		return false, err
+	}
+	return disk.claim(name, item)
+}
+
+// Publish is the origin's side of roots.Origin.Publish.
+func Publish(file roots.Staged, name string) error {
+	disk, err := stagerFor(file, true)
+	if err != nil {
+		return err
+	}
+	return disk.publish(&workpb.OutputFile{Aside: file.Name, Name: name})
 }

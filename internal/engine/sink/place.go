@@ -255,7 +255,7 @@ func (f *Folder) checkPlaced(ctx context.Context, staging, to string, list *work
 	folders := map[string]bool{}
 	for _, file := range list.GetFiles() {
 		path := filepath.Join(to, file.GetName())
-		if info, err := f.roots.Stat(path); err != nil || info.Size() != file.GetBytes() {
+		if info, err := f.roots.Stat(path); err != nil || !isComplete(info, file) {
 			if f.draft != nil && f.exists(staging) && !f.isStaged(staging, file) { // a reader has taken it
 				continue
 			}
@@ -289,7 +289,7 @@ func (f *Folder) sync(folder string) error {
 func (f *Folder) succeeded(folder string, list *workpb.CommitList) bool {
 	lacks := func(file *workpb.OutputFile) bool {
 		info, err := f.roots.Lstat(filepath.Join(folder, file.GetName()))
-		return err != nil || info.Size() != file.GetBytes()
+		return err != nil || !isComplete(info, file)
 	}
 	return !slices.ContainsFunc(f.proof(list), lacks) && f.exists(filepath.Join(folder, SuccessMark))
 }

@@ -38,6 +38,9 @@ func repairOf(job *workpb.JobContext) repair {
 	if job.GetSpec().GetIncremental() { // its retry is a further commit of its bookmark
 		return repair{}
 	}
+	if modeOf(job) == skipsExisting { // the files themselves show what is missing
+		return repair{}
+	}
 	r := repair{
 		id: job.GetJobId(), files: map[string]int64{}, replaces: job.GetRepair() == workpb.Repair_REPAIR_REPLACE,
 		mayFollow: job.GetRetriable() && job.GetRepair() != workpb.Repair_REPAIR_ADD, submitted: job.GetSubmittedUnixNanos(),

@@ -50,9 +50,9 @@ type FileTarget interface {
 	// Look refuses a folder that another system manages. If the job adds numbered files to others, it describes
 	// those; otherwise it returns nil. Wanted is the format that the job names, if any.
 	Look(ctx context.Context, wanted pb.Format) (*source.Held, error)
-	// NameAfter checks that the job's pattern gives each input a valid name of its own. It returns the inputs'
-	// common folder, which attempts need to derive the names. It also holds any given folders.
-	NameAfter(inputs []*workpb.Fragment, folders ...string) (string, error)
+	// Existing reports for each output whether the job skips it. It fails if one exists that the job may neither
+	// skip nor replace. The outputs must have passed CheckNames.
+	Existing(ctx context.Context, outputs []Named) ([]bool, error)
 	// FinishCommits finishes the commits that have begun to change the folder, and returns the jobs whose results
 	// this job will leave there.
 	FinishCommits(ctx context.Context) (jobs []string, err error)
@@ -63,6 +63,13 @@ type FileTarget interface {
 // In returns a job's output folder, below a worker's roots. It touches no file. It uses the job's ID, retry
 // number and sink, and the plan's file encoding, extension, marker and input folder.
 func In(r *roots.Roots, job *workpb.JobContext) FileTarget {
+	if modeOf(job) == skipsExisting {
+		return published{folderOf(r, job)}
+	}
+	return folderOf(r, job)
+}
+
+func folderOf(r *roots.Roots, job *workpb.JobContext) FileTarget {
 	if location.IsURL(job.GetSpec().GetSink().GetFiles().GetFolder()) {
 		return inBucket(r, layoutOf(r, job))
 	}

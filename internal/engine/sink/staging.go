@@ -60,7 +60,11 @@ func (f *Folder) Mark(context.Context) (string, error) {
 		return "", f.unusable("can't be made", err)
 	}
 	own := strings.ToLower(rand.Text()) + f.rivalSuffix()
-	for _, name := range []string{freshName, displacedName, removedName, filepath.Join(own, own)} {
+	entries := []string{freshName, displacedName, removedName}
+	if f.mode == skipsExisting {
+		entries = []string{claimsName}
+	}
+	for _, name := range append(entries, filepath.Join(own, own)) {
 		if err := f.roots.MkdirAll(filepath.Join(staging, name)); err != nil {
 			return "", f.unusable("can't be made", err)
 		}

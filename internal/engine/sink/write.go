@@ -51,15 +51,8 @@ type fileWriter struct {
 
 // newWriter starts an attempt's output. Staged files have no extension, so that a pattern such as
 // out/**/*.parquet doesn't find them.
-func (f *layout) newWriter(staging stager, worker, attempt string, splits []*workpb.Split) (Writer, error) {
-	info := &workpb.OutputFile{Aside: attempt, Worker: worker}
-	if f.pattern != "" {
-		if len(splits) != 1 {
-			return nil, processor.Fatal("a batch of %d inputs can't have a file that is named after one", len(splits))
-		}
-		info.Name = f.nameOf(splits[0].GetSource())
-	}
-	return &fileWriter{folder: f, staging: staging, attempt: attempt, info: info}, nil
+func (f *layout) newWriter(staging stager, worker, attempt string) *fileWriter {
+	return &fileWriter{folder: f, staging: staging, attempt: attempt, info: &workpb.OutputFile{Aside: attempt, Worker: worker}}
 }
 
 // beginPartition closes the current file. Further bytes go to a new file, which belongs in a subfolder.
@@ -148,13 +141,8 @@ type plain struct{ io.Writer }
 // Close has nothing to write.
 func (plain) Close() error { return nil }
 
-// Finish implements Writer. If each input gets a file, an empty output gets one too.
+// Finish implements Writer.
 func (w *fileWriter) Finish() (*workpb.Output, error) {
-	if w.folder.pattern != "" {
-		if err := w.open(nil); err != nil {
-			return nil, err
-		}
-	}
 	err := w.close()
 	if err == nil {
 		err = w.staging.wait()
@@ -192,13 +180,13 @@ func (w *fileWriter) Abandon() {
 // Begin implements Target.
 func (f *Folder) Begin(ctx context.Context, worker, attempt string, splits []*workpb.Split) (Writer, error) {
 	if f.origin != nil {
-		return f.newWriter(&originStager{ctx: ctx, origin: f.origin, folder: &f.layout}, worker, attempt, splits)
+		return f.begin(&originStager{ctx: ctx, origin: f.origin, folder: &f.layout}, worker, attempt, splits)
 	}
-	staging, err := f.find()
+	staging, err := f.stager()
 	if err != nil {
 		return nil, err
 	}
-	return f.newWriter(&diskStager{roots: f.roots, folder: staging}, worker, attempt, splits)
+	return f.begin(staging, worker, attempt, splits)
 }
 
 // diskStager is the stager of a Folder.

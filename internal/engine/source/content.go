@@ -39,7 +39,7 @@ func TakesBytes(spec *pb.JobSpec) bool {
 	}
 	first := spec.GetStages()[0]
 	if first.GetCommandOptions().GetEachLine() {
-		return len(placeholder.Named(first.GetCommand())) == 0
+		return len(placeholder.Named(first.GetCommand()+" "+spec.GetSink().GetFiles().GetName())) == 0
 	}
 	return first.GetCommand() != "" && !formats.Of(first.GetCommandOptions().GetInputFormat()).HasColumns() && !first.GetCommandOptions().GetWarm()
 }

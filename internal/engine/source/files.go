@@ -22,11 +22,16 @@ import (
 // Content is the column with a file's bytes. Files are opened only if the plan has this column.
 const Content = "content"
 
-func fileColumns() []*workpb.Column {
-	return []*workpb.Column{{Name: "path", Type: "VARCHAR"}, {Name: "size", Type: "BIGINT"}, {Name: Content, Type: "BLOB"}}
+// FileColumns returns the columns of the format files.
+func FileColumns(withContent bool) []*workpb.Column {
+	columns := []*workpb.Column{{Name: "path", Type: "VARCHAR"}, {Name: "size", Type: "BIGINT"}}
+	if withContent {
+		columns = append(columns, &workpb.Column{Name: Content, Type: "BLOB"})
+	}
+	return columns
 }
 
-var withContent, withoutContent = format.SchemaOf(fileColumns()), format.SchemaOf(fileColumns()[:2])
+var withContent, withoutContent = format.SchemaOf(FileColumns(true)), format.SchemaOf(FileColumns(false))
 
 // sniffFiles is Sniff for the format files. It opens no file.
 func sniffFiles(ctx context.Context, fragments []*workpb.Fragment, o Options) (*Sniffed, error) {
@@ -34,7 +39,7 @@ func sniffFiles(ctx context.Context, fragments []*workpb.Fragment, o Options) (*
 	for _, f := range fragments {
 		f.Unit, f.Extent, f.Records, f.Compression = workpb.Unit_UNIT_ROWS, 1, 1, pb.Compression_COMPRESSION_NONE
 	}
-	return &Sniffed{Format: pb.Format_FORMAT_FILES, Columns: fileColumns()}, err
+	return &Sniffed{Format: pb.Format_FORMAT_FILES, Columns: FileColumns(true)}, err
 }
 
 // StepFormat returns the format in which steps get the records of a source.

@@ -111,9 +111,9 @@ func foreignProblem(file *workpb.Fragment, start []byte) error {
 	return nil
 }
 
-// isBinary reports whether a file's start can't be text. Zeros alone prove nothing, since a log may have
+// IsBinary reports whether a file's start can't be text. Zeros alone prove nothing, since a log may have
 // some after a crash.
-func isBinary(start []byte) bool {
+func IsBinary(start []byte) bool {
 	return bytes.IndexByte(start, 0) >= 0 && !utf8.Valid(start[:max(len(start)-utf8.UTFMax, 0)])
 }
 

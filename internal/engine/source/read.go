@@ -36,6 +36,7 @@ func NewReader(src *pb.Source, plan *workpb.Plan, o Options) *Reader {
 	r := &Reader{headers: plan.GetHeaders(), source: src, options: o, input: processor.Input{
 		Format: cmp.Or(plan.GetFormat(), pb.Format_FORMAT_LINES), Csv: plan.GetCsv(), Columns: plan.GetColumns(),
 		Documents: plan.GetDocuments(), Mixed: plan.GetMixed(), RecordStart: src.GetRecordStart(), MaxRecordBytes: MaxRecordBytes(src),
+		DirFolder: plan.GetInputFolder(),
 	}}
 	if src.GetIgnoreErrors() { // a record that only disproves a guessed type is good, and restarts the job
 		r.input.Ignores = func(bad *processor.BadRecord) bool { return !(&Widenings{Plan: plan}).Add(bad) }

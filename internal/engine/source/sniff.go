@@ -175,7 +175,7 @@ func (s *sniffer) peek(i int) error {
 // guess finds the format of a file whose name shows none.
 func (s *sniffer) guess(f *workpb.Fragment, t *traits, head []byte) (err error) {
 	asLines := s.options.AsLines
-	if t.packed == nil && isBinary(head) {
+	if t.packed == nil && IsBinary(head) {
 		t.packed = Problemf("%s: is binary data of an unknown format: %s; if it is text, set --format", f.GetPath(), convertAdvice)
 	}
 	isWide := len(head) == peekSize && bytes.Count(head, []byte("\n")) < 2

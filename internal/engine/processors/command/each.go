@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
+	"path/filepath"
 	"slices"
 	"sync/atomic"
 	"syscall"
@@ -17,6 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/placeholder"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // each runs one process for each record or file, by the rules of processor.Calls.
@@ -27,18 +30,23 @@ type each struct {
 
 // runs is the state of one batch of runs.
 type runs struct {
-	each
-	attempt *processor.Attempt
-	in      processor.Input
-	output  *runOutput
-	take    func(context.Context, item) error // runItem, except for a Lister
+	filler
+	logged *atomic.Bool // see each
+	in     processor.Input
+	output *runOutput
+	take   func(context.Context, item) error // runItem, except for a Lister
+	others string                            // see Lister.Others
 	// launch has one mark for all runs, because the search for detached processes costs more than a short run.
 	launch   launch
 	firstPID int // 0 before the first run
 
-	command *placeholder.Command // for names
-	names   placeholder.Names
-	index   int64 // of the next record in the input
+	values   placeholder.Values // of the latest run
+	finished bool               // a run has succeeded
+	index    int64              // of the next record in the input
+
+	// These are for the files that the previous program has made.
+	madeName string   // of the current one
+	gathered *outFile // see gather; nil unless they are a folder's
 }
 
 // Run runs the program for each record of a batch.
@@ -48,9 +56,14 @@ func (e each) Run(ctx context.Context, a *processor.Attempt, in processor.Input,
 		return err
 	}
 	defer empty.Close()
-	r := &runs{each: e, attempt: a, in: in, output: newRunOutput(e.program, a, out)}
+	r := &runs{filler: filler{program: e.program, attempt: a}, logged: e.logged, in: in, output: newRunOutput(e.program, a, out)}
 	r.launch, r.take = launch{stdin: empty, mark: newMark()}, r.runItem
 	defer r.close()
+	if e.step.GetGetsFiles() {
+		return r.runMade(ctx)
+	} else if e.step.GetPrints() {
+		r.take = r.printItem
+	}
 	for _, part := range in.Parts {
 		r.in.Parts = []processor.Part{part} // for MILLRACE_FILE
 		if err := r.runPart(ctx, part); errors.Is(err, processor.ErrStopped) {
@@ -58,6 +71,9 @@ func (e each) Run(ctx context.Context, a *processor.Attempt, in processor.Input,
 		} else if err != nil {
 			return err
 		}
+	}
+	if a.Single != nil && !r.finished {
+		return processor.ErrNothingToDo
 	}
 	return nil
 }
@@ -75,8 +91,16 @@ func (r *runs) setNames(names placeholder.Names) (err error) {
 		return nil
 	}
 	r.names = names
-	if r.command, err = placeholder.New(r.argv, jobspec.HasShell(r.step.GetOptions()), names); err != nil {
+	parse := placeholder.New
+	if r.step.GetReadsStdin() {
+		parse = placeholder.Parse
+	}
+	r.command, err = parse(r.argv, jobspec.HasShell(r.step.GetOptions()), names)
+	if err = cmp.Or(err, placeholder.Items{Names: names, Files: r.step.GetGetsFiles()}.CheckCommand(r.step.GetUnchecked())); err != nil {
 		return processor.Fatal("%s %v", r.name, err)
+	}
+	if r.command.Out == nil && r.step.GetOut() != workpb.OutUse_OUT_USE_UNSPECIFIED {
+		return processor.Fatal("%s has {out}, and so has its input: rename that column, or declare the columns", r.name)
 	}
 	return nil
 }
@@ -84,16 +108,18 @@ func (r *runs) setNames(names placeholder.Names) (err error) {
 // failedRun is the failure of one run. Any other error ends the batch.
 type failedRun struct{ *processor.Failure }
 
-func (r *runs) cantRun(reason any) error {
-	return failedRun{processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s can't be run: %v", r.name, reason)}
-}
-
 // runItem runs the program for the next record, and passes its output on.
 func (r *runs) runItem(ctx context.Context, it item) error {
 	a := r.attempt
 	a.Calls.Begin()
 	if a.Calls.Released(r.index) {
 		return processor.ErrStopped
+	}
+	if isSecondItem := a.Single != nil && r.finished && !r.step.GetGetsFiles(); isSecondItem {
+		if r.handBack(it) {
+			return processor.ErrStopped
+		}
+		return processor.Fatal("%s needs a batch for each of its runs, but this input can't be cut so: put --sql 'FROM input' before it", r.name)
 	}
 	mayHandBack := r.firstPID != 0 && a.Calls.Rules().MayStop
 	if mayHandBack && a.Calls.Overdue() && r.handBack(it) {
@@ -109,7 +135,9 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 		err = shown.GaveUp(failed.Error(), r.giveUp(it, failed.Failure))
 	case err == nil:
 		shown.Succeeded()
-		err = r.output.pass()
+		r.finished, err = true, r.pass(ctx)
+	case errors.Is(err, processor.ErrNothingToDo): // its output exists
+		err = nil
 	case errors.Is(err, processor.ErrStopped): // its retry is postponed
 	case mayHandBack && ctx.Err() == nil && r.handBack(it): // keep the finished runs, and let the next batch meet the error
 		return processor.ErrStopped
@@ -117,6 +145,57 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 	if err == nil {
 		r.index++
 		a.Read(1, it.bytes)
+	}
+	return err
+}
+
+// pass passes the output of the latest run on.
+func (r *runs) pass(ctx context.Context) error {
+	switch {
+	case r.made == nil:
+		return r.output.pass()
+	case r.gathered != nil:
+		return r.gather()
+	}
+	return r.passOut(ctx, r.values, r.in, r.output)
+}
+
+// valuesOf returns an item's values, and names its output after them if the step does that.
+func (r *runs) valuesOf(it item) (placeholder.Values, error) {
+	values, err := it.values()
+	values.Number = cmp.Or(values.Number, r.attempt.Position+r.index+1)
+	if err == nil && r.step.GetNamesOutput() {
+		err = r.attempt.Output.Claim(r.names, values)
+	}
+	return values, err
+}
+
+// printItem is runItem for a dry run.
+func (r *runs) printItem(_ context.Context, it item) error {
+	r.attempt.Calls.Begin()
+	values, err := r.valuesOf(it)
+	if values.Slot = 1; r.step.GetOut() == workpb.OutUse_OUT_USE_RESULT {
+		values.Out = r.attempt.Output.Path()
+	} else if out := r.command.Out; out != nil {
+		values.Out = filepath.Join("TEMP", outName("", out, values))
+	}
+	var line string
+	if err == nil {
+		if line, err = r.command.Line(values); err != nil {
+			err = r.cantRun(err)
+		}
+	}
+	switch failed, ok := errors.AsType[failedRun](err); {
+	case ok:
+		err = r.giveUp(it, failed.Failure)
+	case err == nil:
+		_, err = fmt.Fprintln(r.output.out, line)
+	case errors.Is(err, processor.ErrNothingToDo):
+		err = nil
+	}
+	if err == nil {
+		r.index++
+		r.attempt.Read(1, it.bytes)
 	}
 	return err
 }
@@ -143,22 +222,18 @@ func (r *runs) giveUp(it item, failure *processor.Failure) error {
 
 // runWithRetries runs the program for a record until a run succeeds, or the retries are used up.
 func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Item) error {
-	values, err := it.values()
+	values, err := r.valuesOf(it)
 	if err != nil {
 		return err
 	}
-	r.output.tags = r.tagsOf(values)
-	values.Number = cmp.Or(values.Number, r.attempt.Position+r.index+1)
-	if r.launch.argv, err = r.command.Argv(values); err != nil {
-		return r.cantRun(err)
-	}
+	r.values, r.output.tags = values, r.tagsOf(values)
 	calls, a := r.attempt.Calls, *r.attempt
 	for retries := calls.Rules().FirstRetry; ; retries++ {
 		if err := permit(ctx, &a); err != nil {
 			return err
 		}
 		began, reason := time.Now(), ""
-		err := r.runOnce(ctx, &a, values)
+		err := r.fill(r.launch, values, func(l launch) error { return r.runOnce(ctx, &a, values, l) })
 		if err != nil {
 			reason = err.Error()
 		}
@@ -187,9 +262,14 @@ func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Ite
 }
 
 // runOnce runs one process, and leaves its output in r.output.
-func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeholder.Values) error {
+func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeholder.Values, l launch) error {
 	r.output.reset()
-	proc, err := r.startWith(a, r.in, r.launch)
+	if r.step.GetReadsStdin() {
+		if _, err := l.stdin.Seek(0, io.SeekStart); err != nil {
+			return err
+		}
+	}
+	proc, err := r.startWith(a, r.in, l)
 	if errors.Is(err, syscall.E2BIG) {
 		return r.cantRun("its arguments are longer than the system allows")
 	} else if err != nil {

@@ -60,7 +60,7 @@ func (r *runs) runFile(ctx context.Context, part processor.Part) error {
 			} else {
 				path, err = r.pathOf(ctx, part)
 			}
-			return placeholder.Values{Whole: []string{path}, Paths: true}, err
+			return placeholder.Values{Whole: []string{path}, Paths: true, Dir: placeholder.DirOf(part.Name, r.in.DirFolder)}, err
 		},
 	})
 }
@@ -71,7 +71,7 @@ func (r *runs) pathOf(ctx context.Context, part processor.Part) (string, error) 
 		return "", err
 	}
 	if part.Download != nil {
-		if slices.Contains(r.argv, placeholder.DryRun) {
+		if r.step.GetPrints() {
 			return part.Given, nil
 		}
 		path, err := r.placeCopy(part)
@@ -252,10 +252,11 @@ func (r *runs) csvValues(d *reader.Dialect, header []string, record []byte) ([]s
 // jsonValues returns the fields that the command uses: strings without their quotes, nothing for null, and
 // other values as they are written.
 func (r *runs) jsonValues(record []byte) ([]string, error) {
+	needsAll := r.step.GetOptions().GetTag() || r.step.GetNamesOutput() || r.attempt.Single != nil
 	var fields map[string]json.RawMessage
 	values := make([]string, len(r.names))
 	for i, c := range r.in.Columns {
-		if !r.command.Uses(i) && !r.step.GetOptions().GetTag() {
+		if isUsed := r.command.Uses(i) || r.command.UsesFileName() || r.names.Uses(r.others, i); !isUsed && !needsAll {
 			continue
 		}
 		raw := bytes.TrimSpace(record)

@@ -17,6 +17,8 @@ import (
 type Lister struct {
 	// Step is the program.
 	Step *workpb.CommandStep
+	// Others is a text with further placeholders for the same items, such as the name of their outputs.
+	Others string
 	// Visit gets each record, with its key: the values that the placeholders refer to, or nil if they can't be read.
 	Visit func(key []string, value func() processor.Value) error
 	// Columns and KeyColumns are set by Run. They name Value.Columns and the values of a key.
@@ -27,7 +29,7 @@ type Lister struct {
 
 // Run visits the records of an input.
 func (l *Lister) Run(ctx context.Context, a *processor.Attempt, in processor.Input, _ processor.Output) error {
-	r := &runs{each: each{program: namedProgram(l.Step)}, attempt: a, in: in}
+	r := &runs{filler: filler{program: namedProgram(l.Step), attempt: a}, in: in, others: l.Others}
 	r.take = func(_ context.Context, it item) error { return l.visit(r, it) }
 	for _, part := range in.Parts {
 		if err := r.runPart(ctx, part); err != nil {
@@ -75,7 +77,7 @@ func (l *Lister) chooseKey(r *runs) {
 	}
 	l.used = []int{}
 	for i := range r.names {
-		if r.command.Uses(i) {
+		if r.command.Uses(i) || r.names.Uses(l.Others, i) {
 			l.used = append(l.used, i)
 		}
 	}

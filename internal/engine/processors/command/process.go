@@ -5,6 +5,7 @@ import (
 	"io"
 	"log/slog"
 	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -75,25 +76,27 @@ func (o *stdoutPipe) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// startProcess starts a program in a folder; the worker's if that is empty. Its standard input is
-// the file, or a pipe if that is nil. The process takes over the cell.
-func startProcess(cell *box.Cell, command *box.Command, folder string, file *os.File, r *report) (*process, error) {
+// startProcess starts a program in a folder; the worker's if that is empty. The process takes over the cell.
+func startProcess(cell *box.Cell, command *box.Command, folder string, l launch, r *report) (*process, error) {
 	defer command.Close()
 	p := &process{report: r, cell: cell, stdout: &stdoutPipe{left: leftBytes}, reported: make(chan struct{})}
 	var theirs [3]*os.File
 	var errs [3]error
-	if theirs[0] = file; file == nil {
+	if theirs[0] = l.stdin; l.stdin == nil {
 		theirs[0], p.stdin, errs[0] = os.Pipe()
 	}
 	p.stdout.File, theirs[1], errs[1] = os.Pipe()
 	p.stderr, theirs[2], errs[2] = os.Pipe()
 	err := errors.Join(errs[:]...)
 	if err == nil {
-		files := append(theirs[:], command.More...)
+		files := slices.Concat(theirs[:], command.More)
+		if l.outFolder != "" {
+			files[1] = files[2]
+		}
 		err = p.spawn(command, &os.ProcAttr{Dir: folder, Env: command.Env, Files: files, Sys: attributes(cell)})
 	}
 	for i, f := range theirs {
-		if f != nil && (i > 0 || file == nil) {
+		if f != nil && (i > 0 || l.stdin == nil) {
 			f.Close()
 		}
 	}

@@ -80,6 +80,13 @@ func shorten(text string) string {
 
 // Run runs the program over one batch. It returns after the program and its children have ended.
 func (p *program) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	if p.step.GetReadsStdin() {
+		return p.runWithStdin(ctx, a, in, out)
+	}
+	return p.runBatch(ctx, a, in, out, launch{argv: p.argv})
+}
+
+func (p *program) runBatch(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output, l launch) error {
 	if err := permit(ctx, a); err != nil {
 		return err
 	}
@@ -88,7 +95,8 @@ func (p *program) Run(ctx context.Context, a *processor.Attempt, in processor.In
 	if err != nil {
 		return err
 	}
-	proc, err := p.start(a, in, input.file)
+	l.stdin, l.mark = input.file, newMark()
+	proc, err := p.startWith(a, in, l)
 	if err != nil {
 		return err
 	}
@@ -252,6 +260,8 @@ type launch struct {
 	stdin   *os.File // nil for a pipe
 	mark    string
 	visible string // a folder that the process can use in its sandbox; may be empty
+	// outFolder holds {out}. If it is set, standard output only has messages, and joins standard error.
+	outFolder string
 }
 
 func (p *program) startWith(a *processor.Attempt, in processor.Input, l launch) (*process, error) {
@@ -264,7 +274,7 @@ func (p *program) startWith(a *processor.Attempt, in processor.Input, l launch) 
 	if err != nil {
 		return nil, err
 	}
-	cell.Share(l.visible)
+	cell.Share(l.visible, l.outFolder)
 	command, err := cell.Command(path, folder, a.TableFolder, l.argv, p.environment(a, in, cell, l.mark))
 	if err != nil {
 		return nil, errors.Join(processor.Unable("%s can't be run: %v", p.name, err), cell.Close())
@@ -277,7 +287,7 @@ func (p *program) startWith(a *processor.Attempt, in processor.Input, l launch) 
 			return nil, errors.Join(err, cell.Close())
 		}
 	}
-	proc, err := startProcess(cell, command, folder, l.stdin, newReport(a, p.secrets))
+	proc, err := startProcess(cell, command, folder, l, newReport(a, p.secrets))
 	if err != nil {
 		at.close()
 		return nil, errors.Join(startFailure(p.name, err), cell.Close())

@@ -36,10 +36,10 @@ func (r *runs) tagsOf(values placeholder.Values) (tags []printed.Tag) {
 	switch {
 	case !r.step.GetOptions().GetTag():
 		return nil
-	case r.in.Files:
+	case r.in.Files, r.step.GetGetsFiles() && len(r.names) == 0:
 		return fileTags(r.in)
 	case slices.Equal(r.names, []string{"line"}):
-		return []printed.Tag{{Name: "1", Value: values.Whole[0]}}
+		return []printed.Tag{{Name: "1", Value: values.Columns[0]}}
 	}
 	for i, name := range r.names {
 		tags = append(tags, printed.Tag{Name: name, Value: values.Columns[i]})

@@ -91,6 +91,7 @@ func New(step *workpb.PythonStep, in *box.Box) processor.Step {
 	}
 	path, name, _ := jobspec.SplitPython(step.GetFunction())
 	f := &function{path: path, name: name, options: step.GetOptions(), columns: step.GetColumns(), asJSON: step.GetJson(), shared: in != nil}
+	f.afterProgram = step.GetAfterProgram()
 	f.called = "the Python function " + name + " of " + filepath.Base(path)
 	f.pool, f.grace, f.blockBytes = command.NewPool(program, f.called, in), timeoutGrace, blockBytes
 	f.pace.Store(1)
@@ -116,12 +117,13 @@ func activated(interpreter string) string {
 
 // function is the step that calls a function.
 type function struct {
-	path, name string
-	called     string // in messages
-	shared     bool   // the worker runs other people's jobs
-	options    *pb.PythonOptions
-	columns    []*workpb.Column // of the results, if the stage declares them
-	asJSON     bool             // undeclared results are written as JSON lines
+	path, name   string
+	called       string // in messages
+	shared       bool   // the worker runs other people's jobs
+	options      *pb.PythonOptions
+	columns      []*workpb.Column // of the results, if the stage declares them
+	asJSON       bool             // undeclared results are written as JSON lines
+	afterProgram bool             // as in workpb.PythonStep
 
 	pool       command.Pool
 	grace      time.Duration // timeoutGrace, except in tests

@@ -25,7 +25,7 @@ const (
 func (t *talk) eachBlock(f func(*block) error) error {
 	ctx, cancel := context.WithCancel(t.ctx)
 	blocks := make(chan *block)
-	c := cutter{function: t.function, ctx: ctx, attempt: t.attempt, in: t.in, emit: func(b *block) error {
+	c := cutter{function: t.function, ctx: ctx, attempt: t.attempt, in: t.in, unwrapsLines: t.afterProgram, emit: func(b *block) error {
 		blocks <- b
 		return context.Cause(ctx)
 	}}
@@ -67,6 +67,8 @@ type cutter struct {
 	attempt *processor.Attempt
 	in      processor.Input
 	emit    func(*block) error
+	// unwrapsLines makes a str of a record that has only the column line.
+	unwrapsLines bool
 
 	next     block                  // the notes for the next block
 	badLines []*processor.BadRecord // that the reader has left out, and no block has yet
@@ -157,6 +159,9 @@ func (c *cutter) cutLines(part processor.Part) error {
 func (c *cutter) cutRows(rows format.Rows) error {
 	columns := &columns{}
 	row := columns.dict(rows.Schema().Fields(), rows.Column)
+	if c.unwrapsLines && rows.NumCols() == 1 && rows.ColumnName(0) == "line" {
+		row = columns.item(rows.Schema().Field(0), rows.Column(0))
+	}
 	if columns.err != nil {
 		return processor.Fatal("%s can't be given the records: %v", c.called, columns.err)
 	}

@@ -124,11 +124,10 @@ func (b *Box) arguments(c *Cell, folder, tables string) []string {
 	if c.home == c.own { // mount it last, because the worker's temporary folder may be hidden
 		all = slices.Concat(b.system, b.data, home)
 	}
-	if folder != "" {
-		all = append(all, "--bind", folder, folder)
-	}
-	if c.shared != "" {
-		all = append(all, "--bind", c.shared, c.shared)
+	for _, path := range append([]string{folder}, c.shared...) {
+		if path != "" {
+			all = append(all, "--bind", path, path)
+		}
 	}
 	if tables != "" {
 		all = append(all, "--ro-bind", tables, tables)

@@ -15,7 +15,7 @@ type Cell struct {
 	home  string // that folder's path in the sandbox
 	group *group // nil without control groups
 
-	shared string // see Share
+	shared []string // see Share
 }
 
 // Cell makes a cell with a memory limit, in bytes; 0 means no limit.
@@ -48,10 +48,10 @@ func (c *Cell) Home() string {
 	return c.home
 }
 
-// Share lets the program use one more folder, unless that is empty. Call it before Command.
-func (c *Cell) Share(folder string) {
+// Share lets the program use more folders. It ignores empty paths. Call it before Command.
+func (c *Cell) Share(folders ...string) {
 	if c != nil {
-		c.shared = folder
+		c.shared = folders
 	}
 }
 

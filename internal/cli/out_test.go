@@ -1,0 +1,186 @@
+package cli
+
+import (
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+)
+
+// wantTree compares all files below a folder, each as NAME=CONTENT without newlines. It ignores success marks.
+func (w *world) wantTree(folder, want string) {
+	w.Helper()
+	var got []string
+	_ = fs.WalkDir(os.DirFS(filepath.Join(w.dir, folder)), ".", func(name string, entry fs.DirEntry, err error) error {
+		if err == nil && !entry.IsDir() && !strings.HasPrefix(name, "_SUCCESS") {
+			got = append(got, name+"="+strings.ReplaceAll(w.contentOf(folder+"/"+name), "\n", ""))
+		}
+		return err
+	})
+	if strings.Join(got, " ") != want {
+		w.Errorf("%s holds %q, want %s", folder, got, want)
+	}
+}
+
+// runNamed runs a shell command whose outputs get names in a folder.
+func (w *world) runNamed(command, folder, name string, args ...string) outcome {
+	w.Helper()
+	return w.runProgram(command, append([]string{"--shell", "-o", folder, "--output-name", name}, args...)...)
+}
+
+var library = map[string]string{"in/x/a.txt": "a\n", "in/x/y/b.txt": "b\n", "sheet.csv": "sample,reads\ns1,007\n\ns2,8\n"}
+
+func TestOutGetsItsName(t *testing.T) {
+	w := newWorld(t, library)
+	w.want(w.runNamed("echo {out/} {dir} >{out}; chmod +x {out}", "files", "{dir}/{stem}.mp4", "in/**/*.txt"), 0, "")
+	w.wantTree("files", "x/a.mp4=a.mp4 x x/y/b.mp4=b.mp4 x/y")
+	if info, err := os.Stat(w.dir + "/files/x/a.mp4"); err != nil || info.Mode()&0o100 == 0 {
+		t.Errorf("the file can't be run: %v", err)
+	}
+	w.want(w.runNamed("tr a-z A-Z >{out}", "piped", "{/.}.csv.gz", "in"), 0, "")
+	w.wantTree("piped", "a.csv.gz=A b.csv.gz=B")
+	for _, inner := range []string{"old", "new"} {
+		w.want(w.runNamed("mkdir {out}/sub; cp {} {out}/sub/"+inner, "folders", "{stem}", "in", "--overwrite"), 0, "")
+	}
+	w.wantTree("folders", "a/sub/new=a b/sub/new=b")
+	w.want(w.runNamed("echo {reads} >{out}; : >{out}.bai", "rows", "{sample}.bam", "--each-line", "sheet.csv"), 0, "", "*.bai")
+	w.wantTree("rows", "s1.bam=007 s2.bam=8")
+	w.want(w.runNamed("echo {2}", "values", "{1}/{#}", ":::", "p", "q", ":::", "r"), 0, "")
+	w.wantTree("values", "p/1=r q/2=r")
+	w.want(w.run("http://h/i.html?j\n", "run", "--each-line", "--command", "echo", "-o", "urls", "--output-name", "{name}"), 0, "")
+	w.wantTree("urls", "i.html=http://h/i.html?j")
+	w.want(w.run("in,out\n1,2\n", "run", "--each-line", "--command", "echo {in} {out}"), 0, "1 2\n")
+}
+
+func TestAFailedRunLeavesNoOut(t *testing.T) {
+	w := newWorld(t, nil)
+	const script = `test -e mended && exec touch {out}; case {} in good) echo ok >{out};; half) echo half >{out}; exit 3;;
+		link) ln -s /etc/passwd {out};; inner) mkdir {out}; ln -s / {out}/l;; pipe) mkfifo {out};; other) : >{out}.txt;; esac`
+	got := w.runNamed(script, "out", "{}", ":::", "good", "half", "link", "inner", "pipe", "other", "none")
+	w.want(got, 1, "", "6 runs failed", "{out} a link", "{out}/l a link", "in place of {out}", "wrote nothing")
+	w.wantTree("out", "good=ok")
+	w.write("mended", "")
+	w.want(w.run("", "retry"), 0, "")
+	w.wantTree("out", "good=ok half= inner= link= none= other= pipe=")
+}
+
+func TestNamesAreRefusedBeforeAnyRun(t *testing.T) {
+	w := newWorld(t, map[string]string{"in/a": "", "in/b": "", "out/b": "old", "sheet.csv": "id,n\na,1\na,2\n"})
+	const log = "echo {} >>out/calls"
+	w.want(w.runNamed(log, "out", "{name}", "in", "--append"), 1, "", "already holds b", "--skip-existing")
+	w.want(w.runNamed(log, "out", "{name}", "in", "--append", "--incremental", "--store", "store"), 1, "", "already holds b")
+	w.want(w.runNamed(log, "out", "b/{}", "--skip-existing", ":::", "a"), 1, "", "already holds b")
+	w.want(w.runNamed(log, "new", "{id}", "--each-line", "sheet.csv"), 1, "", "would both be a")
+	w.want(w.runNamed(log, "new", "{di}", "--each-line", "sheet.csv"), 1, "", "{di}", "{id}, {n}")
+	w.want(w.runNamed(log, "new", "{}", ":::", "a", "../b"), 1, "", "not below")
+	w.want(w.runNamed(log, "new", "{}", ":::", "a", "a/b"), 1, "", "inside of the other")
+	w.want(w.runProgram("mv {} out/{nmae}", "in"), 2, "", "{{nmae}}")
+	w.want(w.runProgram("touch out/{id}", "sheet.csv"), 2, "", "--each-line")
+	w.want(w.run("a\tb\n", "run", "--each-line", "--command", "touch out/{1} out/{2}"), 1, "", "{2}", "--format csv")
+	w.want(w.runProgram("cp {} {out}", "in", "-o", "new/"), 1, "", "--output-name")
+	w.want(w.runProgram("cat", "in", "-o", "out", "--skip-existing"), 2, "", "--output-name")
+	w.wantTree("out", "b=old")
+}
+
+func TestSkipExistingRunsWhatIsMissing(t *testing.T) {
+	t.Parallel()
+	for name, input := range map[string][]string{"files": {"in"}, "values": {":::", "in/a", "in/b", "in/c"}} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t, map[string]string{"in/a": "1", "in/b": "2", "in/c": "3", "out/a": "old"})
+			run := func(flag string) outcome { // c needs the output of b, and so shows that it is in place at once
+				return w.runNamed("printf {name} >>calls; [ {name} != c ] || cat out/b mended && cp {} {out}", "out", "{name}",
+					append([]string{"--skip-existing", flag}, input...)...)
+			}
+			if got := run("--dry-run"); strings.Count(got.stdout, "\n") != 2 || !strings.Contains(got.stdout, "cp in/b out/b\n") {
+				t.Errorf("the dry run gives %+v", got)
+			}
+			w.want(run("-j1"), 1, "", "1 run failed")
+			w.wantTree("out", "a=old b=2")
+			w.write("mended", "")
+			w.want(w.run("", "retry"), 0, "")
+			w.want(run("-j1"), 0, "")
+			if err := os.RemoveAll(w.dir + "/out"); err != nil {
+				t.Fatal(err)
+			}
+			w.want(run("-j1"), 0, "")
+			w.wantContent("calls", "bccabc")
+			if w.wantTree("out", "a=1 b=2 c=3"); len(w.list("out")) != 3 {
+				t.Errorf("the folder holds %q", w.list("out"))
+			}
+		})
+	}
+}
+
+func TestSkipExistingWithQueries(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"in/a.csv": "k,v\nx,1\ny,2\nx,3\n", "in/b.csv": "k,v\nz,4\nbroken\n"})
+	run := func(folder, name string, args ...string) outcome {
+		return w.run("", append([]string{"run", "--skip-existing", "-j1", "-o", folder, "--output-name", name}, args...)...)
+	}
+	w.want(run("sums", "{name}", "--sql", "SELECT sum(v) FROM input", "in"), 1, "", "combines")
+	w.want(run("rows", "{name}", "--sql", "SELECT v FROM input", "in"), 1, "", "broken")
+	w.wantTree("rows", "a.csv=v123")
+	each := []string{"in/a.csv", "--sql", "FROM input", "--command", "echo {v}", "--each-line"}
+	w.want(run("twice", "{k}", each...), 1, "", "would both be x")
+	w.want(run("once", "{k}{v}", each...), 0, "")
+	w.wantTree("once", "x1=1 x3=3 y2=2")
+}
+
+func TestOutIsTheNextProgramsInput(t *testing.T) {
+	w := newWorld(t, library)
+	w.want(w.runProgram("cp {} {out}.wav", "--command", "echo {/} {dir} {#}", "in"), 0, "a.wav x 1\nb.wav x/y 2\n")
+	w.want(w.runProgram("gzip >{out}.gz", "--shell", "--command", "wc -c", "in"), 0, "2\n2\n")
+	w.want(w.runProgram("split -b1 {} {out}/p", "--command", "cp {} {out}.c", "in", "-o", "parts", "--output-name", "{stem}"), 0, "")
+	w.wantTree("parts", "a/paa.c=a a/pab.c= b/paa.c=b b/pab.c=")
+	got := w.run("", "run", "--each-line", "--shell", "sheet.csv", "--command", "echo {reads} | tee -a calls >{out}.sam",
+		"--command", "[ {sample} = s1 -o -e mended ] && cp {} {out}", "-o", "bam", "--output-name", "{sample}.bam")
+	w.want(got, 1, "", "1 run failed", "s2")
+	w.wantTree("bam", "s1.bam=007")
+	w.write("mended", "")
+	w.write("calls", "")
+	w.want(w.run("", "retry"), 0, "")
+	w.wantTree("bam", "s1.bam=007 s2.bam=8")
+	w.wantContent("calls", "8\n")
+}
+
+func TestOutIsTheNextQuerysInput(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, library)
+	w.want(w.runProgram("cp {} {out}.txt", "--sql", "SELECT string_agg(line, '') AS s FROM input", "in"), 0, "s\nab\n")
+	w.want(w.runProgram("cp {} {out}.txt", "--sql", "SELECT filename, line FROM input", "in"), 0, "filename,line\nin/x/a.txt,a\nin/x/y/b.txt,b\n")
+	w.want(w.runProgram(`printf 'n\n%s' {} >{out}.csv`, "--shell", "--sql", "SELECT sum(n) AS s FROM input", ":::", "1", "2"), 0, "s\n3\n")
+	w.want(w.runProgram("cp {} {out}.png", "--sql", "SELECT path, size FROM input", "in"), 0, "path,size\na.png,2\nb.png,2\n")
+	w.want(w.run("", "run", "FROM input", "sheet.csv", "-o", "sheet.parquet"), 0, "")
+	w.want(w.runProgram("cp {} {out}.parquet", "--sql", "SELECT max(sample) AS s FROM input", "sheet.parquet"), 0, "s\ns2\n")
+	w.want(w.runProgram("cp {} in/x/y/c.txt", "--sql", "SELECT count(*) FROM input, 'in/x/y/*.txt'", "sheet.csv"), 1, "", "have changed", "{out}")
+}
+
+func TestOutIsTheNextFunctionsInput(t *testing.T) {
+	needSQL(t)
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip(err)
+	}
+	w := newWorld(t, library)
+	w.write("f.py", "def twice(line): yield from [line, line.upper()]\ndef read(file): return open(file['path']).read().strip()\n")
+	w.want(w.runProgram("cp {} {out}.txt", "--python", "f.py:twice", "-j", "2", "--sql", "SELECT count(*) AS n FROM input", "in"), 0, "n\n4\n")
+	w.want(w.runProgram("cp {} {out}.wav", "--python", "f.py:read", "--output-format", "lines", "in"), 0, "a\nb\n")
+}
+
+func TestRunsAtOnceHaveTheirOwnSlots(t *testing.T) {
+	w := newWorld(t, nil)
+	if err := syscall.Mkfifo(w.dir+"/meet", 0o600); err != nil {
+		t.Fatal(err)
+	}
+	w.want(w.runProgram("mkdir -p slots; : >slots/{%}; case {} in a) cat meet;; b) : >meet;; esac", "--shell", "-j2", ":::", "a", "b", "c", "d"), 0, "")
+	w.wantTree("slots", "1= 2=")
+}
+
+func TestOutOnACluster(t *testing.T) {
+	c := newWorld(t, library).cluster()
+	c.worker("w")
+	c.want(c.ask("submit", "--wait", "in", "--command", "cp {} {out}.tmp", "--command", "cp {} {out}/f", "-o", "out", "--output-name", "{dir}/{stem}", "--skip-existing"), 0, "")
+	c.wantTree("out", "x/a/f=a x/y/b/f=b")
+}

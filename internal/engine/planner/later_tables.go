@@ -1,0 +1,77 @@
+package planner
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/catalog"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A table is listed before any stage runs, so it lacks the files that an earlier stage writes into it. Only the
+// user's code knows where it writes. So a worker lists such tables again after it has run that code.
+
+// ownFilesAdvice says how a stage gets the files of an earlier one.
+const ownFilesAdvice = "tables are listed before the job starts, so let a program write to {out}, and read its files with FROM input, or run two jobs"
+
+// tablesAfter returns the tables of files that a stage after one of the job's stages reads.
+func (b *builder) tablesAfter(s *pb.Stage) (tables []*workpb.Table) {
+	all := jobspec.Stages(b.spec)
+	for _, later := range all[slices.Index(all, s)+1:] {
+		if tables = append(tables, catalog.Named(b.tables, later.GetReads())...); later.GetSql() != "" {
+			tables = append(tables, b.tablesIn(later.GetSql())...)
+		} else {
+			tables = append(tables, b.named...)
+		}
+	}
+	return tables
+}
+
+// watchLaterTables makes the current stage check that one of the job's stages leaves the later ones' tables alone.
+func (b *builder) watchLaterTables(s *pb.Stage) {
+	if s.GetSql() != "" || b.spec.GetFollow() != nil || b.current == nil {
+		return
+	}
+	for _, t := range b.tablesAfter(s) {
+		if listed := b.listings[t]; listed != nil && !slices.Contains(b.current.LaterTables, listed) {
+			b.current.LaterTables = append(b.current.LaterTables, listed)
+		}
+	}
+}
+
+func listingOf(t *workpb.Table, files []*workpb.Fragment) *workpb.ListedTable {
+	sum := sha256.New()
+	for _, f := range files {
+		fmt.Fprintln(sum, f.GetPath(), f.GetSizeBytes(), f.GetModifiedUnixNanos())
+	}
+	return &workpb.ListedTable{Table: &workpb.Table{Name: t.GetName(), Source: t.GetSource()}, Files: int64(len(files)), Digest: sum.Sum(nil)}
+}
+
+// CheckLaterTables fails if a table of a later stage has changed. Call it after each batch. Large tables are listed
+// only after the stage's first batch.
+func CheckLaterTables(ctx context.Context, stage *workpb.StagePlan, isFirst bool, r *roots.Roots) error {
+	for _, planned := range stage.GetLaterTables() {
+		t := planned.GetTable()
+		outOfReach := func(entry string) bool {
+			return location.Of(entry).IsWeb() || r.Origin() != nil && !location.IsURL(entry)
+		}
+		if slices.ContainsFunc(t.GetSource().GetFiles(), outOfReach) || planned.GetFiles() > protocol.MaxInlineFiles && !isFirst {
+			continue
+		}
+		files, err := source.List(ctx, t.GetSource(), source.Options{Roots: r}) // the table's reader reports an error
+		if err == nil && !bytes.Equal(listingOf(t, files).GetDigest(), planned.GetDigest()) {
+			return processor.Fatal("the files of %s have changed while an earlier stage ran: %s", t.GetName(), ownFilesAdvice).OfTable()
+		}
+	}
+	return nil
+}

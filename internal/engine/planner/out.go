@@ -1,0 +1,171 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/script"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/placeholder"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// The file at a program's {out} never goes into the store. It becomes the item's output, or the next step gets it
+// on the same worker, in a batch of that one item. Only its text or its records can reach another stage.
+
+// keepsItems reports whether the next step must run in the batches of the current stage.
+func (b *builder) keepsItems() bool { return b.hasOutputNames || b.flow.made != nil }
+
+// itemsOf describes the items of a program that reads the flow. It returns false if only its worker will know them.
+func (b *builder) itemsOf(s *pb.Stage) (_ placeholder.Items, known bool) {
+	switch {
+	case b.flow.made != nil:
+		return b.flow.made.Items, b.flow.made.known
+	case jobspec.RunsOf(b.spec, s) != jobspec.RunsPerRecord, b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_FILES:
+		return placeholder.Items{Files: true}, true
+	case b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_LINES && !b.knowsByValue():
+		return placeholder.Items{Names: placeholder.Names{"line"}}, true
+	case b.flow.source:
+		return placeholder.Items{Names: format.NamesOf(b.plan.GetColumns())}, len(b.plan.GetColumns()) > 0
+	}
+	return placeholder.Items{Names: format.NamesOf(b.flow.columns)}, len(b.flow.columns) > 0
+}
+
+// madeFiles describes files that stay on the worker's disk for the next step.
+type madeFiles struct {
+	placeholder.Items
+	known bool // see itemsOf
+}
+
+// useOf returns what happens to the {out} of a stage's program, which may be nil.
+func (b *builder) useOf(out *placeholder.Out) workpb.OutUse {
+	switch next := b.next; {
+	case out == nil:
+		return workpb.OutUse_OUT_USE_UNSPECIFIED
+	case next == nil && b.outputName() != "":
+		return workpb.OutUse_OUT_USE_RESULT
+	case jobspec.MayGetFiles(next):
+		return workpb.OutUse_OUT_USE_NEXT_PROGRAM
+	case !source.HasNoRecords(out.FileExtension):
+		return workpb.OutUse_OUT_USE_CONTENT
+	case next.GetPython() != "" && !jobspec.NamesContent(next) && jobspec.Forwards(next.GetExchange()):
+		return workpb.OutUse_OUT_USE_PATHS
+	}
+	return workpb.OutUse_OUT_USE_WHOLE_FILES
+}
+
+// planPlaceholders checks a program's placeholders, and completes its step. It returns the step's output, whose
+// columns may be declared.
+func (b *builder) planPlaceholders(s *pb.Stage, step *workpb.CommandStep, columns []*workpb.Column) (_ flow, err error) {
+	items, known := b.itemsOf(s)
+	if !known {
+		step.Unchecked = s.GetCommand()
+	} else if err := items.CheckCommand(s.GetCommand()); err != nil {
+		return flow{}, processor.Fatal("the command of stage %s %v", b.name, err)
+	}
+	declared := s.GetCommandOptions().GetOutputFormat()
+	if step.Prints {
+		return flow{format: pb.Format_FORMAT_LINES}, nil
+	} else if !items.Names.HasOut(s.GetCommand()) {
+		return b.programFlow(step, declared, columns), nil
+	}
+	parsed, err := placeholder.Parse(step.GetArgv(), jobspec.HasShell(step.GetOptions()), items.Names)
+	if err == nil {
+		step.Out = b.useOf(parsed.Out)
+		err = b.checkOut(s, step.Out, parsed.Out)
+	}
+	if err != nil {
+		return flow{}, processor.Fatal("the command of stage %s %v", b.name, err)
+	}
+	out, made := flow{format: pb.Format_FORMAT_LINES}, &madeFiles{placeholder.Items{Names: items.Names, Files: true}, known}
+	switch step.Out {
+	case workpb.OutUse_OUT_USE_RESULT, workpb.OutUse_OUT_USE_NEXT_PROGRAM:
+		out.made = made
+	case workpb.OutUse_OUT_USE_PATHS:
+		out = records(source.FileColumns(false))
+		out.made = made
+	case workpb.OutUse_OUT_USE_WHOLE_FILES:
+		out = records(source.FileColumns(true))
+	default:
+		declared = cmp.Or(declared, formatOf(parsed.Out))
+		step.Options.OutputFormat = cmp.Or(declared, pb.Format_FORMAT_LINES)
+		if isText := declared != pb.Format_FORMAT_ARROW; isText && len(items.Names) == 0 && script.HasName(b.next.GetSql(), "filename") {
+			step.Options.Tag = true
+		}
+		return b.programFlow(step, declared, columns), nil
+	}
+	step.Options.OutputFormat = out.format
+	return out, nil
+}
+
+// formatOf returns the format in which the next step gets the files at an {out}; unspecified if their text decides.
+func formatOf(out *placeholder.Out) pb.Format {
+	called := source.FormatCalled("out" + out.FileExtension)
+	if formats.Of(called).Binary() || source.HasNoRecords(out.FileExtension) {
+		return pb.Format_FORMAT_ARROW
+	}
+	return called
+}
+
+// checkOut refuses an {out} that has nowhere to go, or whose options would have no effect. The error continues a
+// sentence about the command.
+func (b *builder) checkOut(s *pb.Stage, use workpb.OutUse, out *placeholder.Out) error {
+	to, options, isResult := b.spec.GetSink(), s.GetCommandOptions(), use == workpb.OutUse_OUT_USE_RESULT
+	if out == nil {
+		return errors.New("has an {out} that its quotes divide")
+	}
+	mayJoin := source.FormatCalled("out"+out.FileExtension) != pb.Format_FORMAT_UNSPECIFIED && (to.GetFiles() == nil || b.spec.GetFollow() != nil)
+	describesText := s.GetColumns() != "" || options.GetOutputFormat() != pb.Format_FORMAT_UNSPECIFIED
+	isTagLost := isResult || use != workpb.OutUse_OUT_USE_NEXT_PROGRAM && formatOf(out) == pb.Format_FORMAT_ARROW
+	switch {
+	case b.spec.GetFollow() != nil && (use == workpb.OutUse_OUT_USE_NEXT_PROGRAM || use == workpb.OutUse_OUT_USE_PATHS):
+		return errors.New("has {out}, but a stream passes no paths between its steps: do both steps in one script")
+	case b.next == nil && !isResult && !mayJoin:
+		return fmt.Errorf("has {out}, so its files need names: add -o FOLDER --output-name '{dir}/{stem}%s'", cmp.Or(out.Extension, ".EXT"))
+	case isResult && out.IsFolder && location.IsURL(to.GetFiles().GetFolder()):
+		return errors.New("can't run: " + sink.FolderInBucket)
+	case isResult && (to.GetFormat() != pb.Format_FORMAT_UNSPECIFIED || to.GetParquet() != nil):
+		return errors.New("writes the output files itself: leave out --output-format and --compression, or add a step such as --sql 'FROM input'")
+	case describesText && use != workpb.OutUse_OUT_USE_CONTENT, options.GetTag() && isTagLost:
+		return errors.New("passes its {out} on unchanged: leave out --tag, --columns and --command-output")
+	}
+	return nil
+}
+
+// addFileRuns adds a program that runs for each file that the previous one has made.
+func (b *builder) addFileRuns(ctx context.Context, s *pb.Stage) error {
+	if err := b.prepareCalls(caller{timed: b.current.GetCalls() != nil, program: true, wholeBatch: true}); err != nil {
+		return err
+	}
+	if err := b.addProgram(ctx, s, commandOptions(s.GetCommandOptions(), b.flow.format)); err != nil {
+		return err
+	}
+	b.spreadAnswer = hasOneRecord(b.current) && !b.keepsItems() // as in addRuns
+	return b.addSideTables(ctx, false)
+}
+
+// cutByItem gives each batch of the current stage one run of the program that was just added.
+func (b *builder) cutByItem(hasPositions bool) error {
+	stage := b.current
+	switch stage.ByItem = true; {
+	case !hasPositions, b.cut().GetRule() != workpb.CutRule_CUT_RULE_LATE:
+		return processor.Fatal("stage %s needs a batch for each of its runs: leave out its exchange and the job's batch size", b.name)
+	case scansInput(stage) && b.plan.GetFormat() == pb.Format_FORMAT_FILES:
+		stage.Cut.WholeFiles, stage.Cut.MaxFiles = true, 1
+		return nil
+	case scansInput(stage):
+		b.numbered = b.numbered || slices.ContainsFunc(b.plan.GetFragments(), (*workpb.Fragment).GetWhole)
+	}
+	stage.Cut = &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1}
+	return nil
+}

@@ -1,0 +1,161 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/values"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/placeholder"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+func (p *planner) outputName() string { return p.realSpec().GetSink().GetFiles().GetName() }
+
+func (p *planner) hasFilePerInput() bool { return jobspec.HasFilePerInput(p.realSpec()) }
+
+// hasPlaceholder reports whether the job's output name or one of its commands has a built-in placeholder.
+func (p *planner) hasPlaceholder(text string) bool {
+	has := func(s string) bool { return slices.Contains(placeholder.In(s), text) }
+	return has(p.outputName()) || slices.ContainsFunc(jobspec.Stages(p.spec), func(s *pb.Stage) bool { return has(s.GetCommand()) })
+}
+
+// nameFiles finds the folder for {dir}. If outputs are named after the input files, it checks the names, and leaves
+// out the files that need no run.
+func (p *planner) nameFiles(ctx context.Context) error {
+	if p.graph == nil { // this planner describes a table
+		return nil
+	}
+	files := p.plan.GetFragments()
+	if p.hasPlaceholder("{dir}") {
+		named := source.InputsOf(p.spec.GetSource(), files, p.source).Real
+		p.plan.InputFolder = cmp.Or(p.increment.selected().GetDirFolder(), sink.CommonFolder(slices.Values(slices.Sorted(maps.Keys(named)))))
+	}
+	if !p.hasFilePerInput() {
+		return nil
+	}
+	outputs := make([]sink.Named, len(files))
+	for i, f := range files {
+		outputs[i] = sink.NameOf(p.outputName(), f, i, p.plan.GetInputFolder())
+	}
+	skipped, err := p.checkOutputs(ctx, outputs)
+	if !slices.Contains(skipped, true) || p.hasPlaceholder("{#}") { // the numbers must stay, so only the workers skip
+		return err
+	}
+	p.plan.Fragments = nil
+	for i, f := range files {
+		if !skipped[i] {
+			p.plan.Fragments = append(p.plan.Fragments, f)
+		}
+	}
+	if len(p.plan.Fragments) == 0 { // a plan needs a file, which its worker skips
+		p.plan.Fragments = files[:1]
+	}
+	return err
+}
+
+// namesOutputs reports whether the output files are named after a stage's runs. A dry run has the first stages of its
+// real job.
+func (p *planner) namesOutputs(s *pb.Stage) bool {
+	real := p.realSpec()
+	naming := slices.Index(real.GetStages(), jobspec.NamingStage(real))
+	return naming >= 0 && naming == slices.Index(p.spec.GetStages(), s)
+}
+
+// placeholdersOf returns all texts whose placeholders stand for the items of a stage: its command, those of the
+// programs that get its files, and the output's name.
+func (p *planner) placeholdersOf(s *pb.Stage) string {
+	texts, all := []string{s.GetCommand()}, jobspec.Stages(p.realSpec())
+	for i := slices.Index(jobspec.Stages(p.spec), s) + 1; i < len(all) && jobspec.FollowsOut(p.realSpec(), all[i]); i++ {
+		texts = append(texts, all[i].GetCommand())
+	}
+	if p.namesOutputs(s) {
+		texts = append(texts, p.outputName())
+	}
+	return strings.Join(texts, " ")
+}
+
+// makeDry makes a step print its commands, with the real job's output files.
+func (b *builder) makeDry(s *pb.Stage, step *workpb.CommandStep) {
+	real := b.realSpec()
+	if len(real.GetStages()) > len(b.spec.GetStages()) {
+		b.addNote(note.DryRunEnds.New("stage", b.name))
+	}
+	if step.Prints, step.NamesOutput = true, b.namesOutputs(s) || jobspec.HasFilePerInput(real); !step.NamesOutput {
+		return
+	}
+	b.plan.DryOutput = real.GetSink().GetFiles()
+	if items, _ := b.itemsOf(s); len(real.GetStages()) == len(b.spec.GetStages()) && items.Names.HasOut(s.GetCommand()) {
+		step.Out = workpb.OutUse_OUT_USE_RESULT
+	}
+}
+
+// checkRunNames checks the output names of a stage's runs, as far as they are known before the job runs.
+func (b *builder) checkRunNames(ctx context.Context, s *pb.Stage, readsSource bool) error {
+	items, known := b.itemsOf(s)
+	if !known {
+		return nil
+	}
+	if err := sink.CheckPattern(b.outputName(), items); err != nil || !readsSource || b.spec.GetSource().GetKafka() != nil {
+		return err
+	}
+	return b.nameRuns(ctx, s)
+}
+
+// nameRuns checks the output names of a program that runs for each record of the source.
+func (p *planner) nameRuns(ctx context.Context, s *pb.Stage) error {
+	var outputs []sink.Named
+	lister := &command.Lister{}
+	add := func(v processor.Value) error {
+		if v.Fault == "" { // otherwise its run fails
+			values := placeholder.Values{Whole: v.Whole, Columns: v.Columns, Number: v.Number}
+			outputs = append(outputs, sink.Named{Name: placeholder.Names(lister.Columns).OutputName(p.outputName(), values), Item: values.Describe()})
+		}
+		if len(outputs) > jobspec.MaxFragments {
+			return processor.Fatal("a job can name at most %d output files: divide the input", jobspec.MaxFragments)
+		}
+		return nil
+	}
+	var err error
+	if own := p.newValues; own == nil {
+		lister.Visit = func(_ []string, value func() processor.Value) error { return add(value()) }
+		err = p.listValues(ctx, s, lister)
+	} else {
+		var all []processor.Value
+		all, err = values.Decode(own, 0, int64(len(own.GetValues())))
+		for lister.Columns = own.GetColumns(); len(all) > 0 && err == nil; all = all[1:] {
+			err = add(all[0])
+		}
+	}
+	if err == nil {
+		_, err = p.checkOutputs(ctx, outputs)
+	}
+	return err
+}
+
+// checkOutputs refuses names that are invalid, shared or taken. It returns for each output whether the job skips
+// it, or nil if the job is planned again: the earlier plan's input must stay.
+func (p *planner) checkOutputs(ctx context.Context, outputs []sink.Named) (skipped []bool, err error) {
+	p.plan.NamesChecked = true
+	if err := sink.CheckNames(outputs); err != nil || p.before != nil {
+		return nil, err
+	}
+	job := &workpb.JobContext{Spec: p.realSpec(), Plan: &workpb.Plan{Bookmark: p.plan.GetBookmark()}}
+	if skipped, err = sink.In(p.deps.Roots, job).Existing(ctx, outputs); err != nil {
+		return nil, err
+	}
+	if n := len(slices.DeleteFunc(slices.Clone(skipped), func(is bool) bool { return !is })); n > 0 {
+		p.addNote(note.SkippedExisting.New("count", strconv.Itoa(n), "items", plural(int64(len(outputs)), "item")))
+	}
+	return skipped, nil
+}

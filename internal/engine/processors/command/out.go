@@ -1,0 +1,221 @@
+package command
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/placeholder"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// outFile is the file or folder that one run makes at {out}. It lies alone in a temporary folder.
+type outFile struct {
+	folder, name string
+	premade      bool
+	files        []string // the paths of its files below the folder, once the run has succeeded
+}
+
+func (o *outFile) path() string { return filepath.Join(o.folder, o.name) }
+
+func (o *outFile) remove() {
+	if o != nil {
+		_ = os.RemoveAll(o.folder) // the attempt's folder is removed later anyway
+	}
+}
+
+func newOutFile(a *processor.Attempt, name string, isFolder bool) (o *outFile, err error) {
+	name = strings.ToValidUTF8(name[max(len(name)-maxNameBytes, 0):], "")
+	if strings.Trim(name, ".") == "" {
+		name = "out"
+	}
+	o = &outFile{name: name, premade: isFolder}
+	temp, err := a.TempDir()
+	if err == nil {
+		o.folder, err = os.MkdirTemp(temp, "out-")
+	}
+	if err == nil && isFolder {
+		err = os.Mkdir(o.path(), 0o777)
+	}
+	return o, err
+}
+
+// outName returns the last part of {out}. Programs choose their format by it, and some write it into the file.
+func outName(final string, out *placeholder.Out, v placeholder.Values) string {
+	if final != "" && strings.HasSuffix(final, out.Extension) {
+		return final
+	}
+	stem, _ := placeholder.SplitName(cmp.Or(final, v.Name(), "out"))
+	return stem + out.Extension
+}
+
+// list finds the files, and returns the other entries that the run has left in the folder. The error continues a
+// sentence about the program.
+func (o *outFile) list() (others []string, _ error) {
+	made := false
+	err := fs.WalkDir(os.DirFS(o.folder), ".", func(name string, entry fs.DirEntry, err error) error {
+		switch first, _, _ := strings.Cut(name, "/"); {
+		case name == ".":
+			return err
+		case first != o.name:
+			others = append(others, first)
+			return nil
+		case err != nil:
+			return fmt.Errorf("made an output that can't be read: %w", err)
+		case entry.Type().IsRegular():
+			o.files = append(o.files, name)
+		case !entry.IsDir(): // the worker would follow a link outside the sandbox
+			return fmt.Errorf("made {out}%s a link or a special file: write a copy, as with cp -L", name[len(first):])
+		}
+		made = made || name != o.name || !o.premade
+		return nil
+	})
+	switch others = slices.Compact(others); {
+	case err != nil, made:
+		return others, err
+	case len(others) > 0:
+		return nil, fmt.Errorf("made %.100q in place of {out}, which ends in %q: if it adds the extension itself, give it {out.}", others[0], o.name)
+	}
+	return nil, errors.New("succeeded, but wrote nothing to {out}")
+}
+
+// filler fills in the placeholders that differ from run to run, and passes each run's {out} on.
+type filler struct {
+	*program
+	attempt *processor.Attempt
+	command *placeholder.Command
+	names   placeholder.Names
+	made    *outFile // by the latest run; nil without {out}
+	// inFolder means that the item is one of a folder's files, so that its output is not the final one.
+	inFolder bool
+}
+
+// busySlots has the values of {%} that the processes of this worker use.
+var busySlots sync.Map
+
+// takeSlot returns the lowest number that no other run of the step has.
+func (f *filler) takeSlot() (slot int, free func()) {
+	type key struct {
+		job, program string
+		slot         int
+	}
+	for k := (key{f.attempt.JobID, f.name, 1}); ; k.slot++ {
+		if _, isBusy := busySlots.LoadOrStore(k, true); !isBusy {
+			return k.slot, func() { busySlots.Delete(k) }
+		}
+	}
+}
+
+// fill completes a launch, runs it, and checks its {out}. The error may be a failedRun.
+func (f *filler) fill(l launch, v placeholder.Values, run func(launch) error) (err error) {
+	if f.command.UsesSlot() {
+		slot, free := f.takeSlot()
+		defer free()
+		v.Slot = slot
+	}
+	if out := f.command.Out; out != nil {
+		f.made.remove()
+		if f.made, err = newOutFile(f.attempt, outName(f.finalName(v), out, v), out.IsFolder); err != nil {
+			return err
+		}
+		v.Out, l.outFolder = f.made.path(), f.made.folder
+	}
+	if l.argv, err = f.command.Argv(v); err != nil {
+		return f.cantRun(err)
+	}
+	if err := run(l); err != nil || f.made == nil {
+		return err
+	}
+	others, err := f.made.list()
+	if err != nil {
+		return f.failed(err)
+	}
+	if len(others) > 0 && f.attempt.Note != nil {
+		f.attempt.Note(note.BesideOut.New("program", f.name, "file", "*"+filepath.Ext(others[0])))
+	}
+	return nil
+}
+
+func (p *program) failed(reason any) error {
+	return failedRun{processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s %v", p.name, reason)}
+}
+
+func (p *program) cantRun(reason any) error { return p.failed(fmt.Sprint("can't be run: ", reason)) }
+
+// finalName returns the name that a run's {out} will keep, or "".
+func (f *filler) finalName(v placeholder.Values) string {
+	switch {
+	case f.inFolder && *f.command.Out == placeholder.Out{}:
+		return v.Name()
+	case !f.inFolder && f.step.GetOut() == workpb.OutUse_OUT_USE_RESULT:
+		return filepath.Base(f.attempt.Output.Path())
+	}
+	return ""
+}
+
+// staysFile reports whether the step's {out} goes on as it is, and not as text or records.
+func (p *program) staysFile() bool {
+	return p.step.GetOut() == workpb.OutUse_OUT_USE_RESULT || p.step.GetOut() == workpb.OutUse_OUT_USE_NEXT_PROGRAM
+}
+
+// passOut passes on the {out} of a run that has succeeded.
+func (f *filler) passOut(ctx context.Context, v placeholder.Values, in processor.Input, to *runOutput) error {
+	made, single := f.made, f.attempt.Single
+	switch f.made = nil; f.step.GetOut() {
+	case workpb.OutUse_OUT_USE_NEXT_PROGRAM:
+		single.Made, single.Names, single.Values = made.path(), f.names, v
+		if len(in.Parts) == 1 && v.Paths {
+			single.Item = cmp.Or(single.Item, in.Parts[0].Given)
+		}
+		single.Item = cmp.Or(single.Item, v.Describe())
+		return nil
+	case workpb.OutUse_OUT_USE_RESULT:
+		root, err := os.OpenRoot(made.folder)
+		if err != nil {
+			return err
+		}
+		defer root.Close()
+		return f.attempt.Output.Take(root.FS(), made.name)
+	case workpb.OutUse_OUT_USE_PATHS:
+	default:
+		defer made.remove()
+	}
+	for _, name := range made.files {
+		if err := f.passFile(ctx, made.folder, name, in, to); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// runWithStdin is Run for a program that reads standard input, and has {out} or {%}.
+func (p *program) runWithStdin(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
+	f, values := &filler{program: p, attempt: a}, placeholder.Values{Paths: true}
+	if f.command, err = placeholder.Parse(p.argv, jobspec.HasShell(p.step.GetOptions()), nil); err != nil {
+		return processor.Fatal("%s %v", p.name, err)
+	}
+	if len(in.Parts) == 1 {
+		values.Whole, values.Dir = []string{in.Parts[0].Given}, placeholder.DirOf(in.Parts[0].Name, in.DirFolder)
+	}
+	err = f.fill(launch{}, values, func(l launch) error { return p.runBatch(ctx, a, in, out, l) })
+	if failed, ok := errors.AsType[failedRun](err); ok {
+		return asFailedRun(failed.Failure)
+	} else if err != nil || f.made == nil {
+		return err
+	}
+	to := newRunOutput(p, a, out)
+	defer to.close()
+	to.tags = fileTags(in)
+	return f.passOut(ctx, values, in, to)
+}

@@ -1,0 +1,112 @@
+package command
+
+import (
+	"cmp"
+	"context"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/placeholder"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// This file makes the files at {out} the input of the next step.
+
+// passFile passes on the content of one file, or a record that describes it.
+func (f *filler) passFile(ctx context.Context, folder, name string, in processor.Input, to *runOutput) error {
+	src, shown, use := &pb.Source{MaxRecordBytes: &in.MaxRecordBytes}, name, f.step.GetOut()
+	switch {
+	case use == workpb.OutUse_OUT_USE_PATHS:
+		src, shown = &pb.Source{Format: pb.Format_FORMAT_FILES}, filepath.Join(folder, name)
+	case use == workpb.OutUse_OUT_USE_WHOLE_FILES:
+		src.Format, src.MaxRecordBytes = pb.Format_FORMAT_FILES, new(max(in.MaxRecordBytes, source.MaxRecordBytes(&pb.Source{Format: pb.Format_FORMAT_FILES})))
+	case f.step.GetOptions().GetOutputFormat() != pb.Format_FORMAT_ARROW:
+		to.reset()
+		if err := source.CopyMade(ctx, to, folder, name); err != nil {
+			return err
+		}
+		if source.IsBinary(to.start) {
+			return processor.Fatal("%s made %s, which is not text: with {out}.bin, the next step gets each file as one record", f.name, name)
+		}
+		return to.pass()
+	}
+	for batch, err := range source.MadeRecords(ctx, src, filepath.Join(folder, name), shown, use != workpb.OutUse_OUT_USE_PATHS) {
+		if err == nil {
+			err = to.out.WriteRecords(batch)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// runMade runs the program for each file that the previous program has made. The outputs for the files of a folder
+// form a folder again.
+func (r *runs) runMade(ctx context.Context) error {
+	previous := *r.attempt.Single
+	input := &outFile{folder: filepath.Dir(previous.Made), name: filepath.Base(previous.Made)}
+	if !filepath.IsAbs(input.folder) {
+		return processor.Fatal("%s has no files of an earlier program", r.name)
+	}
+	defer input.remove()
+	_, err := input.list()
+	if err = cmp.Or(err, r.setNames(previous.Names)); err != nil {
+		return err
+	}
+	r.launch.visible, r.inFolder = input.folder, !slices.Equal(input.files, []string{input.name})
+	if r.inFolder && r.staysFile() {
+		if r.gathered, err = newOutFile(r.attempt, input.name, true); err != nil {
+			return err
+		}
+	}
+	for _, name := range input.files {
+		if err := r.runMadeFile(ctx, input.folder, name, previous); err != nil {
+			return err
+		}
+	}
+	if r.gathered == nil {
+		return nil
+	}
+	r.made = r.gathered
+	return r.passOut(ctx, previous.Values, r.in, r.output)
+}
+
+func (r *runs) runMadeFile(ctx context.Context, folder, name string, previous processor.Single) error {
+	path := filepath.Join(folder, name)
+	r.in.Parts, r.madeName = []processor.Part{{Name: path, Given: previous.Item}}, name
+	if r.step.GetReadsStdin() { // a copy, because it may be compressed
+		text, err := newOutFile(r.attempt, "stdin", false)
+		if err != nil {
+			return err
+		}
+		defer text.remove()
+		if r.launch.stdin, err = os.Create(text.path()); err != nil {
+			return err
+		}
+		defer r.launch.stdin.Close()
+		if err := source.CopyMade(ctx, r.launch.stdin, folder, name); err != nil {
+			return err
+		}
+	}
+	return r.take(ctx, item{
+		record: func() *processor.BadRecord { return format.NewBadRecord("", -1, []byte(previous.Item), "") },
+		values: func() (placeholder.Values, error) { return previous.Values.WithFile(path), nil },
+	})
+}
+
+// gather moves the latest run's {out} into the folder of all outputs, at the place that its input had.
+func (r *runs) gather() error {
+	_, inner, _ := strings.Cut(r.madeName, "/")
+	to := filepath.Join(r.gathered.path(), filepath.Dir(inner), r.made.name)
+	if _, err := os.Lstat(to); err == nil {
+		return processor.Fatal("%s would make %s for two files of one folder: give them different stems", r.name, r.made.name)
+	}
+	return cmp.Or(os.MkdirAll(filepath.Dir(to), 0o777), os.Rename(r.made.path(), to))
+}

@@ -1,0 +1,261 @@
+package sink
+
+import (
+	"archive/tar"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"path"
+	"path/filepath"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/placeholder"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// namedStager is a stager for the output of one item.
+type namedStager interface {
+	stager
+	// take stages a file or a folder that a program has made, and returns its size in bytes.
+	take(from fs.FS, name, as string) (int64, error)
+	// claim reports whether the output folder has a name. Unless item is empty, it first reserves the name for
+	// that item, and fails if another item of the job has done so.
+	claim(name, item string) (exists bool, _ error)
+	// publish gives a staged file its name at once, unless that is taken.
+	publish(file *workpb.OutputFile) error
+}
+
+// namedWriter is the Writer of a job with a name pattern. It writes the file of one item.
+type namedWriter struct {
+	*fileWriter
+	staging namedStager
+}
+
+// begin starts an attempt's output. The error is processor.ErrNothingToDo if the job skips it.
+func (f *layout) begin(staging namedStager, worker, attempt string, splits []*workpb.Split) (Writer, error) {
+	files := f.newWriter(staging, worker, attempt)
+	switch w := (namedWriter{files, staging}); {
+	case f.pattern == "":
+		return files, nil
+	case f.namesRuns:
+		return w, nil
+	case len(splits) != 1:
+		return nil, processor.Fatal("a batch of %d inputs can't have a file that is named after one", len(splits))
+	default:
+		return w, w.Claim(nil, ValuesOf(splits[0].GetSource(), int(splits[0].GetFragment()), f.inputs))
+	}
+}
+
+// Claim implements processor.NamedOutput.
+func (w namedWriter) Claim(names placeholder.Names, values placeholder.Values) error {
+	f, item := w.folder, values.Describe()
+	w.info.Name = names.OutputName(f.pattern, values)
+	if err := cmp.Or(CheckPattern(f.pattern, placeholder.Items{Names: names}), checkName(w.info.GetName(), item)); err != nil || f.mode != skipsExisting {
+		return err
+	}
+	if !f.namesLate { // the planner has compared all names
+		item = ""
+	}
+	exists, err := w.staging.claim(w.info.GetName(), item)
+	if exists {
+		return processor.ErrNothingToDo
+	}
+	if location.IsURL(f.path) { // an object appears whole or not at all, so it needs no staging
+		w.info.Aside = w.info.GetName()
+	}
+	return err
+}
+
+// Path implements processor.NamedOutput.
+func (w namedWriter) Path() string { return location.Join(w.folder.path, w.info.GetName()) }
+
+// Take implements processor.NamedOutput.
+func (w namedWriter) Take(from fs.FS, name string) error {
+	info, err := fs.Lstat(from, name)
+	if err != nil {
+		return err
+	}
+	w.files, w.info.Folder = append(w.files, w.info), info.IsDir()
+	w.info.Bytes, err = w.staging.take(from, name, w.info.GetAside())
+	return err
+}
+
+// Finish implements Writer. An empty output gets a file too.
+func (w namedWriter) Finish() (*workpb.Output, error) {
+	if len(w.files) == 0 {
+		if err := w.open(nil); err != nil {
+			return nil, err
+		}
+	}
+	out, err := w.fileWriter.Finish()
+	if err != nil || w.folder.mode != skipsExisting {
+		return out, err
+	}
+	return out, w.staging.publish(w.info)
+}
+
+// Preview returns the output of a dry run, which only finds names. It is nil unless the plan is such a run's.
+func Preview(ctx context.Context, r *roots.Roots, plan *workpb.Plan) processor.NamedOutput {
+	if plan.GetDryOutput() == nil {
+		return nil
+	}
+	job := &workpb.JobContext{Spec: &pb.JobSpec{Sink: &pb.Sink{Files: plan.GetDryOutput()}}}
+	return &preview{ctx: ctx, to: In(r, job), files: plan.GetDryOutput()}
+}
+
+type preview struct {
+	ctx   context.Context
+	to    FileTarget
+	files *pb.FileSink
+	name  string
+}
+
+func (p *preview) Claim(names placeholder.Names, values placeholder.Values) error {
+	if p.name = names.OutputName(p.files.GetName(), values); mode(p.files.GetIfExists()) != skipsExisting {
+		return nil
+	}
+	exists, err := p.to.Existing(p.ctx, []Named{{p.name, values.Describe()}})
+	if slices.Contains(exists, true) {
+		return processor.ErrNothingToDo
+	}
+	return err
+}
+
+func (p *preview) Path() string { return location.Join(p.files.GetFolder(), p.name) }
+
+func (*preview) Take(fs.FS, string) error { return errors.ErrUnsupported }
+
+// claimsName is the entry of the staging folder with the reserved names. On a file system, it also shows that the
+// job may publish files.
+const claimsName = "claims"
+
+// digest returns a text of maxWordBytes that stands for a name or an item.
+func digest(text string) string { return fmt.Sprintf("%x", sha256.Sum256([]byte(text))) }
+
+func claimedTwice(name, item string) error { return sameName(name, "an earlier item", item) }
+
+// diskOutput is the namedStager of a Folder.
+type diskOutput struct {
+	*diskStager
+	output *Folder
+}
+
+// stager returns the stager for a staging folder that this process can see.
+func (f *Folder) stager() (diskOutput, error) {
+	staging, err := f.find()
+	return diskOutput{&diskStager{roots: f.roots, folder: staging}, f}, err
+}
+
+func (d diskOutput) take(from fs.FS, name, as string) (int64, error) {
+	return eachEntry(from, name, func(h *tar.Header, content io.Reader) error { return d.addEntry(as, h, content) })
+}
+
+// mayPublish checks a name, which may come from a host.
+func (d diskOutput) mayPublish(name string) error {
+	if checkName(name, "") != nil || !isBelow(name) || !d.output.exists(filepath.Join(d.folder, claimsName)) {
+		return d.output.forged(name)
+	}
+	return d.output.checkParents(name, map[string]bool{})
+}
+
+func (d diskOutput) claim(name, item string) (bool, error) {
+	if err := d.mayPublish(name); err != nil {
+		return false, err
+	}
+	if claims := filepath.Join(d.folder, claimsName, digest(name)); item != "" {
+		if err := d.roots.MkdirAll(filepath.Join(claims, digest(item))); err != nil {
+			return false, err
+		}
+		if items, err := d.roots.ReadDir(claims); err != nil || len(items) > 1 {
+			return false, cmp.Or(err, claimedTwice(name, item))
+		}
+	}
+	return d.output.exists(filepath.Join(d.output.path, name)), nil
+}
+
+func (d diskOutput) publish(file *workpb.OutputFile) error {
+	staged, final := filepath.Join(d.folder, file.GetAside()), filepath.Join(d.output.path, file.GetName())
+	if err := d.mayPublish(file.GetName()); err != nil {
+		return err
+	}
+	err := d.roots.MkdirAll(filepath.Dir(final))
+	if err == nil && !d.output.exists(final) {
+		err = existingIsNil(d.roots.Rename(staged, final))
+	}
+	return cmp.Or(err, d.roots.RemoveAll(staged), d.output.sync(filepath.Dir(final)))
+}
+
+// bucketOutput is the namedStager of a bucket.
+type bucketOutput struct {
+	*uploader
+	output *bucketFolder
+}
+
+func (f *bucketFolder) stager(ctx context.Context) bucketOutput {
+	if f.mode == skipsExisting {
+		return bucketOutput{newUploader(ctx, firstWins{f.bucket}, f.prefix), f}
+	}
+	return bucketOutput{newUploader(ctx, f.bucket, f.staged("")), f}
+}
+
+// firstWins is a bucket in which a second attempt's object is dropped without an error.
+type firstWins struct{ bucket.Bucket }
+
+func (b firstWins) Create(ctx context.Context, key string, content io.Reader) error {
+	err := b.Bucket.Create(ctx, key, content)
+	if errors.Is(err, fs.ErrExist) {
+		_, err = io.Copy(io.Discard, content)
+	}
+	return err
+}
+
+func (b bucketOutput) take(from fs.FS, name, as string) (int64, error) {
+	return eachEntry(from, name, func(h *tar.Header, content io.Reader) error {
+		if h.Typeflag == tar.TypeDir {
+			return processor.Fatal(FolderInBucket)
+		}
+		err := b.create(as)
+		if err == nil {
+			_, err = io.CopyN(b, content, h.Size)
+		}
+		if err == nil {
+			_, err = b.end()
+		}
+		return err
+	})
+}
+
+// FolderInBucket is the error for a folder at {out}, which could not appear in a bucket at once.
+const FolderInBucket = "{out} is a folder, but a bucket takes one file for each item: pack it with tar, or write to a local folder"
+
+func (b bucketOutput) claim(name, item string) (bool, error) {
+	if item != "" {
+		if first, err := b.output.propose(b.ctx, path.Join(claimsName, digest(name)), digest(item)); err != nil || first != digest(item) {
+			return false, cmp.Or(err, claimedTwice(name, item))
+		}
+	}
+	return b.output.has(b.ctx, name)
+}
+
+func (bucketOutput) publish(*workpb.OutputFile) error { return nil }
+
+// published is the target of a job that skips existing outputs. Its files are in place before its commit. It leaves
+// no success mark, because the folder is no job's result.
+type published struct{ FileTarget }
+
+// List implements Target.
+func (published) List(context.Context, []*workpb.OutputFile) (*workpb.CommitList, error) {
+	return &workpb.CommitList{}, nil
+}
+
+// Place implements Target.
+func (p published) Place(ctx context.Context, _ *workpb.CommitList) error { return p.Discard(ctx) }

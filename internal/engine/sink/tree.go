@@ -1,0 +1,95 @@
+package sink
+
+import (
+	"archive/tar"
+	"cmp"
+	"io"
+	"io/fs"
+	"path/filepath"
+	"syscall"
+)
+
+// eachEntry visits a file, or a folder and everything in it, and returns the size of the files in bytes. The first
+// entry is called ".".
+func eachEntry(from fs.FS, top string, visit func(*tar.Header, io.Reader) error) (bytes int64, _ error) {
+	err := fs.WalkDir(from, top, func(name string, _ fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		file, err := from.Open(name)
+		if err != nil {
+			return err
+		}
+		defer file.Close()
+		info, err := file.Stat()
+		if err != nil {
+			return err
+		}
+		h := &tar.Header{Name: "." + name[len(top):], Typeflag: tar.TypeDir, Mode: int64(info.Mode().Perm()), ModTime: info.ModTime(), Format: tar.FormatPAX}
+		if !info.IsDir() {
+			h.Typeflag, h.Size = tar.TypeReg, info.Size()
+		}
+		bytes += h.Size
+		return visit(h, file)
+	})
+	return bytes, err
+}
+
+// pack writes a file or a folder as a tar archive, and returns the size of the files in bytes.
+func pack(to io.Writer, from fs.FS, top string) (int64, error) {
+	archive := tar.NewWriter(to)
+	bytes, err := eachEntry(from, top, func(h *tar.Header, content io.Reader) error {
+		err := archive.WriteHeader(h)
+		if err == nil {
+			_, err = io.CopyN(archive, content, h.Size)
+		}
+		return err
+	})
+	if err != nil {
+		return 0, err
+	}
+	return bytes, archive.Close()
+}
+
+// unpack stages the content of an archive that pack has written.
+func (d diskOutput) unpack(as string, from io.Reader) error {
+	for archive := tar.NewReader(from); ; {
+		h, err := archive.Next()
+		if err == io.EOF {
+			return nil
+		} else if err != nil {
+			return err
+		}
+		if err := d.addEntry(as, h, archive); err != nil {
+			return err
+		}
+	}
+}
+
+// addEntry stages a folder, or a file with its permissions and time. The entry may come from a host.
+func (d diskOutput) addEntry(as string, h *tar.Header, content io.Reader) error {
+	path := filepath.Join(d.folder, as, h.Name)
+	if !filepath.IsLocal(h.Name) || h.Typeflag != tar.TypeReg && h.Typeflag != tar.TypeDir {
+		return d.output.forged(h.Name)
+	}
+	if h.Name == "." { // a job that was started anew repeats its attempts' names
+		if err := d.roots.RemoveAll(path); err != nil {
+			return err
+		}
+	}
+	if h.Typeflag == tar.TypeDir {
+		return d.roots.Mkdir(path)
+	}
+	file, err := d.roots.Create(path)
+	if err != nil {
+		return err
+	}
+	if info, err := file.Stat(); err == nil { // some file systems have neither permissions nor times
+		allowed := info.Mode() | info.Mode()&0o444>>2 // by the umask
+		_ = file.Chmod(fs.FileMode(h.Mode).Perm() & allowed)
+	}
+	_, err = io.CopyN(file, content, h.Size)
+	modified := syscall.NsecToTimeval(h.ModTime.UnixNano())
+	_ = syscall.Futimes(int(file.Fd()), []syscall.Timeval{modified, modified})
+	return cmp.Or(err, file.Sync(), file.Close())
+}

@@ -1,0 +1,79 @@
+package source
+
+import (
+	"context"
+	"errors"
+	"io"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/jobspec"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// This file reads the files that a program has made for the next step. They lie in a temporary folder.
+
+// HasNoRecords reports whether a name has the extension of a format that is neither text nor a table.
+func HasNoRecords(name string) bool {
+	const unmarked = ".bin .raw .avi .mkv .webm .m4a .aac .opus .bmp .ppm .pgm .avif .bam .cram .bcf .pt .onnx .safetensors"
+	_, plain := jobspec.CompressionOf(strings.ToLower(name))
+	has := func(extensions string) bool { return slices.Contains(strings.Fields(extensions), filepath.Ext(plain)) }
+	return has(unmarked) || slices.ContainsFunc(foreignFormats, func(f foreignFormat) bool { return f.marks != nil && has(f.extensions) })
+}
+
+// openMade returns a file as one part. It follows no link out of a folder. The caller calls release.
+func openMade(ctx context.Context, src *pb.Source, folder string, f *workpb.Fragment, withContent bool) (_ processor.Part, release func() error, _ error) {
+	confined, err := roots.Open([]string{folder})
+	if err != nil {
+		return processor.Part{}, nil, err
+	}
+	options := Options{Roots: confined, Threads: 1, AnyText: true, AsLines: true}
+	found, err := Sniff(ctx, src, []*workpb.Fragment{f}, options)
+	if err != nil {
+		return processor.Part{}, nil, errors.Join(processor.Fatal("a program's {out} can't be read: %v", err), confined.Close())
+	}
+	plan := &workpb.Plan{Format: found.Format, Columns: found.Columns}
+	if found.Format == pb.Format_FORMAT_FILES {
+		plan.Columns = FileColumns(withContent)
+	}
+	return NewReader(src, plan, options).Parts([]*workpb.Split{{To: f.GetExtent(), Source: f}})[0], confined.Close, nil
+}
+
+// CopyMade copies the decompressed bytes of a file below a folder.
+func CopyMade(ctx context.Context, to io.Writer, folder, name string) error {
+	part, release, err := openMade(ctx, &pb.Source{Format: pb.Format_FORMAT_LINES}, folder, &workpb.Fragment{Path: filepath.Join(folder, name)}, true)
+	if err != nil {
+		return err
+	}
+	defer release()
+	from, err := part.All(ctx)
+	if err != nil {
+		return err
+	}
+	defer from.Close()
+	_, err = io.Copy(to, from)
+	return err
+}
+
+// MadeRecords yields the records of a Parquet or Arrow file. In the format files, it yields one whose path is name.
+func MadeRecords(ctx context.Context, src *pb.Source, path, name string, withContent bool) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		part, release, err := openMade(ctx, src, filepath.Dir(path), &workpb.Fragment{Path: path, Name: name}, withContent)
+		if err != nil {
+			yield(nil, err)
+			return
+		}
+		defer release()
+		if part.Records == nil {
+			yield(nil, processor.Fatal("a program has made %s, which is neither Parquet nor Arrow", name))
+			return
+		}
+		part.Records(ctx)(yield)
+	}
+}

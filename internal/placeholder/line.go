@@ -1,0 +1,67 @@
+package placeholder
+
+import "strings"
+
+// Line returns the command of one run as a user would type it in a shell. The error is as in Argv.
+func (c *Command) Line(v Values) (string, error) {
+	if err := c.check(v); err != nil {
+		return "", err
+	}
+	if c.isScript {
+		return c.written[len(c.written)-1].script(v), nil
+	}
+	var argv []string
+	for i, w := range c.written {
+		if c.words[i].shell != "" {
+			argv = append(argv, w.script(v))
+		} else {
+			argv = append(argv, w.arguments(v)...)
+		}
+	}
+	return quoteAll(argv), nil
+}
+
+// script returns a script with the values in its text. It is only for display: see scriptArgv.
+func (w word) script(v Values) string {
+	var q quoting
+	return w.fill(func(h hole) string {
+		if escaping := q.read(h.before); escaping {
+			return `\` + q.quote(h.values(v))
+		}
+		return q.quote(h.values(v))
+	})
+}
+
+// quote returns values as the current place of a script needs them.
+func (q *quoting) quote(values []string) string {
+	switch text := strings.Join(values, " "); {
+	case q.in(single):
+		return strings.ReplaceAll(text, "'", `'\''`)
+	case q.in(dollarSingle):
+		return withBackslashes(text, `\'`)
+	case q.in(double):
+		return withBackslashes(text, "\\$`\"")
+	case q.in(document):
+		return withBackslashes(text, "\\$`")
+	}
+	return quoteAll(values)
+}
+
+// withBackslashes escapes some characters. The backslash must be the first of them.
+func withBackslashes(text, special string) string {
+	for _, c := range special {
+		text = strings.ReplaceAll(text, string(c), `\`+string(c))
+	}
+	return text
+}
+
+// quoteAll joins words, with quotes where a shell needs them.
+func quoteAll(words []string) string {
+	quoted := make([]string, len(words))
+	for i, text := range words {
+		if quoted[i] = text; text == "" || strings.ContainsFunc(text, isSyntax) {
+			quoted[i] = "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
+		}
+	}
+	return strings.Join(quoted, " ")
+}

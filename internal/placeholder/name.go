@@ -1,0 +1,83 @@
+package placeholder
+
+import (
+	"path"
+	"regexp"
+	"strings"
+
+	"github.com/millrace/millrace/internal/location"
+)
+
+var compressed = regexp.MustCompile(`(?i)\.(gz|gzip|zst|zstd|bz2)$`)
+
+// SplitName returns the values of {stem} and .{ext} for a file's name. Both leave out a suffix such as .gz.
+func SplitName(name string) (stem, extension string) {
+	if plain := compressed.ReplaceAllString(name, ""); plain != "" {
+		name = plain
+	}
+	if extension = path.Ext(name); extension == name { // .profile has no extension
+		return name, ""
+	}
+	return strings.TrimSuffix(name, extension), extension
+}
+
+// path returns the item as a path or a URL.
+func (v Values) path() string {
+	if len(v.Columns) > 0 && !v.Paths {
+		return strings.Join(v.Columns, "_")
+	}
+	return strings.Join(v.Whole, "_")
+}
+
+// Name returns the value of {name}: the last part of a path, or of a URL without its query.
+func (v Values) Name() string {
+	return partOf(strings.TrimRight(location.WithoutQuery(v.path()), "/"), "/")
+}
+
+// fileValue returns the value of {name}, {stem}, {ext} or {dir}.
+func (v Values) fileValue(text string) string {
+	switch stem, extension := SplitName(v.Name()); text {
+	case "{name}":
+		return v.Name()
+	case "{stem}":
+		return stem
+	case "{ext}":
+		return strings.TrimPrefix(extension, ".")
+	}
+	return v.dir()
+}
+
+func (v Values) dir() string {
+	if v.Paths {
+		return v.Dir
+	}
+	return DirOf(v.path(), "")
+}
+
+// DirOf returns the value of {dir} for a file below a folder. Without a folder, that of a URL begins with its
+// bucket or host.
+func DirOf(file, folder string) string {
+	dir, _ := path.Split(strings.TrimRight(location.WithoutQuery(file), "/"))
+	below := location.Of(strings.TrimPrefix(dir, strings.TrimSuffix(folder, "/")))
+	return strings.Trim(below.Bucket+"/"+below.Key, "/")
+}
+
+// WithFile returns the values for a later run over a file that this run has made. The columns, {#} and {dir} stay.
+func (v Values) WithFile(path string) Values {
+	return Values{Whole: []string{path}, Columns: v.Columns, Number: v.Number, Paths: true, Dir: v.dir()}
+}
+
+// OutputName returns the path that a pattern gives an item's output. The caller must check that it is local. If the
+// item has no extension, ".{ext}" expands to nothing.
+func (n Names) OutputName(pattern string, v Values) string {
+	w := n.parse(pattern)
+	for i, h := range w.holes {
+		switch isEmpty := h.column == ofFile && v.fileValue(h.text) == ""; {
+		case isEmpty && h.text == "{ext}":
+			w.holes[i].before = strings.TrimSuffix(h.before, ".")
+		case isEmpty && i == 0 && strings.HasPrefix(pattern, "{dir}/"):
+			w.holes[i].before = "."
+		}
+	}
+	return path.Clean(w.fill(func(h hole) string { return strings.Join(h.texts(v), " ") }))
+}

@@ -1,0 +1,65 @@
+package placeholder
+
+import (
+	"cmp"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// Out describes the file or folder that a program makes at {out}.
+type Out struct {
+	// Extension follows {out} in the command, as in {out}.txt. It may be empty. Values.Out must end in it.
+	Extension string
+	// IsFolder means that the command needs it as a folder from the start, as in {out}/%d.png.
+	IsFolder bool
+	// FileExtension is Extension, or that of the path inside the folder.
+	FileExtension string
+}
+
+// HasOut reports whether a text has the built-in {out}.
+func (n Names) HasOut(text string) bool {
+	return slices.ContainsFunc(n.parse(text).holes, func(h hole) bool { return h.column == out })
+}
+
+var (
+	leadingExtension = regexp.MustCompile(`^(\.[\pL\pN_]+)+`)
+	// innerPath matches a path below {out}. Its group is the extension.
+	innerPath = regexp.MustCompile(`^"?/(?:[^\s.;&|]*((?:\.[\pL\pN_]+)+))?`)
+)
+
+// takeOut describes the {out} of some words, and makes the extension after it a part of the placeholder. Beside a
+// plain {out}, one with an extension is another file, as in `sort >{out}.tmp && mv {out}.tmp {out}`.
+func takeOut(words []word) (found *Out, _ error) {
+	var following []*string
+	var extensions []string
+	for i := range words {
+		for j, h := range words[i].holes {
+			if h.column != out {
+				continue
+			}
+			if found = new(Out); h.part == "" {
+				following = append(following, words[i].after(j))
+				extensions = append(extensions, leadingExtension.FindString(strings.TrimPrefix(*words[i].after(j), `"`)))
+			}
+		}
+	}
+	if slices.Sort(extensions); len(extensions) > 0 {
+		found.Extension, found.FileExtension = extensions[0], extensions[0]
+	}
+	for _, extension := range extensions {
+		if !strings.HasPrefix(extension+".", found.Extension+".") {
+			return nil, &Mistake{
+				"has {out}" + found.Extension + " and {out}" + extension + ", but a run has one output",
+				"make it a folder, as in {out}/a" + found.Extension + " and {out}/b" + extension,
+			}
+		}
+	}
+	for i, text := range following {
+		*text = strings.Replace(*text, found.Extension, "", 1)
+		if inner := innerPath.FindStringSubmatch(*text); inner != nil {
+			found.IsFolder, found.FileExtension = found.IsFolder || i == 0, cmp.Or(inner[1], found.FileExtension)
+		}
+	}
+	return found, nil
+}

@@ -1,0 +1,172 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/tests/storetest"
+	"github.com/millrace/millrace/internal/tests/testservers"
+)
+
+// everydayTask is a task of several steps that must take at most two commands. Its texts are shell scripts.
+type everydayTask struct {
+	name     string
+	programs string // that it needs
+	servers  []func(*world)
+	given    string
+	typed    [2]string
+	status   int // of the first command
+	check    string
+	want     string // the output of the commands and of check
+}
+
+var everydayTasks = []everydayTask{{
+	name: "download politely, keep failures", programs: "curl", servers: []func(*world){withWebsite},
+	given: `printf "$SITE/%s\n" a missing b >urls.txt`,
+	typed: [2]string{`millrace run --each-line -j 4 --rate 10/s --retries 2 --command 'curl -fsS {} -o {out}' urls.txt -o pages --output-name '{/}.html' --dead-letters failed.jsonl`}, status: 1,
+	check: `cat pages/*.html; grep -c /missing failed.jsonl`, want: "/a\n/b\n1\n",
+}, {
+	name:  "compare two tables",
+	given: `printf 'id,v\n1,a\n2,b\n3,c\n' >old.csv; printf 'id,v\n1,a\n2,x\n4,d\n' >new.csv`,
+	typed: [2]string{`millrace run "SELECT id, o.v AS was, n.v AS now FROM 'old.csv' o FULL JOIN 'new.csv' n USING (id) WHERE o.v IS DISTINCT FROM n.v ORDER BY id"`},
+	want:  "id,was,now\n2,b,x\n3,c,\n4,,d\n",
+}, {
+	name:  "compact small Parquet files",
+	given: `(echo n; seq 12) >n.csv; millrace run 'SELECT n, n % 2 AS day FROM input' n.csv --batch-records 2 -o 'small/*.parquet'`,
+	typed: [2]string{`millrace run 'FROM input' small --partition-by day -o compact`},
+	check: `dirname compact/*/*.parquet; millrace run 'SELECT sum(n) n FROM input' compact`, want: "compact/day=0\ncompact/day=1\nn\n78\n",
+}, {
+	name: "nightly bucket to PostgreSQL", programs: "psql", servers: []func(*world){withBucket, withPostgres},
+	given: `millrace run 'SELECT 1 id' -o "$BUCKET/in/1.csv"
+		millrace run --incremental 'FROM input' "$BUCKET/in/" -o "$DATABASE?table=orders"
+		millrace run 'SELECT 2 id' -o "$BUCKET/in/2.csv"`,
+	typed: [2]string{`millrace run --incremental 'FROM input' "$BUCKET/in/" -o "$DATABASE?table=orders"`},
+	check: `psql -At "$DATABASE" -c 'SELECT id FROM orders ORDER BY id'
+		millrace run 'FROM input' "$BUCKET/in/" -o "$DATABASE?table=plain"
+		millrace run 'FROM input' "$BUCKET/in/" -o "$DATABASE?table=plain" 2>&1 | grep -c -e --incremental`, want: "1\n2\n1\n",
+}, {
+	name: "grep in compressed files", programs: "zgrep",
+	given: `for i in $(seq 20); do echo fine | gzip >$i.gz; done; echo ERROR 7 | gzip >7.gz`,
+	typed: [2]string{`millrace run --command 'zgrep -H ERROR {}' --ok-exit 0,1 '*.gz'`},
+	want:  "7.gz:ERROR 7\n",
+}, {
+	name:  "CSV with drifting columns",
+	given: `mkdir in; printf 'a,b\n1,2\n' >in/1.csv; printf 'a,c,b\n3,x,4\n' >in/2.csv`,
+	typed: [2]string{`millrace run 'SELECT *, filename FROM input' in --max-bad 10 2>hint`, `millrace run 'SELECT *, filename FROM input' in --max-bad 10 --union-by-name`}, status: 1,
+	check: `grep -c -e --union-by-name hint`, want: "a,b,c,filename\n1,2,,in/1.csv\n3,4,x,in/2.csv\n1\n",
+}, {
+	name:  "backfill one day",
+	given: `printf 'day,n\n1,1\n2,0\n' >all.csv; printf 'day,n\n2,2\n' >fix.csv; millrace run 'FROM input' all.csv --partition-by day -o 'lake/*.parquet'`,
+	typed: [2]string{`millrace run 'FROM input' fix.csv --partition-by day -o lake 2>hint`, `millrace run 'FROM input' fix.csv --partition-by day -o lake --overwrite-partitions`}, status: 1,
+	check: `grep -o -e '--overwrite[a-z-]*' hint; millrace run 'SELECT day, n FROM input ORDER BY day' 'lake/*/*.parquet'`, want: "--overwrite-partitions\nday,n\n1,1\n2,2\n",
+}, {
+	name:  "a command per row of a sample sheet",
+	given: `printf 'sample,r1,r2\ns1,a.fq,b.fq\ns2,c.fq,d.fq\n' >samples.csv; printf '#!/bin/sh\necho $1 $2 >"$4"\n' >align; chmod +x align`,
+	typed: [2]string{
+		`millrace run --each-line --command './align {r1} {r2} -o {out}' samples.csv -o bam --output-name '{sample}.bam' --dry-run >commands`,
+		`millrace run --each-line --command './align {r1} {r2} -o {out}' samples.csv -o bam --output-name '{sample}.bam'`,
+	},
+	check: `grep -c 'align ..fq ..fq' commands; grep . bam/*.bam`, want: "2\nbam/s1.bam:a.fq b.fq\nbam/s2.bam:c.fq d.fq\n",
+}, {
+	name: "find duplicates, back up to a bucket", programs: "sha256sum", servers: []func(*world){withBucket},
+	given: `mkdir -p photos/old; echo 1 >photos/a.jpg; echo 2 >photos/b.jpg; echo 1 >photos/old/c.jpg`,
+	typed: [2]string{
+		`millrace run photos --command 'sha256sum {}' --sql "SELECT string_agg(line[67:], ' ' ORDER BY line) AS same FROM input GROUP BY line[:64] HAVING count(*) > 1"`,
+		`millrace run photos --command 'cp {} {out}' -o "$BUCKET/backup/" --output-name '{dir}/{name}' --skip-existing`,
+	},
+	check: `millrace run --command cat "$BUCKET/backup/a.jpg" "$BUCKET/backup/b.jpg" "$BUCKET/backup/old/c.jpg"`, want: "same\nphotos/a.jpg photos/old/c.jpg\n1\n2\n1\n",
+}, {
+	name: "transcode a tree, skip what is done", programs: "ffmpeg",
+	given: `mkdir -p music/live small; ffmpeg -f lavfi -i sine=d=0.1 music/a.wav; cp music/a.wav music/live/b.wav; echo done >small/a.mp3`,
+	typed: [2]string{`millrace run --command 'ffmpeg -i {} {out}' 'music/**/*.wav' -o small --output-name '{dir}/{stem}.mp3' --skip-existing`},
+	check: `cat small/a.mp3; head -c 3 small/live/b.mp3`, want: "done\nID3",
+}, {
+	name:  "sweep to one table",
+	given: `printf '#!/bin/sh\necho "{\\"score\\": $(($1 * ${#2}))}"\n' >simulate; chmod +x simulate`,
+	typed: [2]string{`millrace run --tag --command './simulate {1} {2}' -o results.csv ::: 1 2 ::: big small`},
+	check: `sed '1s/.*,//' results.csv`, want: "score\n1,big,3\n1,small,5\n2,big,6\n2,small,10\n",
+}, {
+	name:  "split a CSV into gzip parts",
+	given: `(echo n; seq 5) >big.csv`,
+	typed: [2]string{`millrace run 'FROM input' big.csv --max-rows 2 --output-format csv.gz -o parts 2>hint`, `millrace run 'FROM input' big.csv --batch-records 2 --output-format csv.gz -o parts`}, status: 2,
+	check: `grep -c -e --batch-records hint; gzip -dc parts/*.csv.gz | xargs`, want: "1\nn 1 2 n 3 4 n 5\n",
+}, {
+	name:  "step two needs step one's files",
+	given: `mkdir in; printf 'b\na\n' >in/1.txt; printf 'd\nc\n' >in/2.txt`,
+	typed: [2]string{`millrace run 'in/*.txt' --command 'sort {} -o {out}.txt' --command 'head -n 1 {}'`},
+	want:  "a\nc\n",
+}, {
+	name:  "look at yesterday's run",
+	given: `millrace run --name nightly --command 'test 1 =' ::: 1 2 || true`,
+	typed: [2]string{`millrace history >runs`, `millrace dead list $(awk '/nightly/ {print $1}' runs) >failures`},
+	check: `grep -c 'status 1' failures`, want: "1\n",
+}}
+
+func TestEverydayTasks(t *testing.T) {
+	needSQL(t)
+	t.Parallel()
+	for _, task := range everydayTasks {
+		t.Run(task.name, func(t *testing.T) {
+			for program := range strings.FieldsSeq(task.programs) {
+				if _, err := exec.LookPath(program); err != nil {
+					t.Skipf("SKIPPED: %v", err)
+				}
+			}
+			w := newWorld(t, nil)
+			for _, start := range task.servers {
+				start(w)
+			}
+			w.typed(task.given, 0)
+			if got := w.typed(task.typed[0], task.status) + w.typed(task.typed[1], 0) + w.typed(task.check, 0); got != task.want {
+				t.Errorf("got:\n%s\nwant:\n%s", got, task.want)
+			}
+		})
+	}
+}
+
+// typed runs a shell script that has the command millrace, checks its status, and returns its output.
+func (w *world) typed(script string, status int) string {
+	w.Helper()
+	cmd := w.command()
+	cmd.Path, cmd.Args = "/bin/sh", []string{"sh", "-ec", `millrace() { "$0" "$@"; }; ` + script, cmd.Path}
+	got := w.finish(cmd)
+	if got.status != status {
+		w.Fatalf("%s\nstatus %d, want %d:\n%s%s", script, got.status, status, got.stdout, got.stderr)
+	}
+	return got.stdout
+}
+
+// withWebsite sets $SITE. Each page has its own path as its text, except /missing.
+func withWebsite(w *world) {
+	site := httptest.NewServer(http.HandlerFunc(func(to http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/missing" {
+			to.WriteHeader(http.StatusNotFound)
+		}
+		fmt.Fprintln(to, r.URL.Path)
+	}))
+	w.Cleanup(site.Close)
+	w.env = append(w.env, "SITE="+site.URL, "no_proxy=*")
+}
+
+// withBucket sets $BUCKET.
+func withBucket(w *world) {
+	b := storetest.NewBucket(w.T, "s3")
+	w.env = append(append(w.env, b.Env()...), "BUCKET="+strings.TrimSuffix(b.URL(""), "/"))
+}
+
+// withPostgres sets $DATABASE.
+func withPostgres(w *world) {
+	server, err := testservers.Postgres()
+	if errors.Is(err, testservers.ErrMissing) {
+		w.Skipf("SKIPPED: %v", err)
+	} else if err != nil {
+		w.Fatal(err)
+	}
+	w.Cleanup(func() { server.Close() })
+	w.env = append(w.env, "DATABASE=postgres://postgres@"+server.Address+"/postgres")
+}

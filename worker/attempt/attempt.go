@@ -520,8 +520,8 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 			"%s ran longer than the %s %s", what, lease.GetTimeout().AsDuration().Round(time.Millisecond), whose)
 		if classified { // keep the last messages of a killed program
 			f.Detail.Detail, f.Detail.Output = failure.Detail.GetDetail(), failure.Detail.GetOutput()
-			f.Detail.FailedRun = failure.Detail.GetFailedRun()
 		}
+		f.Detail.FailedRun = isOneRun(job.GetStage())
 		return f.Class, f.Detail
 	case errors.Is(cause, ErrDrained):
 		return pb.OutcomeClass_OUTCOME_CLASS_RETURNED, nil

@@ -34,7 +34,12 @@ func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContex
 	if own.GetTimeout() == nil || isTimed {
 		return made
 	}
-	return timed{made, number, own.GetTimeout().AsDuration()}
+	return timed{made, number, own.GetTimeout().AsDuration(), isOneRun(stage)}
+}
+
+// isOneRun reports whether each batch of a stage is one run of its programs, so that its timeout is a failed run.
+func isOneRun(stage *workpb.StagePlan) bool {
+	return stage.GetRuns().GetOfFiles() || stage.GetRuns() != nil && stage.GetCalls() == nil
 }
 
 var errStepTimeout = errors.New("the step ran too long")
@@ -44,6 +49,7 @@ type timed struct {
 	processor.Step
 	number uint32
 	limit  time.Duration
+	isRun  bool
 }
 
 // Run runs the step until its limit.
@@ -56,9 +62,9 @@ func (s timed) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 		return err
 	}
 	if killed, ok := errors.AsType[*processor.Failure](err); ok { // keep a program's last messages
-		late.Detail.Detail, late.Detail.FailedRun = killed.Detail.GetDetail(), killed.Detail.GetFailedRun()
-		late.Detail.Output = killed.Detail.GetOutput()
+		late.Detail.Detail, late.Detail.Output = killed.Detail.GetDetail(), killed.Detail.GetOutput()
 	}
+	late.Detail.FailedRun = s.isRun
 	return late
 }
 

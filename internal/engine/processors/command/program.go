@@ -170,9 +170,7 @@ func (p *program) take(proc *process, out processor.Output) error {
 
 // stopped returns the cause of a context's end, with the end of the program's standard error.
 func (p *program) stopped(ctx context.Context, proc *process) error {
-	failure := proc.failure(pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, "%s was stopped", p.name)
-	failure.Detail.FailedRun = !p.step.GetEach() && !p.step.GetOptions().GetWarm() // the batch's time limit is the run's
-	return errors.Join(context.Cause(ctx), failure)
+	return errors.Join(context.Cause(ctx), proc.failure(pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, "%s was stopped", p.name))
 }
 
 // succeeded reports whether a process has exited with a status that the step accepts.

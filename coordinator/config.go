@@ -253,7 +253,7 @@ func (c Config) ledger() ledger.Config {
 	l.Sizes.Least = min(l.Sizes.Least, c.TargetLease)
 	l.MaxJobs, l.KeepJobs, l.MaxHeld, l.WaitForWorker = c.MaxJobs, c.KeepJobs, c.MaxMemory/memoryShares, c.WaitForWorker
 	l.LoneWorker, l.MaxBatchTime = c.LoneWorker, c.MaxBatchTime
-	l.Planner, l.Cores = c.Planner, c.Cores
+	l.Planner, l.Cores, l.OneWorker = c.Planner, c.Cores, c.LoneWorker && c.Planner == ""
 	return l
 }
 

@@ -69,7 +69,7 @@ func TestStagesTakeTurnsOnOneGPU(t *testing.T) {
 gpu = open(os.environ["CUDA_VISIBLE_DEVICES"], "a")
 fcntl.flock(gpu, fcntl.LOCK_EX | fcntl.LOCK_NB)
 print("load", file=gpu, flush=True)
-def f(x): return x["line"] + "f"
+def f(x): return (x if isinstance(x, str) else x["line"]) + "f"
 `, "job.yaml": `source: {files: [a.txt]}
 retries: 0
 stages: [{command: cat, gpus: 1}, {command: cat, gpus: 0.5}, {python: "f.py:f", gpus: 1}, {python: "f.py:f", gpus: 1}]

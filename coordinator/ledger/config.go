@@ -89,6 +89,8 @@ type Config struct {
 	// Planner names the lone worker if hosts help it, and is empty otherwise. It then only plans and commits,
 	// and the hosts do everything else.
 	Planner string
+	// OneWorker means that the cluster never has a second worker.
+	OneWorker bool
 	// Cores limits the leases of a stage without a program or function, unless it is 0. It is for a lone
 	// worker that has more slots than cores.
 	Cores int

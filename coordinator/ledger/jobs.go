@@ -203,7 +203,7 @@ func (l *Ledger) beginWork(j *job, stage int) {
 	} else if k.overRecords() {
 		k.numberInputs()
 	}
-	k.steps, k.limits = jobspec.UsersSteps(k.plan.GetSteps()), j.limits.OfBatches(k.plan)
+	k.steps, k.limits = jobspec.UsersSteps(k.plan.GetSteps()), l.limitsOf(k)
 	k.startMeter()
 	k.callPace.Calls, k.callPace.Haste = k.calls(), k.haste()
 	l.packInputs(k)

@@ -10,6 +10,24 @@ import (
 // Each program or function has its own limits, which the planner has matched to the stages. All other stages
 // have the job's limits, and share its concurrency.
 
+// anyConcurrency is more than the slots of any worker.
+const anyConcurrency = 1 << 16
+
+// limitsOf returns the limits of a stage's batches. Steps that share their batches get the lowest concurrency among
+// them, except on the only worker: its own count of each step is exact.
+func (l *Ledger) limitsOf(k *work) *pb.StepLimits {
+	all := k.job.limits
+	limits := all.OfBatches(k.plan)
+	switch {
+	case !l.cfg.OneWorker || !all.Uneven(k.plan):
+	case k.plan.GetCalls().GetShared(): // slots don't bound its leases
+		limits.Concurrency = all.OfCalls(k.plan).Concurrency
+	default:
+		limits.Concurrency = anyConcurrency
+	}
+	return limits
+}
+
 // maxAttempts is Settings.max_attempts for the stage.
 func (k *work) maxAttempts() uint32 { return k.job.MaxAttempts(k.limits) }
 

@@ -48,6 +48,8 @@ func TestEachStepHasItsLimits(t *testing.T) {
 	hereAndOnACluster(t, func(w *world, start func(string) outcome) {
 		w.want(start("four.txt --each-line -j 1 --command 'sh DIR/alone.sh' --command 'sh DIR/meet.sh' -j 4"), 0, "a\nb\nc\nd\n")
 
+		w.output(start("four.txt --each-line --shell --command 'echo {} >{out}' -j 4 --command 'sh DIR/alone.sh {}' -j 1"))
+
 		// With one rate for both, the second step would wait for an hour.
 		w.want(start("one.txt --rate 1/h --command cat --command cat"), 0, "a\n")
 		w.want(start("four.txt --each-line --command echo --command echo --rate 1/h --sql 'SELECT count(*) FROM input' --deadline 1s"), 1, "", "deadline")
@@ -66,6 +68,11 @@ func TestAStepDoesNotTakeTheSlotsAddedForAnother(t *testing.T) {
 	cores := embedded.Cores()
 	w := newWorld(t, map[string]string{"in.txt": strings.Repeat("a\n", cores+4), "count.sh": `touch on.$$; sleep 0.2; most=$1; set -- on.*; rm on.$$; [ $# -le $most ]`})
 	w.want(w.line(fmt.Sprintf("run in.txt --each-line --command echo -j %d --command 'sh count.sh %d'", cores+4, cores)), 0, "")
+}
+
+func TestStepsThatShareAFileKeepTheirConcurrency(t *testing.T) {
+	w := newWorld(t, chainFiles)
+	w.want(w.line("run four.txt --each-line --shell --command 'sh meet.sh {} >{out}' -j 4 --command 'sh alone.sh {stem}' -j 1"), 0, "a\nb\nc\nd\n")
 }
 
 func TestRetryChangesOneStep(t *testing.T) {
@@ -90,8 +97,7 @@ func TestRetryKeepsTheStagesOfAChain(t *testing.T) {
 	w.want(w.line("run 'SELECT count(*) n FROM input' apart"), 0, "n\n2\n")
 
 	w.want(w.line(job+"-o together/"), 1, "")
-	w.want(w.line("retry --step 1 -j 1"), 2, "", "steps 1 and 2", "same concurrency")
-	w.want(w.line("retry --step 1 --retries 1 --timeout 1h --env OK=1"), 0, "")
+	w.want(w.line("retry --step 1 -j 1 --retries 1 --timeout 1h --env OK=1"), 0, "")
 	w.want(w.line("run 'SELECT count(*) n FROM input' together"), 0, "n\n2\n")
 }
 

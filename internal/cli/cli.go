@@ -410,7 +410,7 @@ var flagsOfOtherTools = []habit{
 	{"key", ifChangedFlag, "repeat the command that has this key, or give the job's ID from millrace list"},
 	{"halt", "command", "--max-bad 0 stops at the first failure, and --max-bad N allows N"},
 	{"colsep", "command", "use --each-line --format csv --csv-delimiter , --csv-header=false, with {1} and {2} for the columns"},
-	{"n max-args", "command", "use --each-line for one value per run, or --command 'xargs PROGRAM' --batch-records N for several"},
+	{"n max-args X m xargs", "command", "use --each-line for one value per run, or --command 'xargs PROGRAM' --batch-records N for several"},
 	{"max-rows rows max-rows-per-file rows-per-file max-records-per-file chunk-size split lines", "batch-records", "use --batch-records N with -o FOLDER/, which writes one file for each N records of the input"},
 	{"batch-size", "command", "use --python-batches --size N for a Python function, or --batch-records N for a program"},
 	{"endpoint-url endpoint", "format", "set AWS_ENDPOINT_URL in the environment (on a cluster, in that of the workers)"},

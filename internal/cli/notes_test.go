@@ -78,6 +78,7 @@ var noteCases = []struct {
 	{note.SkippedSpecial, "--command cat in", nil},
 	{note.SkippedContent, "--python f.py:f --format files a.txt", nil},
 	{note.SkippedExisting, "--command cat a.csv -o done --output-name {name} --skip-existing", nil},
+	{note.JoinedRuns, "--command echo --each-line --command cat a.csv", nil},
 	{note.BesideOut, "--command 'tee {out} {out}.log' a.csv -o beside --output-name {name}", nil},
 	{note.DryRunEnds, "--dry-run --command 'cat {}' --command cat a.csv", nil},
 	{note.ChangedOnWrite, `"SELECT 'nan'::DOUBLE x FROM input" a.csv -o new/ --output-format json`, nil},
@@ -289,6 +290,10 @@ func TestNotesOnACluster(t *testing.T) {
 	outside.env = c.env
 	outside.write("b.model", "m\n")
 	outside.follow(args, outside.provoke(args, note.UploadFile), 0, followed{choice: "b.model", stdout: "m\n"})
+
+	c.provoke(submit("a.txt --command cat -j 1 --command cat"), note.SharedConcurrency)
+	c.env = append(c.env, "BASH_FUNC_mine%%=() { cat; }")
+	c.provoke(submit("a.txt --command mine"), note.FunctionNotSent)
 
 	c.write("s.sh", "exit 1")
 	retry := c.provoke(submit("a.txt --command", c.script("s.sh")), note.Retry)

@@ -135,6 +135,11 @@ func TestOutIsTheNextProgramsInput(t *testing.T) {
 	w.want(w.runProgram("gzip >{out}.gz", "--shell", "--command", "wc -c", "in"), 0, "2\n2\n")
 	w.want(w.runProgram("split -b1 {} {out}/p", "--command", "cp {} {out}.c", "in", "-o", "parts", "--output-name", "{stem}"), 0, "")
 	w.wantTree("parts", "a/paa.c=a a/pab.c= b/paa.c=b b/pab.c=")
+	w.want(w.runProgram("split -b1 {} {out}/p", "--command", "ls {} >{out}", "--shell", "in", "-o", "whole", "--output-name", "{stem}.ls"), 0, "")
+	w.wantTree("whole", "a.ls=paapab b.ls=paapab")
+	w.want(w.runProgram("cp {} {out}", "--command", "gzip {}", "in", "-o", "empty", "--output-name", "{stem}.gz"), 1, "", "printed nothing")
+	w.want(w.line("run in --tag --command 'sed /a/d {}' --command cat --command 'wc -l'"), 0, "in/x/a.txt\t0\nin/x/y/b.txt\t1\n")
+	w.want(w.line("run --tag --command 'seq {} >{out}' --shell --command 'wc -l' ::: 2 3"), 0, "2\t2\n3\t3\n")
 	got := w.run("", "run", "--each-line", "--shell", "sheet.csv", "--command", "echo {reads} | tee -a calls >{out}.sam",
 		"--command", "[ {sample} = s1 -o -e mended ] && cp {} {out}", "-o", "bam", "--output-name", "{sample}.bam")
 	w.want(got, 1, "", "1 run failed", "s2")

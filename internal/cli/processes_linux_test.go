@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -124,6 +125,8 @@ func TestJobControl(t *testing.T) {
 	k.press("\x1c", "[131]")
 
 	k.press("$MR run --shell --command 'head -1 /dev/tty; echo {}' ::: a\n", "a: waits for the terminal", "[1]")
-	k.press("$MR run -q --shell --command 'sleep 1000 & echo {}' ::: a\n", "waits for a child (sleep)")
+	k.press("$MR run -q --shell --command 'sleep 1000 & echo {}' ::: a\n", noteText(note.ChildAwaited, "input", "a", "child", "sleep"))
 	k.press("\x03", "[130]")
 }
+
+func noteText(kind *note.Kind, values ...string) string { return kind.New(values...).GetText() }

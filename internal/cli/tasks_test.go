@@ -98,7 +98,7 @@ var everydayTasks = []everydayTask{{
 }, {
 	name:  "step two needs step one's files",
 	given: `mkdir in; printf 'b\na\n' >in/1.txt; printf 'd\nc\n' >in/2.txt`,
-	typed: [2]string{`millrace run 'in/*.txt' --command 'sort {} -o {out}.txt' --command 'head -n 1 {}'`},
+	typed: [2]string{`millrace run 'in/*.txt' --command 'sort {} -o {out}.txt' --command 'head -n 1 {}' -j 1`},
 	want:  "a\nc\n",
 }, {
 	name:  "look at yesterday's run",

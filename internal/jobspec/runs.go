@@ -150,6 +150,16 @@ func readsFiles(spec *pb.JobSpec, s *pb.Stage) bool {
 	return named && unread && readsSource(spec, s) && s.GetExchange() != pb.Exchange_EXCHANGE_SORT
 }
 
+// runsPerInput reports whether a program gets each input file, or what other programs have printed for it.
+func runsPerInput(spec *pb.JobSpec, s *pb.Stage) bool {
+	if s.GetCommand() == "" || RunsOf(spec, s) == RunsPerRecord || !Forwards(s.GetExchange()) {
+		return false
+	}
+	i := slices.Index(spec.GetStages(), s)
+	followsPrevious := i > 0 && s.GetReads() == ""
+	return readsSource(spec, s) || followsPrevious && runsPerInput(spec, spec.GetStages()[i-1])
+}
+
 // tag checks that each run of a tagged program has values or one file, and prints text.
 func (c *checker) tag(at string, spec *pb.JobSpec, s *pb.Stage) {
 	options, files := s.GetCommandOptions(), spec.GetSource().GetFiles()
@@ -158,9 +168,9 @@ func (c *checker) tag(at string, spec *pb.JobSpec, s *pb.Stage) {
 	case !options.GetTag():
 	case options.GetWarm(), options.GetOutputFormat() == pb.Format_FORMAT_ARROW:
 		c.add(at+".tag", "needs a program that prints text", "let this one add the columns to its Arrow records")
-	case RunsOf(spec, s) != RunsPerBatch:
-	case !hasFiles, !readsSource(spec, s), !Forwards(s.GetExchange()):
-		c.add(at+".tag", "needs a file or values for each run", "add "+at+".each_line, or tag only a first step that reads files")
+	case RunsOf(spec, s) != RunsPerBatch, FollowsOut(spec, s):
+	case !hasFiles, !runsPerInput(spec, s):
+		c.add(at+".tag", "needs a file or values for each run", "add "+at+".each_line, or tag an earlier step")
 	case spec.GetBatch().GetFiles() > 1:
 		c.add(at+".tag", "needs one file for each run", "leave out batch.files")
 	}

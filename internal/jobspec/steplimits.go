@@ -60,8 +60,8 @@ func (all StepLimits) OfCalls(stage *workpb.StagePlan) *pb.StepLimits {
 }
 
 // OfBatches returns the limits of the batches of a plan's stage, which may be nil. If its steps differ, a batch has
-// the fewest retries that any of them sets, and no timeout: the worker then times each step. The rate is the
-// lowest, and only for display.
+// the lowest concurrency and the fewest retries that any of them sets, and no timeout: the worker then times each
+// step. The rate is the lowest, and only for display.
 func (all StepLimits) OfBatches(stage *workpb.StagePlan) *pb.StepLimits {
 	steps := UsersSteps(stage.GetSteps())
 	if len(steps) == 0 {
@@ -77,11 +77,21 @@ func (all StepLimits) OfBatches(stage *workpb.StagePlan) *pb.StepLimits {
 		if Interval(own.Rate) > Interval(batches.Rate) {
 			batches.Rate = own.Rate
 		}
-		if !proto.Equal(own.Timeout, batches.Timeout) {
+		if own.Concurrency > 0 {
+			batches.Concurrency = min(cmp.Or(batches.Concurrency, own.Concurrency), own.Concurrency)
+		}
+		if !proto.Equal(own.Timeout, batches.Timeout) || own.Concurrency != first.Concurrency {
 			batches.Timeout = nil
 		}
 	}
 	return batches
+}
+
+// Uneven reports whether the steps of a plan's stage differ in their concurrency. A worker then counts the batches in
+// each step.
+func (all StepLimits) Uneven(stage *workpb.StagePlan) bool {
+	steps := UsersSteps(stage.GetSteps())
+	return slices.ContainsFunc(steps, func(s *workpb.Step) bool { return all.OfStep(s).Concurrency != all.OfStep(steps[0]).Concurrency })
 }
 
 // UsersSteps returns the programs and functions among a stage's steps, also those inside a stream.
@@ -106,8 +116,8 @@ func SameRetries(a, b *pb.StepLimits) bool {
 	return (a.Retries == nil) == (b.Retries == nil) && a.GetRetries() == b.GetRetries()
 }
 
-// Conflict describes two steps of one stage of a plan that can't each have their limits, or returns "". Such steps
-// always have the same concurrency. They also share their retries if one of them can only repeat its whole batch.
+// Conflict describes two steps of one stage of a plan that can't each have their limits, or returns "". The steps of
+// a stream share their concurrency. Others share their retries if one of them can only repeat its whole batch.
 func (all StepLimits) Conflict(stages []*workpb.StagePlan) string {
 	isPiped := func(step *workpb.Step) bool { return step.GetCommand() != nil && !step.GetCommand().GetEach() }
 	for _, stage := range stages {
@@ -116,7 +126,7 @@ func (all StepLimits) Conflict(stages []*workpb.StagePlan) string {
 		for _, step := range steps {
 			const text = "steps %d and %d work on each batch together, so they need the same %s"
 			switch a, b := all.OfStep(steps[0]), all.OfStep(step); {
-			case a.Concurrency != b.Concurrency:
+			case a.Concurrency != b.Concurrency && stage.GetCut().GetSerial():
 				return fmt.Sprintf(text, steps[0].GetJobStage(), step.GetJobStage(), "concurrency (-j)")
 			case sharesRetries && !SameRetries(a, b):
 				return fmt.Sprintf(text, steps[0].GetJobStage(), step.GetJobStage(), "retries (--retries)")

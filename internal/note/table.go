@@ -153,10 +153,14 @@ var (
 	SkippedCompressed = row("skipped_compressed", Warning,
 		"skipped $files, such as $file: a stream doesn't read them, so compress a log only after it was read (delaycompress); "+
 			"a separate job with $1 reads all input", option("until", "now"))
-	SkippedContent  = row("skipped_content", Warning, "skipped the column content, because $file doesn't have that word")
-	SkippedExisting = row("skipped_existing", Warning, "$count of $items skipped: the output exists")
-	DryRunEnds      = row("dry_run_ends", Notice, "the dry run ends with stage $stage, because the later ones depend on its output")
-	BesideOut       = row("beside_out", Notice,
+	SkippedContent    = row("skipped_content", Warning, "skipped the column content, because $file doesn't have that word")
+	SkippedExisting   = row("skipped_existing", Warning, "$count of $items skipped: the output exists")
+	DryRunEnds        = row("dry_run_ends", Notice, "the dry run ends with step $stage, because the later ones depend on its output")
+	SharedConcurrency = row("shared_concurrency", Warning,
+		"the steps up to $stage take each item on one machine, so the lowest -j among them, $most, holds for all")
+	JoinedRuns = row("joined_runs", Warning, "step $stage runs once, over the outputs of all runs before it: "+
+		"to run it for each, join the two commands with | and --shell, or let the first write to {out}")
+	BesideOut = row("beside_out", Notice,
 		"$program also made a file $file beside {out}, which is not kept: to keep several files, write them into a folder, as in {out}/NAME")
 	DroppedLate = row("dropped_late", Notice,
 		"$records dropped; $1 keeps windows open longer, and $2 sets such records aside",

@@ -112,7 +112,7 @@ func (a *Agent) makeStep(job *workpb.JobContext, step *workpb.Step) (processor.S
 	if err != nil {
 		return nil, err
 	}
-	made = attempt.WithLimits(made, step, job)
+	made = attempt.WithLimits(made, step, job, a.config.Cores)
 	if step.GetSaved() != nil {
 		made = a.savedRecords(job).WithTable(made, step.GetSaved())
 	}

@@ -1,6 +1,7 @@
 package attempt
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -14,8 +15,8 @@ import (
 )
 
 // WithLimits makes a program or a function wait for its rate. It also stops the step at its timeout, unless its
-// lease, its stream or the step itself does that.
-func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContext) processor.Step {
+// lease, its stream or the step itself does that. Cores is the concurrency of a step that sets none.
+func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContext, cores int) processor.Step {
 	number := planned.GetJobStage()
 	if number == 0 {
 		return made
@@ -31,15 +32,39 @@ func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContex
 	}
 	leaseIsTimed := all.OfBatches(stage).GetTimeout() != nil && !stage.GetCalls().GetTimed()
 	isTimed := leaseIsTimed || jobspec.TimesItsCalls(planned) || stage.GetCut().GetSerial()
-	if own.GetTimeout() == nil || isTimed {
+	if own.GetTimeout() != nil && !isTimed {
+		made = timed{made, number, own.GetTimeout().AsDuration(), isOneRun(stage)}
+	}
+	if !all.Uneven(stage) {
 		return made
 	}
-	return timed{made, number, own.GetTimeout().AsDuration(), isOneRun(stage)}
+	if jobspec.SharesProcess(planned.GetPython().GetFunction(), planned.GetPython().GetOptions()) {
+		cores = jobspec.DefaultSharedCalls
+	}
+	return counted{made, make(chan struct{}, cmp.Or(int(own.GetConcurrency()), cores))}
 }
 
 // isOneRun reports whether each batch of a stage is one run of its programs, so that its timeout is a failed run.
 func isOneRun(stage *workpb.StagePlan) bool {
 	return stage.GetRuns().GetOfFiles() || stage.GetRuns() != nil && stage.GetCalls() == nil
+}
+
+// counted is a step that only some batches may be in at once. Batches enter their steps in one order, so they can't
+// wait for each other in a circle.
+type counted struct {
+	processor.Step
+	inside chan struct{}
+}
+
+// Run waits for its turn, and runs the step.
+func (s counted) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	select {
+	case s.inside <- struct{}{}:
+		defer func() { <-s.inside }()
+		return s.Step.Run(ctx, a, in, out)
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
 }
 
 var errStepTimeout = errors.New("the step ran too long")

@@ -62,6 +62,12 @@ func (f *Flags) applyUse(spec *pb.JobSpec, flag *jobFlag, u use) {
 	case f.isChain() && u.step == 0 && flag.name == "each-line": // it describes the input, and not the files of an {out}
 		getsFiles := func(s *pb.Stage) bool { return jobspec.FollowsOut(spec, s) }
 		flag.apply(&pb.JobSpec{Stages: slices.DeleteFunc(slices.Clone(spec.Stages), getsFiles)}, u.parsed)
+	case f.isChain() && u.step == 0 && flag.name == "tag": // a later program would take the tags for its data
+		feedsProgram := func(s *pb.Stage) bool {
+			next := slices.Index(spec.Stages, s) + 1
+			return next < len(spec.Stages) && spec.Stages[next].GetCommand() != ""
+		}
+		flag.apply(&pb.JobSpec{Stages: slices.DeleteFunc(slices.Clone(spec.Stages), feedsProgram)}, u.parsed)
 	case !f.isChain() || u.step == 0 || own == "":
 		flag.apply(spec, u.parsed)
 	case own != flag.field:

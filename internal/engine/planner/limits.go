@@ -1,11 +1,13 @@
 package planner
 
 import (
+	"fmt"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -57,6 +59,9 @@ func (p *planner) checkLimits(stages []*workpb.StagePlan) error {
 	if conflict := p.limits().Conflict(stages); conflict != "" {
 		return processor.Fatal("%s: set it for both, or before the first step. Steps work together "+
 			"if a program reads their output on standard input, with --output-name or {out}, and in a stream", conflict)
+	}
+	if i := slices.IndexFunc(stages, p.limits().Uneven); i >= 0 && p.deps.FleetSlots > 0 {
+		p.addNote(note.SharedConcurrency.New("stage", stages[i].GetName(), "most", fmt.Sprint(p.limits().OfBatches(stages[i]).GetConcurrency())))
 	}
 	return nil
 }

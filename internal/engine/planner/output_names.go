@@ -106,7 +106,13 @@ func (b *builder) checkRunNames(ctx context.Context, s *pb.Stage, readsSource bo
 	if !known {
 		return nil
 	}
-	if err := sink.CheckPattern(b.outputName(), items); err != nil || !readsSource || b.spec.GetSource().GetKafka() != nil {
+	err := sink.CheckPattern(b.outputName(), items)
+	if jobspec.RunsOf(b.spec, b.input.stage) == jobspec.RunsPerRecord {
+		return reword(err, func(message string) string {
+			return message + "\nThe files are named after the last step with --each-line: if only the first needs that flag, put it after that step"
+		})
+	}
+	if err != nil || !readsSource || b.spec.GetSource().GetKafka() != nil {
 		return err
 	}
 	return b.nameRuns(ctx, s)

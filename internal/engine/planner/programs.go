@@ -34,6 +34,9 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	if jobspec.RunsOf(b.spec, s) != jobspec.RunsPerBatch {
 		return b.addRuns(ctx, s)
 	}
+	if b.spreadAnswer && !b.isOneBatch() && b.input.stage.GetCommand() != "" {
+		b.addNote(note.JoinedRuns.New("stage", b.name))
+	}
 	b.gather()
 	b.noteArchive(s)
 	options := commandOptions(s.GetCommandOptions(), b.flow.format)

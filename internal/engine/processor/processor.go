@@ -77,6 +77,8 @@ type Input struct {
 	MaxRecordBytes int64
 	// Folder contains the files of Part.Path; empty if they are in the data roots.
 	Folder string
+	// MadeOf is the Given of the one file from which earlier steps have made this input; empty if there is none.
+	MadeOf string
 	// DirFolder is the folder from which the placeholder {dir} starts.
 	DirFolder string
 	// Parts of the batch.

@@ -88,6 +88,9 @@ func run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 		if len(in.Parts) == 1 && len(rest.Parts) == 1 { // the records still come from that file
 			rest.Parts[0].Name, rest.Parts[0].Given, rest.Parts[0].Offset = in.Parts[0].Name, in.Parts[0].Given, -1
 		}
+		if rest.MadeOf = in.MadeOf; len(in.Parts) == 1 { // an empty input has no part
+			rest.MadeOf = cmp.Or(in.MadeOf, in.Parts[0].Given)
+		}
 		later := *a
 		later.Read, later.Track = func(int64, int64) {}, nil // only the first step's input counts
 		pipe.readerWaits.Store(0)                            // the next step starts only now

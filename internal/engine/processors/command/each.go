@@ -227,13 +227,13 @@ func (r *runs) runWithRetries(ctx context.Context, it item, shown *processor.Ite
 		return err
 	}
 	r.values, r.output.tags = values, r.tagsOf(values)
-	calls, a := r.attempt.Calls, *r.attempt
+	calls, a, checkInput := r.attempt.Calls, *r.attempt, r.watchInput(r.in.Parts[0].Name)
 	for retries := calls.Rules().FirstRetry; ; retries++ {
 		if err := permit(ctx, &a); err != nil {
 			return err
 		}
 		began, reason := time.Now(), ""
-		err := r.fill(r.launch, values, func(l launch) error { return r.runOnce(ctx, &a, values, l) })
+		err := r.fill(r.launch, values, func(l launch) error { return cmp.Or(r.runOnce(ctx, &a, values, l), checkInput()) })
 		if err != nil {
 			reason = err.Error()
 		}

@@ -48,7 +48,7 @@ func (f *filler) passFile(ctx context.Context, folder, name string, in processor
 }
 
 // runMade runs the program for each file that the previous program has made. The outputs for the files of a folder
-// form a folder again.
+// form a folder again. But a program that writes the final output itself gets the folder as a whole, like tar.
 func (r *runs) runMade(ctx context.Context) error {
 	previous := *r.attempt.Single
 	input := &outFile{folder: filepath.Dir(previous.Made), name: filepath.Base(previous.Made)}
@@ -59,6 +59,9 @@ func (r *runs) runMade(ctx context.Context) error {
 	_, err := input.list()
 	if err = cmp.Or(err, r.setNames(previous.Names)); err != nil {
 		return err
+	}
+	if final := r.finalName(previous.Values); final != "" && strings.HasSuffix(final, r.command.Out.Extension) && !r.step.GetReadsStdin() {
+		input.files = []string{input.name}
 	}
 	r.launch.visible, r.inFolder = input.folder, !slices.Equal(input.files, []string{input.name})
 	if r.inFolder && r.staysFile() {
@@ -99,6 +102,25 @@ func (r *runs) runMadeFile(ctx context.Context, folder, name string, previous pr
 		record: func() *processor.BadRecord { return format.NewBadRecord("", -1, []byte(previous.Item), "") },
 		values: func() (placeholder.Values, error) { return previous.Values.WithFile(path), nil },
 	})
+}
+
+// watchInput returns a check for the end of a run. It fails a program that has printed nothing, and has instead
+// changed its temporary input or written beside it, as gzip and sed -i do. Its output file would be empty.
+func (r *runs) watchInput(path string) (check func() error) {
+	if !r.step.GetGetsFiles() || r.command.Out != nil || r.attempt.Output == nil {
+		return func() error { return nil }
+	}
+	before, _ := os.Lstat(path)
+	beside, _ := os.ReadDir(filepath.Dir(path))
+	return func() error {
+		after, _ := os.Lstat(path)
+		now, _ := os.ReadDir(filepath.Dir(path))
+		isSame := os.SameFile(before, after) && before.ModTime().Equal(after.ModTime()) && len(now) == len(beside)
+		if isSame || len(r.output.start) > 0 {
+			return nil
+		}
+		return r.failed("printed nothing, and changed only temporary files: let it write to standard output or to {out}")
+	}
 }
 
 // gather moves the latest run's {out} into the folder of all outputs, at the place that its input had.

@@ -24,10 +24,11 @@ func (p *program) textOf(tags []printed.Tag, to io.Writer) io.Writer {
 
 // fileTags returns the tags of a run over one file.
 func fileTags(in processor.Input) []printed.Tag {
-	if len(in.Parts) == 0 {
-		return nil
+	name := in.MadeOf
+	if name == "" && len(in.Parts) > 0 {
+		name = in.Parts[0].Given
 	}
-	return []printed.Tag{{Name: "filename", Value: in.Parts[0].Given}}
+	return []printed.Tag{{Name: "filename", Value: name}}
 }
 
 // tagsOf returns the tags of a run for one item. A line is named like one list, because the output may have

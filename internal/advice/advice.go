@@ -118,9 +118,13 @@ func ForStatus(f *pb.Failure) *pb.Note {
 // formatHint suggests --format if a query failed to find its columns because the input was read as
 // lines, or because it was not. Otherwise it returns nil. The spec may be nil.
 func formatHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
-	switch {
+	switch gotLines := strings.Contains(f.GetMessage(), `Candidate bindings: "line"`); {
+	case len(spec.GetStages()) > 0 && spec.GetStages()[0].GetCommand() != "": // no query reads the input
+		if gotLines && !strings.Contains(f.GetMessage(), "--columns") {
+			return note.PrintedNoTable.New()
+		}
 	case spec.GetSource().GetFormat() != pb.Format_FORMAT_UNSPECIFIED:
-	case strings.Contains(f.GetMessage(), `Candidate bindings: "line"`):
+	case gotLines:
 		return note.ReadAsLines.New("input", "the input")
 	case strings.Contains(f.GetMessage(), `column "line" not found`):
 		return note.WantsLines.New("input", "the input")

@@ -56,6 +56,27 @@ func TestEachKindOfItemHasTags(t *testing.T) {
 	w.want(w.runProgram("cat", "--tag", "--batch-files", "2", "a.txt"), 2, "", "leave out --batch-files")
 }
 
+func TestAFilterCombinesNoRuns(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, simulations)
+	const filter = "SELECT nullif(input.id, '') AS id FROM input WHERE score > 1"
+	for _, query := range []string{
+		"SELECT geometric_mean(score) FROM input", "SELECT lag(id) OVER () FROM input", "SELECT DISTINCT id FROM input",
+		"FROM input WHERE score = (SELECT max(score) FROM input)",
+	} {
+		w.want(w.runProgram("sh flaky.sh", "--sql", query, ":::", "1", "2"), 1, "", "combines the results")
+	}
+	w.want(w.runProgram("sh flaky.sh", "--sql", filter, "-o", "all.csv", ":::", "1", "2"), 1, "", "1 run failed")
+	w.wantContent("all.csv", "id\n007\n")
+	w.write("fixed", "")
+	w.want(w.run("", "retry"), 0, "")
+	w.wantContent("all.csv", "id\n007\n007\n")
+
+	w.want(w.runProgram("sh json.sh", "--sql", filter, "-o", "each", "--output-name", "{}.csv", "--skip-existing", ":::", "1", "3"), 0, "")
+	w.wantContent("each/1.csv", "id\n007\n")
+	w.wantContent("each/3.csv", "")
+}
+
 func TestLaterStepsGetAProgramsRecords(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, simulations)

@@ -38,6 +38,14 @@ var (
 		"guessed that $file has no header ($1 reads its first line as one)", set("source.csv.header", "true"))
 	GuessedOutputHeader = row("guessed_output_header", Warning,
 		"guessed that the program prints CSV with the header $header ($1 reads it as text)", setBy("stages[].command_options.output_format", "lines", "command-output", "lines"))
+	GuessedOutputType = row("guessed_output_type", Warning,
+		"guessed $type for the program's column $column, which has $has (--columns declares the types)")
+	MixedOutputs = row("mixed_outputs", Notice,
+		"other runs print JSON or CSV, but $output is neither, so it is in the column line, and the other columns are NULL; it begins with $start")
+	OutputStaysLines = row("output_stays_lines", Warning,
+		"a stream or an incremental job takes the program's output as lines: if it is JSON, or CSV with a header, add $flags; otherwise add --command-output lines")
+	LimitWaits = row("limit_waits", Warning,
+		"the LIMIT can't stop the program, because all of its output decides the columns: give the program --columns, or --command-output lines")
 	PackedInput = row("packed_input", Notice,
 		"$file is $kind, and the program gets it still packed: if it needs the content, unpack the file in the command")
 	GuessedType = row("guessed_type", Warning,
@@ -388,6 +396,8 @@ var (
 			"an earlier stage, or use TRY(...) in a query")
 	ReadAsLines = row("read_as_lines", Hint,
 		"$input was read as lines of text: set its format with $1 or $2", asCSV, set("source.format", "json"))
+	PrintedNoTable = row("printed_no_table", Hint,
+		"the program has printed no table, or other text beside it, so the query got lines: declare the table with --command-output or --columns")
 	WantsLines = row("wants_lines", Hint, "to get each line of $input in the column line, add $1", asLines)
 )
 

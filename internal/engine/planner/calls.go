@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -161,10 +162,12 @@ func mayEndEarly(stage *workpb.StagePlan) bool {
 // those records are unknown.
 func (b *builder) limitCalls(d *derive.Derivation) {
 	switch {
+	case b.flow.framed != nil && d.Limited: // its stage counts lines, and a record may have several
+		b.addNote(note.LimitWaits.New())
 	case b.current.GetCalls() == nil || !mayEndEarly(b.current):
-	case d.FirstRecords != nil && b.flow.framed == nil: // a program may print several lines for a record
+	case d.FirstRecords != nil:
 		b.current.PrefixLimit = d.FirstRecords
-	case d.Limited, d.FirstRecords != nil:
+	case d.Limited:
 		b.addNote(planDetail("stage " + b.name + ": the LIMIT can stop the calls before it only if their columns are declared, " + columnsHint))
 	}
 }

@@ -7,11 +7,13 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/planner/script"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/placeholder"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -48,6 +50,7 @@ func (b *builder) programFlow(step *workpb.CommandStep, declared pb.Format, colu
 	if declared == pb.Format_FORMAT_UNSPECIFIED && slices.Equal(format.NamesOf(columns), []string{"line"}) {
 		p.format = pb.Format_FORMAT_LINES
 	}
+	out.undeclared = declared == pb.Format_FORMAT_UNSPECIFIED && len(columns) == 0
 	switch {
 	case p.isTagged():
 		return flow{format: pb.Format_FORMAT_LINES, printed: p}
@@ -126,6 +129,31 @@ func (b *builder) offerPrinted(query string) {
 	}
 }
 
+// addRowByRow adds a query over unknown columns in a job with a program, if the query treats each row alone. It then
+// combines no runs, although it may wait for all of them to learn the columns.
+func (b *builder) addRowByRow(ctx context.Context, d *derive.Derivation) (added bool, err error) {
+	if len(b.flow.columns) > 0 || d.Kind != derive.One || !jobspec.HasProgram(b.spec) {
+		return false, nil
+	}
+	query, err := derive.RowByRow(ctx, b.queries, d.Whole)
+	if query == "" || err != nil {
+		return false, err
+	}
+	b.last.derived = &derive.Derivation{Kind: derive.Direct, Whole: query, Traits: d.Traits}
+	b.collectRuns()
+	return true, b.answer(query, nil, b.last.derived, "")
+}
+
+// noteLines warns if a stream or an incremental job leaves text as lines that another job might read as records.
+// Flags are those that give records.
+func (b *builder) noteLines(flags string) {
+	repeats := b.spec.GetFollow() != nil || b.spec.GetIncremental()
+	wantsLines := func(s *pb.Stage) bool { return script.HasName(s.GetSql(), "line") }
+	if repeats && b.flow.undeclared && !slices.ContainsFunc(jobspec.Stages(b.spec), wantsLines) {
+		b.addNote(note.OutputStaysLines.New("flags", flags))
+	}
+}
+
 // settlePrinted gives a program's text the columns that planning can know: the declared ones, or line.
 func (b *builder) settlePrinted(ctx context.Context) error {
 	switch p := b.flow.printed; {
@@ -152,6 +180,9 @@ func errTagsUnknown() error {
 func (b *builder) fitPrinted(ctx context.Context) error {
 	p, to := b.flow.printed, b.spec.GetSink()
 	if p == nil {
+		if source.FormatCalled(cmp.Or(to.GetExtension(), to.GetFiles().GetExtension())) == pb.Format_FORMAT_CSV {
+			b.noteLines("--columns")
+		}
 		return nil
 	}
 	want, name := b.formatForPrinted()
@@ -176,6 +207,7 @@ func (b *builder) printForSink(want pb.Format, name string, isJoined bool) error
 	grows := b.spec.GetIncremental() && to.GetExtension() != "" && want == pb.Format_FORMAT_CSV
 	switch {
 	case grows && keepsText: // the client couldn't tell whether the new text begins with a header
+		b.noteLines("--output-format csv")
 		return nil
 	case grows && delimiter != 0:
 		return processor.Fatal("an incremental job can't add a program's table to a %s file: use .csv, .json or a folder", name)

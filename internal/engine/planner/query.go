@@ -76,6 +76,9 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if b.increment != nil {
 		return b.addIncremental(ctx, d)
 	}
+	if added, err := b.addRowByRow(ctx, d); added || err != nil {
+		return err
+	}
 	return b.addDerived(ctx, d)
 }
 
@@ -137,6 +140,7 @@ func (b *builder) queryable(ctx context.Context) error {
 	case b.flow.printed != nil:
 		return b.settlePrinted(ctx)
 	case b.flow.format == pb.Format_FORMAT_LINES:
+		b.noteLines("--columns")
 		b.flow.columns = format.LineColumns()[:1]
 	case len(b.flow.columns) > 0:
 	case b.spec.GetFollow() != nil && !b.isOneBatch():

@@ -72,7 +72,7 @@ func (b *builder) findValues(ctx context.Context, s *pb.Stage) error {
 	case b.flow.printed.suitsRuns(b.placeholdersOf(s)):
 		return b.printedTable(ctx, true)
 	}
-	b.flow.printed = nil
+	b.flow.printed, b.flow.undeclared = nil, false
 	return b.table(ctx, nil)
 }
 

@@ -32,7 +32,9 @@ type flow struct {
 	varies bool
 	// printed is set while a program's text may still become records.
 	printed *printing
-	// framed is set if the records are such a text. They are bytes until a UniteStep converts them.
+	// undeclared means that the flow is a program's text, and that the job says nothing about its format.
+	undeclared bool
+	// framed is set if the records are a program's text. They are bytes until a UniteStep converts them.
 	framed *workpb.Printed
 	// made is set if the output is files on the worker's disk.
 	made *madeFiles

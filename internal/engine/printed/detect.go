@@ -22,8 +22,8 @@ const maxHeaderBytes = 16 << 20
 // layout is how one run's output is written.
 type layout struct {
 	reader.Dialect
-	// header is the first record of CSV, if that may be a header.
-	header string
+	// first is the first record of CSV. Header is the same, if the run looks like a table with that header.
+	first, header string
 	// hasRows means that records follow the header, and proven that they show it to be one.
 	hasRows, proven bool
 }
@@ -41,22 +41,22 @@ func layoutOf(step *workpb.Printed, sample reader.Sample) layout {
 	}
 	l := layout{Dialect: reader.Dialect{Format: reader.CSV, Quote: '"', Delimiter: delimiterOf(sample.Text), MaxRecord: sampleBytes}}
 	records, isEven := l.firstRecords(sample)
-	if len(records) == 0 || guesses && !isEven {
+	if len(records) == 0 {
 		return l
 	}
 	names, rows := records[0], records[1:]
-	l.hasRows = len(rows) > 0
+	l.first, l.hasRows = strings.Join(names, l.Delimiter), len(rows) > 0
 	switch hasNumbers := slices.ContainsFunc(rows, hasNumber); {
-	case hasNumber(names), guesses && !areNames(names):
+	case hasNumber(names), guesses && !isEven, guesses && !areNames(names):
 		return l
-	case !guesses:
-		l.proven = l.hasRows
+	case !guesses: // text that may stay as it is needs more evidence
+		l.proven = hasNumbers || l.hasRows && !step.GetKeepsText()
 	case len(names) > 1 && hasNumbers:
 		l.proven = true
 	case !mayBeTable(names, rows):
 		return l
 	}
-	l.header = strings.Join(names, l.Delimiter)
+	l.header = l.first
 	return l
 }
 
@@ -164,12 +164,12 @@ func (h *headers) add(l layout) {
 // settle decides whether a run has a header. Without one, it is CSV only if the job says so.
 func (h *headers) settle(step *workpb.Printed, l layout) reader.Dialect {
 	d, isCSV := l.Dialect, step.GetFrom() == pb.Format_FORMAT_CSV
-	isCommon := h.common != "" && (h.hasRows || isCSV)
+	isCommon := h.common != "" && (h.hasRows || isCSV && !step.GetKeepsText())
 	switch {
 	case d.Format != reader.CSV:
 	case len(step.GetColumns()) > 0:
 		d.Delimiter = ","
-	case l.proven, h.proven[l.header], isCommon:
+	case l.proven, h.proven[l.first], isCommon:
 		d.Header = true
 	case !isCSV:
 		return reader.Dialect{Format: reader.Lines}

@@ -7,6 +7,7 @@ import (
 	"io"
 	"math"
 	"slices"
+	"strconv"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -24,8 +25,9 @@ type table struct {
 	in      processor.Input
 	buffer  []byte
 
-	headers headers
-	hasJSON bool
+	headers   headers
+	hasJSON   bool
+	notedText bool
 
 	columns []*column // in the order of their first appearance
 	byKey   map[columnKey]*column
@@ -78,18 +80,48 @@ func (t *table) unite(ctx context.Context, out processor.Output) error {
 	case pb.Format_FORMAT_JSON:
 		return t.writeRows(ctx, out, appendJSON)
 	}
+	if len(t.step.GetColumns()) == 0 && !t.step.GetAllText() {
+		t.noteTypes()
+	}
 	return t.writeRecords(ctx, out)
 }
 
 func (t *table) noteHeader() {
-	if header := t.headers.inDoubt(); header != "" && t.attempt.Note != nil {
-		t.attempt.Note(note.GuessedOutputHeader.New("header", protocol.Clip(header, shownBytes)))
+	if header := t.headers.inDoubt(); header != "" {
+		t.note(note.GuessedOutputHeader.New("header", protocol.Clip(header, shownBytes)))
 	}
 }
 
+func (t *table) note(n *pb.Note) {
+	if t.attempt.Note != nil {
+		t.attempt.Note(n)
+	}
+}
+
+// noteText names the first run that prints plain text, if others print tables.
+func (t *table) noteText(r run) {
+	if t.hasTables() && !t.notedText && t.dialectOf(r).Format == reader.Lines {
+		start, _ := r.text.Peek(shownBytes)
+		t.note(note.MixedOutputs.New("output", r.describe(), "start", strconv.Quote(string(start))))
+		t.notedText = true
+	}
+}
+
+// noteTypes names the first column whose type is in doubt.
+func (t *table) noteTypes() {
+	for _, c := range t.columns {
+		if has := c.values.Doubt().Has; has != "" {
+			t.note(note.GuessedOutputType.New("type", c.values.Type(), "column", protocol.Clip(c.title, shownBytes), "has", has))
+			return
+		}
+	}
+}
+
+func (t *table) hasTables() bool { return t.hasJSON || len(t.headers.proven) > 0 }
+
 func (t *table) dialectOf(r run) reader.Dialect {
 	d := t.headers.settle(t.step, r.layout)
-	if hasTables := t.hasJSON || len(t.headers.proven) > 0; r.isBlank && hasTables {
+	if r.isBlank && t.hasTables() {
 		d.Format = reader.JSON // in which blank lines are no records
 	}
 	d.MaxRecord = t.in.MaxRecordBytes
@@ -151,7 +183,10 @@ func (t *table) findColumns(ctx context.Context) error {
 		return nil
 	}
 	ignore := func(*processor.BadRecord) error { return nil } // writeRows reports them
-	err := t.eachRun(ctx, func(r run) error { return t.readRows(r, observe, ignore) })
+	err := t.eachRun(ctx, func(r run) error {
+		t.noteText(r)
+		return t.readRows(r, observe, ignore)
+	})
 	for _, c := range t.columns {
 		c.isNumeric = c.values.Type() != "VARCHAR"
 	}

@@ -78,6 +78,14 @@ func (u *Union) addText(text string) {
 	u.text.add([]byte(text))
 }
 
+// Doubt returns the doubt about the type of fields of CSV.
+func (u *Union) Doubt() Doubt {
+	if !u.hasFields {
+		return Doubt{}
+	}
+	return u.text.doubt()
+}
+
 // Type returns a type that holds all values. Plain values of several kinds are VARCHAR.
 func (u *Union) Type() string {
 	shape := &u.json.root

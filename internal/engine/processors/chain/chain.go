@@ -257,7 +257,7 @@ func written(step *workpb.Step) pb.Format {
 	switch {
 	case step.GetPython() != nil:
 		return pb.Format_FORMAT_JSON
-	case step.GetUnite() != nil, step.GetRead() != nil:
+	case step.GetUnite() != nil, step.GetRead() != nil, step.GetSql() != nil:
 		return cmp.Or(step.GetUnite().GetPrinted().GetTo(), pb.Format_FORMAT_ARROW)
 	case step.GetCommand().GetOptions().GetTag():
 		return pb.Format_FORMAT_LINES

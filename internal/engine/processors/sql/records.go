@@ -94,7 +94,11 @@ func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*work
 // records runs the query over Arrow records. Their columns are cast to the step's types, since
 // Arrow lacks some that DuckDB has.
 func (r *run) records(ctx context.Context) error {
-	stream, err := duckdb.NewStream(ctx, r.parts(ctx))
+	records, isEmpty := r.parts(ctx), false
+	if len(r.columns) == 0 && len(r.q.step.GetBefore()) == 0 {
+		records = rowsFirst(records, func() { isEmpty = true })
+	}
+	stream, err := duckdb.NewStream(ctx, records)
 	if err != nil {
 		return err
 	}
@@ -108,7 +112,32 @@ func (r *run) records(ctx context.Context) error {
 	if len(columns) == 0 {
 		columns = columnsOf(stream.Schema())
 	}
-	return r.overStream(ctx, stream, newView(columns, stream.Schema()))
+	err = r.overStream(ctx, stream, newView(columns, stream.Schema()))
+	if err != nil && isEmpty && strings.Contains(err.Error(), "Binder Error") { // only rows would show the columns and their types
+		return r.empty(ctx)
+	}
+	return err
+}
+
+// rowsFirst leaves out the empty batches. If there are no others, it calls onEmpty, and then yields one.
+func rowsFirst(records processor.Records, onEmpty func()) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		var schema *arrow.Schema
+		hasRows := false
+		for batch, err := range records {
+			if err == nil && batch.NumRows() == 0 {
+				schema = cmp.Or(schema, batch.Schema())
+			} else if hasRows = true; !yield(batch, err) {
+				return
+			}
+		}
+		if !hasRows && schema != nil {
+			onEmpty()
+			none := processor.None(schema)
+			defer none.Release()
+			yield(none, nil)
+		}
+	}
 }
 
 // overStream runs the query over a stream, and closes the stream.

@@ -1,0 +1,75 @@
+package derive
+
+import (
+	"context"
+	"errors"
+	"regexp"
+	"slices"
+)
+
+// RowByRow returns a query over `input` as one over `batch`, if it treats each row alone whatever the columns are.
+// Otherwise it returns "". It knows only `SELECT expressions FROM input WHERE condition`.
+func RowByRow(ctx context.Context, q Querier, query string) (string, error) {
+	queries, err := parse(ctx, q, query)
+	if errors.Is(err, ErrNoTree) {
+		return "", nil
+	} else if err != nil || len(queries) > 1 {
+		return "", err
+	}
+	root := queries[0].(node)
+	table := child(root, "from_table")
+	plain := selectNode(list(root, "select_list"), table)
+	plain["where_clause"] = root["where_clause"]
+	seesOtherRows := func(n node) bool { return class(n) == "WINDOW" || class(n) == "SUBQUERY" || n["sample"] != nil }
+	if !isData(table) || encode(root) != encode(plain) || anywhere(root, seesOtherRows) {
+		return "", nil
+	}
+	if aggregates, err := callsAggregate(ctx, q, list(root, "select_list")); aggregates || err != nil {
+		return "", err
+	}
+	if text(table, "alias") == "" {
+		table["alias"] = table["table_name"]
+	}
+	table["table_name"] = microBatch
+	overBatch, err := printOne(ctx, q, root)
+	if _, is := errors.AsType[misprint](err); is {
+		return "", nil
+	}
+	return overBatch, err
+}
+
+var calledName = regexp.MustCompile(`(\w+)"?\(`)
+
+// callsAggregate reports whether expressions call an aggregate, also through macros such as geomean.
+func callsAggregate(ctx context.Context, q Querier, expressions []any) (bool, error) {
+	var called []string
+	for n := range objects(expressions) {
+		if class(n) == "FUNCTION" && n["is_operator"] != true {
+			called = append(called, functionName(n))
+		}
+	}
+	isWellKnown := func(name string) bool {
+		return slices.Contains([]string{"count_star", "count", "sum", "avg", "min", "max"}, name)
+	}
+	if found := slices.ContainsFunc(called, isWellKnown); found || len(called) == 0 { // the catalog is slow
+		return found, nil
+	}
+	functions, err := q.Rows(ctx, `SELECT DISTINCT lower(function_name), lower(coalesce(macro_definition, ''))
+		FROM duckdb_functions() WHERE function_type IN ('aggregate', 'macro')`)
+	for i := 0; i < len(called); i++ {
+		for _, f := range functions {
+			name, definition := f[0], f[1]
+			if name != called[i] {
+				continue
+			} else if definition == "" {
+				return true, nil
+			}
+			for _, match := range calledName.FindAllStringSubmatch(definition, -1) {
+				if !slices.Contains(called, match[1]) {
+					called = append(called, match[1])
+				}
+			}
+		}
+	}
+	return false, err
+}

@@ -82,6 +82,8 @@ func TestNamesAreRefusedBeforeAnyRun(t *testing.T) {
 	w.want(w.run("a\tb\n", "run", "--each-line", "--command", "touch out/{1} out/{2}"), 1, "", "{2}", "--format csv")
 	w.want(w.runProgram("cp {} {out}", "in", "-o", "new/"), 1, "", "--output-name")
 	w.want(w.runProgram("cat", "in", "-o", "out", "--skip-existing"), 2, "", "--output-name")
+	w.want(w.runNamed(log, "out", "{#}", "in", "--skip-existing"), 2, "", "number changes")
+	w.want(w.runNamed(log, "out", "{name}.new", "--overwrite", ":::", "out/b"), 1, "", "which is input")
 	w.wantTree("out", "b=old")
 }
 
@@ -114,6 +116,16 @@ func TestSkipExistingRunsWhatIsMissing(t *testing.T) {
 	}
 }
 
+func TestSkipExistingTakesNoOutputForAnInput(t *testing.T) {
+	w := newWorld(t, map[string]string{"same/a.avi": "1", "above/a": "2"})
+	for range 2 {
+		w.want(w.runNamed("cp {} {out}", "same", "{stem}.mp4", "same", "--skip-existing"), 0, "")
+		w.want(w.runNamed("cp {} {out}/f", "above/small", "{dir}/{name}", "above", "--skip-existing"), 0, "")
+	}
+	w.wantTree("same", "a.avi=1 a.mp4=1")
+	w.wantTree("above", "a=2 small/a/f=2")
+}
+
 func TestSkipExistingWithQueries(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, map[string]string{"in/a.csv": "k,v\nx,1\ny,2\nx,3\n", "in/b.csv": "k,v\nz,4\nbroken\n"})
@@ -127,11 +139,14 @@ func TestSkipExistingWithQueries(t *testing.T) {
 	w.want(run("twice", "{k}", each...), 1, "", "would both be x")
 	w.want(run("once", "{k}{v}", each...), 0, "")
 	w.wantTree("once", "x1=1 x3=3 y2=2")
+	w.write("in/a.csv", "k,v\nx/y,1\nx,2\n")
+	w.want(run("nested", "{k}", each...), 1, "", "would both be x")
 }
 
 func TestOutIsTheNextProgramsInput(t *testing.T) {
 	w := newWorld(t, library)
 	w.want(w.runProgram("cp {} {out}.wav", "--command", "echo {/} {dir} {#}", "in"), 0, "a.wav x 1\nb.wav x/y 2\n")
+	w.want(w.runProgram(": {} >{out}", "--shell", "--command", "cp {} {out}.tar.xz", "--command", "echo {stem} {/}", ":::", "v1.2.avi"), 0, "v1.2 v1.2.tar.xz\n")
 	w.want(w.runProgram("gzip >{out}.gz", "--shell", "--command", "wc -c", "in"), 0, "2\n2\n")
 	w.want(w.runProgram("split -b1 {} {out}/p", "--command", "cp {} {out}.c", "in", "-o", "parts", "--output-name", "{stem}"), 0, "")
 	w.wantTree("parts", "a/paa.c=a a/pab.c= b/paa.c=b b/pab.c=")
@@ -181,6 +196,20 @@ func TestRunsAtOnceHaveTheirOwnSlots(t *testing.T) {
 	}
 	w.want(w.runProgram("mkdir -p slots; : >slots/{%}; case {} in a) cat meet;; b) : >meet;; esac", "--shell", "-j2", ":::", "a", "b", "c", "d"), 0, "")
 	w.wantTree("slots", "1= 2=")
+}
+
+func TestAReplayPrintsOut(t *testing.T) {
+	c := newWorld(t, library).cluster()
+	c.worker("w")
+	replay := func(batch, want string, args ...string) {
+		t.Helper()
+		id := c.submit(append([]string{"--shell", "-o", "out", "--output-name", "{stem}.x", "--skip-existing"}, args...)...)
+		c.want(c.ask("watch", "-q", id), 0, "")
+		c.want(c.ask("replay", id, batch), 0, want)
+	}
+	replay("in/x/a.txt", "a a.x\n", "--command", "echo {stem} {out/} >{out}", "in/x/a.txt")
+	replay("0-1", "v.x/f\n", "--command", "echo {} >{out}/f", ":::", "v")
+	c.wantTree("out", "a.x=a a.x v.x/f=v")
 }
 
 func TestOutOnACluster(t *testing.T) {

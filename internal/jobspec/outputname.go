@@ -57,6 +57,9 @@ func CompressionOf(name string) (pb.Compression, string) {
 func (c *checker) outputName(spec *pb.JobSpec, name string) {
 	if HasFilePerInput(spec) {
 		c.addMistake("sink.files.name", placeholder.Items{Files: true}.CheckName(name))
+		if runsAgain := SkipsExisting(spec) || spec.GetIncremental(); runsAgain && slices.Contains(placeholder.In(name), "{#}") {
+			c.add("sink.files.name", "has {#}, but a file's number changes when others are added", "name the output after its file, as in {dir}/{stem}.txt")
+		}
 	}
 	sample := placeholder.Names(nil).OutputName(name, placeholder.Values{Whole: []string{"dir/name.ext"}, Out: "out"})
 	if !filepath.IsLocal(sample) || sample == "." || strings.HasSuffix(name, "/") || strings.ContainsRune(name, 0) {

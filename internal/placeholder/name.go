@@ -1,6 +1,7 @@
 package placeholder
 
 import (
+	"cmp"
 	"path"
 	"regexp"
 	"strings"
@@ -34,13 +35,19 @@ func (v Values) Name() string {
 	return partOf(strings.TrimRight(location.WithoutQuery(v.path()), "/"), "/")
 }
 
+// Stem returns the value of {stem}.
+func (v Values) Stem() string {
+	stem, _ := SplitName(v.Name())
+	return cmp.Or(v.stem, stem)
+}
+
 // fileValue returns the value of {name}, {stem}, {ext} or {dir}.
 func (v Values) fileValue(text string) string {
-	switch stem, extension := SplitName(v.Name()); text {
+	switch _, extension := SplitName(v.Name()); text {
 	case "{name}":
 		return v.Name()
 	case "{stem}":
-		return stem
+		return v.Stem()
 	case "{ext}":
 		return strings.TrimPrefix(extension, ".")
 	}
@@ -63,8 +70,13 @@ func DirOf(file, folder string) string {
 }
 
 // WithFile returns the values for a later run over a file that this run has made. The columns, {#} and {dir} stay.
-func (v Values) WithFile(path string) Values {
-	return Values{Whole: []string{path}, Columns: v.Columns, Number: v.Number, Paths: true, Dir: v.dir()}
+// So does {stem}, unless the file is one of a folder's.
+func (v Values) WithFile(path string, inFolder bool) Values {
+	next := Values{Whole: []string{path}, Columns: v.Columns, Number: v.Number, Paths: true, Dir: v.dir()}
+	if !inFolder {
+		next.stem = v.Stem()
+	}
+	return next
 }
 
 // OutputName returns the path that a pattern gives an item's output. The caller must check that it is local. If the

@@ -28,6 +28,8 @@ type Values struct {
 	// Slot stands for {%}, and Out for {out}.
 	Slot int
 	Out  string
+
+	stem string // stands for {stem}, unless it is empty
 }
 
 // The columns of the built-in placeholders.

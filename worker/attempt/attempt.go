@@ -358,7 +358,7 @@ func (r *Runner) process(ctx context.Context, lease *workpb.Lease, job *workpb.J
 	links, last := b.tap.insert(stage.links)
 	b.describe(files, reads)
 	if b.attempt.Output, _ = out.(processor.NamedOutput); b.attempt.Output == nil {
-		b.attempt.Output = sink.Preview(ctx, r.Roots, job.GetPlan())
+		b.attempt.Output = sink.Preview(ctx, r.Roots, job, lease.GetSplits(), out)
 	}
 	if job.GetStage().GetCut().GetSerial() {
 		early := &earlyWriter{writer: out, drop: func(o *workpb.Output) { exchange.Drop(ctx, r.Store, o) }}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"maps"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -15,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/values"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/placeholder"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -44,6 +46,8 @@ func (p *planner) nameFiles(ctx context.Context) error {
 	if !p.hasFilePerInput() {
 		return nil
 	}
+	files = p.withoutOutputs(files)
+	p.plan.Fragments = files
 	outputs := make([]sink.Named, len(files))
 	for i, f := range files {
 		outputs[i] = sink.NameOf(p.outputName(), f, i, p.plan.GetInputFolder())
@@ -62,6 +66,37 @@ func (p *planner) nameFiles(ctx context.Context) error {
 		p.plan.Fragments = files[:1]
 	}
 	return err
+}
+
+// withoutOutputs leaves out the input files that are the outputs of others, if the job skips existing ones. Each
+// further run would otherwise convert them again.
+func (p *planner) withoutOutputs(files []*workpb.Fragment) []*workpb.Fragment {
+	if !jobspec.SkipsExisting(p.realSpec()) || len(p.source.Uploads.Inputs()) > 0 {
+		return files
+	}
+	folder := location.Clean(p.realSpec().GetSink().GetFiles().GetFolder())
+	if !location.IsAbs(folder) {
+		folder, _ = filepath.Abs(folder) // the sink reports the error
+	}
+	folder = p.source.RealPath(folder)
+	inputs, isOutput := source.InputsOf(p.spec.GetSource(), files, p.source), map[string]bool{}
+	for i, f := range files {
+		output := location.Join(folder, sink.NameOf(p.outputName(), f, i, p.plan.GetInputFolder()).Name)
+		if _, holdsItsInput := location.Inside(output, inputs.Path(f)); !holdsItsInput {
+			isOutput[output] = true
+		}
+	}
+	others := slices.DeleteFunc(slices.Clone(files), func(f *workpb.Fragment) bool {
+		path := inputs.Path(f)
+		for !isOutput[path] && location.Dir(path) != path { // an output may be a folder
+			path = location.Dir(path)
+		}
+		return isOutput[path]
+	})
+	if len(others) == 0 {
+		return files
+	}
+	return others
 }
 
 // namesOutputs reports whether the output files are named after a stage's runs. A dry run has the first stages of its
@@ -130,7 +165,7 @@ func (p *planner) nameRuns(ctx context.Context, s *pb.Stage) error {
 		if len(outputs) > jobspec.MaxFragments {
 			return processor.Fatal("a job can name at most %d output files: divide the input", jobspec.MaxFragments)
 		}
-		return nil
+		return p.checkNamedFiles(slices.Concat(v.Whole, v.Columns))
 	}
 	var err error
 	if own := p.newValues; own == nil {
@@ -147,6 +182,21 @@ func (p *planner) nameRuns(ctx context.Context, s *pb.Stage) error {
 		_, err = p.checkOutputs(ctx, outputs)
 	}
 	return err
+}
+
+// checkNamedFiles fails if overwriting the output folder would remove a local file that one of a run's values names.
+func (p *planner) checkNamedFiles(values []string) error {
+	if !p.replacesOutput || p.before != nil {
+		return nil
+	}
+	var files []*workpb.Fragment
+	for _, value := range values {
+		path, _ := filepath.Abs(source.Below(p.spec.GetSource(), value))
+		if _, err := p.deps.Roots.Lstat(path); err == nil && value != "" {
+			files = append(files, &workpb.Fragment{Path: path})
+		}
+	}
+	return p.folder.CheckInputs(files)
 }
 
 // checkOutputs refuses names that are invalid, shared or taken. It returns for each output whether the job skips

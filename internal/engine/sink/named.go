@@ -11,12 +11,9 @@ import (
 	"io/fs"
 	"path"
 	"path/filepath"
-	"slices"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/placeholder"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -103,37 +100,6 @@ func (w namedWriter) Finish() (*workpb.Output, error) {
 	return out, w.staging.publish(w.info)
 }
 
-// Preview returns the output of a dry run, which only finds names. It is nil unless the plan is such a run's.
-func Preview(ctx context.Context, r *roots.Roots, plan *workpb.Plan) processor.NamedOutput {
-	if plan.GetDryOutput() == nil {
-		return nil
-	}
-	job := &workpb.JobContext{Spec: &pb.JobSpec{Sink: &pb.Sink{Files: plan.GetDryOutput()}}}
-	return &preview{ctx: ctx, to: In(r, job), files: plan.GetDryOutput()}
-}
-
-type preview struct {
-	ctx   context.Context
-	to    FileTarget
-	files *pb.FileSink
-	name  string
-}
-
-func (p *preview) Claim(names placeholder.Names, values placeholder.Values) error {
-	if p.name = names.OutputName(p.files.GetName(), values); mode(p.files.GetIfExists()) != skipsExisting {
-		return nil
-	}
-	exists, err := p.to.Existing(p.ctx, []Named{{p.name, values.Describe()}})
-	if slices.Contains(exists, true) {
-		return processor.ErrNothingToDo
-	}
-	return err
-}
-
-func (p *preview) Path() string { return location.Join(p.files.GetFolder(), p.name) }
-
-func (*preview) Take(fs.FS, string) error { return errors.ErrUnsupported }
-
 // claimsName is the entry of the staging folder with the reserved names. On a file system, it also shows that the
 // job may publish files.
 const claimsName = "claims"
@@ -171,12 +137,14 @@ func (d diskOutput) claim(name, item string) (bool, error) {
 	if err := d.mayPublish(name); err != nil {
 		return false, err
 	}
-	if claims := filepath.Join(d.folder, claimsName, digest(name)); item != "" {
-		if err := d.roots.MkdirAll(filepath.Join(claims, digest(item))); err != nil {
+	// Items share their folders, but no item's name may be another's folder.
+	for part, owner := name, digest(item); item != "" && part != "."; part, owner = filepath.Dir(part), "folder" {
+		claims := filepath.Join(d.folder, claimsName, digest(part))
+		if err := d.roots.MkdirAll(filepath.Join(claims, owner)); err != nil {
 			return false, err
 		}
 		if items, err := d.roots.ReadDir(claims); err != nil || len(items) > 1 {
-			return false, cmp.Or(err, claimedTwice(name, item))
+			return false, cmp.Or(err, claimedTwice(part, item))
 		}
 	}
 	return d.output.exists(filepath.Join(d.output.path, name)), nil

@@ -232,6 +232,7 @@ func smallBatches(e *evidence) finding {
 	}
 	text := fmt.Sprintf("%d batches took only %v each, so much of the time went into starting them.", e.done.batches, e.done.meanTime().Round(100*time.Microsecond))
 	switch {
+	case e.stage.GetByItem(): // the user can't choose these batches
 	case e.fixedSize():
 		return finding{e.active / 2, text, "Ask for larger batches, or leave their size to Millrace."}
 	case e.stage.Cut.GetMaxFiles() > 0 && e.readsFiles():

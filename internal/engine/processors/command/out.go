@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"unicode/utf8"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -56,8 +57,8 @@ func outName(final string, out *placeholder.Out, v placeholder.Values) string {
 	if final != "" && strings.HasSuffix(final, out.Extension) {
 		return final
 	}
-	stem, _ := placeholder.SplitName(cmp.Or(final, v.Name(), "out"))
-	return stem + out.Extension
+	stem, _ := placeholder.SplitName(final)
+	return cmp.Or(stem, v.Stem(), "out") + out.Extension
 }
 
 // list finds the files, and returns the other entries that the run has left in the folder. The error continues a
@@ -73,6 +74,8 @@ func (o *outFile) list() (others []string, _ error) {
 			return nil
 		case err != nil:
 			return fmt.Errorf("made an output that can't be read: %w", err)
+		case !utf8.ValidString(name):
+			return fmt.Errorf("made %.200q, whose name is not UTF-8 text: rename it, or pack the folder with tar", name)
 		case entry.Type().IsRegular():
 			o.files = append(o.files, name)
 		case !entry.IsDir(): // the worker would follow a link outside the sandbox

@@ -100,7 +100,7 @@ func (r *runs) runMadeFile(ctx context.Context, folder, name string, previous pr
 	}
 	return r.take(ctx, item{
 		record: func() *processor.BadRecord { return format.NewBadRecord("", -1, []byte(previous.Item), "") },
-		values: func() (placeholder.Values, error) { return previous.Values.WithFile(path), nil },
+		values: func() (placeholder.Values, error) { return previous.Values.WithFile(path, r.inFolder), nil },
 	})
 }
 

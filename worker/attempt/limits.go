@@ -8,6 +8,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/awake"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/jobspec"
@@ -80,7 +81,7 @@ type timed struct {
 // Run runs the step until its limit.
 func (s timed) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	late := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME, "step %d ran longer than the %v allowed (raise its --timeout)", s.number, s.limit)
-	ctx, stop := context.WithTimeoutCause(ctx, s.limit, errStepTimeout)
+	ctx, stop := awake.WithTimeout(ctx, s.limit, errStepTimeout)
 	defer stop()
 	err := s.Step.Run(ctx, a, in, out)
 	if err == nil || !errors.Is(context.Cause(ctx), errStepTimeout) {

@@ -2,6 +2,7 @@ package processor
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -28,6 +29,9 @@ func (s Shutdown) Check(ctx context.Context, f *pb.Failure, ran time.Duration) e
 		case <-s.Begun:
 		case <-ctx.Done():
 		case <-time.After(wait):
+			if wait > shortLag {
+				falseAlarm.Store(new(time.Now()))
+			}
 		}
 	}
 	select {
@@ -39,15 +43,25 @@ func (s Shutdown) Check(ctx context.Context, f *pb.Failure, ran time.Duration) e
 	}
 }
 
-// signalLag returns how long a failure waits for the worker's own signal. The slot is idle meanwhile, so the
-// wait is long only if the failure looks like a signal.
+// A failure waits for the worker's own signal, and its slot is idle meanwhile. So the wait is long only if the
+// failure looks like a signal, and no other long wait was in vain within the last falseAlarmFor.
+const (
+	shortLag      = 250 * time.Millisecond
+	falseAlarmFor = 20 * time.Second
+)
+
+// falseAlarm is when a long wait last ended without a signal to this process.
+var falseAlarm atomic.Pointer[time.Time]
+
+// signalLag returns how long a failure waits.
 func signalLag(f *pb.Failure, ran time.Duration) time.Duration {
 	const afterSIGHUP, afterSIGTERM = 129, 143
-	switch signal, status := f.GetSignal(), f.GetExitStatus(); {
+	switch signal, status, last := f.GetSignal(), f.GetExitStatus(), falseAlarm.Load(); {
+	case last != nil && time.Since(*last) < falseAlarmFor:
 	case signal == "SIGTERM", signal == "SIGHUP", status == afterSIGTERM, status == afterSIGHUP:
 		return 2 * time.Second
 	case status == 255: // ffmpeg's status after a signal, but also ssh's after any error
-		return min(max(4*ran, 250*time.Millisecond), time.Second)
+		return time.Second
 	}
-	return min(ran/10, 250*time.Millisecond)
+	return min(ran/10, shortLag)
 }

@@ -25,6 +25,16 @@ func TestAFailureShowsStandardOutput(t *testing.T) {
 	w.want(w.line("run -q --retries 0 --command 'diff a -' b"), 1, "", "| > two")
 }
 
+func TestAKilledChildFailsARunWithOut(t *testing.T) {
+	longtest.Skip(t)
+	w := newWorld(t, nil)
+	const script = `echo some >{out}; exec >/dev/null 2>&1
+		case {} in child) sleep 1000 & ;; writer) setsid sleep 1000 >>{out} & ;; daemon) setsid sleep 1000 & ;; esac
+		until grep -qx sleep /proc/$!/comm; do :; done`
+	w.want(w.runNamed(script, "out", "{}", "-j", "3", ":::", "daemon", "child", "writer"), 1, "", "2 runs failed", "may be incomplete")
+	w.wantTree("out", "daemon=some")
+}
+
 func TestExportedBashFunctions(t *testing.T) {
 	w := newWorld(t, nil)
 	for _, args := range []string{"--command greet", "--shell --command 'true && greet {} | cat'"} {
@@ -39,6 +49,7 @@ func TestASignalToWorkerAndProgramIsALostWorker(t *testing.T) {
 	longtest.Skip(t)
 	const once = "if ! mkdir \"${0%/*}/ran\" 2>&-; then echo ok; exit; fi; "
 	const afterExit = "setsid sh -c \"while kill -0 $$; do :; done; kill $PPID\" >&- 2>&- & until kill -0 -$! 2>&-; do :; done; "
+	const killGuard = `kill $(grep -ls "MILLRACE_RUN=${MILLRACE_RUN%.*}[.]" /proc/[0-9]*/cmdline | cut -d/ -f3); `
 	const function = `import os, time
 def f(ran):
     if os.path.exists(ran):
@@ -53,6 +64,7 @@ def f(ran):
 		"the program first": {afterExit + "kill $$", value},
 		"status 143":        {afterExit + "exit 143", value},
 		"status 255":        {"kill $PPID; exit 255", value},
+		"status 0":          {killGuard + "kill $PPID; echo half", value},
 		"standard input":    {afterExit + "kill $$", input},
 		"Python":            {"", "--python f.py:f --output-format lines ::: '@/ran'"},
 	} {

@@ -34,10 +34,29 @@ func (p *program) awaitRun(proc *process) {
 	if p.succeeded(proc) {
 		proc.awaitOutput()
 	}
+	if proc.outFolder != "" && !proc.wasKilled() {
+		p.endFamily(proc)
+		return
+	}
 	isEmptySandbox := proc.cell.Sandboxed() && isClosed(proc.stderr) // its init process holds the pipe to the last
 	if !isEmptySandbox && !proc.wasKilled() && proc.signalGroup(0) {
 		p.outlasts(proc.report.current(), proc.members)
 	}
+}
+
+// endFamily ends all children of a run with {out}, so that none changes the file while the worker reads it.
+// A daemon such as gpg-agent leaves the process group, and its end doesn't fail the run unless it has {out} open.
+func (p *program) endFamily(proc *process) {
+	family := func() []int { return append(proc.members(), marked(proc.mark, proc.pid)...) }
+	if !p.outlasts(proc.report.current(), family) {
+		return
+	}
+	if p.succeeded(proc) {
+		proc.unfinished = nameOfAny(append(proc.members(), proc.writers()...))
+	}
+	proc.signalGroup(unix.SIGKILL)
+	killMarked(proc.mark, proc.pid)
+	waitWhile(func() bool { return len(family()) > 0 }, termGrace) // a sandbox's init process ends last
 }
 
 // endDetached ends the processes with a mark, which are younger than a program and have left its group.

@@ -92,6 +92,8 @@ func everyWay(t *testing.T, test func(t *testing.T, folder string, step func(scr
 
 // 100 runs in all, of which 25 at a time compete for the cores.
 func TestChildrenFinishTheirFiles(t *testing.T) {
+	defer func(before time.Duration) { childGrace = before }(childGrace)
+	childGrace = time.Minute // even an exit may take long here
 	everyWay(t, func(t *testing.T, folder string, step func(string) processor.Step) {
 		s := step("seq 30000 | tee >(gzip >$MILLRACE_BATCH.gz) >/dev/null")
 		var runs sync.WaitGroup
@@ -126,7 +128,7 @@ func TestARunNamesTheChildThatItWaitsFor(t *testing.T) {
 				t.Error(release())
 			}
 		}
-		err := step("mkfifo go; setsid cat go 2>&- & echo early").Run(t.Context(), &a.Attempt, texts("a\n"), out)
+		err := step("mkfifo go; setsid cat go 2>&- & until grep -qx cat /proc/$!/comm; do :; done; echo early").Run(t.Context(), &a.Attempt, texts("a\n"), out)
 		if err != nil || out.String() != "early\nlate\n" {
 			t.Errorf("got %q, %v", out.String(), err)
 		}

@@ -287,10 +287,7 @@ func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeho
 			"%s ran longer than the %s that the job allows", r.name, a.Calls.Rules().Timeout)}
 	}
 	failure, failed := errors.AsType[*processor.Failure](r.exitFailure(proc))
-	if !failed {
-		return nil
-	}
-	if err := a.Shutdown.Check(ctx, failure.Detail, time.Since(proc.began)); err != nil {
+	if err := proc.checkShutdown(ctx, failure); err != nil || !failed {
 		return err
 	}
 	if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE { // a shell's 126 or 127 may depend on the value

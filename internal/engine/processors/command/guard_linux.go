@@ -1,7 +1,9 @@
 package command
 
 import (
+	"bytes"
 	"os"
+	"strconv"
 	"sync"
 	"syscall"
 )
@@ -39,6 +41,21 @@ func holdGuard() (release func()) {
 		startGuard()
 	}
 	return sync.OnceFunc(releaseGuard)
+}
+
+// guardWasSignalled reports whether the guard has died, or is about to. Nobody aims at the guard, so the signal
+// went to all of the worker's processes.
+func guardWasSignalled() bool {
+	guard.mu.Lock()
+	process := guard.process
+	guard.mu.Unlock()
+	if process == nil {
+		return false
+	}
+	status, _ := os.ReadFile("/proc/" + strconv.Itoa(process.Pid) + "/status")
+	_, pending, _ := bytes.Cut(status, []byte("\nShdPnd:\t"))
+	pending, _, _ = bytes.Cut(pending, []byte("\n"))
+	return len(bytes.Trim(pending, "0")) > 0 || bytes.Contains(status, []byte("\nState:\tZ"))
 }
 
 func startGuard() {

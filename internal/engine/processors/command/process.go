@@ -42,6 +42,9 @@ type process struct {
 	news   news
 	cursor *cursor // may be nil
 
+	outFolder  string // as in launch
+	unfinished string // the name of a child that was killed, and may not have finished {out}
+
 	// finish sets these if the program reached a limit.
 	lacksMemory, lacksProcesses bool
 
@@ -79,7 +82,7 @@ func (o *stdoutPipe) Read(p []byte) (int, error) {
 // startProcess starts a program in a folder; the worker's if that is empty. The process takes over the cell.
 func startProcess(cell *box.Cell, command *box.Command, folder string, l launch, r *report) (*process, error) {
 	defer command.Close()
-	p := &process{report: r, cell: cell, stdout: &stdoutPipe{left: leftBytes}, reported: make(chan struct{})}
+	p := &process{report: r, cell: cell, outFolder: l.outFolder, stdout: &stdoutPipe{left: leftBytes}, reported: make(chan struct{})}
 	var theirs [3]*os.File
 	var errs [3]error
 	if theirs[0] = l.stdin; l.stdin == nil {

@@ -18,8 +18,14 @@ func enlarge(*os.File) {}
 // Without /proc, single processes can't be found.
 func marked(string, int) []int  { return nil }
 func markedGroups() []int       { return nil }
-func nameOfAny([]int) string    { return "" }
 func (*process) writers() []int { return nil }
+
+func nameOfAny(pids []int) string {
+	if len(pids) == 0 {
+		return ""
+	}
+	return unknownChild
+}
 
 // members returns the ID of the program's group, if that has a process.
 func (p *process) members() []int {
@@ -34,6 +40,8 @@ func killMarked(string, int) {}
 
 // holdGuard does nothing: here the programs of a killed worker keep running.
 func holdGuard() (release func()) { return func() {} }
+
+func guardWasSignalled() bool { return false }
 
 // terminate sends SIGTERM to a program's process group. The result reports whether the group still exists.
 func (p *process) terminate() (running func() bool) {

@@ -176,19 +176,30 @@ func (p *program) stopped(ctx context.Context, proc *process) error {
 // succeeded reports whether a process has exited with a status that the step accepts.
 func (p *program) succeeded(proc *process) bool {
 	code, ok := proc.status.ExitStatus(), p.step.GetOptions().GetOkExit()
-	if code < 0 || proc.wantsTerminal {
+	if code < 0 || proc.wantsTerminal || proc.unfinished != "" {
 		return false
 	}
 	return code == 0 && len(ok) == 0 || slices.Contains(ok, uint32(code))
 }
 
-// judge is exitFailure, except that it cancels the attempt if the worker's shutdown may have caused the failure.
+// judge is exitFailure, except that it cancels the attempt if the worker's shutdown may have ended the process.
 func (p *program) judge(ctx context.Context, proc *process) error {
 	err := p.exitFailure(proc)
-	if f, ok := errors.AsType[*processor.Failure](err); ok {
-		return cmp.Or(proc.report.current().Shutdown.Check(ctx, f.Detail, time.Since(proc.began)), err)
+	failure, _ := errors.AsType[*processor.Failure](err)
+	return cmp.Or(proc.checkShutdown(ctx, failure), err)
+}
+
+// checkShutdown is Shutdown.Check for a process that has ended. The failure is nil after a success. That counts
+// during a drain, unless the program got the signal too: it may have trapped it, and left half of its output.
+func (p *process) checkShutdown(ctx context.Context, failure *processor.Failure) error {
+	shutdown, ran := p.report.current().Shutdown, time.Since(p.began)
+	switch {
+	case guardWasSignalled():
+		return shutdown.Check(ctx, &pb.Failure{Signal: "SIGTERM"}, ran)
+	case failure != nil:
+		return shutdown.Check(ctx, failure.Detail, ran)
 	}
-	return err
+	return nil
 }
 
 // exitFailure returns the failure that a process ended with; nil for success.
@@ -199,6 +210,10 @@ func (p *program) exitFailure(proc *process) error {
 	if proc.wantsTerminal {
 		return proc.failure(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s waits for the terminal, which programs can't use: "+
 			"give it the answer by an option or a file, or log in first, as with ssh-add or sudo -v", p.name)
+	}
+	if proc.unfinished != "" {
+		return proc.failure(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s left a child running (%s), so {out} may be incomplete: "+
+			"end the script with wait, or kill the child", p.name, proc.unfinished)
 	}
 	if proc.lacksMemory {
 		return proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY,

@@ -42,7 +42,7 @@ func (p *process) family() []int {
 	return append(found, p.members()...)
 }
 
-// writers lists the processes of the family that hold the program's standard output or standard error.
+// writers lists the processes of the family that hold the program's standard output, standard error or {out}.
 func (p *process) writers() []int {
 	var pipes []string
 	for _, pipe := range []*os.File{p.stdout.File, p.stderr} {
@@ -54,7 +54,8 @@ func (p *process) writers() []int {
 		links, _ := filepath.Glob("/proc/" + strconv.Itoa(pid) + "/fd/*")
 		return !slices.ContainsFunc(links, func(link string) bool {
 			target, _ := os.Readlink(link)
-			return slices.Contains(pipes, target)
+			isOut := p.outFolder != "" && strings.Contains(target, "/"+filepath.Base(p.outFolder)+"/") // its parents may be links
+			return isOut || slices.Contains(pipes, target)
 		})
 	})
 }

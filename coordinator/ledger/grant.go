@@ -31,12 +31,14 @@ type workerLoad struct {
 // offers that to the other workers, idle ones first.
 func (l *Ledger) match() {
 	l.feedWoken()
-	for l.newWork {
-		l.newWork = false
-		l.offerRound()
-		l.feedWoken()
+	for again := true; again; again = l.newWork {
+		for l.newWork {
+			l.newWork = false
+			l.offerRound()
+			l.feedWoken()
+		}
+		l.inviteGuests() // a job that is then at its concurrency gives up its reserved worker
 	}
-	l.inviteGuests()
 	clear(l.woken)
 	l.woken = l.woken[:0]
 }

@@ -199,6 +199,8 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	running := v.Stats.Running
 	if stepOf(j.Settings, r.Stage) > 0 {
 		limit, running = int64(j.Settings.StepLimits[0].Concurrency), int64(l.leasesOfStage(r))
+	} else if stepOf(j.Settings, 1) > 0 { // that step's leases have their own limit
+		running -= int64(l.leasesOfStage(plan.Range{Job: r.Job, Stage: 1}))
 	}
 	b.checkGuest(l.anchors, g, calls)
 	if calls.GetShared() && limit == 0 && g.Lease.Kind != plan.KindMerge {

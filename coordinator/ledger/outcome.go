@@ -263,7 +263,7 @@ func (j *job) whyFatal(o *workpb.Outcome) string {
 			return "the planner's plan is broken: " + err.Error()
 		}
 		if j.Before != nil && !j.SamePlan(o.Plan) {
-			return "the input has changed since the records were set aside"
+			return "the input has changed since the records were set aside: put it back as it was, or start a new job"
 		}
 	}
 	if o.Kind == plan.KindProcess && o.Plan != nil {

@@ -1,6 +1,8 @@
 package ledger
 
 import (
+	"strconv"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
@@ -70,6 +72,8 @@ func (t *task) maySkipRuns() bool {
 // whyAllRuns returns why the job needs every run of the stage, or "".
 func (k *work) whyAllRuns() string {
 	switch runs := k.plan.GetRuns(); {
+	case k.job.RedoesStage(k.stage): // a run that fails now may have succeeded before
+		return "the retry would replace the earlier result"
 	case k.job.Before != nil: // its result already lacks these runs
 		return ""
 	case runs.GetCombined():
@@ -96,7 +100,8 @@ func (k *work) runsFault(o *workpb.Outcome) *facts.Fault {
 	case allFailed && (reason != "" || !k.job.Incremental()): // a bad new file must not block the later runs of its bookmark
 		return k.faultOfRuns(note.NoRunSucceeded.New())
 	case reason != "":
-		return k.faultOfRuns(note.RunsMissing.New("runs", why.Count(int(failed), "run", "runs"), "reason", reason))
+		ofAllStages := strconv.FormatInt(k.job.badRecords()+o.Counters.GetRecordsSkipped(), 10)
+		return k.faultOfRuns(note.RunsMissing.New("runs", why.Count(int(failed), "run", "runs"), "reason", reason, "limit", ofAllStages))
 	}
 	return nil
 }

@@ -241,6 +241,14 @@ func (j *Job) retryFrom(stages []*Stage) int {
 	return 1
 }
 
+// RedoesStage reports whether the retry of a done job replaces all results of a stage, because its input is new.
+func (j *Job) RedoesStage(stage int) bool {
+	if j.Before == nil || j.RetryAdds() {
+		return false
+	}
+	return stage > j.retryFrom(j.Before.Stages) && !reusable(j.StagePlan(stage))
+}
+
 // undoSetAside marks the set-aside ranges of each scan as not done. Stages that depend on other
 // stages run again in full. A job that has committed is also planned again, for a new staging area.
 func (j *Job) undoSetAside(committed bool) {
@@ -363,7 +371,7 @@ func (j *Job) sameFile(now, before *workpb.Fragment) bool {
 	if j.Incremental() {
 		now = plan.Copy(now)
 		now.Path = before.Path
-	} else if runs := j.StagePlan(1).Runs; runs.GetOfFiles() || runs != nil && j.Plan.Format == pb.Format_FORMAT_FILES {
+	} else if j.StagePlan(1).Runs != nil {
 		return now.Path == before.Path
 	}
 	return proto.Equal(plan.WithoutCuts(now), plan.WithoutCuts(before))

@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 var (
@@ -81,8 +82,8 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	case status > 0 && mistake != nil:
 		return mistake
 	case note.PartlySent.Caused(f):
-	case ForStatus(f) != nil:
-		return ForStatus(f)
+	case ForStatus(f, spec) != nil:
+		return ForStatus(f, spec)
 	case status > 0 && usageError.MatchString(f.GetDetail()) && !hasArguments:
 		return note.CheckArguments.New()
 	case note.NoRunSucceeded.Caused(f), note.RunsMissing.Caused(f): // see ForLimit
@@ -108,11 +109,16 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 }
 
 // ForStatus suggests --ok-exit for a program that has exited with 1 and no message. Otherwise it returns nil.
-func ForStatus(f *pb.Failure) *pb.Note {
-	if f.GetFailedRun() && f.GetExitStatus() == 1 && f.GetDetail() == "" {
-		return note.StatusOne.New()
+// In a chain it names the step, because the flag would hide the failures of other steps.
+func ForStatus(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
+	if !f.GetFailedRun() || f.GetExitStatus() != 1 || f.GetDetail() != "" {
+		return nil
 	}
-	return nil
+	_, rest, _ := strings.Cut(f.GetMessage(), protocol.CommandLabel)
+	if command, err := strconv.QuotedPrefix(rest); err == nil && len(jobspec.Stages(spec)) > 1 {
+		return note.StatusOne.New("detail", " right after the step "+command)
+	}
+	return note.StatusOne.New()
 }
 
 // formatHint suggests --format if a query failed to find its columns because the input was read as
@@ -137,7 +143,7 @@ var missingFile = regexp.MustCompile(`FileNotFoundError|No such file|NO_SUCHFILE
 
 // ForCluster returns the hints for a job that has failed on a cluster. The spec may be nil.
 func ForCluster(job *pb.Job, spec *pb.JobSpec) []*pb.Note {
-	return note.Add(nil, uploadHint(job.GetFailure(), spec), retryHint(job), ForLimit(job))
+	return note.Add(nil, uploadHint(job.GetFailure(), spec), retryHint(job), ForLimit(job, spec))
 }
 
 // uploadHint suggests an upload if the workers of a cluster lack a file. Otherwise it returns nil. The spec
@@ -161,22 +167,38 @@ func ForHosts(f *pb.Failure) *pb.Note {
 }
 
 // ForLimit names the retry for a job that has failed on one of its own limits. Otherwise it returns nil.
-func ForLimit(job *pb.Job) *pb.Note {
+// The spec may be nil.
+func ForLimit(job *pb.Job, spec *pb.JobSpec) *pb.Note {
 	raise := func(flag, limit string) *pb.Note {
 		return note.RetryWithLimit.New("job", job.GetId(), "flag", flag, "limit", limit)
 	}
 	switch f := job.GetFailure(); {
 	case !job.GetRetriable():
 	case note.RunsMissing.Caused(f):
-		return note.RetryWithoutRuns.New("job", job.GetId(), "limit", strconv.FormatInt(job.GetStats().GetCounters().GetRecordsSkipped(), 10))
+		return note.RetryWithoutRuns.New("job", job.GetId(), "limit", note.RunsMissing.In(f.GetNotes()).Values["limit"])
 	case note.MissedDeadline.Caused(f):
 		return raise("deadline", "TIME")
 	case note.CallTimedOut.Caused(f), job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME:
-		return raise("timeout", "TIME")
+		return note.With(raise("timeout", "TIME"), "step", timedStep(spec))
 	case note.TooManyBad.Caused(f), note.BadRecord.Caused(f), note.SetAside.Caused(f):
 		return raise("max-bad", "N")
 	}
 	return nil
+}
+
+// timedStep returns the --step for a retry with another timeout: the number of the only step with a timeout, or N for
+// the user to choose. It is empty if no step has its own.
+func timedStep(spec *pb.JobSpec) string {
+	first := jobspec.StepWithOwn(spec, "limits.batch_timeout")
+	if first == 0 {
+		return ""
+	}
+	for n, limits := range jobspec.AllLimits(spec) {
+		if n != first && limits.Timeout != nil {
+			return "N"
+		}
+	}
+	return strconv.Itoa(first)
 }
 
 // retryHint suggests `millrace retry` for a failed job. It returns nil if a retry wouldn't help.

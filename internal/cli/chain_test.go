@@ -87,6 +87,17 @@ func TestRetryChangesOneStep(t *testing.T) {
 	})
 }
 
+func TestRetryNamesSteps(t *testing.T) {
+	w := newWorld(t, texts{"a.txt": "a\n", "add.sh": `echo "$(cat) ${V:-none}"; [ -e fixed ]`, "job.yaml": `
+source: {files: [a.txt]}
+stages: [{command: sh add.sh}, {command: sh add.sh, name: middle}, {command: sh add.sh}, {command: sh add.sh}]`})
+	w.want(w.line("run job.yaml"), 1, "")
+	w.want(w.line("retry --step other --env V=x"), 2, "", `no step "other"`)
+	w.want(w.line("retry --step middle --env V=name"), 1, "")
+	w.write("fixed", "")
+	w.want(w.line("retry --step 1,3 --env V=number"), 0, "a number name number none\n")
+}
+
 // A retry that plans again must get the stages of the finished batches, although the limits would now give others.
 func TestRetryKeepsTheStagesOfAChain(t *testing.T) {
 	needSQL(t)

@@ -82,9 +82,9 @@ func lettersHintIn(job *pb.Job, store string) string {
 	return view.LettersHint(job) + " " + note.Flag("", "store", store)
 }
 
-// retryHintsIn says how a job continues. A coordinator gives that advice for its own failed jobs.
-func retryHintsIn(job *pb.Job, store string) []*pb.Note {
-	return note.Add(nil, note.RetryRun.New("job", job.GetId(), "store", store), note.With(advice.ForLimit(job), "store", store))
+// retryHintsIn says how a job continues. A coordinator gives that advice for its own failed jobs. The spec may be nil.
+func retryHintsIn(job *pb.Job, spec *pb.JobSpec, store string) []*pb.Note {
+	return note.Add(nil, note.RetryRun.New("job", job.GetId(), "store", store), note.With(advice.ForLimit(job, spec), "store", store))
 }
 
 // canRetryBad reports whether a job has finished with bad records that a retry can run again.
@@ -104,7 +104,7 @@ func jobReport(job *pb.Job, waiting []string, store string) string {
 	}
 	view.WriteSetAside(&b, job.GetStats(), lettersHintIn(job, store))
 	if job.GetLocal() && job.GetRetriable() || canRetryBad(job) {
-		view.WriteHints(&b, note.Texts(retryHintsIn(job, store))...)
+		view.WriteHints(&b, note.Texts(retryHintsIn(job, nil, store))...)
 	}
 	return b.String()
 }

@@ -185,21 +185,27 @@ func (a *app) retryRun(ctx context.Context, found *record.Record, o *retryOption
 	if err := a.checkDefinition(found.Header); err != nil {
 		return err
 	}
+	o.report.keepsEdits = o.machine.IfChanged == runner.Keep
 	return a.retryLocal(ctx, found, o.request, o.machine, &o.report)
 }
 
 // checkDefinition refuses the retry of a job whose query file was edited. An edited job file gets a note, because it
 // may differ only in its limits. The header may be nil.
 func (a *app) checkDefinition(h *recordpb.Header) error {
-	now := runner.DefinitionIn(h.GetDefinition().GetPath())
-	if now == nil || now.Version == h.Definition.Version || h.Complete {
+	if h.GetComplete() {
 		return nil
 	}
-	path, id := view.Plain(now.Path), h.Job.GetId()
-	if !jobflags.IsJobFile(now.Path) {
-		return usage("%s has changed since job %s began, but a retry can't change the query: undo the change, or start a new job", path, id)
+	for _, before := range h.GetDefinitions() {
+		now := runner.DefinitionsIn(before.Path)
+		if len(now) == 0 || now[0].Version == before.Version {
+			continue
+		}
+		path, id := view.Plain(before.Path), h.Job.GetId()
+		if !jobflags.IsJobFile(before.Path) {
+			return usage("%s has changed since job %s began, but a retry can't change the query: undo the change, or start a new job", path, id)
+		}
+		fmt.Fprintf(a.stderr, "millrace: %s has changed, but job %s goes on as it was: give new limits as flags; other changes need a new job\n", path, id)
 	}
-	fmt.Fprintf(a.stderr, "millrace: %s has changed, but job %s goes on as it was: give new limits as flags; other changes need a new job\n", path, id)
 	return nil
 }
 

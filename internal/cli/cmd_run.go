@@ -295,7 +295,7 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 		return usage("--if-changed needs an earlier run to compare with: add --key NAME, or leave it out")
 	}
 	o.Resources = &recordpb.Resources{Slots: int32(o.Slots), MemoryBytes: o.MemoryBytes, Hosts: o.hosts, GpuDevices: o.gpuDevices, Files: o.Files}
-	o.OutputFile, o.FilledTimeZone, o.Definition = job.report.file, job.LocalTimeZone, runner.DefinitionIn(job.File)
+	o.OutputFile, o.FilledTimeZone, o.Definitions = job.report.file, job.LocalTimeZone, runner.DefinitionsIn(job.Files...)
 	job.report.onHosts, job.report.store = len(o.Hosts) > 0, location.Redacted(o.Store)
 	job.report.overwrite = job.report.overwrite || o.MayReplace(ctx)
 	ctx, stop := untilHangup(ctx)

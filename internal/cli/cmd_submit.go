@@ -173,7 +173,7 @@ func (a *app) submit(ctx context.Context, job *newJob, args []string, o *submitO
 			// Store the result as Arrow, which `millrace result` can later convert to any format. A stream stores none.
 			output.SetJobFormat(job.Spec, pb.Format_FORMAT_ARROW)
 		}
-		o.Receipt = &recordpb.Header{Server: conn.server, NamedServer: o.server.Changed, Definition: runner.DefinitionIn(job.File)}
+		o.Receipt = &recordpb.Header{Server: conn.server, NamedServer: o.server.Changed, Definitions: runner.DefinitionsIn(job.Files...)}
 		if o.Wait && !runner.WorkersWriteResult(job.Spec) {
 			o.Receipt.Output = r.out.Describe()
 			o.Receipt.Output.File, o.Receipt.Output.Replaces = job.report.file, runner.FileVersion(job.report.file)

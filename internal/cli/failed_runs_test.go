@@ -137,7 +137,9 @@ func TestFailedRunGetsItsCorrectedFile(t *testing.T) {
 			w := newWorld(t, threeItems)
 			w.want(w.run("", "run", "--command", command, "a", "b", "-o", "out/", "--output-name", "{name}"), 1, "")
 			w.write("b", "still wrong\n")
-			w.want(w.run("", "retry"), 1, "", "--if-changed keep")
+			if got := w.run("", "retry"); !strings.HasSuffix(got.stderr, "-1 --if-changed keep\n") {
+				t.Errorf("the last advice is not the retry that works:\n%s", got.stderr)
+			}
 			w.want(w.run("", "retry", "--if-changed", "keep"), 1, "", "1 set aside again")
 			w.write("b", "ba\n")
 			w.want(w.run("", "retry", "--if-changed", "keep"), 0, "")
@@ -169,4 +171,38 @@ func TestFailedRunsOfALaterStepKeepTheEarlierOnes(t *testing.T) {
 	w.write("fixed", "")
 	w.want(w.run("", "retry"), 0, "")
 	w.wantItemsRun("abbc")
+}
+
+func TestFailedRunGetsItsCorrectedLine(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.want(w.line("run --command 'sh p.sh' --each-line lines.txt -o out/"), 1, "")
+	w.write("lines.txt", "a\nxx\nc\n")
+	w.want(w.line("retry"), 1, "", "--if-changed keep")
+	w.want(w.line("retry --if-changed keep"), 0, "")
+	w.wantItemsRun("abcxx")
+}
+
+// The second step runs again for all lines when the first step's output changes.
+func TestFailedRunOfARetryLosesNoEarlierResult(t *testing.T) {
+	for _, output := range []string{"out/", "out.txt"} {
+		t.Run(output, func(t *testing.T) {
+			w := newWorld(t, threeItems)
+			w.write("q.sh", `[ $1 != "$DOWN" ] && echo $1`)
+			first := w.line("run lines.txt --each-line --command 'sh p.sh' --command 'sh q.sh' -o " + output)
+			w.want(w.line("retry --env DOWN=a"), 1, "", "would replace the earlier result", "--max-bad 2")
+			w.write("fixed", "")
+			w.want(w.line("retry"), 1, "", "would replace the earlier result", "--max-bad 1")
+			w.want(w.line("run --command cat "+output), 0, "a\nc\n")
+			w.want(w.run("", w.continuing(first, "--env=DOWN=none")...), 0, "")
+			w.want(w.line("run --command cat "+output), 0, "a\nb\nc\n")
+			w.wantItemsRun("abbbc")
+		})
+	}
+}
+
+func TestFailedRunHintsNameTheStep(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.want(w.line("run a b --command cat --command 'grep a'"), 1, "a\n", `--ok-exit 0,1 right after the step "grep a"`)
+	w.want(w.line("run a --command cat --command 'sleep 1000' --timeout 10ms"), 1, "", "--timeout TIME --step 2")
+	w.want(w.line("retry --step 1 --timeout 1h"), 1, "", "--timeout TIME --step N")
 }

@@ -50,8 +50,9 @@ type reportOptions struct {
 	deadLetters string
 	pageFile    string // from --report
 
-	store    string           // the --store of a local run
-	restores *recordpb.Output // the format of the run that is retried, or nil
+	store      string           // the --store of a local run
+	restores   *recordpb.Output // the format of the run that is retried, or nil
+	keepsEdits bool             // the retry has --if-changed keep
 
 	onHosts   bool // the job runs with --ssh
 	explain   bool
@@ -424,7 +425,7 @@ func (r *reporter) printOutcome() error {
 	case r.app.json:
 		return r.app.printJSON(r.summary)
 	case r.spec != nil && r.summary.GetLocal() == nil && canRetryBad(r.summary.GetJob()): // submit --wait
-		defer view.WriteHints(r.app.stderr, note.Texts(retryHintsIn(r.summary.GetJob(), ""))...)
+		defer view.WriteHints(r.app.stderr, note.Texts(retryHintsIn(r.summary.GetJob(), r.spec, ""))...)
 	}
 	job := r.summary.GetJob()
 	job.Notes = slices.DeleteFunc(slices.Clone(job.Notes), func(n *pb.Note) bool { return note.Contains(r.guesses, n) })
@@ -469,18 +470,23 @@ func lacksDoneInput(job *pb.Job) bool {
 func (r *reporter) retryHints() (hints []*pb.Note) {
 	job, id := r.summary.GetJob(), r.summary.GetLocal().GetRecord()
 	isAccepted := r.summary.GetError() == "" && r.options.allowBad && r.options.quiet
-	failedAtOnce := job.GetFailure() != nil && job.GetStats().GetBatchesDone() == 0 && advice.ForLimit(job) == nil
+	failedAtOnce := job.GetFailure() != nil && job.GetStats().GetBatchesDone() == 0 && advice.ForLimit(job, r.spec) == nil
 	if id == "" || !job.GetRetriable() || isAccepted || failedAtOnce {
 		return nil
 	}
-	if note.InputChanged.Caused(job.GetFailure()) && !r.spec.GetIncremental() {
-		hints = append(hints, note.EditedInput.New())
+	switch {
+	case lacksDoneInput(job): // see failureHints
+	case !note.InputChanged.Caused(job.GetFailure()), r.spec.GetIncremental():
+		hints = retryHintsIn(job, r.spec, r.options.store)
+	case r.options.keepsEdits:
+		hints = append(hints, note.ClientHint.New("message", "a retry needs this file as it was"))
+	default:
+		hints = append(hints, note.EditedInput.New("job", job.GetId(), "store", r.options.store))
 	}
-	for _, hint := range retryHintsIn(job, r.options.store) {
+	for _, hint := range hints {
 		if slices.ContainsFunc(jobspec.Stages(r.spec), func(s *pb.Stage) bool { return s.GetFunction() != "" }) { // only this program has it
 			hint.Text = strings.Replace(hint.Text, "millrace", shellQuoted(os.Args[0]), 1)
 		}
-		hints = append(hints, hint)
 	}
 	class := job.GetFailureClass()
 	if lacksFile := class == pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE || class == pb.OutcomeClass_OUTCOME_CLASS_UNABLE; lacksFile && !api.HasResult(job) {

@@ -374,7 +374,7 @@ var (
 		setBy("stages[].command_options.shell", "sh", "shell", "true"))
 	GrepInStream = row("grep_in_stream", Hint,
 		"grep exits with 1 if nothing in a batch matches, which makes its records bad: add $1", okExit)
-	StatusOne    = row("status_one", Hint, "if status 1 is not an error, as with grep when nothing matches, add $1", okExit)
+	StatusOne    = row("status_one", Hint, "if status 1 is not an error, as with grep when nothing matches, add $1$detail", okExit)
 	ReadsOneLine = row("reads_one_line", Hint,
 		"read takes only the first line of each file or batch: to run a program for each line, use --each-line, with {} for the line")
 	OwnBraces = row("own_braces", Hint,
@@ -419,7 +419,7 @@ var (
 		remedy{command: run("retry", "$job", "--max-bad", "$limit").command, settings: option("store", "$store").settings})
 	RetryWithLimit = row("retry_with_limit", Hint,
 		"to continue with a higher limit: $1",
-		choose(remedy{command: run("retry", "$job", "--$flag", "$limit").command, settings: option("store", "$store").settings}))
+		choose(remedy{command: run("retry", "$job", "--$flag", "$limit").command, settings: both(option("step", "$step"), option("store", "$store")).settings}))
 )
 
 // The advice for a run on this machine that can go on.
@@ -427,7 +427,8 @@ var (
 	RetryRun = row("retry_run", Hint, "to run only what is missing: $1",
 		remedy{command: run("retry", "$job").command, settings: option("store", "$store").settings})
 	EditedInput = row("edited_input", Hint,
-		"if you have corrected the input, and each record is still at its place, $1 reads it as it is now", option("if-changed", "keep"))
+		"if you have corrected the input, and each record is still at its place: $1",
+		remedy{command: run("retry", "$job").command, settings: both(option("store", "$store"), option("if-changed", "keep")).settings})
 )
 
 // The advice that depends on how the client runs the job.

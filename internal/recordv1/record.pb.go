@@ -74,8 +74,8 @@ type Header struct {
 	Folder string `protobuf:"bytes,21,opt,name=folder" json:"folder,omitempty"`
 	// The job was started with --key or --store, so its queries have several batches.
 	Durable bool `protobuf:"varint,22,opt,name=durable" json:"durable,omitempty"`
-	// The query file or job file that the command named, if any.
-	Definition *Definition `protobuf:"bytes,24,opt,name=definition" json:"definition,omitempty"`
+	// The query files or the job file that the command named.
+	Definitions []*Definition `protobuf:"bytes,24,rep,name=definitions" json:"definitions,omitempty"`
 	// The ID of the bookmark that waits for the job's set-aside records. The record doesn't expire meanwhile.
 	AwaitedBy string `protobuf:"bytes,25,opt,name=awaited_by,json=awaitedBy" json:"awaited_by,omitempty"`
 	// The coordinator's address, if the job was submitted to a cluster. The record then has only a header.
@@ -274,9 +274,9 @@ func (x *Header) GetDurable() bool {
 	return false
 }
 
-func (x *Header) GetDefinition() *Definition {
+func (x *Header) GetDefinitions() []*Definition {
 	if x != nil {
-		return x.Definition
+		return x.Definitions
 	}
 	return nil
 }
@@ -548,7 +548,7 @@ var File_millrace_record_v1_record_proto protoreflect.FileDescriptor
 
 const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/record/v1/record.proto\x12\x12millrace.record.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\xb7\t\n" +
+	"\x1fmillrace/record/v1/record.proto\x12\x12millrace.record.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x1fmillrace/work/v1/identity.proto\"\xb9\t\n" +
 	"\x06Header\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x124\n" +
 	"\aupdated\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\aupdated\x12-\n" +
@@ -574,10 +574,8 @@ const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\tcommitted\x18\x13 \x01(\v2\x1a.google.protobuf.TimestampR\tcommitted\x12#\n" +
 	"\rsuperseded_by\x18\x14 \x01(\tR\fsupersededBy\x12\x16\n" +
 	"\x06folder\x18\x15 \x01(\tR\x06folder\x12\x18\n" +
-	"\adurable\x18\x16 \x01(\bR\adurable\x12>\n" +
-	"\n" +
-	"definition\x18\x18 \x01(\v2\x1e.millrace.record.v1.DefinitionR\n" +
-	"definition\x12\x1d\n" +
+	"\adurable\x18\x16 \x01(\bR\adurable\x12@\n" +
+	"\vdefinitions\x18\x18 \x03(\v2\x1e.millrace.record.v1.DefinitionR\vdefinitions\x12\x1d\n" +
 	"\n" +
 	"awaited_by\x18\x19 \x01(\tR\tawaitedBy\x12\x16\n" +
 	"\x06server\x18\x1e \x01(\tR\x06server\x12/\n" +
@@ -645,7 +643,7 @@ var file_millrace_record_v1_record_proto_depIdxs = []int32{
 	4,  // 5: millrace.record.v1.Header.code:type_name -> millrace.record.v1.Header.CodeEntry
 	9,  // 6: millrace.record.v1.Header.identity:type_name -> millrace.work.v1.JobIdentity
 	7,  // 7: millrace.record.v1.Header.committed:type_name -> google.protobuf.Timestamp
-	3,  // 8: millrace.record.v1.Header.definition:type_name -> millrace.record.v1.Definition
+	3,  // 8: millrace.record.v1.Header.definitions:type_name -> millrace.record.v1.Definition
 	10, // 9: millrace.record.v1.Header.programs:type_name -> millrace.v1.Upload
 	5,  // 10: millrace.record.v1.Header.modules:type_name -> millrace.record.v1.Header.ModulesEntry
 	11, // 11: millrace.record.v1.Output.parquet:type_name -> millrace.v1.ParquetOptions

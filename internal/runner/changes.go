@@ -74,14 +74,15 @@ func tableFiles(ctx context.Context, tables []*workpb.Table) (files []*workpb.Fr
 
 func hashOf(data []byte) string { return fmt.Sprintf("%x", sha256.Sum256(data)) }
 
-// DefinitionIn returns the current version of a job file or a query file. It is nil if the path is no regular file.
-func DefinitionIn(path string) *recordpb.Definition {
-	version := fileVersion(path)
-	path, err := filepath.Abs(path)
-	if version == "" || err != nil {
-		return nil
+// DefinitionsIn returns the current versions of job files or query files. It omits paths that are no regular files.
+func DefinitionsIn(paths ...string) (found []*recordpb.Definition) {
+	for _, path := range paths {
+		version := fileVersion(path)
+		if path, err := filepath.Abs(path); version != "" && err == nil {
+			found = append(found, &recordpb.Definition{Path: path, Version: version})
+		}
 	}
-	return &recordpb.Definition{Path: path, Version: version}
+	return found
 }
 
 // maxHashedBytes is the size of the largest file of code that is compared by its content.

@@ -61,10 +61,10 @@ type Local struct {
 	TemporaryKey bool
 	// Retries is the run to continue, or nil.
 	Retries *Reopened
-	// Resources, Definition, OutputFile and FilledTimeZone describe the command line, for the record. OutputFile
+	// Resources, Definitions, OutputFile and FilledTimeZone describe the command line, for the record. OutputFile
 	// is empty for standard output. FilledTimeZone means that the user has named no time zone.
 	Resources      *recordpb.Resources
-	Definition     *recordpb.Definition
+	Definitions    []*recordpb.Definition
 	OutputFile     string
 	FilledTimeZone bool
 

@@ -101,7 +101,7 @@ func (r *run) newHeader(local Local) *recordpb.Header {
 			Submitted: timestamppb.Now(), Follows: r.spec.GetFollow() != nil,
 		},
 		Keep: durationpb.New(local.Keep), Key: local.Key, TemporaryKey: local.TemporaryKey, Version: protocol.PlanVersion,
-		Output: r.Output.Describe(), Code: fingerprintWith(r.spec, nil).Code, Definition: local.Definition,
+		Output: r.Output.Describe(), Code: fingerprintWith(r.spec, nil).Code, Definitions: local.Definitions,
 	}
 	h.WorkDir, _ = os.Getwd() // a retry reports a missing folder
 	h.Modules = pythonFiles(r.spec, h.WorkDir)

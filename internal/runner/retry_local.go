@@ -205,7 +205,7 @@ func (c *recording) findKey(ctx context.Context) (isComplete bool, err error) {
 	if err = c.adoptLike(ctx, old); errors.Is(err, errNeverBegan) {
 		return false, c.erase(ctx)
 	}
-	old.Keep, old.Definition, old.TemporaryKey = h.Keep, h.Definition, old.TemporaryKey && h.TemporaryKey
+	old.Keep, old.Definitions, old.TemporaryKey = h.Keep, h.Definitions, old.TemporaryKey && h.TemporaryKey
 	return false, err
 }
 

@@ -142,7 +142,7 @@ func (r *Runner) setAside(ctx context.Context, lease *workpb.Lease, job *workpb.
 	if letters.n == 0 { // no record caused the failure
 		return &processor.Failure{Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Detail: failure}
 	}
-	if hint := advice.ForStatus(failure); hint != nil {
+	if hint := advice.ForStatus(failure, job.GetSpec()); hint != nil {
 		live.note(hint)
 	}
 	outcome.Letters, err = letters.finish()

@@ -25,8 +25,8 @@ type Job struct {
 	Spec *pb.JobSpec
 	// Queries are the queries from the command line, without those of a job file.
 	Queries Queries
-	// File is the path of the job file or the first query file, or empty.
-	File string
+	// Files has the path of the job file, or those of the query files.
+	Files []string
 	// OutputFile is the path of a single output file, as in -o out.parquet. The client writes this file.
 	// The path is empty if the result goes to a folder or to standard output.
 	OutputFile string
@@ -59,12 +59,12 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 	if err != nil {
 		return nil, err
 	}
-	spec, file := &pb.JobSpec{}, queries.file()
+	spec, files := &pb.JobSpec{}, queries.files()
 	if !f.anyGiven(Processors...) && len(args) > 0 && IsJobFile(args[0]) {
 		if spec, err = readJob(args[0]); err != nil {
 			return nil, err
 		}
-		f.fromFile, file, args = true, args[0], args[1:]
+		f.fromFile, files, args = true, args[:1], args[1:]
 	}
 	if len(args) > 0 && len(lists) > 0 {
 		return nil, fmt.Errorf("%q comes before :::, but a job has either files or lists: put the whole command in quotes, as in --command 'gzip {}' ::: a b", args[0])
@@ -78,7 +78,7 @@ func (f *Flags) Parse(args []string) (*Job, error) {
 			return nil, err
 		}
 	}
-	return f.finish(&Job{Spec: spec, Queries: queries, File: file, Warning: f.jobFileAsInput(args)})
+	return f.finish(&Job{Spec: spec, Queries: queries, Files: files, Warning: f.jobFileAsInput(args)})
 }
 
 // ParseInput builds the job that reads all records of the given paths. The flags come from AddInput.

@@ -84,12 +84,14 @@ func (f *Flags) takeQueries(args []string) (all Queries, rest []string, err erro
 	return all, args, nil
 }
 
-// file returns the path of the first query file, or "".
-func (all Queries) file() (path string) {
+// files returns the paths of the query files.
+func (all Queries) files() (paths []string) {
 	for _, q := range all {
-		path = cmp.Or(path, q.File)
+		if q.File != "" {
+			paths = append(paths, q.File)
+		}
 	}
-	return path
+	return paths
 }
 
 // Explain returns the first EXPLAIN of the queries. It is about the whole job.

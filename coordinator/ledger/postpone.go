@@ -19,7 +19,8 @@ func (t *task) mayPostpone() bool {
 		return false
 	}
 	hasRoom := t.firstRetry > 0 || len(k.tasks.List)-k.leases < waitingTasks+waitingPerLease*k.leases
-	return hasRoom && (k.sizedByCalls() || t.to-t.from == 1)
+	isOneItem := t.to-t.from == 1 || k.plan.ByItem
+	return hasRoom && (k.sizedByCalls() || isOneItem)
 }
 
 // hasRetry reports whether a record is still due a retry, which may be nil.

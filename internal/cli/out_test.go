@@ -186,7 +186,16 @@ func TestOutIsTheNextFunctionsInput(t *testing.T) {
 	w := newWorld(t, library)
 	w.write("f.py", "def twice(line): yield from [line, line.upper()]\ndef read(file): return open(file['path']).read().strip()\n")
 	w.want(w.runProgram("cp {} {out}.txt", "--python", "f.py:twice", "-j", "2", "--sql", "SELECT count(*) AS n FROM input", "in"), 0, "n\n4\n")
+	w.want(w.runProgram("cp {} {out}.txt", "--python", "f.py:twice", "in", "-o", "twice", "--output-name", "{stem}.txt"), 0, "")
+	w.wantTree("twice", "a.txt=aA b.txt=bB")
 	w.want(w.runProgram("cp {} {out}.wav", "--python", "f.py:read", "--output-format", "lines", "in"), 0, "a\nb\n")
+}
+
+// The first row succeeds only once the second has run in the only slot.
+func TestANamedRunWaitsForItsRetryWithoutASlot(t *testing.T) {
+	w := newWorld(t, library)
+	w.want(w.runNamed("touch {sample}; cp s2 {out}", "out", "{sample}", "--each-line", "-j1", "--retries", "3", "sheet.csv"), 0, "")
+	w.wantTree("out", "s1= s2=")
 }
 
 func TestRunsAtOnceHaveTheirOwnSlots(t *testing.T) {

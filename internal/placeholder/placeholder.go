@@ -96,8 +96,9 @@ func (n Names) index(name string) int {
 
 var (
 	braces = regexp.MustCompile(`\{[^{}]*\}`)
-	// wordInBraces matches a text that may be meant as a placeholder.
-	wordInBraces = regexp.MustCompile(`^\{([#%]|=.*=|([\pL\pN_][\pL\pN_-]*)?(|\.|/|//|/\.))\}$`)
+	// wordInBraces matches a text that may be meant as a placeholder, also in Snakemake's forms {input.bam},
+	// {input[0]}, {input:q} and {n:03}.
+	wordInBraces = regexp.MustCompile(`^\{([#%]|=.*=|([\pL\pN_][\pL\pN_-]*(\.\pL\w*|\[\d+\]|:q|:0\d+d?)*)?(|\.|/|//|/\.))\}$`)
 )
 
 // word is a text with placeholders.

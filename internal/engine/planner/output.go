@@ -137,6 +137,8 @@ func (b *builder) impliedFormat() pb.Format {
 	switch f := cmp.Or(files.GetDefaultFormat(), b.plan.GetFormat()); {
 	case f == pb.Format_FORMAT_LINES:
 		return cmp.Or(files.GetDefaultFormat(), pb.Format_FORMAT_CSV)
+	case formats.Of(f).InputOnly && source.FormatCalled(files.GetName()) == pb.Format_FORMAT_LINES:
+		return pb.Format_FORMAT_LINES
 	case formats.Of(f).InputOnly:
 		return pb.Format_FORMAT_PARQUET
 	default:

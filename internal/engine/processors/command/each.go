@@ -136,8 +136,9 @@ func (r *runs) runItem(ctx context.Context, it item) error {
 	case err == nil:
 		shown.Succeeded()
 		r.finished, err = true, r.pass(ctx)
-	case errors.Is(err, processor.ErrNothingToDo): // its output exists
-		err = nil
+	case errors.Is(err, processor.ErrNothingToDo): // its output exists, so it counts as no run
+		r.index++
+		return nil
 	case errors.Is(err, processor.ErrStopped): // its retry is postponed
 	case mayHandBack && ctx.Err() == nil && r.handBack(it): // keep the finished runs, and let the next batch meet the error
 		return processor.ErrStopped

@@ -124,6 +124,9 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 	j.learnUploads(sj)
 	c = &workpb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: sj.RetryNumber()}
 	c.Repair, c.Commits = sj.Repair(), sj.Commits
+	if keepsNamedFiles(sj, j.spec) {
+		c.Spec = skippingExisting(j.spec)
+	}
 	c.Overflow, c.User = sj.StoredSpec(), sj.Settings.User
 	if first := sj.Settings.Writer; first != 0 {
 		c.Writer = j.names.name(plan.JobID(first))

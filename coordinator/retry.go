@@ -131,8 +131,10 @@ func (l *leader) reopen(sj *state.Job, c *change) (*pb.RetryJobResponse, error) 
 	view, err := l.view(sj.ID)
 	response := &pb.RetryJobResponse{Job: view, ChangedCode: c.code}
 	if sj.Before != nil {
-		response.Folder = jobspec.Destination(wire.Spec(sj.Spec).GetSink())
-		response.Whole = response.GetFolder() != "" && sj.Combines() && !sj.Incremental()
+		spec := wire.Spec(sj.Spec)
+		response.Folder = jobspec.Destination(spec.GetSink())
+		replaces := sj.Combines() && !sj.Incremental() && !keepsNamedFiles(sj, spec)
+		response.Whole = response.GetFolder() != "" && replaces
 		for _, g := range sj.Before.Stages {
 			response.Records += g.Total().AsideSum.GetRecordsSkipped()
 		}
@@ -147,7 +149,10 @@ func checkRepair(sj *state.Job) error {
 		return nil
 	}
 	var obstacle string
-	switch to := wire.Spec(sj.Spec).GetSink(); {
+	spec := wire.Spec(sj.Spec)
+	switch to := spec.GetSink(); {
+	case keepsNamedFiles(sj, spec):
+		return checkNamedRepair(sj, spec)
 	case to.GetKafka() != nil:
 		obstacle = "a topic can't take messages back"
 	case to.GetWebhook() != nil:
@@ -159,6 +164,39 @@ func checkRepair(sj *state.Job) error {
 	}
 	return rpc.Errorf(api.Conflict, "a retry would write the job's whole result again, because the job combines batches, but %s: "+
 		"run the records that were set aside as a new job", obstacle)
+}
+
+// keepsNamedFiles reports whether a retry runs a stage again whose named files are committed. It can't replace
+// them, so it skips their items.
+func keepsNamedFiles(sj *state.Job, spec *pb.JobSpec) bool {
+	if len(sj.Commits) == 0 || jobspec.NamingStage(spec) == nil {
+		return false
+	}
+	stage, _ := sj.RedoneCalls()
+	return stage > 0
+}
+
+// checkNamedRepair refuses such a retry if an existing file may not be the output of the item that now has its name.
+func checkNamedRepair(sj *state.Job, spec *pb.JobSpec) error {
+	const refusal = "a retry can't complete the job's named files, because %s: repeat its command with %s"
+	switch _, onlyGrows := sj.RedoneCalls(); {
+	case jobspec.NumbersNamedRuns(spec):
+		return rpc.Errorf(api.Conflict, refusal, "the new items would change the numbers at {#}", "another output folder")
+	case jobspec.SkipsExisting(spec):
+	case !onlyGrows:
+		return rpc.Errorf(api.Conflict, refusal, "the earlier items may change", "--skip-existing, which keeps their files, or with another output folder")
+	case jobspec.IfExistsOf(spec.GetSink()) == pb.IfExists_IF_EXISTS_APPEND:
+		return rpc.Errorf(api.Conflict, refusal, "it can't tell them from those of other jobs", "--skip-existing in place of --append")
+	}
+	return nil
+}
+
+// skippingExisting returns a copy of a spec with named files, which skips the items whose file exists.
+func skippingExisting(spec *pb.JobSpec) *pb.JobSpec {
+	spec = plan.Copy(spec)
+	spec.Sink = proto.CloneOf(spec.Sink)
+	spec.Sink.Files.IfExists = pb.IfExists_IF_EXISTS_SKIP_EXISTING
+	return spec
 }
 
 // keepsFiles says whether an ended job has uncommitted output files that a retry needs.
@@ -196,8 +234,7 @@ func (l *leader) nothingToRetry(sj *state.Job) error {
 	case sj.Incremental() && sj.Retriable() && sj.SetAsideOnlyTotals():
 		return rpc.Errorf(api.Conflict, "job %s has set rows of its totals aside: the next run with new input tries all totals again", name)
 	case sj.Incremental() && sj.Retriable():
-		return rpc.Errorf(api.Conflict, "a retry can't add the records that job %s has set aside without changing or doubling other rows: "+
-			"save them with millrace dead export and deliver them as new input, or use --overwrite, which deletes the output and builds it again", name)
+		return refused(api.Conflict, note.RetryCannotAdd.New())
 	case sj.LeavesInput() && sj.Letters.Width == 0:
 		return rpc.Errorf(api.Conflict, "job %s has set no record aside: millrace get %[1]s says which input it lacks, and how to add that", name)
 	case sj.Phase != state.PhaseDone && sj.Settings.Once:

@@ -166,6 +166,7 @@ func notes(v why.Job) []*pb.Note {
 	if v.CutOff.Attempts > 0 {
 		parts = append(parts, note.Scheduling.New("detail", v.CutOff.String()))
 	}
+	parts = append(parts, retryNotes(v.Job)...)
 	switch {
 	case v.Fault == nil:
 	case v.Phase == state.PhaseCancelled && v.Fault.Reason != "":
@@ -174,6 +175,21 @@ func notes(v why.Job) []*pb.Note {
 		parts = append(parts, note.Scheduling.New("detail", retryFailure(v.Fault)))
 	}
 	return parts
+}
+
+// retryNotes warns if a retry can't simply run what an ended job lacks.
+func retryNotes(j *state.Job) []*pb.Note {
+	switch {
+	case j.NeedsRebuild():
+		return []*pb.Note{note.RetryCannotAdd.New()}
+	case !j.CanReopen():
+		return nil
+	}
+	stage, _ := j.RedoneCalls()
+	if stage == 0 || j.Phase == state.PhaseDone && jobspec.NamingStage(Spec(j.Spec)) != nil { // named files stay
+		return nil
+	}
+	return []*pb.Note{note.RetryRepeats.New()}
 }
 
 // retryFailure returns the note about a failed retry of dead letters.

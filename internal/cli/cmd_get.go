@@ -84,7 +84,16 @@ func lettersHintIn(job *pb.Job, store string) string {
 
 // retryHintsIn says how a job continues. A coordinator gives that advice for its own failed jobs. The spec may be nil.
 func retryHintsIn(job *pb.Job, spec *pb.JobSpec, store string) []*pb.Note {
-	return note.Add(nil, note.RetryRun.New("job", job.GetId(), "store", store), note.With(advice.ForLimit(job, spec), "store", store))
+	return note.Add(nil, retryHint(job, store), note.With(advice.ForLimit(job, spec), "store", store))
+}
+
+// retryHint gives the command that retries a job.
+func retryHint(job *pb.Job, store string) *pb.Note {
+	kind := note.RetryRun
+	if note.RetryRepeats.In(job.GetNotes()) != nil {
+		kind = note.RetryInFull
+	}
+	return kind.New("job", job.GetId(), "store", store)
 }
 
 // canRetryBad reports whether a job has finished with bad records that a retry can run again.

@@ -154,8 +154,11 @@ func (a *app) findRetried(ctx context.Context, p *places, args []string, o *retr
 	return found, nil
 }
 
-// nothingToRetry says that the newest job is complete or running.
+// nothingToRetry says that the newest job is complete or running. It fails if no retry can complete the job.
 func (a *app) nothingToRetry(job *pb.Job) error {
+	if obstacle := note.RetryCannotAdd.In(job.GetNotes()); obstacle != nil {
+		return failed(errors.New(view.Plain(obstacle.GetText())))
+	}
 	state := "complete"
 	if isLive(job) {
 		state = "still running"

@@ -200,6 +200,53 @@ func TestFailedRunOfARetryLosesNoEarlierResult(t *testing.T) {
 	}
 }
 
+const twoSteps = "run lines.txt --each-line --command 'sh p.sh' --command 'sh p.sh 2{}' -o out/ "
+
+func TestFailedRunHintSaysWhatRunsAgain(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.provoke(w.words(twoSteps), note.RetryInFull, note.RetryRepeats)
+}
+
+func TestFailedRunBeforeNamedOutputs(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.provoke(w.words(twoSteps+"--output-name {}"), note.RetryRun)
+	w.want(w.line("retry"), 1, "", "1 set aside again")
+	w.write("fixed", "")
+	w.write("ran", "")
+	w.want(w.line("retry"), 0, "")
+	w.wantText("ran", "b\n2b\n")
+	w.want(w.line("run --command cat out/"), 0, "2a\n2b\n2c\n")
+}
+
+func TestFailedRunBeforeNamesThatMayBeTaken(t *testing.T) {
+	for flags, reason := range map[string]string{
+		"--output-name {#}":                    "change the numbers",
+		"--output-name {} --append":            "other jobs",
+		"--output-name {} --command 'echo {}'": "may change",
+	} {
+		t.Run(flags, func(t *testing.T) {
+			w := newWorld(t, threeItems)
+			w.want(w.line(twoSteps+flags), 1, "")
+			w.want(w.line("retry"), 1, "", reason)
+		})
+	}
+	w := newWorld(t, threeItems)
+	w.want(w.line(twoSteps+"--output-name {#} --skip-existing"), 2, "", "number changes")
+}
+
+func TestFailedRunsInTwoIncrementalSteps(t *testing.T) {
+	w := newWorld(t, threeItems)
+	w.write("q.sh", `[ $1 != c -o -e fixed ] && echo $1`)
+	const run = "run lines.txt --each-line --command 'sh p.sh' --command 'sh q.sh' -o out/ --incremental"
+	refusal := note.RetryCannotAdd.New().GetText()
+	w.provoke(w.words(strings.Replace(run, "out/", "other/", 1)), note.RetryCannotAdd)
+	w.want(w.line(run), 1, "", "\n  c: the command", refusal)
+	w.write("fixed", "")
+	w.want(w.line("retry"), 1, "", refusal)
+	w.want(w.line(run+" --overwrite"), 0, "")
+	w.want(w.line("run --command cat out/"), 0, "a\nb\nc\n")
+}
+
 func TestFailedRunHintsNameTheStep(t *testing.T) {
 	w := newWorld(t, threeItems)
 	w.want(w.line("run a b --command cat --command 'grep a'"), 1, "a\n", `--ok-exit 0,1 right after the step "grep a"`)

@@ -10,7 +10,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/location"
-	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/record"
 	"github.com/millrace/millrace/internal/runner"
 )
@@ -58,6 +57,6 @@ func withRetryAdvice(ctx context.Context, refusal error, o *runOptions) error {
 	if err != nil || !last.Job.GetRetriable() || last.Output.GetReplaces() != version {
 		return refusal
 	}
-	hint := note.RetryRun.New("job", last.Job.GetId(), "store", location.Redacted(o.Store))
+	hint := retryHint(last.Job, location.Redacted(o.Store))
 	return &exitError{exit.status, fmt.Errorf("%w\n  its job is incomplete; %s", refusal, hint.GetText())}
 }

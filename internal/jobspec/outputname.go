@@ -27,6 +27,13 @@ func NamingStage(spec *pb.JobSpec) *pb.Stage {
 	return nil
 }
 
+// NumbersNamedRuns reports whether the NamingStage's command or its outputs' names have {#}.
+func NumbersNamedRuns(spec *pb.JobSpec) bool {
+	return hasNumber(spec.GetSink().GetFiles().GetName()) || hasNumber(NamingStage(spec).GetCommand())
+}
+
+func hasNumber(text string) bool { return slices.Contains(placeholder.In(text), "{#}") }
+
 // HasFilePerInput reports whether each of a job's input files gets an output file.
 func HasFilePerInput(spec *pb.JobSpec) bool {
 	return spec.GetSink().GetFiles().GetName() != "" && NamingStage(spec) == nil
@@ -57,9 +64,13 @@ func CompressionOf(name string) (pb.Compression, string) {
 func (c *checker) outputName(spec *pb.JobSpec, name string) {
 	if HasFilePerInput(spec) {
 		c.addMistake("sink.files.name", placeholder.Items{Files: true}.CheckName(name))
-		if runsAgain := SkipsExisting(spec) || spec.GetIncremental(); runsAgain && slices.Contains(placeholder.In(name), "{#}") {
+		if runsAgain := SkipsExisting(spec) || spec.GetIncremental(); runsAgain && hasNumber(name) {
 			c.add("sink.files.name", "has {#}, but a file's number changes when others are added", "name the output after its file, as in {dir}/{stem}.txt")
 		}
+	}
+	isOfLaterStep := NamingStage(spec) != nil && !readsSource(spec, NamingStage(spec))
+	if isOfLaterStep && SkipsExisting(spec) && hasNumber(name) {
+		c.add("sink.files.name", "has {#}, but an item's number changes when an earlier step gives more records", "name the output after its item, as in {}.txt")
 	}
 	sample := placeholder.Names(nil).OutputName(name, placeholder.Values{Whole: []string{"dir/name.ext"}, Out: "out"})
 	if !filepath.IsLocal(sample) || sample == "." || strings.HasSuffix(name, "/") || strings.ContainsRune(name, 0) {

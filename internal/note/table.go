@@ -426,6 +426,11 @@ var (
 var (
 	RetryRun = row("retry_run", Hint, "to run only what is missing: $1",
 		remedy{command: run("retry", "$job").command, settings: option("store", "$store").settings})
+	RetryInFull = row("retry_in_full", Hint, "to complete the result: $1",
+		remedy{command: run("retry", "$job").command, settings: option("store", "$store").settings})
+	RetryRepeats   = row("retry_repeats", Notice, "a retry runs the later steps again in full, because their input changes")
+	RetryCannotAdd = row("retry_cannot_add", Notice, "a retry can't add what this incremental job lacks, as when two of its steps have had failures: "+
+		"repeat its command with another $1, or once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
 	EditedInput = row("edited_input", Hint,
 		"if you have corrected the input, and each record is still at its place: $1",
 		remedy{command: run("retry", "$job").command, settings: both(option("store", "$store"), option("if-changed", "keep")).settings})

@@ -99,6 +99,8 @@ func specToRetry(ctx context.Context, rec *record.Record) (*pb.JobSpec, error) {
 	}
 	running := rec.RunningSuccessor(ctx) // first, because it may commit at any time
 	switch later, err := rec.Successor(ctx); {
+	case note.RetryCannotAdd.In(rec.Job.GetNotes()) != nil:
+		return nil, refusal(api.Conflict, note.RetryCannotAdd.New())
 	case rec.Complete && recordsSetAside(rec.Job) > 0:
 		return nil, rpc.Errorf(api.Conflict, "the bad records of job %s would fail in the same way again: "+
 			"save them with millrace dead export %[1]s, correct them, and run them as new input", id)

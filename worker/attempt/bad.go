@@ -2,6 +2,7 @@ package attempt
 
 import (
 	"context"
+	"encoding/json"
 	"strings"
 
 	"google.golang.org/protobuf/proto"
@@ -127,6 +128,8 @@ func (r *Runner) setAside(ctx context.Context, lease *workpb.Lease, job *workpb.
 		isFile := failedOnFile(lease, job) || bad.FailedRun && job.GetPlan().GetFormat() == pb.Format_FORMAT_FILES
 		if splits := lease.GetSplits(); isFile && len(splits) > 0 {
 			bad.Record = format.Excerpt([]byte(givenName(splits[0].GetSource())), protocol.MaxBadRecordBytes)
+		} else if bad.FailedRun && overRecords(job) {
+			bad.Record = format.Excerpt(asLine(record.Start), protocol.MaxBadRecordBytes)
 		}
 		if err := live.skip(bad, lease, false); err != nil {
 			return err
@@ -147,6 +150,16 @@ func (r *Runner) setAside(ctx context.Context, lease *workpb.Lease, job *workpb.
 	}
 	outcome.Letters, err = letters.finish()
 	return err
+}
+
+// asLine returns the line of a stored record that has no other column, or else the record.
+func asLine(record []byte) []byte {
+	var columns map[string]any
+	err := json.Unmarshal(record, &columns)
+	if line, isText := columns["line"].(string); err == nil && isText && len(columns) == 1 {
+		return []byte(line)
+	}
+	return record
 }
 
 // badRecord describes a record that breaks its stage, with the stage's reason.

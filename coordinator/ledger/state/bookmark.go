@@ -80,6 +80,11 @@ func (j *Job) SetAsideOnlyTotals() bool { return j.readsTotals(j.retryFrom(j.Sta
 // RetryAdds reports whether such a retry is under way.
 func (j *Job) RetryAdds() bool { return j.Incremental() && j.Before != nil }
 
+// NeedsRebuild reports whether neither such a retry nor a later run can add the job's set-aside records.
+func (j *Job) NeedsRebuild() bool {
+	return j.KeptByBookmark() && !j.canAdd() && !j.SetAsideOnlyTotals()
+}
+
 // canAdd reports whether a done job allows such a retry.
 func (j *Job) canAdd() bool {
 	from := j.retryFrom(j.Stages)

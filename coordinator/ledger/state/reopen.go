@@ -249,6 +249,24 @@ func (j *Job) RedoesStage(stage int) bool {
 	return stage > j.retryFrom(j.Before.Stages) && !reusable(j.StagePlan(stage))
 }
 
+// RedoneCalls returns the last stage over records whose finished calls the running or next retry of dead letters
+// repeats, or 0. OnlyGrows means that it gets the same records as before, and those of the retried ranges.
+func (j *Job) RedoneCalls() (stage int, onlyGrows bool) {
+	p, stages := j.Plan, j.Stages
+	if j.Before != nil {
+		p, stages = j.Before.Plan, j.Before.Stages
+	}
+	if j.Incremental() || !slices.ContainsFunc(stages, (*Stage).hasAside) {
+		return 0, false
+	}
+	for n, from := len(stages)-1, j.retryFrom(stages); n > from; n-- {
+		if plan.OverRecords(p.Stages[n-1]) && stages[n].Done.Size > stages[n].Aside.Size {
+			return n, n == from+1 && p.Stages[from-1].PrefixLimit == nil
+		}
+	}
+	return 0, false
+}
+
 // undoSetAside marks the set-aside ranges of each scan as not done. Stages that depend on other
 // stages run again in full. A job that has committed is also planned again, for a new staging area.
 func (j *Job) undoSetAside(committed bool) {

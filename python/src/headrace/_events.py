@@ -92,7 +92,7 @@ class Events:
                 earlier, self._waiting = self._waiting, re.sub(r"\d[\d.hms]*", "", reason)
                 if self._waiting != earlier:  # more than a time or a count has changed
                     self.note(f"the job waits: {with_option_names(reason)}", hint=True)
-            case {"note": {"kind": "retry" | "retry_run" | "retry_with_limit"}}:
+            case {"note": {"kind": "retry" | "retry_run" | "retry_in_full" | "retry_with_limit"}}:
                 pass  # `millrace retry` lacks the caller's items, and can't return results to it
             case {"note": note} if self._failed and note["severity"] != "SEVERITY_NOTICE":
                 self.hints.append(note_text(note))

@@ -248,7 +248,7 @@ func (j *job) maxBad(o *workpb.Outcome) uint64 {
 			return anyBad
 		case s.PrefixLimit != nil && out >= s.GetPrefixLimit(): // the rest of the input is never read
 			return anyBad
-		case s.Runs.GetOfFiles(): // a failed run counts as one record, so a good one does too
+		case s.Runs.GetOfItems() && s.Cut.GetWholeFiles(): // a failed run counts as one record, so a good one does too
 			in = int64(j.Fragments)
 		}
 		all += in

@@ -176,7 +176,12 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 		j.time.Useful += took
 		l.succeeded(k, x, w, o)
 	}
+	l.rangeDone(k, w, o)
+}
 
+// rangeDone logs the range of a successful attempt, and advances its job.
+func (l *Ledger) rangeDone(k *work, w *workers.Worker, o *workpb.Outcome) {
+	j, r := k.job, plan.RangeOf(o.Range)
 	l.cancelRange(k, r.From, r.To, "the batch is done")
 	k.free.Cut(r.From, r.To)
 	f := &facts.RangeDone{

@@ -76,7 +76,7 @@ func makePlan(a args) *workpb.Plan {
 		last.Calls = &workpb.Calls{Positions: 1, MayStop: slices.Contains(how, "stop"), Shared: slices.Contains(how, "shared")}
 	}
 	if how := a.list("runs"); how != nil {
-		made.Stages[0].Runs = &workpb.Runs{OfFiles: slices.Contains(how, "files"), Combined: slices.Contains(how, "combined")}
+		made.Stages[0].Runs = &workpb.Runs{OfItems: slices.Contains(how, "files"), Combined: slices.Contains(how, "combined")}
 	}
 	return made
 }

@@ -15,7 +15,8 @@ const waitingTasks, waitingPerLease = 100, 4
 // mayPostpone reports whether a batch may stop instead of pausing. Bounds that the user has chosen stay.
 func (t *task) mayPostpone() bool {
 	k := t.work
-	if retries := k.calls().GetRetries() > 0 && !t.runsOnce(); !retries || !t.ofRecords() || !k.mayStop() {
+	hasRetries := k.calls().GetRetries() > 0 && !t.runsOnce()
+	if !hasRetries || !t.ofRecords() || !k.mayStop() {
 		return false
 	}
 	hasRoom := t.firstRetry > 0 || len(k.tasks.List)-k.leases < waitingTasks+waitingPerLease*k.leases

@@ -37,7 +37,7 @@ func (t *task) repeatsRun(class plan.Class) bool {
 // lastRunFailed handles a batch that has failed as a run, and gets no further attempt. Only a file is an
 // item. Any other batch, such as a reducer's, fails its job.
 func (l *Ledger) lastRunFailed(t *task, w *workers.Worker, e attemptError) {
-	if t.work.plan.Runs.OfFiles {
+	if t.work.plan.Runs.OfItems {
 		l.callFailed(t, w, e)
 	} else {
 		l.totals.countFailure(e.class)
@@ -66,7 +66,8 @@ func (t *task) excusesRun() bool {
 // that needs all runs skips none.
 func (t *task) maySkipRuns() bool {
 	k := t.work
-	return k.plan.GetRuns() != nil && k.job.ExcusesRuns() && (t.kind == plan.KindSetAside || k.whyAllRuns() == "")
+	mayLackRuns := t.kind == plan.KindSetAside || k.whyAllRuns() == ""
+	return k.plan.GetRuns() != nil && k.job.ExcusesRuns() && mayLackRuns
 }
 
 // whyAllRuns returns why the job needs every run of the stage, or "".
@@ -112,7 +113,7 @@ func (k *work) allRunsFailed() bool {
 }
 
 // stopsEarly reports whether the stage's first runs have all failed. They are the first in the input,
-// because failures are often faster than successes. A retry goes on to the end.
+// because failures are often faster than successes. A retry runs all items.
 func (k *work) stopsEarly() bool {
 	if k.failedRun == nil || k.job.Reopened != 0 || !k.job.ExcusesRuns() {
 		return false

@@ -179,11 +179,18 @@ func ForLimit(job *pb.Job, spec *pb.JobSpec) *pb.Note {
 	case note.MissedDeadline.Caused(f):
 		return raise("deadline", "TIME")
 	case note.CallTimedOut.Caused(f), job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME:
-		return note.With(raise("timeout", "TIME"), "step", timedStep(spec))
+		return RaiseTimeout(job.GetId(), spec)
 	case note.TooManyBad.Caused(f), note.BadRecord.Caused(f), note.SetAside.Caused(f):
 		return raise("max-bad", "N")
+	case f == nil: // it may have set slow runs aside
+		return note.RetryWithLimit.In(job.GetNotes())
 	}
 	return nil
+}
+
+// RaiseTimeout names the retry that gives a job's runs or calls more time.
+func RaiseTimeout(job string, spec *pb.JobSpec) *pb.Note {
+	return note.With(note.RetryWithLimit.New("job", job, "flag", "timeout", "limit", "TIME"), "step", timedStep(spec))
 }
 
 // timedStep returns the --step for a retry with another timeout: the number of the only step with a timeout, or N for

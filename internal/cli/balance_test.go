@@ -25,7 +25,7 @@ func alwaysFails(n int) bool { return n%331 == 0 || n == 500 || n == 501 }
 func failsOnce(n int) bool   { return n%250 == 7 }
 
 const moodyModule = `import os, re
-here, seen = os.path.dirname(os.path.abspath(__file__)), set()
+here = os.path.dirname(os.path.abspath(__file__))
 log = os.open(here + "/calls", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 def each(record):
     n = int(re.search(r"\d+", str(record)).group())
@@ -33,8 +33,9 @@ def each(record):
     yield str(n)
     if os.path.exists(here + "/fixed"):
         return
-    if n % 331 == 0 or n in (500, 501) or n % 250 == 7 and n not in seen:
-        seen.add(n)
+    seen = f"{here}/seen{n}"  # a retry may run in another process
+    if n % 331 == 0 or n in (500, 501) or n % 250 == 7 and not os.path.exists(seen):
+        open(seen, "w").close()
         raise OSError("no")
 async def waits(record):
     return list(each(record))

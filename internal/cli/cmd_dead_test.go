@@ -203,7 +203,7 @@ func TestDeadLettersAreFixedAndRerun(t *testing.T) {
 	}).cluster()
 	c.worker("w1")
 	job := func(file string, more ...string) []string {
-		return append([]string{"submit", "--csv-delimiter", ";", "--csv-skip", "2", "--encoding", "latin-1", "--max-bad", "1%", "--command", c.script("no.sh"), file}, more...)
+		return append([]string{"submit", "--csv-delimiter", ";", "--csv-skip", "2", "--encoding", "latin-1", "--batches", "1", "--max-bad", "1%", "--command", c.script("no.sh"), file}, more...)
 	}
 	id := c.submit(job("a.csv")[1:]...)
 	c.want(c.ask("watch", id), 1, "", "1 bad record was set aside", "it is negative", "dead list "+id, "partly done in")

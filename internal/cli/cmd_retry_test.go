@@ -73,7 +73,7 @@ func TestRetriedRecordsAreAddedUp(t *testing.T) {
 		t.Fatal(err)
 	}
 	c := breaking(t, "--store", "jobs", "--listen", "127.0.0.1:"+ports[0], "--gossip", "127.0.0.1:"+ports[1])
-	c.write("sum.yaml", "source: {files: [a.txt]}\nlimits: {max_bad: 9}\nretries: 0\nstages:\n"+
+	c.write("sum.yaml", "source: {files: [a.txt]}\nbatch: {batches: 1}\nlimits: {max_bad: 9}\nretries: 0\nstages:\n"+
 		"  - command: "+c.script("picky.sh")+"\n  - sql: SELECT count(*) AS n, max(line) AS last FROM input\n")
 	id := c.submit("sum.yaml", "--output-format", "csv")
 	c.want(c.ask("watch", id), 1, "", "2 bad records were set aside")

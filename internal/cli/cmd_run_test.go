@@ -124,7 +124,7 @@ func TestBadRecordsEverywhere(t *testing.T) {
 		fmt.Fprintln(&lines, i, map[bool]string{true: "BAD"}[i%20 == 10])
 	}
 	w := newWorld(t, map[string]string{"in.txt": lines.String()})
-	got := w.run("", "run", "-q", "--max-bad", "200", "--allow-bad", "--shell", "--command", "x=$(cat); case $x in *BAD*) exit 3; esac; echo \"$x\"", "in.txt")
+	got := w.run("", "run", "-q", "--batches", "1", "--max-bad", "200", "--allow-bad", "--shell", "--command", "x=$(cat); case $x in *BAD*) exit 3; esac; echo \"$x\"", "in.txt")
 	if got.status != 0 || strings.Count(got.stdout, "\n") != 950 {
 		t.Errorf("status %d, %d lines: %s", got.status, strings.Count(got.stdout, "\n"), got.stderr)
 	}

@@ -67,6 +67,12 @@ func TestAFailedRunLeavesNoOut(t *testing.T) {
 	w.wantTree("out", "good=ok half= inner= link= none= other= pipe=")
 }
 
+func TestFailedNamedRunsAreAShareOfAllRuns(t *testing.T) {
+	w := newWorld(t, nil)
+	w.want(w.runNamed("test {} != b", "out", "{}", "--max-bad", "50%", "--allow-bad", ":::", "a", "b", "c"), 0, "")
+	w.wantTree("out", "a= c=")
+}
+
 func TestNamesAreRefusedBeforeAnyRun(t *testing.T) {
 	w := newWorld(t, map[string]string{"in/a": "", "in/b": "", "out/b": "old", "sheet.csv": "id,n\na,1\na,2\n"})
 	const log = "echo {} >>out/calls"

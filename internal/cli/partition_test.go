@@ -154,7 +154,7 @@ func TestARetryWritesAllPartitions(t *testing.T) {
 	longtest.Skip(t)
 	needSQL(t)
 	c := breaking(t)
-	c.write("job.yaml", "source: {files: [a.txt]}\nlimits: {max_bad: 9}\nretries: 0\nsink: {files: {folder: out, partition_by: [k]}}\nstages:\n"+
+	c.write("job.yaml", "source: {files: [a.txt]}\nbatch: {batches: 1}\nlimits: {max_bad: 9}\nretries: 0\nsink: {files: {folder: out, partition_by: [k]}}\nstages:\n"+
 		"  - command: "+c.script("picky.sh")+"\n  - sql: SELECT line, lpad((line[2:]::INT % 250)::VARCHAR, 250, 'x') AS k FROM input\n")
 	first, whole := map[string]string{}, map[string]string{}
 	for i := range 400 {

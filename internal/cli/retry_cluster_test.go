@@ -1,9 +1,11 @@
 package cli
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -37,9 +39,13 @@ func TestRetryRaisesTheTimeout(t *testing.T) {
 	c := retryCluster(t, fourFiles)
 	c.write("s.sh", `cd "$(dirname "$0")"; x=$(echo $(cat)); echo $x >>ran; [ "$x" != 'c d' ] || sleep 4; echo $x`)
 	advice := c.provoke(append(c.words("submit --wait ?.txt -o all.out.txt -j 1 --retries 0 --timeout 3s --command"), c.script("s.sh")), note.RetryWithLimit)
-	c.want(c.raise(advice, "1m"), 0, "")
+	retried := c.raise(advice, "1m")
+	c.shows(retried, 0, "1 succeeded")
 	c.wantContent("all.out.txt", "a\nb\nc d\ne\n")
-	wantRuns(t, c.dir)
+	c.wantContent("ran", "a\nb\nc d\ne\nc d\n")
+	if said := fmt.Sprint(retried, c.run("", "get", c.listed()[0])); strings.Contains(said, "--timeout TIME") {
+		t.Errorf("the advice outlasts the retry: %s", said)
+	}
 }
 
 func TestPartialJobAdvisesARetry(t *testing.T) {

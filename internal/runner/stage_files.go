@@ -21,7 +21,7 @@ type stageFiles struct {
 	code []string
 }
 
-// filesOf decides which files a stage needs: those that its command or function names, and the local modules
+// filesOf decides which files a stage needs: the files that its command or function names, and the local modules
 // that these import. It searches the folders and the working directory for modules.
 func filesOf(stage *pb.Stage, folders []string) (files stageFiles) {
 	if self, err := os.Executable(); err == nil && stage.GetFunction() != "" {

@@ -1889,8 +1889,8 @@ func (x *Calls) GetTimed() bool {
 // Runs has the facts that decide what a program's failed run means for its job.
 type Runs struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Each batch is one file, which a failed run sets aside as a whole.
-	OfFiles bool `protobuf:"varint,1,opt,name=of_files,json=ofFiles,proto3" json:"of_files,omitempty"`
+	// Each batch is one item, such as a file, which a failed run sets aside as a whole.
+	OfItems bool `protobuf:"varint,1,opt,name=of_items,json=ofItems,proto3" json:"of_items,omitempty"`
 	// A later step combines the results of several runs.
 	Combined bool `protobuf:"varint,2,opt,name=combined,proto3" json:"combined,omitempty"`
 	// The job's commit deletes data that its folder or table held during planning.
@@ -1929,9 +1929,9 @@ func (*Runs) Descriptor() ([]byte, []int) {
 	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
 }
 
-func (x *Runs) GetOfFiles() bool {
+func (x *Runs) GetOfItems() bool {
 	if x != nil {
-		return x.OfFiles
+		return x.OfItems
 	}
 	return false
 }
@@ -4994,7 +4994,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06shared\x18\x06 \x01(\bR\x06shared\x12\x14\n" +
 	"\x05timed\x18\a \x01(\bR\x05timed\"f\n" +
 	"\x04Runs\x12\x19\n" +
-	"\bof_files\x18\x01 \x01(\bR\aofFiles\x12\x1a\n" +
+	"\bof_items\x18\x01 \x01(\bR\aofItems\x12\x1a\n" +
 	"\bcombined\x18\x02 \x01(\bR\bcombined\x12'\n" +
 	"\x0freplaces_output\x18\x03 \x01(\bR\x0ereplacesOutput\"a\n" +
 	"\x04Scan\x12\x14\n" +

@@ -191,9 +191,6 @@ func (a *Agent) plan(ctx context.Context, job *workpb.JobContext, files *uploads
 	if deps.ForHosts { // the hosts may not have attached yet, so assume that each has this machine's cores
 		deps.FleetSlots = a.config.Hosts * a.config.Cores
 	}
-	if deps.DryRun {
-		deps.DryRunOf = a.config.Console.DryRunOf
-	}
 	deps.Try = func(ctx context.Context, query *workpb.SqlStep, in processor.Input, out processor.Output) error {
 		step := a.engine.Step(query, nil)
 		defer step.Close()
@@ -203,12 +200,16 @@ func (a *Agent) plan(ctx context.Context, job *workpb.JobContext, files *uploads
 }
 
 func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
-	return planner.Deps{
+	deps := planner.Deps{
 		Functions: a.config.Functions, Threads: a.config.Cores, Queries: a.engine.Planner, Derived: &a.derived, Force: a.config.Force,
 		Warm: a.engine.Warm, Roots: a.config.Roots, Network: a.config.Network, Uploads: files, ForHosts: a.config.Hosts > 0,
 		Resumable: a.config.Resumable, Begin: a.beginning, Store: a.store, OwnFolders: a.config.OwnFolders,
 		EarlierStream: stream.Earlier, DryRun: a.config.Console.isDryRun(),
 	}
+	if deps.DryRun {
+		deps.DryRunOf = a.config.Console.DryRunOf
+	}
+	return deps
 }
 
 // query makes a query's step, if this worker can read its tables.

@@ -521,7 +521,9 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 		if classified { // keep the last messages of a killed program
 			f.Detail.Detail, f.Detail.Output = failure.Detail.GetDetail(), failure.Detail.GetOutput()
 		}
-		f.Detail.FailedRun = isOneRun(job.GetStage())
+		if f.Detail.FailedRun = isOneRun(job.GetStage()); f.Detail.FailedRun {
+			f.TimedOut(lease.GetTimeout().AsDuration())
+		}
 		return f.Class, f.Detail
 	case errors.Is(cause, ErrDrained):
 		return pb.OutcomeClass_OUTCOME_CLASS_RETURNED, nil

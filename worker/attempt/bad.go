@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -63,7 +64,7 @@ func failedRun(lease *workpb.Lease, job *workpb.JobContext) bool {
 
 // failedOnFile reports whether that item is a whole file.
 func failedOnFile(lease *workpb.Lease, job *workpb.JobContext) bool {
-	return failedRun(lease, job) && job.GetStage().GetRuns().GetOfFiles() && job.GetStage().GetCut().GetWholeFiles()
+	return failedRun(lease, job) && job.GetStage().GetRuns().GetOfItems() && job.GetStage().GetCut().GetWholeFiles()
 }
 
 // recordFinder finds the units of a batch that can be set aside: see source.Reader.
@@ -147,6 +148,8 @@ func (r *Runner) setAside(ctx context.Context, lease *workpb.Lease, job *workpb.
 	}
 	if hint := advice.ForStatus(failure, job.GetSpec()); hint != nil {
 		live.note(hint)
+	} else if failure.GetFailedRun() && note.CallTimedOut.Caused(failure) {
+		live.note(advice.RaiseTimeout(job.GetJobId(), job.GetSpec()))
 	}
 	outcome.Letters, err = letters.finish()
 	return err

@@ -59,7 +59,7 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 	if cut.GetSerial() {
 		b.attempt.Stream = live.setStream
 	}
-	b.attempt.MaySkipRuns = (b.attempt.MaySkip || lease.GetMaySkipRuns()) && !job.GetStage().GetRuns().GetOfFiles()
+	b.attempt.MaySkipRuns = (b.attempt.MaySkip || lease.GetMaySkipRuns()) && !job.GetStage().GetRuns().GetOfItems()
 	if job.GetStage().GetByItem() {
 		b.attempt.Single = &processor.Single{}
 	}

@@ -47,7 +47,7 @@ func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContex
 
 // isOneRun reports whether each batch of a stage is one run of its programs, so that its timeout is a failed run.
 func isOneRun(stage *workpb.StagePlan) bool {
-	return stage.GetRuns().GetOfFiles() || stage.GetRuns() != nil && stage.GetCalls() == nil
+	return stage.GetRuns().GetOfItems() || stage.GetRuns() != nil && stage.GetCalls() == nil
 }
 
 // counted is a step that only some batches may be in at once. Batches enter their steps in one order, so they can't
@@ -91,7 +91,7 @@ func (s timed) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 		late.Detail.Detail, late.Detail.Output = killed.Detail.GetDetail(), killed.Detail.GetOutput()
 	}
 	late.Detail.FailedRun = s.isRun
-	return late
+	return late.TimedOut(s.limit)
 }
 
 // withOwnRules returns links in which each program and function has its own timeout and retries. The attempt has

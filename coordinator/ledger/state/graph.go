@@ -227,7 +227,8 @@ func (j *Job) release(current int) {
 // maySetAside reports whether a scan that is still to run can make the job Retriable.
 func (j *Job) maySetAside() bool {
 	scansLater := func(_ int, s *workpb.StagePlan) bool { return plan.HasRecords(s) || s.Replans }
-	return (!j.MaxBad().None() || j.ExcusesRuns()) && !j.Consumed() && j.anyUnfinished(scansLater)
+	allowsBad := !j.MaxBad().None() || j.ExcusesRuns()
+	return allowsBad && !j.Consumed() && j.anyUnfinished(scansLater)
 }
 
 // ExcusesRuns reports whether the job may set any number of failed runs aside, but no other record. That

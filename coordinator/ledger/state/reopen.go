@@ -312,7 +312,9 @@ func (g *Stage) undo(committed bool) *Stage {
 	again.Front, again.Records, again.Bytes = 0, 0, 0
 	again.Sum = plan.Minus(g.Sum, g.AsideSum)
 	if again.Sum != nil {
-		again.Sum.Notes = slices.DeleteFunc(again.Sum.Notes, note.StatusOne.Is) // it was about the set-aside runs
+		// These hints were about the set-aside runs.
+		again.Sum.Notes = slices.DeleteFunc(again.Sum.Notes, note.StatusOne.Is)
+		again.Sum.Notes = slices.DeleteFunc(again.Sum.Notes, note.RetryWithLimit.Is)
 	}
 	if committed && again.Sum.GetFilesOut() > 0 { // a retry reports only its own files
 		again.Sum.FilesOut, again.Sum.BytesOut = 0, 0

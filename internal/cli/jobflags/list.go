@@ -160,7 +160,7 @@ func (f *Flags) batching() {
 }
 
 func (f *Flags) limits() {
-	f.field("retries", "retries", "retry a failed call or batch this many times (default 3; a program's runs with ::: or --each-line are repeated only with this flag)")
+	f.field("retries", "retries", "retry a failed call or batch this many times (default 3; a program's runs are repeated only with this flag)")
 	f.field("timeout", "limits.batch_timeout", "stop a call, a run or a batch attempt that runs longer than this")
 	flag(f, "rate", "limits.rate", "N/s", "start at most this many calls or runs of a step, on all workers together, such as 100/s, 3000/m or 500/h", parseValue[*pb.Rate])
 	f.field("deadline", "limits.deadline", "fail the job if it takes longer than this")

@@ -58,6 +58,8 @@ func (p *planner) textSample(ctx context.Context) []fileStart {
 func (p *planner) explainMissing(ctx context.Context) string {
 	switch starts := p.textSample(ctx); {
 	case len(starts) == 0:
+	case len(p.spec.GetSource().GetLists()) > 0:
+		return `The lists after ::: are the columns "1", "2" and so on.`
 	case p.plan.GetFormat() == pb.Format_FORMAT_CSV:
 		return p.explainHeader(starts[0])
 	case !p.seen:

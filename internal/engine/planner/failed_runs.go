@@ -32,7 +32,7 @@ func (b *builder) runsOf(index int) *workpb.Runs {
 	}
 	perLine := steps[0].GetCommand().GetEach() && b.plan.GetFormat() != pb.Format_FORMAT_FILES
 	isFile := hasRecords && perFile && !perLine
-	return &workpb.Runs{OfFiles: isFile || hasOneRecord(stage), Combined: index < b.combined, ReplacesOutput: b.replacesOutput}
+	return &workpb.Runs{OfItems: isFile || hasOneRecord(stage), Combined: index < b.combined, ReplacesOutput: b.replacesOutput}
 }
 
 func isColdProgram(s *workpb.Step) bool {

@@ -145,7 +145,7 @@ func (b *builder) addRowByRow(ctx context.Context, d *derive.Derivation) (added 
 }
 
 // noteLines warns if a stream or an incremental job leaves text as lines that another job might read as records.
-// Flags are those that give records.
+// The note advises the flags.
 func (b *builder) noteLines(flags string) {
 	repeats := b.spec.GetFollow() != nil || b.spec.GetIncremental()
 	wantsLines := func(s *pb.Stage) bool { return script.HasName(s.GetSql(), "line") }

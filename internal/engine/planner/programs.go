@@ -112,7 +112,11 @@ func (b *builder) addProgram(ctx context.Context, s *pb.Stage, options *pb.Comma
 func commandStep(spec *pb.JobSpec, s *pb.Stage, getsFiles bool) (_ *workpb.CommandStep, err error) {
 	line, hasArguments := s.GetCommand(), jobspec.RunsOf(spec, s) != jobspec.RunsPerBatch
 	step := &workpb.CommandStep{Each: hasArguments || getsFiles, GetsFiles: getsFiles}
-	if step.ReadsStdin = !hasArguments && (getsFiles || placeholder.Any(line)); !hasArguments && !step.ReadsStdin {
+	switch {
+	case hasArguments:
+	case getsFiles, placeholder.Any(line):
+		step.ReadsStdin = true
+	default:
 		line = placeholder.Unescape(line)
 	}
 	step.Argv, err = jobspec.CommandArgv(line, s.GetCommandOptions())

@@ -185,7 +185,7 @@ func asksFor(spec *pb.JobSpec, s *pb.Stage, step proto.Message) bool {
 	return false
 }
 
-// asksForCommand is asksFor for a program. The planner may choose only how its output goes on.
+// asksForCommand is asksFor for a program. The planner may choose only the form of its output.
 func asksForCommand(spec *pb.JobSpec, s *pb.Stage, p *workpb.CommandStep) bool {
 	want, err := commandStep(spec, s, p.GetGetsFiles() && jobspec.FollowsOut(spec, s))
 	want.Options = commandOptions(s.GetCommandOptions(), p.GetOptions().GetInputFormat())

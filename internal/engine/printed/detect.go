@@ -164,7 +164,8 @@ func (h *headers) add(l layout) {
 // settle decides whether a run has a header. Without one, it is CSV only if the job says so.
 func (h *headers) settle(step *workpb.Printed, l layout) reader.Dialect {
 	d, isCSV := l.Dialect, step.GetFrom() == pb.Format_FORMAT_CSV
-	isCommon := h.common != "" && (h.hasRows || isCSV && !step.GetKeepsText())
+	needsTable := isCSV && !step.GetKeepsText()
+	isCommon := h.common != "" && (h.hasRows || needsTable)
 	switch {
 	case d.Format != reader.CSV:
 	case len(step.GetColumns()) > 0:

@@ -9,6 +9,7 @@ import (
 	"io"
 	"iter"
 	"os"
+	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
@@ -374,6 +375,12 @@ func (f *Failure) OfTable() *Failure {
 // WithKind gives the failure a kind whose only value is the reason, and returns the failure.
 func (f *Failure) WithKind(kind *note.Kind) *Failure {
 	f.Detail.Notes = []*pb.Note{kind.New("reason", f.Error())}
+	return f
+}
+
+// TimedOut marks a run's failure as the end of its time limit, and returns the failure.
+func (f *Failure) TimedOut(limit time.Duration) *Failure {
+	f.Detail.Notes = []*pb.Note{note.CallTimedOut.New("timeout", limit.String())}
 	return f
 }
 

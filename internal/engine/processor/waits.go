@@ -48,7 +48,7 @@ func (c *Calls) WhenLate(f func()) (stop func()) {
 }
 
 // Release lets other batches have the records after last, if they have positions. The step must not have
-// touched any of them, and must wait for Release before it goes on to the next.
+// touched any of them, and must wait for Release before it starts the next.
 func (c *Calls) Release(last Mark) {
 	if !c.asked.Swap(true) && c.rules.Release(last) {
 		c.kept.Store(last.Index + 1)

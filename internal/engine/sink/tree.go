@@ -72,7 +72,7 @@ func (d diskOutput) addEntry(as string, h *tar.Header, content io.Reader) error 
 	if !filepath.IsLocal(h.Name) || h.Typeflag != tar.TypeReg && h.Typeflag != tar.TypeDir {
 		return d.output.forged(h.Name)
 	}
-	if h.Name == "." { // a job that was started anew repeats its attempts' names
+	if h.Name == "." { // a job that starts again repeats its attempts' names
 		if err := d.roots.RemoveAll(path); err != nil {
 			return err
 		}

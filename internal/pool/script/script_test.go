@@ -25,7 +25,7 @@ func launcher(t *testing.T, body string) *Launcher {
 
 func TestList(t *testing.T) {
 	for body, want := range map[string]string{
-		`printf "1 $POOL_ID-a pending no nodes\n\n2 other pending\n3 p-b ended"`: "[{1 p-a 0 no nodes} {3 p-b 2 }] <nil>",
+		`printf "1 $POOL_ID-a pending no nodes\n\n2 other pending\n3 p-b ended"`: fmt.Sprintf("[{1 p-a %d no nodes false} {3 p-b %d  false}] <nil>", pool.Pending, pool.Ended),
 		`echo 1 p-a Q`:                          `printed "1 p-a Q"`,
 		`echo first >&2; echo last >&2; exit 1`: "list: last",
 		`exit 3`:                                "list: exit status 3",

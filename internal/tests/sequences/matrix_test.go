@@ -40,9 +40,8 @@ type refusal struct {
 // allowedRefusals is all that Millrace can't combine. A cell that matches an entry must be refused with the
 // message of one, and every other cell must give the right rows.
 var allowedRefusals = []refusal{
-	{`^list (filter|group|top) `, `are the arguments of a program`, "a list has arguments, and no records for SQL"},
 	{`^pipe .* incremental$`, `can't tell what is new`, "a pipe can't be read twice"},
-	{`^list python .* incremental$`, `--incremental`, "only a program's values are remembered"},
+	{`^list (filter|group|top|python) .* incremental$`, `--incremental`, "only a program's values are remembered"},
 	{` top .* incremental$`, `combine the records of different runs`, "an incremental run doesn't see the earlier rows"},
 	{` group (table|topic|webhook) incremental$`, `totals`, "totals need an output in which they can be replaced"},
 	{`^(parquet|bucket|url|list) .* follow$`, `reads only local files|can't be followed|not streams`, "only local text grows"},
@@ -230,6 +229,7 @@ func (c cell) job() string {
 	stage := matrixSteps[c.step].stage
 	if c.input == "list" {
 		stage = strings.NewReplacer("cat", "echo", "input_format: json, ", "").Replace(stage) // the values are arguments
+		stage = strings.Replace(stage, "FROM input", `FROM (SELECT ("1"->>$$id$$)::BIGINT AS id, "1"->>$$k$$ AS k FROM input)`, 1)
 	}
 	return fmt.Sprintf("source: {files: [none]}\nstages: [{%s}]\n", stage)
 }

@@ -285,7 +285,7 @@ func (r *runs) runOnce(ctx context.Context, a *processor.Attempt, values placeho
 		return err
 	case timedOut:
 		return failedRun{proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
-			"%s ran longer than the %s that the job allows", r.name, a.Calls.Rules().Timeout)}
+			"%s ran longer than the %s that the job allows", r.name, a.Calls.Rules().Timeout).TimedOut(a.Calls.Rules().Timeout)}
 	}
 	failure, failed := errors.AsType[*processor.Failure](r.exitFailure(proc))
 	if err := proc.checkShutdown(ctx, failure); err != nil || !failed {

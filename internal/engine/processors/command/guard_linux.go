@@ -43,7 +43,7 @@ func holdGuard() (release func()) {
 	return sync.OnceFunc(releaseGuard)
 }
 
-// guardWasSignalled reports whether the guard has died, or is about to. Nobody aims at the guard, so the signal
+// guardWasSignalled reports whether the guard has died, or is about to. A user never signals only the guard, so the signal
 // went to all of the worker's processes.
 func guardWasSignalled() bool {
 	guard.mu.Lock()

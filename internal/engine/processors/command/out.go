@@ -167,7 +167,7 @@ func (f *filler) finalName(v placeholder.Values) string {
 	return ""
 }
 
-// staysFile reports whether the step's {out} goes on as it is, and not as text or records.
+// staysFile reports whether the step's {out} is passed on as a file, and not as text or records.
 func (p *program) staysFile() bool {
 	return p.step.GetOut() == workpb.OutUse_OUT_USE_RESULT || p.step.GetOut() == workpb.OutUse_OUT_USE_NEXT_PROGRAM
 }

@@ -73,7 +73,7 @@ func marked(mark string, program int) []int {
 	return nil
 }
 
-// markedGroups lists the process groups of all programs' descendants, such as those that timeout(1) makes.
+// markedGroups lists the process groups of all programs' descendants, such as the group of timeout(1).
 func markedGroups() (groups []int) {
 	pids, _ := withMark(listYounger(0, 0), workerMark()+".")
 	for _, pid := range pids {

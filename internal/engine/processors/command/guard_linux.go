@@ -2,6 +2,8 @@ package command
 
 import (
 	"bytes"
+	"io"
+	"math"
 	"os"
 	"strconv"
 	"sync"
@@ -31,6 +33,8 @@ var guard struct {
 	holders int
 	process *os.Process
 	pipe    *os.File
+	status  *os.File     // its status in /proc, kept open because every run's end reads it
+	text    bytes.Buffer // what was last read from status
 }
 
 // holdGuard keeps the guard running until release is called. Without /bin/sh there is no guard.
@@ -47,12 +51,13 @@ func holdGuard() (release func()) {
 // went to all of the worker's processes.
 func guardWasSignalled() bool {
 	guard.mu.Lock()
-	process := guard.process
-	guard.mu.Unlock()
-	if process == nil {
+	defer guard.mu.Unlock()
+	if guard.status == nil {
 		return false
 	}
-	status, _ := os.ReadFile("/proc/" + strconv.Itoa(process.Pid) + "/status")
+	guard.text.Reset()
+	_, _ = guard.text.ReadFrom(io.NewSectionReader(guard.status, 0, math.MaxInt64))
+	status := guard.text.Bytes()
 	_, pending, _ := bytes.Cut(status, []byte("\nShdPnd:\t"))
 	pending, _, _ = bytes.Cut(pending, []byte("\n"))
 	return len(bytes.Trim(pending, "0")) > 0 || bytes.Contains(status, []byte("\nState:\tZ"))
@@ -74,6 +79,7 @@ func startGuard() {
 		return
 	}
 	guard.pipe = ours
+	guard.status, _ = os.Open("/proc/" + strconv.Itoa(guard.process.Pid) + "/status") // nil without /proc
 }
 
 func releaseGuard() {
@@ -85,5 +91,6 @@ func releaseGuard() {
 	_, _ = guard.pipe.WriteString("end\n") // nothing is left to guard
 	guard.pipe.Close()
 	_, _ = guard.process.Wait()
-	guard.pipe, guard.process = nil, nil
+	guard.status.Close()
+	guard.pipe, guard.process, guard.status = nil, nil, nil
 }

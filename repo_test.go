@@ -367,7 +367,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 		"roots/", "server/", "temp/", "uploads/", "excerpt/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
 		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go", "agent/tables.go", "agent/usage.go",
 		"processors/command/each.go", "processors/command/each_input.go", "processors/command/terminate_linux.go", "processors/command/pool.go",
-		"processors/command/out.go", "processors/command/out_files.go",
+		"processors/command/out.go", "processors/command/out_files.go", "processors/command/guard_linux.go",
 		"processors/sql/planner.go",
 	}
 	for _, path := range append(goFiles(t, "worker", shipped), goFiles(t, "internal/engine", shipped)...) {

@@ -11,7 +11,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/protocol"
 )
 
 var (
@@ -114,7 +113,7 @@ func ForStatus(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	if !f.GetFailedRun() || f.GetExitStatus() != 1 || f.GetDetail() != "" {
 		return nil
 	}
-	_, rest, _ := strings.Cut(f.GetMessage(), protocol.CommandLabel)
+	_, rest, _ := strings.Cut(f.GetMessage(), note.CommandLabel)
 	if command, err := strconv.QuotedPrefix(rest); err == nil && len(jobspec.Stages(spec)) > 1 {
 		return note.StatusOne.New("detail", " right after the step "+command)
 	}

@@ -115,6 +115,9 @@ func Add(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
 	return notes
 }
 
+// CommandLabel precedes the quoted command in a program's failure.
+const CommandLabel = "the command "
+
 // MaxGathered limits the notes from a job's attempts.
 const MaxGathered = 50
 

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 const (
@@ -15,6 +16,12 @@ const (
 	// listedLines limits BadRecord.output.
 	listedLines = 5
 )
+
+// CallsProgram reports whether a stage's calls are runs of a program.
+func CallsProgram(s *workpb.StagePlan) bool {
+	step := int(s.GetCalls().GetStep())
+	return step < len(s.GetSteps()) && s.Steps[step].GetCommand().GetEach()
+}
 
 // Tail returns the end of a text as valid UTF-8, at most limit bytes.
 func Tail(text string, limit int) string {

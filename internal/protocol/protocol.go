@@ -70,8 +70,6 @@ const (
 	OneBatchLabel = "one batch: "
 	// ErrorLabel precedes the error with which the program exits. Later lines only add details.
 	ErrorLabel = "millrace: "
-	// CommandLabel precedes the quoted command in a program's failure.
-	CommandLabel = "the command "
 )
 
 // Unsuccessful reports whether an attempt has ended without finishing its batch.

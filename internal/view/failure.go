@@ -10,7 +10,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/protocol"
 )
 
 // WriteFailure writes a failure's message, and then any details that the message doesn't include. The
@@ -91,7 +90,7 @@ func WriteFailedRuns(to io.Writer, stats *pb.JobStats, steps int, hint string) {
 
 // WithoutCommand removes the command from the start of a program's failure.
 func WithoutCommand(reason string) string {
-	rest, labelled := strings.CutPrefix(reason, protocol.CommandLabel)
+	rest, labelled := strings.CutPrefix(reason, note.CommandLabel)
 	if command, err := strconv.QuotedPrefix(rest); labelled && err == nil {
 		return strings.TrimSpace(rest[len(command):])
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -106,7 +107,7 @@ func (c *calling) withOwnRules(links []chain.Link, all jobspec.StepLimits) []cha
 			continue
 		}
 		retries := c.attempt.Calls.Rules().Retries
-		if isRun := step.GetCommand() != nil; !jobspec.SameRetries(own, first) || isRun != stage.CallsProgram() {
+		if isRun := step.GetCommand() != nil; !jobspec.SameRetries(own, first) || isRun != protocol.CallsProgram(stage) {
 			retries = int(jobspec.CallRetries(own.Retries, isRun))
 		}
 		links[i].Step = adapted{links[i].Step, func(a *processor.Attempt) { a.Calls = a.Calls.WithLimits(retries, own.GetTimeout().AsDuration()) }}

@@ -14,6 +14,7 @@ import (
 	facts "github.com/millrace/millrace/internal/factsv1"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -192,7 +193,7 @@ func (j *Job) withCallRetries(p *workpb.Plan, retries *uint32) *workpb.Plan {
 		if s.Calls != nil {
 			s = plan.Copy(s)
 			s.Calls = plan.Copy(s.Calls)
-			s.Calls.Retries = jobspec.CallRetries(cmp.Or(limits.OfCalls(s).Retries, retries), s.CallsProgram())
+			s.Calls.Retries = jobspec.CallRetries(cmp.Or(limits.OfCalls(s).Retries, retries), protocol.CallsProgram(s))
 		}
 		return s
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -90,7 +91,7 @@ func (b *builder) joinsCalls(how caller) bool {
 	if first == nil || b.isOneBatch() || how.program || !b.admitsNeeds() {
 		return false
 	}
-	sameKind := !first.GetShared() && !how.shared && !b.current.CallsProgram()
+	sameKind := !first.GetShared() && !how.shared && !protocol.CallsProgram(b.current)
 	return sameKind && b.admitsLimits()
 }
 

@@ -23,7 +23,6 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/mask"
 	"github.com/millrace/millrace/internal/note"
-	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -57,7 +56,7 @@ func namedProgram(step *workpb.CommandStep) *program {
 	if jobspec.HasShell(step.GetOptions()) && len(p.argv) > 0 {
 		line = p.argv[len(p.argv)-1]
 	}
-	p.name = protocol.CommandLabel + strconv.Quote(shorten(line))
+	p.name = note.CommandLabel + strconv.Quote(shorten(line))
 	return p
 }
 

@@ -34,9 +34,9 @@ def build(clone, program):
     """Builds the program, and returns its path."""
     advice = "Install Go and a C++ compiler, or install the wheel of a release, which needs neither."
     if not shutil.which("go"):
-        raise SystemExit(f"headrace: Go is not on the PATH. {advice}")
+        raise SystemExit(f"pymillrace: Go is not on the PATH. {advice}")
     command = ["go", "build", "-trimpath", "-ldflags=-s -w", "-o", program, "./cmd/millrace"]
     # Without CGO_ENABLED, a missing compiler would silently give a program without SQL.
     if subprocess.run(command, cwd=clone, env={**os.environ, "CGO_ENABLED": "1"}).returncode:
-        raise SystemExit(f"headrace: go build failed. {advice}")
+        raise SystemExit(f"pymillrace: go build failed. {advice}")
     return program

@@ -2031,7 +2031,15 @@ type PythonOptions struct {
 	// Extra environment variables.
 	Env map[string]string `protobuf:"bytes,20,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The Python environment, by the name that workers give it with --python-env.
-	Environment   string `protobuf:"bytes,21,opt,name=environment,proto3" json:"environment,omitempty"`
+	Environment string `protobuf:"bytes,21,opt,name=environment,proto3" json:"environment,omitempty"`
+	// The columns that the function gets, one argument each. Default: one argument with all columns.
+	Inputs []string `protobuf:"bytes,22,rep,name=inputs,proto3" json:"inputs,omitempty"`
+	// The function's result becomes this column. The other columns stay as they are.
+	Column string `protobuf:"bytes,23,opt,name=column,proto3" json:"column,omitempty"`
+	// The function's result says whether a record stays.
+	Filter bool `protobuf:"varint,24,opt,name=filter,proto3" json:"filter,omitempty"`
+	// Each call gets all records that have the same values in these columns.
+	GroupBy       []string `protobuf:"bytes,25,rep,name=group_by,json=groupBy,proto3" json:"group_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2127,6 +2135,34 @@ func (x *PythonOptions) GetEnvironment() string {
 		return x.Environment
 	}
 	return ""
+}
+
+func (x *PythonOptions) GetInputs() []string {
+	if x != nil {
+		return x.Inputs
+	}
+	return nil
+}
+
+func (x *PythonOptions) GetColumn() string {
+	if x != nil {
+		return x.Column
+	}
+	return ""
+}
+
+func (x *PythonOptions) GetFilter() bool {
+	if x != nil {
+		return x.Filter
+	}
+	return false
+}
+
+func (x *PythonOptions) GetGroupBy() []string {
+	if x != nil {
+		return x.GroupBy
+	}
+	return nil
 }
 
 // How to run a program.
@@ -3180,7 +3216,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x06stages\x18\x01 \x03(\v2\x12.millrace.v1.StageB\x04\xc8\xf3\x18\x02R\x06stages\x12\x1a\n" +
 	"\x05until\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02R\x05until\x12#\n" +
 	"\n" +
-	"max_rounds\x18\x03 \x01(\rB\x04\xc8\xf3\x18\x02R\tmaxRounds\"\x88\x04\n" +
+	"max_rounds\x18\x03 \x01(\rB\x04\xc8\xf3\x18\x02R\tmaxRounds\"\x88\x05\n" +
 	"\rPythonOptions\x12\x1c\n" +
 	"\x06module\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x02R\x06module\x12&\n" +
 	"\vinterpreter\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x02R\vinterpreter\x12\x1e\n" +
@@ -3191,7 +3227,11 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	" \x03(\v2$.millrace.v1.PythonOptions.ArgsEntryB\x04\xc8\xf3\x18\x02R\x04args\x12<\n" +
 	"\x06format\x18\v \x01(\x0e2\x19.millrace.v1.PythonFormatB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x0eR\x06format\x12;\n" +
 	"\x03env\x18\x14 \x03(\v2#.millrace.v1.PythonOptions.EnvEntryB\x04\xc8\xf3\x18\x02R\x03env\x12&\n" +
-	"\venvironment\x18\x15 \x01(\tB\x04\xc8\xf3\x18\x02R\venvironment\x1a7\n" +
+	"\venvironment\x18\x15 \x01(\tB\x04\xc8\xf3\x18\x02R\venvironment\x12\x1c\n" +
+	"\x06inputs\x18\x16 \x03(\tB\x04\xc8\xf3\x18\x02R\x06inputs\x12\x1c\n" +
+	"\x06column\x18\x17 \x01(\tB\x04\xc8\xf3\x18\x02R\x06column\x12\x1c\n" +
+	"\x06filter\x18\x18 \x01(\bB\x04\xc8\xf3\x18\x02R\x06filter\x12$\n" +
+	"\bgroup_by\x18\x19 \x03(\tB\t\xc8\xf3\x18\x02\xd2\xf3\x18\x01\x0eR\agroupBy\x1a7\n" +
 	"\tArgsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a6\n" +

@@ -87,14 +87,14 @@ func (m sharedMachine) hostSendsPickle() {
 	if err != nil {
 		m.Skipf("SKIPPED: scripts/python can't install cloudpickle: %v", err)
 	}
-	for _, from := range []string{"../../python/src/headrace", string(cloudpickle)} {
+	for _, from := range []string{"../../python/src/millrace", string(cloudpickle)} {
 		if err := os.CopyFS(filepath.Join(m.hosts.Home("head"), "site-packages", filepath.Base(from)), os.DirFS(from)); err != nil {
 			m.Fatal(err)
 		}
 	}
 	site := strings.TrimSpace(m.finish(m.owner("python3 -m site --user-site")).stdout)
 	m.hosts.Write("node2", strings.TrimPrefix(site, "/home/try")+"/usercustomize.py", hostilePython)
-	m.fails(m.finish(m.owner(`PYTHONPATH=site-packages python3 -c 'import headrace; list(headrace.ssh("node2").map(abs, [-1]))'`)), "trust=True")
+	m.fails(m.finish(m.owner(`PYTHONPATH=site-packages python3 -c 'import millrace; list(millrace.ssh("node2").map(abs, [-1]))'`)), "trust=True")
 	m.done(m.finish(m.owner("find . -name unpickled")), "")
 }
 

@@ -10,7 +10,7 @@ import (
 )
 
 // isGenerated reports whether a stage's Python module has no file. As in Python, its name is then in angle
-// brackets. The package headrace makes such modules of pickled functions.
+// brackets. The package millrace makes such modules of pickled functions.
 func isGenerated(stage *pb.Stage) bool {
 	path, _, _ := jobspec.SplitPython(stage.GetPython())
 	return strings.HasPrefix(path, "<") && strings.HasSuffix(path, ">")

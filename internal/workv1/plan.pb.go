@@ -1554,7 +1554,11 @@ type StagePlan struct {
 	Runs *Runs `protobuf:"bytes,230,opt,name=runs,proto3" json:"runs,omitempty"`
 	// The stage's records go to the client. UUID and JSON columns have Arrow's extension types there,
 	// and are text between stages.
-	Exports       bool `protobuf:"varint,17,opt,name=exports,proto3" json:"exports,omitempty"`
+	Exports bool `protobuf:"varint,17,opt,name=exports,proto3" json:"exports,omitempty"`
+	// The stage reads the records of the previous stage while that runs, and is its only reader.
+	Overlaps bool `protobuf:"varint,18,opt,name=overlaps,proto3" json:"overlaps,omitempty"`
+	// The outputs are free to make again, and large. Each is deleted once the overlapping stage has read it.
+	Transient     bool `protobuf:"varint,19,opt,name=transient,proto3" json:"transient,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1725,6 +1729,20 @@ func (x *StagePlan) GetRuns() *Runs {
 func (x *StagePlan) GetExports() bool {
 	if x != nil {
 		return x.Exports
+	}
+	return false
+}
+
+func (x *StagePlan) GetOverlaps() bool {
+	if x != nil {
+		return x.Overlaps
+	}
+	return false
+}
+
+func (x *StagePlan) GetTransient() bool {
+	if x != nil {
+		return x.Transient
 	}
 	return false
 }
@@ -4956,7 +4974,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06number\x18\x03 \x01(\x05R\x06number\x12\x12\n" +
 	"\x04from\x18\x04 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x05 \x01(\x03R\x02to\x12\x14\n" +
-	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xb8\x06\n" +
+	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xf2\x06\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12,\n" +
 	"\x05steps\x18\x02 \x03(\v2\x16.millrace.work.v1.StepR\x05steps\x122\n" +
@@ -4980,7 +4998,9 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\areplans\x18\x0f \x01(\bR\areplans\x12-\n" +
 	"\x05calls\x18\x10 \x01(\v2\x17.millrace.work.v1.CallsR\x05calls\x12+\n" +
 	"\x04runs\x18\xe6\x01 \x01(\v2\x16.millrace.work.v1.RunsR\x04runs\x12\x18\n" +
-	"\aexports\x18\x11 \x01(\bR\aexportsB\x0f\n" +
+	"\aexports\x18\x11 \x01(\bR\aexports\x12\x1a\n" +
+	"\boverlaps\x18\x12 \x01(\bR\boverlaps\x12\x1c\n" +
+	"\ttransient\x18\x13 \x01(\bR\ttransientB\x0f\n" +
 	"\r_prefix_limit\"j\n" +
 	"\vListedTable\x12-\n" +
 	"\x05table\x18\x01 \x01(\v2\x17.millrace.work.v1.TableR\x05table\x12\x14\n" +

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from headrace import _program
+from millrace import _program
 
 
 def until(condition: Callable[[], object]) -> None:

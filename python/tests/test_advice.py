@@ -2,7 +2,7 @@
 
 import pytest
 
-import headrace as mill
+import millrace as mill
 
 
 @pytest.mark.parametrize(

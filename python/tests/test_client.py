@@ -11,8 +11,8 @@ from pathlib import Path
 import cloudpickle
 import pytest
 
-import headrace as mill
-from headrace import _program
+import millrace as mill
+from millrace import _program
 
 LINES = """
 import pathlib
@@ -40,7 +40,7 @@ with unittest.TestCase().assertRaisesRegex(pickle.UnpicklingError, "trust=True")
 @pytest.mark.parametrize("client", ["mill", "mill.connect({!r}, upload=True)"])
 def test_the_same_lines(client, cluster, tmp_path):
     script = tmp_path / "lines.py"
-    script.write_text(f"import headrace as mill\nclient = {client.format(cluster.server)}{LINES}")
+    script.write_text(f"import millrace as mill\nclient = {client.format(cluster.server)}{LINES}")
     subprocess.run([sys.executable, script], cwd=tmp_path, check=True)
 
 
@@ -52,7 +52,7 @@ def test_the_same_lines_on_hosts_without_packages(tmp_path):
     files = tmp_path / "files"
     for package in (mill, cloudpickle):
         shutil.copytree(Path(package.__file__).parent, files / "site-packages" / package.__name__)
-    script = f"import headrace as mill\nclient = mill.ssh(['node1', 'node2']){LINES}{DISTRUST}"
+    script = f"import millrace as mill\nclient = mill.ssh(['node1', 'node2']){LINES}{DISTRUST}"
     (files / "lines.py").write_text(script)
     command = """cp -r "$0"/* /home && cp "$1" /home/millrace && chmod -R a+rX /home/[lms]* &&
         mv /home/lines.py /home/try &&

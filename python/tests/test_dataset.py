@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-import headrace as mill
+import millrace as mill
 
 DAY = dt.date(2026, 1, 31)
 VALUES = {
@@ -69,7 +69,7 @@ def test_frames_are_sources_and_tables():
 def test_needs_no_pyarrow():
     code = """
 import sys; sys.modules["pyarrow"] = None
-import headrace as mill
+import millrace as mill
 data = mill.sql("SELECT 1 AS n")
 assert list(data) == [{"n": 1}] and next(data.batches(1))["n"] == 1
 """

@@ -12,7 +12,7 @@ from conftest import Cluster
 ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.mark.parametrize("page", ["README.md", "python/README.md", "docs/guides/headrace.md"])
+@pytest.mark.parametrize("page", ["README.md", "python/README.md", "docs/guides/python-package.md"])
 def test_page_as_written(page: str, cluster: Cluster, tmp_path: Path) -> None:
     text = (ROOT / page).read_text()
     assert ">>> " in text
@@ -26,4 +26,4 @@ def test_page_as_written(page: str, cluster: Cluster, tmp_path: Path) -> None:
 
 def test_reference_is_current() -> None:
     made = subprocess.check_output([sys.executable, ROOT / "python/tools/reference.py"], text=True)
-    assert (ROOT / "docs/reference/headrace.md").read_text() == made, "run scripts/python reference"
+    assert (ROOT / "docs/reference/python-package.md").read_text() == made, "run scripts/python reference"

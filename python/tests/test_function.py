@@ -12,14 +12,14 @@ import zlib
 
 import pytest
 
-import headrace as mill
-from headrace import _loader
-from headrace._function import Function
-from headrace._pack import pack
+import millrace as mill
+from millrace import _loader
+from millrace._function import Function
+from millrace._pack import pack
 
 SCRIPT = """
 import functools, sys
-import headrace as mill
+import millrace as mill
 import shop.prices
 
 @functools.cache
@@ -104,7 +104,7 @@ def test_a_trace_has_the_lines_of_a_notebook_cell():
     script = """
 from IPython import InteractiveShell
 shell = InteractiveShell.instance()
-shell.run_cell("import headrace as mill\\ndef invert(n):\\n    return 1 / n")
+shell.run_cell("import millrace as mill\\ndef invert(n):\\n    return 1 / n")
 shell.run_cell("results = mill.map(invert, [0, 1], max_bad=1, retries=0); list(results)")
 print(shell.user_ns["results"].bad[0].trace)
 """

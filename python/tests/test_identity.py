@@ -11,8 +11,8 @@ import sys
 import pytest
 from conftest import until
 
-from headrace._function import Function
-from headrace._identity import digest
+from millrace._function import Function
+from millrace._identity import digest
 
 CELL = """
 import abc, collections, dataclasses, enum, functools, re, typing
@@ -67,7 +67,7 @@ def digest_of(cell):
 
 def test_each_run_has_the_same_identity():
     for seed in "12":
-        script = f"# moved\n{CELL}\nfrom headrace._identity import digest\nprint(digest(Model).hex())"
+        script = f"# moved\n{CELL}\nfrom millrace._identity import digest\nprint(digest(Model).hex())"
         env = {**os.environ, "PYTHONHASHSEED": seed}
         assert subprocess.check_output(
             [sys.executable, "-c", script], env=env, text=True
@@ -81,7 +81,7 @@ def test_each_value_is_part_of_the_identity(number):
 
 SCRIPT = """
 import os, signal, sys
-import headrace as mill
+import millrace as mill
 import helper
 
 WORDS, FACTOR = {"a", "b", "c"}, int(sys.argv[1])
@@ -115,7 +115,7 @@ def test_the_same_line_finishes_after_kill_9(tmp_path, monkeypatch):
         until(lambda: os.path.exists("stuck") or caller.poll() is not None)
         caller.kill()
     assert caller.returncode == -signal.SIGKILL
-    until(lambda: not list(temp.glob("headrace-*")))
+    until(lambda: not list(temp.glob("millrace-*")))
     calls.unlink()
 
     again = subprocess.run([*command, "2"], capture_output=True, text=True)

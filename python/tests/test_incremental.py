@@ -4,8 +4,8 @@ import subprocess
 
 import pytest
 
-import headrace as mill
-from headrace import _program
+import millrace as mill
+from millrace import _program
 
 
 @pytest.fixture(params=["local", "cluster"])

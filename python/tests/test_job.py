@@ -15,16 +15,16 @@ from types import SimpleNamespace
 import pytest
 from conftest import until
 
-import headrace as mill
-from headrace import _program, _progress
-from headrace._job import Job, Target
+import millrace as mill
+from millrace import _program, _progress
+from millrace._job import Job, Target
 
 LOCAL = Target()
 
 # The caller of a job whose function hangs.
 CALLER = """
 import os, sys
-from headrace._job import Job, Target
+from millrace._job import Job, Target
 module = 'import signal\\ndef f(x): print("called", flush=True); signal.pause()'
 job = Job(Target('cluster', {'server': sys.argv[1]}) if sys.argv[1:] else Target())
 (items := job.folder / 'items.txt').write_text('1')

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-import headrace as mill
+import millrace as mill
 
 IN_TURN = {"retries": 0, "concurrency": 1, "batch_records": 1}
 
@@ -34,7 +34,7 @@ def test_an_interrupted_map_goes_on(client, capsys, monkeypatch):
         return None, ""
 
     signal.signal(signal.SIGUSR1, signal.default_int_handler)  # a shell's background job ignores SIGINT
-    monkeypatch.setattr("headrace._progress.describe", watch)
+    monkeypatch.setattr("millrace._progress.describe", watch)
     with pytest.raises(KeyboardInterrupt):
         list(client.map(work, range(5), env={"MARK": "first"}, quiet=True, **IN_TURN))
     key = advised_key(capsys.readouterr().err)

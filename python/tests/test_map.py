@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-import headrace as mill
+import millrace as mill
 
 VALUES = [
     *(None, True, 0, -7, 2**64, -(10**100), 0.1, -0.0, float("nan"), float("inf"), 1j),
@@ -171,7 +171,7 @@ def test_unusable_items_are_refused() -> None:
 def test_a_key_continues_only_with_the_same_items(tmp_path: Path) -> None:
     script = """
 import dataclasses, os, sys
-import headrace as mill
+import millrace as mill
 
 @dataclasses.dataclass
 class Item:
@@ -206,7 +206,7 @@ assert list(mill.map(check, items, key="items", retries=0, slots=1)) == items
 def test_memory_is_constant_over_ten_million_results() -> None:
     script = r"""
 import re, resource
-import headrace as mill
+import millrace as mill
 
 n = 10_000_000
 assert sum(mill.map(lambda i: i << 200, range(n), slots=2)) == n * (n - 1) << 199
@@ -227,7 +227,7 @@ def test_pairs_skip_the_bad_items() -> None:
 
 
 def test_endless_items_leave_room_on_the_disk(monkeypatch: Any, capsys: Any) -> None:
-    monkeypatch.setattr("headrace._map._CHECK_CHARACTERS", 100)
+    monkeypatch.setattr("millrace._map._CHECK_CHARACTERS", 100)
     monkeypatch.setattr("shutil.disk_usage", lambda _: types.SimpleNamespace(free=1000))
     with pytest.raises(OSError, match="islice"):
         mill.map(repr, itertools.repeat(1))

@@ -17,7 +17,7 @@ import zoneinfo
 import numpy as np
 import pytest
 
-from headrace._unpickle import loads
+from millrace._unpickle import loads
 
 Pair = collections.namedtuple("Pair", "a b")
 

@@ -1,4 +1,4 @@
-"""Prints docs/reference/headrace.md, which it makes from the package's docstrings."""
+"""Prints docs/reference/python-package.md, which it makes from the package's docstrings."""
 
 import ast
 import inspect
@@ -8,13 +8,13 @@ import textwrap
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
-import headrace
+import millrace
 
 INTRODUCTION = """\
 # The Python package
 <!-- scripts/python reference writes this page from the docstrings. -->
 
-After `import headrace as mill`, you have the names below. [The guide](../guides/headrace.md) shows them \
+After `import millrace as mill`, you have the names below. [The guide](../guides/python-package.md) shows them \
 at work, and [the job file's reference](job-file.md) explains the flags behind the options."""
 
 TABLES = {"Args": "parameter", "Attributes": "attribute", "Raises": "error"}
@@ -62,13 +62,13 @@ def describe(name, value):
     if inspect.isroutine(value):
         yield signature(parse(value))
     yield from markdown(inspect.cleandoc(value.__doc__))
-    if value is headrace.Options:
+    if value is millrace.Options:
         fields = [field for field in parse(value).body if isinstance(field, ast.AnnAssign)]
         yield table(["option", "type"], [(f.target.id, f"`{ast.unparse(f.annotation)}`") for f in fields])
     elif inspect.isclass(value):
         for member, method in vars(value).items():
             is_public = not member.startswith("_") or (member in PUBLIC_PROTOCOLS and method.__doc__)
-            is_listed = getattr(getattr(headrace, member, None), "__func__", None) is method
+            is_listed = getattr(getattr(millrace, member, None), "__func__", None) is method
             if is_public and not is_listed:
                 yield from describe(f"{name}.{member}", method)
 
@@ -79,12 +79,12 @@ def parse(value):
 
 def position(name):
     """Sorts the main functions first, then the other functions, then the classes."""
-    value = getattr(headrace, name)
+    value = getattr(millrace, name)
     return not inspect.ismethod(value), inspect.isclass(value), name
 
 
 if __name__ == "__main__":
-    names = sorted(headrace.__all__, key=position)
+    names = sorted(millrace.__all__, key=position)
     contents = ", ".join(f"[`{name}`](#{name.lower()})" for name in names)
-    paragraphs = [text for name in names for text in describe(name, getattr(headrace, name))]
+    paragraphs = [text for name in names for text in describe(name, getattr(millrace, name))]
     print(INTRODUCTION, contents, *paragraphs, sep="\n\n")

@@ -107,8 +107,8 @@ func (b *bench) adjacent() error {
 	return nil
 }
 
-// headrace runs the comparisons of the Python package, which are written in Python.
-func (b *bench) headrace() error {
+// pythonPackage runs the comparisons of the Python package, which are written in Python.
+func (b *bench) pythonPackage() error {
 	cmd := exec.Command("python3", "scripts/bench/python/compare.py", "--folder", b.folder, "--runs", strconv.Itoa(b.runs), "--size", fmt.Sprint(b.size))
 	cmd.Env = append(os.Environ(), "MILLRACE_PROGRAM="+b.program("millrace"))
 	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr

@@ -33,7 +33,7 @@ var measurements = []measurement{
 	{"tiny", "batches of one line in one process (wanted: 28,500 a second of a function, and of SQL half the rate of the same queries on DuckDB alone)", (*bench).tiny},
 	{"calls", "Python functions that wait, against the ideal time (wanted: 1.3 in 20 processes; 1.25 and 80 MB for async calls)", (*bench).calls},
 	{"adjacent", "adjacent slow records among fast ones, against the ideal time (wanted: 1.2)", (*bench).adjacent},
-	{"headrace", "the Python package against the standard library, Daft and Ray Data (each task prints what is wanted)", (*bench).headrace},
+	{"package", "the Python package against the standard library, Daft and Ray Data (each task prints what is wanted)", (*bench).pythonPackage},
 	{"crowd", "small jobs of one client while ten hostile clients attack the coordinator, against the same jobs alone (wanted: at most 2 times as long)", (*bench).crowd},
 	{"watchers", "2,000 clients follow a job, each over its own TLS connection, with --max-memory 1GiB (wanted: all served, at most 100 kB each)", (*bench).watchers},
 	{"page", "each view of the web page with 1,000 workers, 10,000 jobs and a job of 10,000,000 batches (wanted: at most 200 kB, 100 ms and 5 % of a core)", (*bench).page},

@@ -129,7 +129,7 @@ def compare(name, tools, flags):
             figures.append(measure(f"{task.work}_{tool}", source)[1])
     medians = {tool: [statistics.median(column) for column in zip(*runs[tool], strict=True)] for tool in runs}
     for tool, (wall, cpu, memory) in medians.items():
-        print(f"  {tool:9}{wall:7.2f}{cpu:9.2f}{memory:9.0f}{medians['headrace'][1] / cpu:18.2f}", flush=True)
+        print(f"  {tool:9}{wall:7.2f}{cpu:9.2f}{memory:9.0f}{medians['millrace'][1] / cpu:18.2f}", flush=True)
 
 
 def main():
@@ -142,7 +142,7 @@ def main():
     flags = parser.parse_args()
     if unknown := set(flags.tasks) - set(TASKS):
         parser.error(f"there is no task {unknown.pop()}")
-    tools = ["headrace", *flags.peers.split(",")]
+    tools = ["millrace", *flags.peers.split(",")]
     missing = [name for name in (*NEEDED, "daft", "ray") if not find_spec(name)]
     if missing:
         print(f"missing: {', '.join(missing)}; to get them: {INSTALL}")

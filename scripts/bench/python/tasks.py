@@ -22,8 +22,8 @@ def square(n):
     return n * n
 
 
-def squares_headrace(count, output):
-    import headrace as mill
+def squares_millrace(count, output):
+    import millrace as mill
 
     return sum(mill.map(square, range(count)))
 
@@ -52,8 +52,8 @@ def slow(n):
     return n
 
 
-def first_headrace(count, output):
-    import headrace as mill
+def first_millrace(count, output):
+    import millrace as mill
 
     return next(mill.map(slow, range(count)))
 
@@ -72,8 +72,8 @@ async def wait(n):
     return n
 
 
-def waits_headrace(count, output):
-    import headrace as mill
+def waits_millrace(count, output):
+    import millrace as mill
 
     return sum(mill.map(wait, range(count), concurrency=CONCURRENCY))
 
@@ -118,8 +118,8 @@ def upper(batch):
     return pa.table({"upper": pc.utf8_upper(batch["text"])})
 
 
-def rows_headrace(source, output):
-    import headrace as mill
+def rows_millrace(source, output):
+    import millrace as mill
 
     mill.read(source).map_batches(upper, format="arrow").write(output)
 
@@ -185,8 +185,8 @@ class Embed:
         return pa.table({"vector": pa.FixedSizeListArray.from_arrays(vectors.ravel(), 384)})
 
 
-def vectors_headrace(source, output):
-    import headrace as mill
+def vectors_millrace(source, output):
+    import millrace as mill
 
     texts = mill.read(source)
     texts.map_batches(Embed, args=[model_files(), 1], size=MODEL_BATCH, format="arrow").write(output)

@@ -47,7 +47,7 @@ class Dataset:
         run: The statistics of the latest job that this Dataset has finished, or None.
 
     Examples:
-        >>> import headrace as mill
+        >>> import millrace as mill
         >>> numbers = mill.sql("SELECT range AS n FROM range(3)")
         >>> list(numbers.map(lambda record: {"square": record["n"] ** 2}))
         [{'square': 0}, {'square': 1}, {'square': 4}]
@@ -246,7 +246,7 @@ class Dataset:
             drop_last: Leaves out the last batch if it is short.
 
         Examples:
-            >>> import headrace as mill
+            >>> import millrace as mill
             >>> [batch["range"].tolist() for batch in mill.sql("FROM range(5)").batches(2)]
             [[0, 1], [2, 3], [4]]
         """

@@ -43,7 +43,7 @@ class Client:
             **options: The job's options.
 
         Examples:
-            >>> import headrace as mill
+            >>> import millrace as mill
             >>> list(mill.sql("SELECT 6 * 7 AS answer"))
             [{'answer': 42}]
         """
@@ -100,7 +100,7 @@ class Client:
             **options: The job's options, such as `concurrency`, `rate`, `max_bad` and `key`.
 
         Examples:
-            >>> import headrace as mill
+            >>> import millrace as mill
             >>> list(mill.map(lambda n: n * n, range(4)))
             [0, 1, 4, 9]
         """
@@ -137,7 +137,7 @@ def connect(
         **options: Options for all jobs, such as `upload`, `python_env` and `pki`.
 
     Examples:
-        >>> import headrace as mill
+        >>> import millrace as mill
         >>> mill.connect("mill.example.org", upload=True)
         <Client cluster mill.example.org>
     """
@@ -156,7 +156,7 @@ def ssh(hosts: str | Sequence[str], *, trust: bool = False, **options: Unpack[Op
         **options: Options for all jobs, such as `python_interpreter` and `upload_file`.
 
     Examples:
-        >>> import headrace as mill
+        >>> import millrace as mill
         >>> mill.ssh(["node1", "4/ada@node2"])
         <Client ssh node1,4/ada@node2>
     """

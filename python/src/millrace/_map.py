@@ -39,7 +39,7 @@ class Results(Iterator[T]):
     read it to its end even if you need no results.
 
     Examples:
-        >>> import headrace as mill
+        >>> import millrace as mill
         >>> results = mill.map(int, ["1", "two", "3"], max_bad=1, retries=0)
         >>> list(results)
         [1, 3]
@@ -64,7 +64,7 @@ class Results(Iterator[T]):
         """Yields each item with its result, and skips the bad items. The first pair comes when the job ends.
 
         Examples:
-            >>> import headrace as mill
+            >>> import millrace as mill
             >>> dict(mill.map(int, ["1", "two", "3"], max_bad=1, retries=0).pairs())
             {'1': 1, '3': 3}
         """

@@ -15,7 +15,7 @@ def cpus() -> int:
     """Returns the number of threads that the function may use. Outside a job, that is all cores.
 
     Examples:
-        >>> import headrace as mill
+        >>> import millrace as mill
         >>> list(mill.map(lambda _: mill.cpus(), [0], cpus=1))
         [1]
     """

@@ -67,7 +67,7 @@ def for_unknown_flag(flag: str) -> str:
     if not advice and (close := get_close_matches(name, Options.__annotations__, 1, 0.75)):
         advice = f"did you mean {close[0]}?"
     advice = (
-        advice or f"see help(headrace.Options), or pass it to your function with kwargs={{{name!r}: ...}}"
+        advice or f"see help(millrace.Options), or pass it to your function with kwargs={{{name!r}: ...}}"
     )
     return f"unknown option {name}: {advice}"
 

@@ -25,13 +25,13 @@ _INLINE_BYTES = 512 << 10  # a larger parcel is a file, because the engine limit
 # The engine leaves code that `exec` runs out of traces. The function is no global, because its name may
 # be that of a builtin.
 _MODULE = """\
-_headrace = {{"arguments": {arguments!r}}}
-exec({loader!r}, _headrace)
-_headrace["function"], shared = _headrace["load"](*_headrace["arguments"])
+_millrace = {{"arguments": {arguments!r}}}
+exec({loader!r}, _millrace)
+_millrace["function"], shared = _millrace["load"](*_millrace["arguments"])
 def __getattr__(name):
     if name != {name!r}:
         raise AttributeError(name)
-    return _headrace["function"]
+    return _millrace["function"]
 """
 
 

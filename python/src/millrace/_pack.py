@@ -102,7 +102,7 @@ def pack(
 def _warn(message: str) -> None:
     """Warns at the caller's line."""
     frame, level = sys._getframe(), 1
-    while frame.f_back and frame.f_globals.get("__name__", "").startswith(("headrace.", "contextlib")):
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith(("millrace.", "contextlib")):
         frame, level = frame.f_back, level + 1
     warnings.warn(message, stacklevel=level)
 

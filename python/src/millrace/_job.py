@@ -137,7 +137,7 @@ class Job:
             with open(path, "rb") as file:
                 while block := file.read(1 << 20):
                     digest.update(block)
-        stable = self.folder.with_name(f"headrace-{digest.hexdigest()[:32]}")
+        stable = self.folder.with_name(f"millrace-{digest.hexdigest()[:32]}")
         if earlier := _keyed_jobs.get(stable):  # a notebook's cell runs again
             earlier.close()
         self._process.move_folder(stable)

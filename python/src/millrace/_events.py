@@ -37,7 +37,7 @@ class Events:
     def pipe_to(self, read: Callable[[IO[bytes]], None]) -> IO[bytes]:
         """Returns a pipe, which a new thread reads with the given method."""
         reader, writer = os.pipe()
-        thread = threading.Thread(target=read, args=[os.fdopen(reader, "rb")], name="headrace", daemon=True)
+        thread = threading.Thread(target=read, args=[os.fdopen(reader, "rb")], name="millrace", daemon=True)
         thread.start()
         self._threads.append(thread)
         return os.fdopen(writer, "wb", 0)

@@ -37,4 +37,4 @@ sql = _local.sql
 if not _typing.TYPE_CHECKING:  # a type checker would accept every name
 
     def __getattr__(name: str) -> object:
-        raise _advice.no_attribute("module 'headrace'", name, _advice.PACKAGE)
+        raise _advice.no_attribute("module 'millrace'", name, _advice.PACKAGE)

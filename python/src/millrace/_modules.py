@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 
-_TOOLS = ("cloudpickle", "headrace")
+_TOOLS = ("cloudpickle", "millrace")
 
 
 def travelling(

@@ -38,7 +38,7 @@ def find() -> str:
     for folder in _script_folders():
         if found := shutil.which("millrace", path=folder):
             return found
-    raise FileNotFoundError("the millrace program is missing: reinstall headrace, or set MILLRACE_PROGRAM")
+    raise FileNotFoundError("the millrace program is missing: reinstall pymillrace, or set MILLRACE_PROGRAM")
 
 
 def _script_folders() -> Iterator[str]:
@@ -95,7 +95,7 @@ class Process:
         self._program, self._owner = find(), os.getpid()
         self.on_stop: Callable[[], None] = lambda: None  # `close` calls it last
         self._child: subprocess.Popen[bytes] | None = None
-        self.folder = Path(tempfile.mkdtemp(prefix="headrace-")).resolve()
+        self.folder = Path(tempfile.mkdtemp(prefix="millrace-")).resolve()
         reader, writer = os.pipe()
         self.output, self._writer = os.fdopen(reader, "rb"), os.fdopen(writer, "wb", 0)
         guarded, self._lifeline = os.pipe()
@@ -103,7 +103,7 @@ class Process:
         lock = os.open(self.folder, os.O_RDONLY)
         fcntl.flock(lock, fcntl.LOCK_EX)
         self._guard = subprocess.Popen(
-            ["/bin/sh", "-c", _GUARD, "headrace-guard", self.folder],
+            ["/bin/sh", "-c", _GUARD, "millrace-guard", self.folder],
             stdin=guarded,
             stdout=self.output,
             stderr=lock,

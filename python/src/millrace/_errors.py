@@ -137,7 +137,7 @@ class JobError(Exception):
         trace: The last lines that the function printed, and Python's traceback; empty if there is none.
     """
 
-    __module__ = "headrace"
+    __module__ = "millrace"
 
     def __init__(self, message: str, run: Run | None = None, culprit: BadInput | None = None) -> None:
         super().__init__(plain(message))

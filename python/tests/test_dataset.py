@@ -153,7 +153,7 @@ def test_map_batches(form, kind):
             assert len(batch["n"]) <= 2
             return {"v": np.array([[self.top // int(n)] * 3 for n in batch["n"]], "float32")}
 
-    data = numbers(4).map_batches(Divide, args=[6], size=2, format=form, max_bad=1, retries=0, slots=1)
+    data = numbers(4).map_batches(Divide, args=[6], batch_size=2, format=form, max_bad=1, retries=0, slots=1)
     (batch,) = data.batches(8)
     assert (batch["v"].dtype, batch["v"].tolist()) == ("float32", [[6] * 3, [3] * 3, [2] * 3])
     with pytest.raises(ZeroDivisionError):

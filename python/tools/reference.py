@@ -14,8 +14,8 @@ INTRODUCTION = """\
 # The Python package
 <!-- scripts/python reference writes this page from the docstrings. -->
 
-After `import millrace as mill`, you have the names below. [The guide](../guides/python-package.md) shows them \
-at work, and [the job file's reference](job-file.md) explains the flags behind the options."""
+After `import millrace as mill`, you have the names below. [The guide](../guides/python-package.md) shows \
+them at work, and [the job file's reference](job-file.md) explains the flags behind the options."""
 
 TABLES = {"Args": "parameter", "Attributes": "attribute", "Raises": "error"}
 PUBLIC_PROTOCOLS = ("__iter__", "__arrow_c_stream__")
@@ -66,7 +66,8 @@ def describe(name, value):
         fields = [field for field in parse(value).body if isinstance(field, ast.AnnAssign)]
         yield table(["option", "type"], [(f.target.id, f"`{ast.unparse(f.annotation)}`") for f in fields])
     elif inspect.isclass(value):
-        for member, method in vars(value).items():
+        owners = [base for base in reversed(value.__mro__) if base.__module__.startswith("millrace")]
+        for member, method in (item for owner in owners for item in vars(owner).items()):
             is_public = not member.startswith("_") or (member in PUBLIC_PROTOCOLS and method.__doc__)
             is_listed = getattr(getattr(millrace, member, None), "__func__", None) is method
             if is_public and not is_listed:

@@ -9,7 +9,7 @@ from ._errors import BadInput, JobError, Run
 from ._inside import BadRecord, cpus, table
 from ._job import Target as _Target
 from ._map import Results
-from ._options import Options
+from ._options import Options, StepOptions
 
 __all__ = [
     "BadInput",
@@ -20,6 +20,7 @@ __all__ = [
     "Options",
     "Results",
     "Run",
+    "StepOptions",
     "connect",
     "cpus",
     "map",

@@ -37,10 +37,8 @@ DATASET = {
 _OPTIONS = {
     "(n_|num_|max_)?workers|processes|n_jobs|compute": "concurrency=N sets the number of calls at once",
     "chunk_?size|npartitions": "leave it out, because the job divides the work itself",
-    "batch_size": "map_batches takes size=N",
-    "batch_format": 'map_batches takes format="pandas"',
-    "num_[cg]pus": "map and map_batches take cpus=N and gpus=N",
-    "fn_.*args": "map and map_batches take args=[...] and kwargs={...}",
+    "size": "map_batches takes batch_size=N",
+    "num_[cg]pus": "use cpus=N and gpus=N",
     "initializer|initargs": "pass a class as the function, which is made once in each process",
     "sep": "use csv_delimiter",
 }

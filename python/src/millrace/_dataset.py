@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import operator
 import os
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from dataclasses import replace
-from typing import IO, TYPE_CHECKING, Any, Literal
+from typing import IO, TYPE_CHECKING, Any
 
 from . import _advice, _results
-from ._frames import need, source_of, sources_of
-from ._function import Function
-from ._pipeline import Call, Pipeline
+from ._frames import need, sources_of
+from ._pipeline import Pipeline
+from ._steps import Steps
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -36,12 +36,12 @@ def query(
     return Dataset(Pipeline(target)).sql(query, tables, **options)
 
 
-class Dataset:
+class Dataset(Steps):
     """Records that a job will produce. `read` and `sql` make one.
 
-    `sql`, `map` and `map_batches` return a new Dataset, and run nothing. Every other use runs the job
-    again, so `write` a result that was expensive. Options such as `max_bad`, `rate` and `concurrency`
-    hold for all steps, and the last value wins.
+    A method that returns a Dataset runs nothing, except `materialize`. Every other use runs the job again,
+    so `materialize` or `write` a result that was expensive. `StepOptions` hold for their step. Other
+    options, such as `max_bad`, hold for the whole job, and the last value wins.
 
     Attributes:
         run: The statistics of the latest job that this Dataset has finished, or None.
@@ -54,7 +54,7 @@ class Dataset:
     """
 
     def __init__(self, pipeline: Pipeline) -> None:
-        self._pipeline = pipeline
+        super().__init__(pipeline)
         self.run: Run | None = None
 
     def __repr__(self) -> str:
@@ -73,99 +73,6 @@ class Dataset:
     def bad(self) -> Sequence[BadInput]:
         """The records that the latest finished job has set aside, with `max_bad`."""
         return self.run.bad if self.run else []
-
-    def sql(self, query: str, tables: Mapping[str, Any] | None = None, **options: Unpack[Options]) -> Dataset:
-        """Adds a query, in which these records are the table `input`.
-
-        Args:
-            query: DuckDB's SQL.
-            tables: Further tables by name: each a path, a pattern or a DataFrame.
-            **options: The job's options.
-        """
-        return self._then(query, tables, options)
-
-    def _then(
-        self, stage: str | Call, tables: Mapping[str, Any] | None, options: Mapping[str, Any]
-    ) -> Dataset:
-        named = dict(self._pipeline.tables)
-        for name, data in (tables or {}).items():
-            table = source_of(data)
-            if named.setdefault(name, table) != table:
-                raise ValueError(f"an earlier stage already has the table {name}: omit it, or rename it")
-        return Dataset(replace(self._pipeline.then(stage, **options), tables=named))
-
-    def map(
-        self,
-        function: Callable[..., Any],
-        *,
-        args: Sequence[Any] = (),
-        kwargs: Mapping[str, Any] | None = None,
-        tables: Mapping[str, Any] | None = None,
-        columns: str | None = None,
-        threads: bool = False,
-        cpus: int | None = None,
-        gpus: float | None = None,
-        **options: Unpack[Options],
-    ) -> Dataset:
-        """Calls a function for each record.
-
-        Args:
-            function: Gets a `dict`, or a `str` for a line of a text file. It returns a record or None,
-                or yields records. It may be async, or a class that is made once in each process.
-            args: Arguments for the class, or for each call after the record.
-            kwargs: The same by name.
-            tables: Paths or DataFrames by name, which the function gets from `mill.table(name)`.
-            columns: The columns of the results, such as `"id BIGINT, name VARCHAR"`. By default they
-                come from a return annotation that is a dataclass, a TypedDict or a NamedTuple. Other keys
-                are dropped. Without either, the results wait until all calls have ended.
-            threads: Runs the calls in threads of one process, for a function that mostly waits.
-            cpus: The cores of each process.
-            gpus: The GPUs of each process, or a share of one such as 0.5.
-            **options: The job's options.
-        """
-        from ._hints import columns_of
-
-        shipped = Function(function, args, kwargs)
-        fields = {"columns": columns or columns_of(function), "cpus": cpus, "gpus": gpus}
-        call = Call(shipped, fields, {"threads": threads or None})
-        return self._then(call, tables, options)
-
-    def map_batches(  # type: ignore[misc]  # `format` hides the option of that name
-        self,
-        function: Callable[..., Any],
-        *,
-        size: int | None = None,
-        format: Literal["numpy", "arrow", "pandas", "polars"] = "numpy",
-        args: Sequence[Any] = (),
-        kwargs: Mapping[str, Any] | None = None,
-        tables: Mapping[str, Any] | None = None,
-        columns: str | None = None,
-        threads: bool = False,
-        cpus: int | None = None,
-        gpus: float | None = None,
-        **options: Unpack[Options],
-    ) -> Dataset:
-        """Calls a function with many records at once. It needs pyarrow.
-
-        Args:
-            function: Returns a `dict` of arrays, a DataFrame or an Arrow table. An array of the shape
-                (records, 384) becomes one column. A class is made once in each process.
-            size: The records in each call. The default depends on the measured speed.
-            format: The type of the argument. `"numpy"` is a `dict` with an array for each column.
-            args: Arguments for the class, or for each call after the batch.
-            kwargs: The same by name.
-            tables: Paths or DataFrames by name, which the function gets from `mill.table(name)`.
-            columns: The columns of the results, such as `"vector FLOAT[384]"`. Without them, the
-                results wait until all calls have ended.
-            threads: Runs the calls in threads of one process.
-            cpus: The cores of each process.
-            gpus: The GPUs of each process, or a share of one such as 0.5.
-            **options: The job's options.
-        """
-        fields = {"columns": columns, "cpus": cpus, "gpus": gpus}
-        python_options = {"batches": True, "size": size, "format": format, "threads": threads or None}
-        call = Call(Function(function, args, kwargs), fields, python_options)
-        return self._then(call, tables, options)
 
     def write(self, output: str | os.PathLike[str], **options: Unpack[Options]) -> Run:
         """Writes the records, and returns the job's statistics and bad records.

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
 _COMMA_LISTS = ("partition_by", "gpu_devices")
+_STEP_LIMITS = ("concurrency", "rate", "retries", "timeout")
 _TIMES = ("timeout", "deadline", "delay", "keep", "finish_by")
 
 
@@ -98,6 +99,43 @@ class Options(TypedDict, total=False):
     tls_cert: str | os.PathLike[str]
     tls_key: str | os.PathLike[str]
     tls_ca: str | os.PathLike[str]
+
+
+class StepOptions(Options, total=False):
+    """The options of one function in a Dataset. Its limits count across all workers.
+
+    On `read` or `write`, the limits are defaults for all steps. A step also takes the job's `Options`.
+
+    Attributes:
+        concurrency: The most calls at once. With 1, a class is made once.
+        rate: The most calls in a period, such as `"50/s"`.
+        retries: How often a failed call is repeated.
+        timeout: Stops a call after this time.
+        args: Arguments for the class, or for each call after the record or the batch.
+        kwargs: The same by name.
+        tables: Paths, DataFrames or Datasets by name, which the function gets from `mill.table(name)`.
+        columns: The columns of the results, such as `"id BIGINT, vector FLOAT[384]"`. By default they
+            come from the values.
+        threads: Runs the calls in threads of one process, for a function that mostly waits.
+        cpus: The cores of each process.
+        gpus: The GPUs of each process, or a share of one such as 0.5.
+    """
+
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any] | None
+    tables: Mapping[str, Any] | None
+    columns: str | None
+    threads: bool
+    cpus: int | None
+    gpus: float | None
+
+
+def take_limits(options: dict[str, Any]) -> dict[str, Any]:
+    """Removes a step's limits from its options, and returns them as the job file has them."""
+    limits = {name: options.pop(name) for name in _STEP_LIMITS if name in options}
+    if "timeout" in limits:
+        [limits["timeout"]] = _texts("timeout", limits["timeout"])
+    return limits
 
 
 def to_flags(options: Mapping[str, Any]) -> list[str]:

@@ -21,12 +21,13 @@ from ._job import Job, Run, Target
 class Call:
     """A stage that calls a function. `fields` and `python_options` are as in the job file."""
 
+    verb: str
     function: Function
     fields: Mapping[str, Any]
     python_options: Mapping[str, Any]
 
     def __repr__(self) -> str:
-        return f"{'map_batches' if self.python_options.get('batches') else 'map'}({self.function.name})"
+        return f"{self.verb}({self.function.name})"
 
     def stage(self, job: Job) -> dict[str, Any]:
         """Returns the stage of the job file."""

@@ -189,7 +189,7 @@ def vectors_millrace(source, output):
     import millrace as mill
 
     texts = mill.read(source)
-    texts.map_batches(Embed, args=[model_files(), 1], size=MODEL_BATCH, format="arrow").write(output)
+    texts.map_batches(Embed, args=[model_files(), 1], batch_size=MODEL_BATCH, format="arrow").write(output)
 
 
 def vectors_standard(source, output):

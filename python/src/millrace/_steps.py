@@ -1,0 +1,146 @@
+"""The methods of a Dataset that add a query or a function."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Literal
+
+from . import _aliases
+from ._frames import source_of
+from ._function import Function
+from ._options import take_limits
+from ._pipeline import Call, Pipeline
+
+if TYPE_CHECKING:
+    from typing_extensions import Self, Unpack
+
+    from ._options import Options, StepOptions
+
+BatchFormat = Literal["numpy", "arrow", "pandas", "polars"]
+
+
+def listed(*names: str | Sequence[str]) -> list[str]:
+    """Returns names that were given one by one, or in a list."""
+    return [name for part in names for name in (part if isinstance(part, (list, tuple)) else [part])]  # type: ignore[misc]
+
+
+def quoted(name: str) -> str:
+    """Returns a column's name in SQL."""
+    if not isinstance(name, str):
+        raise TypeError(f"expected the name of a column, not {name!r}")
+    return '"' + name.replace('"', '""') + '"'
+
+
+class Steps:
+    """The part of Dataset on which all other verbs are built."""
+
+    def __init__(self, pipeline: Pipeline) -> None:
+        self._pipeline = pipeline
+
+    def sql(self, query: str, tables: Mapping[str, Any] | None = None, **options: Unpack[Options]) -> Self:
+        """Adds a query, in which these records are the table `input`.
+
+        Args:
+            query: DuckDB's SQL.
+            tables: Further tables by name: each a path, a pattern, a DataFrame or a Dataset.
+            **options: The job's options.
+        """
+        return self._then(query, tables, **options)
+
+    def map(self, function: Callable[..., Any], **options: Unpack[StepOptions]) -> Self:
+        """Calls a function for each record.
+
+        Args:
+            function: Gets a `dict`, or a `str` for a line of a text file. It returns a record, None or a
+                list of records, or yields records. It may be async, or a class that is made once in each
+                process. A return annotation that is a dataclass, a TypedDict or a NamedTuple sets `columns`.
+            **options: The options of the step and of the job.
+        """
+        from ._hints import columns_of
+
+        return self._call("map", function, {"columns": columns_of(function), **options})
+
+    def map_batches(
+        self,
+        function: Callable[..., Any],
+        *,
+        batch_size: int | None = None,
+        batch_format: BatchFormat = "numpy",
+        **options: Unpack[StepOptions],
+    ) -> Self:
+        """Calls a function with many records at once.
+
+        Args:
+            function: Returns a `dict` of arrays, a DataFrame or an Arrow table. An array of the shape
+                (records, 384) becomes one column. A class is made once in each process.
+            batch_size: The records in each call. The default depends on the measured speed.
+            batch_format: The type of the argument: `"numpy"` for a `dict` with an array for each column,
+                `"arrow"`, `"pandas"` or `"polars"`.
+            **options: The options of the step and of the job.
+        """
+        batches = {"batch_size": batch_size, "batch_format": batch_format or "arrow"}
+        return self._call("map_batches", function, {**batches, **options})
+
+    def filter(
+        self,
+        expr: str | Callable[..., Any],
+        *,
+        inputs: str | Sequence[str] = (),
+        **options: Unpack[StepOptions],
+    ) -> Self:
+        """Keeps the records for which a condition is true.
+
+        Args:
+            expr: SQL such as `"price > 5"`, or a function of a record.
+            inputs: The columns that the function gets in place of the record, one argument each.
+            **options: The options of the step and of the job.
+        """
+        if isinstance(expr, str):
+            return self._then(f"FROM input WHERE ({expr}\n)", **options)
+        return self._call("filter", expr, options, filter=True, inputs=listed(inputs))
+
+    def with_column(
+        self,
+        name: str,
+        expr: str | Callable[..., Any],
+        *,
+        inputs: str | Sequence[str] = (),
+        batch_size: int | None = None,
+        batch_format: BatchFormat | None = None,
+        **options: Unpack[StepOptions],
+    ) -> Self:
+        """Adds or replaces a column. The other columns stay as they are.
+
+        Args:
+            name: The column's name.
+            expr: SQL such as `"price * 2"`, or a function that returns the value for a record.
+            inputs: The columns that the function gets in place of the record, one argument each.
+            batch_size: Calls the function with this many records at once. It returns a value for each.
+            batch_format: Calls the function with batches of this type, as in `map_batches`.
+            **options: The options of the step and of the job.
+        """
+        if isinstance(expr, str):
+            return self._then(f"SELECT *, ({expr}\n) AS {quoted(name)} FROM input", **options)
+        batches = {"batch_size": batch_size, "batch_format": batch_format}
+        return self._call("with_column", expr, {**batches, **options}, column=name, inputs=listed(inputs))
+
+    def _call(self, verb: str, function: Callable[..., Any], given: Mapping[str, Any], **mode: Any) -> Self:
+        """Adds a function. `mode` has fields of the job file's `python_options`."""
+        options = _aliases.step_options(function, given)
+        shipped = Function(function, options.pop("args", ()), options.pop("kwargs", None))
+        fields = {name: options.pop(name, None) for name in ("columns", "cpus", "gpus")}
+        fields["limits"] = take_limits(options) or None
+        mode["threads"] = options.pop("threads", None) or None
+        if {"batch_size", "batch_format"} & set(options):
+            size, form = options.pop("batch_size", None), options.pop("batch_format", "numpy")
+            mode.update(batches=True, size=size, format=form)
+        return self._then(Call(verb, shipped, fields, mode), **options)
+
+    def _then(self, stage: str | Call, /, tables: Mapping[str, Any] | None = None, **options: Any) -> Self:
+        named = dict(self._pipeline.tables)
+        for name, data in (tables or {}).items():
+            table = source_of(data)
+            if named.setdefault(name, table) != table:
+                raise ValueError(f"an earlier stage already has the table {name}: omit it, or rename it")
+        return type(self)(replace(self._pipeline.then(stage, **options), tables=named))

@@ -13,7 +13,7 @@ import zlib
 import pytest
 
 import millrace as mill
-from millrace import _loader
+from millrace import _loader, _program
 from millrace._function import Function
 from millrace._pack import pack
 
@@ -158,3 +158,32 @@ def test_a_missing_package_is_named_with_its_worker(cluster, tmp_path, monkeypat
     with pytest.raises(mill.JobError, match="No module named 'only_here'") as caught:
         list(mill.connect(cluster.server).map(lambda _: only_here.__name__, [1]))
     caught.match(r"\b(first|second)\b")
+
+
+FILE = """
+import sys, millrace
+from millrace import BadRecord, cpus, table
+
+def f(line):
+    assert cpus() and "millrace._client" not in sys.modules
+    try:
+        from millrace import Dataset
+    except ImportError as error:
+        assert not hasattr(millrace, "read")
+        return str(error)
+    assert millrace.BadRecord is BadRecord and millrace.table is table
+    return Dataset.__name__
+"""
+
+
+@pytest.mark.parametrize("installed", [True, False])
+def test_a_file_imports_millrace_with_and_without_the_package(installed, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "job.py").write_text(FILE)
+    (tmp_path / "millrace").mkdir()
+    subprocess.run([sys.executable, "-c", "import job"], check=True)
+    if not installed:
+        monkeypatch.delenv("PYTHONPATH")
+    command = [_program.find(), "run", "--python=job.py:f", f"--python-interpreter={sys.executable}", "-"]
+    printed = subprocess.check_output(command, input="a\n", text=True)
+    assert ("Dataset" if installed else "install pymillrace") in printed

@@ -111,7 +111,7 @@ class Function:
         sources = [(name, source) for name, (_, source) in modules.items()]
         return digest((self._call, self._given, sources)).hex()
 
-    def local(self) -> Callable[[Any], Any]:
+    def local(self) -> Callable[..., Any]:
         """Returns a function that makes one call in this process, and waits for its result.
 
         >>> Function(round, [1]).local()(3.14)
@@ -119,13 +119,13 @@ class Function:
         """
         function, args, kwargs = self._call
 
-        def start(item: Any) -> Any:
+        def start(*items: Any) -> Any:
             if _loader.is_stateful(function):
-                return function(*args, **kwargs)(item)
-            return function(item, *args, **kwargs)
+                return function(*args, **kwargs)(*items)
+            return function(*items, *args, **kwargs)
 
-        def call(item: Any) -> Any:
-            result = _loader.awaiting(start)(item) if self.asynchronous else start(item)
+        def call(*items: Any) -> Any:
+            result = _loader.awaiting(start)(*items) if self.asynchronous else start(*items)
             if inspect.isawaitable(result):
                 return _wait(result)
             return list(result) if inspect.isgenerator(result) else result

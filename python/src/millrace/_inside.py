@@ -1,9 +1,8 @@
-"""What a function can use while a worker calls it."""
+"""The names that a function can use. In a worker's process, the engine replaces this module."""
 
 from __future__ import annotations
 
 import os
-import sys
 from typing import Any
 
 
@@ -28,8 +27,4 @@ def table(name: str) -> list[Any]:
     Raises:
         LookupError: The job has no such table, or the function runs outside a job.
     """
-    lookup = getattr(sys.modules.get("millrace"), "table", None)  # the engine makes this module
-    if lookup is None:
-        raise LookupError(f"the table {name!r} exists only while a job calls the function")
-    records: list[Any] = lookup(name)
-    return records
+    raise LookupError(f"the table {name!r} exists only while a job calls the function")

@@ -34,6 +34,8 @@ var (
 	valuesCode string
 	//go:embed calls.py
 	callsCode string
+	//go:embed modules.py
+	modulesCode string
 	//go:embed batches.py
 	batchesCode string
 	//go:embed shared.py
@@ -42,7 +44,7 @@ var (
 
 // runner returns the program for a step. Each process compiles it, so it has only the needed parts.
 func runner(step *workpb.PythonStep) string {
-	code := valuesCode + callsCode
+	code := valuesCode + callsCode + modulesCode
 	if step.GetOptions().GetBatches() {
 		code += batchesCode
 	}

@@ -208,17 +208,3 @@ def brief(error):
     """An error in a line, as Python says it."""
     text = text_of(error)
     return type(error).__name__ + (": " + text if text else "")
-
-
-def offer(named):
-    """Makes the module millrace, through which the function gets the job's tables."""
-
-    def table(name):
-        """Returns a table's records as a list. Every call returns the same list."""
-        if name not in named:
-            raise LookupError("there is no table %r: add it with --table %s=FILE" % (name, name))
-        return named[name]
-
-    module = sys.modules["millrace"] = type(sys)("millrace")
-    module.table = table
-    module.cpus = lambda: int(os.environ["MILLRACE_CPUS"])

@@ -479,7 +479,7 @@ func (a *app) addCommands(root *cobra.Command) {
 	add(groupJobs, a.submitCommand(), a.updateCommand(), a.listCommand(), a.getCommand(), a.watchCommand(), a.explainCommand(),
 		a.resultCommand(), a.logsCommand(), a.reportCommand(), a.retryCommand(), a.finishCommand(), a.deadCommand(), a.replayCommand(), a.cancelCommand(), a.pauseCommand(), a.resumeCommand(), a.removeCommand())
 	add(groupOperate, a.workersCommand(), a.coordinatorsCommand(), a.topCommand(), a.webCommand(), a.drainCommand(), a.cordonCommand(), a.uncordonCommand(), a.banCommand(), a.unbanCommand())
-	add("", a.loginCommand(), a.logoutCommand(), a.configCommand(), a.versionCommand())
+	add("", a.loginCommand(), a.logoutCommand(), a.configCommand(), a.versionCommand(), a.pickleCommand())
 }
 
 func (a *app) addRootFlags(root *cobra.Command) {

@@ -82,6 +82,7 @@ var noteCases = []struct {
 	{note.BesideOut, "--command 'tee {out} {out}.log' a.csv -o beside --output-name {name}", nil},
 	{note.DryRunEnds, "--dry-run --command 'cat {}' --command cat a.csv", nil},
 	{note.ChangedOnWrite, `"SELECT 'nan'::DOUBLE x FROM input" a.csv -o new/ --output-format json`, nil},
+	{note.ChangedForPython, "--sql 'SELECT to_months(k::INT) m FROM input' --python f.py:f a.csv", nil},
 	{note.ChangedOnRead, "'FROM input' zone.arrow -o b.parquet", nil},
 	{note.DroppedMetadata, "'FROM input' zone.arrow -o b.parquet", nil},
 	{note.UnusedTable, "'FROM input' a.csv --table t=names.csv", nil},

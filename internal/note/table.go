@@ -268,12 +268,13 @@ var (
 
 // The columns that change as they are read or written.
 var (
-	UnitedFiles     = row("united_files", Warning, "united files that differ by column name: $difference")
-	ChangedOnRead   = row("changed_on_read", Warning, "the column \"$column\" $change")
-	ChangedOnWrite  = row("changed_on_write", Notice, "the column \"$column\" $change")
-	Misnamed        = row("misnamed", Notice, "the output is named *$extension, but its content is $content: give it a name that fits, as in -o FILE.EXT or -o 'FOLDER/*.EXT'")
-	MoreColumns     = row("more_columns", Notice, "the types or values of more columns change than these notes name")
-	DroppedMetadata = row("dropped_metadata", Remark, "the input's metadata is not copied: $keys")
+	UnitedFiles      = row("united_files", Warning, "united files that differ by column name: $difference")
+	ChangedOnRead    = row("changed_on_read", Warning, "the column \"$column\" $change")
+	ChangedForPython = row("changed_for_python", Notice, "the column \"$column\" $change in Python")
+	ChangedOnWrite   = row("changed_on_write", Notice, "the column \"$column\" $change")
+	Misnamed         = row("misnamed", Notice, "the output is named *$extension, but its content is $content: give it a name that fits, as in -o FILE.EXT or -o 'FOLDER/*.EXT'")
+	MoreColumns      = row("more_columns", Notice, "the types or values of more columns change than these notes name")
+	DroppedMetadata  = row("dropped_metadata", Remark, "the input's metadata is not copied: $keys")
 )
 
 // The notes about a job's plan.

@@ -29,7 +29,7 @@ VALUES = {
     "DATE '2026-01-31'": DAY,
     "TIME '01:02:03'": dt.time(1, 2, 3),
     "TIMESTAMPTZ '2026-01-31 00:00:00Z'": dt.datetime(2026, 1, 31, tzinfo=dt.timezone.utc),
-    "[1,2]::FLOAT[2]": [1.0, 2.0],
+    "[1,2]::FLOAT[]": [1.0, 2.0],
     "[]::INT[]": [],
     "MAP {'a': [-1.5]}": {"a": [Decimal("-1.5")]},
     "{'a': [true, NULL]}": {"a": [True, None]},
@@ -48,7 +48,7 @@ def test_types_and_nulls():
     polars, pandas, (batch,) = data.to_polars(), data.to_pandas(), data.batches(2)
     assert (polars["c0"].dtype, polars["c0"].to_list()) == (pl.Int64, [-5, None])
     assert polars["c5"][0] == pandas["c5"][0] == dt.timedelta(hours=36)
-    np.testing.assert_equal(batch["c1"], [-1.25, np.nan])
+    assert batch["c1"].tolist() == [Decimal("-1.25"), None]
     assert batch["c6"].tolist() == [DAY, None]
 
 
@@ -215,12 +215,12 @@ def test_null_rounds_no_integer():
     data = mill.sql(f"SELECT id, id::HUGEINT AS wide FROM (VALUES ({large}), (NULL)) AS t(id)")
     for result in (data.to_pandas(), next(data.batches(2))):
         assert int(result["id"][0]) == int(result["wide"][0]) == large
-        assert pd.isna(result["id"][1])
+        assert pd.isna(result["id"].tolist()[1])
 
 
-def test_repeated_name_hides_no_column():
-    with pytest.raises(ValueError, match="named 'a'"):
-        list(mill.sql("SELECT 1 AS a, 2 AS a"))
+def test_repeated_name_hides_no_column(capsys):
+    assert list(mill.sql("SELECT 1 AS a, 2 AS a")) == [{"a": 1, "a_1": 2}]
+    assert 'repeats the name "a"' in capsys.readouterr().err
 
 
 def test_index_with_data_is_kept():

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from ._job import Options, Run, Target
 
 _SHOWN_SOURCES = 3
+_RECORDS_AT_ONCE = 256  # their objects fit into the CPU's cache
 # head() and count() ignore these, so that they can't use up a key or mark files as read.
 _STORE_OPTIONS = ("store", "key", "if_changed", "incremental")
 
@@ -135,19 +136,20 @@ class Dataset(Steps):
 
     def __iter__(self) -> Generator[dict[str, Any], None, None]:
         """Yields each record as a `dict`. Leaving the loop stops the job."""
-        for chunk in self._chunks(self._pipeline):
-            yield from _results.values(chunk)
+        for records in self._converted(self._pipeline, "records", _RECORDS_AT_ONCE):
+            yield from records
 
     def batches(
-        self, size: int, *, shuffle: int | bool | None = None, drop_last: bool = False
-    ) -> Generator[dict[str, Any], None, None]:
-        """Yields a `dict` of numpy arrays for each `size` records, for a training loop.
+        self, size: int, *, format: str = "numpy", shuffle: int | bool | None = None, drop_last: bool = False
+    ) -> Generator[Any, None, None]:
+        """Yields a batch for each `size` records, for a training loop.
 
-        Vectors of one length have the shape (size, length). Decimals become floats, and NULL among
-        numbers becomes NaN. Integers that a float would round then become objects.
+        A batch is what `map_batches` gives to a function. In numpy, lists of numbers that have one
+        length also get the shape (size, length).
 
         Args:
             size: The records in each batch but the last.
+            format: `"numpy"` for a `dict` of arrays, `"pandas"`, `"polars"` or `"arrow"`.
             shuffle: A seed, such as the epoch's number, or True for a random one. All records are
                 shuffled, also if they exceed the memory.
             drop_last: Leaves out the last batch if it is short.
@@ -159,15 +161,13 @@ class Dataset(Steps):
         """
         if operator.index(size) < 1:
             raise ValueError(f"size must be at least 1, not {size}")
-        need("numpy", "batches()")
-        from ._batches import cut
-
+        _results.check_format(format, "batches()")
         pipeline = self._pipeline
         if shuffle is not None and shuffle is not False:
             seed = int.from_bytes(os.urandom(4), "big") if shuffle is True else operator.index(shuffle)
             # One hash would leave the same records next to each other for every seed.
             pipeline = pipeline.then(f"FROM input ORDER BY hash(hash(row_number() OVER (), {seed}))")
-        return cut(self._chunks(pipeline), size, drop_last)
+        return self._converted(pipeline, format, operator.index(size), drop_last)
 
     def to_arrow(self) -> Any:
         """Returns the records as a `pyarrow.Table`."""
@@ -176,17 +176,16 @@ class Dataset(Steps):
             return pa.ipc.open_stream(file).read_all()
 
     def to_pandas(self) -> Any:
-        """Returns the records as a pandas DataFrame. It needs pyarrow."""
+        """Returns the records as a pandas DataFrame. Numbers with NULLs have types such as `Int64`."""
         need("pandas", "to_pandas()")
-        pa = need("pyarrow", "to_pandas()")
         with self._result() as file:
-            return _results.to_pandas(pa.table(_results.for_frames(file)))
+            return _results.whole(file, "pandas")
 
     def to_polars(self) -> Any:
         """Returns the records as a Polars DataFrame."""
-        polars = need("polars", "to_polars()")
+        need("polars", "to_polars()")
         with self._result() as file:
-            return polars.DataFrame(_results.for_frames(file))
+            return _results.whole(file, "polars")
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         """Gives the records to any library that reads Arrow.
@@ -211,11 +210,16 @@ class Dataset(Steps):
         file, self.run = self._pipeline.result()
         return file
 
-    def _chunks(self, pipeline: Pipeline) -> Generator[Any, None, None]:
+    def _converted(
+        self, pipeline: Pipeline, format: str, size: int, drop_last: bool = False
+    ) -> Generator[Any, None, None]:
         self._refuse_incremental("a loop that ends early")
         with pipeline.started(output_format="arrow") as job:
-            yield from _results.chunks(job.output)
-            self.run = job.wait()
+
+            def wait() -> None:
+                self.run = job.wait()
+
+            yield from _results.converted(job.output, format, size, drop_last, wait)
 
 
 class _Text(str):

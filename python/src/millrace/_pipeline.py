@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import binascii
 import contextlib
+import io
 import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, cast
 
+from . import _results
 from ._errors import Restored
-from ._frames import Frame, need
+from ._frames import Frame, source_of
 from ._function import Function
 from ._job import Job, Run, Target
 
@@ -39,13 +41,16 @@ class Call:
 
     def argument(self, encoded: bytes, trusted: bool) -> Any:
         """Decodes the argument of a failed call."""
+        import tempfile
+
         from ._unpickle import loads
 
         if not self.python_options.get("batches"):
             return loads(encoded, trusted)[0]
-        table = need("pyarrow", "a failed batch").ipc.open_stream(encoded).read_all()
-        table.validate(full=True)
-        return self._converted(table)
+        _results.check_format(self.python_options["format"], "a failed batch")
+        with tempfile.TemporaryFile() as file:
+            os.pwrite(file.fileno(), encoded, 0)
+            return _results.whole(file, self.python_options["format"])
 
     def file_argument(self, path: str) -> Any:
         """Returns the argument for a file in the format files."""
@@ -53,27 +58,9 @@ class Call:
         record = {"path": path, "size": len(content), "content": content}
         if not self.python_options.get("batches"):
             return record
-        return self._converted(need("pyarrow", "a failed batch").Table.from_pylist([record]))
-
-    def _converted(self, table: Any) -> Any:
-        match self.python_options["format"]:
-            case "numpy":
-                return {name: _to_numpy(table[name].combine_chunks()) for name in table.column_names}
-            case "pandas":
-                return table.to_pandas()
-            case "polars":
-                return need("polars", "a failed batch").from_arrow(table)
-        return table
-
-
-def _to_numpy(values: Any) -> Any:
-    """Converts a column as the engine's runner does."""
-    if hasattr(values, "to_numpy_ndarray") and not values.null_count:
-        return values.to_numpy_ndarray().copy()
-    if hasattr(values.type, "list_size") and not values.null_count:
-        items = _to_numpy(values.flatten())
-        return items.reshape(len(values), values.type.list_size, *items.shape[1:])
-    return values.to_numpy(zero_copy_only=False, writable=True)
+        stream = io.BytesIO()
+        cast(Frame, source_of([record])).write(stream)
+        return self.argument(stream.getvalue(), True)
 
 
 def _given(fields: Mapping[str, Any]) -> dict[str, Any]:

@@ -15,14 +15,27 @@ import sys
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
+from . import _arguments  # noqa: F401 (the arguments of failed calls name it)
 from ._codec import find
 
 _HOOKS = {"__new__", "__init__", "__post_init__", "__setstate__", "__setattr__", "__del__"}
 _PATHS = {"Path", "PosixPath", "PurePosixPath", "PureWindowsPath"}
 _ALLOWED = {
-    "builtins": {"bytearray", "complex", "dict", "float", "frozenset", "int", "list", "range", "set"},
+    "_millrace_arguments": {"array", "other_array", "timestamp", "zone"},
+    "builtins": {
+        "bytearray",
+        "complex",
+        "dict",
+        "float",
+        "frozenset",
+        "int",
+        "list",
+        "range",
+        "set",
+        "tuple",
+    },
     "collections": {"Counter", "OrderedDict", "defaultdict", "deque"},
-    "datetime": {"date", "datetime", "time", "timedelta", "timezone", "timezone.utc"},
+    "datetime": {"date", "datetime", "datetime.astimezone", "time", "timedelta", "timezone", "timezone.utc"},
     "decimal": {"Decimal"},
     "fractions": {"Fraction"},
     "json": {"loads"},

@@ -10,27 +10,14 @@ def need(package, purpose):
 
 
 def converter(to):
-    """Returns the function that converts a table to a format; None for Arrow."""
-    global pa
+    """Chooses how the frame T is read. Returns the function that makes its content the argument; None for Arrow."""
+    global pa, read_table
     pa = need("pyarrow", "a function that is called for each batch")
     if to not in ("numpy", "pandas", "polars"):
         return None
-    package = need(to, "--python-format " + to)
-    if to == "polars":
-        return package.from_arrow
-    if to == "pandas":
-        return pa.Table.to_pandas
-    return lambda table: {name: to_numpy(column.combine_chunks()) for name, column in zip(table.column_names, table.columns)}
-
-
-def to_numpy(values):
-    """Returns a writable array. Tensors and lists of a fixed size add dimensions."""
-    if hasattr(values, "to_numpy_ndarray") and len(values) and not values.null_count:
-        return values.to_numpy_ndarray().copy()
-    if pa.types.is_fixed_size_list(values.type) and not values.null_count:
-        items = to_numpy(values.flatten())
-        return items.reshape(len(values), values.type.list_size, *items.shape[1:])
-    return values.to_numpy(zero_copy_only=False, writable=True)
+    need(to, "--python-format " + to)
+    read_table = HELPERS.receive
+    return lambda make: make()
 
 
 def read_table(source):

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // block is consecutive records of the input, and the state of their calls.
@@ -123,11 +124,12 @@ func (p *pickled) release() {
 
 // spans is the records for one call of a function of batches.
 type spans struct {
-	attempt *processor.Attempt
-	in      processor.Input
-	schema  *arrow.Schema
-	all     []span
-	count   int
+	function *function
+	attempt  *processor.Attempt
+	in       processor.Input
+	schema   *arrow.Schema
+	all      []span
+	count    int
 }
 
 // span is the rows [from, from+count) of a record batch.
@@ -143,7 +145,17 @@ func (s *spans) write(to io.Writer, request uint32, from, end int) error {
 	if err := writeFrame(to, 'T', request); err != nil {
 		return err
 	}
-	return s.writeStream(to, from, end)
+	as := jobspec.ShortName(s.function.options.GetFormat())
+	if !slices.Contains([]string{"numpy", "pandas", "polars"}, as) {
+		return s.writeStream(to, from, end)
+	}
+	m, batches := &message{columns: columns{report: s.attempt.Note}}, s.slice(from, end)
+	defer releaseBatches(batches)
+	value := m.batch(as, batches)
+	if m.err != nil {
+		return processor.Fatal("%s can't be given the records: %v", s.function.called, m.err)
+	}
+	return m.write(to, value)
 }
 
 func (s *spans) argument(i int) []byte {
@@ -155,18 +167,29 @@ func (s *spans) argument(i int) []byte {
 }
 
 func (s *spans) writeStream(to io.Writer, from, end int) error {
-	stream := command.NewArrowWriter(s.attempt, s.in, s.schema, to)
+	batches := s.slice(from, end)
+	defer releaseBatches(batches)
+	stream := command.NewArrowWriter(s.attempt, s.in, batches[0].Schema(), to)
+	for _, batch := range batches {
+		if err := stream.Write(batch); err != nil {
+			return err
+		}
+	}
+	return stream.Close()
+}
+
+// slice returns a range as at least one record batch. The caller releases them.
+func (s *spans) slice(from, end int) (batches []arrow.RecordBatch) {
+	if from == end {
+		return []arrow.RecordBatch{processor.None(s.schema)}
+	}
 	for _, part := range s.all {
 		if first, last := max(from, 0), min(end, part.count); first < last {
-			rows := part.NewSlice(int64(part.from+first), int64(part.from+last))
-			err := stream.Write(rows)
-			if rows.Release(); err != nil {
-				return err
-			}
+			batches = append(batches, part.NewSlice(int64(part.from+first), int64(part.from+last)))
 		}
 		from, end = from-part.count, end-part.count
 	}
-	return stream.Close()
+	return batches
 }
 
 // find returns the record batch and the row of a record.

@@ -6,7 +6,7 @@
 #   N  a table's name, pickled; the frames C up to the next N or M have its records
 #   M  the request to load the module, with pickled settings
 #   C  the request to call the function for each record; a pickled list of pickled groups
-#   T  the request to call the function once; an Arrow IPC stream follows the empty frame
+#   T  the request to call the function once; an Arrow IPC stream or a message of arguments.py follows the empty frame
 #   X  the cancellation of a request; only in a shared process
 # The answer to a request is:
 #   R  a piece of the results, any number of times: whole pickles, or part of an Arrow IPC stream

@@ -1,44 +1,87 @@
 package python
 
 import (
+	"bytes"
 	"fmt"
-	"time"
+	"slices"
+	"strconv"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // appender pickles one row of a column.
 type appender func(p pickle, row int) pickle
 
-// columns pickles the rows of a record batch as dicts.
+// helpers is the name of arguments.py in pickles.
+const helpers = "_millrace_arguments"
+
+// columns converts Arrow's values to Python's, as pickles. It is the only code that does so: for functions
+// of records, for functions of batches, and for the package.
 type columns struct {
-	prelude pickle // memoizes the keys and types that the rows use
-	memos   int    // how many those are
-	err     error  // a column has a type that Python lacks
-	fault   string // the last row has a value that Python can't represent
+	report  func(*pb.Note) // gets a note for each column whose values change; may be nil
+	name    string         // of the column whose appender is being made
+	prelude pickle         // memoizes the keys and types that the rows use
+	memos   map[string]int // the numbers of those, by their pickles
+	err     error          // a column has a type that Python lacks
+	fault   string         // the last row has a value that Python can't represent
 }
 
 // memoize adds a pickled value to the prelude, and returns its number.
 func (c *columns) memoize(value pickle) int {
-	c.prelude = append(c.prelude, value...).memoize()
-	c.memos++
-	return c.memos - 1
+	if c.memos == nil {
+		c.memos = map[string]int{}
+	}
+	if _, known := c.memos[string(value)]; !known {
+		c.prelude, c.memos[string(value)] = append(c.prelude, value...).memoize(), len(c.memos)
+	}
+	return c.memos[string(value)]
 }
 
 func (c *columns) global(module, name string) int { return c.memoize(pickle{}.global(module, name)) }
 
-func (c *columns) dict(fields []arrow.Field, values func(int) arrow.Array) appender {
-	keys, items := make([]int, len(fields)), make([]appender, len(fields))
-	for i, f := range fields {
-		if keys[i], items[i] = c.memoize(pickle{}.text(f.Name)), c.item(f, values(i)); c.err != nil {
-			c.err = fmt.Errorf("column %q: %w", f.Name, c.err)
-			return nil
+// noter returns a function that reports a change of the current column, once.
+func (c *columns) noter(change string) func() {
+	name, report := c.name, c.report
+	return func() {
+		if report != nil {
+			report(note.ChangedForPython.New("column", name, "change", change))
+			report = nil
 		}
 	}
+}
+
+// eachKey calls f with each field's key in a dict. A repeated name gets a number.
+func (c *columns) eachKey(fields []arrow.Field, f func(i int, key string)) {
+	outer, first := c.name, make(map[string]int, len(fields))
+	for i, field := range slices.Backward(fields) {
+		first[field.Name] = i + 1
+	}
+	for i, field := range fields {
+		if outer == "" {
+			c.name = field.Name
+		}
+		key := field.Name
+		for n := 1; first[key] != 0 && first[key] != i+1; n++ {
+			key = fmt.Sprintf("%s_%d", field.Name, n)
+		}
+		if first[key] = i + 1; key != field.Name {
+			c.noter(fmt.Sprintf("repeats the name %q, which becomes %q", field.Name, key))()
+		}
+		f(i, key)
+	}
+	c.name = outer
+}
+
+func (c *columns) dict(fields []arrow.Field, values func(int) arrow.Array) appender {
+	keys, items := make([]int, len(fields)), make([]appender, len(fields))
+	c.eachKey(fields, func(i int, key string) {
+		keys[i], items[i] = c.memoize(pickle{}.text(key)), c.item(fields[i], values(i))
+	})
 	return func(p pickle, row int) pickle {
 		p = append(p, '}', '(')
 		for i, key := range keys {
@@ -48,12 +91,16 @@ func (c *columns) dict(fields []arrow.Field, values func(int) arrow.Array) appen
 	}
 }
 
-// item makes an appender that also writes NULL. Python parses the texts of a JSON field.
+// item makes an appender that also writes NULL.
 func (c *columns) item(f arrow.Field, values arrow.Array) appender {
-	value := c.value(values)
-	if f.Metadata.Equal(reader.JSONText) {
-		value = c.call("json", "loads", 1, value)
+	if c.name == "" {
+		c.name = f.Name
+		defer func() { c.name = "" }()
 	}
+	return orNone(values, c.value(f, values))
+}
+
+func orNone(values arrow.Array, value appender) appender {
 	if values.NullN() == 0 {
 		return value
 	}
@@ -71,8 +118,46 @@ func (c *columns) call(module, name string, count byte, arguments appender) appe
 	return func(p pickle, row int) pickle { return arguments(p.memo(function), row).call(count) }
 }
 
+// formerType returns the Python type that a field's values had as results; "" if Arrow's type says it.
+func formerType(f arrow.Field) string {
+	name, _ := f.Metadata.GetValue("millrace.python")
+	return name
+}
+
 // value makes an appender for the rows that are not NULL.
-func (c *columns) value(values arrow.Array) appender {
+func (c *columns) value(f arrow.Field, values arrow.Array) appender {
+	switch v := values.(type) {
+	case *array.Dictionary:
+		value := c.item(f, v.Dictionary())
+		return func(p pickle, i int) pickle { return value(p, v.GetValueIndex(i)) }
+	case *array.RunEndEncoded:
+		value := c.item(f, v.Values())
+		return func(p pickle, i int) pickle { return value(p, v.GetPhysicalIndex(i)) }
+	case array.Union:
+		return c.member(v)
+	case *array.Struct:
+		if formerType(f) == "tuple" {
+			return c.tupleOf(v)
+		}
+		return c.dict(v.DataType().(*arrow.StructType).Fields(), v.Field)
+	case *array.Map:
+		return c.mapping(v)
+	case array.ListLike:
+		return c.list(f, v)
+	case interface{ Value(int) bool }:
+		return func(p pickle, i int) pickle { return p.boolean(v.Value(i)) }
+	}
+	switch extension, isExtension := values.(array.ExtensionArray); {
+	case format.FieldType(f) == "UUID" && isExtension:
+		return c.call("uuid", "UUID", 1, func(p pickle, i int) pickle { return p.text(values.ValueStr(i)) })
+	case isExtension:
+		return c.value(f, extension.Storage())
+	}
+	return c.scalar(f, values)
+}
+
+// scalar is value for types without children.
+func (c *columns) scalar(f arrow.Field, values arrow.Array) appender {
 	if integer := format.Integers(values); integer != nil {
 		return func(p pickle, i int) pickle { return p.integer(integer(i)) }
 	}
@@ -80,9 +165,8 @@ func (c *columns) value(values arrow.Array) appender {
 		return func(p pickle, i int) pickle { return p.float(float(i)) }
 	}
 	if t, ok := values.DataType().(arrow.DecimalType); ok {
-		text := format.Texts(values)
-		digits := func(p pickle, i int) pickle { return p.text(string(text(make([]byte, 0, 32), i))) }
-		if t.GetScale() == 0 { // as DuckDB's sums of integers are
+		digits := decimalDigits(values, t.GetScale())
+		if t.GetScale() == 0 && formerType(f) != "decimal" { // as DuckDB's sums of integers are
 			return c.call("builtins", "int", 1, digits)
 		}
 		return c.call("decimal", "Decimal", 1, digits)
@@ -90,31 +174,128 @@ func (c *columns) value(values arrow.Array) appender {
 	switch v := values.(type) {
 	case *array.Uint64:
 		return func(p pickle, i int) pickle { return p.natural(v.Value(i)) }
-	case *array.Boolean:
-		return func(p pickle, i int) pickle { return p.boolean(v.Value(i)) }
 	case *array.Null:
 		return func(p pickle, _ int) pickle { return p.none() }
-	case array.StringLike:
-		return func(p pickle, i int) pickle { return p.text(v.Value(i)) }
-	case interface{ Value(int) []byte }:
-		return func(p pickle, i int) pickle { return p.bytes(v.Value(i)) }
-	case *array.Dictionary:
-		value := c.value(v.Dictionary())
-		return func(p pickle, i int) pickle { return value(p, v.GetValueIndex(i)) }
-	case *array.Struct:
-		return c.dict(v.DataType().(*arrow.StructType).Fields(), v.Field)
-	case *array.Map:
-		key, item := c.value(v.Keys()), c.item(v.DataType().(*arrow.MapType).ItemField(), v.Items())
-		if arrow.IsNested(v.Keys().DataType().ID()) {
-			c.err = fmt.Errorf("a dict can't have keys of the type %s: cast them in an earlier SQL stage", v.Keys().DataType())
+	case textArray:
+		text := func(p pickle, i int) pickle { return p.text(v.Value(i)) }
+		if parser, ok := textParsers[format.FieldType(f)]; ok {
+			return c.call(parser[0], parser[1], 1, text)
 		}
-		return collection(v, '}', 'u', func(p pickle, i int) pickle { return item(key(p, i), i) })
-	case array.ListLike:
-		return collection(v, ']', 'e', c.item(v.DataType().(arrow.ListLikeType).ElemField(), v.ListValues()))
-	case array.ExtensionArray:
-		return c.value(v.Storage())
+		return text
+	case interface{ Value(int) []byte }:
+		if formerType(f) == "bytearray" {
+			return func(p pickle, i int) pickle { return p.bytearray(v.Value(i)) }
+		}
+		return func(p pickle, i int) pickle { return p.bytes(v.Value(i)) }
 	}
 	return c.times(values)
+}
+
+// textParsers are the modules and functions that parse the types which Arrow holds as text.
+var textParsers = map[string][2]string{"JSON": {"json", "loads"}, "UUID": {"uuid", "UUID"}}
+
+// decimalDigits makes the appender of a decimal's exact text.
+func decimalDigits(values arrow.Array, scale int32) appender {
+	exponent := ""
+	if scale != 0 {
+		exponent = fmt.Sprint("E", -scale)
+	}
+	return func(p pickle, i int) pickle {
+		var digits string
+		switch v := values.(type) {
+		case *array.Decimal32:
+			digits = strconv.Itoa(int(v.Value(i)))
+		case *array.Decimal64:
+			digits = strconv.Itoa(int(v.Value(i)))
+		case *array.Decimal256:
+			digits = v.Value(i).BigInt().String()
+		case *array.Decimal128:
+			if n, fits := in64Bits(v, i); fits {
+				digits = strconv.FormatInt(n, 10)
+			} else {
+				digits = v.Value(i).BigInt().String()
+			}
+		}
+		return p.text(digits + exponent)
+	}
+}
+
+func in64Bits(v *array.Decimal128, row int) (n int64, fits bool) {
+	n = int64(v.Value(row).LowBits())
+	return n, v.Value(row).HighBits() == n>>63
+}
+
+// member makes the appender of a union.
+func (c *columns) member(v array.Union) appender {
+	c.noter("has a union, whose values lose the names of their members")()
+	members := make([]appender, v.NumFields())
+	for k, f := range v.UnionType().Fields() {
+		members[k] = c.item(f, v.Field(k))
+	}
+	if dense, ok := v.(*array.DenseUnion); ok {
+		return func(p pickle, i int) pickle { return members[v.ChildID(i)](p, int(dense.ValueOffset(i))) }
+	}
+	return func(p pickle, i int) pickle { return members[v.ChildID(i)](p, i) }
+}
+
+func (c *columns) tupleOf(v *array.Struct) appender {
+	items := make([]appender, v.NumField())
+	for k, f := range v.DataType().(*arrow.StructType).Fields() {
+		items[k] = c.item(f, v.Field(k))
+	}
+	return func(p pickle, row int) pickle {
+		p = append(p, '(')
+		for _, item := range items {
+			p = item(p, row)
+		}
+		return append(p, 't')
+	}
+}
+
+func (c *columns) list(f arrow.Field, v array.ListLike) appender {
+	element := v.DataType().(arrow.ListLikeType).ElemField()
+	items := collection(v, ']', 'e', c.item(element, v.ListValues()))
+	switch former := formerType(f); {
+	case former == "tuple", (former == "set" || former == "frozenset") && isHashable(element):
+		return c.call("builtins", former, 1, items)
+	case becomesArray(f):
+		return c.tensor(f, v, items)
+	case former == "ndarray":
+		return c.call(helpers, "other_array", 1, items)
+	}
+	return items
+}
+
+func isHashable(f arrow.Field) bool {
+	return !format.AnyField(f, func(f arrow.Field) bool {
+		isFrozen := formerType(f) == "tuple" || formerType(f) == "frozenset"
+		return arrow.IsNested(f.Type.ID()) && !isFrozen || format.FieldType(f) == "JSON"
+	})
+}
+
+// mapping makes the appender of a map.
+func (c *columns) mapping(v *array.Map) appender {
+	t := v.DataType().(*arrow.MapType)
+	key, item := c.item(t.KeyField(), v.Keys()), c.item(t.ItemField(), v.Items())
+	if !isHashable(t.KeyField()) {
+		c.noter("has maps with keys that a dict can't have, which become lists of pairs")()
+		return collection(v, ']', 'e', func(p pickle, i int) pickle { return append(item(key(p, i), i), 0x86) })
+	}
+	var keys [][]byte // of the current row, pickled
+	repeated := c.noter("has maps with a repeated key, which keeps only its last value")
+	pairs := collection(v, '}', 'u', func(p pickle, i int) pickle {
+		keyed := key(p, i)
+		keys = append(keys, keyed[len(p):])
+		return item(keyed, i)
+	})
+	return func(p pickle, row int) pickle {
+		keys = keys[:0]
+		p = pairs(p, row)
+		if slices.SortFunc(keys, bytes.Compare); len(slices.CompactFunc(keys, bytes.Equal)) < len(keys) {
+			repeated()
+		}
+		return p
+	}
 }
 
 // collection makes the appender of lists or dicts, from the opcodes that begin and fill them.
@@ -126,62 +307,4 @@ func collection(values array.ListLike, begin, fill byte, item appender) appender
 		}
 		return append(p, fill)
 	}
-}
-
-// times makes the appender of dates, times and intervals. Python restores a date, a time and a
-// datetime from its state, a few bytes.
-func (c *columns) times(values arrow.Array) appender {
-	at := format.Times(values)
-	switch t := values.DataType().(type) {
-	case *arrow.Date32Type, *arrow.Date64Type:
-		return c.call("datetime", "date", 1, func(p pickle, i int) pickle { return p.bytes(c.day(make([]byte, 0, 4), at(i))) })
-	case *arrow.Time32Type, *arrow.Time64Type:
-		return c.call("datetime", "time", 1, func(p pickle, i int) pickle {
-			if at(i).Day() != 1 {
-				c.fault = "it has the time 24:00:00, which Python can't represent"
-			}
-			return p.bytes(clock(make([]byte, 0, 6), at(i)))
-		})
-	case *arrow.TimestampType:
-		state := func(p pickle, i int) pickle {
-			t := at(i)
-			return p.bytes(clock(c.day(make([]byte, 0, 10), t), t))
-		}
-		if t.TimeZone == "" {
-			return c.call("datetime", "datetime", 1, state)
-		}
-		utc := c.global("datetime", "timezone.utc")
-		return c.call("datetime", "datetime", 2, func(p pickle, i int) pickle { return state(p, i).memo(utc) })
-	case *arrow.DurationType:
-		return c.call("datetime", "timedelta", 3, func(p pickle, i int) pickle {
-			t := at(i)
-			return p.integer(0).integer(t.Unix()).integer(int64(t.Nanosecond() / 1000))
-		})
-	case *arrow.MonthDayNanoIntervalType:
-		return c.call("datetime", "timedelta", 3, func(p pickle, i int) pickle {
-			span := values.(*array.MonthDayNanoInterval).Value(i)
-			if span.Months != 0 {
-				c.fault = "it has an interval of months, which Python can't represent: cast it to text in an earlier SQL stage"
-			}
-			return p.integer(int64(span.Days)).integer(0).integer(span.Nanoseconds / 1000)
-		})
-	}
-	c.err = fmt.Errorf("there is no Python value for the type %s: cast it in an earlier SQL stage", values.DataType())
-	return nil
-}
-
-// day appends the date to a state.
-func (c *columns) day(state []byte, t time.Time) []byte {
-	year, month, day := t.Date()
-	if year < 1 || year > 9999 {
-		c.fault = "it has a date outside of the years 1 to 9999, which Python can't represent"
-	}
-	return append(state, byte(year>>8), byte(year), byte(month), byte(day))
-}
-
-// clock appends the time of day to a state.
-func clock(state []byte, t time.Time) []byte {
-	hour, minute, second := t.Clock()
-	micros := t.Nanosecond() / 1000
-	return append(state, byte(hour), byte(minute), byte(second), byte(micros>>16), byte(micros>>8), byte(micros))
 }

@@ -133,7 +133,7 @@ func (t *talk) sendTables(to io.Writer) error {
 		if err := writeFrame(to, 'N', 0, append(newPickle().text(table.Name), '.')); err != nil {
 			return err
 		}
-		c := cutter{function: t.function, ctx: t.ctx, in: table.Input, emit: func(b *block) error {
+		c := cutter{function: t.function, ctx: t.ctx, attempt: t.attempt, in: table.Input, emit: func(b *block) error {
 			defer b.release()
 			if len(b.unfit) > 0 {
 				return table.Attempt().Skip(b.unfit[0].BadRecord)

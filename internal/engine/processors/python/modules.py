@@ -32,6 +32,24 @@ class Package:
             return object.__getattribute__(self.module, name)
 
 
+def on_demand(name, code):
+    """Makes a module that is compiled at its first use."""
+    scope, lock = {}, _thread.RLock()
+
+    def attribute(key):
+        with lock:
+            if not scope and key[:1] != "_":
+                made = {"__name__": name}
+                exec(code, made)
+                scope.update(made)
+                vars(module).update(made)
+        return object.__getattribute__(module, key)
+
+    module = sys.modules[name] = type(sys)(name)
+    module.__getattr__ = attribute
+    return module
+
+
 def offer(named):
     """Makes the module millrace, with the names that need no installed package."""
 

@@ -5,7 +5,7 @@ import (
 	"math"
 )
 
-// pickle writes values in protocol 4 of Python's pickle, which Python loads faster than JSON.
+// pickle writes values in Python's pickle, which Python loads faster than JSON. Arrays need Python 3.8.
 type pickle []byte
 
 // text appends a str, which must be UTF-8.
@@ -26,6 +26,22 @@ func (p pickle) bytes(v []byte) pickle {
 // startBytes appends the start of a bytes value. Its content must follow.
 func (p pickle) startBytes(length int) pickle {
 	return binary.LittleEndian.AppendUint64(append(p, 0x8e), uint64(length))
+}
+
+// bytearray appends the concatenation of parts.
+func (p pickle) bytearray(parts ...[]byte) pickle {
+	p = binary.LittleEndian.AppendUint64(append(p, 0x96), uint64(totalBytes(parts)))
+	for _, part := range parts {
+		p = append(p, part...)
+	}
+	return p
+}
+
+func totalBytes(parts [][]byte) (n int) {
+	for _, part := range parts {
+		n += len(part)
+	}
+	return n
 }
 
 func (p pickle) none() pickle { return append(p, 'N') }

@@ -101,12 +101,8 @@ func (p *process) forget(a *answer) {
 
 // writeFrame writes a frame whose content is the concatenation of parts.
 func writeFrame(to io.Writer, letter byte, request uint32, parts ...[]byte) error {
-	size := 0
-	for _, part := range parts {
-		size += len(part)
-	}
 	header := binary.LittleEndian.AppendUint32(append(make([]byte, 0, headerBytes), letter), request)
-	_, err := to.Write(binary.LittleEndian.AppendUint64(header, uint64(size)))
+	_, err := to.Write(binary.LittleEndian.AppendUint64(header, uint64(totalBytes(parts))))
 	for i := 0; i < len(parts) && err == nil; i++ {
 		_, err = to.Write(parts[i])
 	}

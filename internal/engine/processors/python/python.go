@@ -36,6 +36,8 @@ var (
 	callsCode string
 	//go:embed modules.py
 	modulesCode string
+	//go:embed arguments.py
+	argumentsCode string
 	//go:embed batches.py
 	batchesCode string
 	//go:embed shared.py
@@ -44,7 +46,7 @@ var (
 
 // runner returns the program for a step. Each process compiles it, so it has only the needed parts.
 func runner(step *workpb.PythonStep) string {
-	code := valuesCode + callsCode + modulesCode
+	code := valuesCode + callsCode + modulesCode + fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helpers, argumentsCode)
 	if step.GetOptions().GetBatches() {
 		code += batchesCode
 	}

@@ -157,7 +157,7 @@ func (c *cutter) cutLines(part processor.Part) error {
 }
 
 func (c *cutter) cutRows(rows format.Rows) error {
-	columns := &columns{}
+	columns := &columns{report: c.attempt.Note}
 	row := columns.dict(rows.Schema().Fields(), rows.Column)
 	if c.unwrapsLines && rows.NumCols() == 1 && rows.ColumnName(0) == "line" {
 		row = columns.item(rows.Schema().Field(0), rows.Column(0))
@@ -184,7 +184,7 @@ func (c *cutter) cutRows(rows format.Rows) error {
 // cutBatches makes a block for each call of a function of batches.
 func (c *cutter) cutBatches() error {
 	size := cmp.Or(int(c.options.GetSize()), math.MaxInt)
-	s := &spans{attempt: c.attempt, in: c.in}
+	s := &spans{function: c.function, attempt: c.attempt, in: c.in}
 	for rows, err := range c.rows() {
 		if err == nil {
 			s.schema = rows.Schema()
@@ -195,7 +195,7 @@ func (c *cutter) cutBatches() error {
 			rows.Retain()
 			if s.all, s.count, from = append(s.all, part), s.count+part.count, from+part.count; s.count == size {
 				err = c.flushSpans(s)
-				s = &spans{attempt: c.attempt, in: c.in, schema: rows.Schema()}
+				s = &spans{function: c.function, attempt: c.attempt, in: c.in, schema: rows.Schema()}
 			}
 		}
 		if err != nil {

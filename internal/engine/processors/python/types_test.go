@@ -38,17 +38,17 @@ func TestRecordsHaveValuesOfPython(t *testing.T) {
 		field("f", arrow.PrimitiveTypes.Float64), field("b", arrow.FixedWidthTypes.Boolean), field("t", arrow.BinaryTypes.String),
 		field("x", arrow.BinaryTypes.Binary), field("n", arrow.BinaryTypes.String), field("d", arrow.FixedWidthTypes.Date32),
 		field("at", &arrow.TimestampType{Unit: arrow.Microsecond}), field("old", &arrow.TimestampType{Unit: arrow.Nanosecond}),
-		field("tz", &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "Europe/Vienna"}),
+		field("tz", &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "+01:00"}),
 		field("c", arrow.FixedWidthTypes.Time64us), field("m", &arrow.Decimal128Type{Precision: 10, Scale: 2}),
 		field("h", &arrow.Decimal128Type{Precision: 38}), field("l", arrow.ListOf(arrow.PrimitiveTypes.Int64)),
 		field("r", arrow.StructOf(field("a", arrow.BinaryTypes.String), field("b", arrow.ListOf(arrow.PrimitiveTypes.Float64)))),
 		field("k", arrow.MapOf(arrow.BinaryTypes.String, arrow.PrimitiveTypes.Int64)))
 	f := module(t, `
-from datetime import date, datetime, time, timezone
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 want = dict(i=-5000000000, u=18446744073709551615, s=300, f=1.5, b=True, t="é", x=b"\x00\x01\xff", n=None,
     d=date(2026, 2, 28), at=datetime(2026, 2, 28, 23, 59, 59, 1), old=datetime(1969, 12, 31, 23, 59, 59, 500000),
-    tz=datetime(2026, 2, 28, 1, 2, 3, tzinfo=timezone.utc), c=time(23, 59, 59, 999999),
+    tz=datetime(2026, 2, 28, 2, 2, 3, tzinfo=timezone(timedelta(hours=1))), c=time(23, 59, 59, 999999),
     m=Decimal("-12.50"), h=99999999999999999999999999999999999999,
     l=[1, None], r={"a": "x", "b": [2.5]}, k={"a": 1})
 def parse(record):

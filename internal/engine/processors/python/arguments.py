@@ -1,0 +1,169 @@
+"""Makes the values that the engine's pickles name. The engine decides which value an Arrow type becomes.
+
+This file is part of the runner, and of the package as `millrace._arguments`. So it must run in Python 3.8,
+and imports a package only where a value needs it.
+"""
+
+from __future__ import annotations
+
+import _pickle
+import datetime
+import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import IO, Any
+
+sys.modules.setdefault("_millrace_arguments", sys.modules[__name__])  # the name in pickles
+
+
+def receive(source: IO[bytes]) -> Callable[[], Any]:
+    """Reads one message, and returns the function that makes its value. Arrays are read in place."""
+
+    def fill(buffer: Any) -> Any:
+        if source.readinto(buffer) < len(buffer):  # type: ignore[attr-defined]
+            raise EOFError
+        return buffer
+
+    def size() -> int:
+        return int.from_bytes(fill(bytearray(8)), "little")
+
+    pickled, *buffers = [fill(bytearray(size())) for _ in range(size())]
+    return lambda: _pickle.loads(pickled, buffers=buffers)
+
+
+class BadRecord(ValueError):
+    """A record has a value that Python can't get."""
+
+
+def refuse(reason: str) -> None:
+    raise BadRecord(reason)
+
+
+class Timestamp(datetime.datetime):
+    """A datetime that keeps the nanoseconds of its column. Arithmetic ignores them."""
+
+    nanosecond = 0
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return (*super().__reduce_ex__(protocol), vars(self))
+
+
+def timestamp(time: datetime.datetime, nanosecond: int) -> Timestamp:
+    exact = Timestamp.combine(time, time.timetz())
+    exact.nanosecond = nanosecond
+    return exact
+
+
+def zone(name: str) -> datetime.tzinfo | None:
+    """Returns a time zone; UTC if this Python doesn't know it."""
+    try:
+        if name[0] in "+-":
+            return datetime.datetime.strptime(name, "%z").tzinfo
+        import zoneinfo
+
+        return zoneinfo.ZoneInfo(name)
+    except (ImportError, LookupError, OSError, ValueError):
+        return datetime.timezone.utc
+
+
+def array(dtype: str, shape: Any, data: bytearray, nulls: bytearray | None) -> Any:
+    """Returns a numpy array, or lists without numpy. `nulls` has a byte for each item."""
+    try:
+        import numpy
+    except ImportError:
+        return _lists(dtype, shape, data, nulls)
+    if type(data) is not bytearray:  # an untrusted pickle may call this function
+        raise TypeError("a malformed array")
+    values = numpy.frombuffer(data, dtype).reshape(shape)
+    if nulls is None:
+        return values
+    mask = numpy.frombuffer(nulls, bool).reshape(shape)
+    if values.dtype.kind in "Mm":
+        values[mask] = "NaT"
+        return values
+    values[mask] = numpy.nan if values.dtype.kind == "f" else 0  # for code that drops the mask
+    return numpy.ma.MaskedArray(values, mask)
+
+
+def _lists(dtype: str, shape: Any, data: bytearray, nulls: bytearray | None) -> Any:
+    import struct
+
+    items = (None if nulls and nulls[i] else v for i, (v,) in enumerate(struct.iter_unpack(dtype, data)))
+
+    def nested(sizes: Any) -> Any:
+        return [nested(sizes[1:]) for _ in range(sizes[0])] if sizes else next(items)
+
+    return nested(shape)
+
+
+def objects(items: list[Any]) -> Any:
+    """Returns a numpy array of one dimension, whatever the items are."""
+    import numpy
+
+    try:
+        return numpy.fromiter(items, object, len(items))
+    except ValueError:  # before numpy 1.23
+        return numpy.frompyfunc(items.__getitem__, 1, 1)(numpy.arange(len(items)))
+
+
+def other_array(items: list[Any]) -> Any:
+    """Returns a numpy array of values that aren't numbers, or the list without numpy."""
+    try:
+        import numpy
+    except ImportError:
+        return items
+    return numpy.array(items, object)
+
+
+def frame(columns: dict[str, Any]) -> Any:
+    """Returns a pandas DataFrame. Masked arrays get pandas' own types with missing values."""
+    import pandas
+
+    kinds = {"b": pandas.arrays.BooleanArray, "f": pandas.arrays.FloatingArray}
+    for name, values in columns.items():
+        if type(values).__name__ == "MaskedArray":
+            numbers = values.data.astype("f4") if values.dtype == "f2" else values.data
+            columns[name] = kinds.get(values.dtype.kind, pandas.arrays.IntegerArray)(numbers, values.mask)
+        elif values.dtype == object:  # pandas would guess another type
+            columns[name] = pandas.Series(values, dtype=object, copy=False)
+    return pandas.DataFrame(columns, copy=False)
+
+
+def zoned(times: Any, zone: datetime.tzinfo) -> Any:
+    import pandas
+
+    return pandas.DatetimeIndex(times, tz="UTC").tz_convert(zone).array
+
+
+def texts(bounds: bytearray, data: bytearray, valid: bytearray) -> Any:
+    """Returns pandas' column for the buffers of Arrow's large strings."""
+    at = memoryview(bounds).cast("q")
+    rows = range(len(at) - 1)
+    try:
+        import pyarrow as pa
+    except ImportError:
+        return objects(
+            [data[at[i] : at[i + 1]].decode() if valid[i >> 3] >> i % 8 & 1 else None for i in rows]
+        )
+    values = pa.LargeStringArray.from_buffers(len(rows), *map(pa.py_buffer, (bounds, data, valid)))
+    return values.to_pandas()
+
+
+def categories(codes: Any, names: list[str], ordered: bool) -> Any:
+    import pandas
+
+    return pandas.Categorical.from_codes(codes, names, ordered)
+
+
+def polars_frame(stream: bytearray) -> Any:
+    import polars
+
+    return polars.read_ipc_stream(bytes(stream))
+
+
+def arrow_table(stream: bytearray) -> Any:
+    import pyarrow as pa
+
+    return pa.ipc.open_stream(pa.py_buffer(stream)).read_all()

@@ -1,0 +1,82 @@
+package python
+
+import (
+	"bufio"
+	"cmp"
+	"io"
+	"math"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Conversion gives the Python package the values that a function would get. It runs on the caller's
+// machine, so its pickles can be trusted, also if the records come from an untrusted worker.
+type Conversion struct {
+	// Format is that of --python-format, or "records" for lists of dicts.
+	Format string
+	// Size is the number of records in each batch but the last. With 0, there is exactly one batch.
+	Size int
+	// DropLast leaves out a last batch that is short.
+	DropLast bool
+}
+
+// Run converts an Arrow IPC stream to messages. Each is a pair of a value and the texts of new notes.
+func (c Conversion) Run(from io.Reader, to io.Writer) error {
+	w := &callerWriter{Conversion: c, to: bufio.NewWriterSize(to, blockBytes), noted: map[string]bool{}}
+	size, count := int64(cmp.Or(c.Size, math.MaxInt)), int64(0)
+	var waiting []arrow.RecordBatch
+	for batch, err := range format.ArrowRecords(from) {
+		if err == nil && c.Size == 0 && waiting == nil && batch.NumRows() == 0 {
+			waiting = append(waiting, processor.None(batch.Schema()))
+		}
+		for at := int64(0); err == nil && at < batch.NumRows(); {
+			n := min(batch.NumRows()-at, size-count)
+			waiting, count, at = append(waiting, batch.NewSlice(at, at+n)), count+n, at+n
+			if count == size || c.Format == "records" { // records don't wait for a slow job
+				waiting, count, err = nil, 0, w.write(waiting)
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+	if waiting == nil || c.DropLast {
+		return nil
+	}
+	return w.write(waiting)
+}
+
+// callerWriter writes the messages of a Conversion.
+type callerWriter struct {
+	Conversion
+	to    *bufio.Writer
+	noted map[string]bool
+}
+
+func (w *callerWriter) write(batches []arrow.RecordBatch) error {
+	m, notes := &message{stacks: w.Size > 0}, pickle{']'}
+	m.report = func(n *pb.Note) {
+		if !w.noted[n.GetText()] {
+			notes, w.noted[n.GetText()] = append(notes.text(n.GetText()), 'a'), true
+		}
+	}
+	value := pickle{']'}
+	if w.Format != "records" {
+		value = m.batch(w.Format, batches)
+	} else {
+		for _, batch := range batches {
+			row := m.dict(batch.Schema().Fields(), batch.Column)
+			for i := range int(batch.NumRows()) {
+				value = append(row(value, i), 'a')
+			}
+		}
+	}
+	if m.err != nil {
+		m.fault = m.err.Error()
+	}
+	return cmp.Or(m.write(w.to, append(append(value, notes...), 0x86)), w.to.Flush())
+}

@@ -1,0 +1,178 @@
+package python
+
+import (
+	"encoding/binary"
+	"encoding/json"
+	"slices"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// numberCodes are the letters of numbers, both in numpy and in Python's module struct.
+var numberCodes = map[arrow.Type]string{
+	arrow.BOOL: "?", arrow.FLOAT16: "e", arrow.FLOAT32: "f", arrow.FLOAT64: "d",
+	arrow.INT8: "b", arrow.INT16: "h", arrow.INT32: "i", arrow.INT64: "l",
+	arrow.UINT8: "B", arrow.UINT16: "H", arrow.UINT32: "I", arrow.UINT64: "L",
+}
+
+// numpyType returns the dtype of an Arrow type; "" if numpy holds its values as objects.
+func numpyType(t arrow.DataType) string {
+	switch t := t.(type) {
+	case *arrow.TimestampType:
+		return "M8[" + t.Unit.String() + "]"
+	case *arrow.DurationType:
+		return "m8[" + t.Unit.String() + "]"
+	case *arrow.Date32Type:
+		return "M8[D]"
+	}
+	return numberCodes[t.ID()]
+}
+
+// elementOf returns the element type of lists that lie one after another; nil for other types.
+func elementOf(t arrow.DataType) arrow.DataType {
+	switch t.ID() {
+	case arrow.LIST, arrow.LARGE_LIST, arrow.FIXED_SIZE_LIST:
+		return t.(arrow.ListLikeType).Elem()
+	}
+	return nil
+}
+
+// hasFixedNumbers reports whether a type is a number, or nested lists of numbers with fixed sizes.
+func hasFixedNumbers(t arrow.DataType) bool {
+	for t.ID() == arrow.FIXED_SIZE_LIST {
+		t = elementOf(t)
+	}
+	return numberCodes[t.ID()] != ""
+}
+
+// becomesArray reports whether a field's lists become numpy arrays of a dtype.
+func becomesArray(f arrow.Field) bool {
+	if formerType(f) != "ndarray" {
+		return formerType(f) == "" && hasFixedNumbers(f.Type)
+	}
+	t := f.Type
+	for elementOf(t) != nil {
+		t = elementOf(t)
+	}
+	return numpyType(t) != ""
+}
+
+// extent is the rows [from, end) of an array.
+type extent struct {
+	arrow.Array
+	from, end int
+}
+
+// dense is the content of a numpy array.
+type dense struct {
+	shape []int
+	items []extent // at least one
+}
+
+// denseOf flattens nested lists. The first size is the number of rows. It returns false if a list is NULL,
+// or differs from its neighbours in length.
+func denseOf(rows ...extent) (dense, bool) {
+	d := dense{make([]int, 1, 4), rows}
+	for _, e := range rows {
+		d.shape[0] += e.end - e.from
+	}
+	for elementOf(rows[0].DataType()) != nil {
+		size := -1
+		if fixed, ok := rows[0].DataType().(*arrow.FixedSizeListType); ok {
+			size = int(fixed.Len())
+		}
+		for k, e := range rows {
+			lists, first := e.Array.(array.ListLike), 0
+			for i := e.end - 1; i >= e.from; i-- {
+				from, end := lists.ValueOffsets(i)
+				if lists.IsNull(i) || size >= 0 && size != int(end-from) {
+					return d, false
+				}
+				first, size = int(from), int(end-from)
+			}
+			rows[k] = extent{lists.ListValues(), first, first + size*(e.end-e.from)}
+		}
+		d.shape = append(d.shape, max(size, 0))
+	}
+	return d, true
+}
+
+// bytes returns the items as numpy stores them. Most types need no copy.
+func (e extent) bytes() (data []byte) {
+	switch v := e.Array.(type) {
+	case *array.Boolean:
+		return e.flags(v.Value)
+	case *array.Date32:
+		for _, day := range v.Date32Values()[e.from:e.end] {
+			data = binary.LittleEndian.AppendUint64(data, uint64(day))
+		}
+	default:
+		if width := e.DataType().(arrow.FixedWidthDataType).BitWidth() / 8; e.from < e.end {
+			return e.Data().Buffers()[1].Bytes()[e.Data().Offset()*width:][e.from*width : e.end*width]
+		}
+	}
+	return data
+}
+
+// flags returns a byte for each row.
+func (e extent) flags(isSet func(row int) bool) []byte {
+	flags := make([]byte, e.end-e.from)
+	for i := range flags {
+		if isSet(e.from + i) {
+			flags[i] = 1
+		}
+	}
+	return flags
+}
+
+func (e extent) hasNull() bool { return e.NullN() > 0 && slices.Contains(e.flags(e.IsNull), 1) }
+
+// pickle calls the function array of arguments.py, which p must end with. put appends a bytearray.
+func (d dense) pickle(p pickle, put func(pickle, ...[]byte) pickle) pickle {
+	p = append(append(p, '(').text(numpyType(d.items[0].DataType())), '(')
+	for _, size := range d.shape {
+		p = p.integer(int64(size))
+	}
+	var data, nulls [][]byte
+	for _, e := range d.items {
+		data = append(data, e.bytes())
+	}
+	if p = put(append(p, 't'), data...); !slices.ContainsFunc(d.items, extent.hasNull) {
+		return append(p.none(), 't', 'R')
+	}
+	for _, e := range d.items {
+		nulls = append(nulls, e.flags(e.IsNull))
+	}
+	return append(put(p, nulls...), 't', 'R')
+}
+
+// tensor makes the appender of lists that become numpy arrays. Irregular ones go to another appender.
+func (c *columns) tensor(f arrow.Field, values arrow.Array, irregular appender) appender {
+	function, shape := c.global(helpers, "array"), c.tensorShape(f)
+	return func(p pickle, row int) pickle {
+		d, ok := denseOf(extent{values, row, row + 1})
+		if !ok {
+			return irregular(p, row)
+		}
+		if d.shape = d.shape[1:]; shape != nil {
+			d.shape = shape
+		}
+		return d.pickle(p.memo(function), pickle.bytearray)
+	}
+}
+
+// tensorShape returns the shape in Arrow's type for tensors; nil for other types. numpy checks it.
+func (c *columns) tensorShape(f arrow.Field) []int {
+	var tensor struct{ Shape, Permutation []int }
+	text, _ := f.Metadata.GetValue("ARROW:extension:metadata")
+	if !format.IsTensor(f) || json.Unmarshal([]byte(text), &tensor) != nil {
+		return nil
+	}
+	if !slices.IsSorted(tensor.Permutation) {
+		c.noter("has tensors with a permutation, which keep the stored order of their dimensions")()
+	}
+	return tensor.Shape
+}

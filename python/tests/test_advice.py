@@ -8,8 +8,8 @@ import millrace as mill
 @pytest.mark.parametrize(
     ("habit", "error", "advice"),
     [
-        (lambda: mill.read_csv, AttributeError, r"read\("),
-        (lambda: mill.sql("SELECT 1").groupby, AttributeError, "GROUP BY"),
+        (lambda: mill.col, AttributeError, "is SQL"),
+        (lambda: mill.sql("SELECT 1").repartition, AttributeError, "leave it out"),
         (lambda: mill.sql("SELECT 1").other, AttributeError, "'other'$"),
         (lambda: mill.map(max, [1], [2]), TypeError, "zip"),
         (lambda: list(mill.map(abs, [1], max_workers=2)), mill.JobError, "max_workers: concurrency=N"),

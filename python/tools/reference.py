@@ -43,7 +43,7 @@ def markdown(docstring):
             yield " ".join(part.split())
 
 
-def signature(node):
+def signature(name, node):
     """Returns a function's parameters with their defaults, and the type of its result."""
     if node.args.vararg and node.args.vararg.arg == "_":  # it exists only to be refused
         node.args.vararg = None
@@ -51,27 +51,30 @@ def signature(node):
         if isinstance(parameter, ast.arg):
             parameter.annotation = None
     parameters = re.sub(r"^self\b(, )?", "", ast.unparse(node.args))
-    return f"```python\n{node.name}({parameters}) -> {ast.unparse(node.returns)}\n```"
+    return f"```python\n{name}({parameters}) -> {ast.unparse(node.returns)}\n```"
 
 
-def describe(name, value):
+def describe(name, value, owner=millrace):
     """Yields the paragraphs about a function, a property or a class."""
     if not value.__doc__:
         sys.exit(f"{name} has no docstring")
     yield f"{'###' if '.' in name else '##'} `{name}`"
     if inspect.isroutine(value):
-        yield signature(parse(value))
+        yield signature(value.__name__, parse(value))
     yield from markdown(inspect.cleandoc(value.__doc__))
+    if aliases := [n for n in dir(owner) if getattr(owner, n) is value and n != name.split(".")[-1]]:
+        yield f"Also named {', '.join(f'`{alias}`' for alias in aliases)}."
     if value is millrace.Options:
         fields = [field for field in parse(value).body if isinstance(field, ast.AnnAssign)]
         yield table(["option", "type"], [(f.target.id, f"`{ast.unparse(f.annotation)}`") for f in fields])
     elif inspect.isclass(value):
         owners = [base for base in reversed(value.__mro__) if base.__module__.startswith("millrace")]
-        for member, method in (item for owner in owners for item in vars(owner).items()):
+        for member, method in (item for base in owners for item in vars(base).items()):
             is_public = not member.startswith("_") or (member in PUBLIC_PROTOCOLS and method.__doc__)
             is_listed = getattr(getattr(millrace, member, None), "__func__", None) is method
-            if is_public and not is_listed:
-                yield from describe(f"{name}.{member}", method)
+            is_alias = getattr(method, "__name__", member) != member
+            if is_public and not is_listed and not is_alias:
+                yield from describe(f"{name}.{member}", method, value)
 
 
 def parse(value):

@@ -10,12 +10,14 @@ from ._inside import BadRecord, cpus, table
 from ._job import Target as _Target
 from ._map import Results
 from ._options import Options, StepOptions
+from ._verbs import Groups
 
 __all__ = [
     "BadInput",
     "BadRecord",
     "Client",
     "Dataset",
+    "Groups",
     "JobError",
     "Options",
     "Results",
@@ -23,8 +25,17 @@ __all__ = [
     "StepOptions",
     "connect",
     "cpus",
+    "from_items",
+    "from_numpy",
     "map",
+    "range",
     "read",
+    "read_binary_files",
+    "read_csv",
+    "read_images",
+    "read_json",
+    "read_parquet",
+    "read_text",
     "sql",
     "ssh",
     "table",
@@ -32,7 +43,16 @@ __all__ = [
 
 _local = Client(_Target())
 map = _local.map
-read = _local.read
+read = from_pandas = from_arrow = from_pydict = _local.read
+range = _local.range
+from_items = from_pylist = _local.from_items
+from_numpy = _local.from_numpy
+read_parquet = _local.read_parquet
+read_csv = _local.read_csv
+read_json = _local.read_json
+read_text = _local.read_text
+read_binary_files = _local.read_binary_files
+read_images = _local.read_images
 sql = _local.sql
 
 if not _typing.TYPE_CHECKING:  # a type checker would accept every name

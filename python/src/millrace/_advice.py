@@ -10,29 +10,15 @@ import re
 from ._options import Options
 
 PACKAGE = {
-    "(read|scan)_.*": 'read("data/*.csv") finds the format itself',
-    "from_(items|sequence|pylist)|range": 'use map(function, items), or read({"column": values})',
-    "from_.*|DataFrame": "read(data) takes a DataFrame, an Arrow table or a dict of columns",
+    "col|lit|udf|func": 'an expression is SQL or a function, as in with_column("y", "2 * x")',
+    "(Actor|Task)PoolStrategy": "give the step concurrency=N",
     "starmap": "use map(lambda pair: function(*pair), pairs)",
     ".*Pool.*|imap.*|submit|delayed|remote": "use map(function, items, concurrency=N), which needs no pool",
     "init|shutdown|close|LocalCluster": "map, read and sql start and stop their own processes",
 }
 DATASET = {
-    "show|take|first": "head(n) returns the first records",
-    "limit": 'use head(n), or sql("FROM input LIMIT 10")',
-    "compute|collect|take_all|to_(py)?list|fetchall|df": "use list(dataset) or to_pandas()",
-    "filter|where": 'use sql("FROM input WHERE x > 1"), or map a function that returns the record or None',
-    "group_?by|agg.*|sum|mean|min|max": 'use sql("SELECT k, sum(x) FROM input GROUP BY k")',
-    "select.*|(with|add)_columns?|assign": 'use sql("SELECT *, 2 * x AS y FROM input")',
-    "sort.*|order_by": 'use sql("FROM input ORDER BY x")',
-    "join|merge": 'use sql("FROM input JOIN other USING (id)", tables={"other": path})',
-    "flat_map|apply": "use map(function); the function may yield many records",
-    "map_partitions": 'use map_batches(function, format="pandas")',
-    "iter_?rows": "use `for record in dataset`",
-    "iter_.*batches": "use batches(size)",
-    "write_.*|to_(csv|json|parquet)": 'write("out.parquet") takes the format from the name',
-    "persist|cache|materialize": 'write("saved.parquet"), and read that file',
-    "count_rows": "use count()",
+    "repartition|into_(partitions|batches)": "leave it out, because the job divides the work itself",
+    "iter_torch_batches|to_torch.*": "use batches(size), and torch.from_numpy for each array",
 }
 _OPTIONS = {
     "(n_|num_|max_)?workers|processes|n_jobs|compute": "concurrency=N sets the number of calls at once",

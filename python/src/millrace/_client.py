@@ -1,4 +1,4 @@
-"""Client: the same three calls on this machine, on a cluster and over ssh."""
+"""Client: the same calls on this machine, on a cluster and over ssh."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from ._job import Options, Target
+from ._readers import Readers
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-    from ._dataset import Dataset
     from ._map import Results
 
     class _MapOptions(Options, total=False):
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Client:
+class Client(Readers):
     """Runs jobs in one place. `connect` and `ssh` return one. It needs no closing."""
 
     def __init__(self, target: Target) -> None:
@@ -33,34 +33,6 @@ class Client:
     def __repr__(self) -> str:
         place = self._target.options.get("server") or self._target.options.get("ssh")
         return f"<Client {self._target.kind}{f' {place}' if place else ''}>"
-
-    def sql(self, query: str, tables: Mapping[str, Any] | None = None, **options: Unpack[Options]) -> Dataset:
-        """Returns the answer of a query, which runs when you use the answer.
-
-        Args:
-            query: DuckDB's SQL. It may name files, as in `FROM 'logs/*.csv'`.
-            tables: Tables by name: each a path, a pattern or a DataFrame.
-            **options: The job's options.
-
-        Examples:
-            >>> import millrace as mill
-            >>> list(mill.sql("SELECT 6 * 7 AS answer"))
-            [{'answer': 42}]
-        """
-        from . import _dataset
-
-        return _dataset.query(self._target, query, tables, options)
-
-    def read(self, source: Any, **options: Unpack[Options]) -> Dataset:
-        """Returns the records of files or of a DataFrame.
-
-        Args:
-            source: A file, a folder, a pattern or a URL; a list of these; a DataFrame or an Arrow table.
-            **options: The job's options. With `format="files"`, each file is one record.
-        """
-        from . import _dataset
-
-        return _dataset.read(self._target, source, options)
 
     @overload
     def map(self, function: type, items: Iterable[Any], **options: Unpack[_MapOptions]) -> Results[Any]: ...

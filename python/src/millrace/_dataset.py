@@ -4,40 +4,59 @@ from __future__ import annotations
 
 import operator
 import os
-from collections.abc import Generator, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Generator, Sequence
 from typing import IO, TYPE_CHECKING, Any
 
 from . import _advice, _results
-from ._frames import need, sources_of
+from ._aliases import BATCH_FORMATS, also
+from ._frames import need
 from ._pipeline import Pipeline
-from ._steps import Steps
+from ._steps import Names
+from ._verbs import Verbs
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
     from ._errors import BadInput
-    from ._job import Options, Run, Target
+    from ._job import Options, Run
 
 _SHOWN_SOURCES = 3
 _RECORDS_AT_ONCE = 256  # their objects fit into the CPU's cache
-# head() and count() ignore these, so that they can't use up a key or mark files as read.
-_STORE_OPTIONS = ("store", "key", "if_changed", "incremental")
 
 
-def read(target: Target, source: Any, options: Mapping[str, Any]) -> Dataset:
-    """Returns the Dataset of files or of a DataFrame."""
-    return Dataset(Pipeline(target, sources_of(source), options=options))
+class Schema(dict[str, str]):
+    """The SQL type of each column, by name. `names` and `types` are lists."""
+
+    names = property(list)
+    types = property(lambda self: list(self.values()))
 
 
-def query(
-    target: Target, query: str, tables: Mapping[str, Any] | None, options: Mapping[str, Any]
-) -> Dataset:
-    """Returns the Dataset of a query."""
-    return Dataset(Pipeline(target)).sql(query, tables, **options)
+def _total(name: str) -> Callable[..., Any]:
+    def method(self: Dataset, on: Names) -> Any:
+        [record] = self._look(getattr(self.groupby(None), name)(on))
+        return record.popitem()[1] if isinstance(on, str) else record
+
+    method.__name__, method.__doc__ = (
+        name,
+        f"Returns `Groups.{name}` of a whole column, or a `dict` for a list.",
+    )
+    return method
 
 
-class Dataset(Steps):
+def _writer_of(format: str) -> Callable[..., Run]:
+    def method(self: Dataset, path: str | os.PathLike[str], *, mode: str = "error", **options: Any) -> Run:
+        if mode not in ("error", "append", "overwrite", "overwrite-partitions"):
+            raise ValueError(f"mode must be error, append, overwrite or overwrite-partitions, not {mode!r}")
+        if mode != "error":
+            options[mode.replace("-", "_")] = True
+        return self.write(path, output_format=format, **options)
+
+    method.__name__ = f"write_{format}"
+    method.__doc__ = f'Is `write` with `output_format="{format}"`. `mode` may be `"append"` or `"overwrite"`.'
+    return also(root_dir="path", write_mode="mode", partition_cols="partition_by")(method)
+
+
+class Dataset(Verbs):
     """Records that a job will produce. `read` and `sql` make one.
 
     A method that returns a Dataset runs nothing, except `materialize`. Every other use runs the job again,
@@ -97,8 +116,48 @@ class Dataset(Steps):
             self.run = job.wait()
         return self.run
 
+    write_parquet = _writer_of("parquet")
+    write_csv = _writer_of("csv")
+    write_json = _writer_of("json")
+
+    def materialize(self) -> Dataset:
+        """Runs the job now, and returns a Dataset of its result, whose uses repeat none of the work.
+
+        The records wait in a temporary file on this machine, until no Dataset needs them or Python ends.
+        """
+        self._refuse_incremental("a temporary file")
+        pipeline, self.run = self._pipeline.materialized()
+        result = Dataset(pipeline)
+        result.run = self.run
+        return result
+
+    @also(locality_hints=None)
+    def split(self, n: int, *, equal: bool = False) -> list[Dataset]:
+        """Materializes the records, and cuts them into `n` parts. `equal` leaves out the remainder."""
+        if operator.index(n) < 1:
+            raise ValueError(f"n must be at least 1, not {n}")
+        data = self._repeatable().materialize()
+        size, rest = divmod(data.count(), n)
+        rest = 0 if equal else rest
+        return [data.limit(size + (i < rest), offset=i * size + min(i, rest)) for i in range(n)]
+
+    def train_test_split(
+        self, test_size: float, *, shuffle: bool = False, seed: int | None = None
+    ) -> tuple[Dataset, Dataset]:
+        """Materializes the records, and cuts them in two. `test_size` is the second part's share or count."""
+        if test_size <= 0 or (test_size >= 1 and isinstance(test_size, float)):
+            raise ValueError(f"test_size must be a share between 0 and 1, or a positive int, not {test_size}")
+        data = (self.shuffle(seed) if shuffle else self._repeatable()).materialize()
+        count = data.count()
+        if (test := round(count * test_size if test_size < 1 else test_size)) > count:
+            raise ValueError(f"test_size is {test}, but there are only {count} records")
+        return data.limit(count - test), data.limit(test, offset=count - test)
+
     def explain(self) -> str:
         """Returns the job's plan, and calls no function."""
+        if tables := self._pipeline.computed_tables():
+            plans = [f"table {name}:\n{Dataset(table).explain()}" for name, table in tables.items()]
+            return _Text("".join(plans) + "The job that reads them is planned once these tables exist.\n")
         key = {} if self._pipeline.is_incremental else {"key": ""}
         with self._pipeline.started(explain=True, **key) as job:
             plan = job.output.read().decode()
@@ -115,7 +174,7 @@ class Dataset(Steps):
         if (enough := operator.index(n)) < 0:
             raise ValueError(f"n can't be negative: {n}")
         while True:
-            pipeline, parts = self._without_store().limited(enough)
+            pipeline, parts = self._pipeline.without_store().limited(enough)
             first = Dataset(pipeline.then(f"FROM input LIMIT {n}"))
             records = list(first)
             if len(records) == n or all(sum(1 for _ in Dataset(part)) < enough for part in parts):
@@ -123,16 +182,49 @@ class Dataset(Steps):
                 return records
             enough *= 8  # a later function has dropped records
 
+    @also(n="limit")
+    def take(self, limit: int = 20) -> list[dict[str, Any]]:
+        """Is `head` with another default."""
+        return self.head(limit)
+
+    def take_all(self) -> list[dict[str, Any]]:
+        """Returns all records in a list."""
+        return list(self)
+
+    @also(n="limit")
+    def show(self, limit: int = 20) -> None:
+        """Prints the first records."""
+        for record in self.head(limit):
+            print(record)
+
+    def schema(self) -> Schema:
+        """Returns a `dict` with the SQL type of each column. Functions run until there is a first record."""
+        first = self.limit(int(self._pipeline.has_calls)).sql("DESCRIBE input")
+        return Schema((column["column_name"], column["column_type"]) for column in self._look(first))
+
+    def columns(self) -> list[str]:
+        """Returns the names in `schema()`."""
+        return list(self.schema())
+
     def count(self) -> int:
         """Runs the job, and returns the number of records."""
-        counted = Dataset(self._without_store().then("SELECT count(*) AS n FROM input"))
-        [record] = counted
-        self.run = counted.run
-        return int(record["n"])
+        return int(self._look(self.sql("SELECT count(*) AS n FROM input"))[0]["n"])
 
-    def _without_store(self) -> Pipeline:
-        kept = {name: value for name, value in self._pipeline.options.items() if name not in _STORE_OPTIONS}
-        return replace(self._pipeline, options={**kept, "key": ""})
+    sum = _total("sum")
+    min = _total("min")
+    max = _total("max")
+    mean = _total("mean")
+    std = _total("std")
+
+    def unique(self, column: str) -> list[Any]:
+        """Returns the distinct values of a column, in order."""
+        return [record.popitem()[1] for record in self._look(self.groupby(column).aggregate())]
+
+    def _look(self, derived: Dataset) -> list[dict[str, Any]]:
+        """Returns the records of a Dataset that is built on this one, and leaves the store alone."""
+        data = Dataset(derived._pipeline.without_store())
+        records, self.run = list(data), data.run
+        return records
 
     def __iter__(self) -> Generator[dict[str, Any], None, None]:
         """Yields each record as a `dict`. Leaving the loop stops the job."""
@@ -164,10 +256,34 @@ class Dataset(Steps):
         _results.check_format(format, "batches()")
         pipeline = self._pipeline
         if shuffle is not None and shuffle is not False:
-            seed = int.from_bytes(os.urandom(4), "big") if shuffle is True else operator.index(shuffle)
-            # One hash would leave the same records next to each other for every seed.
-            pipeline = pipeline.then(f"FROM input ORDER BY hash(hash(row_number() OVER (), {seed}))")
+            pipeline = self.shuffle(None if shuffle is True else shuffle)._pipeline
         return self._converted(pipeline, format, operator.index(size), drop_last)
+
+    @also(prefetch_batches=None)
+    def iter_batches(
+        self,
+        *,
+        batch_size: int = 256,
+        batch_format: str = "numpy",
+        drop_last: bool = False,
+        local_shuffle_buffer_size: int | None = None,
+        local_shuffle_seed: int | None = None,
+    ) -> Generator[Any, None, None]:
+        """Is `batches` with Ray Data's parameters. A buffer of any size shuffles all records."""
+        form, seed = BATCH_FORMATS.get(batch_format, batch_format), local_shuffle_seed
+        shuffle = bool(local_shuffle_buffer_size) and (seed is None or seed)
+        return self.batches(batch_size, format=form, shuffle=shuffle, drop_last=drop_last)
+
+    def take_batch(self, batch_size: int = 20, *, batch_format: str = "numpy") -> Any:
+        """Returns the first records as one batch."""
+        first = Dataset(self._pipeline.without_store()).limit(batch_size)
+        batches, self.run = (
+            list(first.iter_batches(batch_size=batch_size, batch_format=batch_format)),
+            first.run,
+        )
+        if not batches:
+            raise ValueError("the Dataset has no records")
+        return batches[0]
 
     def to_arrow(self) -> Any:
         """Returns the records as a `pyarrow.Table`."""
@@ -220,6 +336,11 @@ class Dataset(Steps):
                 self.run = job.wait()
 
             yield from _results.converted(job.output, format, size, drop_last, wait)
+
+    collect = materialize
+    count_rows = count
+    iter_rows = __iter__
+    to_pylist = take_all
 
 
 class _Text(str):

@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import IO, Any
+from typing import Any
 
 _CHUNK_RECORDS = 65_536  # slots share a file by its record batches
 _SAFE_PYARROW = [14, 0, 1]  # earlier versions unpickle a part of the schema (CVE-2023-47248)
@@ -15,10 +15,10 @@ _SAFE_PYARROW = [14, 0, 1]  # earlier versions unpickle a part of the schema (CV
 
 @dataclass(frozen=True)
 class Frame:
-    """Records in the caller's memory. `write` writes them as an Arrow IPC stream."""
+    """Records that the caller holds. `write` puts them at a path, as an Arrow IPC stream."""
 
     name: str
-    write: Callable[[IO[bytes]], object]
+    write: Callable[[str], object]
 
     def __repr__(self) -> str:
         return f"<{self.name}>"
@@ -42,7 +42,7 @@ def source_of(data: Any) -> str | Frame:
     name = type(data).__name__
     if hasattr(data, "write_ipc_stream"):  # Polars, which needs no pyarrow
         frame, level = data.clone(), need("polars", name).CompatLevel.oldest()
-        return Frame(name, lambda file: frame.write_ipc_stream(file, compat_level=level))
+        return Frame(name, lambda path: frame.write_ipc_stream(path, compat_level=level))
     is_pandas = hasattr(data, "reset_index") and hasattr(data, "columns")
     if not (is_pandas or isinstance(data, (dict, list)) or hasattr(data, "__arrow_c_stream__")):
         raise TypeError(f"can't read a value of type {name}: pass a path, a DataFrame or an Arrow table")
@@ -51,14 +51,14 @@ def source_of(data: Any) -> str | Frame:
         table = pa.Table.from_pandas(_with_index(data), preserve_index=False)
     elif isinstance(data, list):
         if not all(isinstance(record, dict) for record in data):
-            raise TypeError("a list must hold only paths or only dicts: for other items, use mill.map")
+            raise TypeError("a list must hold only paths or only dicts: for other items, use from_items")
         table = pa.Table.from_struct_array(pa.array(data))
     else:
         table = pa.table(data)
     table = table.replace_schema_metadata()
 
-    def write(file: IO[bytes]) -> None:
-        with pa.ipc.new_stream(file, table.schema) as writer:
+    def write(path: str) -> None:
+        with pa.ipc.new_stream(path, table.schema) as writer:
             writer.write_table(table, _CHUNK_RECORDS)
 
     return Frame(name, write)

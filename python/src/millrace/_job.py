@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, Literal
 
-from ._errors import JobError, Restore, Run, bad_inputs, error_of
+from ._errors import BadInput, JobError, Restore, Run, bad_inputs, error_of
 from ._events import Events
 from ._options import Options, note_text, to_flags, with_option_names
 from ._program import Process
@@ -45,6 +45,7 @@ class Job:
             them by content.
         output: The result.
         versions: For the `python` of each stage, a function that hashes its code and captured values.
+        earlier_bad: The inputs that the jobs of its tables have set aside.
     """
 
     def __init__(self, target: Target) -> None:
@@ -54,6 +55,7 @@ class Job:
         self.folder = self._process.folder
         self.output: IO[bytes] = self._process.output
         self.versions: dict[str, Callable[[], str]] = {}
+        self.earlier_bad: list[BadInput] = []
 
     def __enter__(self) -> Job:
         return self
@@ -183,4 +185,5 @@ class Job:
             events.note(
                 f"bad inputs set aside: {len(run.bad):,}; see .bad{advice and '; '}{advice}", hint=True
             )
+        run.bad += self.earlier_bad
         return run

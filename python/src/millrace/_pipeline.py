@@ -6,6 +6,8 @@ import binascii
 import contextlib
 import io
 import os
+import shutil
+import tempfile
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -17,6 +19,13 @@ from ._errors import Restored
 from ._frames import Frame, source_of
 from ._function import Function
 from ._job import Job, Run, Target
+
+# Looking at records ignores these options, so that it can't use up a key or mark files as read.
+_STORE_OPTIONS = ("store", "key", "if_changed", "incremental")
+# These options also hold for the jobs of a Dataset's tables, and after `materialize`.
+_SHARED_OPTIONS = ("quiet", "max_bad", "time_zone", "slots", "max_memory")
+# These options also hold for the functions of a Dataset's tables.
+_CALL_OPTIONS = ("concurrency", "rate", "retries", "timeout", "env", "python_env", "python_interpreter")
 
 
 @dataclass(frozen=True)
@@ -63,6 +72,10 @@ class Call:
         return self.argument(stream.getvalue(), True)
 
 
+def _only(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
+    return {name: options[name] for name in names if name in options}
+
+
 def _given(fields: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}
 
@@ -74,8 +87,14 @@ class Pipeline:
     target: Target
     sources: tuple[str | Frame, ...] = ()
     stages: tuple[str | Call, ...] = ()
-    tables: Mapping[str, str | Frame] = field(default_factory=dict)
+    tables: Mapping[str, str | Frame | Pipeline] = field(default_factory=dict)
     options: Mapping[str, Any] = field(default_factory=dict)
+    unordered: bool = False  # the order of the records may differ from run to run
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether a stage is a function."""
+        return any(isinstance(stage, Call) for stage in self.stages)
 
     @property
     def is_incremental(self) -> bool:
@@ -86,10 +105,66 @@ class Pipeline:
         """Returns the pipeline with another stage."""
         return replace(self, stages=(*self.stages, stage), options={**self.options, **options})
 
+    def without_store(self) -> Pipeline:
+        """Returns the pipeline without its key and its bookmark."""
+        kept = {name: value for name, value in self.options.items() if name not in _STORE_OPTIONS}
+        return replace(self, options={**kept, "key": ""})
+
+    def computed_tables(self) -> dict[str, Pipeline]:
+        """Returns the tables that need a job of their own, before this one."""
+        return {n: t for n, t in self.tables.items() if isinstance(t, Pipeline) and not self._can_read(t)}
+
+    def _can_read(self, table: Pipeline) -> bool:
+        """Reports whether this job would get a table's records by reading its source."""
+        if table.stages or len(table.sources) != 1:
+            return False
+        if isinstance(table.sources[0], Frame):
+            return set(table.options) <= set(_SHARED_OPTIONS)
+        uploads = self.options.get("upload") or any(isinstance(source, Frame) for source in self.sources)
+        same_files = table.target == self.target and not (uploads and self.target.kind == "cluster")
+        return same_files and set(table.options) <= {"format"}
+
+    def _as_table(self, name: str, reader: Pipeline) -> Pipeline:
+        """Returns the pipeline with the options that it takes from the job that reads it."""
+        if self.options.get("incremental"):
+            raise TypeError("a table needs all its records: give incremental=True only to the main Dataset")
+        given = {**reader.target.options, **reader.options}
+        options = _only(reader.options, *_SHARED_OPTIONS, *(_CALL_OPTIONS if self.has_calls else ()))
+        options.update(self.without_store().options, incremental=False)
+        if given.get("key") and not reader.is_incremental:  # a job continues only with the same table
+            options.update(_only(given, "store", "if_changed"), key=f"{given['key']}.{name}")
+        return replace(self, options=options)
+
+    def _with_tables(self, done: dict[int, tuple[Pipeline, Run]]) -> Pipeline:
+        """Runs the jobs of the computed tables. `done` has the results by `id`, so that each runs once."""
+        tables = dict(self.tables)
+        for name, table in self.computed_tables().items():
+            if id(table) not in done:
+                done[id(table)] = table._as_table(name, self)._with_tables(done).materialized()
+            tables[name] = done[id(table)][0]
+        return replace(self, tables=tables)
+
+    def materialized(self) -> tuple[Pipeline, Run]:
+        """Runs the job. Returns a pipeline that reads the result, whose file lasts as long as it is used."""
+        keeper = Job(self.target)  # it never starts, but removes its folder even if the caller is killed
+        with contextlib.ExitStack() as on_failure:
+            on_failure.enter_context(keeper)
+            with (keeper.folder / "result").open("wb") as file:
+                run = self._write_result(file)
+            on_failure.pop_all()
+        os.utime(file.name, (1, 1))  # a job with a key sets this time, while others may read the file
+        frame = Frame("materialized", lambda path: os.link(keeper.folder / "result", path))
+        options = _only(self.options, *_SHARED_OPTIONS)
+        return Pipeline(self.target, (frame,), options=options, unordered=self.unordered), run
+
     @contextlib.contextmanager
     def started(self, sink: Mapping[str, Any] | None = None, /, **flags: Any) -> Iterator[Job]:
-        """Starts the job, and stops it at the end of the block."""
+        """Starts the job, after those of its tables, and stops it at the end of the block."""
+        flags = {**self.options, **flags}
+        done: dict[int, tuple[Pipeline, Run]] = {}
+        tables = replace(self, options=flags)._with_tables(done).tables
         with Job(self.target) as job:
+            job.earlier_bad = [bad for _, run in done.values() for bad in run.bad]
             stages, calls = [], {}
             for stage in self.stages or ("FROM input",):
                 stages.append({"sql": stage} if isinstance(stage, str) else stage.stage(job))
@@ -98,9 +173,13 @@ class Pipeline:
             spec: dict[str, Any] = _given({"stages": stages, "sink": sink})
             if self.sources:
                 spec["source"] = {"files": [_path(s, job.folder / "input.arrows") for s in self.sources]}
-            for i, (name, table) in enumerate(self.tables.items()):
+            for i, (name, table) in enumerate(tables.items()):
+                if isinstance(table, Pipeline):
+                    if "format" in table.options:
+                        spec.setdefault("table_options", {})[name] = _only(table.options, "format")
+                    [table] = table.sources
                 spec.setdefault("tables", {})[name] = _path(table, job.folder / f"table-{i}.arrows")
-            job.start(spec, restore=partial(self._restore, calls), **{**self.options, **flags})
+            job.start(spec, restore=partial(self._restore, calls), **flags)
             yield job
 
     def _restore(self, calls: dict[str, Call], letter: dict[str, Any]) -> Restored | None:
@@ -135,18 +214,20 @@ class Pipeline:
 
     def result(self) -> tuple[IO[bytes], Run]:
         """Runs the job to its end. Returns a file without a name that holds the result as Arrow."""
-        import shutil
-        import tempfile
-
-        with contextlib.ExitStack() as on_failure, self.started(output_format="arrow") as job:
+        with contextlib.ExitStack() as on_failure:
             file = on_failure.enter_context(tempfile.TemporaryFile())
-            shutil.copyfileobj(job.output, file)
-            run = job.wait()
-            if not file.tell():  # an incremental job has found nothing new
-                _write_no_columns(file)
+            run = self._write_result(file)
             on_failure.pop_all()
         file.seek(0)
         return file, run
+
+    def _write_result(self, file: IO[bytes]) -> Run:
+        with self.started(output_format="arrow") as job:
+            shutil.copyfileobj(job.output, file)
+            run = job.wait()
+        if not file.tell():  # an incremental job has found nothing new
+            _write_no_columns(file)
+        return run
 
 
 def _write_no_columns(file: IO[bytes]) -> None:
@@ -161,8 +242,7 @@ def _path(source: str | Frame, spare: Path) -> str:
     """Returns a source's path. A Frame is written to `spare`."""
     if isinstance(source, str):
         return source
-    with spare.open("wb") as file:
-        source.write(file)
+    source.write(str(spare))
     return str(spare)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from . import _aliases
+from ._aliases import also, step_options
 from ._frames import source_of
 from ._function import Function
 from ._options import take_limits
@@ -18,11 +18,12 @@ if TYPE_CHECKING:
     from ._options import Options, StepOptions
 
 BatchFormat = Literal["numpy", "arrow", "pandas", "polars"]
+Names = str | Sequence[str]
 
 
-def listed(*names: str | Sequence[str]) -> list[str]:
+def listed(*names: Any) -> list[str]:
     """Returns names that were given one by one, or in a list."""
-    return [name for part in names for name in (part if isinstance(part, (list, tuple)) else [part])]  # type: ignore[misc]
+    return [name for part in names for name in (part if isinstance(part, (list, tuple)) else [part])]
 
 
 def quoted(name: str) -> str:
@@ -30,6 +31,12 @@ def quoted(name: str) -> str:
     if not isinstance(name, str):
         raise TypeError(f"expected the name of a column, not {name!r}")
     return '"' + name.replace('"', '""') + '"'
+
+
+def _with_columns(columns: Mapping[str, str]) -> str:
+    """Returns a query that sets columns. Unlike `* REPLACE`, it needn't know whether they exist."""
+    values = ", ".join(f"{quoted(name)} := ({sql}\n)" for name, sql in columns.items())
+    return f"SELECT unnest(struct_update(struct_pack(*COLUMNS(*)), {values})) FROM input"
 
 
 class Steps:
@@ -48,6 +55,7 @@ class Steps:
         """
         return self._then(query, tables, **options)
 
+    @also(fn="function")
     def map(self, function: Callable[..., Any], **options: Unpack[StepOptions]) -> Self:
         """Calls a function for each record.
 
@@ -61,6 +69,7 @@ class Steps:
 
         return self._call("map", function, {"columns": columns_of(function), **options})
 
+    @also(fn="function")
     def map_batches(
         self,
         function: Callable[..., Any],
@@ -82,11 +91,12 @@ class Steps:
         batches = {"batch_size": batch_size, "batch_format": batch_format or "arrow"}
         return self._call("map_batches", function, {**batches, **options})
 
+    @also(fn="expr", predicate="expr")
     def filter(
         self,
         expr: str | Callable[..., Any],
         *,
-        inputs: str | Sequence[str] = (),
+        inputs: Names = (),
         **options: Unpack[StepOptions],
     ) -> Self:
         """Keeps the records for which a condition is true.
@@ -102,10 +112,10 @@ class Steps:
 
     def with_column(
         self,
-        name: str,
+        column_name: str,
         expr: str | Callable[..., Any],
         *,
-        inputs: str | Sequence[str] = (),
+        inputs: Names = (),
         batch_size: int | None = None,
         batch_format: BatchFormat | None = None,
         **options: Unpack[StepOptions],
@@ -113,7 +123,7 @@ class Steps:
         """Adds or replaces a column. The other columns stay as they are.
 
         Args:
-            name: The column's name.
+            column_name: The column's name.
             expr: SQL such as `"price * 2"`, or a function that returns the value for a record.
             inputs: The columns that the function gets in place of the record, one argument each.
             batch_size: Calls the function with this many records at once. It returns a value for each.
@@ -121,13 +131,25 @@ class Steps:
             **options: The options of the step and of the job.
         """
         if isinstance(expr, str):
-            return self._then(f"SELECT *, ({expr}\n) AS {quoted(name)} FROM input", **options)
+            return self._then(_with_columns({column_name: expr}), **options)
         batches = {"batch_size": batch_size, "batch_format": batch_format}
-        return self._call("with_column", expr, {**batches, **options}, column=name, inputs=listed(inputs))
+        return self._call(
+            "with_column", expr, {**batches, **options}, column=column_name, inputs=listed(inputs)
+        )
+
+    def with_columns(self, columns: Mapping[str, str]) -> Self:
+        """Adds or replaces several columns, each with SQL over the present ones."""
+        if not all(isinstance(sql, str) for sql in columns.values()):
+            raise TypeError("with_columns takes SQL: give each function to with_column")
+        return self._then(_with_columns(columns)) if columns else self
+
+    def add_column(self, col: str, fn: Callable[..., Any], **options: Any) -> Self:
+        """Is `with_column` with `batch_format="pandas"` as the default."""
+        return self.with_column(col, fn, **{"batch_format": "pandas", **options})
 
     def _call(self, verb: str, function: Callable[..., Any], given: Mapping[str, Any], **mode: Any) -> Self:
         """Adds a function. `mode` has fields of the job file's `python_options`."""
-        options = _aliases.step_options(function, given)
+        options = step_options(function, given)
         shipped = Function(function, options.pop("args", ()), options.pop("kwargs", None))
         fields = {name: options.pop(name, None) for name in ("columns", "cpus", "gpus")}
         fields["limits"] = take_limits(options) or None
@@ -140,7 +162,10 @@ class Steps:
     def _then(self, stage: str | Call, /, tables: Mapping[str, Any] | None = None, **options: Any) -> Self:
         named = dict(self._pipeline.tables)
         for name, data in (tables or {}).items():
-            table = source_of(data)
+            table = data._pipeline if isinstance(data, Steps) else source_of(data)
             if named.setdefault(name, table) != table:
                 raise ValueError(f"an earlier stage already has the table {name}: omit it, or rename it")
         return type(self)(replace(self._pipeline.then(stage, **options), tables=named))
+
+    flat_map = map
+    where = filter

@@ -1,0 +1,140 @@
+"""The methods of a Client that make a Dataset.
+
+Workers lack this module. So the functions that they run are nested, and are pickled by value.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from ._aliases import also
+from ._dataset import Dataset
+from ._frames import sources_of
+from ._pipeline import Pipeline
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    from ._job import Options, Target
+    from ._steps import Names
+
+_reader = also(paths="source", path="source", override_num_blocks=None, parallelism=None)
+
+
+def _reader_of(format: str) -> Callable[..., Dataset]:
+    def method(self: Readers, source: Any, *, columns: Names | None = None, **options: Any) -> Dataset:
+        data = self.read(source, format=format, **options)
+        return data.select(columns) if columns else data
+
+    method.__name__ = f"read_{format}"
+    method.__doc__ = f'Is `read` with `format="{format}"`. With `columns`, it keeps only those.'
+    return _reader(method)
+
+
+class Readers:
+    """The part of Client that makes Datasets."""
+
+    _target: Target
+
+    def sql(self, query: str, tables: Mapping[str, Any] | None = None, **options: Unpack[Options]) -> Dataset:
+        """Returns the answer of a query, which runs when you use the answer.
+
+        Args:
+            query: DuckDB's SQL. It may name files, as in `FROM 'logs/*.csv'`.
+            tables: Tables by name: each a path, a pattern, a DataFrame or a Dataset.
+            **options: The job's options.
+
+        Examples:
+            >>> import millrace as mill
+            >>> list(mill.sql("SELECT 6 * 7 AS answer"))
+            [{'answer': 42}]
+        """
+        return Dataset(Pipeline(self._target)).sql(query, tables, **options)
+
+    @_reader
+    def read(self, source: Any, **options: Unpack[Options]) -> Dataset:
+        """Returns the records of files or of a DataFrame.
+
+        Args:
+            source: A file, a folder, a pattern or a URL; a list of these; a DataFrame or an Arrow table.
+            **options: The job's options. With `format="files"`, each file is one record with `path`,
+                `size` and `content`. That is the default for pictures, sound, video and PDFs.
+        """
+        return Dataset(Pipeline(self._target, sources_of(source), options=options))
+
+    read_parquet = _reader_of("parquet")
+    read_csv = _reader_of("csv")
+    read_json = _reader_of("json")
+
+    @_reader
+    def read_text(self, source: Any, *, drop_empty_lines: bool = True, **options: Any) -> Dataset:
+        """Returns the lines of files, in the column `text`."""
+        lines = self.read(source, format="lines", **options).select(text="line")
+        return lines.filter(r"regexp_matches(text, '\S')") if drop_empty_lines else lines
+
+    @_reader
+    def read_binary_files(self, source: Any, *, include_paths: bool = False, **options: Any) -> Dataset:
+        """Returns a record for each file, with the column `bytes`, and optionally `path`."""
+        return self.read(source, format="files", **options).select(["path"] * include_paths, bytes="content")
+
+    @_reader
+    def read_images(
+        self,
+        source: Any,
+        *,
+        size: tuple[int, int] | None = None,
+        mode: str | None = None,
+        include_paths: bool = False,
+        **options: Any,
+    ) -> Dataset:
+        """Returns each picture as an array, in the column `image`. The workers need Pillow and numpy.
+
+        Args:
+            source: The files, as in `read`.
+            size: Resizes each picture to this height and width.
+            mode: Converts each picture to a mode of Pillow, such as `"RGB"`.
+            include_paths: Adds the column `path`.
+            **options: The job's options.
+        """
+
+        def decode(file: Any) -> Any:
+            import io
+
+            import numpy as np
+            from PIL import Image
+
+            image = Image.open(io.BytesIO(file["content"])).convert(mode)  # it also applies a palette
+            if size:
+                image = image.resize((size[1], size[0]), Image.Resampling.BILINEAR)
+            return {"image": np.asarray(image), **({"path": file["path"]} if include_paths else {})}
+
+        return self.read(source, format="files", **options).map(decode, retries=0)
+
+    @_reader
+    def range(self, n: int, **options: Unpack[Options]) -> Dataset:
+        """Returns the integers from 0 to `n` - 1, in the column `id`."""
+        return self.sql(f"SELECT range AS id FROM range({operator.index(n)})", **options)
+
+    @_reader
+    def from_items(self, items: Iterable[Any], **options: Unpack[Options]) -> Dataset:
+        """Returns a record for each `dict`. Any other value goes into the column `item`.
+
+        The values may be all that a function can return. Each process gets all items, so give large data
+        to `read`.
+        """
+        records = [dict(item) if isinstance(item, Mapping) else {"item": item} for item in items]
+
+        def from_items(row: Any) -> Any:
+            return records[row["id"]]
+
+        return self.range(len(records), **options).map(from_items)
+
+    def from_numpy(self, array: Any, **options: Unpack[Options]) -> Dataset:
+        """Returns a record for each row of an array, or of a list of arrays, with the column `data`."""
+        arrays = array if isinstance(array, list) else [array]
+        return self.from_items(({"data": row} for part in arrays for row in part), **options)
+
+    from_pandas = from_arrow = from_pydict = read
+    from_pylist = from_items

@@ -1,0 +1,233 @@
+"""The methods of a Dataset that are queries."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, cast
+
+from ._aliases import JOINS, also
+from ._steps import BatchFormat, Names, Steps, listed, quoted
+
+if TYPE_CHECKING:
+    from typing_extensions import Self, Unpack
+
+    from ._dataset import Dataset
+    from ._options import StepOptions
+
+# SQL's UNION would turn numbers into text, and round integers. This condition allows only other widths.
+_SAME_TYPES = r"""NOT EXISTS (
+FROM (DESCRIBE input) AS a JOIN (DESCRIBE {}) AS b ON lower(a.column_name) = lower(b.column_name)
+WHERE CASE WHEN 1 < list_unique([
+  regexp_replace(replace(t, 'FLOAT', 'DOUBLE'), 'U?(TINY|SMALL|BIG|HUGE)INT|U?INTEGER|\d', '', 'g')
+  FOR t IN [a.column_type, b.column_type] IF t != '"NULL"'])
+THEN error(printf('union: the column %s is %s and %s: cast one with with_column',
+  a.column_name, a.column_type, b.column_type)) END)"""
+
+
+def _select_list(names: Sequence[Names], computed: Mapping[str, str] | None = None) -> list[str]:
+    return [
+        *map(quoted, listed(*names)),
+        *(f"({sql}\n) AS {quoted(n)}" for n, sql in (computed or {}).items()),
+    ]
+
+
+def _random(seed: int | None) -> str:
+    """Returns SQL for a number from 0 to 1 for each record."""
+    if seed is None:
+        return "random()"
+    # One hash would leave the same records next to each other for every seed.
+    return f"(hash(hash(row_number() OVER (), {operator.index(seed)})) >> 11) / 2 ** 53"
+
+
+class Verbs(Steps):
+    """The part of Dataset that writes SQL for the caller."""
+
+    def select(self, /, *names: Names, **computed: str) -> Self:
+        """Keeps these columns, and adds those that SQL computes: `select("id", total="price * count")`."""
+        if isinstance(computed.get("cols"), list):  # Ray Data's keyword
+            names = (*names, computed.pop("cols"))
+        return self._then(f"SELECT {', '.join(_select_list(names, computed))} FROM input")
+
+    def drop_columns(self, cols: Names, *more: str) -> Self:
+        """Removes columns."""
+        names = ", ".join(_select_list([cols, *more]))
+        return self._then(f"SELECT * EXCLUDE ({names}) FROM input") if names else self
+
+    def rename_columns(self, names: Mapping[str, str]) -> Self:
+        """Renames columns: `rename_columns({"old": "new"})`."""
+        if not isinstance(names, Mapping):
+            raise TypeError('rename_columns takes a dict, such as {"old": "new"}')
+        pairs = ", ".join(f"{quoted(old)} AS {quoted(new)}" for old, new in names.items())
+        exist = "".join(f" OR input.{quoted(old)} IS NULL" for old in names)  # RENAME ignores a wrong name
+        return self._then(f"SELECT * RENAME ({pairs}) FROM input WHERE true{exist}") if names else self
+
+    @also(limit="n", num="n")
+    def limit(self, n: int, *, offset: int = 0) -> Self:
+        """Keeps the first `n` records, after skipping `offset` records."""
+        if min(operator.index(n), operator.index(offset)) < 0:
+            raise ValueError(f"a number of records can't be negative: {min(n, offset)}")
+        return self._then(f"FROM input LIMIT {n}" + (f" OFFSET {offset}" if offset else ""))
+
+    @also(by="key", desc="descending")
+    def sort(self, key: Names, descending: bool | Sequence[bool] = False) -> Self:
+        """Sorts by one column or by a list, with NULL last. `descending` may have a value for each."""
+        keys = _select_list([key])
+        flags = descending if isinstance(descending, Sequence) else [descending] * len(keys)
+        if len(flags) != len(keys) or any(flag not in (True, False) for flag in flags):
+            raise ValueError('expected one direction, or one for each key: sort(["a", "b"], [True, False])')
+        order = [name + " DESC" * flag for name, flag in zip(keys, flags, strict=True)]
+        return self._sorted(order)
+
+    @also(num_blocks=None)
+    def shuffle(self, seed: int | None = None) -> Self:
+        """Puts all records in random order, also if they exceed the memory. A seed repeats the order."""
+        data = self if seed is None else self._repeatable()
+        return data._then(f"FROM input ORDER BY {_random(seed)}")
+
+    @also(frac="fraction", n="size")
+    def sample(
+        self, fraction: float | None = None, *, size: int | None = None, seed: int | None = None
+    ) -> Self:
+        """Keeps each record with the probability `fraction`, or `size` records. A seed repeats the choice."""
+        if fraction is None and size is not None:
+            return self.shuffle(seed).limit(size)
+        if fraction is None or size is not None or not 0 <= fraction <= 1:
+            raise ValueError("sample takes either a fraction from 0 to 1, or size=N")
+        condition = f"{_random(seed)} < {float(fraction)}"
+        if seed is None:
+            return self.filter(condition)
+        return self._repeatable()._then(f"FROM input QUALIFY {condition}")
+
+    def shard(self, num_shards: int, index: int) -> Self:
+        """Keeps one of every `num_shards` records. Each record is in one shard; `index` counts from 0."""
+        if not 0 <= operator.index(index) < operator.index(num_shards):
+            raise ValueError(f"index must be from 0 to {num_shards - 1}, not {index}")
+        return self._repeatable()._then(
+            f"FROM input QUALIFY (row_number() OVER () - 1) % {num_shards} = {index}"
+        )
+
+    def distinct(self, *on: Names) -> Self:
+        """Keeps any one of the records that are equal in these columns, by default in all."""
+        keys = ", ".join(_select_list(on))
+        return self._then(f"SELECT DISTINCT {keys and f'ON ({keys}) '}* FROM input")._unordered()
+
+    def explode(self, column: Names, *more: str) -> Self:
+        """Makes a record of each item of a list. An empty list gives NULL, and several lists are zipped."""
+        items = ", ".join(f"unnest({name}) AS {name}" for name in _select_list([column, *more]))
+        padded = f"SELECT * REPLACE ({items}), unnest([0]) AS __padding FROM input"
+        return self._then(f"SELECT * EXCLUDE __padding FROM ({padded})")
+
+    def union(self, *others: Any) -> Self:
+        """Appends Datasets, DataFrames or files. Columns are matched by name, and a missing one is NULL."""
+        data = self
+        for other in others:
+            name = data._new_table()
+            query = f"FROM input UNION ALL BY NAME FROM {name} WHERE {_SAME_TYPES.format(name)}"
+            data = data._then(query, {name: other._repeatable() if isinstance(other, Verbs) else other})
+        return data
+
+    @also(ds="other", left_on="on", join_type="how", num_partitions=None)
+    def join(self, other: Any, on: Names = (), how: str = "inner", *, right_on: Names | None = None) -> Self:
+        """Pairs the records that have equal keys, in any order. NULL equals nothing.
+
+        Args:
+            other: A Dataset, a DataFrame or a path. Its column `x` becomes `x_1` if that name is taken.
+            on: The key columns.
+            how: `"inner"`, `"left"`, `"right"`, `"outer"`, `"semi"`, `"anti"` or `"cross"`.
+            right_on: The key columns of `other`, if their names differ.
+        """
+        name, left, right = self._new_table(), _select_list([on]), _select_list([right_on or on])
+        if how not in JOINS:
+            raise ValueError(f"how must be one of {', '.join(JOINS)}, not {how!r}")
+        if len(left) != len(right) or bool(left) == (how == "cross"):
+            raise ValueError('join needs on= with as many keys as right_on=, or how="cross" without keys')
+        if left != right:
+            match = " ON " + " AND ".join(f"input.{a} = {name}.{b}" for a, b in zip(left, right, strict=True))
+        else:
+            match = f" USING ({', '.join(left)})" if left else ""
+        return self._then(f"FROM (FROM input {JOINS[how]} JOIN {name}{match})", {name: other})._unordered()
+
+    @also(num_partitions=None)
+    def groupby(self, key: Names | None, *more: str) -> Groups:
+        """Groups the records that are equal in these columns. NULL is a value like any other."""
+        return Groups(cast("Dataset", self), listed(key or (), *more))
+
+    def aggregate(self, /, *sql: Names, **named: str) -> Dataset:
+        """Returns a Dataset with one record, as `Groups.aggregate` does for each group."""
+        return self.groupby(None).aggregate(*sql, **named)
+
+    def _new_table(self) -> str:
+        return f"other_{len(self._pipeline.stages) + 1}"
+
+    def _unordered(self, unordered: bool = True) -> Self:
+        return type(self)(replace(self._pipeline, unordered=unordered))
+
+    def _sorted(self, order: list[str]) -> Self:
+        ties = ["hash(*COLUMNS(*))"] if self._pipeline.unordered else []
+        return self._then(f"FROM input ORDER BY {', '.join(order + ties)}")._unordered(False)
+
+    def _repeatable(self) -> Self:
+        """Returns the records in an order that each run repeats."""
+        return self._sorted([]) if self._pipeline.unordered else self
+
+    select_columns = select
+    exclude = drop_columns
+    with_columns_renamed = rename_columns
+    random_shuffle = shuffle
+    random_sample = sample
+    drop_duplicates = distinct
+    concat = union
+    group_by = groupby
+    agg = aggregate
+
+
+def _aggregation(name: str, function: str) -> Callable[..., Dataset]:
+    def method(self: Groups, on: Names, *more: str) -> Dataset:
+        return self.aggregate(**{f"{name}({c})": f"{function}({quoted(c)})" for c in listed(on, *more)})
+
+    method.__name__, method.__doc__ = name, f"Returns SQL's `{function}` of each column `x`, as `{name}(x)`."
+    return method
+
+
+class Groups:
+    """The result of `Dataset.groupby`. Aggregates come after the keys, are sorted by them, and skip NULL."""
+
+    def __init__(self, data: Dataset, keys: list[str]) -> None:
+        self._data, self._keys = data, keys
+
+    def aggregate(self, /, *sql: Names, **named: str) -> Dataset:
+        """Computes SQL's aggregates for each group: `aggregate("max(day)", total="sum(price)")`."""
+        if not all(isinstance(text, str) for text in (*listed(*sql), *named.values())):
+            raise TypeError('an aggregate is SQL, as in aggregate(total="sum(price)")')
+        keys = _select_list(self._keys)
+        columns = ", ".join([*keys, *(f"{text}\n" for text in listed(*sql)), *_select_list([], named)])
+        groups = "GROUP BY {0} ORDER BY {0}".format(", ".join(keys)) if keys else "GROUP BY ()"
+        return self._data._then(f"SELECT {columns} FROM input {groups}")._unordered(False)
+
+    def count(self) -> Dataset:
+        """Returns the number of records in each group, as `count()`."""
+        return self.aggregate(**{"count()": "count(*)"})
+
+    sum = _aggregation("sum", "sum")
+    min = _aggregation("min", "min")
+    max = _aggregation("max", "max")
+    mean = _aggregation("mean", "avg")
+    std = _aggregation("std", "stddev_samp")
+
+    @also(fn="function")
+    def map_groups(
+        self,
+        function: Callable[..., Any],
+        *,
+        batch_format: BatchFormat = "numpy",
+        **options: Unpack[StepOptions],
+    ) -> Dataset:
+        """Calls a function once for each group, with all its records as a batch of `map_batches`."""
+        if not self._keys:
+            raise ValueError('map_groups needs a key: for one group, add with_column("all", "true")')
+        given = {"batch_format": batch_format or "arrow", **options}
+        return self._data._call("map_groups", function, given, group_by=self._keys)._unordered()
+
+    agg = aggregate

@@ -76,7 +76,6 @@ var noteCases = []struct {
 	{note.SkippedFolderNames, "'SELECT k FROM input' hive", prints("k\n5\n")},
 	{note.SkippedHidden, "--command cat in", nil},
 	{note.SkippedSpecial, "--command cat in", nil},
-	{note.SkippedContent, "--python f.py:f --format files a.txt", nil},
 	{note.SkippedExisting, "--command cat a.csv -o done --output-name {name} --skip-existing", nil},
 	{note.JoinedRuns, "--command echo --each-line --command cat a.csv", nil},
 	{note.BesideOut, "--command 'tee {out} {out}.log' a.csv -o beside --output-name {name}", nil},

@@ -190,11 +190,11 @@ func TestOutIsTheNextFunctionsInput(t *testing.T) {
 		t.Skip(err)
 	}
 	w := newWorld(t, library)
-	w.write("f.py", "def twice(line): yield from [line, line.upper()]\ndef read(file): return open(file['path']).read().strip()\n")
+	w.write("f.py", "def twice(line): yield from [line, line.upper()]\ndef read(file): return open(file['path']).read().strip() + file['content'][:1].decode()\n")
 	w.want(w.runProgram("cp {} {out}.txt", "--python", "f.py:twice", "-j", "2", "--sql", "SELECT count(*) AS n FROM input", "in"), 0, "n\n4\n")
 	w.want(w.runProgram("cp {} {out}.txt", "--python", "f.py:twice", "in", "-o", "twice", "--output-name", "{stem}.txt"), 0, "")
 	w.wantTree("twice", "a.txt=aA b.txt=bB")
-	w.want(w.runProgram("cp {} {out}.wav", "--python", "f.py:read", "--output-format", "lines", "in"), 0, "a\nb\n")
+	w.want(w.runProgram("cp {} {out}.wav", "--python", "f.py:read", "--output-format", "lines", "in"), 0, "aa\nbb\n")
 }
 
 // The first row succeeds only once the second has run in the only slot.

@@ -21,7 +21,7 @@ func TestFilesAsRecords(t *testing.T) {
 	w := valuesWorld(t, map[string]string{
 		"in/a.gz": "\x1f\x8b\xff", "in/b.parquet": "PAR1 and more", "in/empty": "",
 		"bytes.py": `def f(file): return {"path": file["path"], "first": file["content"][0]}`,
-		"names.py": `def f(file): return file`,
+		"names.py": `def f(file): return {"path": file["path"], "size": file["size"]}`,
 	})
 	run := func(args ...string) outcome {
 		return w.run("", append(append([]string{"run", "--slots", "1", "--format", "files"}, args...), "in")...)
@@ -31,7 +31,7 @@ func TestFilesAsRecords(t *testing.T) {
 	w.want(run("--max-record", "5", "--sql", "SELECT md5(content) AS m FROM input ORDER BY m"), 1, "", "b.parquet has 13 bytes", "--max-record")
 	w.want(run("--max-record", "5", "--sql", "SELECT path, size FROM input"), 0, sizes)
 	w.want(run("--max-record", "5", "--sql", "SELECT hex(content) AS h FROM input WHERE size = 3"), 0, "h\n1F8BFF\n")
-	w.want(run("--max-record", "5", "--python", "names.py:f"), 0, sizes, "skipped the column content, because names.py")
+	w.want(run("--max-record", "5", "--python", "names.py:f"), 0, sizes)
 	w.want(run("--max-bad", "1", "--retries", "0", "--python", "bytes.py:f"), 1, "path,first\nin/a.gz,31\nin/b.parquet,80\n", "in/empty", "IndexError")
 	w.want(run("--encoding", "latin-1", "--sql", "FROM input"), 2, "", "--encoding can only be used with lines, CSV and JSON")
 }

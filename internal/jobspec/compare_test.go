@@ -48,17 +48,6 @@ func TestCompare(t *testing.T) {
 	}
 }
 
-func TestTheFirstUseOfContentNeedsANewPlan(t *testing.T) {
-	job := func(module string) *pb.JobSpec {
-		stage := &pb.Stage{Processor: &pb.Stage_Python{Python: "f.py:f"}, PythonOptions: &pb.PythonOptions{Module: module}}
-		return &pb.JobSpec{Source: &pb.Source{Format: pb.Format_FORMAT_FILES}, Stages: []*pb.Stage{stage}}
-	}
-	without, with := job("r['path']"), job("r['content']")
-	if added, removed := PlanChanges(without, with), PlanChanges(with, without); len(added) != 1 || len(removed) != 0 {
-		t.Errorf("adding the word changes %q, and removing it %q", added, removed)
-	}
-}
-
 func TestOwnersChangesAreNotSummed(t *testing.T) {
 	job := func(token string) *pb.JobSpec {
 		return &pb.JobSpec{Stages: slices.Repeat([]*pb.Stage{{CommandOptions: &pb.CommandOptions{Env: map[string]string{"A": token}}}}, 8)}

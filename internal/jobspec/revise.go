@@ -2,7 +2,6 @@ package jobspec
 
 import (
 	"maps"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -150,21 +149,8 @@ func PlanChanges(before, after *pb.JobSpec) []string {
 	if len(paths) == 0 && !slices.EqualFunc(Stages(before), Stages(after), sharesAlike) {
 		return []string{"a function's async def"}
 	}
-	if after.GetSource().GetFormat() == pb.Format_FORMAT_FILES {
-		for i, s := range after.GetStages() {
-			readsSource := i == 0 || strings.EqualFold(s.GetReads(), SourceName)
-			if readsSource && NamesContent(s) && !NamesContent(before.Stages[i]) {
-				paths = append(paths, "the absence of the word content from the Python file (it skips that column)")
-			}
-		}
-	}
 	return paths
 }
-
-var contentWord = regexp.MustCompile(`\bcontent\b`)
-
-// NamesContent reports whether a stage's Python file names the column content of the format files.
-func NamesContent(s *pb.Stage) bool { return contentWord.MatchString(s.GetPythonOptions().GetModule()) }
 
 func changed(before, after *pb.JobSpec, wanted func(protoreflect.FieldDescriptor) bool) []string {
 	return differing(hashOptions(before, wanted), hashOptions(after, wanted))

@@ -161,7 +161,6 @@ var (
 	SkippedCompressed = row("skipped_compressed", Warning,
 		"skipped $files, such as $file: a stream doesn't read them, so compress a log only after it was read (delaycompress); "+
 			"a separate job with $1 reads all input", option("until", "now"))
-	SkippedContent    = row("skipped_content", Warning, "skipped the column content, because $file doesn't have that word")
 	SkippedExisting   = row("skipped_existing", Warning, "$count of $items skipped: the output exists")
 	DryRunEnds        = row("dry_run_ends", Notice, "the dry run ends with step $stage, because the later ones depend on its output")
 	SharedConcurrency = row("shared_concurrency", Warning,

@@ -8,8 +8,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/jobspec"
-	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -48,16 +46,11 @@ func (b *builder) dropUnusedContent(s *pb.Stage) {
 		return
 	}
 	b.plan.Columns, b.columns, b.flow.columns = withoutContent(b.plan.GetColumns()), withoutContent(b.columns), withoutContent(b.flow.columns)
-	if path, _, ok := jobspec.SplitPython(s.GetPython()); ok {
-		b.source.Note(note.SkippedContent.New("file", path))
-	}
 }
 
-// usesContent reports whether a stage may use the column content.
+// usesContent reports whether a stage may use the column content. A Python step reads it on demand.
 func (b *builder) usesContent(s *pb.Stage) bool {
 	switch {
-	case s.GetPython() != "":
-		return jobspec.NamesContent(s)
 	case s.GetCommand() != "": // text has no place for bytes
 		return commandOptions(s.GetCommandOptions(), b.flow.format).GetInputFormat() == pb.Format_FORMAT_ARROW
 	case s.GetFunction() != "":

@@ -58,7 +58,7 @@ func (b *builder) useOf(out *placeholder.Out) workpb.OutUse {
 		return workpb.OutUse_OUT_USE_NEXT_PROGRAM
 	case !source.HasNoRecords(out.FileExtension):
 		return workpb.OutUse_OUT_USE_CONTENT
-	case next.GetPython() != "" && !jobspec.NamesContent(next) && jobspec.Forwards(next.GetExchange()):
+	case next.GetPython() != "" && b.spec.GetFollow() == nil && jobspec.Forwards(next.GetExchange()):
 		return workpb.OutUse_OUT_USE_PATHS
 	}
 	return workpb.OutUse_OUT_USE_WHOLE_FILES
@@ -92,7 +92,7 @@ func (b *builder) planPlaceholders(s *pb.Stage, step *workpb.CommandStep, column
 	case workpb.OutUse_OUT_USE_RESULT, workpb.OutUse_OUT_USE_NEXT_PROGRAM:
 		out.made = made
 	case workpb.OutUse_OUT_USE_PATHS:
-		out = records(source.FileColumns(false))
+		out = records(source.FileColumns(true))
 		out.made = made
 	case workpb.OutUse_OUT_USE_WHOLE_FILES:
 		out = records(source.FileColumns(true))
@@ -128,7 +128,7 @@ func (b *builder) checkOut(s *pb.Stage, use workpb.OutUse, out *placeholder.Out)
 	describesText := s.GetColumns() != "" || options.GetOutputFormat() != pb.Format_FORMAT_UNSPECIFIED
 	isTagLost := isResult || use != workpb.OutUse_OUT_USE_NEXT_PROGRAM && formatOf(out) == pb.Format_FORMAT_ARROW
 	switch {
-	case b.spec.GetFollow() != nil && (use == workpb.OutUse_OUT_USE_NEXT_PROGRAM || use == workpb.OutUse_OUT_USE_PATHS):
+	case b.spec.GetFollow() != nil && use == workpb.OutUse_OUT_USE_NEXT_PROGRAM:
 		return errors.New("has {out}, but a stream passes no paths between its steps: do both steps in one script")
 	case b.next == nil && !isResult && !mayJoin:
 		return fmt.Errorf("has {out}, so its files need names: add -o FOLDER --output-name '{dir}/{stem}%s'", cmp.Or(out.Extension, ".EXT"))

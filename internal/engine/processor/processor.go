@@ -163,6 +163,8 @@ type Part struct {
 	Fetch func(ctx context.Context, envelope []string) iter.Seq2[Fetched, error]
 	// Records streams the part as Arrow records. It is set for ARROW and PARQUET, and nil for text.
 	Records func(ctx context.Context) Records
+	// Unread is like Records, but yields an *Unread; nil unless the part is a file that is one record.
+	Unread func(ctx context.Context) Records
 	// FromRow and ToRow are the rows [FromRow, ToRow) of a Parquet file, or of a file that is one record.
 	FromRow, ToRow int64
 	// Slice returns the part with other rows of the same Parquet file.

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"io"
+	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
@@ -57,8 +58,10 @@ func (r *Reader) fileRecords(ctx context.Context, f *workpb.Fragment) processor.
 			yield(nil, err)
 		} else if format.Find(r.input.Columns, Content) == nil {
 			yield(pathAndSize(f), nil)
+		} else if content, err := r.readFile(ctx, f); err != nil {
+			yield(nil, err)
 		} else {
-			yield(r.readFile(ctx, f))
+			yield(fileRecord(f, content), nil)
 		}
 	}
 }
@@ -69,11 +72,46 @@ func pathAndSize(f *workpb.Fragment) arrow.RecordBatch {
 	return array.NewRecordBatch(withoutContent, []arrow.Array{oneValue(arrow.BinaryTypes.String, []byte(f.GetName())), size}, 1)
 }
 
-// readFile returns a file's record with its content.
-func (r *Reader) readFile(ctx context.Context, f *workpb.Fragment) (arrow.RecordBatch, error) {
+func fileRecord(f *workpb.Fragment, content arrow.Array) arrow.RecordBatch {
+	return array.NewRecordBatch(withContent, append(pathAndSize(f).Columns(), content), 1)
+}
+
+// unreadRecords yields a file's record as a *processor.Unread.
+func unreadRecords(ctx context.Context, f *workpb.Fragment, read func(context.Context) (arrow.Array, error)) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		var mu sync.Mutex
+		var content arrow.Array
+		once := func(ctx context.Context) (_ arrow.Array, err error) {
+			mu.Lock()
+			defer mu.Unlock()
+			if content == nil {
+				content, err = read(ctx)
+			}
+			return content, err
+		}
+		null := array.MakeArrayOfNull(memory.DefaultAllocator, arrow.BinaryTypes.Binary, 1)
+		yield(&processor.Unread{RecordBatch: fileRecord(f, null), Bytes: f.GetSizeBytes(), Content: once}, ctx.Err())
+	}
+}
+
+// WithContent reads the file of a *processor.Unread. It returns other records as they are.
+func WithContent(ctx context.Context, batch arrow.RecordBatch) (arrow.RecordBatch, error) {
+	file, isUnread := batch.(*processor.Unread)
+	if !isUnread {
+		return batch, nil
+	}
+	content, err := file.Content(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return file.SetColumn(format.FieldIndex(file.Schema(), Content), content)
+}
+
+// readFile returns the column with a file's content.
+func (r *Reader) readFile(ctx context.Context, f *workpb.Fragment) (arrow.Array, error) {
 	if size, most := f.GetSizeBytes(), r.input.MaxRecordBytes; size > most {
 		return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA,
-			"%s has %d bytes, and a record may have %d: raise --max-record, or use the column path instead of content", f.GetPath(), size, most)
+			"%s has %d bytes, and a record may have %d: raise --max-record, or drop the column content in a first step and open the path", f.GetPath(), size, most)
 	}
 	file, err := openChecked(ctx, f, r.options)
 	if err != nil {
@@ -85,7 +123,7 @@ func (r *Reader) readFile(ctx context.Context, f *workpb.Fragment) (arrow.Record
 	if err = cmp.Or(verify(file, f), err); err != nil {
 		return nil, err
 	}
-	return array.NewRecordBatch(withContent, append(pathAndSize(f).Columns(), oneValue(arrow.BinaryTypes.Binary, content)), 1), nil
+	return oneValue(arrow.BinaryTypes.Binary, content), nil
 }
 
 // oneValue returns an array with one value. Unlike a builder, it doesn't copy the bytes.

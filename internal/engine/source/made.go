@@ -11,6 +11,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/jobspec"
@@ -28,7 +29,7 @@ func HasNoRecords(name string) bool {
 }
 
 // openMade returns a file as one part. It follows no link out of a folder. The caller calls release.
-func openMade(ctx context.Context, src *pb.Source, folder string, f *workpb.Fragment, withContent bool) (_ processor.Part, release func() error, _ error) {
+func openMade(ctx context.Context, src *pb.Source, folder string, f *workpb.Fragment) (_ processor.Part, release func() error, _ error) {
 	confined, err := roots.Open([]string{folder})
 	if err != nil {
 		return processor.Part{}, nil, err
@@ -39,15 +40,12 @@ func openMade(ctx context.Context, src *pb.Source, folder string, f *workpb.Frag
 		return processor.Part{}, nil, errors.Join(processor.Fatal("a program's {out} can't be read: %v", err), confined.Close())
 	}
 	plan := &workpb.Plan{Format: found.Format, Columns: found.Columns}
-	if found.Format == pb.Format_FORMAT_FILES {
-		plan.Columns = FileColumns(withContent)
-	}
 	return NewReader(src, plan, options).Parts([]*workpb.Split{{To: f.GetExtent(), Source: f}})[0], confined.Close, nil
 }
 
 // CopyMade copies the decompressed bytes of a file below a folder.
 func CopyMade(ctx context.Context, to io.Writer, folder, name string) error {
-	part, release, err := openMade(ctx, &pb.Source{Format: pb.Format_FORMAT_LINES}, folder, &workpb.Fragment{Path: filepath.Join(folder, name)}, true)
+	part, release, err := openMade(ctx, &pb.Source{Format: pb.Format_FORMAT_LINES}, folder, &workpb.Fragment{Path: filepath.Join(folder, name)})
 	if err != nil {
 		return err
 	}
@@ -62,9 +60,11 @@ func CopyMade(ctx context.Context, to io.Writer, folder, name string) error {
 }
 
 // MadeRecords yields the records of a Parquet or Arrow file. In the format files, it yields one whose path is name.
+// Without withContent, that record is a *processor.Unread.
 func MadeRecords(ctx context.Context, src *pb.Source, path, name string, withContent bool) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		part, release, err := openMade(ctx, src, filepath.Dir(path), &workpb.Fragment{Path: path, Name: name}, withContent)
+		f := &workpb.Fragment{Path: path, Name: name}
+		part, release, err := openMade(ctx, src, filepath.Dir(path), f)
 		if err != nil {
 			yield(nil, err)
 			return
@@ -74,6 +74,18 @@ func MadeRecords(ctx context.Context, src *pb.Source, path, name string, withCon
 			yield(nil, processor.Fatal("a program has made %s, which is neither Parquet nor Arrow", name))
 			return
 		}
-		part.Records(ctx)(yield)
+		if withContent {
+			part.Records(ctx)(yield)
+			return
+		}
+		unreadRecords(ctx, f, func(ctx context.Context) (content arrow.Array, _ error) {
+			for record, err := range MadeRecords(ctx, src, path, name, true) {
+				if err != nil {
+					return nil, err
+				}
+				content = record.Column(format.FieldIndex(record.Schema(), Content))
+			}
+			return content, nil
+		})(yield)
 	}
 }

@@ -8,6 +8,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/parquet"
 
+	"github.com/apache/arrow-go/v18/arrow"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -106,6 +108,9 @@ func (r *Reader) part(s *workpb.Split) processor.Part {
 		}
 	case r.input.Format == pb.Format_FORMAT_FILES:
 		p.ToRow = 1
+		p.Unread = func(ctx context.Context) processor.Records {
+			return unreadRecords(ctx, f, func(ctx context.Context) (arrow.Array, error) { return r.readFile(ctx, f) })
+		}
 	case formats.Of(r.input.Format).Decoded(): // has records only
 	default:
 		p.Open = func(ctx context.Context) (io.ReadCloser, error) { return r.open(ctx, s) }

@@ -6,6 +6,7 @@ import binascii
 import contextlib
 import io
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -43,9 +44,7 @@ class Call:
     def stage(self, job: Job) -> dict[str, Any]:
         """Returns the stage of the job file."""
         stage = {**self.function.stage(job), **_given(self.fields)}
-        options = stage["python_options"] = {**stage["python_options"], **_given(self.python_options)}
-        # With the format files, the engine reads the files only for a module that has this word.
-        options["module"] += "\n# content\n"
+        stage["python_options"] = {**stage["python_options"], **_given(self.python_options)}
         return stage
 
     def argument(self, encoded: bytes, trusted: bool) -> Any:
@@ -63,10 +62,12 @@ class Call:
 
     def file_argument(self, path: str) -> Any:
         """Returns the argument for a file in the format files."""
-        content = Path(path).read_bytes()
-        record = {"path": path, "size": len(content), "content": content}
+        from ._arguments import unread
+
+        record = {"path": path, "size": os.path.getsize(path), "content": None}
         if not self.python_options.get("batches"):
-            return record
+            return unread(record, lambda file: [file.read_bytes()], Path(path))
+        record["content"] = Path(path).read_bytes()
         stream = io.BytesIO()
         cast(Frame, source_of([record])).write(stream)
         return self.argument(stream.getvalue(), True)
@@ -188,15 +189,11 @@ class Pipeline:
             return None
         if failed["argument"]:
             argument = call.argument(binascii.a2b_base64(failed["argument"]), self.target.trusted)
-        elif self._gets_own_files(call) and os.path.isabs(letter["file"]):
+        elif self.target.trusted and _is_whole_file(letter):
             argument = call.file_argument(letter["file"])
         else:
             return letter.get("record"), _refuse_large
         return argument, call.function.local()
-
-    def _gets_own_files(self, call: Call) -> bool:
-        """Reports whether a function's records are files, which its failures may name for reading."""
-        return self.target.trusted and self.options.get("format") == "files" and call is self.stages[0]
 
     def limited(self, records: int) -> tuple[Pipeline, list[Pipeline]]:
         """Limits the records between the last functions. Also returns the pipeline up to each limit.
@@ -244,6 +241,13 @@ def _path(source: str | Frame, spare: Path) -> str:
         return source
     source.write(str(spare))
     return str(spare)
+
+
+def _is_whole_file(letter: dict[str, Any]) -> bool:
+    """Reports whether a bad record is the unchanged record of a file on this machine."""
+    found = re.match(r'{"path":"(?:[^"\\]|\\.)*","size":(\d+)(?:}|,"content":")', letter.get("record", ""))
+    path = letter.get("file", "")
+    return bool(found and os.path.isfile(path) and os.path.getsize(path) == int(found[1]))
 
 
 def _refuse_large(_: object) -> None:

@@ -21,7 +21,7 @@ from ._codec import find
 _HOOKS = {"__new__", "__init__", "__post_init__", "__setstate__", "__setattr__", "__del__"}
 _PATHS = {"Path", "PosixPath", "PurePosixPath", "PureWindowsPath"}
 _ALLOWED = {
-    "_millrace_arguments": {"array", "other_array", "timestamp", "zone"},
+    "_millrace_arguments": {"File", "array", "other_array", "timestamp", "zone"},
     "builtins": {
         "bytearray",
         "complex",

@@ -23,7 +23,8 @@ func (f *filler) passFile(ctx context.Context, folder, name string, in processor
 	src, shown, use := &pb.Source{MaxRecordBytes: &in.MaxRecordBytes}, name, f.step.GetOut()
 	switch {
 	case use == workpb.OutUse_OUT_USE_PATHS:
-		src, shown = &pb.Source{Format: pb.Format_FORMAT_FILES}, filepath.Join(folder, name)
+		shown = filepath.Join(folder, name)
+		fallthrough
 	case use == workpb.OutUse_OUT_USE_WHOLE_FILES:
 		src.Format, src.MaxRecordBytes = pb.Format_FORMAT_FILES, new(max(in.MaxRecordBytes, source.MaxRecordBytes(&pb.Source{Format: pb.Format_FORMAT_FILES})))
 	case f.step.GetOptions().GetOutputFormat() != pb.Format_FORMAT_ARROW:

@@ -7,6 +7,7 @@ and imports a package only where a value needs it.
 from __future__ import annotations
 
 import _pickle
+import _thread
 import datetime
 import sys
 
@@ -39,6 +40,99 @@ class BadRecord(ValueError):
 
 def refuse(reason: str) -> None:
     raise BadRecord(reason)
+
+
+class _Unread:
+    """Stands for a content in a File. `fetch` returns a list with each file's bytes, or why it can't."""
+
+    def __init__(self, fetch: Callable[[], Any]) -> None:
+        self.fetch, self.lock = fetch, _thread.allocate_lock()
+        self.contents: Any = None
+
+    def __repr__(self) -> str:
+        return "<not read yet>"
+
+    def read(self) -> Any:
+        with self.lock:
+            self.contents = self.contents or self.fetch()
+        if self.contents is None:
+            raise RuntimeError(
+                "a file can be read only in its own call and process: keep dict(record) instead"
+            )
+        if isinstance(self.contents, str):
+            refuse(self.contents)
+        return self.contents
+
+
+class File(dict):  # type: ignore[type-arg]
+    """A file's record, or a numpy batch of files. `bytes` is another name for the key `content`.
+
+    Each method that gives out the content reads it first.
+    """
+
+    _is_batch = False
+
+    def _key(self, key: Any) -> Any:
+        return "content" if key == "bytes" and not super().__contains__(key) and "content" in self else key
+
+    def _read(self, key: Any = "content") -> Any:
+        """Reads the value of a key if necessary, and returns the key's own name."""
+        key = self._key(key)
+        if type(value := super().get(key)) is _Unread:
+            self[key] = objects(value.read()) if self._is_batch else value.read()[0]
+        return key
+
+    def _whole(self) -> Any:
+        self._read()
+        return super()
+
+    def __getitem__(self, key: Any) -> Any:
+        return super().__getitem__(self._read(key))
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return super().get(self._read(key), default)
+
+    def pop(self, key: Any, *default: Any) -> Any:
+        return super().pop(self._read(key), *default)
+
+    def setdefault(self, key: Any, default: Any = None) -> Any:
+        return super().setdefault(self._read(key), default)
+
+    def __delitem__(self, key: Any) -> None:
+        super().__delitem__(self._key(key))
+
+    def __contains__(self, key: Any) -> bool:
+        return super().__contains__(self._key(key))
+
+    def __iter__(self) -> Any:  # because of this method, dict(file) and {**file} call __getitem__
+        return super().__iter__()
+
+    def items(self) -> Any:
+        return self._whole().items()
+
+    def values(self) -> Any:
+        return self._whole().values()
+
+    def popitem(self) -> Any:
+        return self._whole().popitem()
+
+    def __eq__(self, other: object) -> bool:
+        return other == dict(self)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def copy(self) -> File:
+        copied = File(super().items())
+        copied._is_batch = self._is_batch
+        return copied
+
+
+def unread(values: dict[str, Any], fetch: Callable[[Any], Any], request: Any) -> File:
+    """Returns a File whose content is `fetch(request)`."""
+    file = File(values, content=_Unread(lambda: fetch(request)))
+    file._is_batch = values["content"] is not None
+    return file
 
 
 class Timestamp(datetime.datetime):

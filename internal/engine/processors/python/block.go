@@ -2,6 +2,7 @@ package python
 
 import (
 	"bytes"
+	"context"
 	"io"
 	"slices"
 	"sync"
@@ -41,7 +42,9 @@ type records interface {
 	place(i int) (file string, offset int64)
 	bad(i int, reason string) *processor.BadRecord
 	// argument returns a record as pb.PythonCall has it.
-	argument(i int) []byte
+	argument(ctx context.Context, i int) []byte
+	// unread returns the files of a range whose content the call may ask for: all of them, or none.
+	unread(from, end int) []*processor.Unread
 	release()
 }
 
@@ -81,6 +84,9 @@ func (p *pickled) write(to io.Writer, request uint32, from, end int) error {
 	parts := [][]byte{append(newPickle(), ']', '(')}
 	for ; from < end; from += groupRecords {
 		group := p.data[p.starts[from]:p.starts[min(from+groupRecords, end)]]
+		if p.unread(from, end) != nil {
+			group = asUnread(group, request)
+		}
 		parts = append(parts, pickle{}.startBytes(len(head)+len(group)+len(tail)), head, group, tail)
 	}
 	return writeFrame(to, 'C', request, append(parts, tail)...)
@@ -106,10 +112,25 @@ func (p *pickled) bad(i int, reason string) *processor.BadRecord {
 	if end := int64(p.starts[i+1]); p.isLines() { // a pickled str ends with its text
 		return format.NewBadRecord(p.rows.File, p.lines[i].offset, p.data[end-p.lines[i].length:end], reason)
 	}
-	return p.rows.Bad(p.firstRow+i, reason)
+	return badRow(p.rows, p.firstRow+i, reason)
 }
 
-func (p *pickled) argument(i int) []byte {
+func (p *pickled) unread(_, _ int) []*processor.Unread {
+	if file, ok := p.rows.RecordBatch.(*processor.Unread); ok {
+		return []*processor.Unread{file}
+	}
+	return nil
+}
+
+func (p *pickled) argument(ctx context.Context, i int) []byte {
+	if files := p.unread(i, i+1); files != nil {
+		c, whole := &columns{}, smallFile(ctx, files[0])
+		if whole == nil {
+			return nil
+		}
+		record := c.record(whole)(pickle{']'}, 0)
+		return slices.Concat(newPickle(), c.prelude, record, pickle("a."))
+	}
 	return slices.Concat(p.data[:p.starts[0]], p.data[p.starts[i]:p.starts[i+1]], pickle("e."))
 }
 
@@ -155,10 +176,30 @@ func (s *spans) write(to io.Writer, request uint32, from, end int) error {
 	if m.err != nil {
 		return processor.Fatal("%s can't be given the records: %v", s.function.called, m.err)
 	}
+	if s.unread(from, end) != nil {
+		value = asUnread(value, request)
+	}
 	return m.write(to, value)
 }
 
-func (s *spans) argument(i int) []byte {
+func (s *spans) unread(from, end int) (files []*processor.Unread) {
+	for i := from; i < min(end, len(s.all)); i++ { // each file is a span
+		if file, ok := s.all[i].RecordBatch.(*processor.Unread); ok {
+			files = append(files, file)
+		}
+	}
+	return files
+}
+
+func (s *spans) argument(ctx context.Context, i int) []byte {
+	if files := s.unread(i, i+1); files != nil {
+		one, whole := *s, smallFile(ctx, files[0])
+		if whole == nil {
+			return nil
+		}
+		one.all = []span{{format.Rows{RecordBatch: whole}, 0, 1}}
+		return one.argument(ctx, 0)
+	}
 	var stream bytes.Buffer
 	if s.writeStream(&stream, i, i+1) != nil {
 		return nil
@@ -208,7 +249,7 @@ func (s *spans) place(i int) (string, int64) {
 
 func (s *spans) bad(i int, reason string) *processor.BadRecord {
 	rows, row := s.find(i)
-	bad := rows.Bad(row, reason)
+	bad := badRow(rows, row, reason)
 	if s.in.Format == pb.Format_FORMAT_LINES {
 		bad.Record = []byte(rows.Column(0).ValueStr(row))
 	}

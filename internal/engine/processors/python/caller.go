@@ -69,7 +69,7 @@ func (w *callerWriter) write(batches []arrow.RecordBatch) error {
 		value = m.batch(w.Format, batches)
 	} else {
 		for _, batch := range batches {
-			row := m.dict(batch.Schema().Fields(), batch.Column)
+			row := m.record(batch)
 			for i := range int(batch.NumRows()) {
 				value = append(row(value, i), 'a')
 			}

@@ -8,7 +8,9 @@
 #   C  the request to call the function for each record; a pickled list of pickled groups
 #   T  the request to call the function once; an Arrow IPC stream or a message of arguments.py follows the empty frame
 #   X  the cancellation of a request; only in a shared process
+#   F  the pickled list of the contents of a request's files; a text or None if it can't have them
 # The answer to a request is:
+#   F  the question for those contents, at most once
 #   R  a piece of the results, any number of times: whole pickles, or part of an Arrow IPC stream
 #   D  the number of finished calls, and the bytes of their results. If the next call has failed,
 #      the failure's kind, message and traceback follow, separated by NUL.
@@ -53,7 +55,7 @@ class Wire:
         with self.lock:
             self.sink.write(HEADER.pack(letter, request, len(content)))
             self.sink.write(content)
-            if letter == b"D":
+            if letter != b"R":
                 self.sink.flush()
 
     def answer(self, request, calls=0, size=0, error=None, kind="raised"):
@@ -178,7 +180,15 @@ class Serial:
         except (OSError, ValueError):  # a script around the interpreter has closed the file
             page = bytearray(8)
         self.cursor = memoryview(page).cast("I")
+        self.request, self.fetching = None, _thread.allocate_lock()
         self.function, _ = load(settings, self.wait)
+
+    def fetch(self, request):
+        """Returns the content of the frame F. Any thread may ask while the request runs."""
+        with self.fetching:
+            if request == self.request:
+                self.wire.send(b"F", request, b"")
+                return self.wire.receive()[2]
 
     def serve(self):
         for_records = (self.call_coded, Coded) if Coded.codec else (self.call_each, Results)
@@ -190,7 +200,10 @@ class Serial:
             if self.timeout:  # every call of the request starts within the window
                 _signal.signal(_signal.SIGALRM, interrupt)
                 _signal.setitimer(_signal.ITIMER_REAL, self.timeout + self.window)
+            self.request = request
             outcome = call(arguments, results(self.wire, request))
+            with self.fetching:
+                self.request = None
             if self.timeout:
                 _signal.signal(_signal.SIGALRM, lambda *_: None)
                 _signal.setitimer(_signal.ITIMER_REAL, 0)
@@ -434,5 +447,7 @@ def main(server):
         serving = server(wire, content)
     except BaseException as error:
         return wire.answer(request, error=error, kind=kind_of(error))
+    owner = os.getpid()  # a forked child must not use the wire
+    HELPERS.fetch = lambda request: serving.fetch(request) if os.getpid() == owner else None
     wire.answer(request)
     serving.serve()

@@ -52,6 +52,9 @@ func (m *message) helper(p pickle, name string) pickle { return p.memo(m.global(
 func (m *message) batch(as string, batches []arrow.RecordBatch) pickle {
 	switch as {
 	case "numpy":
+		if isFile(batches[0].Schema()) {
+			return m.byName(m.helper(nil, "File"), batches, m.numpyColumn).call(1)
+		}
 		return m.byName(nil, batches, m.numpyColumn)
 	case "pandas":
 		return m.byName(m.helper(nil, "frame"), batches, m.pandasColumn).call(1)

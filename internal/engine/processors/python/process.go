@@ -33,6 +33,8 @@ type process struct {
 	users   map[*talk]bool // guarded by function.mu
 	retired atomic.Bool    // it gets no new request, and ends with its last user
 
+	questions atomic.Int32 // frames F that wait for their answer
+
 	writing sync.Mutex
 	to      *bufio.Writer
 
@@ -48,6 +50,7 @@ type answer struct {
 	second    bool // it was made while another was open, or had ruined the process
 	done      chan struct{}
 	forgotten chan struct{}
+	content   atomic.Pointer[func() [][]byte] // see offerContent
 	results   spool
 	calls     int    // that succeeded
 	fault     *fault // of the call after them
@@ -167,7 +170,7 @@ func (p *process) readFrame() bool {
 		return false
 	}
 	letter, size := header[0], binary.LittleEndian.Uint64(header[5:])
-	if letter != 'R' && (letter != 'D' || size < doneBytes) {
+	if letter != 'R' && letter != 'F' && (letter != 'D' || size < doneBytes) {
 		return false
 	}
 	var content []byte
@@ -179,7 +182,10 @@ func (p *process) readFrame() bool {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	switch a := p.open[binary.LittleEndian.Uint32(header[1:])]; {
+	request := binary.LittleEndian.Uint32(header[1:])
+	switch a := p.open[request]; {
+	case letter == 'F':
+		return p.sendContent(request, a)
 	case a == nil: // it was forgotten
 	case letter == 'R':
 		a.results.add(content)

@@ -133,6 +133,7 @@ type function struct {
 	grace      time.Duration // timeoutGrace, except in tests
 	blockBytes int           // the size at which a block of pickled records ends
 	pace       atomic.Int64  // how many records go into a request
+	askedLast  atomic.Bool   // the latest call has asked for the content of its files
 	logged     atomic.Bool   // a failed call is in the log
 
 	sharesProcess bool

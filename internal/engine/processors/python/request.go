@@ -67,7 +67,7 @@ func (t *talk) message(f *fault, where string) string {
 // failedRecord describes the block's record i, whose call has failed.
 func (t *talk) failedRecord(f *fault, b *block, i int) *processor.BadRecord {
 	bad := b.bad(i, f.reason)
-	bad.Trace, bad.Call = f.traceback, &pb.PythonCall{Function: t.path + ":" + t.name, Argument: b.argument(i)}
+	bad.Trace, bad.Call = f.traceback, &pb.PythonCall{Function: t.path + ":" + t.name, Argument: b.argument(t.ctx, i)}
 	return bad
 }
 
@@ -99,7 +99,11 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 		return nil, err
 	}
 	a, began := t.process.expect(t.attempt), time.Now()
+	endOffer := t.offerContent(a, b.unread(b.next, end))
 	f, err := t.exchange(a, b, end)
+	if readErr := endOffer(); readErr != nil {
+		f, err = nil, readErr
+	}
 	took := time.Since(began)
 	if f != nil {
 		t.callFailed(f, took)

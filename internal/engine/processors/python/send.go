@@ -25,7 +25,7 @@ const (
 func (t *talk) eachBlock(f func(*block) error) error {
 	ctx, cancel := context.WithCancel(t.ctx)
 	blocks := make(chan *block)
-	c := cutter{function: t.function, ctx: ctx, attempt: t.attempt, in: t.in, unwrapsLines: t.afterProgram, emit: func(b *block) error {
+	c := cutter{function: t.function, ctx: ctx, attempt: t.attempt, in: leftUnread(t.in), unwrapsLines: t.afterProgram, emit: func(b *block) error {
 		blocks <- b
 		return context.Cause(ctx)
 	}}
@@ -90,13 +90,21 @@ func (c *cutter) flush(r records) error {
 
 // rows reads the input as record batches.
 func (c *cutter) rows() iter.Seq2[format.Rows, error] {
-	return format.PlacedRecords(c.ctx, &processor.Attempt{
+	all := format.PlacedRecords(c.ctx, &processor.Attempt{
 		Read: func(_, bytes int64) { c.next.partBytes += bytes },
 		Skip: func(bad *processor.BadRecord) error {
 			c.badLines = append(c.badLines, format.NewBadRecord(bad.File, bad.Offset, bad.Record, bad.Reason))
 			return nil
 		},
 	}, c.in)
+	return func(yield func(format.Rows, error) bool) {
+		all(func(rows format.Rows, err error) bool {
+			if err == nil {
+				rows.RecordBatch, err = c.prepare(rows.RecordBatch)
+			}
+			return yield(rows, err)
+		})
+	}
 }
 
 // cutRecords pickles lines as str, and other records as dict.
@@ -158,7 +166,7 @@ func (c *cutter) cutLines(part processor.Part) error {
 
 func (c *cutter) cutRows(rows format.Rows) error {
 	columns := &columns{report: c.attempt.Note}
-	row := columns.dict(rows.Schema().Fields(), rows.Column)
+	row := columns.record(rows)
 	if c.unwrapsLines && rows.NumCols() == 1 && rows.ColumnName(0) == "line" {
 		row = columns.item(rows.Schema().Field(0), rows.Column(0))
 	}

@@ -1,6 +1,7 @@
 # Runs the calls of many batches at once. Each request is one call.
 import asyncio
 import queue
+import select
 import threading
 
 
@@ -10,6 +11,7 @@ class Shared:
     def __init__(self, wire, settings):
         self.wire, self.timeout = wire, settings["timeout"]
         self.tasks = {}  # by request
+        self.fetches = {}  # the inboxes that wait for the frame F, by request
         self.idle = []  # the inboxes of threads that have no call
         self.loop = asyncio.new_event_loop()
         asyncio.set_event_loop(self.loop)
@@ -18,11 +20,25 @@ class Shared:
 
     def serve(self):
         self.ended = self.loop.create_future()
-        self.loop.add_reader(self.wire.source, self.receive)
+        self.loop.add_reader(self.wire.source, self.receive_if_ready)
         self.loop.run_until_complete(self.ended)
         running = [task for task in self.tasks.values() if task.cancel()]
         if running:
             self.loop.run_until_complete(asyncio.wait(running))
+
+    def fetch(self, request):
+        """Returns the content of the frame F. A coroutine blocks the loop, so it reads the frames itself."""
+        inbox = self.fetches[request] = queue.SimpleQueue()
+        self.wire.send(b"F", request, b"")
+        while threading.current_thread() is threading.main_thread() and inbox.empty():
+            if self.ended.done():
+                return None
+            self.receive()
+        return inbox.get()
+
+    def receive_if_ready(self):
+        if select.select([self.wire.source], [], [], 0)[0]:  # fetch may have taken the frame
+            self.receive()
 
     def receive(self):
         try:
@@ -32,6 +48,8 @@ class Shared:
         if not letter:
             self.loop.remove_reader(self.wire.source)
             self.ended.set_result(None)
+        elif letter == b"F":
+            self.fetches.pop(request).put(arguments)
         elif letter != b"X":
             results = (Tables if letter == b"T" else Coded if Coded.codec else Results)(self.wire, request)
             self.tasks[request] = self.loop.create_task(self.answer(request, arguments[0], results))

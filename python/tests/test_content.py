@@ -1,0 +1,120 @@
+"""A file's content is read at its first access."""
+
+import asyncio
+import copy
+import os
+import pickle
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import millrace as mill
+
+CONTENTS = [bytes([n]) * n**4 for n in range(24)]
+
+
+def write_files(folder):
+    folder.mkdir(exist_ok=True)
+    for n, content in enumerate(CONTENTS):
+        (folder / f"{n:02}.bin").write_bytes(content)
+    return folder
+
+
+@pytest.fixture
+def files(tmp_path):
+    return mill.read(write_files(tmp_path), format="files", slots=1)
+
+
+@pytest.fixture
+def with_video(files, tmp_path):
+    """Adds a file that is too large for a record."""
+    with (tmp_path / "video.mp4").open("wb") as video:
+        video.truncate(300 << 20)
+    return files
+
+
+def column(data, name):
+    return [record[name] for record in data]
+
+
+def test_every_access_reads(files):
+    def access(r):
+        ways = [
+            lambda: r["content"],
+            lambda: r["bytes"],
+            lambda: r.get("bytes"),
+            lambda: r.pop("bytes"),
+            lambda: r.setdefault("content"),
+            lambda: r.popitem()[1],
+            lambda: [*r.values()][2],
+            lambda: [*r.items()][2][1],
+            lambda: {**r}["content"],
+            lambda: dict(r)["content"],
+            lambda: (r | {})["content"],
+            lambda: ({} | r)["content"],
+            lambda: (lambda content, **_: content)(**r),
+            lambda: r.copy()["bytes"],
+            lambda: r == r.copy() and dict.get(r, "content"),
+            lambda: copy.deepcopy(r)["content"],
+            lambda: pickle.loads(pickle.dumps(r))["content"],
+            lambda: ThreadPoolExecutor().submit(r.get, "content").result(),
+        ]
+        n = int(r["path"][-6:-4])
+        return {"content": ways[n]()} if n < len(ways) else r
+
+    assert column(files.map(access).map(lambda r: {"b": r["bytes"]}), "b") == CONTENTS
+
+
+def test_unused_content_stays_unread(with_video):
+    def drop(r):
+        del r["bytes"]
+        return r
+
+    sizes = [*map(len, CONTENTS), 300 << 20]
+    assert column(with_video.map(drop), "size") == sizes
+    assert column(with_video.map_batches(drop, batch_size=7), "size") == sizes
+
+
+def test_large_file_is_a_bad_record_once_it_is_used(with_video):
+    data = with_video.map_batches(lambda b: {"b": b["bytes"]}, batch_size=7, max_bad=1)
+    assert column(data, "b") == CONTENTS
+    assert "video.mp4 has 314572800 bytes" in data.bad[0].error
+
+
+def test_shared_process_reads(files):
+    async def later(r):
+        await asyncio.sleep(0)
+        return r
+
+    assert column(files.map(later), "content") == CONTENTS
+    assert column(files.map(lambda r: r, threads=True, concurrency=8), "content") == CONTENTS
+
+
+def test_function_cannot_hide_a_lost_file(files):
+    def careless(r):
+        os.remove(r["path"])
+        try:
+            return {"n": len(r["content"])}
+        except Exception:
+            return None
+
+    with pytest.raises(mill.JobError, match=r"\d\d\.bin"):
+        list(files.map(careless))
+
+
+def test_access_after_the_call_is_refused(files):
+    kept = []
+
+    def previous(r):
+        kept.append(r)
+        return kept[-2:-1]
+
+    with pytest.raises(mill.JobError, match="only in its own call"):
+        list(files.map(previous, retries=0))
+
+
+def test_sandboxed_worker_reads(cluster):
+    data = mill.connect(cluster.server).read(write_files(cluster.root / "contents"), format="files")
+    data = data.map(lambda r: {"n": r["bytes"][0]}, max_bad=1, retries=0)
+    assert column(data, "n") == list(range(1, len(CONTENTS)))
+    assert data.bad[0].input["bytes"] == b""

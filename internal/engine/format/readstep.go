@@ -14,10 +14,13 @@ import (
 )
 
 // NewReadStep makes the step that converts the source's text, or a program's output, to records.
+// It copies an input that has records already.
 func NewReadStep(step *workpb.ReadStep) processor.Step {
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 		r := Request{Columns: step.GetColumns(), Members: step.GetMembers(), TimeZone: a.TimeZone, Threads: a.Threads, Skip: a.Skip, Count: a.Read, Note: a.Note}
-		if !step.GetProgram() {
+		if in.Format == pb.Format_FORMAT_ARROW {
+			return writeAll(InputRecords(ctx, a, in), out)
+		} else if !step.GetProgram() {
 			return r.Copy(ctx, in, out)
 		}
 		in.Columns = step.GetColumns()
@@ -46,7 +49,11 @@ func (r Request) Copy(ctx context.Context, in processor.Input, out processor.Out
 	if err != nil {
 		return err
 	}
-	for batch, err := range Read(ctx, in, r) {
+	return writeAll(Read(ctx, in, r), out)
+}
+
+func writeAll(records processor.Records, out processor.Output) error {
+	for batch, err := range records {
 		if err == nil {
 			err = out.WriteRecords(batch)
 		}

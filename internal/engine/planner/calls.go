@@ -114,7 +114,11 @@ func (b *builder) mayStoreInput(how caller) bool {
 
 // beginOverRecords ends the current stage, and begins one whose positions are its records.
 func (b *builder) beginOverRecords() error {
-	if len(b.current.GetSteps()) == 0 {
+	switch {
+	case len(b.current.GetSteps()) > 0:
+	case b.flow.source && b.flow.format == pb.Format_FORMAT_ARROW: // a query would change its types
+		b.read(b.flow.columns)
+	default:
 		if err := b.copyAll(false); err != nil {
 			return err
 		}

@@ -126,6 +126,9 @@ func (p *planner) recorded(typeIn func(*source.Shape) string) (typ string) {
 
 // noteLosses notes what the result loses of the Parquet or Arrow files of the source and the tables.
 func (b *builder) noteLosses(result pb.Format) {
+	hasQuery := slices.ContainsFunc(b.stages, func(stage *workpb.StagePlan) bool {
+		return slices.ContainsFunc(stage.GetSteps(), func(step *workpb.Step) bool { return step.GetSql() != nil })
+	})
 	inputs := []*planner{b.planner}
 	for _, t := range b.tables {
 		inputs = append(inputs, b.described[t])
@@ -138,7 +141,7 @@ func (b *builder) noteLosses(result pb.Format) {
 			return len(b.flow.columns) > 0 && format.Find(b.flow.columns, name) == nil
 		})
 		for _, name := range kept {
-			if lost := lossOf(in.sniffed.Shapes, name, b.spec.GetTimeZone()); lost != "" {
+			if lost := lossOf(in.sniffed.Shapes, name, b.spec.GetTimeZone()); lost != "" && hasQuery {
 				in.source.Note(note.ChangedOnRead.New("column", name, "change", lost))
 			}
 		}

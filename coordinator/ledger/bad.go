@@ -160,7 +160,8 @@ func (l *Ledger) retrySuspects(k *work) {
 // settleSuspects decides about the suspects once no other batch can run. They are set aside, unless
 // the stage has no success at all.
 func (l *Ledger) settleSuspects(k *work) {
-	if !k.suspects || l.maySucceed(k) {
+	helps := func(other *work) bool { return (other == k || k.inPipeline()) && l.maySucceed(other) }
+	if !k.suspects || slices.ContainsFunc(k.job.works, helps) {
 		return
 	}
 	for _, x := range slices.Clone(k.tasks.List) {
@@ -199,7 +200,7 @@ func (l *Ledger) setAside(t *task) {
 	switch j := t.work.job; {
 	case t.unneeded():
 		l.park(t, taskParked)
-	case t.excusesRun(), uint64(j.badRecords())+1 <= min(j.maxBad(nil), j.hopeless()):
+	case t.excusesRun(), uint64(j.badRecords())+1 <= min(t.work.maxBad(nil), t.work.hopeless()):
 		l.changeKind(t, plan.KindSetAside)
 	case t.indivisible:
 		l.failJobAs(t, tooMany(j.badRecords()+1, j.MaxBad()))
@@ -216,18 +217,27 @@ func (j *job) badRecords() (n int64) {
 	return n
 }
 
+// othersBad is the number of records that the job's other stages have set aside.
+func (k *work) othersBad() uint64 {
+	return uint64(k.job.badRecords() - k.durable.Sum.GetRecordsSkipped())
+}
+
 // anyBad is the limit on bad records while a percentage can't be applied yet.
 const anyBad = math.MaxInt64
 
 // maxBad is how many bad records the job may have, if it stays as it is or if the outcome is added.
 // The outcome may be nil. A percentage refers to all records, and their number is only known when all
 // are read: a compressed file can hold any number. Until then there is no limit.
-func (j *job) maxBad(o *workpb.Outcome) uint64 {
+func (k *work) maxBad(o *workpb.Outcome) uint64 {
+	j := k.job
 	if j.MaxBad().Share == 0 || j.Plan == nil {
 		return j.MaxBad().Records
 	}
-	if k := j.oldest(); k.overRecords() { // the share refers to this stage's own records
-		return uint64(j.badRecords()-k.durable.Sum.GetRecordsSkipped()) + j.MaxBad().Of(float64(k.durable.Width))
+	if k.durable.Growing {
+		return anyBad
+	}
+	if k.overRecords() { // the share refers to this stage's own records
+		return k.othersBad() + j.MaxBad().Of(float64(k.durable.Width))
 	}
 	var all, allowed int64
 	for n, g := range j.Stages {
@@ -259,9 +269,13 @@ func (j *job) maxBad(o *workpb.Outcome) uint64 {
 // hopeless is the number of bad records beyond which a job with a percentage stops looking for more in
 // failed batches. Each one costs several attempts, so a stage that fails on most records would take days
 // to reach the input's end. It is the percentage of twice the records that the input seems to have.
-func (j *job) hopeless() uint64 {
-	if j.MaxBad().Share == 0 || j.Plan == nil || j.oldest().overRecords() {
+func (k *work) hopeless() uint64 {
+	j := k.job
+	if j.MaxBad().Share == 0 || j.Plan == nil {
 		return anyBad
+	}
+	if k.overRecords() {
+		return k.othersBad() + max(j.MaxBad().Of(2*j.ExpectedWidth(k.stage)), fewBad)
 	}
 	var records, read, size float64
 	for n, g := range j.Scans() {

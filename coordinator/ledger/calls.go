@@ -247,7 +247,8 @@ func (k *work) onlyFails(t *task) bool {
 		return false
 	}
 	mayWork := func(x cut.Span[*task]) bool { return x.Value != t && x.Value.kind != plan.KindSetAside }
-	return failed >= fewBad || k.free.Size == 0 && !slices.ContainsFunc(k.tasks.List, mayWork)
+	hasMore := k.free.Size > 0 || g.Growing
+	return failed >= fewBad || !hasMore && !slices.ContainsFunc(k.tasks.List, mayWork)
 }
 
 // noteCalled remembers that the user's code has seen a lease's records, and that its results are lost.

@@ -88,7 +88,7 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	if j == nil {
 		return nil
 	}
-	k := j.neediest()
+	k := l.neediest(j)
 	if r := l.blocked(k); r.Kind != why.Nothing {
 		return []why.Reason{r}
 	}
@@ -120,7 +120,7 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 		reasons = slices.Concat(reasons, l.explainWorkers(next), l.explainPools(next))
 	} else if k.unpacked {
 		reasons = append(reasons, why.Reason{Kind: why.Packing})
-	} else if k.hasUnleased() && k.withheld == 0 && k.role != roleStream {
+	} else if k.hasUnleased() && k.withheld == 0 && l.mayAwaitReader(k) {
 		reasons = append(reasons, why.Reason{Kind: why.Reader})
 	} else if leased > 0 && k.role != roleStream { // a stream with a lease is running
 		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased + j.leases - k.leases})
@@ -131,9 +131,20 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	return reasons
 }
 
+// mayAwaitReader reports whether only a client can hold back the stage's free positions.
+func (l *Ledger) mayAwaitReader(k *work) bool {
+	if k.inPipeline() {
+		return k.consumer() == nil && l.readable(k) < 0
+	}
+	return k.role != roleStream
+}
+
 // neediest returns the work that best explains a job's wait: one that waits for a worker, or else one
 // that waits for anything but its leases.
-func (j *job) neediest() *work {
+func (l *Ledger) neediest(j *job) *work {
+	if j.oldest().inPipeline() {
+		return cmp.Or(j.firstOffered(), j.findWork(func(k *work) bool { return k.withheld > 0 }), l.bottleneck(j))
+	}
 	waits := func(k *work) bool { return k.hasUnleased() || len(k.tasks.List) > k.leasedTasks() }
 	return cmp.Or(j.firstOffered(), j.findWork(waits), j.oldest())
 }

@@ -67,6 +67,9 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	if l.needsNoSlot(t, w) || l.fillsCores(t.work, w) {
 		return why.Reason{Kind: why.Limit, N: t.work.job.leases}
 	}
+	if l.wouldLoadAgain(t.work, w) {
+		return why.Reason{Kind: why.NotLoaded}
+	}
 	if demand := w.Demand(); demand != workers.NoDemand { // this includes a quarantined worker on trial
 		if r := l.lacksRoom(t.work, w); r.Kind != why.Nothing {
 			return r
@@ -177,8 +180,9 @@ func (l *Ledger) uncut(k *work) (from, to plan.Position, ok bool) {
 	if i >= len(k.free.List) {
 		return 0, 0, false
 	}
-	from, to = max(k.free.List[i].From, k.withheld), k.free.List[i].To
-	return from, to, from <= l.readable(k)
+	from = max(k.free.List[i].From, k.withheld)
+	to = k.wholeCalls(from, k.free.List[i].To)
+	return from, to, from < to && from <= l.readable(k)
 }
 
 // leasable reports whether the position of a ready batch allows leasing it now.
@@ -202,11 +206,15 @@ func (l *Ledger) readable(k *work) plan.Position {
 	if k.role == roleStream {
 		return g.Front
 	}
+	if consumer := k.consumer(); consumer != nil {
+		return l.feedable(k, consumer)
+	}
 	read, most := max(k.job.Read, k.job.sent), l.cfg.UnreadOutputs
 	if k.job.Unordered(k.stage) {
 		most *= unorderedLead
 	}
-	if !g.Apart || g.Bytes < l.cfg.UnreadBytes && len(g.Done.List)-g.Done.After(read) < most {
+	hasReader := g.Apart && !k.plan.GetFeeds()
+	if !hasReader || g.Bytes < l.cfg.UnreadBytes && len(g.Done.List)-g.Done.After(read) < most {
 		return k.enoughAt()
 	}
 	if read == g.Front {
@@ -249,6 +257,8 @@ func (l *Ledger) batchEnd(k *work, from, to plan.Position, ask cut.Ask) plan.Pos
 	case k.sizedByCalls():
 		if k.limited() {
 			ask.Most = min(cmp.Or(ask.Most, endOfInput), k.callsForLimit(ask.Slots))
+		} else {
+			ask.Enough = l.mostFor(k)
 		}
 		return k.callPace.End(k.layout, from, to, &l.cfg.Sizes, ask)
 	case k.limited():

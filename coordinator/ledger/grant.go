@@ -242,7 +242,8 @@ func (k *work) handedOutBy(to plan.Position) uint64 {
 
 // lone reports whether the batch covers its whole stage.
 func (t *task) lone() bool {
-	return t.kind == plan.KindProcess && t.from == 0 && t.to == t.work.durable.Width
+	g := t.work.durable
+	return t.kind == plan.KindProcess && t.to-t.from == g.Width && !g.Growing
 }
 
 // bytesOf is the size of a batch's input.
@@ -275,6 +276,7 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 		h.leases[0].alone = false
 	}
 	h.leases = append(h.leases, x)
+	l.noteHost(t.work, w)
 	if x.keeps() {
 		h.keepers++
 		l.newWork = true // other workers may now get its executors
@@ -310,7 +312,7 @@ func (l *Ledger) describe(x *lease) *workpb.Lease {
 		CallFor: plan.Limit(x.callFor), Guest: x.guest(), LastCall: t.lastCall, MaySkipRuns: t.maySkipRuns(),
 		MayRelease: x.mayRelease(), MayPostpone: t.mayPostpone(), FirstRetry: t.firstRetry,
 	}
-	if bad, may := uint64(j.badRecords()), j.maxBad(nil); bad < may {
+	if bad, may := uint64(j.badRecords()), k.maxBad(nil); bad < may {
 		d.MaySkip = may - bad
 	}
 	if plan.SearchesBadRecord(t.kind) {

@@ -23,7 +23,7 @@ func (l *Ledger) checkRunnableLater(j *job) {
 func (l *Ledger) runnableDue(j *job) {
 	reasons := l.Hopeless(j.ID)
 	unstarted := l.fleet.Attached() == 0 && len(l.pools) == 0 // a cluster may still be started
-	if reasons == nil || unstarted || l.fitPool(l.next(j.neediest())) != nil {
+	if reasons == nil || unstarted || l.fitPool(l.next(l.neediest(j))) != nil {
 		j.runnableAt = l.now
 	}
 	if l.now.Sub(j.runnableAt) < l.cfg.WaitForWorker {
@@ -38,10 +38,10 @@ func (l *Ledger) runnableDue(j *job) {
 // returns nil if a worker can, if a pool is about to start one, or if the job waits for another reason.
 func (l *Ledger) Hopeless(id plan.JobID) []why.Reason {
 	j := l.jobs[id]
-	if j == nil || j.leases > 0 || l.blocked(j.neediest()).Kind != why.Nothing {
+	if j == nil || j.leases > 0 || l.blocked(l.neediest(j)).Kind != why.Nothing {
 		return nil
 	}
-	t := l.next(j.neediest())
+	t := l.next(l.neediest(j))
 	if t == nil || l.fleet.Some(func(w *workers.Worker) bool { return w.Session == 0 || l.canFinish(t, w).Kind == why.Nothing }) {
 		return nil
 	}

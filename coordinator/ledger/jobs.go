@@ -105,6 +105,7 @@ type work struct {
 
 	stream    *pb.StreamStatus // see noteStream
 	executors executors
+	flow      flow
 
 	takesAtLeast time.Duration  // the longest of its tasks
 	worked       time.Duration  // the time of the batches that finished under this leader
@@ -200,8 +201,11 @@ func (l *Ledger) beginWork(j *job, stage int) {
 	}
 	if k.scans() {
 		k.layout = cut.New(j.Plan, k.plan)
-	} else if k.overRecords() {
+	} else if k.overRecords() && !k.isFed() {
 		k.numberInputs()
+	}
+	if j.InPipeline(stage) {
+		l.beginFlow(k)
 	}
 	k.steps, k.limits = jobspec.UsersSteps(k.plan.GetSteps()), l.limitsOf(k)
 	k.startMeter()
@@ -242,23 +246,30 @@ func (l *Ledger) beginWork(j *job, stage int) {
 func (l *Ledger) endWork(k *work) {
 	l.endProcesses(k)
 	l.releaseGroup(k.group)
+	if k.flow.anyGroup != nil {
+		l.releaseGroup(k.flow.anyGroup)
+	}
 }
 
 // requeue puts a job into the right queue, or takes it out. Call it after any change to the job.
 func (l *Ledger) requeue(j *job) {
 	live := l.jobs[j.ID] == j
+	l.sizeQueues(j)
 	for _, k := range j.works {
 		offered := live && l.stageBlocked(k).Kind == why.Nothing && l.hasLeasable(k)
 		l.newWork = l.newWork || offered && !k.offered
+		if offered && !k.offered && l.keepsHosts(k) {
+			l.awaitHosts(k)
+		}
 		k.offered = offered
 	}
 	first := j.firstOffered()
 	ready := first != nil
-	if j.queue != nil && (!ready || j.queue.group != first.group) {
+	if j.queue != nil && (!ready || j.queue.group != j.offeredGroup(first)) {
 		l.dequeue(j)
 	}
 	if ready && j.queue == nil {
-		l.enqueue(j, first.group)
+		l.enqueue(j, j.offeredGroup(first))
 	}
 	l.meterWait(j)
 	mayLease := ready && !j.user.full()

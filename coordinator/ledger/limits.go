@@ -33,7 +33,7 @@ func (k *work) maxAttempts() uint32 { return k.job.MaxAttempts(k.limits) }
 
 // countedLeases returns the leases that count against the stage's concurrency.
 func (k *work) countedLeases() int {
-	if len(k.steps) > 0 && k.role != roleStream {
+	if len(k.steps) > 0 && k.role != roleStream || k.inPipeline() {
 		return k.leases
 	}
 	return k.job.leases
@@ -52,7 +52,7 @@ func (l *Ledger) fillsCores(k *work, w *workers.Worker) bool {
 	if !hasAddedSlots || k.concurrency() > 0 || k.needs.GPUs > 0 {
 		return false
 	}
-	if !slices.ContainsFunc(k.job.limits, func(own *pb.StepLimits) bool { return own.GetConcurrency() > 0 }) {
+	if !k.inPipeline() && !slices.ContainsFunc(k.job.limits, func(own *pb.StepLimits) bool { return own.GetConcurrency() > 0 }) {
 		return false
 	}
 	taken := 0

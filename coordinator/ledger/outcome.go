@@ -284,7 +284,7 @@ func (j *job) whyFatal(o *workpb.Outcome) string {
 
 // tooManyWith returns the cause if an outcome's bad records exceed the job's limit, or else nil.
 func (j *job) tooManyWith(o *workpb.Outcome) *pb.Note {
-	if bad := j.badRecords() + o.Counters.GetRecordsSkipped(); bad > 0 && uint64(bad) > j.maxBad(o) && !j.ExcusesRuns() {
+	if bad := j.badRecords() + o.Counters.GetRecordsSkipped(); bad > 0 && uint64(bad) > j.workAt(int(o.Range.Stage)).maxBad(o) && !j.ExcusesRuns() {
 		return tooMany(bad, j.MaxBad())
 	}
 	return nil
@@ -309,6 +309,9 @@ func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 	g := k.durable
 	l.pack(k, plan.Position(o.Range.From))
 	l.dropReleased(j)
+	if consumer := k.consumer(); consumer != nil {
+		l.grow(consumer)
+	}
 	switch {
 	case j.Phase.Over():
 		l.closeJob(j)
@@ -319,8 +322,11 @@ func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 			l.packInputs(k)
 		}
 	case k.role == roleMerge || g.Complete():
-		l.cancelRange(k, 0, endOfInput, "the records before it are enough")
-		l.openStages(j, k)
+		ended := j.endingWith(k)
+		for _, k := range ended {
+			l.cancelRange(k, 0, endOfInput, "the records before it are enough")
+		}
+		l.openStages(j, ended...)
 		l.newWork = true
 	case k.stopsEarly():
 		l.endJob(j, state.PhaseFailed, k.faultOfRuns(note.NoRunSucceeded.New("detail", fmt.Sprintf(" among the first %d, so the job stopped early (--max-bad 100%% runs all)", firstRuns))))
@@ -332,6 +338,11 @@ func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 		}
 		l.unpark(k)
 		l.settleSuspects(k)
+	}
+	for _, other := range j.works {
+		if other.inPipeline() && !j.Phase.Over() { // its suspects may have waited for this stage
+			l.settleSuspects(other)
+		}
 	}
 	l.requeue(j)
 }

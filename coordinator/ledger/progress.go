@@ -50,6 +50,7 @@ func (l *Ledger) addRunning(v *why.Job, k *work, at plan.Time) {
 	v.Slow = l.viewLeases(slow, maxSlow, at)
 	v.Stats.AddRunning(v.Job, k.stage, positions)
 	switch items := &v.Stats.Items; {
+	case k.durable.Growing: // its producer knows the total
 	case k.plan.Calls != nil && !k.scans(): // its records are not the input's
 		*items = why.Items{Unit: protocol.UnitRecord, Done: k.durable.Sum.GetRecordsIn() + records}
 		if k.durable.Width > 1 && !k.partitioned() {

@@ -34,6 +34,9 @@ func (k *work) repeats() bool {
 func (j *job) outputs(r *workpb.Read) iter.Seq2[int, *state.Span] {
 	return func(yield func(int, *state.Span) bool) {
 		for _, stage := range r.Stages {
+			if j.Feeds(int(stage)) { // its outputs are read from a queue
+				continue
+			}
 			list := j.Stages[stage].Done.List
 			for i := range list {
 				if list[i].Value != nil && !yield(int(stage), &list[i]) {
@@ -118,12 +121,18 @@ func (k *work) numberInputs() {
 
 // numberedInputs returns the outputs that have the records of a batch, and the position of their first.
 func (t *task) numberedInputs() (list []*workpb.Output, from int64) {
-	all := &t.work.numbered
+	if t.work.isFed() {
+		return inputsAt(t, &t.work.durable.Queue, func(o *workpb.Output) *workpb.Output { return o })
+	}
+	return inputsAt(t, &t.work.numbered, func(x *state.Span) *workpb.Output { return x.Value })
+}
+
+func inputsAt[T any](t *task, all *cut.Spans[T], outputOf func(T) *workpb.Output) (list []*workpb.Output, from int64) {
 	for _, x := range all.List[all.After(t.from):] {
 		if x.From >= t.to {
 			break
 		}
-		if list = append(list, x.Value.Value); len(list) == 1 {
+		if list = append(list, outputOf(x.Value)); len(list) == 1 {
 			from = int64(x.From)
 		}
 	}
@@ -156,6 +165,9 @@ func (t *task) inputs(r *workpb.Read) (list []*workpb.Output) {
 // dropReleased deletes the outputs that the job no longer needs after its latest finished batch. A
 // retry of dead letters deletes only those of rounds, because the earlier result is in the same folders.
 func (l *Ledger) dropReleased(j *job) {
+	if j.Before == nil {
+		l.dropOutputs(j.Spent(), 0, endOfInput)
+	}
 	for _, r := range j.Released() {
 		switch {
 		case j.Before != nil && plan.IterationOf(j.Plan, r.Stage) == nil:

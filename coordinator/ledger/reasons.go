@@ -23,9 +23,9 @@ func (k *work) startMeter() {
 	}
 }
 
-// waitOf returns the thing that keeps a job from running more batches.
-func (l *Ledger) waitOf(j *job) slow.Wait {
-	switch k := j.oldest(); {
+// waitOf returns the thing that keeps a job from running more batches, going by its slowest stage.
+func (l *Ledger) waitOf(k *work) slow.Wait {
+	switch j := k.job; {
 	case j.queue != nil && j.leases == 0:
 		return slow.Slot
 	case j.queue != nil, j.Paused, j.Phase.Over(), k.role == roleStream:
@@ -48,14 +48,20 @@ func (l *Ledger) hasSpareSlots(k *work) bool {
 	return l.fleet.Free > 0 && (k.shared() || k.group.slots > k.job.leases)
 }
 
-// meterWait notes what a job waits for from now on. The wait counts once, for its oldest stage.
+// meterWait notes what a job waits for from now on. The wait counts once, for its slowest stage.
 func (l *Ledger) meterWait(j *job) {
-	running := j.oldest().leasedTasks()
-	for _, k := range j.works[1:] {
-		k.meter.Enter(l.now, slow.Nothing, k.leasedTasks())
-		running += k.leasedTasks()
+	slowest, running := l.bottleneck(j), 0
+	for _, k := range j.works {
+		if running += k.leasedTasks(); k != slowest {
+			k.meter.Enter(l.now, slow.Nothing, k.leasedTasks())
+		}
 	}
-	j.oldest().meter.Enter(l.now, l.waitOf(j), running)
+	slowest.meter.Enter(l.now, l.waitOf(slowest), running)
+}
+
+// bottleneck returns the job's oldest stage that doesn't wait for its consumer.
+func (l *Ledger) bottleneck(j *job) *work {
+	return j.findWork(func(k *work) bool { return k.consumer() == nil || l.readable(k) >= 0 })
 }
 
 // meterSlots notes how many batches of a stage could run at once.

@@ -164,10 +164,10 @@ func (l *Ledger) resultConsumed(e ResultConsumed) {
 // retain keeps the outputs that a live job's client has read. It packs the small ones, which would
 // otherwise fill the memory.
 func (l *Ledger) retain(j *job, to plan.Position) {
-	if j == nil || j.oldest().stage != j.ResultStage() || to <= j.retained {
+	if j == nil || j.workAt(j.ResultStage()) == nil || to <= j.retained {
 		return
 	}
-	k := j.oldest()
+	k := j.workAt(j.ResultStage())
 	l.record(&facts.ResultRead{Range: plan.Range{Job: j.ID, Stage: k.stage, From: j.retained, To: to}.Proto(), Retained: true})
 	done := &k.durable.Done
 	for i := done.After(j.retained - 1); i < len(done.List) && done.List[i].To <= to; i++ {

@@ -69,9 +69,13 @@ func (l *Ledger) cancelAll(j *job, reason string) {
 	}
 }
 
-// chooseOf is chooseWarm for the first work of a job that has a batch for the worker.
+// chooseOf is chooseWarm for the first work of a job that has a batch for the worker. In a pipeline, the last
+// stage goes first.
 func (l *Ledger) chooseOf(j *job, w *workers.Worker) (t *task, busy bool) {
-	for _, k := range j.works {
+	for i, k := range j.works {
+		if k.inPipeline() {
+			k = j.works[len(j.works)-1-i]
+		}
 		if !k.offered {
 			continue
 		}

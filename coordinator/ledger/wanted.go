@@ -63,7 +63,7 @@ func (l *Ledger) wantsOf(j *job, most int, at plan.Time) (wants []want) {
 	long, given := 0, 0
 	for i, k := range j.works {
 		a := l.activityOf(k, at)
-		if i > 0 && long+len(a.running) == 0 {
+		if i > 0 && long+len(a.running) == 0 && !k.isFed() {
 			continue
 		}
 		n := a.long
@@ -134,7 +134,7 @@ func (k *work) secondsLeft(a activity) float64 {
 	if a.long > 0 { // the finished batches may have been the quick ones
 		perPosition = max(perPosition, a.age.Seconds()/float64(a.positions))
 	}
-	left := float64(g.Width - g.Done.Size)
+	left := k.job.ExpectedWidth(k.stage) - float64(g.Done.Size)
 	if made := g.Sum.GetRecordsOut(); k.limited() && made > 0 {
 		return perPosition * min(left, float64(g.Done.Size)*float64(k.plan.GetPrefixLimit()-made)/float64(made))
 	}

@@ -33,6 +33,7 @@ func (l *Ledger) keepProcess(x *lease, loading time.Duration) {
 	if x == nil || x.task.work.needs.Warm == 0 || x.guest() {
 		return
 	}
+	x.task.work.flow.loading = max(x.task.work.flow.loading, loading)
 	if x.sliceEnd == 0 {
 		x.sliceEnd = l.now.Add(slicePerLoad * min(max(loading, minSlice/slicePerLoad), maxSlice/slicePerLoad))
 	}
@@ -83,7 +84,8 @@ func (l *Ledger) chooseWarm(k *work, w *workers.Worker) (t *task, busy bool) {
 		return nil, true // a waiting lease takes any slot that becomes free
 	}
 	for _, p := range h.idle {
-		if l.now < p.sliceEnd && p.work.job.Settings.Priority >= k.job.Settings.Priority {
+		displaced := p.work.job != k.job || p.work == k // the stages of one job keep their processes
+		if displaced && l.now < p.sliceEnd && p.work.job.Settings.Priority >= k.job.Settings.Priority {
 			if t, _ := l.choose(p.work, w); t != nil {
 				return t, false
 			}

@@ -186,6 +186,9 @@ func retryNotes(j *state.Job) []*pb.Note {
 		return nil
 	}
 	stage, _ := j.RedoneCalls()
+	if stage == 0 && j.RetryAppends() {
+		return []*pb.Note{note.RetryAppends.New()}
+	}
 	if stage == 0 || j.Phase == state.PhaseDone && jobspec.NamingStage(Spec(j.Spec)) != nil { // named files stay
 		return nil
 	}

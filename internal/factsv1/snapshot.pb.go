@@ -909,6 +909,8 @@ type Stage struct {
 	EarlierBatches int64                  `protobuf:"varint,20,opt,name=earlier_batches,json=earlierBatches" json:"earlier_batches,omitempty"`
 	PastRounds     *Stage                 `protobuf:"bytes,30,opt,name=past_rounds,json=pastRounds" json:"past_rounds,omitempty"`
 	Started        []*RangeStarted        `protobuf:"bytes,31,rep,name=started" json:"started,omitempty"`
+	Growing        bool                   `protobuf:"varint,32,opt,name=growing" json:"growing,omitempty"`
+	Queue          *DoneRanges            `protobuf:"bytes,33,opt,name=queue" json:"queue,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1093,6 +1095,20 @@ func (x *Stage) GetPastRounds() *Stage {
 func (x *Stage) GetStarted() []*RangeStarted {
 	if x != nil {
 		return x.Started
+	}
+	return nil
+}
+
+func (x *Stage) GetGrowing() bool {
+	if x != nil {
+		return x.Growing
+	}
+	return false
+}
+
+func (x *Stage) GetQueue() *DoneRanges {
+	if x != nil {
+		return x.Queue
 	}
 	return nil
 }
@@ -1359,7 +1375,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06breaks\x18\x06 \x03(\v2\x14.millrace.v1.FailureR\x06breaks\x12\x14\n" +
 	"\x05ended\x18\a \x01(\x03R\x05ended\x12\x16\n" +
 	"\x06rested\x18\b \x01(\x03R\x06rested\x121\n" +
-	"\x06pauses\x18\t \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\"\xf3\x05\n" +
+	"\x06pauses\x18\t \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\"\xc2\x06\n" +
 	"\x05Stage\x12\x14\n" +
 	"\x05width\x18\x01 \x01(\x03R\x05width\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x03R\x06weight\x12\x18\n" +
@@ -1385,7 +1401,9 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x0fearlier_batches\x18\x14 \x01(\x03R\x0eearlierBatches\x129\n" +
 	"\vpast_rounds\x18\x1e \x01(\v2\x18.millrace.facts.v1.StageR\n" +
 	"pastRounds\x129\n" +
-	"\astarted\x18\x1f \x03(\v2\x1f.millrace.facts.v1.RangeStartedR\astarted\"w\n" +
+	"\astarted\x18\x1f \x03(\v2\x1f.millrace.facts.v1.RangeStartedR\astarted\x12\x18\n" +
+	"\agrowing\x18  \x01(\bR\agrowing\x123\n" +
+	"\x05queue\x18! \x01(\v2\x1d.millrace.facts.v1.DoneRangesR\x05queue\"w\n" +
 	"\n" +
 	"DoneRanges\x12\x16\n" +
 	"\x06bounds\x18\x01 \x03(\x03R\x06bounds\x12\x1d\n" +
@@ -1472,16 +1490,17 @@ var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	18, // 26: millrace.facts.v1.Stage.sum:type_name -> millrace.v1.Counters
 	7,  // 27: millrace.facts.v1.Stage.past_rounds:type_name -> millrace.facts.v1.Stage
 	19, // 28: millrace.facts.v1.Stage.started:type_name -> millrace.facts.v1.RangeStarted
-	20, // 29: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
-	21, // 30: millrace.facts.v1.FailedRange.reported:type_name -> millrace.work.v1.Fence
-	22, // 31: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
-	16, // 32: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	23, // 33: millrace.facts.v1.FailedRange.postponed:type_name -> millrace.work.v1.PostponedRetry
-	34, // [34:34] is the sub-list for method output_type
-	34, // [34:34] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	8,  // 29: millrace.facts.v1.Stage.queue:type_name -> millrace.facts.v1.DoneRanges
+	20, // 30: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
+	21, // 31: millrace.facts.v1.FailedRange.reported:type_name -> millrace.work.v1.Fence
+	22, // 32: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
+	16, // 33: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
+	23, // 34: millrace.facts.v1.FailedRange.postponed:type_name -> millrace.work.v1.PostponedRetry
+	35, // [35:35] is the sub-list for method output_type
+	35, // [35:35] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_snapshot_proto_init() }

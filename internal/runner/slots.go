@@ -31,11 +31,12 @@ func (r *run) slots(local Local) int {
 // slotsForConcurrency returns the slots for a job's concurrency. If they are too few, it also names their limit.
 func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string) {
 	stages, wanted := slotStages(spec)
-	if wanted <= local.Slots {
+	overlapping := pipelineSlots(spec, local.Slots)
+	if max(wanted, overlapping) <= local.Slots {
 		return local.Slots, ""
 	}
 	most, cause := embedded.MaxSlots, "one machine"
-	if fit := (maxOpenFiles() - spareFiles) / (filesPerProcess * len(stages)); fit < most {
+	if fit := (maxOpenFiles() - spareFiles) / (filesPerProcess * max(len(stages), 1)); fit < most {
 		most, cause = max(fit, local.Slots), "the limit of open files (ulimit -n)"
 	}
 	if !local.AddSlots {
@@ -44,7 +45,25 @@ func slotsForConcurrency(spec *pb.JobSpec, local Local) (slots int, limit string
 	if wanted > most {
 		return most, cause
 	}
-	return wanted, ""
+	return max(wanted, min(overlapping, most)), ""
+}
+
+// pipelineSlots returns the slots with which a job's Python functions can all have their concurrency at once. The
+// functions without one share the cores.
+func pipelineSlots(spec *pb.JobSpec, cores int) int {
+	own, common := 0, 0
+	for _, s := range jobspec.Stages(spec) {
+		switch limit := int(jobspec.LimitsOf(spec, s).GetConcurrency()); {
+		case s.GetPython() == "" || spec.GetFollow() != nil:
+		case jobspec.SharesProcess(s.GetPython(), s.GetPythonOptions()):
+			own++
+		case limit > 0:
+			own += limit
+		default:
+			common = cores
+		}
+	}
+	return own + common
 }
 
 // slotStages returns the stages whose calls each take a slot, and their highest concurrency.

@@ -103,6 +103,8 @@ func batchesLine(stage *workpb.StagePlan) string {
 		return "plans the later stages when its inputs are done"
 	case isOneBatch(stage):
 		return "in one batch"
+	case stage.GetFeeds():
+		return cutLine(stage.GetCut()) + ", at the same time as the next stage"
 	case scans(stage) || stage.GetInput() == workpb.StageInput_STAGE_INPUT_RECORDS || stage.GetCut().GetRule() == workpb.CutRule_CUT_RULE_BATCHES:
 		return cutLine(stage.GetCut())
 	}

@@ -1555,10 +1555,9 @@ type StagePlan struct {
 	// The stage's records go to the client. UUID and JSON columns have Arrow's extension types there,
 	// and are text between stages.
 	Exports bool `protobuf:"varint,17,opt,name=exports,proto3" json:"exports,omitempty"`
-	// The stage reads the records of the previous stage while that runs, and is its only reader.
-	Overlaps bool `protobuf:"varint,18,opt,name=overlaps,proto3" json:"overlaps,omitempty"`
-	// The outputs are free to make again, and large. Each is deleted once the overlapping stage has read it.
-	Transient     bool `protobuf:"varint,19,opt,name=transient,proto3" json:"transient,omitempty"`
+	// The next stage reads this stage's records while it runs, and is their only reader. The two are
+	// part of a pipeline.
+	Feeds         bool `protobuf:"varint,18,opt,name=feeds,proto3" json:"feeds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1733,16 +1732,9 @@ func (x *StagePlan) GetExports() bool {
 	return false
 }
 
-func (x *StagePlan) GetOverlaps() bool {
+func (x *StagePlan) GetFeeds() bool {
 	if x != nil {
-		return x.Overlaps
-	}
-	return false
-}
-
-func (x *StagePlan) GetTransient() bool {
-	if x != nil {
-		return x.Transient
+		return x.Feeds
 	}
 	return false
 }
@@ -4974,7 +4966,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06number\x18\x03 \x01(\x05R\x06number\x12\x12\n" +
 	"\x04from\x18\x04 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x05 \x01(\x03R\x02to\x12\x14\n" +
-	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xf2\x06\n" +
+	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"\xce\x06\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12,\n" +
 	"\x05steps\x18\x02 \x03(\v2\x16.millrace.work.v1.StepR\x05steps\x122\n" +
@@ -4998,9 +4990,8 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\areplans\x18\x0f \x01(\bR\areplans\x12-\n" +
 	"\x05calls\x18\x10 \x01(\v2\x17.millrace.work.v1.CallsR\x05calls\x12+\n" +
 	"\x04runs\x18\xe6\x01 \x01(\v2\x16.millrace.work.v1.RunsR\x04runs\x12\x18\n" +
-	"\aexports\x18\x11 \x01(\bR\aexports\x12\x1a\n" +
-	"\boverlaps\x18\x12 \x01(\bR\boverlaps\x12\x1c\n" +
-	"\ttransient\x18\x13 \x01(\bR\ttransientB\x0f\n" +
+	"\aexports\x18\x11 \x01(\bR\aexports\x12\x14\n" +
+	"\x05feeds\x18\x12 \x01(\bR\x05feedsB\x0f\n" +
 	"\r_prefix_limit\"j\n" +
 	"\vListedTable\x12-\n" +
 	"\x05table\x18\x01 \x01(\v2\x17.millrace.work.v1.TableR\x05table\x12\x14\n" +

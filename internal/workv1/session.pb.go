@@ -1426,7 +1426,9 @@ type Output struct {
 	// The object's size in bytes.
 	ObjectBytes int64 `protobuf:"varint,6,opt,name=object_bytes,json=objectBytes,proto3" json:"object_bytes,omitempty"`
 	// The frames, inline, if they take at most 64 KiB per batch.
-	Data          []byte `protobuf:"bytes,7,opt,name=data,proto3" json:"data,omitempty"`
+	Data []byte `protobuf:"bytes,7,opt,name=data,proto3" json:"data,omitempty"`
+	// The places inside the object at which a reader can start, ascending; at most 64.
+	SeekPoints    []*SeekPoint `protobuf:"bytes,8,rep,name=seek_points,json=seekPoints,proto3" json:"seek_points,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1510,6 +1512,68 @@ func (x *Output) GetData() []byte {
 	return nil
 }
 
+func (x *Output) GetSeekPoints() []*SeekPoint {
+	if x != nil {
+		return x.SeekPoints
+	}
+	return nil
+}
+
+// SeekPoint is the start of an Arrow stream inside an output.
+type SeekPoint struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of records before it.
+	Records int64 `protobuf:"varint,1,opt,name=records,proto3" json:"records,omitempty"`
+	// Its offset in the object, in bytes.
+	Offset        int64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SeekPoint) Reset() {
+	*x = SeekPoint{}
+	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SeekPoint) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SeekPoint) ProtoMessage() {}
+
+func (x *SeekPoint) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SeekPoint.ProtoReflect.Descriptor instead.
+func (*SeekPoint) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *SeekPoint) GetRecords() int64 {
+	if x != nil {
+		return x.Records
+	}
+	return 0
+}
+
+func (x *SeekPoint) GetOffset() int64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
 // SessionResponse is a message from the coordinator.
 type SessionResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1548,7 +1612,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1560,7 +1624,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1573,7 +1637,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SessionResponse) GetAttached() *Attached {
@@ -1699,7 +1763,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1711,7 +1775,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1724,7 +1788,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Attached) GetTerm() uint64 {
@@ -1866,7 +1930,7 @@ type JobContext struct {
 
 func (x *JobContext) Reset() {
 	*x = JobContext{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1878,7 +1942,7 @@ func (x *JobContext) String() string {
 func (*JobContext) ProtoMessage() {}
 
 func (x *JobContext) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1891,7 +1955,7 @@ func (x *JobContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobContext.ProtoReflect.Descriptor instead.
 func (*JobContext) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *JobContext) GetDigest() string {
@@ -2070,7 +2134,7 @@ type Commit struct {
 
 func (x *Commit) Reset() {
 	*x = Commit{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2082,7 +2146,7 @@ func (x *Commit) String() string {
 func (*Commit) ProtoMessage() {}
 
 func (x *Commit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2095,7 +2159,7 @@ func (x *Commit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Commit.ProtoReflect.Descriptor instead.
 func (*Commit) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Commit) GetRetry() uint32 {
@@ -2135,7 +2199,7 @@ type Overflow struct {
 
 func (x *Overflow) Reset() {
 	*x = Overflow{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2147,7 +2211,7 @@ func (x *Overflow) String() string {
 func (*Overflow) ProtoMessage() {}
 
 func (x *Overflow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2160,7 +2224,7 @@ func (x *Overflow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Overflow.ProtoReflect.Descriptor instead.
 func (*Overflow) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Overflow) GetObject() string {
@@ -2253,7 +2317,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2265,7 +2329,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2278,7 +2342,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -2488,7 +2552,7 @@ type Outputs struct {
 
 func (x *Outputs) Reset() {
 	*x = Outputs{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2500,7 +2564,7 @@ func (x *Outputs) String() string {
 func (*Outputs) ProtoMessage() {}
 
 func (x *Outputs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2513,7 +2577,7 @@ func (x *Outputs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
 func (*Outputs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Outputs) GetOutputs() []*Output {
@@ -2540,7 +2604,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2552,7 +2616,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2565,7 +2629,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -2610,7 +2674,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2622,7 +2686,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2635,7 +2699,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -2667,7 +2731,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2679,7 +2743,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2692,7 +2756,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -2847,7 +2911,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponed\"Y\n" +
 	"\x0ePostponedRetry\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12/\n" +
-	"\x05pause\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05pause\"\xcf\x01\n" +
+	"\x05pause\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05pause\"\x8d\x02\n" +
 	"\x06Output\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.millrace.work.v1.OutputKindR\x04kind\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x18\n" +
@@ -2855,7 +2919,12 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x05count\x18\x04 \x01(\x03R\x05count\x12\x16\n" +
 	"\x06object\x18\x05 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x06 \x01(\x03R\vobjectBytes\x12\x12\n" +
-	"\x04data\x18\a \x01(\fR\x04data\"\xcc\x04\n" +
+	"\x04data\x18\a \x01(\fR\x04data\x12<\n" +
+	"\vseek_points\x18\b \x03(\v2\x1b.millrace.work.v1.SeekPointR\n" +
+	"seekPoints\"=\n" +
+	"\tSeekPoint\x12\x18\n" +
+	"\arecords\x18\x01 \x01(\x03R\arecords\x12\x16\n" +
+	"\x06offset\x18\x02 \x01(\x03R\x06offset\"\xcc\x04\n" +
 	"\x0fSessionResponse\x126\n" +
 	"\battached\x18\x01 \x01(\v2\x1a.millrace.work.v1.AttachedR\battached\x120\n" +
 	"\x04jobs\x18\x02 \x03(\v2\x1c.millrace.work.v1.JobContextR\x04jobs\x12/\n" +
@@ -2992,7 +3061,7 @@ func file_millrace_work_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_millrace_work_v1_session_proto_goTypes = []any{
 	(Repair)(0),                       // 0: millrace.work.v1.Repair
 	(*SessionRequest)(nil),            // 1: millrace.work.v1.SessionRequest
@@ -3008,35 +3077,36 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*Stop)(nil),                      // 11: millrace.work.v1.Stop
 	(*PostponedRetry)(nil),            // 12: millrace.work.v1.PostponedRetry
 	(*Output)(nil),                    // 13: millrace.work.v1.Output
-	(*SessionResponse)(nil),           // 14: millrace.work.v1.SessionResponse
-	(*Attached)(nil),                  // 15: millrace.work.v1.Attached
-	(*JobContext)(nil),                // 16: millrace.work.v1.JobContext
-	(*Commit)(nil),                    // 17: millrace.work.v1.Commit
-	(*Overflow)(nil),                  // 18: millrace.work.v1.Overflow
-	(*Lease)(nil),                     // 19: millrace.work.v1.Lease
-	(*Outputs)(nil),                   // 20: millrace.work.v1.Outputs
-	(*Split)(nil),                     // 21: millrace.work.v1.Split
-	(*OutcomeAck)(nil),                // 22: millrace.work.v1.OutcomeAck
-	(*Revoke)(nil),                    // 23: millrace.work.v1.Revoke
-	nil,                               // 24: millrace.work.v1.Attach.LabelsEntry
-	(*durationpb.Duration)(nil),       // 25: google.protobuf.Duration
-	(millracev1.LeaseKind)(0),         // 26: millrace.v1.LeaseKind
-	(*millracev1.Range)(nil),          // 27: millrace.v1.Range
-	(*millracev1.StreamStatus)(nil),   // 28: millrace.v1.StreamStatus
-	(*millracev1.Item)(nil),           // 29: millrace.v1.Item
-	(*millracev1.RunningProgram)(nil), // 30: millrace.v1.RunningProgram
-	(millracev1.OutcomeClass)(0),      // 31: millrace.v1.OutcomeClass
-	(*millracev1.Counters)(nil),       // 32: millrace.v1.Counters
-	(*millracev1.Failure)(nil),        // 33: millrace.v1.Failure
-	(*Plan)(nil),                      // 34: millrace.work.v1.Plan
-	(OutputKind)(0),                   // 35: millrace.work.v1.OutputKind
-	(*millracev1.JobSpec)(nil),        // 36: millrace.v1.JobSpec
-	(*StagePlan)(nil),                 // 37: millrace.work.v1.StagePlan
-	(*millracev1.Upload)(nil),         // 38: millrace.v1.Upload
-	(*millracev1.Widening)(nil),       // 39: millrace.v1.Widening
-	(*FileList)(nil),                  // 40: millrace.work.v1.FileList
-	(*millracev1.StepLimits)(nil),     // 41: millrace.v1.StepLimits
-	(*Fragment)(nil),                  // 42: millrace.work.v1.Fragment
+	(*SeekPoint)(nil),                 // 14: millrace.work.v1.SeekPoint
+	(*SessionResponse)(nil),           // 15: millrace.work.v1.SessionResponse
+	(*Attached)(nil),                  // 16: millrace.work.v1.Attached
+	(*JobContext)(nil),                // 17: millrace.work.v1.JobContext
+	(*Commit)(nil),                    // 18: millrace.work.v1.Commit
+	(*Overflow)(nil),                  // 19: millrace.work.v1.Overflow
+	(*Lease)(nil),                     // 20: millrace.work.v1.Lease
+	(*Outputs)(nil),                   // 21: millrace.work.v1.Outputs
+	(*Split)(nil),                     // 22: millrace.work.v1.Split
+	(*OutcomeAck)(nil),                // 23: millrace.work.v1.OutcomeAck
+	(*Revoke)(nil),                    // 24: millrace.work.v1.Revoke
+	nil,                               // 25: millrace.work.v1.Attach.LabelsEntry
+	(*durationpb.Duration)(nil),       // 26: google.protobuf.Duration
+	(millracev1.LeaseKind)(0),         // 27: millrace.v1.LeaseKind
+	(*millracev1.Range)(nil),          // 28: millrace.v1.Range
+	(*millracev1.StreamStatus)(nil),   // 29: millrace.v1.StreamStatus
+	(*millracev1.Item)(nil),           // 30: millrace.v1.Item
+	(*millracev1.RunningProgram)(nil), // 31: millrace.v1.RunningProgram
+	(millracev1.OutcomeClass)(0),      // 32: millrace.v1.OutcomeClass
+	(*millracev1.Counters)(nil),       // 33: millrace.v1.Counters
+	(*millracev1.Failure)(nil),        // 34: millrace.v1.Failure
+	(*Plan)(nil),                      // 35: millrace.work.v1.Plan
+	(OutputKind)(0),                   // 36: millrace.work.v1.OutputKind
+	(*millracev1.JobSpec)(nil),        // 37: millrace.v1.JobSpec
+	(*StagePlan)(nil),                 // 38: millrace.work.v1.StagePlan
+	(*millracev1.Upload)(nil),         // 39: millrace.v1.Upload
+	(*millracev1.Widening)(nil),       // 40: millrace.v1.Widening
+	(*FileList)(nil),                  // 41: millrace.work.v1.FileList
+	(*millracev1.StepLimits)(nil),     // 42: millrace.v1.StepLimits
+	(*Fragment)(nil),                  // 43: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	3,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
@@ -3044,85 +3114,86 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	10, // 2: millrace.work.v1.SessionRequest.outcomes:type_name -> millrace.work.v1.Outcome
 	8,  // 3: millrace.work.v1.SessionRequest.heartbeat:type_name -> millrace.work.v1.Heartbeat
 	2,  // 4: millrace.work.v1.SessionRequest.permits:type_name -> millrace.work.v1.Permits
-	24, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
+	25, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
 	6,  // 6: millrace.work.v1.Attach.leases:type_name -> millrace.work.v1.HeldLease
 	10, // 7: millrace.work.v1.Attach.outcomes:type_name -> millrace.work.v1.Outcome
 	4,  // 8: millrace.work.v1.Attach.crash:type_name -> millrace.work.v1.Crash
-	25, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
+	26, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
 	5,  // 10: millrace.work.v1.HeldLease.fence:type_name -> millrace.work.v1.Fence
-	26, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
-	27, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
-	25, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	27, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
+	28, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
+	26, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
 	9,  // 14: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
 	5,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
-	28, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
-	29, // 17: millrace.work.v1.Progress.call:type_name -> millrace.v1.Item
-	30, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
+	29, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
+	30, // 17: millrace.work.v1.Progress.call:type_name -> millrace.v1.Item
+	31, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
 	5,  // 19: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
-	26, // 20: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	27, // 21: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
-	31, // 22: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	27, // 20: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	28, // 21: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
+	32, // 22: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
 	13, // 23: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
-	32, // 24: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	33, // 25: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	25, // 26: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	34, // 27: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
+	33, // 24: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	34, // 25: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	26, // 26: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	35, // 27: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
 	13, // 28: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
 	11, // 29: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
-	25, // 30: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	25, // 31: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
-	25, // 32: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
-	25, // 33: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
-	25, // 34: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
-	29, // 35: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
-	33, // 36: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
-	29, // 37: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
+	26, // 30: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	26, // 31: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	26, // 32: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
+	26, // 33: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
+	26, // 34: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
+	30, // 35: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
+	34, // 36: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
+	30, // 37: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
 	12, // 38: millrace.work.v1.Stop.postponed:type_name -> millrace.work.v1.PostponedRetry
-	25, // 39: millrace.work.v1.PostponedRetry.pause:type_name -> google.protobuf.Duration
-	35, // 40: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
-	15, // 41: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
-	16, // 42: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
-	19, // 43: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
-	22, // 44: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
-	23, // 45: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
-	25, // 46: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	2,  // 47: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
-	27, // 48: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	25, // 49: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
-	25, // 50: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	5,  // 51: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
-	5,  // 52: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
-	36, // 53: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	37, // 54: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
-	34, // 55: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
-	38, // 56: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	39, // 57: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	40, // 58: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
-	18, // 59: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
-	0,  // 60: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
-	17, // 61: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
-	41, // 62: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
-	5,  // 63: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	26, // 64: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	27, // 65: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	21, // 66: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	13, // 67: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	25, // 68: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	33, // 69: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	20, // 70: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
-	18, // 71: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
-	25, // 72: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	13, // 73: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
-	42, // 74: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	5,  // 75: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	5,  // 76: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	1,  // 77: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	14, // 78: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	78, // [78:79] is the sub-list for method output_type
-	77, // [77:78] is the sub-list for method input_type
-	77, // [77:77] is the sub-list for extension type_name
-	77, // [77:77] is the sub-list for extension extendee
-	0,  // [0:77] is the sub-list for field type_name
+	26, // 39: millrace.work.v1.PostponedRetry.pause:type_name -> google.protobuf.Duration
+	36, // 40: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
+	14, // 41: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
+	16, // 42: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
+	17, // 43: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
+	20, // 44: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
+	23, // 45: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
+	24, // 46: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
+	26, // 47: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	2,  // 48: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
+	28, // 49: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	26, // 50: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
+	26, // 51: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	5,  // 52: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
+	5,  // 53: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
+	37, // 54: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	38, // 55: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
+	35, // 56: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
+	39, // 57: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	40, // 58: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	41, // 59: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
+	19, // 60: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
+	0,  // 61: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
+	18, // 62: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
+	42, // 63: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
+	5,  // 64: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	27, // 65: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	28, // 66: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	22, // 67: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	13, // 68: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	26, // 69: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	34, // 70: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	21, // 71: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
+	19, // 72: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
+	26, // 73: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	13, // 74: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
+	43, // 75: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	5,  // 76: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	5,  // 77: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	1,  // 78: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	15, // 79: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	79, // [79:80] is the sub-list for method output_type
+	78, // [78:79] is the sub-list for method input_type
+	78, // [78:78] is the sub-list for extension type_name
+	78, // [78:78] is the sub-list for extension extendee
+	0,  // [0:78] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }
@@ -3137,7 +3208,7 @@ func file_millrace_work_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_session_proto_rawDesc), len(file_millrace_work_v1_session_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   24,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

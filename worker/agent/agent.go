@@ -72,7 +72,7 @@ type Agent struct {
 	busy     atomic.Int64 // slots that run an attempt
 	failures failureLog
 	private  privateStore
-	verified sync.Map // a verifiedContext for each job number
+	verified sync.Map // a list of verifiedContext for each job number, the latest first
 }
 
 // running is an attempt in progress.

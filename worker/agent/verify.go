@@ -31,17 +31,23 @@ func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	return nil
 }
 
-// verifiedContext is a job's latest context that has passed the check.
+// verifiedContext is a context that has passed the check.
 type verifiedContext struct {
 	digest string
 	scope  *source.Scope
 }
 
-// verifyContext checks a context unless it is the job's latest verified one. It returns the scope of
-// the files that the stage scans.
+// keptVerified is how many of a job's verified contexts are remembered. The stages of a pipeline take turns.
+const keptVerified = 16
+
+// verifyContext checks a context unless it has done so lately. It returns the scope of the files that the stage scans.
 func (a *Agent) verifyContext(ctx context.Context, job *workpb.JobContext) (*source.Scope, error) {
-	if v, ok := a.verified.Load(job.GetJob()); ok && v.(verifiedContext).digest == job.GetDigest() {
-		return v.(verifiedContext).scope, nil
+	kept, _ := a.verified.Load(job.GetJob())
+	latest, _ := kept.([]verifiedContext)
+	for _, v := range latest {
+		if v.digest == job.GetDigest() {
+			return v.scope, nil
+		}
 	}
 	if err := planner.Verify(ctx, job, planner.Deps{Roots: a.config.Roots, Queries: a.engine.Planner, Uploads: a.runner.Uploads.Of(ctx, job)}); err != nil {
 		return nil, err
@@ -49,7 +55,7 @@ func (a *Agent) verifyContext(ctx context.Context, job *workpb.JobContext) (*sou
 	scanned, _ := protocol.Scanned(job)
 	scope, err := source.ScopeOf(scanned)
 	if err == nil {
-		a.verified.Store(job.GetJob(), verifiedContext{job.GetDigest(), scope})
+		a.verified.Store(job.GetJob(), append([]verifiedContext{{job.GetDigest(), scope}}, latest[:min(len(latest), keptVerified-1)]...))
 	}
 	return scope, err
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/needs"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -37,7 +38,11 @@ type stage struct {
 	number  uint32       // in the plan
 	users   int          // running attempts
 	ended   bool         // it is closed when its last attempt returns
+	warm    bool         // it keeps processes, until the coordinator ends the stage
 }
+
+// isSpare reports whether the stage may close before it is done.
+func (s *stage) isSpare() bool { return s.users == 0 && !s.warm }
 
 // stage finds or makes the steps that a lease runs. The caller releases the result. A stage of a graph closes
 // the job's other stages, because a graph may have many, and each may hold tables and indexes.
@@ -46,7 +51,7 @@ func (r *Runner) stage(lease *workpb.Lease, job *workpb.JobContext) (*stage, err
 	found, err := r.acquire(job, lease.GetKind(), number)
 	if err == nil && len(job.GetStage().GetReads()) > 0 {
 		r.stages.end(func(key stageKey, s *stage) bool {
-			return key.job == job.GetJob() && s.number != number && s.users == 0
+			return key.job == job.GetJob() && s.number != number && s.isSpare()
 		})
 	}
 	return found, err
@@ -61,7 +66,7 @@ func (r *Runner) acquire(job *workpb.JobContext, kind pb.LeaseKind, number uint3
 		if err != nil {
 			return nil, err
 		}
-		s.open[key] = &stage{links: links, source: r.reader(job, nil)}
+		s.open[key] = &stage{links: links, source: r.reader(job, nil), warm: !key.merge && needs.Of(job.GetStage()).Warm > 0}
 	}
 	found := s.open[key]
 	found.number, found.users, found.ended = number, found.users+1, endsRound(job.GetStage())

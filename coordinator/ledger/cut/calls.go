@@ -136,7 +136,15 @@ func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
 	if a.Most > 0 {
 		most = min(most, float64(a.Most))
 	}
+	if a.Enough > 0 { // a smaller batch would spend its time on finding its first record
+		most = min(most, max(float64(a.Enough), p.speed()*p.seeking))
+	}
 	return plan.Position(max(math.Floor(min(size, p.window, most)/p.call()), 1) * p.call())
+}
+
+// Usual returns the size of a batch while there are plenty of positions. Enough is as in Ask.
+func (p *CallPace) Usual(s *Sizes, enough plan.Position) plan.Position {
+	return p.wanted(s, Ask{Left: math.MaxInt64, Enough: enough}, math.Inf(1))
 }
 
 // End returns the end of a batch at the start of the free range [from, end).

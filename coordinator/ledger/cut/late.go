@@ -51,6 +51,8 @@ func (y *Layout) bounds(s *Sizes) bounds {
 
 // Ask holds the inputs for sizing the next batch.
 type Ask struct {
+	// Enough is the number of positions whose results the next stage can take from a batch of calls; 0 for any.
+	Enough plan.Position
 	// Left is the number of free positions. Slots is how many batches could run at a time.
 	Left  plan.Position
 	Slots int

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -79,7 +80,7 @@ func CheckStages(p *workpb.Plan) error {
 	}
 	replans := false
 	for i, s := range p.Stages {
-		if err := cmp.Or(checkStage(p, i+1, s), checkReads(i+1, s), checkRepeat(p, i+1, s)); err != nil {
+		if err := cmp.Or(checkStage(p, i+1, s), checkReads(i+1, s), checkRepeat(p, i+1, s), checkFeeds(p, i+1, s)); err != nil {
 			return fmt.Errorf("stage %d (%s) %w", i+1, s.Name, err)
 		}
 		replans = replans || s.Replans
@@ -114,6 +115,21 @@ func checkStage(p *workpb.Plan, n int, s *workpb.StagePlan) error {
 		return errors.New("is serial: it must be the only stage, with one position per batch")
 	case s.Cut.GetSize() < 0 || s.Cut.GetRule() == workpb.CutRule_CUT_RULE_BATCHES && !within(s.Cut.GetSize(), 1, jobspec.MaxBatches):
 		return fmt.Errorf("is cut by size %d: 1 to %d batches are allowed", s.Cut.GetSize(), jobspec.MaxBatches)
+	}
+	return nil
+}
+
+// checkFeeds checks stage n, if it is a producer in a pipeline.
+func checkFeeds(p *workpb.Plan, n int, s *workpb.StagePlan) error {
+	switch {
+	case !s.Feeds:
+		return nil
+	case !HasRecords(s) || s.PrefixLimit != nil || IterationOf(p, n) != nil:
+		return errors.New("feeds the next stage: it must read all of its records, once")
+	case n == len(p.Stages) || !OverRecords(p.Stages[n]) || !forwardsInput(p.Stages[n]):
+		return errors.New("feeds the next stage, which must read records")
+	case !slices.Equal(p.Stages[n].Reads[0].Stages, []uint32{uint32(n)}), p.Stages[n].Commits, !p.Stages[n].Cut.GetRule().IsLate():
+		return errors.New("feeds the next stage, which must read only these records, in batches of any size")
 	}
 	return nil
 }

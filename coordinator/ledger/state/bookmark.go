@@ -101,6 +101,9 @@ func (j *Job) canAdd() bool {
 
 // runsOnlyAside reports whether such a retry runs only the set-aside ranges of a stage. From is retryFrom.
 func (j *Job) runsOnlyAside(stage, from int) bool {
+	if j.IsFed(stage) && stage > from {
+		return j.runsOnlyAside(stage-1, from)
+	}
 	if from > 1 {
 		return stage == from || stage < from && j.changesBookmark(stage) // its old changes must not be committed again
 	}

@@ -32,17 +32,21 @@ func (j *Job) addStages() {
 			}
 			first, end := plan.ScanOf(s, len(sums)-1)
 			g = newScan(sums[first], sums[end])
+		case j.IsFed(n):
+			g = &Stage{Weight: j.Stages[n-1].Weight}
 		case plan.OverRecords(s): // countRecords sets its width
 			g.Weight = min(callsWeight*j.exchangeWeight(n), maxWeight)
 		case plan.Partitioned(s):
 			width := plan.Position(s.Partitions)
 			g = &Stage{Width: width, HandedOut: width, Weight: j.exchangeWeight(n)}
 		}
+		j.Stages, g.Apart = append(j.Stages, g), s.Feeds
 		if limit := s.PrefixLimit; limit != nil && *limit == 0 {
-			g.Width, g.Weight = 0, 0
+			g.Weight = 0
+			j.cutOff(n)
 		}
-		j.Stages = append(j.Stages, g)
 	}
+	j.markGrowing()
 	if g := j.Result(); g != nil {
 		g.Apart = j.Settings.Once
 	}
@@ -54,7 +58,7 @@ const callsWeight = 40
 // countRecords gives the current stage its width, if it is a new stage over records.
 func (j *Job) countRecords() {
 	n, g := j.Current()
-	if g == nil || g.Batches > 0 || !plan.OverRecords(j.StagePlan(n)) {
+	if g == nil || g.Batches > 0 || !j.numbersStored(n) {
 		return
 	}
 	var records plan.Position
@@ -64,6 +68,11 @@ func (j *Job) countRecords() {
 		}
 	}
 	g.Width, g.HandedOut = max(records, 1), max(records, 1)
+}
+
+// numbersStored reports whether a stage's positions are the records of complete stages.
+func (j *Job) numbersStored(stage int) bool {
+	return plan.OverRecords(j.StagePlan(stage)) && !j.IsFed(stage)
 }
 
 // RecordsOf returns the records of an output. It caps the worker's number, so that sums can't overflow.
@@ -120,24 +129,29 @@ func (j *Job) Scans() iter.Seq2[int, *Stage] {
 	}
 }
 
-// Combines reports whether a retry of the job's dead letters runs more than one stage before its commit.
+// Combines reports whether a retry of the job's dead letters runs more than one stage or pipeline before its commit.
 // A row of its result can then depend on several batches.
 func (j *Job) Combines() bool {
 	stages := j.Stages
 	if j.Before != nil {
 		stages = j.Before.Stages
 	}
-	return slices.ContainsFunc(j.Plan.Stages[j.retryFrom(stages):], func(s *workpb.StagePlan) bool { return !s.Commits })
+	for n := j.retryFrom(stages) + 1; n <= len(j.Plan.Stages); n++ {
+		if !j.StagePlan(n).Commits && !j.IsFed(n) {
+			return true
+		}
+	}
+	return false
 }
 
 // Progress returns how much of a planned job is done. The unit is the first stage's positions, or
 // Weight if a later stage has batches too.
 func (j *Job) Progress() (done, total plan.Position) {
-	for _, g := range j.Stages[1:] {
+	for i, g := range j.Stages[1:] {
 		if total += plan.Position(g.Weight); g.Complete() {
 			done += plan.Position(g.Weight)
 		} else {
-			done += plan.Position(float64(g.Weight) * float64(g.Done.Size) / float64(g.Width))
+			done += plan.Position(float64(g.Weight) * float64(g.Done.Size) / max(j.ExpectedWidth(i+1), 1))
 		}
 	}
 	if first := j.Stages[1]; total == plan.Position(first.Weight) {
@@ -215,7 +229,7 @@ func (j *Job) release(current int) {
 	j.markNextRounds(read)
 	retry := j.Retriable() || j.maySetAside()
 	for n := 1; n < min(current, len(j.Stages)-1); n++ {
-		needed := read[n] || retry && reusable(j.StagePlan(n))
+		needed := read[n] || retry && j.continues(n)
 		if g := j.Stages[n]; !g.Dropped && !needed && !j.AwaitsClient(n) {
 			j.released = append(j.released, Release{n, g.Done.List})
 			g.dropOutputs()
@@ -237,6 +251,9 @@ func (j *Job) ExcusesRuns() bool {
 	hasRuns := func(s *workpb.StagePlan) bool { return s.Runs != nil }
 	return j.MaxBad().None() && j.Settings.Limits.GetMaxBad() == nil && slices.ContainsFunc(j.Plan.GetStages(), hasRuns)
 }
+
+// continues reports whether a retry of dead letters may keep a stage's finished batches.
+func (j *Job) continues(stage int) bool { return reusable(j.StagePlan(stage)) || j.InPipeline(stage) }
 
 // reusable reports whether a stage's outputs depend only on its fragments.
 func reusable(s *workpb.StagePlan) bool { return plan.Scans(s) && len(s.Reads) == 0 }

@@ -37,7 +37,12 @@ func (j *Job) IsOpen(stage int) bool {
 
 // opensBeside reports whether a stage after the first incomplete one is open.
 func (j *Job) opensBeside(first, stage int) bool {
-	if stage >= first+lookAhead || j.Stages[stage].Complete() || j.runsAlone(stage) {
+	switch {
+	case stage >= first+lookAhead, j.Stages[stage].Complete():
+		return false
+	case j.Stages[stage].Growing:
+		return stage-1 == first || j.opensBeside(first, stage-1)
+	case j.runsAlone(stage):
 		return false
 	}
 	for n := first; n < stage; n++ {
@@ -54,6 +59,8 @@ func (j *Job) runsAlone(stage int) bool {
 	case s == nil || s.Replans: // it decides on the later stages
 		return true
 	case s.Commits || stage == len(j.Stages)-1: // the user sees its results
+		return true
+	case s.Feeds: // only its pipeline runs beside it
 		return true
 	default: // side effects keep the plan's order, and loaded models keep their slots
 		return plan.RunsUsersCode(s) || plan.OverRecords(s)

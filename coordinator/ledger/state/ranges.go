@@ -96,6 +96,9 @@ func (s *State) Holds(r plan.Range, object string) bool {
 		return true // it has become the state of the next round
 	}
 	others := cmp.Or(j.Before, j.Suspended).stages()
+	if queues(j.Stages, object) || queues(others, object) {
+		return true
+	}
 	return r.Stage < len(others) && others[r.Stage].holds(r.From, object)
 }
 
@@ -136,7 +139,7 @@ func (j *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 	if err != nil {
 		return err
 	}
-	j.released = nil
+	j.released, j.spent = nil, nil
 	if f.Kind == plan.KindMerge {
 		return g.merged(r, f.Output)
 	}
@@ -174,7 +177,10 @@ func (j *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 		g.dropOutputsTo(r.From) // the new checkpoint replaces the earlier ones
 		j.Crashes = 0
 	}
-	g.insert(r.From, r.To, f.Output)
+	front := g.Front
+	if g.insert(r.From, r.To, f.Output); j.InPipeline(r.Stage) {
+		j.flow(r.Stage, front)
+	}
 	if r.Stage == 0 {
 		if err := j.planned(f.Plan); err != nil {
 			return err
@@ -186,7 +192,7 @@ func (j *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 	} else if f.Plan != nil && j.StagePlan(r.Stage).Replans {
 		j.replan(r.Stage, f.Plan)
 	} else if limit := j.StagePlan(r.Stage).PrefixLimit; f.Last || limit != nil && g.Records >= *limit {
-		g.cutOff()
+		j.cutOff(r.Stage)
 	}
 	if g.Complete() && f.EndsJob != nil {
 		return j.ended(f.EndsJob)
@@ -284,11 +290,13 @@ func (g *Stage) cutOff() {
 	}
 	g.Done.Remove(i, len(g.Done.List))
 	g.Failed.RemoveOverlapping(g.Front, g.Width)
-	g.Width = g.Front
+	g.Aside.Cut(g.Front, g.Width)
+	g.Width, g.Growing = g.Front, false
 }
 
-// dropOutputs forgets a stage's outputs. Its ranges stay done.
+// dropOutputs forgets a stage's outputs and its queue. Its ranges stay done.
 func (g *Stage) dropOutputs() {
+	g.Queue = cut.Spans[*workpb.Output]{}
 	if g.Bytes == 0 && len(g.Done.List) <= 1 {
 		return
 	}

@@ -247,7 +247,15 @@ func (j *Job) RedoesStage(stage int) bool {
 	if j.Before == nil || j.RetryAdds() {
 		return false
 	}
-	return stage > j.retryFrom(j.Before.Stages) && !reusable(j.StagePlan(stage))
+	return redoes(j.Plan, stage, j.retryFrom(j.Before.Stages))
+}
+
+// redoes reports whether a retry of dead letters that starts at the stage from runs a stage in full.
+func redoes(p *workpb.Plan, stage, from int) bool {
+	for stage > from && p.Stages[stage-2].Feeds {
+		stage--
+	}
+	return stage > from && !reusable(p.Stages[stage-1])
 }
 
 // RedoneCalls returns the last stage over records whose finished calls the running or next retry of dead letters
@@ -261,7 +269,7 @@ func (j *Job) RedoneCalls() (stage int, onlyGrows bool) {
 		return 0, false
 	}
 	for n, from := len(stages)-1, j.retryFrom(stages); n > from; n-- {
-		if plan.OverRecords(p.Stages[n-1]) && stages[n].Done.Size > stages[n].Aside.Size {
+		if plan.OverRecords(p.Stages[n-1]) && redoes(p, n, from) && stages[n].Done.Size > stages[n].Aside.Size {
 			return n, n == from+1 && p.Stages[from-1].PrefixLimit == nil
 		}
 	}
@@ -276,6 +284,7 @@ func (j *Job) undoSetAside(committed bool) {
 	j.setPlan(plan.AsPlanned(j.Plan))
 	j.Stages = []*Stage{old[0]}
 	j.addStages()
+	continued := 0 // the latest stage that keeps its finished batches
 	for n, end := 1, j.firstVarying(); n < min(len(old), len(j.Stages)); n++ {
 		switch s := j.StagePlan(n); {
 		case j.RetryAdds() && j.runsOnlyAside(n, from):
@@ -286,12 +295,14 @@ func (j *Job) undoSetAside(committed bool) {
 			g := j.Stages[n]
 			g.Sum, g.Letters = &pb.Counters{RecordsSkipped: old[n].Sum.GetRecordsSkipped()}, old[n].Letters
 			g.Letters.List, old[n] = slices.Clone(g.Letters.List), &Stage{}
-		case n >= end:
-		case (reusable(s) || n == from) && !old[n].Dropped:
+		case n >= end, old[n].Dropped:
+		case reusable(s), n == from, j.IsFed(n) && continued == n-1:
+			continued = n
 			j.Stages[n] = old[n].undo(committed && (!whole || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES))
 			old[n] = &Stage{}
 		}
 	}
+	j.markGrowing()
 	for _, g := range old { // these stages run again in full, and report their bad records again
 		gone = append(gone, g.Letters.List...)
 	}
@@ -309,7 +320,7 @@ func (j *Job) undoSetAside(committed bool) {
 func (g *Stage) undo(committed bool) *Stage {
 	again := *g
 	again.Done, again.Aside, again.AsideSum = cut.Spans[*workpb.Output]{}, cut.Set{}, nil
-	again.Letters.List = slices.Clone(g.Letters.List)
+	again.Letters.List, again.Queue.List = slices.Clone(g.Letters.List), slices.Clone(g.Queue.List)
 	again.Front, again.Records, again.Bytes = 0, 0, 0
 	again.Sum = plan.Minus(g.Sum, g.AsideSum)
 	if again.Sum != nil {

@@ -133,6 +133,8 @@ func (r *restorer) stage(m *facts.Stage) *Stage {
 		HandedOut:      plan.Position(m.HandedOut),
 		Done:           r.done(m.Done),
 		Apart:          m.Apart,
+		Growing:        m.Growing,
+		Queue:          r.done(m.Queue),
 		Failed:         failuresFrom(m.Failed),
 		Started:        startsFrom(m.Started),
 		Front:          plan.Position(m.Front),

@@ -122,6 +122,8 @@ func (g *Stage) stored() *facts.Stage {
 		HandedOut:      int64(g.HandedOut),
 		Done:           storedDone(g.Done),
 		Apart:          g.Apart,
+		Growing:        g.Growing,
+		Queue:          storedDone(g.Queue),
 		Failed:         convert(g.Failed.List, storedFailure),
 		Started:        convert(g.Started.List, func(x cut.Span[*facts.RangeStarted]) *facts.RangeStarted { return x.Value }),
 		Front:          int64(g.Front),

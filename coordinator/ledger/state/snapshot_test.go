@@ -16,9 +16,9 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// unstored lists the fields that a snapshot leaves out. Restore computes them, except for released,
-// which matters only directly after a fact.
-var unstored = []string{"State.jobs", "State.keys", "Job.planBytes", "Job.released"}
+// unstored lists the fields that a snapshot leaves out. Restore computes them, except for released and spent,
+// which matter only directly after a fact.
+var unstored = []string{"State.jobs", "State.keys", "Job.planBytes", "Job.released", "Job.spent"}
 
 // If this test fails for a new field, add the field to snapshot.proto, snapshot.go and restore.go.
 func TestASnapshotStoresEveryField(t *testing.T) {

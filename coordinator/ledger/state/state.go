@@ -149,6 +149,7 @@ type Job struct {
 	LastRead plan.Time
 
 	released  []Release
+	spent     []Span
 	planBytes int64 // see Planned
 }
 
@@ -165,8 +166,12 @@ type Stage struct {
 	// Done holds the finished ranges with their outputs. Neighbours with no or small outputs are
 	// joined. A range without an output has nil.
 	Done cut.Spans[*workpb.Output]
-	// Apart: outputs are not joined, because a client reads them as they are made.
+	// Apart: outputs are not joined, because a client or a consumer reads them as they are made.
 	Apart bool
+	// Growing: the stage's producer is incomplete, so Width may rise. Queue holds the producer's outputs that the
+	// stage still needs, by the positions of their records.
+	Growing bool
+	Queue   cut.Spans[*workpb.Output]
 	// Failed holds the unfinished ranges that have failed. They keep their bounds.
 	Failed cut.Spans[Failure]
 	// Started holds the leases of batches that may run only once, until their outcome is logged.
@@ -212,7 +217,7 @@ type Failure struct {
 }
 
 // Complete reports whether every position is done.
-func (g *Stage) Complete() bool { return g.Done.Size == g.Width }
+func (g *Stage) Complete() bool { return g.Done.Size == g.Width && !g.Growing }
 
 // Term returns the highest term that began, 0 before the first.
 func (s *State) Term() plan.Term {
@@ -353,7 +358,10 @@ func (j *Job) Keeps() (result, letters bool) {
 // keepsScans reports whether a done job keeps the outputs of its scans, which a retry of its dead
 // letters reads, or combines with the new ones.
 func (j *Job) keepsScans() bool {
-	return j.Phase == PhaseDone && j.Retriable() && (j.Combines() || j.retryFrom(j.Stages) > 1)
+	if j.Phase != PhaseDone || !j.Retriable() {
+		return false
+	}
+	return j.Combines() || j.retryFrom(j.Stages) > 1 || j.Feeds(1)
 }
 
 // keepsOutputs reports whether the store must still have a stage's outputs.
@@ -366,7 +374,7 @@ func (j *Job) keepsOutputs(stage int) bool {
 	case j.Phase == PhaseDone && j.AwaitsClient(stage):
 		return true
 	}
-	return j.keepsScans() && (reusable(j.StagePlan(stage)) || stage <= j.retryFrom(j.Stages))
+	return j.keepsScans() && (j.continues(stage) || stage <= j.retryFrom(j.Stages))
 }
 
 // NeedsUploads reports whether the job's uploads are complete, and a batch may still read them.
@@ -391,6 +399,11 @@ func (j *Job) Objects() iter.Seq[*workpb.Output] {
 		for i, g := range slices.Concat(j.Stages, j.Suspended.stages()) {
 			if i < len(j.Stages) && !j.keepsOutputs(i) {
 				continue
+			}
+			for _, x := range g.Queue.List {
+				if x.Value.GetObject() != "" && !yield(x.Value) {
+					return
+				}
 			}
 			for _, x := range g.Done.List {
 				consumed := i == j.ResultStage() && x.To <= j.Read

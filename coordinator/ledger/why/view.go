@@ -131,7 +131,7 @@ func (s *Stats) AddRunning(j *state.Job, stage int, positions float64) {
 		return
 	}
 	if g := j.Stages[stage]; stage > 1 || s.Total != g.Width { // the unit is Weight
-		positions *= float64(g.Weight) / float64(g.Width)
+		positions *= float64(g.Weight) / j.ExpectedWidth(stage)
 	}
 	s.Done = min(s.Done+plan.Position(positions), s.Total)
 	s.Remaining = remaining(j, s)

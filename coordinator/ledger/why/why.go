@@ -55,6 +55,7 @@ const (
 	GPUsTaken      // its GPUs have no room for the named amount
 	FewSlots       // it has fewer free slots than the stage has cores
 	Awaited        // it saves its slots or GPUs for another job
+	NotLoaded      // other workers have the processes of the stage
 	Streaming      // keepers have all of its slots
 	Busy           // it has no free slot
 	Kinds
@@ -79,6 +80,7 @@ var workerPhrases = [Kinds][2]string{
 	LacksGPUs:      {"lacks the %s that the stage needs", "lack the %s that the stage needs"},
 	GPUsTaken:      {"has its GPUs in use (--gpus %s)", "have their GPUs in use (--gpus %s)"},
 	FewSlots:       {"has too few free slots for --cpus", "have too few free slots for --cpus"},
+	NotLoaded:      {"has not loaded the function, and other workers have", "have not loaded the function, and other workers have"},
 	Awaited:        {"is making room for another job's --cpus or --gpus", "are making room for another job's --cpus or --gpus"},
 	Streaming:      {"has a stream in every slot (add a worker, or pause a stream)", "have a stream in every slot (add a worker, or pause a stream)"},
 	Busy:           {"is busy", "are busy"},

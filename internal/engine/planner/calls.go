@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/needs"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -85,15 +86,33 @@ func (b *builder) readsSourceDirectly() bool {
 	})
 }
 
-// joinsCalls reports whether a step runs beside the function before it, so that the two overlap.
+// joinsCalls reports whether a step shares the leases of the function before it, which saves storing its input.
 func (b *builder) joinsCalls(how caller) bool {
 	first := b.current.GetCalls()
 	if first == nil || b.isOneBatch() || how.program || !b.admitsNeeds() {
 		return false
 	}
 	sameKind := !first.GetShared() && !how.shared && !protocol.CallsProgram(b.current)
-	return sameKind && b.admitsLimits()
+	return sameKind && b.admitsLimits() && !b.wantsOwnLeases(how)
 }
+
+// wantsOwnLeases reports whether a Python function is better off as the next stage of a pipeline. It then gets full
+// calls, holds no GPU or cores for the earlier steps, and shares no failure with a paid call.
+func (b *builder) wantsOwnLeases(how caller) bool {
+	s, sum := b.last.stage, needs.Of(b.current)
+	if s.GetPython() == "" || !callsPythonBySpeed(b.current) {
+		return false
+	}
+	isPaid := b.hasRate() || jobspec.LimitsOf(b.spec, s).GetRate() != nil
+	if sum.GPUs > 0 && s.GetGpus() > 0 { // see linkPipelines
+		return isPaid
+	}
+	hasNeeds := sum.GPUs > 0 || s.GetGpus() > 0 || max(sum.CPUs, int(s.GetCpus())) > 1
+	return isPaid || hasNeeds || how.records > 1
+}
+
+// hasRate reports whether a step of the current stage has a rate.
+func (b *builder) hasRate() bool { return b.limits().OfBatches(b.current).GetRate() != nil }
 
 // mayStoreInput reports whether a new stage may read the flow.
 func (b *builder) mayStoreInput(how caller) bool {

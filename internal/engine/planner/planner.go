@@ -341,6 +341,7 @@ func (p *planner) make(ctx context.Context) (err error) {
 		err = cmp.Or(p.unparsed, p.checkValueStage(), p.checkLimits(b.stages), b.placeScans(ctx))
 	}
 	if err == nil {
+		b.linkPipelines()
 		err = p.draftBookmark(ctx)
 	}
 	if err == nil && p.target != nil && !p.planOnly { // last, so that a failed planning leaves nothing behind

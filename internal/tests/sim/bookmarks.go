@@ -49,12 +49,12 @@ func (b *checker) reopenedToAdd(j *jobModel) {
 	old, first := j.stages, 1+slices.IndexFunc(j.stages, stageModel.hasAside)
 	j.setTail(0, j.def.plan.Stages)
 	for i, t := range old {
-		isScan := i < len(j.stages) && scans(j.plan, i+1)
+		continues := i < len(j.stages) && (scans(j.plan, i+1) || isFed(j.plan, i+1))
 		switch {
 		case overRecords(j.plan, first) && i+1 < first:
 			j.stages[i] = t
-		case isScan || i+1 == first:
-			j.stages[i] = stageModel{width: t.width}
+		case continues || i+1 == first:
+			j.stages[i] = stageModel{width: t.width, input: t.input}
 			for _, x := range t.done {
 				if x.pieces = nil; !x.aside {
 					j.stages[i].done = append(j.stages[i].done, x)

@@ -14,7 +14,7 @@ import (
 )
 
 // This file draws and runs stages of calls. A job has at most one: its scan, or a stage over the
-// records of its scan.
+// records of its scan. Only a pipeline may have two.
 
 // function is a function that all workers have.
 const function = "function:f"

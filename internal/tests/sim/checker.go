@@ -57,7 +57,6 @@ type jobModel struct {
 	before     []stageModel // the stages before a retry of dead letters
 	suspended  *jobModel    // the job when a retry of dead letters failed, if the next one continues it
 	planBefore *workpb.Plan
-	results    []uint64 // of the finished scan, if a stage is over its records
 	restarted  bool
 	crashes    int       // that have counted against it
 	expires    plan.Time // the end of its keep time
@@ -95,9 +94,11 @@ type run struct {
 type stageModel struct {
 	width     plan.Position
 	done      []doneRange
-	rounds    uint32 // that the stage has ended
-	earlier   int    // how many ranges were done before the job's last retry
-	wasUndone bool   // a retry has undone set-aside ranges, which still count as finished batches
+	input     []uint64 // a hash of each record, if the stage is over records
+	growing   bool     // more records may come
+	rounds    uint32   // that the stage has ended
+	earlier   int      // how many ranges were done before the job's last retry
+	wasUndone bool     // a retry has undone set-aside ranges, which still count as finished batches
 }
 
 // doneRange is a done range and its output.
@@ -217,6 +218,7 @@ func (b *checker) checkFact(f state.Fact) {
 			b.jobs[id].suspended = nil
 		}
 		b.reopened(b.jobs[id], job.Before != nil && job.ResultStage() == 0)
+		b.jobs[id].flow()
 		for i, t := range b.jobs[id].stages {
 			b.jobs[id].stages[i].earlier = len(t.done)
 		}
@@ -250,7 +252,6 @@ func (b *checker) checkFact(f state.Fact) {
 // restore undoes a retry of dead letters.
 func (j *jobModel) restore() {
 	j.stages, j.plan = j.before, j.planBefore
-	j.results = j.def.resultsIn(j.stages[0].between(0, j.stages[0].width))
 }
 
 // checkWorkers checks the state's list of workers. Comparing replicas can't find a fault here,
@@ -293,6 +294,7 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	}
 	t.done = slices.Insert(t.done, i, doneRange{r.From, r.To, pieces, f.Output.GetRecords(), f.Kind == plan.KindSetAside})
 	b.checkOrder(j, r)
+	j.flow()
 	switch limit := j.plan.Stages[r.Stage-1].PrefixLimit; {
 	case plan.RepeatOf(j.plan.Stages[r.Stage-1]) != nil:
 		if b.nextRound(j, f) {
@@ -302,7 +304,7 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 		b.w.note("replan")
 		j.setTail(r.Stage, f.Plan.Stages)
 	case limit != nil:
-		t.cutOff(*limit)
+		j.cutOff(r.Stage, *limit)
 	case f.Last:
 		t.width = r.To
 	default:
@@ -399,7 +401,7 @@ func (j *jobModel) mayCut(stage int, at plan.Position) bool {
 func (b *checker) hasRightInput(j *jobModel, r plan.Range, p piece) bool {
 	if overRecords(j.plan, r.Stage) {
 		from, to := b.records(j, r.Stage, r.From, r.To)
-		return p.Read == dice(j.results[from:to]...) && int(p.From) == from && int(p.To) == to
+		return p.Read == dice(j.stages[r.Stage-1].input[from:to]...) && int(p.From) == from && int(p.To) == to
 	}
 	read := j.inputHash(r.Stage)
 	if !scans(j.plan, r.Stage) {
@@ -432,18 +434,19 @@ func (t *stageModel) complete() bool {
 		}
 		at = x.to
 	}
-	return at == t.width
+	return at == t.width && !t.growing
 }
 
-// cutOff drops the ranges after the prefix that reaches the limit.
-func (t *stageModel) cutOff(limit int64) {
+// cutOff drops the ranges after the prefix that reaches the limit, and reports whether there is one.
+func (t *stageModel) cutOff(limit int64) bool {
 	at, records, i := plan.Position(0), int64(0), 0
 	for ; i < len(t.done) && t.done[i].from == at; i++ {
 		at, records = t.done[i].to, records+t.done[i].records
 	}
 	if records >= limit {
-		t.done, t.width = t.done[:i], at
+		t.done, t.width, t.growing = t.done[:i], at, false
 	}
+	return records >= limit
 }
 
 func (b *checker) piecesOf(o *workpb.Output) []piece {
@@ -526,9 +529,9 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 		return true
 	case s.Limits.GetDeadline() != nil && job.Ended >= job.Submitted.Add(s.Limits.GetDeadline().AsDuration()):
 		return true
-	case uint64(bad+len(d.calls.failed)) > job.MaxBad().Of(float64(d.records)), b.mayFailByCalls(j, job):
+	case uint64(bad+d.failedCalls()) > job.MaxBad().Of(float64(d.records)), b.mayFailByCalls(j, job):
 		return true
-	case badHere+len(d.calls.failed) >= records, // no batch of the stage can succeed
+	case badHere+d.failedCalls() >= records, // no batch of the stage can succeed
 		job.Fault.Class == plan.ClassExpired && b.w.lost > int(b.w.params.ledger.MaxLost):
 		return true
 	}

@@ -199,6 +199,8 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	running := v.Stats.Running
 	if stepOf(j.Settings, r.Stage) > 0 {
 		limit, running = int64(j.Settings.StepLimits[0].Concurrency), int64(l.leasesOfStage(r))
+	} else if j.InPipeline(r.Stage) {
+		running = int64(l.leasesOfStage(r))
 	} else if stepOf(j.Settings, 1) > 0 { // that step's leases have their own limit
 		running -= int64(l.leasesOfStage(plan.Range{Job: r.Job, Stage: 1}))
 	}
@@ -217,7 +219,7 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		b.fail("%s gets a lease while cordoned or draining", g.Worker)
 	case g.Lease.Kind == plan.KindSetAside && j.MaxBad().None() && !g.Lease.MaySkipRuns:
 		b.fail("%v is to be set aside, but its job allows no bad records", r)
-	case g.Lease.Kind != plan.KindMerge && inputs > b.w.params.ledger.MaxOutputs:
+	case g.Lease.Kind != plan.KindMerge && inputs > b.w.params.ledger.MaxOutputs && !isFed(j.Plan, r.Stage):
 		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputs)
 	case g.Lease.Kind == plan.KindMerge || g.Lease.Kind == plan.KindExecute || l.coordinator != b.w.leader():
 	case j.Basis > b.durable.Facts: // the job's restart is not in the log yet

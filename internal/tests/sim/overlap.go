@@ -32,6 +32,9 @@ func (j *jobModel) awaited(stage int) int {
 
 // mustFollow reports whether a stage of a plan may run only after an earlier one.
 func mustFollow(p *workpb.Plan, stage, earlier int) bool {
+	if isFed(p, stage) { // a pipeline starts with the first stage
+		return false
+	}
 	ordered := func(s *workpb.StagePlan) bool { return s.Replans || s.Commits || len(s.Requires) > 0 }
 	if stage == len(p.Stages) || ordered(p.Stages[stage-1]) || ordered(p.Stages[earlier-1]) {
 		return true

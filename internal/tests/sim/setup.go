@@ -25,6 +25,8 @@ const (
 	SSH Setup = "ssh"
 	// Incremental is a cluster whose jobs share one bookmark.
 	Incremental Setup = "incremental"
+	// Pipelines is a cluster whose jobs have stages that feed each other.
+	Pipelines Setup = "pipelines"
 )
 
 // makeLocal turns a cluster into the processes of `run`, and configures the ledger as package embedded does.

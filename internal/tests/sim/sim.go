@@ -28,9 +28,12 @@ type Outcome struct {
 // Run simulates the world of a seed in a setup. It passes a trace to tracer, unless that is nil.
 func Run(seed uint64, setup Setup, tracer func(string)) (o Outcome) {
 	w := newWorld(seed)
-	if setup == Incremental {
+	switch setup {
+	case Incremental:
 		w.makeIncremental()
-	} else if setup != Cluster {
+	case Pipelines:
+		w.makePipelines()
+	case Local, SSH:
 		w.makeLocal(setup)
 	}
 	w.tracer = tracer

@@ -14,7 +14,7 @@ import (
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
 	seedCount = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 300 in make long")
-	onlySetup = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh or incremental")
+	onlySetup = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental or pipelines")
 	onlyFirst = flag.Bool("first", false, "stop at the first fault")
 )
 
@@ -32,14 +32,16 @@ func setupsOf(seed uint64) []Setup {
 		return []Setup{Cluster, SSH}
 	case seed%7 == 3:
 		return []Setup{Cluster, Incremental}
+	case seed%7 >= 5:
+		return []Setup{Cluster, Pipelines}
 	}
 	return []Setup{Cluster}
 }
 
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.
 func TestSeeds(t *testing.T) {
-	if !slices.Contains([]Setup{"", Cluster, Local, SSH, Incremental}, Setup(*onlySetup)) {
-		t.Fatalf("-setup=%s: want cluster, run, ssh or incremental", *onlySetup)
+	if !slices.Contains([]Setup{"", Cluster, Local, SSH, Incremental, Pipelines}, Setup(*onlySetup)) {
+		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental or pipelines", *onlySetup)
 	}
 	seeds := cmp.Or(*seedCount, longtest.Size(40, 300))
 	var tracer func(string)

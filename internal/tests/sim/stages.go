@@ -34,21 +34,23 @@ func (j *jobModel) setTail(n int, tail []*workpb.StagePlan) {
 	j.plan, j.stages = p, slices.Clone(j.stages[:n])
 	for i, s := range tail {
 		t := stageModel{width: plan.Position(max(s.Partitions, 1))}
-		if s.PrefixLimit != nil && *s.PrefixLimit == 0 {
-			t.width = 0
+		if isFed(p, n+i+1) {
+			t = stageModel{growing: true}
 		} else if scans(p, n+i+1) {
 			from, to := boundsOf(p, n+i+1)
 			t.width = to - from
 		}
-		j.stages = append(j.stages, t)
+		if j.stages = append(j.stages, t); s.PrefixLimit != nil {
+			j.cutOff(n+i+1, *s.PrefixLimit)
+		}
 	}
 }
 
 // numberResults follows the end of a stage. If the next one is over its records, it gets its width.
 func (j *jobModel) numberResults(stage int) {
-	if overRecords(j.plan, stage+1) && j.stages[stage].width > 0 {
-		j.results = j.def.resultsIn(j.outputsOf(j.plan.Stages[stage].Reads[0]))
-		j.stages[stage].width = plan.Position(max(len(j.results), 1))
+	if overRecords(j.plan, stage+1) && !isFed(j.plan, stage+1) && j.stages[stage].width > 0 {
+		j.stages[stage].input = j.def.resultsIn(j.outputsOf(j.plan.Stages[stage].Reads[0]))
+		j.stages[stage].width = plan.Position(max(len(j.stages[stage].input), 1))
 	}
 }
 
@@ -83,7 +85,7 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 	case j.suspended != nil:
 		b.w.note("continued retry")
 		retry := j.suspended
-		j.stages, j.plan, j.results, j.suspended, committed = retry.stages, retry.plan, retry.results, nil, false
+		j.stages, j.plan, j.suspended, committed = retry.stages, retry.plan, nil, false
 		if adds || !slices.ContainsFunc(j.stages, stageModel.hasAside) {
 			return
 		}
@@ -113,13 +115,13 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 		if s.Replans {
 			break
 		}
-		if overRecords(j.plan, i+1) && !old[0].hasAside() { // its input stays, so its other calls are not repeated
+		if isFed(j.plan, i+1) || overRecords(j.plan, i+1) && !old[0].hasAside() { // its input stays, so its other calls are not repeated
 			b.w.note("retry over records")
 			beforeCommit--
 		} else if !scans(j.plan, i+1) || len(s.Reads) > 0 {
 			continue
 		}
-		t := stageModel{width: old[i].width, done: slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.aside })}
+		t := stageModel{width: old[i].width, input: old[i].input, done: slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.aside })}
 		t.wasUndone = old[i].wasUndone || old[i].hasAside()
 		for n := range t.done {
 			if committed && (beforeCommit == 1 || s.Output == workpb.OutputKind_OUTPUT_KIND_FILES) {
@@ -205,7 +207,7 @@ func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 // records returns the records that begin in a range of a stage.
 func (b *checker) records(j *jobModel, stage int, from, to plan.Position) (int, int) {
 	if overRecords(j.plan, stage) {
-		return int(from), min(int(to), len(j.results))
+		return int(from), min(int(to), len(j.stages[stage-1].input))
 	}
 	start, _ := boundsOf(j.plan, stage)
 	return b.w.recordsOf(start+from, start+to)
@@ -219,7 +221,7 @@ func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
 		if !hasRecords(j.plan, i+1) {
 			continue
 		}
-		if j.plan.Stages[i].PrefixLimit != nil { // the counters include discarded batches
+		if isLimited(j.plan, i+1) { // the counters include discarded batches
 			return
 		}
 		var in, out, skipped int

@@ -130,7 +130,8 @@ func (s *step) inTheWay(lease needs.Devices) (victim *process, gpuFull bool) {
 	const inexact = 1e-6
 	full, crowded := used.Lacking(lease, s.share), s.slots > 0 && slots > float64(s.pool.slots)+inexact
 	for _, x := range s.pool.processes {
-		helps := crowded && x.of.slots > 0 && !x.of.streams() && (x.of.job != s.job || x.lease != lease)
+		holdsSlot := x.of.slots > 0 && !x.of.streams()
+		helps := crowded && holdsSlot && !s.worksWith(x, lease)
 		if full != 0 {
 			helps = x.of.share > 0 && x.lease&full != 0
 		}
@@ -139,6 +140,15 @@ func (s *step) inTheWay(lease needs.Devices) (victim *process, gpuFull bool) {
 		}
 	}
 	return victim, full != 0
+}
+
+// worksWith reports whether a process serves the same leases as the step, or another stage of its pipeline.
+func (s *step) worksWith(x *process, lease needs.Devices) bool {
+	if x.of.job == s.job {
+		return x.lease == lease
+	}
+	inPipeline := x.of.job.GetStage().GetFeeds() || s.job.GetStage().GetFeeds()
+	return inPipeline && x.of.job.GetJob() == s.job.GetJob()
 }
 
 // spares reports whether an idle process probably belongs to a running lease.

@@ -1,0 +1,113 @@
+package state
+
+import (
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// The stages of a pipeline run at the same time. Each output of a producer moves into the queue of its consumer as
+// soon as all earlier outputs have, and its records become the consumer's next positions. So a position never
+// changes its record. The records that a retry recovers get new positions at the end, and no other call is repeated.
+
+// Feeds reports whether a stage is the producer of the next one.
+func (j *Job) Feeds(stage int) bool { return stage > 0 && j.StagePlan(stage).Feeds }
+
+// IsFed reports whether a stage is the consumer of the previous one.
+func (j *Job) IsFed(stage int) bool { return j.Feeds(stage - 1) }
+
+// InPipeline reports whether a stage is a producer or a consumer.
+func (j *Job) InPipeline(stage int) bool { return j.Feeds(stage) || j.IsFed(stage) }
+
+// flow follows a finished range of a stage in a pipeline. Front is the stage's front before that range.
+func (j *Job) flow(stage int, front plan.Position) {
+	g := j.Stages[stage]
+	j.dequeue(g, front, g.Front)
+	if j.Feeds(stage) {
+		j.enqueue(g, j.Stages[stage+1], front)
+	}
+	j.markGrowing()
+}
+
+// enqueue moves a producer's outputs between a position and its front into its consumer's queue.
+func (j *Job) enqueue(producer, consumer *Stage, from plan.Position) {
+	first, end := producer.Done.After(from), producer.Done.After(producer.Front)
+	for i := first; i < end; i++ {
+		x := &producer.Done.List[i]
+		if n := RecordsOf(x.Value); n > 0 {
+			consumer.Queue.Put(consumer.Width, consumer.Width+n, x.Value)
+			consumer.Width += n
+		} else {
+			j.spent = append(j.spent, *x)
+		}
+		producer.Bytes -= x.Value.GetBytes()
+		x.Value = nil
+	}
+	for i := end - 1; i >= first; i-- {
+		producer.join(i - 1)
+	}
+	consumer.HandedOut = consumer.Width
+}
+
+// dequeue drops the inputs that end after one position, and up to another. It keeps those that a retry of dead
+// letters needs.
+func (j *Job) dequeue(g *Stage, from, to plan.Position) {
+	for i := g.Queue.After(from); i < len(g.Queue.List) && g.Queue.List[i].To <= to; {
+		if x := g.Queue.List[i]; g.Aside.Overlaps(x.From, x.To) {
+			i++
+		} else {
+			j.spent = append(j.spent, x)
+			g.Queue.Remove(i, i+1)
+		}
+	}
+}
+
+// Queued estimates the records in a stage's queue that wait for its front.
+func (g *Stage) Queued() plan.Position { return min(g.Width-g.Front, g.Queue.Size) }
+
+// Spent returns the outputs that the job's latest RangeDone has dropped from a pipeline.
+func (j *Job) Spent() []Span { return j.spent }
+
+// markGrowing sets Growing for each consumer.
+func (j *Job) markGrowing() {
+	for n, g := range j.Stages {
+		g.Growing = j.IsFed(n) && !j.Stages[n-1].Complete()
+	}
+}
+
+// cutOff ends a stage at its front, together with the stages that feed it.
+func (j *Job) cutOff(stage int) {
+	g := j.Stages[stage]
+	g.cutOff()
+	if j.IsFed(stage) {
+		j.dequeue(g, g.Front, 1<<62)
+		j.cutOff(stage - 1)
+	}
+}
+
+// ExpectedWidth estimates the width that a stage has in the end.
+func (j *Job) ExpectedWidth(stage int) float64 {
+	g := j.Stages[stage]
+	if !g.Growing || g.Width == 0 {
+		return float64(g.Width)
+	}
+	producer := j.Stages[stage-1]
+	made := float64(max(producer.Sum.GetRecordsOut(), int64(g.Width)))
+	return made * j.ExpectedWidth(stage-1) / float64(max(producer.Done.Size, 1))
+}
+
+// RetryAppends reports whether a retry of dead letters gives a consumer records out of their order.
+func (j *Job) RetryAppends() bool {
+	for n, g := range j.Stages {
+		if j.Feeds(n) && g.hasAside() {
+			return true
+		}
+	}
+	return false
+}
+
+// queues reports whether an object is in a stage's queue.
+func queues(stages []*Stage, object string) bool {
+	isObject := func(x Span) bool { return x.Value.GetObject() == object }
+	return object != "" && slices.ContainsFunc(stages, func(g *Stage) bool { return slices.ContainsFunc(g.Queue.List, isObject) })
+}

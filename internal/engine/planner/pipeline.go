@@ -1,0 +1,47 @@
+package planner
+
+import (
+	"slices"
+
+	"github.com/millrace/millrace/internal/needs"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// linkPipelines lets each stage of Python functions run at the same time as the one whose results it reads. A pipeline
+// has at most one stage with GPUs, because two would keep unloading each other's models.
+func (b *builder) linkPipelines() {
+	hasGPUs := false
+	for i := 1; i < len(b.stages); i++ {
+		producer, consumer := b.stages[i-1], b.stages[i]
+		hasGPUs = hasGPUs || needs.Of(producer).GPUs > 0
+		competes := hasGPUs && needs.Of(consumer).GPUs > 0
+		producer.Feeds = !competes && mayFeed(producer, consumer) && b.onlyNextReads(uint32(i))
+		hasGPUs = hasGPUs && producer.Feeds
+	}
+}
+
+// mayFeed reports whether two stages can form a pipeline.
+func mayFeed(producer, consumer *workpb.StagePlan) bool {
+	if consumer.GetInput() != workpb.StageInput_STAGE_INPUT_RECORDS || producer.PrefixLimit != nil {
+		return false
+	}
+	return callsPythonBySpeed(producer) && callsPythonBySpeed(consumer)
+}
+
+// callsPythonBySpeed reports whether a stage calls Python and no program, in batches that the user hasn't sized.
+func callsPythonBySpeed(s *workpb.StagePlan) bool {
+	if s.GetCalls() == nil || s.GetRuns() != nil || !mayEndEarly(s) {
+		return false
+	}
+	return s.GetCut().GetRule().IsLate() && slices.ContainsFunc(s.GetSteps(), func(step *workpb.Step) bool { return step.GetPython() != nil })
+}
+
+// onlyNextReads reports whether the outputs of a stage, numbered from 1, are the whole input of the next stage, and
+// have no other use.
+func (b *builder) onlyNextReads(stage uint32) bool {
+	input := b.stages[stage].GetReads()[0]
+	readsToo := func(s *workpb.StagePlan) bool {
+		return slices.ContainsFunc(s.GetReads(), func(r *workpb.Read) bool { return r != input && slices.Contains(r.GetStages(), stage) })
+	}
+	return slices.Equal(input.GetStages(), []uint32{stage}) && !slices.ContainsFunc(b.stages, readsToo) && len(b.repeats()) == 0
+}

@@ -1,0 +1,74 @@
+package sim
+
+import (
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// This file draws pipelines, and has the checker's model of their queues.
+
+// makePipelines replaces the jobs by ones in which one or two stages of calls run beside the scan.
+func (w *world) makePipelines() {
+	for n, c := range w.clients {
+		for !overRecords(c.def.plan, 2) {
+			c.def = w.drawJob(n)
+		}
+		p := c.def.plan
+		scan, calls := p.Stages[0], p.Stages[1]
+		scan.Feeds, scan.PrefixLimit, calls.Runs, calls.Cut = true, nil, nil, &workpb.Cut{}
+		if w.chance(0.5) {
+			calls.Steps = []*workpb.Step{{Processor: &workpb.Step_Python{Python: &workpb.PythonStep{}}}}
+		}
+		if w.chance(0.5) {
+			middle := plan.Copy(calls)
+			middle.Feeds, middle.PrefixLimit, middle.Output = true, nil, scan.Output
+			calls.Reads = []*workpb.Read{{Stages: []uint32{2}, Mode: workpb.ReadMode_READ_MODE_FORWARD}}
+			p.Stages = slices.Insert(p.Stages, 1, middle)
+			for record := range c.def.calls.slow { // it is slow in both stages
+				c.def.calls.slow[record] /= 2
+			}
+		}
+	}
+}
+
+// isFed reports whether a stage reads the records of the previous one while that runs.
+func isFed(p *workpb.Plan, stage int) bool { return stage > 1 && p.Stages[stage-2].Feeds }
+
+// isLimited reports whether a LIMIT can end a stage.
+func isLimited(p *workpb.Plan, stage int) bool {
+	s := p.Stages[stage-1]
+	return s.PrefixLimit != nil || s.Feeds && isLimited(p, stage+1)
+}
+
+// failedCalls is the most records that may have failed. A record's number fails in each stage of calls.
+func (d *jobDef) failedCalls() (n int) {
+	for _, s := range d.plan.Stages {
+		if s.Calls != nil {
+			n += len(d.calls.failed)
+		}
+	}
+	return n
+}
+
+// flow gives each consumer the records of its producer's finished prefix, each once.
+func (j *jobModel) flow() {
+	for i := 1; i < len(j.stages) && isFed(j.plan, i+1); i++ {
+		from, to := &j.stages[i-1], &j.stages[i]
+		for n, at := 0, plan.Position(0); n < len(from.done) && from.done[n].from == at; n++ {
+			x := &from.done[n]
+			more := j.def.resultsIn(x.pieces)
+			to.input, to.width = append(slices.Clip(to.input[:to.width]), more...), to.width+plan.Position(len(more))
+			x.pieces, at = nil, x.to
+		}
+		to.growing = !from.complete()
+	}
+}
+
+// cutOff ends a stage that has reached its limit, and the stages that feed it.
+func (j *jobModel) cutOff(stage int, limit int64) {
+	if j.stages[stage-1].cutOff(limit) && isFed(j.plan, stage) {
+		j.cutOff(stage-1, 0)
+	}
+}

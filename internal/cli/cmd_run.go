@@ -242,7 +242,8 @@ type newJob struct {
 // returned job.
 func (a *app) addJobFlags(cmd *cobra.Command) *newJob {
 	job := &newJob{flags: jobflags.Add(cmd)}
-	addFormatFlag(cmd, &job.report.format, output.CompressedFormats()...)
+	addFormatFlag(cmd, &job.report.format, output.FolderFormats()...)
+	job.flags.OutputFormat = &job.report.format
 	cmd.Flags().BoolVar(&job.report.explain, "explain", false, "show the plan without running the job")
 	a.addReportFlags(cmd, &job.report)
 	complete(cmd, "function", a.functions.Names()...)

@@ -92,12 +92,12 @@ func reportPath(path *string) pflag.Value {
 	})
 }
 
-// addFormatFlag adds --output-format to a command. It also accepts the compressed formats.
-func addFormatFlag(cmd *cobra.Command, format *string, compressed ...string) {
+// addFormatFlag adds --output-format to a command. It also accepts further formats, for a folder.
+func addFormatFlag(cmd *cobra.Command, format *string, further ...string) {
 	formats := output.Formats()
 	names := strings.Join(formats, ", ")
-	if formats = append(formats, compressed...); len(compressed) > 0 {
-		names += ", or compressed text such as csv.gz and json.zst"
+	if formats = append(formats, further...); len(further) > 0 {
+		names += ", compressed text such as csv.gz and json.zst, or files for a file from each record's path and content"
 	}
 	cmd.Flags().Var(settings.Func("format", func(s string) error {
 		if *format = s; s != "" && !slices.Contains(formats, s) {

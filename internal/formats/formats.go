@@ -39,7 +39,7 @@ type Row struct {
 	// piece of a result. A result in another format has one writer.
 	Piped bool
 
-	// InputOnly means that the format can't be written.
+	// InputOnly means that no encoder writes the format. The format files has a step of its own, for folders.
 	InputOnly bool
 	// Metadata means that a file can hold keys and values beside its records.
 	Metadata bool
@@ -85,6 +85,13 @@ var rows = []*Row{
 	},
 	{ID: pb.Format_FORMAT_FILES, Title: "whole files", Types: Fixed, InputOnly: true},
 }
+
+// media are the extensions of pictures, sound, video and PDFs.
+var media = strings.Fields(`.jpg .jpeg .png .gif .bmp .tif .tiff .webp .heic .avif .ppm .pgm
+	.wav .mp3 .flac .ogg .opus .m4a .aac .mp4 .mov .avi .mkv .webm .pdf`)
+
+// IsMedia reports whether files with an extension have the format files by default.
+func IsMedia(extension string) bool { return slices.Contains(media, strings.ToLower(extension)) }
 
 // isArrowStream recognizes the start of an IPC stream: a continuation mark, and a length that is a
 // multiple of 8.

@@ -246,7 +246,7 @@ func (c *checker) warm(at string, options *pb.CommandOptions) {
 }
 
 func (c *checker) sink(s *pb.Sink) {
-	if f := s.GetFormat(); formats.Of(f).InputOnly {
+	if f := s.GetFormat(); formats.Of(f).InputOnly && f != pb.Format_FORMAT_FILES {
 		c.add("sink.format", "is "+ShortName(f)+", which is only for input", formats.Names(formats.Writable).Or())
 	}
 	if s.GetFiles() != nil && s.GetFiles().GetFolder() == "" {

@@ -50,7 +50,7 @@ func (c *checker) sortedStages(spec *pb.JobSpec) {
 			c.add(field, "is sort", "the first stage reads the source; put a stage before it, such as command: cat")
 		case spec.GetFollow() != nil:
 			c.add("follow", "can't be used with a reducer (exchange: sort)", "a stream processes lines as they come, so it can't sort them")
-		case spec.GetSink().GetFiles().GetName() != "":
+		case ItemPattern(spec) != "":
 			c.add("sink.files.name", "can't be used with a reducer (exchange: sort)", "a reducer gets lines of all input files; leave it out")
 		}
 	}

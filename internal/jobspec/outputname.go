@@ -1,6 +1,7 @@
 package jobspec
 
 import (
+	"cmp"
 	"path"
 	"path/filepath"
 	"slices"
@@ -12,10 +13,34 @@ import (
 	"github.com/millrace/millrace/internal/placeholder"
 )
 
+// PathPattern names a record's file after its column path.
+const PathPattern = "{dir}/{name}"
+
+// HasFilePerRecord reports whether each record of the result becomes a file.
+func HasFilePerRecord(spec *pb.JobSpec) bool {
+	return spec.GetSink().GetFormat() == pb.Format_FORMAT_FILES
+}
+
+// NamePattern returns the pattern that names a job's output files; "" if they are numbered.
+func NamePattern(spec *pb.JobSpec) string {
+	if HasFilePerRecord(spec) {
+		return cmp.Or(spec.GetSink().GetFiles().GetName(), PathPattern)
+	}
+	return ItemPattern(spec)
+}
+
+// ItemPattern is NamePattern if each input file or each run gets an output file, and otherwise "".
+func ItemPattern(spec *pb.JobSpec) string {
+	if HasFilePerRecord(spec) {
+		return ""
+	}
+	return spec.GetSink().GetFiles().GetName()
+}
+
 // NamingStage returns the stage whose runs each get an output file: the last program that runs for each record. It
 // is nil if the job names its outputs after its input files, or not at all.
 func NamingStage(spec *pb.JobSpec) *pb.Stage {
-	if spec.GetSink().GetFiles().GetName() == "" {
+	if ItemPattern(spec) == "" {
 		return nil
 	}
 	for _, s := range slices.Backward(spec.GetStages()) {
@@ -36,7 +61,7 @@ func hasNumber(text string) bool { return slices.Contains(placeholder.In(text), 
 
 // HasFilePerInput reports whether each of a job's input files gets an output file.
 func HasFilePerInput(spec *pb.JobSpec) bool {
-	return spec.GetSink().GetFiles().GetName() != "" && NamingStage(spec) == nil
+	return ItemPattern(spec) != "" && NamingStage(spec) == nil
 }
 
 // SkipsExisting reports whether a job runs only the items whose output file is missing.
@@ -82,7 +107,10 @@ func (c *checker) outputName(spec *pb.JobSpec, name string) {
 func (c *checker) namedOutputs(spec *pb.JobSpec) {
 	files, source, batch := spec.GetSink().GetFiles(), spec.GetSource(), spec.GetBatch()
 	c.fileTypes(files)
-	if files.GetName() == "" {
+	if HasFilePerRecord(spec) {
+		c.recordFiles(spec)
+	}
+	if ItemPattern(spec) == "" {
 		return
 	}
 	c.outputName(spec, files.GetName())
@@ -91,6 +119,30 @@ func (c *checker) namedOutputs(spec *pb.JobSpec) {
 	}
 	for _, other := range append(batchSizeFields(batch), presence{"batch.files", batch.GetFiles() > 1}, presence{"sink.files.single", files.GetSingle()}) {
 		c.exclusive("keep one, because each named output file comes from exactly one item", other, presence{"sink.files.name", true})
+	}
+}
+
+// recordFiles checks a job that writes the format files.
+func (c *checker) recordFiles(spec *pb.JobSpec) {
+	files := spec.GetSink().GetFiles()
+	if files == nil {
+		c.add("sink.format", "is files, which needs a folder", "name one, such as out/")
+	}
+	c.outputName(spec, NamePattern(spec))
+	if hasNumber(files.GetName()) {
+		c.add("sink.files.name", "has {#}, but records have no numbers", "name the files after a column, as in {id}.png")
+	}
+	if SkipsExisting(spec) {
+		c.add("sink.files.if_exists", "can't skip the files of records, whose names come last", "use --incremental")
+	}
+	for _, option := range []presence{
+		{"follow", spec.GetFollow() != nil}, {"sink.parquet", spec.GetSink().GetParquet() != nil},
+		{"sink.files.single", files.GetSingle()}, {"sink.files.partition_by", len(files.GetPartitionBy()) > 0},
+		{"sink.files.extension", files.GetExtension() != ""}, {"sink.files.compression", files.GetCompression() != 0},
+	} {
+		if option.set {
+			c.add(option.field, "can't be used with sink.format files", "leave it out; a name such as {label}/{stem}.png sets folders and extensions")
+		}
 	}
 }
 

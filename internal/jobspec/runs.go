@@ -150,6 +150,11 @@ func readsFiles(spec *pb.JobSpec, s *pb.Stage) bool {
 	return named && unread && readsSource(spec, s) && s.GetExchange() != pb.Exchange_EXCHANGE_SORT
 }
 
+// HasProgramOnSource reports whether a program reads the job's source.
+func HasProgramOnSource(spec *pb.JobSpec) bool {
+	return slices.ContainsFunc(spec.GetStages(), func(s *pb.Stage) bool { return s.GetCommand() != "" && readsSource(spec, s) })
+}
+
 // runsPerInput reports whether a program gets each input file, or what other programs have printed for it.
 func runsPerInput(spec *pb.JobSpec, s *pb.Stage) bool {
 	if s.GetCommand() == "" || RunsOf(spec, s) == RunsPerRecord || !Forwards(s.GetExchange()) {

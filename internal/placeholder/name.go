@@ -93,3 +93,14 @@ func (n Names) OutputName(pattern string, v Values) string {
 	}
 	return path.Clean(w.fill(func(h hole) string { return strings.Join(h.texts(v), " ") }))
 }
+
+// ColumnsIn returns the column of each placeholder in an output's name. The built-in ones come from pathColumn.
+func (n Names) ColumnsIn(pattern string, pathColumn int) (columns []int) {
+	for _, h := range n.parse(pattern).holes {
+		if h.column < 0 {
+			h.column = pathColumn
+		}
+		columns = append(columns, h.column)
+	}
+	return columns
+}

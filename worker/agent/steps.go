@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner"
@@ -146,6 +147,9 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 	case *workpb.Step_Pair:
 		return format.NewPairStep(p.Pair), nil
 	case *workpb.Step_Encode:
+		if p.Encode.GetFormat() == pb.Format_FORMAT_FILES {
+			return sink.NewFilesStep(job), nil
+		}
 		if len(p.Encode.GetPartitionBy()) > 0 {
 			return sink.NewPartitionStep(p.Encode), nil
 		}

@@ -21,6 +21,9 @@ import (
 // Flags holds a command's job flags, such as --sql. If the user gives both a flag and a job file, the
 // flag overrides the matching field. All other fields keep their values from the file.
 type Flags struct {
+	// OutputFormat points to the value of --output-format, which package cli defines. It may be nil.
+	OutputFormat *string
+
 	cmd *cobra.Command
 	all []*jobFlag
 	// steps are the uses of --sql, --command, --python and --function, in order.

@@ -112,6 +112,9 @@ func (f *Flags) finish(job *Job) (*Job, error) {
 	if err := f.resolveOutput(job); err != nil {
 		return nil, err
 	}
+	if f.OutputFormat != nil && *f.OutputFormat == "files" { // the checks of --output-name depend on it
+		output.SetJobFormat(spec, pb.Format_FORMAT_FILES)
+	}
 	f.takeIfChanged(job)
 	if err := f.checkComplete(spec); err != nil {
 		return nil, err

@@ -110,6 +110,7 @@ func (s *selector) compare(ctx context.Context) (_ *fileid.Comparison, err error
 		return nil, err
 	}
 	files := s.withoutUnfinishedArchives(ctx, n.listing)
+	s.detectMedia(files)
 	if !s.hasResultPerFile() { // an empty file has no record yet
 		files = slices.DeleteFunc(files, func(f *workpb.Fragment) bool { return f.GetSizeBytes() == 0 })
 	}

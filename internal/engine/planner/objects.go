@@ -25,7 +25,7 @@ var errHeldBack = errors.New("the plan lacks some objects")
 // holdBack moves the objects that the first query seems not to need from the plan to p.heldBack.
 func (p *planner) holdBack(ctx context.Context) {
 	src, fragments := p.spec.GetSource(), p.plan.GetFragments()
-	needsAll := p.opensAll || src.GetUnionByName() || src.GetFormat() == pb.Format_FORMAT_FILES
+	needsAll := p.opensAll || src.GetUnionByName() || p.sourceToSniff().GetFormat() == pb.Format_FORMAT_FILES
 	if needsAll || p.onlyQuery() == "" || !slices.ContainsFunc(fragments, source.IsObject) {
 		return
 	}

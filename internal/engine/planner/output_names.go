@@ -22,7 +22,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-func (p *planner) outputName() string { return p.realSpec().GetSink().GetFiles().GetName() }
+func (p *planner) outputName() string { return jobspec.ItemPattern(p.realSpec()) }
 
 func (p *planner) hasFilePerInput() bool { return jobspec.HasFilePerInput(p.realSpec()) }
 

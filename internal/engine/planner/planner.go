@@ -214,6 +214,8 @@ type planner struct {
 	opensAll    bool               // nothing is held back
 	opensTables bool               // nothing of the tables is held back
 	tableQuery  string             // the only reader of the table that this planner describes; empty if it needs all objects
+
+	readsMedia bool // the names of all input files imply the format files
 }
 
 func (p *planner) close() {
@@ -387,7 +389,9 @@ func (p *planner) readSource(ctx context.Context) (err error) {
 		p.readLists(fragments)
 		return p.placeOutputs(fragments)
 	}
-	p.plan.Fragments = fragments
+	if p.plan.Fragments = fragments; p.increment == nil { // newFiles has looked at the old files too
+		p.detectMedia(fragments)
+	}
 	if err := cmp.Or(p.nameFiles(ctx), p.placeOutputs(fragments)); err != nil {
 		return err
 	}

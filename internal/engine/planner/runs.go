@@ -12,7 +12,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/placeholder"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -76,12 +78,22 @@ func (b *builder) findValues(ctx context.Context, s *pb.Stage) error {
 	return b.table(ctx, nil)
 }
 
-// sourceToSniff returns the job's source, with the format files if a program gets paths.
+// sourceToSniff returns the job's source, with the format files if a program gets paths, or for media.
 func (p *planner) sourceToSniff() *pb.Source {
-	if jobspec.GivesPaths(p.spec) {
+	if jobspec.GivesPaths(p.spec) || p.readsMedia {
 		return &pb.Source{Format: pb.Format_FORMAT_FILES}
 	}
 	return p.spec.GetSource()
+}
+
+// detectMedia sets readsMedia, given all listed files. A program gets the bytes of such files as they are.
+func (p *planner) detectMedia(files []*workpb.Fragment) {
+	src := p.spec.GetSource()
+	isChosen := src.GetFormat() != pb.Format_FORMAT_UNSPECIFIED || src.GetRecordStart() != "" || p.spec.GetFollow() != nil
+	if isChosen || len(files) == 0 || jobspec.HasProgramOnSource(p.spec) {
+		return
+	}
+	p.readsMedia = !slices.ContainsFunc(files, func(f *workpb.Fragment) bool { return !formats.IsMedia(location.Ext(f.GetPath())) })
 }
 
 // readLists describes a source of lists: CSV without a header, with one numbered column for each list.

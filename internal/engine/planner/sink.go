@@ -24,6 +24,9 @@ func (b *builder) sink(ctx context.Context) (err error) {
 	if jobspec.SendsMessages(b.spec.GetSink()) {
 		return b.messageSink(ctx)
 	}
+	if jobspec.HasFilePerRecord(b.spec) {
+		return b.filesSink(ctx)
+	}
 	if b.flow.made != nil { // the program writes the files
 		b.plan.ResultFormat, err = b.flow.format, b.divideIntoFiles(b.flow.format)
 		b.addCommit()
@@ -134,6 +137,18 @@ func (b *builder) writeToClient(want pb.Format) (err error) {
 	}
 	b.plan.EmptyResult, err = format.EmptyResult(want, b.plan.GetResultColumns())
 	return err
+}
+
+// filesSink is sink for the format files, whose records need no common schema.
+func (b *builder) filesSink(ctx context.Context) error {
+	if err := b.table(ctx, nil); err != nil {
+		return err
+	}
+	b.plan.ResultFormat = pb.Format_FORMAT_FILES
+	b.encode(flow{format: pb.Format_FORMAT_FILES}, false)
+	b.addCommit()
+	b.settleStages()
+	return nil
 }
 
 // tableSink is sink for a table, which takes records with one schema.

@@ -234,7 +234,7 @@ func (e *epochs) encodeEpoch(ctx context.Context, r *Results, w *fileWriter) err
 	}
 	for _, folder := range slices.Sorted(maps.Keys(partitions)) {
 		options.NoteFolder(folder)
-		if err := w.beginPartition(filepath.Clean(folder)); err != nil {
+		if err := w.beginFile(filepath.Clean(folder)); err != nil {
 			return err
 		}
 		if err := (&Results{Records: partitions[folder], Note: r.Note}).encode(ctx, e.output.encoding.GetFormat(), options, w); err != nil {

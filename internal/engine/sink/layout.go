@@ -60,6 +60,7 @@ type layout struct {
 	marker      string       // see Target.Mark
 	partitionBy []string     // the columns that name subfolders
 	pattern     string       // names files after their items; empty for numbered files
+	perRecord   bool         // the items are the result's records
 	namesRuns   bool         // the items are the runs of a program, and not the input files
 	namesLate   bool         // the items come from an earlier stage
 	inputs      string       // the folder from which {dir} starts
@@ -87,7 +88,8 @@ func layoutOf(r *roots.Roots, job *workpb.JobContext) layout {
 		job:         name,
 		extension:   extensionOf(job.GetPlan()),
 		marker:      job.GetPlan().GetSinkMarker(),
-		pattern:     files.GetName(),
+		pattern:     jobspec.NamePattern(job.GetSpec()),
+		perRecord:   jobspec.HasFilePerRecord(job.GetSpec()),
 		namesRuns:   jobspec.NamingStage(job.GetSpec()) != nil,
 		namesLate:   !job.GetPlan().GetNamesChecked(),
 		partitionBy: partitionsOf(job),
@@ -171,6 +173,9 @@ func (f *layout) names(files []*workpb.OutputFile) (map[string]bool, error) {
 			return nil, processor.Fatal("the output file %q of worker %s can't have that name", file.GetName(), file.GetWorker())
 		}
 		if _, taken := names[file.GetName()]; taken || liesIn(names, file.GetName()) {
+			if f.perRecord {
+				return nil, processor.Fatal("two records need the name %s: give each its own path, or add a column to --output-name", file.GetName())
+			}
 			return nil, sameName(file.GetName(), "one item", "another")
 		}
 		names[file.GetName()] = true

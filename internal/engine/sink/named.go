@@ -41,7 +41,7 @@ type namedWriter struct {
 func (f *layout) begin(staging namedStager, worker, attempt string, splits []*workpb.Split) (Writer, error) {
 	files := f.newWriter(staging, worker, attempt)
 	switch w := (namedWriter{files, staging}); {
-	case f.pattern == "":
+	case f.pattern == "", f.perRecord:
 		return files, nil
 	case f.namesRuns:
 		return w, nil

@@ -147,7 +147,7 @@ func (p *partitioner) beginFile(ctx context.Context, folder []byte, schema *arro
 		return context.Cause(ctx)
 	}
 	if files, ok := p.out.(*fileWriter); ok { // a replay gets the content of all files as one output
-		if err := files.beginPartition(filepath.Clean(string(folder))); err != nil {
+		if err := files.beginFile(filepath.Clean(string(folder))); err != nil {
 			return err
 		}
 	}
@@ -193,19 +193,19 @@ func (f *layout) checkFolders(files []*workpb.OutputFile) error {
 // checkCase fails if the file system ignores case, and so would mix a file's partition with another, new or old.
 // Probe is a path that exists, and whose name has lower-case letters.
 func (f *Folder) checkCase(probe string, files []*workpb.OutputFile) error {
-	if len(f.partitionBy) == 0 || !f.exists(filepath.Join(filepath.Dir(probe), strings.ToUpper(filepath.Base(probe)))) {
+	if hasValues := len(f.partitionBy) > 0 || f.perRecord; !hasValues || !f.exists(filepath.Join(filepath.Dir(probe), strings.ToUpper(filepath.Base(probe)))) {
 		return nil
 	}
 	spellings, listed := map[string]string{}, map[string]bool{}
 	for _, file := range files {
-		for folder := filepath.Dir(file.GetName()); folder != "."; folder = filepath.Dir(folder) {
+		for folder := file.GetName(); folder != "."; folder = filepath.Dir(folder) {
 			if parent := filepath.Dir(folder); f.mode.shares() && !listed[parent] {
 				listed[parent] = true
 				f.addSpellings(spellings, parent)
 			}
 			if other, seen := spellings[strings.ToLower(folder)]; seen && other != folder {
-				return processor.Fatal("the file system of %s ignores case, so %s and %s would be one folder: apply lower() to the values of "+
-					"the job's sink.files.partition_by", f.path, other, folder)
+				return processor.Fatal("the file system of %s ignores case, so %s and %s would be one folder or file: apply lower() to the values "+
+					"in their names", f.path, other, folder)
 			}
 			spellings[strings.ToLower(folder)] = folder
 		}
@@ -223,5 +223,8 @@ func (f *Folder) addSpellings(spellings map[string]string, parent string) {
 }
 
 func (f *layout) tooManyPartitions() error {
+	if f.perRecord {
+		return processor.Fatal("one batch would make more than %d files in %s: set --batch-records, and leave out a last query that sorts", maxPartitions, f.path)
+	}
 	return processor.Fatal("the job's sink.files.partition_by would make more than %d files in %s: use columns with fewer values", maxPartitions, f.path)
 }

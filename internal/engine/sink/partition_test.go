@@ -20,7 +20,7 @@ func partitionFiles(t *testing.T, f Target, attempt string, folders ...string) [
 		t.Fatal(err)
 	}
 	for _, folder := range folders {
-		if err := w.(*fileWriter).beginPartition(folder); err != nil {
+		if err := w.(*fileWriter).beginFile(folder); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := w.Write([]byte(attempt)); err != nil {
@@ -98,7 +98,7 @@ func TestTheNumberOfPartitionsIsLimited(t *testing.T) {
 			t.Errorf("a commit of %d files: %v", n, err)
 		}
 		w := &fileWriter{folder: &f.layout, files: files[:n-1]}
-		if err := w.beginPartition("k=2"); isOf(err, fatal) != refused {
+		if err := w.beginFile("k=2"); isOf(err, fatal) != refused {
 			t.Errorf("an attempt's file number %d: %v", n, err)
 		}
 	}

@@ -55,13 +55,13 @@ func (f *layout) newWriter(staging stager, worker, attempt string) *fileWriter {
 	return &fileWriter{folder: f, staging: staging, attempt: attempt, info: &workpb.OutputFile{Aside: attempt, Worker: worker}}
 }
 
-// beginPartition closes the current file. Further bytes go to a new file, which belongs in a subfolder.
-func (w *fileWriter) beginPartition(folder string) error {
+// beginFile closes the current file. Further bytes go to a new file. The name of a numbered file is its subfolder.
+func (w *fileWriter) beginFile(name string) error {
 	if len(w.files) >= maxPartitions {
 		return w.folder.tooManyPartitions()
 	}
 	err := w.close()
-	w.info = &workpb.OutputFile{Aside: fmt.Sprintf("%s.%d", w.attempt, len(w.files)), Name: folder, Worker: w.info.GetWorker()}
+	w.info = &workpb.OutputFile{Aside: fmt.Sprintf("%s.%d", w.attempt, len(w.files)), Name: name, Worker: w.info.GetWorker()}
 	return err
 }
 

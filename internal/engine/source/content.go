@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/formats"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/placeholder"
 )
 
@@ -39,7 +40,7 @@ func TakesBytes(spec *pb.JobSpec) bool {
 	}
 	first := spec.GetStages()[0]
 	if first.GetCommandOptions().GetEachLine() {
-		return len(placeholder.Named(first.GetCommand()+" "+spec.GetSink().GetFiles().GetName())) == 0
+		return len(placeholder.Named(first.GetCommand()+" "+jobspec.ItemPattern(spec))) == 0
 	}
 	return first.GetCommand() != "" && !formats.Of(first.GetCommandOptions().GetInputFormat()).HasColumns() && !first.GetCommandOptions().GetWarm()
 }

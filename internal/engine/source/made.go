@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -22,10 +23,11 @@ import (
 
 // HasNoRecords reports whether a name has the extension of a format that is neither text nor a table.
 func HasNoRecords(name string) bool {
-	const unmarked = ".bin .raw .avi .mkv .webm .m4a .aac .opus .bmp .ppm .pgm .avif .bam .cram .bcf .pt .onnx .safetensors"
+	const unmarked = ".bin .raw .bam .cram .bcf .pt .onnx .safetensors"
 	_, plain := jobspec.CompressionOf(strings.ToLower(name))
 	has := func(extensions string) bool { return slices.Contains(strings.Fields(extensions), filepath.Ext(plain)) }
-	return has(unmarked) || slices.ContainsFunc(foreignFormats, func(f foreignFormat) bool { return f.marks != nil && has(f.extensions) })
+	return has(unmarked) || formats.IsMedia(filepath.Ext(plain)) ||
+		slices.ContainsFunc(foreignFormats, func(f foreignFormat) bool { return f.marks != nil && has(f.extensions) })
 }
 
 // openMade returns a file as one part. It follows no link out of a folder. The caller calls release.

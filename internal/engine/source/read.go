@@ -40,6 +40,9 @@ func NewReader(src *pb.Source, plan *workpb.Plan, o Options) *Reader {
 		Documents: plan.GetDocuments(), Mixed: plan.GetMixed(), RecordStart: src.GetRecordStart(), MaxRecordBytes: MaxRecordBytes(src),
 		DirFolder: plan.GetInputFolder(),
 	}}
+	if plan.GetFormat() == pb.Format_FORMAT_FILES { // the planner may have detected it
+		r.input.MaxRecordBytes = cmp.Or(src.GetMaxRecordBytes(), jobspec.DefaultFileBytes)
+	}
 	if src.GetIgnoreErrors() { // a record that only disproves a guessed type is good, and restarts the job
 		r.input.Ignores = func(bad *processor.BadRecord) bool { return !(&Widenings{Plan: plan}).Add(bad) }
 	}

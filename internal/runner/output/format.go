@@ -27,12 +27,12 @@ const (
 // Formats lists all values of Writer.Format.
 func Formats() []string { return append(formats.Names(formats.Writable), Table) }
 
-// CompressedFormats lists the further values that Prepare accepts, such as csv.gz.
-func CompressedFormats() (names []string) {
+// FolderFormats lists the further values that Prepare accepts, such as csv.gz.
+func FolderFormats() (names []string) {
 	for _, name := range formats.Names(func(r *formats.Row) bool { return r.WritesCompressed }) {
 		names = append(names, name+".gz", name+".zst")
 	}
-	return names
+	return append(names, formats.Of(pb.Format_FORMAT_FILES).Name())
 }
 
 // HoldsMetadata reports whether the writer's format can hold metadata beside the records.

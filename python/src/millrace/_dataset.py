@@ -119,6 +119,24 @@ class Dataset(Verbs):
     write_parquet = _writer_of("parquet")
     write_csv = _writer_of("csv")
     write_json = _writer_of("json")
+    write_files = _writer_of("files")
+
+    def write_images(
+        self, path: str | os.PathLike[str], column: str, file_format: str = "png", **options: Any
+    ) -> Run:
+        """Writes a column of arrays as pictures, named after the column `path`, or else at random."""
+
+        def encode(record: Any) -> Any:  # nested, because workers lack this module
+            import io
+
+            from PIL import Image
+
+            file, extension = io.BytesIO(), f".{file_format.lower()}"
+            Image.fromarray(record.pop(column)).save(file, Image.registered_extensions()[extension])
+            stem, _ = os.path.splitext(record.get("path") or os.urandom(16).hex())
+            return {**record, "path": stem + extension, "content": file.getvalue()}
+
+        return self.map(encode, retries=0).write_files(path, **options)
 
     def materialize(self) -> Dataset:
         """Runs the job now, and returns a Dataset of its result, whose uses repeat none of the work.

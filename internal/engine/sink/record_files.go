@@ -1,0 +1,170 @@
+package sink
+
+import (
+	"cmp"
+	"context"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/location"
+	"github.com/millrace/millrace/internal/placeholder"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// NewFilesStep makes the step that writes each record's bytes as a file. The commit refuses two files with one name.
+func NewFilesStep(job *workpb.JobContext) processor.Step {
+	files := recordFiles{pattern: jobspec.NamePattern(job.GetSpec())}
+	if job.GetPlan().GetFormat() == pb.Format_FORMAT_FILES {
+		files.inputs = spelledFolder(job.GetSpec().GetSource().GetFiles())
+	}
+	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		for batch, err := range format.InputRecords(ctx, a, in) {
+			if err == nil && batch.NumRows() > 0 {
+				err = files.write(ctx, batch, out)
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// recordFiles names and writes the files of the output format files.
+type recordFiles struct {
+	pattern string
+	inputs  string // see spelledFolder; empty if the input's records are not files
+}
+
+// spelledFolder returns the common start of a source's paths, spelled as in the column path. For a single file,
+// it is that file.
+func spelledFolder(paths []string) string {
+	var starts []string
+	for _, path := range paths {
+		path = location.Clean(location.WithoutQuery(path))
+		for strings.ContainsAny(path, "*?[{") && path != location.Dir(path) {
+			path = location.Dir(path)
+		}
+		starts = append(starts, path)
+	}
+	return CommonFolder(slices.Values(starts))
+}
+
+// dirOf returns the value of {dir} for a record's path. A path from the input loses the input's folder.
+func (r recordFiles) dirOf(path string) string {
+	dir := location.Dir(path)
+	if r.inputs == "" {
+		return dir
+	}
+	if rest, ok := location.Inside(r.inputs, dir); ok {
+		return cmp.Or(rest, ".")
+	} else if dir == location.Dir(r.inputs) {
+		return "."
+	}
+	return dir
+}
+
+func (r recordFiles) write(ctx context.Context, batch arrow.RecordBatch, out processor.Output) error {
+	names, texts := placeholder.Names(format.Distinct(batch.Schema())), format.ValueTexts(batch)
+	content, err := contentColumn(batch, names)
+	if err != nil {
+		return err
+	}
+	if r.pattern == jobspec.PathPattern { // columns such as name must not take the place of the path's parts
+		for i := range names {
+			if names[i] != pathColumn {
+				names[i] = ""
+			}
+		}
+	}
+	used, err := r.nameColumns(names)
+	for row := 0; err == nil && row < int(batch.NumRows()); row++ {
+		values := make([]string, len(names))
+		for _, column := range used {
+			text, null := texts(nil, row, column)
+			if values[column] = string(text); null || len(text) == 0 {
+				return processor.Fatal("a file has no name, because its column %s is NULL or empty: filter such records out", names[column])
+			}
+		}
+		var name string
+		if name, err = r.nameOf(names, values); err == nil {
+			err = cmp.Or(writeRecordFile(out, name, content, row), context.Cause(ctx))
+		}
+	}
+	return err
+}
+
+const pathColumn = "path"
+
+// nameColumns checks the pattern, and returns the indexes of the columns that it uses.
+func (r recordFiles) nameColumns(names placeholder.Names) ([]int, error) {
+	path := slices.Index(names, pathColumn)
+	used := names.ColumnsIn(r.pattern, path)
+	if slices.Contains(used, -1) {
+		return nil, processor.Fatal("the result has no column path to name its files: add one, or name them after other columns, as in --output-name '{id}.png'")
+	}
+	return used, CheckPattern(r.pattern, placeholder.Items{Names: names, Files: true})
+}
+
+// nameOf returns the checked name of a record's file.
+func (r recordFiles) nameOf(names placeholder.Names, columns []string) (string, error) {
+	values := placeholder.Values{Columns: columns, Paths: true}
+	if at := slices.Index(names, pathColumn); at >= 0 {
+		values.Whole, values.Dir = []string{location.WithoutQuery(columns[at])}, r.dirOf(columns[at])
+	}
+	name := names.OutputName(r.pattern, values)
+	if location.IsURL(values.Dir) && strings.Contains(r.pattern, "{dir}") || !filepath.IsLocal(name) {
+		return "", processor.Fatal("the file %.300q %s: make the path relative, or keep only its end with --output-name '{stem}.{ext}'", name, leavesFolder)
+	}
+	return name, checkName(name, "a record")
+}
+
+// contentColumn returns the one column of bytes, or else the column content.
+func contentColumn(batch arrow.RecordBatch, names []string) (arrow.Array, error) {
+	var found []string
+	for i, column := range batch.Columns() {
+		if _, isBytes := column.(valuesOf[[]byte]); isBytes && column.DataType().ID() != arrow.FIXED_SIZE_BINARY || names[i] == source.Content {
+			found = append(found, names[i])
+		}
+	}
+	if len(found) != 1 {
+		return nil, processor.Fatal("the format files writes one column, which has bytes or is named content, but the result has %d among %.500s: select one",
+			len(found), strings.Join(names, ", "))
+	}
+	return batch.Column(slices.Index(names, found[0])), nil
+}
+
+// valuesOf is any of Arrow's arrays of bytes, or of text.
+type valuesOf[T any] interface{ Value(int) T }
+
+func writeRecordFile(out processor.Output, name string, content arrow.Array, row int) (err error) {
+	if content.IsNull(row) || content.DataType().ID() == arrow.NULL {
+		return processor.Fatal("the content of the file %s is NULL: filter such records out", name)
+	}
+	var data []byte
+	switch column := content.(type) {
+	case valuesOf[[]byte]:
+		data = column.Value(row)
+	case valuesOf[string]:
+		data = []byte(column.Value(row))
+	default:
+		return processor.Fatal("the content of the file %s is %s: encode it as bytes or text", name, content.DataType())
+	}
+	if files, ok := out.(*fileWriter); ok { // a replay gets the content of all files as one output
+		if err = files.beginFile(name); err == nil {
+			err = files.open(data) // an empty file has no first byte
+		}
+	}
+	if err == nil {
+		_, err = out.Write(data)
+	}
+	return err
+}

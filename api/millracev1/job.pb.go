@@ -204,7 +204,7 @@ const (
 	Format_FORMAT_PARQUET Format = 4
 	// Apache Arrow IPC, file or stream.
 	Format_FORMAT_ARROW Format = 5
-	// Each file is one record, with the columns path, size and content. Only for input.
+	// Each file is one record, with the columns path, size and content. An output needs no size.
 	Format_FORMAT_FILES Format = 6
 )
 

@@ -110,7 +110,8 @@ def test_looking(capsys):
 
 def test_a_seed_repeats_whatever_the_plan():
     def chosen(seed, **plan):
-        return ids(mill.read({"id": range(4000)}, **plan).distinct().random_sample(0.25, seed=seed))
+        data = mill.read({"id": range(4000), "k": [0, 1] * 2000}, **plan)
+        return ids(data.distinct().join({"k": [0, 1]}, "k").sort("k").random_sample(0.25, seed=seed))
 
     first = chosen(1)
     assert first == chosen(1, partitions=3, batches=5)

@@ -154,6 +154,10 @@ func (f *layout) notEmpty(held string) error {
 }
 
 func (f *layout) taken(name string) error {
+	if f.perRecord && f.repair.replaces { // the names don't tell which files are the job's own
+		return processor.Fatal("this retry writes all files again, because a step combines the records: move the job's files, such as %s, "+
+			"out of %s, keep %s-…, and retry", name, f.path, SuccessMark)
+	}
 	return processor.Fatal("the output folder %s already holds %s, which this job may not replace: remove it, or choose another folder or name", f.path, name)
 }
 

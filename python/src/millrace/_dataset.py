@@ -144,7 +144,7 @@ class Dataset(Verbs):
         The records wait in a temporary file on this machine, until no Dataset needs them or Python ends.
         """
         self._refuse_incremental("a temporary file")
-        pipeline, self.run = self._pipeline.materialized()
+        pipeline, self.run = self._repeatable()._pipeline.materialized()
         result = Dataset(pipeline)
         result.run = self.run
         return result
@@ -154,7 +154,7 @@ class Dataset(Verbs):
         """Materializes the records, and cuts them into `n` parts. `equal` leaves out the remainder."""
         if operator.index(n) < 1:
             raise ValueError(f"n must be at least 1, not {n}")
-        data = self._repeatable().materialize()
+        data = self.materialize()
         size, rest = divmod(data.count(), n)
         rest = 0 if equal else rest
         return [data.limit(size + (i < rest), offset=i * size + min(i, rest)) for i in range(n)]
@@ -165,7 +165,7 @@ class Dataset(Verbs):
         """Materializes the records, and cuts them in two. `test_size` is the second part's share or count."""
         if test_size <= 0 or (test_size >= 1 and isinstance(test_size, float)):
             raise ValueError(f"test_size must be a share between 0 and 1, or a positive int, not {test_size}")
-        data = (self.shuffle(seed) if shuffle else self._repeatable()).materialize()
+        data = (self.shuffle(seed) if shuffle else self).materialize()
         count = data.count()
         if (test := round(count * test_size if test_size < 1 else test_size)) > count:
             raise ValueError(f"test_size is {test}, but there are only {count} records")

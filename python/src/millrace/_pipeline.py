@@ -90,7 +90,8 @@ class Pipeline:
     stages: tuple[str | Call, ...] = ()
     tables: Mapping[str, str | Frame | Pipeline] = field(default_factory=dict)
     options: Mapping[str, Any] = field(default_factory=dict)
-    unordered: bool = False  # the order of the records may differ from run to run
+    # For the index of a query whose order may vary between runs: a slower query with a fixed order.
+    ordered: Mapping[int, str] = field(default_factory=dict)
 
     @property
     def has_calls(self) -> bool:
@@ -156,7 +157,7 @@ class Pipeline:
         os.utime(file.name, (1, 1))  # a job with a key sets this time, while others may read the file
         frame = Frame("materialized", lambda path: os.link(keeper.folder / "result", path))
         options = _only(self.options, *_SHARED_OPTIONS)
-        return Pipeline(self.target, (frame,), options=options, unordered=self.unordered), run
+        return Pipeline(self.target, (frame,), options=options), run
 
     @contextlib.contextmanager
     def started(self, sink: Mapping[str, Any] | None = None, /, **flags: Any) -> Iterator[Job]:

@@ -62,6 +62,8 @@ class Readers:
             **options: The job's options. With `format="files"`, each file is one record with `path`,
                 `size` and `content`. That is the default for pictures, sound, video and PDFs.
         """
+        if isinstance(source, Dataset):
+            raise TypeError("the source already is a Dataset: use it as it is, or call its materialize()")
         return Dataset(Pipeline(self._target, sources_of(source), options=options))
 
     read_parquet = _reader_of("parquet")

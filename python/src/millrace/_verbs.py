@@ -72,13 +72,16 @@ class Verbs(Steps):
 
     @also(by="key", desc="descending")
     def sort(self, key: Names, descending: bool | Sequence[bool] = False) -> Self:
-        """Sorts by one column or by a list, with NULL last. `descending` may have a value for each."""
+        """Sorts by one column or by a list, with NULL last. Equal records come in any order.
+
+        `descending` may have a value for each column.
+        """
         keys = _select_list([key])
         flags = descending if isinstance(descending, Sequence) else [descending] * len(keys)
         if len(flags) != len(keys) or any(flag not in (True, False) for flag in flags):
             raise ValueError('expected one direction, or one for each key: sort(["a", "b"], [True, False])')
         order = [name + " DESC" * flag for name, flag in zip(keys, flags, strict=True)]
-        return self._sorted(order)
+        return self._unordered("FROM input", order)
 
     @also(num_blocks=None)
     def shuffle(self, seed: int | None = None) -> Self:
@@ -111,7 +114,7 @@ class Verbs(Steps):
     def distinct(self, *on: Names) -> Self:
         """Keeps any one of the records that are equal in these columns, by default in all."""
         keys = ", ".join(_select_list(on))
-        return self._then(f"SELECT DISTINCT {keys and f'ON ({keys}) '}* FROM input")._unordered()
+        return self._unordered(f"SELECT DISTINCT {keys and f'ON ({keys}) '}* FROM input")
 
     def explode(self, column: Names, *more: str) -> Self:
         """Makes a record of each item of a list. An empty list gives NULL, and several lists are zipped."""
@@ -147,7 +150,7 @@ class Verbs(Steps):
             match = " ON " + " AND ".join(f"input.{a} = {name}.{b}" for a, b in zip(left, right, strict=True))
         else:
             match = f" USING ({', '.join(left)})" if left else ""
-        return self._then(f"FROM (FROM input {JOINS[how]} JOIN {name}{match})", {name: other})._unordered()
+        return self._unordered(f"FROM (FROM input {JOINS[how]} JOIN {name}{match})", tables={name: other})
 
     @also(num_partitions=None)
     def groupby(self, key: Names | None, *more: str) -> Groups:
@@ -161,16 +164,20 @@ class Verbs(Steps):
     def _new_table(self) -> str:
         return f"other_{len(self._pipeline.stages) + 1}"
 
-    def _unordered(self, unordered: bool = True) -> Self:
-        return type(self)(replace(self._pipeline, unordered=unordered))
-
-    def _sorted(self, order: list[str]) -> Self:
-        ties = ["hash(*COLUMNS(*))"] if self._pipeline.unordered else []
-        return self._then(f"FROM input ORDER BY {', '.join(order + ties)}")._unordered(False)
+    def _unordered(
+        self, query: str, keys: Sequence[str] = (), tables: Mapping[str, Any] | None = None
+    ) -> Self:
+        """Adds a query that sorts by the keys, and leaves the order of equal records to chance."""
+        pipeline = self._then(f"{query} ORDER BY {', '.join(keys)}" if keys else query, tables)._pipeline
+        total = f"{query} ORDER BY {', '.join([*keys, 'hash(*COLUMNS(*))'])}"
+        return type(self)(replace(pipeline, ordered={**pipeline.ordered, len(pipeline.stages) - 1: total}))
 
     def _repeatable(self) -> Self:
         """Returns the records in an order that each run repeats."""
-        return self._sorted([]) if self._pipeline.unordered else self
+        if not (ordered := self._pipeline.ordered):
+            return self
+        stages = tuple(ordered.get(i, stage) for i, stage in enumerate(self._pipeline.stages))
+        return type(self)(replace(self._pipeline, stages=stages, ordered={}))
 
     select_columns = select
     exclude = drop_columns
@@ -204,7 +211,7 @@ class Groups:
         keys = _select_list(self._keys)
         columns = ", ".join([*keys, *(f"{text}\n" for text in listed(*sql)), *_select_list([], named)])
         groups = "GROUP BY {0} ORDER BY {0}".format(", ".join(keys)) if keys else "GROUP BY ()"
-        return self._data._then(f"SELECT {columns} FROM input {groups}")._unordered(False)
+        return self._data._then(f"SELECT {columns} FROM input {groups}")
 
     def count(self) -> Dataset:
         """Returns the number of records in each group, as `count()`."""
@@ -228,6 +235,6 @@ class Groups:
         if not self._keys:
             raise ValueError('map_groups needs a key: for one group, add with_column("all", "true")')
         given = {"batch_format": batch_format or "arrow", **options}
-        return self._data._call("map_groups", function, given, group_by=self._keys)._unordered()
+        return self._data._call("map_groups", function, given, group_by=self._keys)
 
     agg = aggregate

@@ -271,6 +271,8 @@ var (
 	ChangedOnRead    = row("changed_on_read", Warning, "the column \"$column\" $change")
 	ChangedForPython = row("changed_for_python", Notice, "the column \"$column\" $change in Python")
 	ChangedOnWrite   = row("changed_on_write", Notice, "the column \"$column\" $change")
+	ChangedResult    = row("changed_result", Warning, "the column \"$column\" of a Python function's results $change")
+	UndeclaredKey    = row("undeclared_key", Warning, "$function returns \"$key\", which is dropped because the declared columns lack it")
 	Misnamed         = row("misnamed", Notice, "the output is named *$extension, but its content is $content: give it a name that fits, as in -o FILE.EXT or -o 'FOLDER/*.EXT'")
 	MoreColumns      = row("more_columns", Notice, "the types or values of more columns change than these notes name")
 	DroppedMetadata  = row("dropped_metadata", Remark, "the input's metadata is not copied: $keys")

@@ -76,29 +76,54 @@ func records(ctx context.Context, o *workpb.Output, open opener) processor.Recor
 			return
 		}
 		defer from.Close()
-		limit := max(o.GetBytes(), sizeOf(o))
-		reader, err := format.ReadArrowMessages(func() (metadata, body []byte, err error) { return readMessage(from, limit) })
-		if err != nil {
-			yield(nil, err)
-			return
-		}
-		defer reader.Release()
-		none := true
-		for ctx.Err() == nil && reader.Next() {
-			none = false
-			if err := format.CheckBounds(reader.RecordBatch()); err != nil {
-				yield(nil, from.Damaged(err.Error()))
-				return
-			}
-			if !yield(reader.RecordBatch(), nil) {
-				return
-			}
-		}
-		switch err := errors.Join(reader.Err(), ctx.Err()); {
-		case err != nil:
-			yield(nil, err)
-		case none:
-			yield(processor.None(reader.Schema()), nil) // an empty batch carries the schema
+		all := &streams{from: from, limit: max(o.GetBytes(), sizeOf(o))}
+		for all.read(ctx, yield) && all.schema != nil {
 		}
 	}
+}
+
+// streams reads the Arrow streams of one output. It has several if its schema changes.
+type streams struct {
+	from   *output.Reader
+	limit  int64  // of a frame, in bytes
+	began  bool   // the current stream has had its schema
+	schema []byte // the message that has ended the last stream, and begins the next
+}
+
+// message returns the next message of the current stream. Only a schema has no body.
+func (s *streams) message() (metadata, body []byte, err error) {
+	if metadata, s.schema = s.schema, nil; metadata == nil {
+		metadata, body, err = readMessage(s.from, s.limit)
+	}
+	if err == nil && body == nil && s.began {
+		s.schema, s.began = metadata, false
+		return nil, nil, io.EOF
+	}
+	s.began = true
+	return metadata, body, err
+}
+
+// read yields the records of one stream, and reports whether to continue.
+func (s *streams) read(ctx context.Context, yield func(arrow.RecordBatch, error) bool) bool {
+	reader, err := format.ReadArrowMessages(s.message)
+	if err != nil {
+		yield(nil, err)
+		return false
+	}
+	defer reader.Release()
+	none := true
+	for ; ctx.Err() == nil && reader.Next(); none = false {
+		if err := format.CheckBounds(reader.RecordBatch()); err != nil {
+			yield(nil, s.from.Damaged(err.Error()))
+			return false
+		}
+		if !yield(reader.RecordBatch(), nil) {
+			return false
+		}
+	}
+	if err := errors.Join(reader.Err(), ctx.Err()); err != nil {
+		yield(nil, err)
+		return false
+	}
+	return !none || yield(processor.None(reader.Schema()), nil) // an empty batch carries the schema
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
@@ -36,9 +37,10 @@ type Writer struct {
 	name   string
 	output *workpb.Output
 	frames output.Writer
-	object *object     // nil until the first bytes go to the store
-	stream *ipc.Writer // nil unless the output has records
-	index  *indexer    // nil unless the output is keyed
+	object *object       // nil until the first bytes go to the store
+	stream *ipc.Writer   // nil unless the output has records
+	schema *arrow.Schema // of the stream
+	index  *indexer      // nil unless the output is keyed
 }
 
 // Create starts an output. A large output becomes the object with the given name. Its frames are
@@ -61,9 +63,16 @@ func (w *Writer) Write(p []byte) (int, error) {
 	return w.frames.Write(p)
 }
 
-// WriteRecords writes records.
+// WriteRecords writes records. Another schema starts another Arrow stream, except in a result or a keyed output.
 func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
+	if mayChange := w.index == nil && !w.IsResult; mayChange && w.stream != nil && !format.SameSchema(w.schema, batch.Schema()) {
+		if err := w.stream.Close(); err != nil {
+			return err
+		}
+		w.stream = nil
+	}
 	if w.stream == nil {
+		w.schema = batch.Schema()
 		w.stream = ipc.NewWriterWithPayloadWriter(&messages{w: w, schema: batch.Schema()}, ipc.WithSchema(batch.Schema()))
 	}
 	if w.index != nil {

@@ -119,6 +119,27 @@ func withChildren(t arrow.DataType, children []arrow.Field) arrow.DataType {
 	return t
 }
 
+// MapField changes a field, and then each field inside the result.
+func MapField(f arrow.Field, change func(arrow.Field) arrow.Field) arrow.Field {
+	f = change(f)
+	children := childrenOf(f.Type)
+	for i := range children {
+		children[i] = MapField(children[i], change)
+	}
+	f.Type = withChildren(f.Type, children)
+	return f
+}
+
+// SameSchema reports whether two schemas have equal fields, with equal metadata at any depth.
+func SameSchema(a, b *arrow.Schema) bool {
+	return a == b || slices.EqualFunc(a.Fields(), b.Fields(), func(x, y arrow.Field) bool { return x.Equal(y) && SameMarks(x, y) })
+}
+
+// SameMarks reports whether two fields have equal metadata at any depth.
+func SameMarks(a, b arrow.Field) bool {
+	return a.Metadata.Equal(b.Metadata) && slices.EqualFunc(childrenOf(a.Type), childrenOf(b.Type), SameMarks)
+}
+
 // AnyField reports whether a test holds for a field, or for one inside it.
 func AnyField(f arrow.Field, test func(arrow.Field) bool) bool {
 	return test(f) || slices.ContainsFunc(childrenOf(f.Type), func(child arrow.Field) bool { return AnyField(child, test) })

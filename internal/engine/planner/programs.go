@@ -189,8 +189,10 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if err := python.Check(step); err != nil {
 		return processor.Fatal("stage %s: %v", b.name, err)
 	}
-	if err := b.table(ctx, nil); err != nil {
-		return err
+	if !b.flow.raw {
+		if err := b.table(ctx, nil); err != nil {
+			return err
+		}
 	}
 	how := caller{records: s.GetPythonOptions().GetSize(), shared: jobspec.SharesProcess(s.GetPython(), s.GetPythonOptions()), timed: true}
 	if err := b.prepareCalls(how); err != nil {
@@ -200,29 +202,27 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if err != nil {
 		return err
 	}
-	out := flow{format: pb.Format_FORMAT_ARROW, columns: columns, python: !s.GetPythonOptions().GetBatches()}
+	out, batches := records(columns), s.GetPythonOptions().GetBatches()
+	out.raw, out.varies = len(columns) == 0, len(columns) == 0
 	step.Columns = columns
-	getsUsersBatches := !out.python && how.records == 0 && b.cut().GetRule() != workpb.CutRule_CUT_RULE_LATE
+	getsUsersBatches := batches && how.records == 0 && b.cut().GetRule() != workpb.CutRule_CUT_RULE_LATE
 	if getsUsersBatches && !b.isOneBatch() {
 		b.reveal(boundsSeen)
 	}
-	if out.ununited() && b.nextReadsJSON() {
-		step.Json, out.format = true, pb.Format_FORMAT_JSON
-	}
-	if steps := b.current.GetSteps(); b.flow.varies && len(steps) > 0 && lastOf(steps).GetUnite() != nil {
-		b.current.Steps = steps[:len(steps)-1] // this function takes the tables as they come, so the two overlap
+	if out.raw && !batches && b.nextReadsJSON() {
+		step.Json, out = true, flow{format: pb.Format_FORMAT_JSON}
 	}
 	b.add(&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Python{Python: step}}, jobspec.PythonProcessor(step.GetOptions()), out)
 	if err := b.addSideTables(ctx, true); err != nil {
 		return err
 	}
-	if !out.python && len(columns) == 0 { // the calls of one batch may return different types
+	if batches && out.raw && b.next.GetPython() == "" && !b.nextIsQuery() { // the calls of one batch may return different types
 		b.add(uniteStep(nil), "", flow{format: pb.Format_FORMAT_ARROW, varies: b.spec.GetFollow() == nil})
 	}
 	if !python.Converts(columns) {
 		b.addSQL(&workpb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, out)
 	}
-	if out.python && len(columns) > 0 && b.next != nil && b.nextReadsJSON() {
+	if !batches && len(columns) > 0 && b.next != nil && b.nextReadsJSON() {
 		out.format = pb.Format_FORMAT_JSON
 		b.encode(out, false)
 	}
@@ -246,12 +246,7 @@ func (b *builder) nextReadsJSON() bool {
 }
 
 // ununited reports whether the flow is the undeclared results of a Python function or a program.
-func (f flow) ununited() bool {
-	if f.framed != nil {
-		return true
-	}
-	return f.python && f.format == pb.Format_FORMAT_ARROW && len(f.columns) == 0
-}
+func (f flow) ununited() bool { return f.framed != nil || f.raw }
 
 // unite gives undeclared results one schema in each batch of the current stage.
 func (b *builder) unite() {
@@ -262,6 +257,9 @@ func (b *builder) unite() {
 
 // uniteAll gives undeclared results of a Python function one schema for the whole job, or for each named file.
 func (b *builder) uniteAll() {
+	if steps := b.current.GetSteps(); b.flow.varies && len(steps) > 0 && lastOf(steps).GetUnite() != nil {
+		b.current.Steps, b.flow.raw = steps[:len(steps)-1], true // once is enough
+	}
 	if !b.hasOutputNames {
 		b.collect(protocol.OneBatchLabel + "the columns of all batches are united (`columns` declares them)")
 	}

@@ -25,9 +25,9 @@ type flow struct {
 	source bool
 	// sorted means that the records are a function's keyed values.
 	sorted bool
-	// python means that the records are results of a Python function that is called per record.
-	// Without columns, they are bytes until a UniteStep converts them.
-	python bool
+	// raw means that the records are undeclared results of a Python function, and that each record batch has its
+	// own columns. Only a Python function or a UniteStep can read them.
+	raw bool
 	// varies means that the records are undeclared tables of a Python function. Each batch has its own columns.
 	varies bool
 	// printed is set while a program's text may still become records.
@@ -250,7 +250,7 @@ func (f flow) kind() workpb.OutputKind {
 	switch {
 	case f.sorted:
 		return workpb.OutputKind_OUTPUT_KIND_SORTED
-	case f.format == pb.Format_FORMAT_ARROW && !f.ununited():
+	case f.format == pb.Format_FORMAT_ARROW && f.framed == nil:
 		return workpb.OutputKind_OUTPUT_KIND_ARROW
 	default:
 		return workpb.OutputKind_OUTPUT_KIND_BYTES

@@ -242,22 +242,18 @@ func (p *pipe) Read(into []byte) (int, error) {
 	return n, nil
 }
 
-// headed reports whether a step writes the undeclared results of a Python function, after a line with their types, or
-// a program's table with its header.
+// headed reports whether a step writes a program's table with its header.
 func headed(step *workpb.Step) bool {
-	if how := step.GetUnite().GetPrinted(); how != nil {
-		return how.GetTo() == pb.Format_FORMAT_CSV && !how.GetKeepsText()
-	}
-	p := step.GetPython()
-	return p != nil && len(p.GetColumns()) == 0 && !p.GetJson() && !p.GetOptions().GetBatches()
+	how := step.GetUnite().GetPrinted()
+	return how.GetTo() == pb.Format_FORMAT_CSV && !how.GetKeepsText()
 }
 
 // written returns the format of a step's output, if that is bytes.
 func written(step *workpb.Step) pb.Format {
 	switch {
-	case step.GetPython() != nil:
+	case step.GetPython().GetJson():
 		return pb.Format_FORMAT_JSON
-	case step.GetUnite() != nil, step.GetRead() != nil, step.GetSql() != nil:
+	case step.GetPython() != nil, step.GetUnite() != nil, step.GetRead() != nil, step.GetSql() != nil:
 		return cmp.Or(step.GetUnite().GetPrinted().GetTo(), pb.Format_FORMAT_ARROW)
 	case step.GetCommand().GetOptions().GetTag():
 		return pb.Format_FORMAT_LINES

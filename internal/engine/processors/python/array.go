@@ -5,85 +5,153 @@ import (
 	"math"
 	"slices"
 	"strconv"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/float16"
 )
 
-// dtype is a numpy type of numbers, as an index in dtypes. Python's own numbers have 0.
+// dtype is a numpy type of numbers or times, as an index in dtypes. Python's own values have 0.
 type dtype uint8
 
 type dtypeInfo struct {
-	code string // numpy's kind, and the width in bytes
-	name string // DuckDB's
+	code  string // numpy's kind, the width in bytes, and the unit of a time
+	kind  kind
+	arrow arrow.DataType
 }
 
 var dtypes = []dtypeInfo{
-	{}, {"f4", "FLOAT"}, {"f8", "DOUBLE"}, {"b1", "BOOLEAN"},
-	{"i1", "TINYINT"}, {"i2", "SMALLINT"}, {"i4", "INTEGER"}, {"i8", "BIGINT"},
-	{"u1", "UTINYINT"}, {"u2", "USMALLINT"}, {"u4", "UINTEGER"}, {"u8", "UBIGINT"},
+	{},
+	{"f2", kindFloat, &arrow.Float16Type{}}, {"f4", kindFloat, &arrow.Float32Type{}}, {"f8", kindFloat, &arrow.Float64Type{}},
+	{"i1", kindInt, &arrow.Int8Type{}}, {"i2", kindInt, &arrow.Int16Type{}}, {"i4", kindInt, &arrow.Int32Type{}}, {"i8", kindInt, &arrow.Int64Type{}},
+	{"u1", kindInt, &arrow.Uint8Type{}}, {"u2", kindInt, &arrow.Uint16Type{}}, {"u4", kindInt, &arrow.Uint32Type{}}, {"u8", kindInt, &arrow.Uint64Type{}},
+	{"b1", kindBool, &arrow.BooleanType{}}, {"M8[D]", kindDate, &arrow.Date32Type{}},
+	{"M8[s]", kindNaive, &arrow.TimestampType{Unit: arrow.Second}}, {"m8[s]", kindDelta, arrow.FixedWidthTypes.Duration_s},
+	{"M8[ms]", kindNaive, &arrow.TimestampType{Unit: arrow.Millisecond}}, {"m8[ms]", kindDelta, arrow.FixedWidthTypes.Duration_ms},
+	{"M8[us]", kindNaive, &arrow.TimestampType{Unit: arrow.Microsecond}}, {"m8[us]", kindDelta, arrow.FixedWidthTypes.Duration_us},
+	{"M8[ns]", kindNaive, &arrow.TimestampType{Unit: arrow.Nanosecond}}, {"m8[ns]", kindDelta, arrow.FixedWidthTypes.Duration_ns},
 }
 
-const dtypeFloat32 dtype = 1
+const dtypeFloat16, dtypeFloat32 dtype = 1, 2
+
+// dtypeFor returns the dtype whose bytes are those of an Arrow type; 0 if there is none.
+func dtypeFor(t arrow.DataType) dtype {
+	if stamp, ok := t.(*arrow.TimestampType); ok {
+		t = &arrow.TimestampType{Unit: stamp.Unit}
+	}
+	if t.ID() == arrow.DATE32 {
+		return 0
+	}
+	return dtype(1 + slices.IndexFunc(dtypes[1:], func(d dtypeInfo) bool { return arrow.TypeEqual(d.arrow, t) }))
+}
 
 // width returns the bytes of one number.
 func (t dtype) width() int { return int(dtypes[t].code[1] - '0') }
 
-// arrayTag begins the tuple of a numpy array. The code of its dtype, its shape and its little-endian bytes follow.
-const arrayTag = "\xff:array"
-
-// maxDimensions is numpy's limit.
-const maxDimensions = 64
-
-// arrayOf converts the tuple of a numpy array. It returns false for other tuples.
-func arrayOf(tuple []value) (value, bool) {
-	if len(tuple) != 4 || string(tuple[0].text) != arrayTag {
-		return value{}, false
-	}
-	code, sizes, data := tuple[1].text, tuple[2].items, tuple[3].text
-	t := slices.IndexFunc(dtypes, func(d dtypeInfo) bool { return d.code == string(code) })
-	if t <= 0 || len(sizes) > maxDimensions {
-		return value{}, false
-	}
-	width := int64(len(data))
-	for _, size := range sizes {
-		if size.n <= 0 || width%size.n != 0 {
-			return value{}, false
-		}
-		width /= size.n
-	}
-	if width != int64(dtype(t).width()) {
-		return value{}, false
-	}
-	return dtype(t).value(sizes, data), true
+// ndarray is the content of a numpy array.
+type ndarray struct {
+	sizes []int
+	data  []byte // little-endian
+	mask  []byte // 1 for each missing number; may be empty
 }
 
-// element returns a row of an array, or a number if the array has one dimension.
-func (v *value) element(i int) value {
-	width := len(v.text) / v.length()
-	return v.dtype.value(v.items[1:], v.text[i*width:][:width])
+const (
+	// maxDimensions is numpy's limit.
+	maxDimensions = 64
+	// maxEmptyRows limits the rows of an array without numbers, such as one of the shape (n, 0).
+	maxEmptyRows = 1 << 16
+)
+
+// arrayOf makes an array of the code of its dtype, its shape, its bytes, its mask and its zone.
+func arrayOf(parts []value) (_ value, ok bool) {
+	if len(parts) != 5 {
+		return value{}, false
+	}
+	t := slices.IndexFunc(dtypes, func(d dtypeInfo) bool { return d.code == string(parts[0].text) })
+	a, count := ndarray{data: parts[2].text, mask: parts[3].text}, 1
+	for _, size := range parts[1].items {
+		a.sizes, count = append(a.sizes, int(size.n)), count*int(size.n)
+		if uint64(size.n) > math.MaxInt32 || count > max(len(a.data), maxEmptyRows) {
+			return value{}, false
+		}
+	}
+	isWhole := t > 0 && len(a.data) == count*dtype(t).width() && (len(a.mask) == 0 || len(a.mask) == count)
+	if !isWhole || len(a.sizes) > maxDimensions {
+		return value{}, false
+	}
+	v := value{kind: kindArray, dtype: dtype(t), array: &a}
+	if parts[4].kind == kindStr {
+		v.items = []value{parts[4]}
+	}
+	if len(a.sizes) == 0 {
+		return v.number(0), true
+	}
+	return v, true
 }
 
 // length returns the first size of an array.
-func (v *value) length() int { return int(v.items[0].n) }
+func (v *value) length() int { return v.array.sizes[0] }
 
-// value returns an array, or a number if there are no sizes.
-func (t dtype) value(sizes []value, data []byte) value {
-	if len(sizes) > 0 {
-		return value{kind: kindArray, dtype: t, items: sizes, text: data}
+// element returns a row of an array, or a number if the array has one dimension.
+func (v *value) element(i int) value {
+	a := v.array
+	if len(a.sizes) == 1 {
+		return v.number(i)
+	}
+	row := func(all []byte) []byte { return all[i*(len(all)/v.length()):][:len(all)/v.length()] }
+	return value{kind: kindArray, dtype: v.dtype, array: &ndarray{a.sizes[1:], row(a.data), row(a.mask)}}
+}
+
+// asRows returns the rows of an array with the same numbers and other sizes.
+func (v *value) asRows(sizes ...int) *value {
+	return &value{kind: kindRows, dtype: v.dtype, items: v.items, array: &ndarray{sizes, v.array.data, v.array.mask}}
+}
+
+// numberKind returns the kind of an array's numbers.
+func (v *value) numberKind() kind {
+	if k := dtypes[v.dtype].kind; k != kindNaive || v.zone() == "" {
+		return k
+	}
+	return kindAware
+}
+
+// number returns a number of an array, counted through all dimensions.
+func (v *value) number(i int) value {
+	if len(v.array.mask) > 0 && v.array.mask[i] != 0 {
+		return value{}
 	}
 	var word [8]byte
-	copy(word[:], data)
+	t, width := &dtypes[v.dtype], v.dtype.width()
+	copy(word[:], v.array.data[i*width:][:width])
 	bits := binary.LittleEndian.Uint64(word[:])
-	v := value{kind: kindInt, dtype: t, n: int64(bits)}
-	switch letter, unused := dtypes[t].code[0], 64-8*len(data); {
-	case t == dtypeFloat32:
-		v.kind, v.n = kindFloat, int64(math.Float64bits(float64(math.Float32frombits(uint32(bits)))))
-	case letter == 'f':
-		v.kind = kindFloat
-	case letter == 'b':
-		v.kind = kindBool
-	case letter == 'i':
-		v.n = v.n << unused >> unused
-	case bits > math.MaxInt64:
-		v.text = strconv.AppendUint(nil, bits, 10)
+	n := value{kind: v.numberKind(), dtype: v.dtype, n: int64(bits), items: v.items}
+	switch unused := 64 - 8*width; {
+	case v.dtype == dtypeFloat16:
+		n.n = int64(math.Float64bits(halfValue(uint16(bits))))
+	case v.dtype == dtypeFloat32:
+		n.n = int64(math.Float64bits(float64(math.Float32frombits(uint32(bits)))))
+	case t.code[0] == 'i':
+		n.n = n.n << unused >> unused
+	case t.code[0] == 'u' && bits > math.MaxInt64:
+		n.text = strconv.AppendUint(nil, bits, 10)
+	case t.kind == kindDate:
+		n.n *= daySeconds
+	case t.kind&kindTimes != 0:
+		n.setTime(arrow.Timestamp(bits).ToTime(t.arrow.(arrow.TemporalWithUnit).TimeUnit()))
 	}
-	return v
+	return n
+}
+
+// halfValue and halfBits convert a float16. Arrow's functions are wrong for subnormal numbers.
+func halfValue(bits uint16) float64 {
+	if bits&0x7c00 == 0 {
+		return math.Copysign(float64(bits&0x3ff)*0x1p-24, float64(int16(bits)))
+	}
+	return float64(float16.FromBits(bits).Float32())
+}
+
+func halfBits(f float64) uint16 {
+	if math.Abs(f) < 0x1p-14 {
+		return uint16(math.Float64bits(f)>>63<<15) | uint16(math.Abs(f)*0x1p24)
+	}
+	return float16.New(float32(f)).Uint16()
 }

@@ -24,151 +24,121 @@ def read_table(source):
     return pa.ipc.open_stream(source).read_all()
 
 
-class Pieces(io.RawIOBase):
-    """A file that sends its bytes as the results of a request."""
-
-    def __init__(self, wire, request):
-        super().__init__()
-        self.wire, self.request, self.sent = wire, request, 0
-
-    def writable(self):
-        return True
-
-    def write(self, data):
-        view = memoryview(data).cast("B")
-        for start in range(0, len(view), PIECE):
-            self.wire.send(b"R", self.request, view[start:start + PIECE])
-        self.sent += len(view)
-        return len(view)
+ROWS = 8192  # of Python objects in one pickle
 
 
-class Tables:
-    """Sends the results of one call as Arrow IPC streams, a new one whenever the columns change. It has the methods of Results."""
-
-    def __init__(self, wire, request):
-        self.out, self.writer = Pieces(wire, request), None
+class Tables(Results):
+    """Sends the results of a function of batches. Each pickle is an Arrow table, a list of names with
+    their columns, or a record."""
 
     def take(self, result):
-        for part in tables(result):
-            if self.writer is None or part.schema != self.schema:
+        for table in tables(result):
+            try:
+                self.pickler.dump(table)
+            except Exception as error:
+                raise unwritable(result, error) from None
+            if self.pickled.tell() >= PIECE:
                 self.flush()
-                self.writer, self.schema = pa.ipc.new_stream(self.out, part.schema), part.schema
-            self.writer.write(part)
 
     add = take
 
-    def flush(self):
-        if self.writer:
-            self.writer.close()
-        return self.out.sent
+
+def package_of(value):
+    return type(value).__module__.partition(".")[0]
 
 
 def tables(result):
-    """Yields the tables of a result."""
+    """Yields the tables of a result, in plain pieces."""
     if result is None:
         return
-    if isinstance(result, (pa.Table, pa.RecordBatch)):
-        yield plain_table(result)
-    elif isinstance(result, dict):
-        yield plain_table(table_of_dict(result))
-    elif type(result).__module__.partition(".")[0] == "pandas" and hasattr(result, "columns"):
-        yield plain_table(table_of_frame(result))
+    if package_of(result) == "pyarrow" and hasattr(result, "num_rows"):
+        for rows in pieces(result.num_rows, [result]):
+            yield plain_arrow(result[rows])
+    elif isinstance(result, Mapping):
+        yield from plain_tables(result.items())
+    elif hasattr(result, "reset_index") and hasattr(result, "columns"):  # an index with a name becomes a column
+        yield from plain_tables((result.reset_index() if any(name is not None for name in result.index.names) else result).items())
     elif hasattr(result, "to_arrow"):  # polars
-        yield plain_table(result.to_arrow())
-    elif isinstance(result, (list, tuple, pa.RecordBatchReader)) or hasattr(result, "__next__"):
+        yield from tables(result.to_arrow())
+    elif isinstance(result, list) and result and all(is_record(row) and not isinstance(row, str) for row in result):
+        yield from result
+    elif isinstance(result, (list, tuple)) or hasattr(result, "__next__") or hasattr(result, "read_next_batch"):
         for part in result:
             yield from tables(part)
     else:
         raise Refused("it returned a value of type %s; return a pyarrow.Table, a RecordBatch, "
-                      "a DataFrame, a dict of columns or an iterable of them" % type_name(result))
+                      "a DataFrame, a dict of columns or a list of records" % type_name(result))
 
 
-def table_of_frame(frame):
-    """Converts a pandas DataFrame. An index with a name becomes a column."""
-    if any(name is not None for name in frame.index.names):
-        frame = frame.reset_index()
-    return pa.table([column_of(name, values) for name, values in frame.items()], [str(name) for name in frame.columns])
+def pieces(count, columns):
+    """Returns slices that divide the rows of columns into pieces of about ANSWER bytes."""
+    size, most = 1, count
+    for column in columns:
+        if type(column) is list:
+            sample, most = column[::count // 16 + 1], ROWS
+            size += sum(getattr(v, "nbytes", 0) or sys.getsizeof(v) for v in sample) * count // (len(sample) or 1)
+        else:
+            size += column.nbytes
+    step = max(1, min(most, count * ANSWER // size))
+    return [slice(start, start + step) for start in range(0, count or 1, step)]
 
 
-def table_of_dict(columns):
-    arrays = {str(name): column_of(name, values) for name, values in columns.items()}
-    if len({len(array) for array in arrays.values()}) > 1:
-        raise Refused("it returned columns of different lengths: " + ", ".join("%r has %d" % (k, len(v)) for k, v in arrays.items()))
-    return pa.table(arrays)
+def plain_arrow(table):
+    import pyarrow
+    if hasattr(table, "combine_chunks"):
+        table = table.combine_chunks()
+    stream = pyarrow.BufferOutputStream()
+    with pyarrow.ipc.new_stream(stream, table.schema) as writer:
+        writer.write(table)
+    return ARROW, pickle.PickleBuffer(stream.getvalue())
+
+
+def plain_tables(named):
+    named = [(str(name), column_of(name, values)) for name, values in named]
+    lengths = {len(column) for _, column in named}
+    if len(lengths) > 1:
+        raise Refused("it returned columns of different lengths: " + ", ".join("%r has %d" % (k, len(v)) for k, v in named))
+    for rows in pieces(max(lengths, default=0), [column for _, column in named]):
+        yield [(name, plain_column(column[rows])) for name, column in named]
 
 
 def column_of(name, values):
-    """Converts the values of a column, and names the column in errors."""
+    """Returns a column as a list, an Arrow array, a numpy array, or pandas' array of datetimes."""
     if isinstance(values, (str, bytes, dict)) or not hasattr(values, "__iter__") or getattr(values, "ndim", 1) == 0:
         raise Refused("it returned one %s as the column %r; return a list or an array with a value for each row" % (type_name(values), name))
-    try:
-        return arrow_of(values)
-    except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
-        raise Refused("the column %r of its result can't be written: %s" % (name, text_of(error))) from None
-
-
-def arrow_of(values):
-    if isinstance(values, (pa.Array, pa.ChunkedArray)):
+    if package_of(values) == "pyarrow":
         return values
     if hasattr(values, "to_arrow"):  # polars
         return values.to_arrow()
-    if is_tensor(type(values)):
+    if package_of(values) == "pandas" and values.ndim == 1:
+        return column_of_pandas(getattr(values, "array", values))
+    if is_tensor(type(values)) or package_of(values) == "pandas":
         values = as_numpy(values)
-        if values.ndim > 1:
-            return arrow_of_tensor(values)
-    elif not hasattr(values, "dtype"):
-        values = list(values)
-    dtype = getattr(values, "dtype", "object")
-    if type(getattr(dtype, "categories", None)).__name__ == "IntervalIndex":  # from pandas.cut
-        values = getattr(values, "cat", values).rename_categories(str)
-    elif str(dtype) == "object":
-        first = next((v for v in values if not is_missing(v)), None)
-        if is_tensor(type(first)) and all(is_missing(v) or is_tensor(type(v)) for v in values):
-            return arrow_of_rows([None if is_missing(v) else as_numpy(v) for v in values])
-    return pa.array(values)
+        return values if values.dtype.kind in "fiubMm" else values.tolist()
+    return list(values)
 
 
-def is_missing(value):
-    return value is None or isinstance(value, float) and value != value
-
-
-def arrow_of_tensor(tensor):
-    """Converts a numpy array whose first dimension is the rows. The others keep their sizes."""
-    if 0 in tensor.shape[1:]:
-        return pa.array(tensor.tolist())
-    array = pa.array(getattr(tensor, "A", tensor).ravel())  # a numpy.matrix would keep two dimensions
-    for size in reversed(tensor.shape[1:]):
-        array = pa.FixedSizeListArray.from_arrays(array, size)
-    return array
-
-
-def arrow_of_rows(rows):
-    """Converts a numpy array or None for each row. Numbers of one shape keep it."""
+def column_of_pandas(values):
     import numpy
-
-    def nested(row):
-        return [nested(part) for part in row] if row is not None and row.ndim > 1 else row
-
-    present = [row for row in rows if row is not None]
-    if len({row.shape for row in present}) > 1 or present[0].dtype.kind not in "fiub":
-        return pa.array([nested(row) for row in rows], from_pandas=present[0].dtype.kind == "O")
-    missing = numpy.array([row is None for row in rows])
-    return arrow_of_tensor(numpy.stack(present)).take(pa.array(numpy.cumsum(~missing) - 1, mask=missing))
-
-
-def plain_table(table):
-    """Drops a table's metadata, and replaces categories with their values: each call has other ones."""
-    fields = [plain_field(field) for field in table.schema]
-    columns = [c if c.type == f.type else c.cast(f.type) for c, f in zip(table.columns, fields)]
-    return pa.Table.from_arrays(columns, schema=pa.schema(fields))
+    dtype = values.dtype
+    if getattr(dtype, "storage", "").startswith("pyarrow"):
+        return values.__arrow_array__()
+    if hasattr(values, "tz"):
+        return values
+    if dtype.kind in "fiub" and package_of(dtype.na_value) == "pandas":  # such as Int64
+        return numpy.ma.array(values.to_numpy(dtype.numpy_dtype, na_value=dtype.type(0)), mask=values.isna())
+    if dtype.kind in "fiubm":
+        return numpy.asarray(values)
+    objects = numpy.asarray(values.astype(object))
+    return (objects if dtype.name == "object" else numpy.where(values.isna(), None, objects)).tolist()
 
 
-def plain_field(field):
-    kind = field.type
-    if pa.types.is_dictionary(kind) and b"millrace.type" not in (field.metadata or ()):  # an ENUM stays
-        return pa.field(field.name, kind.value_type)
-    if pa.types.is_struct(kind):
-        return field.with_type(pa.struct([plain_field(child) for child in kind]))
-    if pa.types.is_list(kind) or pa.types.is_large_list(kind):
-        return field.with_type((pa.list_ if pa.types.is_list(kind) else pa.large_list)(plain_field(kind.value_field)))
-    return field
+def plain_column(column):
+    if type(column) is list:
+        return column
+    if package_of(column) == "pyarrow":
+        return plain_arrow(sys.modules["pyarrow"].table([column], [""]))
+    if getattr(column, "tz", None):
+        zone = zone_name(column.tz, datetime.datetime(2000, 1, 1, tzinfo=column.tz).isoformat())
+        return plain_array(column.tz_convert(None).to_numpy(), zone)
+    return plain_array(as_numpy(column), "" if hasattr(column, "tz") else None)

@@ -45,6 +45,8 @@ type records interface {
 	argument(ctx context.Context, i int) []byte
 	// unread returns the files of a range whose content the call may ask for: all of them, or none.
 	unread(from, end int) []*processor.Unread
+	// fields returns the schema; nil for lines.
+	fields() *arrow.Schema
 	release()
 }
 
@@ -75,6 +77,13 @@ func newPickled(prelude pickle, rows format.Rows, firstRow int) *pickled {
 
 func (p *pickled) isLines() bool { return p.rows.RecordBatch == nil }
 func (p *pickled) len() int      { return len(p.starts) - 1 }
+
+func (p *pickled) fields() *arrow.Schema {
+	if p.isLines() {
+		return nil
+	}
+	return p.rows.Schema()
+}
 
 // groupRecords is how many records Python unpickles at once. Their objects fit into the CPU's cache.
 const groupRecords = 128
@@ -159,8 +168,9 @@ type span struct {
 	from, count int
 }
 
-func (s *spans) len() int             { return s.count }
-func (s *spans) bytes(_, _ int) int64 { return 0 }
+func (s *spans) fields() *arrow.Schema { return s.schema }
+func (s *spans) len() int              { return s.count }
+func (s *spans) bytes(_, _ int) int64  { return 0 }
 
 func (s *spans) write(to io.Writer, request uint32, from, end int) error {
 	if err := writeFrame(to, 'T', request); err != nil {

@@ -11,7 +11,7 @@
 #   F  the pickled list of the contents of a request's files; a text or None if it can't have them
 # The answer to a request is:
 #   F  the question for those contents, at most once
-#   R  a piece of the results, any number of times: whole pickles, or part of an Arrow IPC stream
+#   R  a piece of the results, any number of times: whole pickles
 #   D  the number of finished calls, and the bytes of their results. If the next call has failed,
 #      the failure's kind, message and traceback follow, separated by NUL.
 import _signal  # the modules signal and threading take milliseconds to import
@@ -23,6 +23,7 @@ import time
 
 HEADER = struct.Struct("<cIQ")
 DONE = struct.Struct("<IQ")
+ANSWER = 4 << 20  # bytes of results after which a request starts no further call
 RUNNER = globals()
 
 
@@ -238,6 +239,10 @@ class Serial:
                             self.take(result, results)
                             sent = results.sent
                         waiting = tell()
+                        if waiting >= PIECE:
+                            sent, waiting = results.flush(), 0
+                            if sent >= ANSWER:
+                                end = 0
                 cursor[0] += 1
         except BaseException as error:
             results.flush()

@@ -5,7 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math"
-	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -17,10 +17,12 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// readAs says how results that are JSON lines become records with the given columns.
+// readAs says how JSON lines become records with the given columns.
 func readAs(columns []*workpb.Column, zone string) (format.Request, processor.Input) {
 	return format.Request{Columns: columns, TimeZone: zone, Fallback: fallback},
 		processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns, MaxRecordBytes: math.MaxInt32}
@@ -58,117 +60,131 @@ func fallback(typ string, text []byte, quoted bool) ([]byte, bool) {
 	return strconv.AppendFloat(nil, f, 'e', doubleDigits-1, 64), isFloat && strings.HasPrefix(typ, "DECIMAL") && !strings.HasSuffix(typ, ",0)")
 }
 
-// declared converts the results of records to the stage's columns. A result that doesn't fit is
-// a bad record.
+// declared has the columns that a stage declares.
 type declared struct {
-	jsonLines
-	*talk
-	reader *reader.Decoder
+	schema *arrow.Schema
+	// parsers convert values of another type, such as a date in a str, by the rules for files. Each has one column.
+	parsers []*reader.Decoder
 }
 
-func newDeclared(t *talk) (*declared, error) {
-	request, in := readAs(t.columns, t.attempt.TimeZone)
-	decoder, err := request.Decoder(in)
-	d := &declared{talk: t, reader: decoder}
-	d.write, d.skip, d.typed = d.convert, t.skipResult, true
-	return d, err
+func newDeclared(columns []*workpb.Column, zone string) (*declared, error) {
+	d, fields := &declared{}, make([]arrow.Field, len(columns))
+	for i := range columns {
+		request, in := readAs(columns[i:i+1], zone)
+		parser, err := request.Decoder(in)
+		if err != nil {
+			return nil, err
+		}
+		d.parsers, fields[i] = append(d.parsers, parser), parser.Schema().Field(0)
+	}
+	d.schema = arrow.NewSchema(fields, nil)
+	return d, nil
 }
 
-func (d *declared) convert(lines []byte) (int, error) {
-	for rest := (reader.Block{Text: lines}); len(rest.Text) > 0; {
-		rest = d.reader.Add(rest, &reader.File{})
-		batch := d.reader.Take()
-		for _, bad := range batch.Bad {
-			if err := d.skip(bad.Record, bad.Err); err != nil {
-				return 0, err
+// declaredColumn converts the values of a declared column. The error names the first value that doesn't fit.
+func (t *talk) declaredColumn(at int, values []*value) (arrow.Array, error) {
+	field, parser := t.declared.schema.Field(at), t.declared.parsers[at]
+	if data := fitEqual.build(values, field); data != nil {
+		return array.MakeFromData(data), nil
+	}
+	var rest reader.Block
+	dropped := map[string]bool{}
+	for _, v := range eachRow(values) {
+		findUndeclared(v, field.Type, dropped)
+		rest.Text = append(format.AppendJSONString(append(rest.Text, '{'), field.Name), ':')
+		rest.Text = append(v.appendText(rest.Text, true), '}', '\n')
+	}
+	for key := range dropped {
+		t.noteUndeclared(field.Name + "." + key)
+	}
+	pieces := []arrow.Array{parser.Take().Column(0)}
+	for len(rest.Text) > 0 {
+		rest = parser.Add(rest, &reader.File{})
+		batch := parser.Take()
+		if pieces = append(pieces, batch.Column(0)); len(batch.Bad) > 0 {
+			return nil, batch.Bad[0].Err
+		}
+	}
+	return array.Concatenate(pieces, memory.DefaultAllocator)
+}
+
+// findUndeclared adds the keys in a value for which its type has no field.
+func findUndeclared(v *value, t arrow.DataType, keys map[string]bool) {
+	for i := range v.items {
+		switch t := t.(type) {
+		case *arrow.MapType:
+			findUndeclared(&v.items[i], t.ItemType(), keys)
+		case arrow.ListLikeType:
+			findUndeclared(&v.items[i], t.Elem(), keys)
+		case *arrow.StructType:
+			if v.kind != kindDict || i%2 == 1 {
+				continue
+			}
+			key := string(v.items[i].plainText())
+			if at := slices.IndexFunc(t.Fields(), func(f arrow.Field) bool { return sqlname.Equal(f.Name, key) }); at >= 0 {
+				findUndeclared(&v.items[i+1], t.Field(at).Type, keys)
+			} else {
+				keys[key] = true
 			}
 		}
-		if err := d.out.WriteRecords(batch.RecordBatch); err != nil {
-			return 0, err
-		}
 	}
-	return len(lines), nil
 }
 
-// finish writes an empty batch, so that the next step learns the columns in any case.
-func (d *declared) finish() error { return d.out.WriteRecords(processor.None(d.reader.Schema())) }
-
-// declaredTables is the output of a function that returns tables and declares its columns. A
-// missing column or a value that doesn't fit fails the job.
-type declaredTables struct {
-	processor.Output
-	*declared
+func (t *talk) noteUndeclared(key string) {
+	t.notes.once(t.attempt, note.UndeclaredKey, "function", t.name, "key", key)
 }
 
-// WriteRecords writes the declared columns of a table, in their types.
-func (d declaredTables) WriteRecords(table arrow.RecordBatch) error {
-	if table.NumRows() == 0 { // pyarrow makes a table without columns from an empty list
-		return nil
-	}
-	schema := d.reader.Schema()
-	columns := make([]arrow.Array, schema.NumFields())
-	for i, field := range schema.Fields() {
-		at := format.FieldIndex(table.Schema(), field.Name)
-		if at < 0 {
-			return processor.Fatal("%s returned a table with the columns %s, but the stage declares the column %q",
-				d.called, strings.Join(format.Distinct(table.Schema()), ", "), field.Name)
-		}
-		var err error
-		if columns[i], err = d.column(table.Column(at), table.Schema().Field(at), d.columns[i], field); err != nil {
-			return processor.Fatal("in a result of %s: %v", d.called, err)
+// declaredTable converts the columns of a result to the declared ones. A missing column is NULL.
+func (t *talk) declaredTable(result []resultColumn, rows int) (_ arrow.RecordBatch, err error) {
+	schema := t.declared.schema
+	matches := make([]resultColumn, schema.NumFields())
+	for _, c := range result {
+		if at := format.FieldIndex(schema, c.Name); at < 0 || !matches[at].merge(c) {
+			t.noteUndeclared(c.Name)
 		}
 	}
-	return d.Output.WriteRecords(array.NewRecordBatch(schema, columns, table.NumRows()))
+	columns := make([]arrow.Array, len(matches))
+	for at, c := range matches {
+		switch field := schema.Field(at); {
+		case c.array != nil && sameField(c.Field, field):
+			columns[at] = c.array
+		case c.array != nil:
+			columns[at], err = t.declaredColumn(at, valuesOf(c.Field, c.array))
+		case c.values != nil:
+			columns[at], err = t.declaredColumn(at, c.values)
+		case t.options.GetBatches():
+			err = fmt.Errorf("the table has the columns %s, but the stage declares the column %q", namesOf(result), field.Name)
+		default:
+			columns[at] = array.MakeArrayOfNull(memory.DefaultAllocator, field.Type, rows)
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return array.NewRecordBatch(schema, columns, int64(rows)), nil
 }
 
-var arraySize = regexp.MustCompile(`\[\d+\]`)
-
-// family returns the name of a type without the sizes of its arrays and the widths of its floats.
-func family(t arrow.DataType) string {
-	return arraySize.ReplaceAllString(strings.ReplaceAll(format.TypeName(t), "FLOAT", "DOUBLE"), "[]")
+// merge adds a column whose name differs at most in case. It reports whether all values found a place.
+func (c *resultColumn) merge(other resultColumn) bool {
+	if c.values == nil && c.array == nil {
+		*c = other
+		return true
+	}
+	all := other.array == nil
+	for i, v := range other.values {
+		if i < len(c.values) && c.values[i].kind == kindAbsent {
+			c.values[i] = v
+		} else if v.kind != kindAbsent {
+			all = false
+		}
+	}
+	return all
 }
 
-// infinities counts the infinite floats at any depth. A cast to FLOAT adds one for each number that is too large.
-func infinities(values arrow.ArrayData) (n int) {
-	for _, child := range values.Children() {
-		n += infinities(child)
+func namesOf(columns []resultColumn) string {
+	var names []string
+	for _, c := range columns {
+		names = append(names, c.Name)
 	}
-	float := format.Floats(array.MakeFromData(values))
-	for i := 0; float != nil && i < values.Len(); i++ {
-		if math.IsInf(float(i), 0) {
-			n++
-		}
-	}
-	return n
-}
-
-// column converts values to a declared type. Values of another type take the way of a record's
-// results, through JSON, so the same values fit.
-func (d declaredTables) column(values arrow.Array, from arrow.Field, column *workpb.Column, to arrow.Field) (arrow.Array, error) {
-	if family(from.Type) == family(to.Type) && !to.Metadata.Equal(reader.JSONText) {
-		if same, err := format.Cast(d.ctx, values, to.Type); err == nil && infinities(same.Data()) <= infinities(values.Data()) {
-			return same, nil
-		}
-	}
-	from.Name = to.Name
-	schema := arrow.NewSchema([]arrow.Field{from}, nil)
-	rest := reader.Block{Text: format.JSONLines(array.NewRecordBatch(schema, []arrow.Array{values}, int64(values.Len())))}
-	request, in := readAs([]*workpb.Column{column}, d.attempt.TimeZone)
-	decoder, err := request.Decoder(in)
-	pieces := []arrow.Array{decoder.Take().Column(0)}
-	for len(rest.Text) > 0 && err == nil {
-		rest = decoder.Add(rest, &reader.File{})
-		batch := decoder.Take()
-		if pieces = append(pieces, batch.Column(0)); len(batch.Bad) > 0 {
-			err = batch.Bad[0].Err
-		}
-	}
-	if err != nil {
-		return nil, err
-	}
-	all, err := array.Concatenate(pieces, memory.DefaultAllocator)
-	if err == nil && arrow.IsFloating(from.Type.ID()) && all.NullN() > values.NullN() { // JSON has null for them
-		err = fmt.Errorf("the column %q has NaN or infinity, which doesn't fit the type %s", to.Name, column.GetType())
-	}
-	return all, err
+	return strings.Join(names, ", ")
 }

@@ -22,7 +22,7 @@ const (
 	// doneBytes are the two counts that begin the frame D.
 	doneBytes = 12
 	// trustedBytes is the longest frame whose memory is allocated before its content arrives.
-	trustedBytes = 1 << 20
+	trustedBytes = 16 << 20
 )
 
 // process is a Python process. Its answers are always read at once, so a batch with a slow output

@@ -2,9 +2,8 @@
 // to Python values and back, and exceptions to failures or bad records. Package command keeps the
 // processes; they get the module as text, and need nothing of Millrace installed.
 //
-// Results arrive as pickles, which have Python's types. Their values become JSON lines, from which
-// package reader builds the columns: the declared ones at once, and others in the step Unite, when
-// the types of all batches are known.
+// Results arrive as pickles, which have Python's types. They become record batches at once, each with
+// the types that hold its values exactly. Where one schema is needed, the step Unite finds it.
 package python
 
 import (

@@ -1,26 +1,19 @@
 package python
 
 import (
-	"bytes"
-	"fmt"
-	"io"
 	"os"
 
-	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/processor"
 )
 
-// openResults chooses how the function's results reach the output.
-func (t *talk) openResults() error {
-	t.results, t.tables = &jsonLines{write: t.out.Write, skip: t.skipResult}, t.out
+// openResults prepares the conversion of the function's results.
+func (t *talk) openResults() (err error) {
 	if len(t.columns) > 0 {
-		d, err := newDeclared(t)
-		t.results, t.tables = d, declaredTables{t.out, d}
-		return err
+		t.declared, err = newDeclared(t.columns, t.attempt.TimeZone)
 	}
-	if !t.asJSON {
-		t.results = newUndeclared(t)
-	}
-	return nil
+	return err
 }
 
 // passOn writes the results of the finished calls to the output.
@@ -30,39 +23,41 @@ func (t *talk) passOn() error {
 		return nil
 	}
 	defer held.close()
-	if !t.options.GetBatches() || held.valid == 0 {
-		return held.each(t.results.add)
-	}
-	err := held.err
-	for streams := (&io.LimitedReader{R: held.reader(), N: held.valid}); err == nil && streams.N > 0; {
-		err = command.CopyArrow(streams, t.tables)
-	}
-	if err != nil {
-		return fmt.Errorf("pass on the result of %s: %w", t.called, err)
-	}
-	return nil
+	t.given = held.given
+	return held.each(t.writeResults)
 }
 
+// finishResults follows the last call of a batch that succeeded. The next step learns declared columns in any case.
 func (t *talk) finishResults() error {
-	if err := t.passOn(); err != nil {
+	if err := t.passOn(); err != nil || t.declared == nil {
 		return err
 	}
-	return t.results.finish()
+	return t.out.WriteRecords(processor.None(t.declared.schema))
 }
 
 func (t *talk) closeResults() {
 	if t.held != nil {
 		t.held.close()
 	}
-	if u, ok := t.results.(*undeclared); ok {
-		u.close()
+}
+
+// spoolBytes is how much of the results that must wait is held in memory.
+const spoolBytes = 16 << 20
+
+// spoolFile creates a file for results that must wait.
+func spoolFile(tempDir func() (string, error)) (*os.File, error) {
+	folder, err := tempDir()
+	if err != nil {
+		return nil, err
 	}
+	return os.CreateTemp(folder, "results")
 }
 
 // spool holds the results of one request until the answer says how much of them is valid. Pieces
 // beyond spoolBytes go to a file.
 type spool struct {
 	tempDir func() (string, error)
+	given   *arrow.Schema // of the request's records; nil for lines
 	memory  [][]byte
 	file    *os.File
 	sizes   []int // of the pieces in the file
@@ -104,18 +99,6 @@ func (s *spool) each(f func(piece []byte) error) error {
 		take(piece)
 	}
 	return err
-}
-
-// reader reads all pieces as one stream.
-func (s *spool) reader() io.Reader {
-	var pieces []io.Reader
-	for _, piece := range s.memory {
-		pieces = append(pieces, bytes.NewReader(piece))
-	}
-	if s.file != nil {
-		pieces = append(pieces, io.NewSectionReader(s.file, 0, s.bytes))
-	}
-	return io.MultiReader(pieces...)
 }
 
 func (s *spool) close() {

@@ -112,7 +112,7 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 		t.abandon(a)
 		return f, err
 	}
-	t.held = &a.results
+	t.held, a.results.given = &a.results, b.fields()
 	t.setPace(end-b.next, a.calls)
 	finished := min(a.calls, end-b.next)
 	if t.options.GetBatches() && a.fault == nil {
@@ -128,6 +128,13 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 	}
 	f = t.explain(a.fault)
 	t.callFailed(f, lastCall(took, finished+1))
+	if f.kind == faultFatal { // the result can't be written, so each further call would be wasted
+		var bad *processor.BadRecord
+		if !t.options.GetBatches() {
+			bad = t.failedRecord(f, b, b.next)
+		}
+		return nil, t.failure(f, bad)
+	}
 	return f, nil
 }
 

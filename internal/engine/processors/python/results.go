@@ -2,133 +2,323 @@ package python
 
 import (
 	"bytes"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
-	"os"
+	"slices"
+	"strings"
+	"sync"
 
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/note"
 )
 
-// results takes the results of one batch.
-type results interface {
-	// add takes a frame of pickled results.
-	add(pickles []byte) error
-	// finish follows the last frame of a batch that succeeded.
-	finish() error
+const (
+	// batchRows is the most results of records in a record batch. Their values fit into the CPU's cache.
+	batchRows = 2048
+	// maxNotes is how many notes a step makes about its results.
+	maxNotes = 10
+)
+
+// noter reports each note once, up to maxNotes.
+type noter struct {
+	mu   sync.Mutex
+	told []string
 }
 
-// jsonLines converts pickled results to lines of JSON.
-type jsonLines struct {
-	decoder
-	shape *shape // collects the types of the values; may be nil
-	write func(lines []byte) (int, error)
-	skip  func(result []byte, why error) error // reports a bad result
-	lines []byte
-	// typed means that the lines become columns, which can hold NaN and infinity.
-	typed bool
+func (n *noter) once(a *processor.Attempt, k *note.Kind, pairs ...string) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	key := strings.Join(pairs, " ")
+	if a.Note == nil || len(n.told) > maxNotes || slices.Contains(n.told, key) {
+		return
+	}
+	if n.told = append(n.told, key); len(n.told) > maxNotes {
+		k, pairs = note.MoreColumns, nil
+	}
+	a.Note(k.New(pairs...))
+}
+
+func (n *noter) changed(a *processor.Attempt, column, change string) {
+	n.once(a, note.ChangedResult, "column", column, "change", change)
+}
+
+// resultColumn is a column as a function has returned it: values, or an Arrow array. Values have a field without a type.
+type resultColumn struct {
+	arrow.Field
+	values []*value
+	array  arrow.Array
 }
 
 var errHalfPair = errors.New("a text has half of a surrogate pair, which is no character")
 
 // skipResult reports a result that can't be written as a bad record.
-func (t *talk) skipResult(result []byte, why error) error {
-	return t.attempt.Skip(format.NewBadRecord("", -1, result, fmt.Sprintf("in a result of %s: %v", t.called, why)))
+func (t *talk) skipResult(row *value, why error) error {
+	return t.attempt.Skip(format.NewBadRecord("", -1, row.appendText(nil, true), fmt.Sprintf("in a result of %s: %v", t.called, why)))
 }
 
-// add converts a frame. A str is a row with the column line.
-func (j *jsonLines) add(pickles []byte) error {
-	line := value{kind: kindDict, items: []value{{kind: kindStr, text: []byte("line")}, {}}}
-	j.lines = j.lines[:0]
-	err := j.each(pickles, func(row *value) error {
-		if row.kind != kindDict {
-			line.items[1], row = *row, &line
+// scratch is the memory for the values of a frame.
+type scratch struct {
+	decoder
+	rows []value
+}
+
+var spareScratch = sync.Pool{New: func() any { return new(scratch) }}
+
+// writeResults converts a frame of pickled results, and writes them. A str is a record with the column line.
+func (t *talk) writeResults(pickles []byte) error {
+	s := spareScratch.Get().(*scratch)
+	defer spareScratch.Put(s)
+	s.rows = s.rows[:0]
+	flush := func() error {
+		rows := s.rows
+		s.rows = s.rows[:0]
+		s.reuse()
+		return t.writeRows(rows)
+	}
+	err := s.each(pickles, func(v *value) error {
+		if t.options.GetBatches() && v.kind != kindDict {
+			if s.halfPair {
+				return unwritable{errHalfPair}
+			}
+			if err := flush(); err != nil {
+				return err
+			}
+			return t.writeTable(v)
 		}
-		if j.halfPair {
-			return j.skip(row.appendJSON(nil), errHalfPair)
+		if v.kind != kindDict {
+			s.arena = append(s.arena, strValue("line"), *v)
+			*v = value{kind: kindDict, items: s.arena[len(s.arena)-2:]}
 		}
-		j.lines = append(row.appendText(j.lines, j.typed), '\n')
-		if j.shape == nil {
-			return nil
+		if s.halfPair {
+			return t.skipResult(v, errHalfPair)
 		}
-		j.shape.observe(row, 0)
-		return j.shape.checkColumns()
+		if s.rows = append(s.rows, *v); len(s.rows) == batchRows {
+			return flush()
+		}
+		return nil
 	})
-	if err == nil {
-		_, err = j.write(j.lines)
+	if err != nil {
+		return err
 	}
-	return err
+	return flush()
 }
 
-func (*jsonLines) finish() error { return nil }
-
-// spoolBytes is how much of a batch's undeclared results is held in memory.
-const spoolBytes = 16 << 20
-
-// undeclared holds a batch's results back until their types are known. Its output, which Unite
-// reads, is a line with the shape and then the results as JSON lines.
-type undeclared struct {
-	jsonLines
-	attempt *processor.Attempt
-	out     io.Writer
-	memory  [][]byte // the first results
-	bytes   int
-	file    *os.File // the results after spoolBytes
-}
-
-func newUndeclared(t *talk) *undeclared {
-	u := &undeclared{attempt: t.attempt, out: t.out}
-	u.shape, u.write, u.skip, u.typed = &shape{}, u.spool, t.skipResult, true
-	return u
-}
-
-func (u *undeclared) spool(lines []byte) (_ int, err error) {
-	if u.bytes += len(lines); u.bytes <= spoolBytes {
-		u.memory = append(u.memory, bytes.Clone(lines))
-		return len(lines), nil
+// writeRows writes dicts as one record batch, or as JSON. One that doesn't fit the declared columns is a bad record.
+func (t *talk) writeRows(rows []value) error {
+	if len(rows) == 0 {
+		return nil
 	}
-	if u.file == nil {
-		if u.file, err = spoolFile(u.attempt.TempDir); err != nil {
-			return 0, err
+	if t.asJSON {
+		var lines []byte
+		for i := range rows {
+			lines = append(rows[i].appendJSON(lines), '\n')
+		}
+		_, err := t.out.Write(lines)
+		return err
+	}
+	columns, err := t.columnsOf(rows)
+	if err != nil {
+		return err
+	}
+	table, err := t.table(columns, len(rows))
+	switch {
+	case err == nil:
+		return t.out.WriteRecords(table)
+	case t.declared == nil:
+		return err
+	case len(rows) == 1:
+		return t.skipResult(&rows[0], err)
+	}
+	if err := t.writeRows(rows[:len(rows)/2]); err != nil {
+		return err
+	}
+	return t.writeRows(rows[len(rows)/2:])
+}
+
+func errManyColumns() error {
+	return processor.Fatal("a Python function returned more than %d different keys, and each is a column: "+
+		"return such a dict as a value, as in {\"counts\": counts}", maxColumns)
+}
+
+// columnsOf returns a column for each key of the dicts.
+func (t *talk) columnsOf(rows []value) (columns []resultColumn, _ error) {
+	index := map[string]int{}
+	for row := range rows {
+		for i, items := 0, rows[row].items; i < len(items); i += 2 {
+			at, name, known := i/2, asString(items[i].plainText()), true
+			if at >= len(columns) || columns[at].Name != name {
+				at, known = index[name]
+			}
+			switch {
+			case known:
+			case t.declared != nil && format.FieldIndex(t.declared.schema, name) < 0:
+				t.noteUndeclared(strings.Clone(name))
+				at, index[name] = -1, -1
+			case t.declared == nil && len(columns) == maxColumns:
+				return nil, errManyColumns()
+			default:
+				at, index[name] = len(columns), len(columns)
+				columns = append(columns, resultColumn{Field: arrow.Field{Name: strings.Clone(name)}, values: slices.Repeat([]*value{absentValue}, len(rows))})
+			}
+			if at < 0 {
+				continue
+			}
+			if columns[at].values[row] = &items[i+1]; items[i].kind != kindStr {
+				t.notes.changed(t.attempt, columns[at].Name, "has a key that is no str, and is named by its text")
+			}
 		}
 	}
-	return u.file.Write(lines)
+	return columns, nil
 }
 
-// spoolFile creates a file for results that are held back.
-func spoolFile(tempDir func() (string, error)) (*os.File, error) {
-	folder, err := tempDir()
+// writeTable writes a result of a function of batches: an Arrow table, or pairs of a name and a column.
+func (t *talk) writeTable(v *value) error {
+	columns, err := tableColumns(v)
+	if err != nil {
+		return unwritable{err}
+	}
+	var rows agreed[int]
+	for _, c := range columns {
+		rows.add(c.rows())
+	}
+	if rows.differs {
+		return unwritable{errors.New("its columns have different lengths")}
+	}
+	if rows.value == 0 && t.declared != nil { // a table that is made of an empty list has no columns
+		return nil
+	}
+	table, err := t.table(columns, rows.value)
+	if err != nil {
+		return processor.Fatal("in a result of %s: %v", t.called, err)
+	}
+	return t.out.WriteRecords(table)
+}
+
+func (c *resultColumn) rows() int {
+	switch {
+	case c.array != nil:
+		return c.array.Len()
+	case len(c.values) == 1:
+		return c.values[0].rows()
+	}
+	return len(c.values)
+}
+
+func tableColumns(table *value) (columns []resultColumn, _ error) {
+	if table.kind == kindArrow {
+		return arrowColumns(table.text)
+	}
+	for _, pair := range table.items {
+		if len(pair.items) != 2 {
+			return nil, errors.New("a column has no name")
+		}
+		var c resultColumn
+		switch v := &pair.items[1]; v.kind {
+		case kindArrow:
+			one, err := arrowColumns(v.text)
+			if err != nil || len(one) != 1 {
+				return nil, errors.Join(errors.New("an Arrow column is malformed"), err)
+			}
+			c = one[0]
+		case kindArray:
+			c.values, v.kind = []*value{v}, kindRows
+		default:
+			c.values = itemsOf([]*value{v}, 0, 1)
+		}
+		c.Name = string(pair.items[0].text)
+		columns = append(columns, c)
+	}
+	return columns, nil
+}
+
+// arrowColumns reads an Arrow IPC stream of at most one record batch.
+func arrowColumns(data []byte) (columns []resultColumn, _ error) {
+	stream, err := format.ReadArrowStream(bytes.NewReader(data))
 	if err != nil {
 		return nil, err
 	}
-	return os.CreateTemp(folder, "results")
+	table := processor.None(stream.Schema())
+	if stream.Next() {
+		table, err = format.Checked(stream.RecordBatch())
+	}
+	if stream.Next() {
+		err = errors.New("a table has values of more than 2 GiB")
+	}
+	if err = errors.Join(err, stream.Err()); err != nil {
+		return nil, err
+	}
+	for i, f := range table.Schema().Fields() {
+		columns = append(columns, resultColumn{Field: f, array: table.Column(i)})
+	}
+	return columns, nil
 }
 
-func (u *undeclared) finish() error {
-	if u.bytes == 0 {
-		return nil
+// table converts the columns of a result.
+func (t *talk) table(result []resultColumn, rows int) (_ arrow.RecordBatch, err error) {
+	if t.declared != nil {
+		return t.declaredTable(result, rows)
 	}
-	if err := json.NewEncoder(u.out).Encode(u.shape); err != nil {
-		return err
-	}
-	for _, lines := range u.memory {
-		if _, err := u.out.Write(lines); err != nil {
-			return err
+	fields, columns := make([]arrow.Field, len(result)), make([]arrow.Array, len(result))
+	for i, c := range result {
+		if fields[i], columns[i], err = t.column(c); err != nil {
+			return nil, err
 		}
 	}
-	if u.file == nil {
-		return nil
-	}
-	_, err := io.Copy(u.out, io.NewSectionReader(u.file, 0, int64(u.bytes)))
-	return err
+	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, int64(rows)), nil
 }
 
-// close removes the file.
-func (u *undeclared) close() {
-	if u.file != nil {
-		u.file.Close()
-		os.Remove(u.file.Name())
+// column converts an undeclared column. It keeps the field of the input's column of that name, if its values fit.
+func (t *talk) column(c resultColumn) (arrow.Field, arrow.Array, error) {
+	e := exact{tell: func(change string) { t.notes.changed(t.attempt, c.Name, change) }}
+	if t.options.GetBatches() {
+		e.fit = fitBatch
 	}
+	var given arrow.Field
+	if t.given != nil && t.given.HasField(c.Name) {
+		given = t.given.Field(t.given.FieldIndices(c.Name)[0])
+	}
+	if c.array != nil {
+		return t.arrowColumn(e, c, given)
+	}
+	field, data := e.keep(c.values, given)
+	if data == nil {
+		field = e.infer(c.values, given)
+		field.Name, field.Nullable = c.Name, true
+		data = fitEqual.build(c.values, field)
+	}
+	if data == nil {
+		return field, nil, unwritable{fmt.Errorf("a value of the column %q is too large for the type %s", c.Name, format.FieldType(field))}
+	}
+	return field, array.MakeFromData(data), nil
 }
+
+// arrowColumn is column for an Arrow array. Only pandas and Polars change its type unasked.
+func (t *talk) arrowColumn(e exact, c resultColumn, given arrow.Field) (arrow.Field, arrow.Array, error) {
+	isFrame := t.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_PANDAS || t.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_POLARS
+	if isFrame && given.Type != nil && !sameField(given, c.Field) {
+		if field, data := e.keep(valuesOf(c.Field, c.array), given); data != nil {
+			return field, array.MakeFromData(data), nil
+		}
+	}
+	if !format.AnyField(c.Field, isCategory) {
+		return c.Field, c.array, nil
+	}
+	e.tell("has categories, which become their values") // each call may have other ones
+	field := format.MapField(c.Field, func(f arrow.Field) arrow.Field {
+		if isCategory(f) {
+			f.Type, f.Metadata = f.Type.(*arrow.DictionaryType).ValueType, arrow.Metadata{}
+		}
+		return f
+	})
+	column, err := format.Cast(t.ctx, c.array, field.Type)
+	return field, column, err
+}
+
+// isCategory reports whether a field has a dictionary, and is no ENUM.
+func isCategory(f arrow.Field) bool { return f.Type.ID() == arrow.DICTIONARY && reader.MarkOf(f) == "" }

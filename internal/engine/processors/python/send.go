@@ -223,7 +223,7 @@ func (c *cutter) cutBatches() error {
 }
 
 func (c *cutter) flushSpans(s *spans) error {
-	if err := s.unite(c.ctx); err != nil {
+	if err := s.unite(); err != nil {
 		s.release()
 		return err
 	}

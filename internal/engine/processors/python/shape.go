@@ -1,230 +1,325 @@
 package python
 
 import (
-	"math"
+	"cmp"
+	"fmt"
 	"math/bits"
+	"slices"
 	"strconv"
 	"strings"
 
-	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/sqlname"
 )
 
 const (
 	// maxColumns is how many undeclared columns a function may return.
 	maxColumns = 4096
-	// maxFields is how many keys make a STRUCT. Dicts with more use their keys as data,
-	// and become JSON.
+	// maxFields is how many keys or items make a STRUCT. Larger dicts become maps, and larger tuples lists.
 	maxFields = 200
 	// maxNesting is how many levels of a column have types. Deeper values become JSON.
-	maxNesting = 20
-	// maxArray is the most numbers in an array. Larger ones become lists, in which a NULL takes no room.
-	maxArray = 1 << 20
+	maxNesting = 16
 	// maxDigits is the precision of the widest DECIMAL.
 	maxDigits = 38
 	// doubleDigits is how many decimal digits a DOUBLE always keeps.
 	doubleDigits = 15
 )
 
-// shape sums up the values of a column, or of a place inside one. It has what is needed to
-// choose a type that holds them all. Shapes travel between stages as JSON.
-type shape struct {
-	Name  string `json:",omitempty"`
-	Kinds kind   `json:",omitempty"`
-	// Whole and Scale are the most digits of ints and Decimals before and after the point.
-	Whole int `json:",omitempty"`
-	Scale int `json:",omitempty"`
-	// Huge says that an int exceeds BIGINT, and Long that a number is not exact as a DOUBLE.
-	Huge bool `json:",omitempty"`
-	Long bool `json:",omitempty"`
-	// NaN says that a value is NaN. It has no kind, because pandas uses it for missing values of any type.
-	NaN bool `json:",omitempty"`
-	// Dtypes has a bit for the dtype of each number.
-	Dtypes uint16 `json:",omitempty"`
-	// Size is the length of all numpy arrays; anySize if they differ, or if a value is a list.
-	Size int `json:",omitempty"`
-	// Opaque says that the values exceed maxFields or maxNesting.
-	Opaque bool     `json:",omitempty"`
-	Item   *shape   `json:",omitempty"` // of lists
-	Fields []*shape `json:",omitempty"` // of dicts, in the order of their first appearance
-
-	index map[string]*shape // Fields by name
+// agreed is a property that all values so far have in common, unless it differs.
+type agreed[T comparable] struct {
+	value          T
+	known, differs bool
 }
 
-const anySize = -1
+func (a *agreed[T]) add(value T) {
+	a.value, a.known, a.differs = value, true, a.differs || a.known && a.value != value
+}
 
-// observe adds a value at a level of nesting; a row has level 0.
-func (s *shape) observe(v *value, level int) {
-	switch v.kind {
-	case kindArray:
-		s.observeArray(v, level)
+// shape sums up the values of a column, or of a place inside one. It has what is needed to choose one ordinary
+// type for them all, and doesn't depend on their order.
+type shape struct {
+	kinds  kind
+	dtypes uint32 // a bit for the dtype of each value
+	from   agreed[*arrow.Field]
+
+	whole, scale int  // the most digits of ints and Decimals before and after the point
+	huge         bool // an int exceeds BIGINT
+	long         bool // a number is not exact as a DOUBLE
+	nan          bool // a value is NaN, which has no kind
+	nanos        bool // a time has a fraction of a microsecond
+	far          bool // a time is beyond the range of nanoseconds
+	zone         agreed[string]
+
+	size      agreed[int] // of collections
+	key, item *shape      // of all collections
+	names     []string    // the keys of dicts or the positions of tuples, in the order of their first appearance
+	fields    map[string]*shape
+	unnamed   bool // the keys or positions can't be the fields of a STRUCT
+}
+
+// place says where in a column a value is.
+type place struct {
+	level int
+	// pooled counts the dicts and tuples around the value whose items are observed together. Each item is also
+	// observed by its key, so without maxPooled the work would double with each level.
+	pooled int
+}
+
+const maxPooled = 3
+
+// observe adds a value.
+func (s *shape) observe(v *value, at place) {
+	if v.kind == kindNone || v.kind == kindAbsent {
 		return
-	case kindFloat, kindInt:
-		if v.kind == kindFloat && v.dtype == 0 && math.IsNaN(v.float()) {
-			s.NaN = true
-			return
-		}
-		s.Dtypes |= 1 << v.dtype
 	}
-	s.Kinds |= v.kind
+	if v.isNaN() && v.dtype != dtypeFloat32 {
+		s.nan = true
+		return
+	}
+	if last := s.from.value; last != v.from && !s.from.differs && areSame(last, v.from) {
+		s.from.value = v.from
+	}
+	s.from.add(v.from)
+	s.kinds, s.dtypes = s.kinds|v.kind, s.dtypes|1<<v.dtype
 	switch {
-	case s.Opaque:
 	case v.isInt64():
 		var digits [20]byte
-		s.Whole = max(s.Whole, len(strconv.AppendUint(digits[:0], uint64(max(v.n, -v.n)), 10)))
-		s.Long = s.Long || v.n > 1<<53 || v.n < -1<<53
+		s.whole = max(s.whole, len(strconv.AppendUint(digits[:0], uint64(max(v.n, -v.n)), 10)))
+		s.long = s.long || v.n > 1<<53 || v.n < -1<<53
 	case v.kind == kindInt || v.kind == kindDecimal:
 		whole, scale := v.digits()
-		s.Whole, s.Scale = max(s.Whole, whole), max(s.Scale, scale)
-		s.Huge = s.Huge || v.kind == kindInt
-		s.Long = s.Long || whole+scale > doubleDigits || max(scale, -scale) > maxDigits
-	case v.kind&(kindList|kindDict) != 0 && level > maxNesting:
-		s.Opaque = true
-	case v.kind == kindList:
-		s.Size = anySize
-		for i := range v.items {
-			s.item().observe(&v.items[i], level+1)
+		s.whole, s.scale = max(s.whole, whole), max(s.scale, scale)
+		s.huge = s.huge || v.kind == kindInt
+		s.long = s.long || whole+scale > doubleDigits || max(scale, -scale) > maxDigits
+	case v.kind&kindTimes != 0:
+		_, near := v.ticks(arrow.Nanosecond)
+		s.nanos, s.far = s.nanos || v.nanos%1000 != 0, s.far || !near
+		s.zone.add(v.zone())
+	case v.kind == kindArray:
+		s.observeArray(v, v.array.sizes)
+	case v.kind&(kindItems|kindDict) != 0:
+		s.observeItems(v, place{at.level + 1, at.pooled})
+	}
+}
+
+func areSame(a, b *arrow.Field) bool { return a != nil && b != nil && sameField(*a, *b) }
+
+// observeArray adds the dimensions of an array from sizes on, and its numbers.
+func (s *shape) observeArray(v *value, sizes []int) {
+	for _, size := range sizes {
+		s.kinds |= kindArray
+		s.size.add(size)
+		s = ensure(&s.item)
+		s.from.add(nil)
+	}
+	s.kinds, s.dtypes = s.kinds|v.numberKind(), s.dtypes|1<<v.dtype
+	s.zone.add(v.zone())
+	if v.from == nil || v.dtype.width() < 8 || v.numberKind() == kindFloat {
+		return // the numbers matter only if they are wide, and Unite mixes them with others
+	}
+	var number value
+	for i := range len(v.array.data) / 8 {
+		number = v.number(i)
+		s.observe(&number, place{})
+	}
+}
+
+func (s *shape) observeItems(v *value, at place) {
+	s.size.add(len(v.items))
+	key, item, pooled := ensure(&s.key), ensure(&s.item), at
+	isNamed := v.kind&(kindDict|kindTuple) != 0
+	if isNamed {
+		pooled.pooled++
+	}
+	for i := 0; i < len(v.items); i++ {
+		var name string
+		if v.kind == kindDict {
+			if key.observe(&v.items[i], at); v.items[i].kind == kindNone || v.items[i].isNaN() {
+				s.kinds |= kindJSON // a map has no such key
+			}
+			name, s.unnamed = asString(v.items[i].text), s.unnamed || v.items[i].kind != kindStr
+			i++
+		} else if isNamed {
+			name = strconv.Itoa(i)
 		}
-	case v.kind == kindDict:
-		for i := 0; i < len(v.items); i += 2 {
-			s.field(v.items[i].text, i/2).observe(&v.items[i+1], level+1)
+		if pooled.pooled > maxPooled || at.level > maxNesting {
+			item.kinds, item.from.differs = item.kinds|kindJSON|v.items[i].kind, true
+		} else {
+			item.observe(&v.items[i], pooled)
 		}
-		s.limit(level)
-	}
-}
-
-func (s *shape) observeArray(v *value, level int) {
-	s.Kinds |= kindList
-	if s.addSize(v.length()); len(v.text)/v.dtype.width() > maxArray {
-		s.Size = anySize
-	}
-	var element value
-	for i := range v.length() {
-		element = v.element(i)
-		if s.item().observe(&element, level+1); element.kind == kindFloat {
-			return // the other floats have the same shape
+		if s.unnamed = s.unnamed || len(s.names) > maxFields || at.level > maxNesting; isNamed && !s.unnamed {
+			s.named(name).observe(&v.items[i], at)
 		}
 	}
 }
 
-func (s *shape) addSize(size int) {
-	if s.Size == 0 {
-		s.Size = size
-	} else if size != 0 && size != s.Size {
-		s.Size = anySize
+func ensure(s **shape) *shape {
+	if *s == nil {
+		*s = &shape{}
 	}
+	return *s
 }
 
-// unite adds the values of another shape.
-func (s *shape) unite(other *shape, level int) {
-	s.Kinds, s.Dtypes, s.NaN = s.Kinds|other.Kinds, s.Dtypes|other.Dtypes, s.NaN || other.NaN
-	s.addSize(other.Size)
-	s.Whole, s.Scale = max(s.Whole, other.Whole), max(s.Scale, other.Scale)
-	s.Huge, s.Long, s.Opaque = s.Huge || other.Huge, s.Long || other.Long, s.Opaque || other.Opaque
-	if other.Item != nil {
-		s.item().unite(other.Item, level+1)
-	}
-	for i, f := range other.Fields {
-		s.field([]byte(f.Name), i).unite(f, level+1)
-	}
-	s.limit(level)
-}
-
-// checkColumns fails if rows have too many different keys.
-func (s *shape) checkColumns() error {
-	if !s.Opaque {
-		return nil
-	}
-	return processor.Fatal("a Python function returned more than %d different keys, and each is a column: "+
-		"return such a dict as a value, as in {\"counts\": counts}", maxColumns)
-}
-
-// limit drops the fields of dicts that have too many.
-func (s *shape) limit(level int) {
-	if s.Opaque || len(s.Fields) > maxColumns || level > 0 && len(s.Fields) > maxFields {
-		s.Opaque, s.Fields, s.index = true, nil, nil
-	}
-}
-
-func (s *shape) item() *shape {
-	if s.Item == nil {
-		s.Item = &shape{}
-	}
-	return s.Item
-}
-
-// field finds or adds a field. It looks at the likely position first.
-func (s *shape) field(name []byte, likely int) *shape {
-	if likely < len(s.Fields) && s.Fields[likely].Name == string(name) {
-		return s.Fields[likely]
-	}
-	f := s.index[string(name)]
+// named finds or adds a field.
+func (s *shape) named(name string) *shape {
+	f := s.fields[name]
 	if f == nil {
-		if s.index == nil {
-			s.index = map[string]*shape{}
+		if s.fields == nil {
+			s.fields = map[string]*shape{}
 		}
-		f = &shape{Name: string(name)}
-		s.Fields, s.index[f.Name] = append(s.Fields, f), f
+		f, name = &shape{}, strings.Clone(name)
+		s.names, s.fields[name] = append(s.names, name), f
 	}
 	return f
 }
 
-// scalarTypes are DuckDB's types for sets of kinds, where the values don't matter.
-var scalarTypes = map[kind]string{
-	kindBool: "BOOLEAN", kindFloat: "DOUBLE", kindBytes: "BLOB", kindDate: "DATE", kindTime: "TIME", kindDelta: "INTERVAL",
-	kindNaive: "TIMESTAMP", kindNaive | kindDate: "TIMESTAMP", kindAware: "TIMESTAMP WITH TIME ZONE",
+// choice is a field for the values of a shape.
+type choice struct {
+	arrow.Field
+	change string // describes how values change in the field; "" if they don't
 }
 
-// typeName returns the type that holds all values without loss.
-func (s *shape) typeName() string {
-	only := func(kinds kind) bool { return s.Kinds&^kinds == 0 }
-	name, known := scalarTypes[s.Kinds]
+// scalarTypes are DuckDB's types for sets of kinds, where the values don't matter.
+var scalarTypes = map[kind]string{
+	kindBool: "BOOLEAN", kindFloat: "DOUBLE", kindDate: "DATE", kindDelta: "INTERVAL", kindUUID: "UUID",
+	kindBytes: "BLOB", kindBytearray: "BLOB", kindBinary: "BLOB",
+}
+
+// choose returns the field that changes the values least.
+func (s *shape) choose(name string) (c choice) {
 	switch {
-	case s.Opaque:
-	case s.NaN && only(kindInt) && !s.Long:
-		return "DOUBLE"
-	case only(kindInt|kindFloat) && s.numpyType() != "":
-		return s.numpyType()
-	case s.Kinds == kindList && s.Size > 0:
-		return s.item().typeName() + "[" + strconv.Itoa(s.Size) + "]"
-	case s.Kinds == kindList:
-		return s.item().typeName() + "[]"
-	case s.Kinds == kindDict:
-		return s.structName()
+	case s.nan && s.kinds&^kindInt == 0 && !s.long:
+		c.Type, s.kinds = arrow.PrimitiveTypes.Float64, s.kinds|kindFloat
+	case s.from.value != nil && !s.from.differs:
+		c.Field = *s.from.value
+	case s.kinds == kindDict:
+		c = s.chooseForDicts()
+	case s.kinds != 0 && s.kinds&^(kindItems|kindArray) == 0:
+		c = s.chooseForLists()
+	default:
+		c = s.chooseForScalars()
+	}
+	c.Name, c.Nullable = name, true
+	if s.kinds&(s.kinds-1) != 0 {
+		c.change = fmt.Sprintf("has values of several types (%v), which become %s", s.kinds, format.FieldType(c.Field))
+	} else if s.nan && !arrow.IsFloating(c.Type.ID()) {
+		c.change = "has NaN among other values than floats, which becomes NULL"
+	}
+	return c
+}
+
+func (s *shape) chooseForScalars() (c choice) {
+	name := s.typeName()
+	c.Type = reader.TypeOf(name)
+	switch t := bits.TrailingZeros32(s.dtypes); {
+	case name == "JSON" && s.kinds == kindDecimal:
+		return choice{jsonField, "has decimals of more than 38 digits, which become JSON"}
+	case name == "JSON", name == "VARCHAR" && s.kinds&kindTimes != 0:
+		if c.Field = jsonField; name == "VARCHAR" {
+			c.Metadata, c.change = arrow.Metadata{}, "has times that no one type holds, which become text"
+		}
+	case t > 0 && s.dtypes == 1<<t:
+		c.Type = dtypes[t].arrow
+	case name == "HUGEINT", name == "UUID":
+		c.Metadata = reader.Mark(name)
+	case name == "DECIMAL(38,0)", s.kinds == kindBytearray:
+		c.Metadata = markOf((s.kinds &^ kindInt).String())
+	}
+	if stamp, ok := c.Type.(*arrow.TimestampType); ok && s.kinds == kindAware {
+		zoned := &arrow.TimestampType{Unit: stamp.Unit, TimeZone: strings.Clone(s.zone.value)}
+		if _, err := zoned.GetZone(); err != nil || s.zone.differs {
+			zoned, c.change = &arrow.TimestampType{Unit: stamp.Unit, TimeZone: "UTC"}, "has times in several zones, which become UTC"
+		}
+		c.Type = zoned
+	}
+	return c
+}
+
+// typeName returns DuckDB's type for scalars, without a zone.
+func (s *shape) typeName() string {
+	only := func(kinds kind) bool { return s.kinds&^kinds == 0 }
+	name, known := scalarTypes[s.kinds]
+	unit := ""
+	if s.nanos {
+		unit = "_NS"
+	}
+	switch {
 	case known:
 		return name
+	case s.kinds == kindNone, s.nanos && s.far && only(kindText):
+		return "VARCHAR"
+	case s.kinds == kindTime:
+		return "TIME" + unit
+	case s.kinds == kindAware, only(kindNaive | kindDate):
+		return "TIMESTAMP" + unit
 	case only(kindText):
 		return "VARCHAR"
-	case s.Kinds == kindInt && !s.Huge:
+	case s.kinds == kindInt && !s.huge:
 		return "BIGINT"
-	case s.Kinds == kindInt && s.Whole <= maxDigits:
+	case s.kinds == kindInt && s.whole <= maxDigits:
 		return "HUGEINT"
-	case only(kindInt|kindDecimal) && s.Whole+s.Scale <= maxDigits:
-		return "DECIMAL(38," + strconv.Itoa(s.Scale) + ")"
-	case only(kindInt|kindDecimal|kindFloat) && !s.Long:
+	case only(kindInt|kindDecimal) && s.whole+s.scale <= maxDigits:
+		return "DECIMAL(38," + strconv.Itoa(s.scale) + ")"
+	case only(kindInt|kindDecimal|kindFloat) && s.kinds&kindFloat != 0 && !s.long:
 		return "DOUBLE"
 	}
 	return "JSON"
 }
 
-// numpyType returns the type of numbers that all have one dtype; otherwise "".
-func (s *shape) numpyType() string {
-	if t := bits.TrailingZeros16(s.Dtypes); s.Dtypes == 1<<t && t < len(dtypes) {
-		return dtypes[t].name
+func (s *shape) chooseForLists() choice {
+	item := s.item.choose("item")
+	if s.kinds == kindArray && pythonType(item.Field) == kindNames[kindArray] {
+		item.Metadata = arrow.Metadata{} // only the outermost list has the mark
 	}
-	return ""
+	c := choice{arrow.Field{Type: arrow.ListOfField(item.Field)}, item.change}
+	switch hasSize := !s.size.differs && s.size.value > 0; {
+	case s.kinds == kindArray && hasSize:
+		c.Type = arrow.FixedSizeListOfField(int32(s.size.value), item.Field)
+	case s.kinds == kindTuple && hasSize && c.change != "" && s.hasFields():
+		c = s.chooseStruct()
+	}
+	if s.kinds == kindArray && bits.OnesCount32(s.dtypes) > 1 {
+		c.change = "has arrays of several dtypes, which become " + format.FieldType(c.Field)
+	}
+	if mark, one := kindNames[s.kinds]; one && s.kinds != kindList {
+		c.Metadata = markOf(mark)
+	}
+	return c
 }
 
-// structName returns the type of dicts: a STRUCT if DuckDB can use the keys as names, else JSON.
-func (s *shape) structName() string {
-	var fields []string
-	names := map[string]bool{"": true}
-	for _, f := range s.Fields {
-		names[sqlname.Fold(f.Name)] = true
-		fields = append(fields, `"`+strings.ReplaceAll(f.Name, `"`, `""`)+`" `+f.typeName())
+// chooseForDicts chooses a STRUCT if all dicts have the same keys, or if a MAP would change their values.
+func (s *shape) chooseForDicts() choice {
+	lacksKeys := s.size.differs || s.size.value != 2*len(s.names)
+	if s.hasFields() && !lacksKeys {
+		return s.chooseStruct()
 	}
-	if len(fields) == 0 || len(names) != len(fields)+1 {
-		return "JSON"
+	key, item := s.key.choose("key"), s.item.choose("value")
+	if s.hasFields() && item.change != "" {
+		return choice{s.chooseStruct().Field, "has dicts with different keys, which get NULL for the keys that they lack"}
 	}
-	return "STRUCT(" + strings.Join(fields, ", ") + ")"
+	return choice{arrow.Field{Type: mapOf(key.Field, item.Field)}, cmp.Or(key.change, item.change)}
+}
+
+func (s *shape) hasFields() bool { return !s.unnamed && areFieldNames(s.names) }
+
+// areFieldNames reports whether DuckDB can use keys as the names of a STRUCT.
+func areFieldNames(keys []string) bool {
+	folded := map[string]bool{}
+	for _, key := range keys {
+		folded[sqlname.Fold(key)] = true
+	}
+	return len(keys) > 0 && len(keys) == min(len(folded), maxFields) && !slices.Contains(keys, "")
+}
+
+func (s *shape) chooseStruct() (c choice) {
+	fields := make([]arrow.Field, len(s.names))
+	for i, name := range s.names {
+		field := s.fields[name].choose(name)
+		fields[i], c.change = field.Field, cmp.Or(c.change, field.change)
+	}
+	c.Type = arrow.StructOf(fields...)
+	return c
 }

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/apache/arrow-go/v18/arrow"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -20,13 +22,14 @@ type talk struct {
 	in      processor.Input
 	out     processor.Output
 
-	process  *process         // nil if the batch has none at the moment
-	alone    bool             // the next request must not share its process
-	results  results          // of a function of records
-	tables   processor.Output // for the results of a function of batches
-	held     *spool           // results of finished calls that are not passed on yet
-	finished int64            // records of the input, including bad ones
-	retried  *processor.Item  // the record that settle handles, or nil
+	process  *process      // nil if the batch has none at the moment
+	alone    bool          // the next request must not share its process
+	declared *declared     // nil unless the stage declares its columns
+	given    *arrow.Schema // of the records whose results are being written; nil for lines
+	notes    noter
+	held     *spool          // results of finished calls that are not passed on yet
+	finished int64           // records of the input, including bad ones
+	retried  *processor.Item // the record that settle handles, or nil
 }
 
 // Run calls the function for the records of one batch.

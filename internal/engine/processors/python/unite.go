@@ -3,83 +3,288 @@ package python
 import (
 	"bufio"
 	"context"
-	"encoding/json"
-	"fmt"
+	"errors"
 	"io"
+	"os"
+	"slices"
 
 	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// Unite is the step that converts the undeclared results of all batches to records of one
-// schema. Columns match by name, and get a type that holds the values of every batch. If there
-// are several parts, it opens each twice.
+// Unite is the step that gives undeclared results one schema. Columns match by name, and get a type that holds
+// the values of every record batch. It reads its input twice, and a third time if the types of a column differ.
 func Unite(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	if len(in.Parts) == 0 {
 		return nil
 	}
-	if in.Parts[0].Records != nil {
-		return uniteTables(ctx, a, in, out)
+	uncounted := &processor.Attempt{Read: func(int64, int64) {}}
+	if !in.Parts[0].Whole { // only stored outputs can be read again
+		held := &heldTables{attempt: a}
+		defer held.close()
+		if err := eachTable(format.InputRecords(ctx, uncounted, in), held.hold); err != nil {
+			return err
+		}
+		in.Parts = held.parts
 	}
-	var all shape
-	parts := make([]processor.Part, len(in.Parts))
-	for i, part := range in.Parts {
-		rows, err := openRows(ctx, part, &all)
+	all, err := newUnion(a, format.InputRecords(ctx, uncounted, in))
+	if err == nil {
+		err = out.WriteRecords(processor.None(all.schema))
+	}
+	if err != nil {
+		return err
+	}
+	padding := paddingOf(arrow.StructOf(all.schema.Fields()...))
+	return eachTable(format.InputRecords(ctx, a, in), func(table arrow.RecordBatch) error {
+		for from, step := int64(0), int64(maxPadding/padding+1); from < table.NumRows(); from += step {
+			united, err := all.convert(table.NewSlice(from, min(from+step, table.NumRows())))
+			if err == nil {
+				err = out.WriteRecords(united)
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+func eachTable(tables processor.Records, use func(arrow.RecordBatch) error) error {
+	for table, err := range tables {
+		if err == nil {
+			err = use(table)
+		}
 		if err != nil {
 			return err
 		}
-		open := func(context.Context) (io.ReadCloser, error) { return rows, nil }
-		if len(parts) == 1 { // it may be a pipe
-			defer rows.Close()
-			rows = io.NopCloser(rows)
-		} else {
-			rows.Close()
-			open = func(ctx context.Context) (io.ReadCloser, error) { return openRows(ctx, part, &shape{}) }
-		}
-		parts[i] = processor.Part{Offset: -1, Bytes: part.Bytes, Open: open}
 	}
-	request, text := readAs(all.columns(), a.TimeZone)
-	request.Threads, request.Skip, request.Count, text.Parts = a.Threads, a.Skip, a.Read, parts
-	return request.Copy(ctx, text, out)
+	return nil
 }
 
-// openRows opens the results of one batch, and adds their shape to all.
-func openRows(ctx context.Context, part processor.Part, all *shape) (io.ReadCloser, error) {
-	text, err := part.Open(ctx)
+// unite gives the records for one call one schema. They may lack it if an earlier function has returned them.
+func (s *spans) unite() error {
+	differs := func(part span) bool { return !format.SameSchema(part.Schema(), s.schema) }
+	if len(s.all) == 0 || !slices.ContainsFunc(s.all, differs) && isSettled(arrow.Field{Type: arrow.StructOf(s.schema.Fields()...)}) {
+		return nil
+	}
+	for i, part := range s.all {
+		s.all[i].RecordBatch, s.all[i].from = part.NewSlice(int64(part.from), int64(part.from+part.count)), 0
+		if part.Release(); part.First >= 0 {
+			s.all[i].First += int64(part.from)
+		}
+	}
+	all, err := newUnion(s.attempt, func(yield func(arrow.RecordBatch, error) bool) {
+		for i := 0; i < len(s.all) && yield(s.all[i].RecordBatch, nil); i++ {
+		}
+	})
+	if err != nil {
+		return err
+	}
+	s.schema = all.schema
+	for i, part := range s.all {
+		table, err := all.convert(part)
+		if err != nil {
+			return err
+		}
+		part.Release()
+		s.all[i].RecordBatch = table
+	}
+	return nil
+}
+
+// union has the columns that hold the rows of several tables.
+type union struct {
+	columns []*unitedColumn
+	index   map[string][]int // of columns, by name; a table may repeat a name
+	rows    int64
+	schema  *arrow.Schema
+}
+
+type unitedColumn struct {
+	arrow.Field
+	proven bool   // the field's type comes from a value, and not only from NULLs
+	rows   int64  // that have the column
+	shape  *shape // nil while all values have one settled field
+}
+
+// newUnion finds the schema for tables, and notes how it changes their values. Tables without rows count only if
+// there are no others.
+func newUnion(a *processor.Attempt, tables processor.Records) (*union, error) {
+	u, empty := &union{index: map[string][]int{}}, &union{index: map[string][]int{}}
+	err := eachTable(tables, func(table arrow.RecordBatch) error {
+		if table.NumRows() == 0 {
+			return empty.add(table)
+		}
+		return u.add(table)
+	})
+	if err == nil && slices.ContainsFunc(u.columns, func(c *unitedColumn) bool { return c.shape != nil }) {
+		err = eachTable(tables, u.observe)
+	}
 	if err != nil {
 		return nil, err
 	}
-	rows, own := bufio.NewReader(text), &shape{}
-	line, err := rows.ReadBytes('\n')
-	if err == nil {
-		err = json.Unmarshal(line, own)
+	if u.rows == 0 {
+		u = empty
+	} else if len(u.columns) == 0 { // all results are empty dicts, and a table needs a column
+		u.columns = []*unitedColumn{{Field: arrow.Field{Name: "json"}, rows: u.rows, shape: &shape{}}}
 	}
-	if err == nil {
-		all.unite(own, 0)
-		err = all.checkColumns()
+	var notes noter
+	fields := make([]arrow.Field, len(u.columns))
+	for i, c := range u.columns {
+		chosen := choice{Field: c.Field}
+		if c.shape != nil || !isSettled(c.Field) {
+			chosen = ensure(&c.shape).choose(c.Name)
+		}
+		if fields[i] = chosen.Field; chosen.change != "" {
+			notes.changed(a, c.Name, chosen.change)
+		}
+		if c.rows < u.rows {
+			fields[i].Nullable = true
+			notes.changed(a, c.Name, "is missing in some records, and is NULL there")
+		}
 	}
-	if err != nil {
-		text.Close()
-		return nil, fmt.Errorf("unite the results of a Python function: %w", err)
+	for i, name := range format.Distinct(arrow.NewSchema(fields, nil)) {
+		if name != fields[i].Name {
+			notes.changed(a, fields[i].Name, "is renamed to "+name)
+		}
+		fields[i].Name = name
 	}
-	return format.Text{Reader: rows, Closer: text, Start: -1}, nil
+	u.schema = arrow.NewSchema(fields, nil)
+	return u, nil
 }
 
-// columns returns the columns for rows of this shape.
-func (s *shape) columns() []*workpb.Column {
-	if len(s.Fields) == 0 { // all results are empty dicts, and a table needs a column
-		return []*workpb.Column{{Name: "json", Type: "VARCHAR"}}
+// match returns the index of the united column for a table's column i, and adds one if necessary.
+func (u *union) match(table arrow.RecordBatch, i int) int {
+	field := table.Schema().Field(i)
+	nth := slices.Index(table.Schema().FieldIndices(field.Name), i)
+	if nth == len(u.index[field.Name]) {
+		u.index[field.Name] = append(u.index[field.Name], len(u.columns))
+		u.columns = append(u.columns, &unitedColumn{Field: field})
 	}
-	keys := make([]arrow.Field, len(s.Fields))
-	for i, f := range s.Fields {
-		keys[i] = arrow.Field{Name: f.Name, Type: arrow.Null}
+	return u.index[field.Name][nth]
+}
+
+// add adds the fields of a table.
+func (u *union) add(table arrow.RecordBatch) error {
+	u.rows += table.NumRows()
+	for i, field := range table.Schema().Fields() {
+		at := u.match(table, i)
+		c, proven := u.columns[at], hasValue(table.Column(i))
+		nullable := c.Nullable || field.Nullable
+		if isVague := c.Type.ID() == arrow.NULL || pythonType(c.Field) == markUnknown; !c.proven && (proven || isVague) {
+			c.Field, c.proven = field, proven
+		}
+		if proven && (!sameField(c.Field, field) || !isSettled(field)) {
+			ensure(&c.shape)
+		}
+		c.Nullable, c.rows = nullable, c.rows+table.NumRows()
 	}
-	var columns []*workpb.Column
-	for i, name := range format.Distinct(arrow.NewSchema(keys, nil)) {
-		columns = append(columns, &workpb.Column{Name: name, Member: &s.Fields[i].Name, Type: s.Fields[i].typeName()})
+	if len(u.columns) > max(maxColumns, int(table.NumCols())) {
+		return errManyColumns()
 	}
-	return columns
+	return nil
+}
+
+func hasValue(column arrow.Array) bool { return column.NullN() < column.Len() }
+
+// observe adds a table's values to the columns that have a shape.
+func (u *union) observe(table arrow.RecordBatch) error {
+	if table.NumRows() == 0 {
+		return nil
+	}
+	var v value
+	for i, column := range table.Columns() {
+		c := u.columns[u.match(table, i)]
+		if c.shape == nil {
+			continue
+		}
+		get := newGetter(table.Schema().Field(i), column)
+		for row := range column.Len() {
+			if v = get(row); v.kind == kindAbsent {
+				c.rows--
+			}
+			c.shape.observe(&v, place{})
+		}
+	}
+	return nil
+}
+
+// convert returns a table with rows in the united schema.
+func (u *union) convert(table arrow.RecordBatch) (arrow.RecordBatch, error) {
+	columns := make([]arrow.Array, u.schema.NumFields())
+	for i, column := range table.Columns() {
+		at := u.match(table, i)
+		switch from, to := table.Schema().Field(i), u.schema.Field(at); {
+		case sameField(from, to):
+			columns[at] = column
+		case hasValue(column):
+			data := fitEqual.build(valuesOf(from, column), to)
+			if data == nil {
+				return nil, processor.Fatal("a Python function returned the column %q in several types, and %s can't hold all values: return one type, or declare it with --columns",
+					to.Name, format.FieldType(to))
+			}
+			columns[at] = array.MakeFromData(data)
+		}
+	}
+	for i := range columns {
+		if columns[i] == nil {
+			columns[i] = array.MakeArrayOfNull(memory.DefaultAllocator, u.schema.Field(i).Type, int(table.NumRows()))
+		}
+	}
+	return array.NewRecordBatch(u.schema, columns, table.NumRows()), nil
+}
+
+// heldTables holds a batch's tables back until their types are known.
+type heldTables struct {
+	attempt *processor.Attempt
+	parts   []processor.Part // one for each table
+	bytes   int64
+	file    *os.File // the tables after spoolBytes
+	end     int64    // of the file
+}
+
+func (h *heldTables) hold(table arrow.RecordBatch) (err error) {
+	var records processor.Records
+	for _, column := range table.Columns() {
+		h.bytes += int64(column.Data().SizeInBytes())
+	}
+	if h.bytes > spoolBytes {
+		records, err = h.spill(table)
+	} else {
+		table.Retain()
+		records = func(yield func(arrow.RecordBatch, error) bool) { yield(table, nil) }
+	}
+	h.parts = append(h.parts, processor.Part{Records: func(context.Context) processor.Records { return records }})
+	return err
+}
+
+// spill appends a table to the file, as an Arrow stream of its own.
+func (h *heldTables) spill(table arrow.RecordBatch) (_ processor.Records, err error) {
+	if h.file == nil {
+		if h.file, err = spoolFile(h.attempt.TempDir); err != nil {
+			return nil, err
+		}
+	}
+	buffer, start := bufio.NewWriter(h.file), h.end
+	stream := ipc.NewWriter(buffer, ipc.WithSchema(table.Schema()))
+	if err := errors.Join(stream.Write(table), stream.Close(), buffer.Flush()); err != nil {
+		return nil, err
+	}
+	h.end, err = h.file.Seek(0, io.SeekCurrent)
+	size := h.end - start
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		format.ArrowRecords(io.NewSectionReader(h.file, start, size))(yield)
+	}, err
+}
+
+func (h *heldTables) close() {
+	if h.file != nil {
+		h.file.Close()
+		os.Remove(h.file.Name())
+	}
 }

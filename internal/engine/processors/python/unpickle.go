@@ -3,31 +3,34 @@ package python
 import (
 	"bytes"
 	"encoding/binary"
+	"encoding/json"
 	"fmt"
 	"math/big"
 	"slices"
+	"time"
 	"unicode/utf8"
 )
 
 // maxDepth is how deep values may be nested; Python's own limit is about the same.
 const maxDepth = 1000
 
-// maxKeyBytes limits the text that is made of a key. Its escapes double with each dict in a key.
-const maxKeyBytes = 1 << 20
+// maxKeyDepth is how deep a key may be nested. In JSON, its escapes double with each dict in it.
+const maxKeyDepth = 6
 
-// decoder reads the pickles of plain values, in protocol 4.
+// decoder reads the pickles of plain values, in protocol 5.
 type decoder struct {
 	rest  []byte // of the pickles
 	stack []value
 	marks []int   // the height of the stack at each mark
-	arena []value // holds the items of one pickle's collections
+	arena []value // holds the items of the collections
 	named int     // names that no reduction has used
 	// halfPair means that a text of the current pickle has half of a surrogate pair.
 	halfPair bool
 	err      error
 }
 
-// each calls use with the value of each pickle. The value is valid until use returns.
+// each calls use with the value of each pickle. A copy of the value is valid until the next call of each
+// or of reuse.
 func (d *decoder) each(pickles []byte, use func(*value) error) error {
 	*d = decoder{rest: pickles, stack: d.stack[:0], marks: d.marks[:0], arena: d.arena[:0]}
 	for len(d.rest) > 0 && d.err == nil {
@@ -43,10 +46,13 @@ func (d *decoder) each(pickles []byte, use func(*value) error) error {
 		default:
 			d.err = use(&d.stack[0])
 		}
-		d.stack, d.marks, d.arena, d.halfPair = d.stack[:0], d.marks[:0], d.arena[:0], false
+		d.stack, d.marks, d.halfPair = d.stack[:0], d.marks[:0], false
 	}
 	return d.err
 }
+
+// reuse frees the memory of the values so far.
+func (d *decoder) reuse() { d.arena = d.arena[:0] }
 
 // unwritable is a result that has no form outside of Python.
 type unwritable struct{ error }
@@ -93,8 +99,12 @@ func (d *decoder) step(op byte) {
 		d.push(value{kind: kindBool, n: 1})
 	case 0x89: // NEWFALSE
 		d.push(value{kind: kindBool})
-	case ']', ')', 0x8f: // EMPTY_LIST, EMPTY_TUPLE, EMPTY_SET
+	case ']': // EMPTY_LIST
 		d.push(value{kind: kindList})
+	case ')': // EMPTY_TUPLE
+		d.push(value{kind: kindTuple})
+	case 0x8f: // EMPTY_SET
+		d.push(value{kind: kindSet})
 	case '}': // EMPTY_DICT
 		d.push(value{kind: kindDict})
 	default:
@@ -157,6 +167,8 @@ func (d *decoder) string(op byte) bool {
 		d.push(value{kind: kindBytes, text: d.take(d.size(1))})
 	case 'B': // BINBYTES
 		d.push(value{kind: kindBytes, text: d.take(d.size(4))})
+	case 0x96: // BYTEARRAY8
+		d.push(value{kind: kindBytearray, text: d.take(d.size(8))})
 	case 0x8e: // BINBYTES8
 		d.push(value{kind: kindBytes, text: d.take(d.size(8))})
 	default:
@@ -182,12 +194,12 @@ func (d *decoder) collect(op byte) bool {
 	case 'u': // SETITEMS
 		d.fill(d.mark(), kindDict)
 	case 0x90: // ADDITEMS
-		d.fill(d.mark(), kindList)
+		d.fill(d.mark(), kindSet)
 		d.sortSet()
 	case 't': // TUPLE
 		d.tuple(d.mark())
 	case 0x91: // FROZENSET
-		d.tuple(d.mark())
+		d.wrap(d.mark(), kindFrozenset)
 		d.sortSet()
 	case 0x85, 0x86, 0x87: // TUPLE1, TUPLE2, TUPLE3
 		d.tuple(len(d.stack) - int(op-0x84))
@@ -211,7 +223,7 @@ func (d *decoder) mark() int {
 	return first
 }
 
-// fill moves the values from first on into the collection below them. Keys become text.
+// fill moves the values from first on into the collection below them.
 func (d *decoder) fill(first int, k kind) {
 	if first < 1 || first > len(d.stack) || d.stack[first-1].kind != k || k == kindDict && (len(d.stack)-first)%2 != 0 {
 		d.fail("a type is no value, or a pickle fills no collection")
@@ -219,11 +231,11 @@ func (d *decoder) fill(first int, k kind) {
 	}
 	into, items := &d.stack[first-1], d.stack[first:]
 	for i := range items {
-		if k == kindDict && i%2 == 0 && items[i].kind != kindStr {
-			items[i] = value{kind: kindStr, text: items[i].plainText()}
-			if len(items[i].text) > maxKeyBytes {
-				d.fail("a key that is no str is longer than %d bytes", maxKeyBytes)
-			}
+		if k == kindDict && i%2 == 0 && items[i].depth > maxKeyDepth {
+			d.fail("a key is nested more than %d levels deep", maxKeyDepth)
+		}
+		if items[i].kind == kindArrow && k != kindTuple {
+			d.fail("a table is no value")
 		}
 		into.depth = max(into.depth, items[i].depth+1)
 	}
@@ -239,25 +251,76 @@ func (d *decoder) fill(first int, k kind) {
 	d.stack = d.stack[:first]
 }
 
-// tuple replaces the values from first on with a list of them, or with the value that a
-// tag and its text stand for.
+// tagPrefix begins the first item of a tuple that stands for another value; see runner.py.
+const tagPrefix = "\xff:millrace:"
+
+// tuple replaces the values from first on with a tuple of them, or with the value that they stand for.
 func (d *decoder) tuple(first int) {
+	if first < 0 || first+2 > len(d.stack) || !bytes.HasPrefix(d.stack[first].text, []byte(tagPrefix)) {
+		d.wrap(first, kindTuple)
+		return
+	}
+	tag := asString(d.stack[first].text[len(tagPrefix):])
+	v, ok := d.tagged(tag, d.stack[first+1:])
+	if !ok {
+		d.fail("a value of the type %.20q is malformed or too large", tag)
+	}
+	d.stack = append(d.stack[:first], v)
+}
+
+// tagged makes a value of its tag and at least one part.
+func (d *decoder) tagged(tag string, parts []value) (v value, ok bool) {
+	text, last := parts[0].text, parts[len(parts)-1]
+	switch tag {
+	case "array":
+		return arrayOf(parts)
+	case "arrow":
+		return value{kind: kindArrow, text: text}, true
+	case "decimal":
+		return value{kind: kindDecimal, text: text}, json.Valid(text)
+	case "uuid":
+		return value{kind: kindUUID, text: text}, uuidText().Match(text)
+	case "delta":
+		return value{kind: kindDelta, n: parts[0].n, nanos: int32(last.n)}, uint64(last.n) < 1e9
+	case "for":
+		last.standIn = uint8(parts[0].n)
+		return last, int(last.standIn) < len(standIns)
+	case "date":
+		return timeOf(kindDate, "", text, "T00:00:00Z")
+	case "time":
+		return timeOf(kindTime, "1970-01-01T", text, "Z")
+	case "naive":
+		return timeOf(kindNaive, "", text, "Z")
+	case "aware":
+		v, ok = timeOf(kindAware, "", text, "")
+		d.arena = append(d.arena, last)
+		v.items = d.arena[len(d.arena)-1:]
+	}
+	return v, ok
+}
+
+// timeOf parses the text of a time, which before and after complete to a date, a time and an offset.
+func timeOf(k kind, before string, text []byte, after string) (_ value, ok bool) {
+	var buffer [64]byte
+	whole := append(append(append(buffer[:0], before...), text...), after...)
+	buffer[len(time.DateOnly)] = 'T'
+	t, err := time.Parse(time.RFC3339, asString(whole))
+	if err != nil {
+		t, err = time.Parse(time.RFC3339+":00", asString(whole)) // old offsets have seconds
+	}
+	v := value{kind: k, text: text}
+	v.setTime(t)
+	return v, err == nil
+}
+
+// wrap replaces the values from first on with a collection of them.
+func (d *decoder) wrap(first int, k kind) {
 	if first < 0 || first > len(d.stack) {
 		d.fail("a pickle makes a tuple of too few values")
 		return
 	}
-	if pair := d.stack[first:]; len(pair) == 2 && pair[0].kind == kindBytes && pair[1].kind == kindStr {
-		if k, tagged := tags[string(pair[0].text)]; tagged {
-			d.stack = append(d.stack[:first], value{kind: k, text: pair[1].text})
-			return
-		}
-	}
-	if v, ok := arrayOf(d.stack[first:]); ok {
-		d.stack = append(d.stack[:first], v)
-		return
-	}
-	d.stack = slices.Insert(d.stack, first, value{kind: kindList})
-	d.fill(first+1, kindList)
+	d.stack = slices.Insert(d.stack, first, value{kind: k})
+	d.fill(first+1, k)
 }
 
 // sortSet sorts the set on top of the stack, because its order differs between processes.
@@ -271,14 +334,10 @@ func (d *decoder) sortSet() {
 // plain already.
 func (d *decoder) reduce() {
 	n := len(d.stack)
-	if n < 3 || d.stack[n-1].kind != kindList {
+	if n < 3 || d.stack[n-1].kind != kindTuple || len(d.stack[n-1].items) != 1 {
 		d.fail("a pickle reduces nothing")
 		return
 	}
-	v := value{kind: kindBytes} // an empty bytearray has no argument
-	if arguments := d.stack[n-1].items; len(arguments) > 0 {
-		v = arguments[0]
-	}
-	d.stack = append(d.stack[:n-3], v)
+	d.stack = append(d.stack[:n-3], d.stack[n-1].items[0])
 	d.named--
 }

@@ -1,16 +1,20 @@
 package python
 
 import (
+	"fmt"
 	"math"
 	"strconv"
 	"strings"
+	"time"
 	"unsafe"
+
+	"github.com/apache/arrow-go/v18/arrow"
 
 	"github.com/millrace/millrace/internal/engine/format"
 )
 
 // kind is the Python type of a value, as one bit, so that kinds can form a set.
-type kind uint16
+type kind uint32
 
 const (
 	kindNone kind = 0
@@ -19,34 +23,117 @@ const (
 	kindFloat
 	kindDecimal
 	kindStr
+	kindUUID
 	kindBytes
+	kindBytearray
 	kindDate
 	kindTime
 	kindNaive // a datetime without a zone
 	kindAware // a datetime with a zone
 	kindDelta
 	kindList
+	kindTuple
+	kindSet
+	kindFrozenset
 	kindDict
-	kindArray // of numpy; its text has the numbers, and its items are its sizes
+	kindArray  // of numpy
+	kindRows   // an array that stands for all its rows, so that they are converted at once
+	kindAbsent // the value of a key that a record lacks
+	kindJSON   // a value that is known only as JSON text
+	kindArrow  // an Arrow IPC stream
 )
 
-// kindText are the kinds that JSON writes as their text in quotes.
-const kindText = kindStr | kindDate | kindTime | kindNaive | kindAware | kindDelta
+// Sets of kinds.
+const (
+	kindTimes  = kindDate | kindTime | kindNaive | kindAware | kindDelta
+	kindText   = kindStr | kindUUID | kindTimes // JSON writes their text in quotes
+	kindBinary = kindBytes | kindBytearray
+	kindItems  = kindList | kindTuple | kindSet | kindFrozenset
+)
 
-// tags name the kinds that are pickled as a pair of a tag and a text; see runner.py.
-var tags = map[string]kind{
-	"\xff:decimal": kindDecimal, "\xff:date": kindDate, "\xff:time": kindTime,
-	"\xff:naive": kindNaive, "\xff:aware": kindAware, "\xff:delta": kindDelta,
+// kindNames name the kinds in notes, and in the marks of fields.
+var kindNames = map[kind]string{
+	kindBool: "bool", kindInt: "int", kindFloat: "float", kindDecimal: "decimal", kindStr: "str", kindUUID: "UUID",
+	kindBytes: "bytes", kindBytearray: "bytearray", kindDate: "date", kindTime: "time", kindNaive: "datetime",
+	kindAware: "datetime with a zone", kindDelta: "timedelta", kindList: "list", kindTuple: "tuple", kindSet: "set",
+	kindFrozenset: "frozenset", kindDict: "dict", kindArray: "ndarray", kindAbsent: "absent", kindJSON: "JSON",
 }
+
+// String lists a set of kinds.
+func (k kind) String() string {
+	var names []string
+	for ; k != 0; k &= k - 1 {
+		names = append(names, kindNames[k&-k])
+	}
+	return strings.Join(names, ", ")
+}
+
+// standIns describe the values that runner.py replaces with others, by their numbers there.
+var standIns = []string{
+	1: "has arrays, which become lists because they don't hold numbers, or the worker lacks numpy",
+	2: "has members of an enum, which become their values",
+	3: "has paths, which become text",
+	4: "has times that Arrow can't hold, which become text",
+	5: "has numbers that Arrow can't hold, which become floats",
+	6: "has named tuples, which become dicts",
+}
+
+const standsForArray = 1
 
 // value is a Python value that a function returned.
 type value struct {
-	kind  kind
-	depth uint16  // of nesting
-	dtype dtype   // of an array, or of a number from one
-	n     int64   // a bool, an int that fits, or the bits of a float
-	text  []byte  // every other scalar; of an int, nil if it fits n
-	items []value // of a list; of a dict, each key (a str) and then its value
+	kind    kind
+	nanos   int32   // of a time, after its seconds
+	depth   uint16  // of nesting
+	dtype   dtype   // of an array, or of a number from one
+	standIn uint8   // an index in standIns, or 0
+	n       int64   // a bool, an int that fits, the bits of a float, or the seconds of a time since 1970
+	text    []byte  // every other scalar; of an int, nil if it fits n
+	items   []value // of a collection; of a dict, each key and then its value; of a time, its zone
+	array   *ndarray
+	from    *arrow.Field // the settled field from which the value was read, or nil
+}
+
+// Shared values, which never change.
+var noneValue, absentValue = &value{}, &value{kind: kindAbsent}
+
+const daySeconds = 24 * 60 * 60
+
+func (v *value) setTime(t time.Time) { v.n, v.nanos = t.Unix(), int32(t.Nanosecond()) }
+
+// zone returns the zone of a datetime or of an array, as Arrow names it; "" if there is none.
+func (v *value) zone() string {
+	if len(v.items) == 0 {
+		return ""
+	}
+	return asString(v.items[0].text)
+}
+
+// isNaN reports whether the value is NaN, which pandas uses for missing values of any type.
+func (v *value) isNaN() bool { return v.kind == kindFloat && math.IsNaN(v.float()) }
+
+// asText returns the text of a value of kindText.
+func (v *value) asText() []byte {
+	if v.text != nil || v.kind&kindTimes == 0 {
+		return v.text
+	}
+	t, clock := time.Unix(v.n, int64(v.nanos)).UTC(), time.TimeOnly
+	if v.nanos%1000 != 0 {
+		clock += ".000000000"
+	} else if v.nanos != 0 {
+		clock += ".000000"
+	}
+	switch v.kind {
+	case kindDate:
+		return t.AppendFormat(nil, time.DateOnly)
+	case kindTime:
+		return t.AppendFormat(nil, clock)
+	case kindNaive:
+		return t.AppendFormat(nil, time.DateOnly+" "+clock)
+	case kindAware:
+		return t.AppendFormat(nil, time.DateOnly+" "+clock+"-07:00")
+	}
+	return fmt.Appendf(nil, "%d days %d seconds %v microseconds", v.n/daySeconds, v.n%daySeconds, float64(v.nanos)/1000)
 }
 
 // isInt64 reports whether the value is an int that n holds.
@@ -60,7 +147,7 @@ func (v *value) appendJSON(b []byte) []byte { return v.appendText(b, false) }
 // appendText is appendJSON, but with nonFinite it writes NaN and Infinity, as package reader reads them.
 func (v *value) appendText(b []byte, nonFinite bool) []byte {
 	switch {
-	case v.kind == kindNone:
+	case v.kind == kindNone, v.kind == kindAbsent:
 		return append(b, "null"...)
 	case v.kind == kindBool:
 		return strconv.AppendBool(b, v.n != 0)
@@ -70,12 +157,12 @@ func (v *value) appendText(b []byte, nonFinite bool) []byte {
 		return v.appendFloat(b, nonFinite)
 	case v.kind == kindArray:
 		return v.appendArray(b, nonFinite)
-	case v.kind == kindInt || v.kind == kindDecimal:
+	case v.kind&(kindInt|kindDecimal|kindJSON) != 0:
 		return append(b, v.text...)
-	case v.kind == kindBytes:
+	case v.kind&kindBinary != 0:
 		return format.AppendJSONBytes(b, v.text)
 	case v.kind&kindText != 0:
-		return format.AppendJSONString(b, asString(v.text))
+		return format.AppendJSONString(b, asString(v.asText()))
 	}
 	brackets, separators := "[]", ",,"
 	if v.kind == kindDict {
@@ -86,7 +173,11 @@ func (v *value) appendText(b []byte, nonFinite bool) []byte {
 		if i > 0 {
 			b = append(b, separators[i%2])
 		}
-		b = v.items[i].appendText(b, nonFinite)
+		if v.kind == kindDict && i%2 == 0 {
+			b = format.AppendJSONString(b, asString(v.items[i].plainText()))
+		} else {
+			b = v.items[i].appendText(b, nonFinite)
+		}
 	}
 	return append(b, brackets[1])
 }
@@ -108,10 +199,12 @@ func (v *value) appendFloat(b []byte, nonFinite bool) []byte {
 
 func (v *value) appendArray(b []byte, nonFinite bool) []byte {
 	var element value
-	separator := byte('[')
+	b = append(b, '[')
 	for i := range v.length() {
-		element = v.element(i)
-		b, separator = element.appendText(append(b, separator), nonFinite), ','
+		if element = v.element(i); i > 0 {
+			b = append(b, ',')
+		}
+		b = element.appendText(b, nonFinite)
 	}
 	return append(b, ']')
 }
@@ -119,7 +212,7 @@ func (v *value) appendArray(b []byte, nonFinite bool) []byte {
 // plainText returns the value as a key: JSON, but without quotes around a text.
 func (v *value) plainText() []byte {
 	if v.kind&kindText != 0 {
-		return v.text
+		return v.asText()
 	}
 	text := v.appendJSON(nil)
 	if v.kind == kindBytes {
@@ -131,11 +224,16 @@ func (v *value) plainText() []byte {
 // digits returns how many digits an int or a Decimal has before and after its point, in a text
 // such as -1.50 or 1E+5. One of the two may be negative.
 func (v *value) digits() (whole, scale int) {
-	mantissa, exponent, _ := strings.Cut(strings.ToUpper(string(v.text)), "E")
+	digits, scale := v.unscaled()
+	return len(digits) - scale, scale
+}
+
+// unscaled returns the digits of an int or a Decimal without its sign and leading zeros, and how many follow the point.
+func (v *value) unscaled() (digits string, scale int) {
+	mantissa, exponent, _ := strings.Cut(strings.ToUpper(asString(v.appendJSON(nil))), "E")
 	shift, _ := strconv.ParseInt(exponent, 10, 32)
 	before, after, _ := strings.Cut(mantissa, ".")
-	scale = len(after) - int(shift)
-	return len(strings.TrimLeft(before+after, "-0")) - scale, scale
+	return strings.TrimLeft(before+after, "-0"), len(after) - int(shift)
 }
 
 // asString returns text as a string without a copy. The string must not be kept.

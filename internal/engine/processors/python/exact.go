@@ -1,0 +1,295 @@
+package python
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// pythonKey is the key of the mark that names a field's Python type, where the Arrow type doesn't tell it.
+// Most marks are kindNames.
+const pythonKey = "millrace.python"
+
+// These marks exist only between Python steps. Unite settles the fields that have them.
+const (
+	// markMixed is on a struct with a field for each variant of the values. One of them is not NULL.
+	markMixed = "mixed"
+	// markUnknown is on a field that has no value to tell its type.
+	markUnknown = "unknown"
+)
+
+func markOf(name string) arrow.Metadata {
+	return arrow.NewMetadata([]string{pythonKey}, []string{name})
+}
+
+func pythonType(f arrow.Field) string {
+	name, _ := f.Metadata.GetValue(pythonKey)
+	return name
+}
+
+func isSettled(f arrow.Field) bool {
+	return !format.AnyField(f, func(f arrow.Field) bool { return pythonType(f) == markMixed || pythonType(f) == markUnknown })
+}
+
+// sameField reports whether two fields have the same type and marks.
+func sameField(a, b arrow.Field) bool {
+	return arrow.TypeEqual(a.Type, b.Type) && format.SameMarks(a, b)
+}
+
+var jsonField = arrow.Field{Type: arrow.BinaryTypes.String, Metadata: reader.JSONText}
+
+func mapOf(key, item arrow.Field) arrow.DataType {
+	key.Nullable = false
+	return arrow.MapOfFields(key, item)
+}
+
+// variant is what values must have in common to share an Arrow type without a change.
+type variant struct {
+	kind       kind
+	dtype      dtype
+	dimensions int
+	zone       string
+}
+
+func (v *value) variant() variant {
+	switch v.kind {
+	case kindArray:
+		return variant{kind: v.kind, dtype: v.dtype, dimensions: len(v.array.sizes)}
+	case kindAware:
+		return variant{kind: v.kind, zone: v.zone()}
+	}
+	return variant{kind: v.kind, dtype: v.dtype}
+}
+
+// String returns the name of the variant's field in a mixed struct.
+func (v variant) String() string {
+	if v == (variant{kind: v.kind}) {
+		return kindNames[v.kind]
+	}
+	return fmt.Sprint(kindNames[v.kind], " ", v.dimensions, dtypes[v.dtype].code, v.zone)
+}
+
+// variantsOf lists the variants of the values other than None. It stops after maxFields.
+func variantsOf(values []*value) (all []variant) {
+	for _, v := range values {
+		if own := v.variant(); v.kind != kindNone && len(all) <= maxFields && !slices.Contains(all, own) {
+			all = append(all, own)
+		}
+	}
+	return all
+}
+
+// only returns the values with None in place of those of other variants.
+func (v variant) only(values []*value) []*value {
+	values = slices.Clone(values)
+	for i := range values {
+		if values[i].variant() != v {
+			values[i] = noneValue
+		}
+	}
+	return values
+}
+
+// exact finds the field that holds the values of one column of one record batch without a change.
+type exact struct {
+	fit   fit // for the fields of the input
+	tell  func(change string)
+	level int
+}
+
+// keep builds values in the field that they had in the input. It returns no data if they don't fit it.
+func (e exact) keep(values []*value, given arrow.Field) (arrow.Field, arrow.ArrayData) {
+	if given.Type == nil || !isSettled(given) {
+		return given, nil
+	}
+	plain := format.MapField(given, plainLayout)
+	data := e.fit.build(values, plain)
+	if data == nil {
+		return given, nil
+	}
+	if !arrow.TypeEqual(plain.Type, given.Type) && reader.MarkOf(given) == "" { // the mark restores an ENUM
+		e.tell(fmt.Sprintf("keeps its values, but changes from the type %s to %s", given.Type, plain.Type))
+	}
+	plain.Nullable = plain.Nullable || data.NullN() > 0
+	return plain, data
+}
+
+// inner returns the field for the values inside others. given is their field in the input, if it has a type.
+func (e exact) inner(name string, values []*value, given arrow.Field) arrow.Field {
+	e.level++
+	f, data := e.keep(values, given)
+	if data == nil {
+		f = e.infer(values, given)
+	}
+	f.Name, f.Nullable = name, true
+	return f
+}
+
+// infer returns a field, without a name, for values that don't fit the given one.
+func (e exact) infer(values []*value, given arrow.Field) arrow.Field {
+	switch variants := variantsOf(values); {
+	case len(variants) == 0:
+		return arrow.Field{Type: arrow.BinaryTypes.String, Metadata: markOf(markUnknown)}
+	case e.level > maxNesting || len(variants) > maxFields:
+		e.tell("has values that are nested too deeply or have too many types, which become JSON")
+		return jsonField
+	case len(variants) > 1:
+		fields := make([]arrow.Field, len(variants))
+		for i, v := range variants {
+			if fields[i] = (arrow.Field{Name: v.String(), Type: arrow.FixedWidthTypes.Boolean, Nullable: true}); v.kind != kindAbsent {
+				fields[i] = e.inner(v.String(), v.only(values), given)
+			}
+		}
+		return arrow.Field{Type: arrow.StructOf(fields...), Metadata: markOf(markMixed)}
+	case variants[0].kind == kindAbsent:
+		absent := arrow.Field{Name: variants[0].String(), Type: arrow.FixedWidthTypes.Boolean, Nullable: true}
+		return arrow.Field{Type: arrow.StructOf(absent), Metadata: markOf(markMixed)}
+	case pythonType(given) == markMixed:
+		return e.inner("", values, childOf(given, variants[0].String()))
+	default:
+		return e.uniform(variants[0].kind, values, given)
+	}
+}
+
+// uniform is infer for values of one variant.
+func (e exact) uniform(k kind, values []*value, given arrow.Field) arrow.Field {
+	if at := slices.IndexFunc(values, func(v *value) bool { return v.standIn != 0 }); at >= 0 {
+		e.tell(standIns[values[at].standIn])
+	}
+	var s shape
+	switch {
+	case k == kindDict:
+		return e.dicts(values, given)
+	case k&kindItems != 0:
+		return e.lists(k, values, given)
+	case k == kindRows:
+		s.observeArray(values[0], values[0].array.sizes[1:])
+	case k == kindStr:
+		s.kinds = k
+	default:
+		for _, v := range values {
+			s.observe(v, place{})
+		}
+	}
+	c := s.choose("")
+	if c.change != "" {
+		e.tell(c.change)
+	}
+	if k == kindArray && isMostlyPadding(values, c.Type) {
+		c.Type = arrow.ListOfField(childOf(c.Field, "item"))
+	}
+	return c.Field
+}
+
+func (e exact) lists(k kind, values []*value, given arrow.Field) (f arrow.Field) {
+	if k != kindList {
+		f.Metadata = markOf(k.String())
+	}
+	items := itemsOf(values, 0, 1)
+	if size := len(firstOf(values).items); k == kindTuple && size <= maxFields && len(variantsOf(items)) > 1 {
+		names := make([]string, size)
+		for i := range names {
+			names[i] = strconv.Itoa(i)
+		}
+		f.Type = e.structOf(names, values, given)
+	}
+	if f.Type == nil {
+		f.Type = arrow.ListOfField(e.inner("item", items, childOf(given, "item")))
+	}
+	return f
+}
+
+func (e exact) dicts(values []*value, given arrow.Field) (f arrow.Field) {
+	var names []string
+	for _, key := range itemsOf([]*value{firstOf(values)}, 0, 2) {
+		names = append(names, string(key.text))
+	}
+	if _, wasMap := given.Type.(*arrow.MapType); !wasMap {
+		if f.Type = e.structOf(names, values, given); f.Type != nil {
+			return f
+		}
+	}
+	keys := itemsOf(values, 0, 2)
+	if slices.ContainsFunc(keys, func(key *value) bool { return key.kind == kindNone || key.kind == kindDict }) {
+		e.tell("has dicts with None or a record as a key, which become JSON")
+		return jsonField
+	}
+	f.Type = mapOf(e.inner("key", keys, childOf(given, "key")), e.inner("value", itemsOf(values, 1, 2), childOf(given, "value")))
+	return f
+}
+
+// structOf returns the type of dicts or tuples that all have these fields; otherwise nil.
+func (e exact) structOf(names []string, values []*value, given arrow.Field) arrow.DataType {
+	if !areFieldNames(names) {
+		return nil
+	}
+	columns, ok := fitSame.byField(values, names)
+	if !ok {
+		return nil
+	}
+	fields := make([]arrow.Field, len(names))
+	for i, name := range names {
+		fields[i] = e.inner(name, columns[i], childOf(given, name))
+	}
+	return arrow.StructOf(fields...)
+}
+
+// firstOf returns the first value other than None. There must be one.
+func firstOf(values []*value) *value {
+	return values[slices.IndexFunc(values, func(v *value) bool { return v.kind != kindNone })]
+}
+
+// itemsOf returns every step-th item of each value, from the index first on.
+func itemsOf(values []*value, first, step int) []*value {
+	count := 0
+	for _, v := range values {
+		count += len(v.items)
+	}
+	items := make([]*value, 0, count/step)
+	for _, v := range values {
+		for i := first; i < len(v.items); i += step {
+			items = append(items, &v.items[i])
+		}
+	}
+	return items
+}
+
+// childOf returns a field of a struct, the "key" or "value" of a map, or the "item" of a list. Its type is nil if
+// there is none.
+func childOf(f arrow.Field, name string) (child arrow.Field) {
+	switch t := f.Type.(type) {
+	case *arrow.StructType:
+		child, _ = t.FieldByName(name)
+	case *arrow.MapType:
+		child = map[string]arrow.Field{"key": t.KeyField(), "value": t.ItemField()}[name]
+	case arrow.ListLikeType:
+		if name == "item" {
+			child = t.ElemField()
+		}
+	}
+	return child
+}
+
+// plainLayout replaces the layouts that build doesn't write with the ordinary one for the same values.
+func plainLayout(f arrow.Field) arrow.Field {
+	switch t := f.Type.(type) {
+	case *arrow.DictionaryType:
+		f.Type = t.ValueType
+	case *arrow.RunEndEncodedType:
+		f.Type = t.Encoded()
+	case *arrow.StringViewType:
+		f.Type = arrow.BinaryTypes.String
+	case *arrow.BinaryViewType:
+		f.Type = arrow.BinaryTypes.Binary
+	case *arrow.ListViewType, *arrow.LargeListViewType:
+		f.Type = arrow.ListOfField(t.(arrow.ListLikeType).ElemField())
+	default:
+		return f
+	}
+	return plainLayout(f)
+}

@@ -1,0 +1,216 @@
+package python
+
+import (
+	"cmp"
+	"strconv"
+	"time"
+	"unsafe"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// getter returns the value in a row of an array. The value refers to the array's memory.
+type getter func(row int) value
+
+// valuesOf reads results that are Arrow already, so that build can give them another type.
+func valuesOf(f arrow.Field, column arrow.Array) []*value {
+	get, values, pointers := newGetter(f, column), make([]value, column.Len()), make([]*value, column.Len())
+	for i := range values {
+		values[i], pointers[i] = get(i), &values[i]
+	}
+	return pointers
+}
+
+func newGetter(f arrow.Field, column arrow.Array) getter {
+	var from *arrow.Field
+	if isSettled(f) {
+		from = new(format.MapField(f, plainLayout))
+	}
+	get, isEmpty := nestedGetter(f, column), column.DataType().ID() == arrow.NULL
+	return func(row int) (v value) {
+		if !isEmpty && column.IsValid(row) {
+			if v = get(row); from != nil {
+				v.from = from
+			}
+		}
+		return v
+	}
+}
+
+// nestedGetter returns a getter for the rows that are not NULL.
+func nestedGetter(f arrow.Field, column arrow.Array) getter {
+	switch c := column.(type) {
+	case *array.Dictionary:
+		get := newGetter(plainLayout(f), c.Dictionary())
+		return func(row int) value { return get(c.GetValueIndex(row)) }
+	case *array.Struct:
+		return structGetter(f, c)
+	case *array.Map:
+		return itemsGetter(kindDict, c, newGetter(childOf(f, "key"), c.Keys()), newGetter(childOf(f, "value"), c.Items()))
+	case array.ListLike:
+		item := newGetter(childOf(f, "item"), c.ListValues())
+		if k := kindOf(f); k != kindArray {
+			return itemsGetter(k, c, item)
+		}
+		return arrayGetter(c, tensorSizes(f), itemsGetter(kindList, c, item))
+	}
+	return scalarGetter(f, column)
+}
+
+func itemsGetter(k kind, lists array.ListLike, parts ...getter) getter {
+	return func(row int) value {
+		from, end := lists.ValueOffsets(row)
+		v := value{kind: k, items: make([]value, 0, int(end-from)*len(parts))}
+		for i := from; i < end; i++ {
+			for _, get := range parts {
+				v.items = append(v.items, get(int(i)))
+			}
+		}
+		return v
+	}
+}
+
+func structGetter(f arrow.Field, c *array.Struct) getter {
+	fields, k, isMixed := f.Type.(*arrow.StructType).Fields(), kindOf(f), pythonType(f) == markMixed
+	getters := make([]getter, len(fields))
+	for i, field := range fields {
+		if getters[i] = newGetter(field, c.Field(i)); isMixed && field.Name == kindNames[kindAbsent] {
+			getters[i] = func(int) value { return *absentValue }
+		}
+	}
+	if isMixed {
+		return func(row int) value {
+			for i, get := range getters {
+				if c.Field(i).IsValid(row) {
+					return get(row)
+				}
+			}
+			return value{}
+		}
+	}
+	return func(row int) value {
+		v := value{kind: k, items: make([]value, 0, 2*len(fields))}
+		for i, get := range getters {
+			if k == kindDict {
+				v.items = append(v.items, strValue(fields[i].Name))
+			}
+			v.items = append(v.items, get(row))
+		}
+		return v
+	}
+}
+
+func strValue(text string) value {
+	return value{kind: kindStr, text: unsafe.Slice(unsafe.StringData(text), len(text))}
+}
+
+// arrayGetter reads nested lists of numbers as arrays. It calls ragged for a row that is none.
+func arrayGetter(column arrow.Array, tensor []int, ragged getter) getter {
+	return func(row int) value {
+		var sizes []int
+		inner, from, end := column, row, row+1
+		for lists, ok := inner.(array.ListLike); ok; lists, ok = inner.(array.ListLike) {
+			first, size := 0, int(format.FixedSize(lists.DataType()))
+			for i := from; i < end; i++ {
+				start, stop := lists.ValueOffsets(i)
+				if i == from {
+					first, size = int(start), int(stop-start)
+				}
+				if lists.IsNull(i) || int(start) != first+(i-from)*size || int(stop-start) != size {
+					return ragged(row)
+				}
+			}
+			sizes, inner, from, end = append(sizes, size), lists.ListValues(), first, first+(end-from)*size
+		}
+		if dtypeFor(inner.DataType()) == 0 {
+			return ragged(row)
+		}
+		v := numbersOf(inner, from, end)
+		if v.array.sizes = sizes; tensor != nil && len(sizes) == 1 {
+			v.array.sizes = tensor
+		}
+		return v
+	}
+}
+
+// numbersOf returns rows of a column that has a dtype, as an array without sizes.
+func numbersOf(column arrow.Array, from, end int) value {
+	v := value{kind: kindArray, dtype: dtypeFor(column.DataType()), array: &ndarray{}}
+	flags := func(is func(int) bool) []byte {
+		all := make([]byte, end-from)
+		for i := range all {
+			if is(from + i) {
+				all[i] = 1
+			}
+		}
+		return all
+	}
+	if truths, ok := column.(*array.Boolean); ok {
+		v.array.data = flags(truths.Value)
+	} else if d, width := column.Data(), v.dtype.width(); from < end {
+		v.array.data = d.Buffers()[1].Bytes()[(d.Offset()+from)*width : (d.Offset()+end)*width]
+	}
+	if column.NullN() > 0 {
+		v.array.mask = flags(column.IsNull)
+	}
+	if stamp, ok := column.DataType().(*arrow.TimestampType); ok {
+		v.items = []value{strValue(stamp.TimeZone)}
+	}
+	return v
+}
+
+func scalarGetter(f arrow.Field, column arrow.Array) getter {
+	if dtypeFor(f.Type) != 0 {
+		all := numbersOf(column, 0, column.Len())
+		return all.number
+	}
+	k := scalarKind(f)
+	if at := format.Times(column); at != nil {
+		return func(row int) value {
+			v := value{kind: k}
+			v.setTime(at(row))
+			return v
+		}
+	}
+	switch c := column.(type) {
+	case array.StringLike:
+		return func(row int) value { return value{kind: k, text: strValue(c.Value(row)).text} }
+	case interface{ Value(int) []byte }:
+		return func(row int) value { return value{kind: k, text: c.Value(row)} }
+	}
+	text := format.Texts(column)
+	spans, _ := column.(*array.MonthDayNanoInterval)
+	return func(row int) value {
+		if spans != nil && spans.Value(row).Months == 0 {
+			v := value{kind: kindDelta}
+			v.setTime(time.Unix(int64(spans.Value(row).Days)*daySeconds, spans.Value(row).Nanoseconds))
+			return v
+		}
+		v := value{kind: k, text: text(nil, row)}
+		if k == kindInt {
+			if n, err := strconv.ParseInt(asString(v.text), 10, 64); err == nil {
+				v.n, v.text = n, nil
+			}
+		}
+		return v
+	}
+}
+
+// scalarKinds has the kinds of DuckDB's types that have no dtype. Other values are read as their text.
+var scalarKinds = map[string]kind{"JSON": kindJSON, "UUID": kindUUID, "DATE": kindDate, "TIME": kindTime, "TIME_NS": kindTime, "BLOB": kindBytes}
+
+func scalarKind(f arrow.Field) kind {
+	switch decimal, isDecimal := f.Type.(arrow.DecimalType); {
+	case isDecimal && decimal.GetScale() == 0 && pythonType(f) == "":
+		return kindInt
+	case isDecimal:
+		return kindDecimal
+	case pythonType(f) == kindNames[kindBytearray]:
+		return kindBytearray
+	}
+	return cmp.Or(scalarKinds[reader.MarkOf(f)], scalarKinds[format.TypeName(f.Type)], kindStr)
+}

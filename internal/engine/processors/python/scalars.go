@@ -1,0 +1,304 @@
+package python
+
+import (
+	"encoding/binary"
+	"encoding/hex"
+	"encoding/json"
+	"math"
+	"math/big"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/bitutil"
+
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// encoder appends a value's bytes in an Arrow type, and reports whether the value fits.
+type encoder func(to []byte, v *value) ([]byte, bool)
+
+// texts is build for text and bytes.
+func (how fit) texts(values []*value, f arrow.Field) arrow.ArrayData {
+	var valid validity
+	values = eachRow(values)
+	size := 0
+	for _, v := range values {
+		size += len(v.text)
+	}
+	data, ends, encode, ok := make([]byte, 0, size), make([]int64, len(values)+1), how.textEncoder(f), true
+	for i, v := range values {
+		if how.isNull(v) {
+			valid.addNulls(1)
+		} else if data, ok = encode(data, v); ok {
+			valid.rows++
+		} else {
+			return nil
+		}
+		ends[i+1] = int64(len(data))
+	}
+	return valid.withOffsets(f.Type, ends, nil, data)
+}
+
+func pattern(text string) func() *regexp.Regexp {
+	return sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(text) })
+}
+
+var uuidText = pattern(`^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$`)
+
+// markedTexts match the texts of DuckDB's types that Arrow lacks.
+var markedTexts = map[string]func() *regexp.Regexp{
+	"UUID": uuidText, "UHUGEINT": pattern(`^\d{1,39}$`), "BIGNUM": pattern(`^-?\d+$`), "BIT": pattern(`^[01]+$`),
+	"TIME WITH TIME ZONE": pattern(`^\d\d:\d\d:[\d.]+[-+][\d:]+$`),
+}
+
+func (how fit) textEncoder(f arrow.Field) encoder {
+	kinds, mark := kindStr, reader.MarkOf(f)
+	switch isText := f.Type.(arrow.BinaryDataType).IsUtf8(); {
+	case mark == "JSON":
+		return how.encodeJSON
+	case !isText && how == fitEqual:
+		kinds = kindBinary
+	case !isText && pythonType(f) == kindNames[kindBytearray]:
+		kinds = kindBytearray
+	case !isText:
+		kinds = kindBytes
+	case how == fitEqual:
+		kinds, mark = kindText, ""
+	case mark == "UUID":
+		kinds = kindUUID
+	}
+	return func(to []byte, v *value) ([]byte, bool) {
+		ok := v.kind&kinds != 0 || kinds == kindUUID && v.from != nil
+		return append(to, v.asText()...), ok && (mark == "" || isTextOf(mark, v.text))
+	}
+}
+
+func isTextOf(mark string, text []byte) bool {
+	if members, ok := strings.CutPrefix(mark, "ENUM("); ok {
+		return strings.Contains(", "+strings.TrimSuffix(members, ")")+",", ", '"+strings.ReplaceAll(string(text), "'", "''")+"',")
+	}
+	return markedTexts[mark] == nil || markedTexts[mark]().Match(text)
+}
+
+func (how fit) encodeJSON(to []byte, v *value) ([]byte, bool) {
+	if how != fitEqual && v.from != nil { // Polars has dropped the mark
+		return append(to, v.text...), json.Valid(v.text)
+	}
+	return v.appendJSON(to), how == fitEqual || v.isJSON()
+}
+
+// isJSON reports whether a value comes back from JSON as it is.
+func (v *value) isJSON() bool {
+	for i := range v.items {
+		if isKey := v.kind == kindDict && i%2 == 0; !v.items[i].isJSON() || isKey && v.items[i].kind != kindStr {
+			return false
+		}
+	}
+	if v.kind == kindFloat {
+		return math.Abs(v.float()) <= math.MaxFloat64
+	}
+	return v.kind&^(kindBool|kindInt|kindStr|kindList|kindDict) == 0
+}
+
+// numbers is build for values of a fixed width.
+func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
+	var valid validity
+	width, rows := (f.Type.(arrow.FixedWidthDataType).BitWidth()+7)/8, 0
+	own, encode, isFloat := dtypeFor(f.Type), how.numberEncoder(f, width), arrow.IsFloating(f.Type.ID())
+	if encode == nil {
+		return nil
+	}
+	for _, v := range values {
+		rows += v.rows()
+	}
+	data, ok := make([]byte, 0, rows*width+8), true
+	add := func(v *value) {
+		if how.isNull(v) && (v.kind != kindFloat || !isFloat) {
+			valid.addNulls(v.rows())
+			data = append(data, make([]byte, v.rows()*width)...)
+		} else {
+			data, ok = encode(data, v)
+			valid.rows++
+		}
+	}
+	var number value
+	for _, v := range values {
+		if hasOtherDtype := v.dtype != 0 && own != 0 && v.dtype != own; hasOtherDtype && how != fitEqual {
+			return nil
+		}
+		switch {
+		case v.kind != kindRows:
+			add(v)
+		case len(v.array.sizes) > 1:
+			return nil
+		case v.dtype == own && len(v.array.mask) == 0:
+			number = value{kind: v.numberKind(), dtype: own, items: v.items}
+			_, ok = encode(data, &number) // for the zone
+			data, valid.rows = append(data, v.array.data...), valid.rows+v.length()
+		default:
+			for i := 0; i < v.length() && ok; i++ {
+				number = v.number(i)
+				add(&number)
+			}
+		}
+		if !ok {
+			return nil
+		}
+	}
+	if f.Type.ID() == arrow.BOOL {
+		for i, truth := range data {
+			bitutil.SetBitTo(data, i, truth != 0)
+		}
+		data = data[:(rows+7)/8]
+	}
+	return valid.data(f.Type, nil, data)
+}
+
+func appendInt(to []byte, n int64, width int) []byte {
+	return binary.LittleEndian.AppendUint64(to, uint64(n))[:len(to)+width]
+}
+
+// numberEncoder returns nil for a type that no Python value has.
+func (how fit) numberEncoder(f arrow.Field, width int) encoder {
+	switch id, unused := f.Type.ID(), 64-8*width; {
+	case id == arrow.BOOL, id == arrow.INT8 && reader.MarkOf(f) == "BOOLEAN":
+		return func(to []byte, v *value) ([]byte, bool) { return append(to, byte(v.n)), v.kind == kindBool }
+	case arrow.IsSignedInteger(id):
+		return func(to []byte, v *value) ([]byte, bool) {
+			return appendInt(to, v.n, width), v.isInt64() && v.n<<unused>>unused == v.n
+		}
+	case arrow.IsInteger(id):
+		return func(to []byte, v *value) ([]byte, bool) {
+			if v.isInt64() {
+				return appendInt(to, v.n, width), v.n >= 0 && v.n>>(8*width) == 0
+			}
+			n, err := strconv.ParseUint(asString(v.text), 10, 8*width)
+			return appendInt(to, int64(n), width), v.kind == kindInt && err == nil
+		}
+	case arrow.IsFloating(id):
+		return func(to []byte, v *value) ([]byte, bool) { return how.encodeFloat(to, v, width) }
+	case arrow.IsDecimal(id):
+		return how.decimalEncoder(f, width)
+	case id == arrow.FIXED_SIZE_BINARY:
+		isUUID := reader.MarkOf(f) == "UUID"
+		return func(to []byte, v *value) ([]byte, bool) {
+			if isUUID && v.kind == kindUUID {
+				more, err := hex.AppendDecode(to, []byte(strings.ReplaceAll(string(v.text), "-", "")))
+				return more, err == nil && len(more) == len(to)+width
+			}
+			return append(to, v.text...), v.kind == kindBytes && len(v.text) == width
+		}
+	}
+	return how.timeEncoder(f.Type, width)
+}
+
+func (how fit) encodeFloat(to []byte, v *value, width int) ([]byte, bool) {
+	f, ok := v.float(), v.kind == kindFloat
+	switch {
+	case ok || how != fitEqual:
+	case v.isInt64():
+		f, ok = float64(v.n), -1<<53 <= v.n && v.n <= 1<<53
+	case v.kind == kindDecimal:
+		parsed, err := strconv.ParseFloat(asString(v.text), 64)
+		f, ok = parsed, err == nil
+	}
+	bits, stored := math.Float64bits(f), f
+	switch width {
+	case 2:
+		bits, stored = uint64(halfBits(f)), halfValue(halfBits(f))
+	case 4:
+		bits, stored = uint64(math.Float32bits(float32(f))), float64(float32(f))
+	}
+	isClose := stored == f || math.IsNaN(f) || how == fitEqual && !math.IsInf(stored, 0)
+	return appendInt(to, int64(bits), width), ok && isClose
+}
+
+func (how fit) decimalEncoder(f arrow.Field, width int) encoder {
+	t, kinds := f.Type.(arrow.DecimalType), kindDecimal
+	if how == fitEqual {
+		kinds |= kindInt
+	} else if t.GetScale() == 0 && pythonType(f) == "" {
+		kinds = kindInt
+	}
+	return func(to []byte, v *value) ([]byte, bool) {
+		if v.kind&kinds == 0 {
+			return nil, false
+		}
+		digits, scale := v.unscaled()
+		for ; scale > int(t.GetScale()) && strings.HasSuffix(digits, "0"); scale-- {
+			digits = digits[:len(digits)-1]
+		}
+		zeros := int(t.GetScale()) - scale
+		if digits == "" {
+			return append(to, make([]byte, width)...), true
+		} else if zeros < 0 || len(digits)+zeros > int(t.GetPrecision()) {
+			return nil, false
+		}
+		n, ok := new(big.Int).SetString(digits+strings.Repeat("0", zeros), 10)
+		if !ok || n.BitLen() >= 8*width {
+			return nil, false
+		}
+		if v.isInt64() && v.n < 0 || strings.HasPrefix(asString(v.text), "-") {
+			n.Sub(new(big.Int).Lsh(big.NewInt(1), uint(8*width)), n)
+		}
+		to = append(to, make([]byte, width)...)
+		slices.Reverse(n.FillBytes(to[len(to)-width:]))
+		return to, true
+	}
+}
+
+// ticks returns a time in a unit, and whether that is exact.
+func (v *value) ticks(unit arrow.TimeUnit) (int64, bool) {
+	tick := int64(unit.Multiplier())
+	n := v.n*(1e9/tick) + int64(v.nanos)/tick
+	back := arrow.Timestamp(n).ToTime(unit)
+	return n, back.Unix() == v.n && back.Nanosecond() == int(v.nanos)
+}
+
+func (how fit) timeEncoder(t arrow.DataType, width int) encoder {
+	inUnit := func(unit arrow.TimeUnit, takes func(*value) bool) encoder {
+		return func(to []byte, v *value) ([]byte, bool) {
+			n, ok := v.ticks(unit)
+			return appendInt(to, n, width), ok && takes(v)
+		}
+	}
+	switch t := t.(type) {
+	case *arrow.TimestampType:
+		return inUnit(t.Unit, func(v *value) bool { return how.takesInZone(v, t.TimeZone) })
+	case *arrow.DurationType:
+		return inUnit(t.Unit, func(v *value) bool { return v.kind == kindDelta })
+	case arrow.TemporalWithUnit:
+		return inUnit(t.TimeUnit(), func(v *value) bool { return v.kind == kindTime })
+	case *arrow.Date64Type:
+		return inUnit(arrow.Millisecond, func(v *value) bool { return v.kind == kindDate })
+	case *arrow.Date32Type:
+		return func(to []byte, v *value) ([]byte, bool) {
+			days := v.n / daySeconds
+			return appendInt(to, days, 4), v.kind == kindDate && days == int64(int32(days))
+		}
+	case *arrow.MonthDayNanoIntervalType:
+		return func(to []byte, v *value) ([]byte, bool) {
+			days := v.n / daySeconds
+			return appendInt(appendInt(to, days<<32, 8), v.n%daySeconds*1e9+int64(v.nanos), 8), v.kind == kindDelta && days == int64(int32(days))
+		}
+	}
+	return nil
+}
+
+// takesInZone reports whether timestamps of a zone take a value.
+func (how fit) takesInZone(v *value, zone string) bool {
+	switch {
+	case zone == "":
+		return v.kind == kindNaive || how == fitEqual && v.kind == kindDate
+	case v.kind == kindAware:
+		return how == fitEqual || v.zone() == zone || v.zone() == "UTC" && slices.Contains(utcNames, zone)
+	}
+	isOfNumpy := v.dtype != 0 && v.items == nil // numpy has no zones
+	return how == fitBatch && v.kind == kindNaive && isOfNumpy
+}
+
+var utcNames = []string{"Etc/UTC", "+00:00", "utc", "Z"}

@@ -273,6 +273,7 @@ var (
 	ChangedOnWrite   = row("changed_on_write", Notice, "the column \"$column\" $change")
 	ChangedResult    = row("changed_result", Warning, "the column \"$column\" of a Python function's results $change")
 	UndeclaredKey    = row("undeclared_key", Warning, "$function returns \"$key\", which is dropped because the declared columns lack it")
+	ListOfRecords    = row("list_of_records", Warning, "$function returns a list of dicts, and each is taken for one record: to return several tables, yield them")
 	Misnamed         = row("misnamed", Notice, "the output is named *$extension, but its content is $content: give it a name that fits, as in -o FILE.EXT or -o 'FOLDER/*.EXT'")
 	MoreColumns      = row("more_columns", Notice, "the types or values of more columns change than these notes name")
 	DroppedMetadata  = row("dropped_metadata", Remark, "the input's metadata is not copied: $keys")

@@ -181,6 +181,10 @@ def array(dtype: str, shape: Any, data: bytearray, nulls: bytearray | None) -> A
     return numpy.ma.MaskedArray(values, mask)
 
 
+class Numbers(list):  # type: ignore[type-arg]
+    """An array on a machine without numpy. As a result, it is an array again."""
+
+
 def _lists(dtype: str, shape: Any, data: bytearray, nulls: bytearray | None) -> Any:
     import struct
 
@@ -189,7 +193,7 @@ def _lists(dtype: str, shape: Any, data: bytearray, nulls: bytearray | None) -> 
     def nested(sizes: Any) -> Any:
         return [nested(sizes[1:]) for _ in range(sizes[0])] if sizes else next(items)
 
-    return nested(shape)
+    return Numbers(nested(shape))
 
 
 def objects(items: list[Any]) -> Any:

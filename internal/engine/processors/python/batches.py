@@ -12,7 +12,8 @@ def need(package, purpose):
 def converter(to):
     """Chooses how the frame T is read. Returns the function that makes its content the argument; None for Arrow."""
     global pa, read_table
-    pa = need("pyarrow", "a function that is called for each batch")
+    if to not in ("numpy", "pandas"):
+        pa = need("pyarrow", "a function that is called for each batch")
     if to not in ("numpy", "pandas", "polars"):
         return None
     need(to, "--python-format " + to)

@@ -64,7 +64,7 @@ func TestBatches(t *testing.T) {
 		})
 	}
 	f.stage = "wrong"
-	f.fails(in, retryable, "it returned a value of type int; return a pyarrow.Table")
+	f.fails(in, fatal, "it returned a value of type int; return a pyarrow.Table")
 	f.stage = "late"
 	f.fails(in, retryable, "KeyError", "in late\n    return t[")
 }
@@ -89,7 +89,7 @@ func TestDeclaredColumnsOfBatchesAreChecked(t *testing.T) {
 	f.gives(lines(`{"other": [1, 2], "S": pa.array(["a", None], pa.large_string()), "n": [2.0, None]}`), `{"n":2,"s":"a"}`+"\n"+`{"n":null,"s":null}`+"\n")
 	f.gives(lines(`{"s": [5], "n": pa.array([7], pa.int32())}`), `{"n":7,"s":"5"}`+"\n")
 	f.fails(lines(`{"s": ["a", "b"], "n": [1, 9.99]}`), fatal, `the column "n" has "9.99", which doesn't fit the type INTEGER`)
-	f.fails(lines(`{"s": ["a"], "m": [1]}`), fatal, `returned a table with the columns s, m, but the stage declares the column "n"`)
+	f.fails(lines(`{"s": ["a"], "m": [1]}`), fatal, `the table has the columns s, m, but the stage declares the column "n"`)
 }
 
 func TestDeclaredColumnsOfBatchesKeepValues(t *testing.T) {
@@ -102,7 +102,7 @@ func TestDeclaredColumnsOfBatchesKeepValues(t *testing.T) {
 	declared("INTERVAL").gives(lines(`pa.table({"v": pa.array([90_000, None], pa.duration("s"))})`), `{"v":"1 day 01:00:00"}`+"\n"+`{"v":null}`+"\n")
 	declared("JSON").gives(lines(`pa.table([["[1]"]], pa.schema([pa.field("v", pa.string(), metadata=`+jsonMetadata()+`)]))`), `{"v":[1]}`+"\n")
 	declared("INTEGER").gives(lines(`pa.Table.from_pylist([])`), "")
-	declared("INTEGER").fails(lines(`pa.table({"v": [float("inf")]})`), fatal, "NaN or infinity")
+	declared("INTEGER").fails(lines(`pa.table({"v": [float("inf")]})`), fatal, "Infinity")
 }
 
 // jsonMetadata returns the Python dict that marks a field as JSON.

@@ -184,7 +184,7 @@ func (how fit) structs(values []*value, f arrow.Field, t *arrow.StructType) arro
 	for i := range names {
 		names[i] = t.Field(i).Name
 	}
-	own, isMixed := kindOf(f), pythonType(f) == markMixed
+	own, isMixed := kindOf(f), formerType(f) == markMixed
 	for _, v := range values {
 		switch {
 		case v.kind == kindNone, !isMixed && how.isNull(v):
@@ -334,24 +334,21 @@ func (how fit) takesAsList(v *value, own kind) bool {
 	case v.standIn == standsForArray:
 		return v.kind == kindList && own == kindArray
 	}
-	return v.kind == own || how == fitBatch && v.kind|own == kindArray|kindList
+	hasNullRow := own == kindArray && slices.ContainsFunc(v.items, func(row value) bool { return row.kind == kindNone })
+	return v.kind == own || hasNullRow || how == fitBatch && v.kind|own == kindArray|kindList
 }
 
 // kindOf returns the kind in which a function gets the lists or structs of a field.
 func kindOf(f arrow.Field) kind {
-	mark, leaf := pythonType(f), f.Type
 	for _, k := range []kind{kindTuple, kindSet, kindFrozenset, kindArray} {
-		if mark == kindNames[k] && (k == kindTuple || leaf.ID() != arrow.STRUCT) {
+		if formerType(f) == kindNames[k] && (k == kindTuple || f.Type.ID() != arrow.STRUCT) {
 			return k
 		}
-	}
-	for leaf.ID() == arrow.FIXED_SIZE_LIST {
-		leaf = leaf.(arrow.ListLikeType).Elem()
 	}
 	switch {
 	case f.Type.ID() == arrow.STRUCT:
 		return kindDict
-	case dtypes[dtypeFor(leaf)].kind&(kindInt|kindFloat|kindBool) != 0:
+	case becomesArray(f):
 		return kindArray
 	}
 	return kindList

@@ -79,13 +79,17 @@ func (c *columns) eachKey(fields []arrow.Field, f func(i int, key string)) {
 
 func (c *columns) dict(fields []arrow.Field, values func(int) arrow.Array) appender {
 	keys, items := make([]int, len(fields)), make([]appender, len(fields))
+	absent := make([]arrow.Array, len(fields))
 	c.eachKey(fields, func(i int, key string) {
+		absent[i] = absences(fields[i], values(i))
 		keys[i], items[i] = c.memoize(pickle{}.text(key)), c.item(fields[i], values(i))
 	})
 	return func(p pickle, row int) pickle {
 		p = append(p, '}', '(')
 		for i, key := range keys {
-			p = items[i](p.memo(key), row)
+			if absent[i] == nil || absent[i].IsNull(row) {
+				p = items[i](p.memo(key), row)
+			}
 		}
 		return append(p, 'u')
 	}
@@ -120,7 +124,7 @@ func (c *columns) call(module, name string, count byte, arguments appender) appe
 
 // formerType returns the Python type that a field's values had as results; "" if Arrow's type says it.
 func formerType(f arrow.Field) string {
-	name, _ := f.Metadata.GetValue("millrace.python")
+	name, _ := f.Metadata.GetValue(pythonKey)
 	return name
 }
 
@@ -136,8 +140,11 @@ func (c *columns) value(f arrow.Field, values arrow.Array) appender {
 	case array.Union:
 		return c.member(v)
 	case *array.Struct:
-		if formerType(f) == "tuple" {
+		switch formerType(f) {
+		case "tuple":
 			return c.tupleOf(v)
+		case markMixed:
+			return c.mixed(v)
 		}
 		return c.dict(v.DataType().(*arrow.StructType).Fields(), v.Field)
 	case *array.Map:
@@ -238,6 +245,34 @@ func (c *columns) member(v array.Union) appender {
 	return func(p pickle, i int) pickle { return members[v.ChildID(i)](p, i) }
 }
 
+// mixed makes the appender of results that have several types.
+func (c *columns) mixed(v *array.Struct) appender {
+	variants := make([]appender, v.NumField())
+	for k, f := range v.DataType().(*arrow.StructType).Fields() {
+		if f.Name != kindNames[kindAbsent] {
+			variants[k] = c.item(f, v.Field(k))
+		}
+	}
+	return func(p pickle, row int) pickle {
+		for k, value := range variants {
+			if value != nil && v.Field(k).IsValid(row) {
+				return value(p, row)
+			}
+		}
+		return p.none()
+	}
+}
+
+// absences returns an array that is NULL for the results that have a column's key; nil if all have it.
+func absences(f arrow.Field, values arrow.Array) arrow.Array {
+	if t, ok := f.Type.(*arrow.StructType); ok && formerType(f) == markMixed {
+		if k, ok := t.FieldIdx(kindNames[kindAbsent]); ok {
+			return values.(*array.Struct).Field(k)
+		}
+	}
+	return nil
+}
+
 func (c *columns) tupleOf(v *array.Struct) appender {
 	items := make([]appender, v.NumField())
 	for k, f := range v.DataType().(*arrow.StructType).Fields() {
@@ -268,7 +303,7 @@ func (c *columns) list(f arrow.Field, v array.ListLike) appender {
 
 func isHashable(f arrow.Field) bool {
 	return !format.AnyField(f, func(f arrow.Field) bool {
-		isFrozen := formerType(f) == "tuple" || formerType(f) == "frozenset"
+		isFrozen := formerType(f) == "tuple" || formerType(f) == "frozenset" || formerType(f) == markMixed
 		return arrow.IsNested(f.Type.ID()) && !isFrozen || format.FieldType(f) == "JSON"
 	})
 }

@@ -27,13 +27,8 @@ func markOf(name string) arrow.Metadata {
 	return arrow.NewMetadata([]string{pythonKey}, []string{name})
 }
 
-func pythonType(f arrow.Field) string {
-	name, _ := f.Metadata.GetValue(pythonKey)
-	return name
-}
-
 func isSettled(f arrow.Field) bool {
-	return !format.AnyField(f, func(f arrow.Field) bool { return pythonType(f) == markMixed || pythonType(f) == markUnknown })
+	return !format.AnyField(f, func(f arrow.Field) bool { return formerType(f) == markMixed || formerType(f) == markUnknown })
 }
 
 // sameField reports whether two fields have the same type and marks.
@@ -60,6 +55,10 @@ func (v *value) variant() variant {
 	switch v.kind {
 	case kindArray:
 		return variant{kind: v.kind, dtype: v.dtype, dimensions: len(v.array.sizes)}
+	case kindList:
+		if v.standIn == standsForArray {
+			return variant{kind: v.kind, dimensions: 1}
+		}
 	case kindAware:
 		return variant{kind: v.kind, zone: v.zone()}
 	}
@@ -149,7 +148,7 @@ func (e exact) infer(values []*value, given arrow.Field) arrow.Field {
 	case variants[0].kind == kindAbsent:
 		absent := arrow.Field{Name: variants[0].String(), Type: arrow.FixedWidthTypes.Boolean, Nullable: true}
 		return arrow.Field{Type: arrow.StructOf(absent), Metadata: markOf(markMixed)}
-	case pythonType(given) == markMixed:
+	case formerType(given) == markMixed:
 		return e.inner("", values, childOf(given, variants[0].String()))
 	default:
 		return e.uniform(variants[0].kind, values, given)
@@ -158,7 +157,7 @@ func (e exact) infer(values []*value, given arrow.Field) arrow.Field {
 
 // uniform is infer for values of one variant.
 func (e exact) uniform(k kind, values []*value, given arrow.Field) arrow.Field {
-	if at := slices.IndexFunc(values, func(v *value) bool { return v.standIn != 0 }); at >= 0 {
+	if at := slices.IndexFunc(values, func(v *value) bool { return v.standIn > standsForArray }); at >= 0 {
 		e.tell(standIns[values[at].standIn])
 	}
 	var s shape
@@ -187,7 +186,9 @@ func (e exact) uniform(k kind, values []*value, given arrow.Field) arrow.Field {
 }
 
 func (e exact) lists(k kind, values []*value, given arrow.Field) (f arrow.Field) {
-	if k != kindList {
+	if firstOf(values).standIn == standsForArray {
+		f.Metadata = markOf(kindArray.String())
+	} else if k != kindList {
 		f.Metadata = markOf(k.String())
 	}
 	items := itemsOf(values, 0, 1)

@@ -50,7 +50,7 @@ type call struct {
 // module makes a step of a module's text; parse is called, and its results are JSON lines.
 func module(t *testing.T, text string, options *pb.PythonOptions) *call {
 	t.Helper()
-	return moduleStep(t, text, &workpb.PythonStep{Options: cmp.Or(options, &pb.PythonOptions{}), Json: true})
+	return moduleStep(t, text, &workpb.PythonStep{Options: cmp.Or(options, &pb.PythonOptions{}), Json: !options.GetBatches()})
 }
 
 func moduleStep(t *testing.T, text string, step *workpb.PythonStep) *call {

@@ -75,7 +75,7 @@ func itemsGetter(k kind, lists array.ListLike, parts ...getter) getter {
 }
 
 func structGetter(f arrow.Field, c *array.Struct) getter {
-	fields, k, isMixed := f.Type.(*arrow.StructType).Fields(), kindOf(f), pythonType(f) == markMixed
+	fields, k, isMixed := f.Type.(*arrow.StructType).Fields(), kindOf(f), formerType(f) == markMixed
 	getters := make([]getter, len(fields))
 	for i, field := range fields {
 		if getters[i] = newGetter(field, c.Field(i)); isMixed && field.Name == kindNames[kindAbsent] {
@@ -205,11 +205,11 @@ var scalarKinds = map[string]kind{"JSON": kindJSON, "UUID": kindUUID, "DATE": ki
 
 func scalarKind(f arrow.Field) kind {
 	switch decimal, isDecimal := f.Type.(arrow.DecimalType); {
-	case isDecimal && decimal.GetScale() == 0 && pythonType(f) == "":
+	case isDecimal && decimal.GetScale() == 0 && formerType(f) == "":
 		return kindInt
 	case isDecimal:
 		return kindDecimal
-	case pythonType(f) == kindNames[kindBytearray]:
+	case formerType(f) == kindNames[kindBytearray]:
 		return kindBytearray
 	}
 	return cmp.Or(scalarKinds[reader.MarkOf(f)], scalarKinds[format.TypeName(f.Type)], kindStr)

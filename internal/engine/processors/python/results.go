@@ -98,6 +98,9 @@ func (t *talk) writeResults(pickles []byte) error {
 		if s.halfPair {
 			return t.skipResult(v, errHalfPair)
 		}
+		if t.options.GetBatches() && len(s.rows) == 0 && looksLikeTable(v) {
+			t.notes.once(t.attempt, note.ListOfRecords, "function", t.name)
+		}
 		if s.rows = append(s.rows, *v); len(s.rows) == batchRows {
 			return flush()
 		}
@@ -107,6 +110,11 @@ func (t *talk) writeResults(pickles []byte) error {
 		return err
 	}
 	return flush()
+}
+
+// looksLikeTable reports whether all values of a dict are lists or arrays.
+func looksLikeTable(row *value) bool {
+	return !slices.ContainsFunc(itemsOf([]*value{row}, 1, 2), func(v *value) bool { return v.kind&(kindList|kindArray) == 0 })
 }
 
 // writeRows writes dicts as one record batch, or as JSON. One that doesn't fit the declared columns is a bad record.

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -64,10 +65,7 @@ func typeOf(f arrow.Field) string {
 		}
 		return "STRUCT(" + strings.Join(fields, ", ") + ")"
 	}
-	if f.Metadata.Len() > 0 {
-		return f.Metadata.Values()[0]
-	}
-	return format.TypeName(f.Type)
+	return format.FieldType(f)
 }
 
 // united runs each group of lines as a batch, and unites the outputs.
@@ -75,7 +73,7 @@ func (c *call) united(batches ...[]string) *collected {
 	c.t.Helper()
 	var parts []processor.Part
 	for _, batch := range batches {
-		w := exchange.Create(c.t.Context(), nil, "", workpb.OutputKind_OUTPUT_KIND_BYTES)
+		w := exchange.Create(c.t.Context(), nil, "", workpb.OutputKind_OUTPUT_KIND_ARROW)
 		if err := c.Run(c.t.Context(), c.attempt(), lines(strings.Join(batch, "\n")), w); err != nil {
 			c.t.Fatal(err, detail(err))
 		}
@@ -92,6 +90,11 @@ func (c *call) united(batches ...[]string) *collected {
 		c.t.Fatal(err)
 	}
 	return out
+}
+
+// piped runs one batch, and unites its results through a pipe.
+func (c *call) piped(in processor.Input, out processor.Output) error {
+	return chain.Run(c.t.Context(), c.attempt(), []chain.Link{{Step: c.Step}, {Step: processor.StepFunc(Unite)}}, in, out)
 }
 
 func undeclaredEvaluator(t *testing.T) *call {
@@ -168,12 +171,8 @@ func TestLargeUndeclaredResults(t *testing.T) {
 	f := undeclaredEvaluator(t)
 	const rows = spoolBytes>>20 + 3
 	in := lines(fmt.Sprintf(`row ({"n": i, "pad": "x" * (1 << 20)} for i in range(%d))`+"\n"+`row {"n": 0.5}`, rows))
-	text, err := f.run(in)
-	if err != nil {
-		t.Fatal(err)
-	}
 	out, want := &collected{}, ""
-	err = Unite(t.Context(), f.attempt(), lines(text), out)
+	err := f.piped(in, out)
 	for i := range rows {
 		want += fmt.Sprintf(`{"n":%d.0,"pad":"X"} `, i)
 	}

@@ -195,7 +195,7 @@ NAMED = {
     ("pydantic", "AnyUrl"): str,
     ("pydantic", "HttpUrl"): str,
     ("pydantic_core", "Url"): str,
-    ("millrace", "Numbers"): lambda v: (FOR, AN_ARRAY, list(v)),
+    ("_millrace_arguments", "Numbers"): lambda v: (FOR, AN_ARRAY, list(v)),
 }
 
 BASES = [

@@ -62,7 +62,7 @@ func (how fit) textEncoder(f arrow.Field) encoder {
 		return how.encodeJSON
 	case !isText && how == fitEqual:
 		kinds = kindBinary
-	case !isText && pythonType(f) == kindNames[kindBytearray]:
+	case !isText && formerType(f) == kindNames[kindBytearray]:
 		kinds = kindBytearray
 	case !isText:
 		kinds = kindBytes
@@ -221,7 +221,7 @@ func (how fit) decimalEncoder(f arrow.Field, width int) encoder {
 	t, kinds := f.Type.(arrow.DecimalType), kindDecimal
 	if how == fitEqual {
 		kinds |= kindInt
-	} else if t.GetScale() == 0 && pythonType(f) == "" {
+	} else if t.GetScale() == 0 && formerType(f) == "" {
 		kinds = kindInt
 	}
 	return func(to []byte, v *value) ([]byte, bool) {

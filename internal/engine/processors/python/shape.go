@@ -221,7 +221,7 @@ func (s *shape) chooseForScalars() (c choice) {
 		if c.Field = jsonField; name == "VARCHAR" {
 			c.Metadata, c.change = arrow.Metadata{}, "has times that no one type holds, which become text"
 		}
-	case t > 0 && s.dtypes == 1<<t:
+	case s.dtypes > 1 && s.dtypes == 1<<t:
 		c.Type = dtypes[t].arrow
 	case name == "HUGEINT", name == "UUID":
 		c.Metadata = reader.Mark(name)
@@ -271,7 +271,7 @@ func (s *shape) typeName() string {
 
 func (s *shape) chooseForLists() choice {
 	item := s.item.choose("item")
-	if s.kinds == kindArray && pythonType(item.Field) == kindNames[kindArray] {
+	if s.kinds == kindArray && formerType(item.Field) == kindNames[kindArray] {
 		item.Metadata = arrow.Metadata{} // only the outermost list has the mark
 	}
 	c := choice{arrow.Field{Type: arrow.ListOfField(item.Field)}, item.change}

@@ -176,7 +176,7 @@ func (u *union) add(table arrow.RecordBatch) error {
 		at := u.match(table, i)
 		c, proven := u.columns[at], hasValue(table.Column(i))
 		nullable := c.Nullable || field.Nullable
-		if isVague := c.Type.ID() == arrow.NULL || pythonType(c.Field) == markUnknown; !c.proven && (proven || isVague) {
+		if isVague := c.Type.ID() == arrow.NULL || formerType(c.Field) == markUnknown; !c.proven && (proven || isVague) {
 			c.Field, c.proven = field, proven
 		}
 		if proven && (!sameField(c.Field, field) || !isSettled(field)) {

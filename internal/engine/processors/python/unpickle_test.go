@@ -11,7 +11,7 @@ func FuzzUnpickle(f *testing.F) {
 	f.Add("\x8c\x01m\x8c\x01n\x93C\x01x\x85R.\x8a\x09123456789.L12\n.")
 	f.Fuzz(func(t *testing.T, pickles string) {
 		_ = new(decoder).each([]byte(pickles), func(v *value) error {
-			if len(v.appendJSON(nil)) > (1+len(pickles))*maxKeyBytes {
+			if len(v.appendJSON(nil)) > (1+len(pickles))<<20 {
 				t.Errorf("%q has a huge value", pickles)
 			}
 			return nil
@@ -22,7 +22,7 @@ func FuzzUnpickle(f *testing.F) {
 func TestDictsInKeysAreBounded(t *testing.T) {
 	nested := strings.Repeat("}", 25) + "N" + strings.Repeat("Ns", 25) + "."
 	err := new(decoder).each([]byte(nested), func(*value) error { return nil })
-	if err == nil || !strings.Contains(err.Error(), "a key that is no str is longer") {
+	if err == nil || !strings.Contains(err.Error(), "a key is nested") {
 		t.Error(err)
 	}
 }

@@ -70,7 +70,6 @@ func (k kind) String() string {
 
 // standIns describe the values that runner.py replaces with others, by their numbers there.
 var standIns = []string{
-	1: "has arrays, which become lists because they don't hold numbers, or the worker lacks numpy",
 	2: "has members of an enum, which become their values",
 	3: "has paths, which become text",
 	4: "has times that Arrow can't hold, which become text",
@@ -78,6 +77,7 @@ var standIns = []string{
 	6: "has named tuples, which become dicts",
 }
 
+// standsForArray is on a list in place of an array of objects, or of any array if the worker lacks numpy.
 const standsForArray = 1
 
 // value is a Python value that a function returned.

@@ -1,7 +1,6 @@
 package python
 
 import (
-	"context"
 	"fmt"
 	"strings"
 	"testing"
@@ -10,7 +9,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/processor"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -59,16 +57,8 @@ func TestArraysAndFloatsOfRecords(t *testing.T) {
 		`"a"; nan`:                                      "VARCHAR: a; ",
 		`["NaN", nan, -inf]; 1`:                         `JSON: ["NaN",null,null]; 1`,
 	} {
-		var all processor.Input
-		for value := range strings.SplitSeq(python, "; ") {
-			text, err := f.run(lines(value))
-			if err != nil {
-				t.Fatal(err, detail(err))
-			}
-			all.Parts = append(all.Parts, lines(text).Parts...)
-		}
 		out := &typed{}
-		if got := out.result(Unite(t.Context(), f.attempt(), all, out)); got != want {
+		if got := out.result(f.piped(lines(strings.ReplaceAll(python, "; ", "\n")), out)); got != want {
 			t.Errorf("%s:\ngot  %s\nwant %s", python, got, want)
 		}
 	}
@@ -108,17 +98,8 @@ func TestTablesAreUnited(t *testing.T) {
 		`"text"`:                  "one str as the column 'v'",
 		`[1, "a"]`:                "the column 'v' of its result can't be written",
 	} {
-		var tables []arrow.RecordBatch
-		out, err := &typed{}, f.Run(t.Context(), f.attempt(), lines(python), keeper{&tables})
-		piped := func(context.Context) processor.Records {
-			return func(yield func(arrow.RecordBatch, error) bool) {
-				for i := 0; i < len(tables) && yield(tables[i], nil); i++ {
-				}
-			}
-		}
-		if err == nil {
-			err = Unite(t.Context(), f.attempt(), processor.Input{Parts: []processor.Part{{Records: piped}}}, out)
-		}
+		out := &typed{}
+		err := f.piped(lines(python), out)
 		if got := out.result(err); got != want && (err == nil || !strings.Contains(got, want)) {
 			t.Errorf("%s:\ngot  %s\nwant %s", python, got, want)
 		}

@@ -137,6 +137,9 @@ def is_number(value):
 
 
 def unwritable(row, error):
+    """Returns the error for a result that can't be pickled. It fails the job, unless the type is not its cause."""
+    if isinstance(error, (OSError, MemoryError)) or type(error).__name__ == "BadRecord":  # as from a file that is read late
+        return error
     why = text_of(error) if isinstance(error, Refused) else brief(error)
     return Refused("the result of it can't be written: %s: %s" % (why, shown(row)))
 

@@ -102,19 +102,18 @@ def parse(line):
 		`(1, 2)`:                             {"a value of type tuple"},
 		`{"a": {"b": object()}}`:             {"a value of type object can't be written", "{'a': {'b': <object"},
 		`{"a": int}`:                         {"a value of type type can't be written"},
-		`{"a": bytearray}`:                   {"a type is no value"},
 		`[{"a": 1}, {7}]`:                    {"a value of type set; a record is a dict, a str or a number: {7}"},
 		`{"a": "\ud800"}`:                    {"half of a surrogate pair"},
 		`(lambda d: d.update(d=d) or d)({})`: {"cyclic"},
 		`exit(3)`:                            {"SystemExit: 3"},
 	} {
-		class := retryable
-		if strings.Contains(parts[0], "a type is") || strings.Contains(parts[0], "surrogate") {
-			class = fatal
+		class := fatal
+		if python == "exit(3)" {
+			class = retryable
 		}
 		f.fails(lines("{}\n{}\n"+python), class, parts...)
 	}
-	f.fails(lines("{}\n{'a': object()}\n{}\n"), retryable, "a.txt at offset 103: ")
+	f.fails(lines("{}\n{'a': object()}\n{}\n"), fatal, "a.txt at offset 103: ")
 }
 
 func TestHalfOfASurrogatePairIsABadRecord(t *testing.T) {

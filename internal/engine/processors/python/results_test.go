@@ -129,10 +129,10 @@ func TestUndeclaredColumnsAreUnited(t *testing.T) {
 		{`[1]; ["a"]`, "JSON[]", `[1]; ["a"]`},
 		{`{"a": 1}; None; {"b": [date(2026, 1, 2)], "a": 0.5}`, "STRUCT(a DOUBLE, b DATE[])", `{"a":1.0,"b":null}; null; {"a":0.5,"b":["2026-01-02"]}`},
 		{`{"a": 1}; {"b": None}; 3`, "JSON", `{"a":1}; {"b":null}; 3`},
-		{`{"a": 1}; {"A": 2}`, "JSON", `{"a":1}; {"A":2}`},
+		{`{"a": 1}; {"A": 2}`, "MAP(VARCHAR, BIGINT)", `{"a":1}; {"A":2}`},
 		{`{'a"[,': 1}; {'b)': b"x"}`, `STRUCT(a"[, BIGINT, b) BLOB)`, `{"a\"[,":1,"b)":null}; {"a\"[,":null,"b)":"x"}`},
 		{`[2**53+1]; [0.5]`, "JSON[]", `[9007199254740993]; [0.5]`},
-		{`{}; {}`, "JSON", `{}; {}`},
+		{`{}; {}`, "MAP(VARCHAR, VARCHAR)", `{}; {}`},
 	} {
 		values := strings.Split(c.python, "; ")
 		for size := 1; size <= len(values); size++ {
@@ -155,8 +155,8 @@ func TestRowsAreUnitedByName(t *testing.T) {
 
 func TestLimitsOfUndeclaredColumns(t *testing.T) {
 	f := undeclaredEvaluator(t)
-	keys := func(from, to int) string { return fmt.Sprintf("{i: 0 for i in range(%d, %d)}", from, to) }
-	if got := f.united([]string{keys(0, 1)}, []string{keys(1, maxFields+1)}); typeOf(got.schema.Field(0)) != "JSON" || !strings.HasPrefix(got.values(), `{"0":0}; {"1":0,`) {
+	keys := func(from, to int) string { return fmt.Sprintf("{str(i): 0 for i in range(%d, %d)}", from, to) }
+	if got := f.united([]string{keys(0, 1)}, []string{keys(1, maxFields+1)}); typeOf(got.schema.Field(0)) != "MAP(VARCHAR, BIGINT)" || !strings.HasPrefix(got.values(), `{"0":0}; {"1":0,`) {
 		t.Errorf("many keys: %.200s", got)
 	}
 	deep := strings.Repeat("[", 90) + strings.Repeat("]", 90)

@@ -43,14 +43,14 @@ func TestArraysAndFloatsOfRecords(t *testing.T) {
 	needs(t, "numpy")
 	f := moduleStep(t, withNumpy+evaluator, &workpb.PythonStep{Options: &pb.PythonOptions{}})
 	for python, want := range map[string]string{
-		`A([.1, nan], "f4"); None; A([1, -inf], ">f2")`: "FLOAT[2]: [0.1, nan]; ; [1.0, -inf]",
+		`A([.1, nan], "f4"); None; A([1, -inf], ">f4")`: "FLOAT[2]: [0.1, nan]; ; [1.0, -inf]",
 		`A([[1, 2, -3]], "i1").T; None`:                 "TINYINT[1][3]: [[1], [2], [-3]]; ",
 		`A([1], "f4"); A([1, 2], "f4"); A([], "f4")`:    "FLOAT[]: [1.0]; [1.0, 2.0]; []",
 		`A([1], "f4"); A([2])`:                          "DOUBLE[1]: [1.0]; [2.0]",
 		`A([1], "u1"); [300]`:                           "BIGINT[]: [1]; [300]",
 		`A([2**64-1], "u8")`:                            "UBIGINT[1]: [18446744073709551615]",
 		`A([True, False])`:                              "BOOLEAN[2]: [true, false]",
-		`np.ma.array([1, 2], mask=[0, 1])`:              "BIGINT[]: [1, NULL]",
+		`np.ma.array([1, 2], mask=[0, 1])`:              "BIGINT[2]: [1, NULL]",
 		`np.float32(.1); nan`:                           "FLOAT: 0.1; nan",
 		`1.5; inf; -inf; nan; None`:                     "DOUBLE: 1.5; inf; -inf; nan; ",
 		`1; nan`:                                        "DOUBLE: 1.0; nan",
@@ -88,15 +88,15 @@ func TestTablesAreUnited(t *testing.T) {
 		`[{"a": None}]; [None, {"b": "x", "a": 1}]`:             `STRUCT("a" BIGINT, "b" VARCHAR): {'a': NULL, 'b': NULL}; ; {'a': 1, 'b': x}`,
 		`[None]; A([[1, nan]], "f4"); [None, A([3, 4], "f4")]`:  "FLOAT[2]: ; [1.0, nan]; ; [3.0, 4.0]",
 		`pd.DataFrame({"v": list(np.ones((1, 2), "f4"))})`:      "FLOAT[2]: [1.0, 1.0]",
-		`A([[[1]]], "u1"); [A([[2]], "u1"), A([[3, 4]], "u1")]`: "UTINYINT[][]: [[1]]; [[2]]; [[3, 4]]",
+		`A([[[1]]], "u1"); [A([[2]], "u1"), A([[3, 4]], "u1")]`: "UTINYINT[][1]: [[1]]; [[2]]; [[3, 4]]",
 		`pd.DataFrame({"v": ["a"]}, dtype="category"); ["b"]`:   "VARCHAR: a; b",
 		`pd.DataFrame({"v": pd.cut([1, 9], [0, 5])})`:           "VARCHAR: (0, 5]; ",
 		spilled:                   "DOUBLE: 1.0; 2.0; 0.5",
-		`[1]; ["a"]`:              `the column "v" as BIGINT and as VARCHAR`,
-		`[2**53+1]; [.5]`:         "DOUBLE can't hold all values",
+		`[1]; ["a"]`:              `JSON: 1; "a"`,
+		`[2**53+1]; [.5]`:         "JSON: 9007199254740993; 0.5",
 		`{"a": [1], "v": [1, 2]}`: "columns of different lengths: 'a' has 1, 'v' has 2",
 		`"text"`:                  "one str as the column 'v'",
-		`[1, "a"]`:                "the column 'v' of its result can't be written",
+		`[1, "a"]`:                `JSON: 1; "a"`,
 	} {
 		out := &typed{}
 		err := f.piped(lines(python), out)

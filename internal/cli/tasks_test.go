@@ -101,6 +101,14 @@ var everydayTasks = []everydayTask{{
 	typed: [2]string{`millrace run 'in/*.txt' --command 'sort {} -o {out}.txt' --command 'head -n 1 {}' -j 1`},
 	want:  "a\nc\n",
 }, {
+	name: "one model per group", programs: "python3",
+	given: `printf 'shop,sold\na,1\nb,5\na,3\n' >sales.csv
+		echo 'def fit(g): return {"shop": g["shop"][:1], "mean": [g["sold"].mean()]}' >model.py
+		echo '{source: {paths: [sales.csv]}, stages: [{python: "model.py:fit", python_options: {batches: true, format: numpy, group_by: [shop]}}]}' >job.yaml`,
+	servers: []func(*world){withNumpy},
+	typed:   [2]string{`millrace run job.yaml -o models.csv`},
+	check:   `cat models.csv`, want: "shop,mean\na,2.0\nb,5.0\n",
+}, {
 	name:  "look at yesterday's run",
 	given: `millrace run --name nightly --command 'test 1 =' ::: 1 2 || true`,
 	typed: [2]string{`millrace history >runs`, `millrace dead list $(awk '/nightly/ {print $1}' runs) >failures`},
@@ -151,6 +159,13 @@ func withWebsite(w *world) {
 	}))
 	w.Cleanup(site.Close)
 	w.env = append(w.env, "SITE="+site.URL, "no_proxy=*")
+}
+
+// withNumpy skips the task if python3 lacks numpy.
+func withNumpy(w *world) {
+	if err := exec.Command("python3", "-c", "import numpy").Run(); err != nil {
+		w.Skipf("SKIPPED: python3 can't import numpy: %v", err)
+	}
 }
 
 // withBucket sets $BUCKET.

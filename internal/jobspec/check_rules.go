@@ -186,6 +186,7 @@ func (c *checker) stage(at string, stage *pb.Stage) {
 		if _, _, ok := SplitPython(p.Python); !ok {
 			c.add(at+".python", "is "+quoted(p.Python), "give a file and a function, as in clean.py:parse")
 		}
+		c.pythonModes(at, stage)
 	}
 	c.needs(at, stage)
 	if options := stage.GetCommandOptions(); options != nil {

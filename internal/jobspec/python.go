@@ -12,6 +12,29 @@ import (
 // maxCallRecords is the largest size of a batch function's calls.
 const maxCallRecords = 100_000_000
 
+// maxNamedColumns limits a function's inputs, and the keys of its groups.
+const maxNamedColumns = 1000
+
+// KeepsRecords reports whether a function's results only filter its input, or set one column of it.
+func KeepsRecords(o *pb.PythonOptions) bool { return o.GetFilter() || o.GetColumn() != "" }
+
+// CallRecords returns the records in a call of a function of batches; 0 for a whole batch. A group is one record.
+func CallRecords(o *pb.PythonOptions) uint32 {
+	if len(o.GetGroupBy()) > 0 {
+		return 1
+	}
+	return o.GetSize()
+}
+
+// pythonModes checks the options that say what a function gets and returns.
+func (c *checker) pythonModes(at string, stage *pb.Stage) {
+	o, in := stage.GetPythonOptions(), at+".python_options."
+	filter, groups := presence{in + "filter", o.GetFilter()}, presence{in + "group_by", len(o.GetGroupBy()) > 0}
+	c.exclusive("give each its own stage", filter, presence{in + "column", o.GetColumn() != ""}, groups)
+	c.exclusive("each call gets one whole group", groups, presence{in + "size", o.GetSize() > 0})
+	c.exclusive("a filter keeps the columns of its input", filter, presence{at + ".columns", stage.GetColumns() != ""})
+}
+
 // SplitPython parses FILE.py:FUNCTION, and reports whether the syntax is valid. The function
 // may be an attribute, as in Cleaner.parse.
 func SplitPython(function string) (path, name string, ok bool) {

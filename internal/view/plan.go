@@ -269,6 +269,10 @@ func writeStep(to io.Writer, what string, step *workpb.Step) {
 		fmt.Fprintf(to, "  %s: read the text as records\n", what)
 	case *workpb.Step_Function:
 		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, Plain(p.Function.GetName()), jobspec.ShortName(p.Function.GetPhase()))
+	case *workpb.Step_Group:
+		fmt.Fprintf(to, "  %s: make one record of each group\n", what)
+	case *workpb.Step_Blank:
+		fmt.Fprintf(to, "  %s: drop the values of unused columns\n", what)
 	case *workpb.Step_Pair:
 		if p.Pair.GetJoin() {
 			fmt.Fprintf(to, "  %s: join keys and values to lines\n", what)

@@ -2231,6 +2231,8 @@ type Step struct {
 	//	*Step_Replan
 	//	*Step_Repeat
 	//	*Step_Save
+	//	*Step_Group
+	//	*Step_Blank
 	Processor isStep_Processor `protobuf_oneof:"processor"`
 	// Set if a query reads records of the job's bookmark.
 	Saved *SavedTable `protobuf:"bytes,141,opt,name=saved,proto3" json:"saved,omitempty"`
@@ -2399,6 +2401,24 @@ func (x *Step) GetSave() *SaveStep {
 	return nil
 }
 
+func (x *Step) GetGroup() *GroupStep {
+	if x != nil {
+		if x, ok := x.Processor.(*Step_Group); ok {
+			return x.Group
+		}
+	}
+	return nil
+}
+
+func (x *Step) GetBlank() *BlankStep {
+	if x != nil {
+		if x, ok := x.Processor.(*Step_Blank); ok {
+			return x.Blank
+		}
+	}
+	return nil
+}
+
 func (x *Step) GetSaved() *SavedTable {
 	if x != nil {
 		return x.Saved
@@ -2496,6 +2516,16 @@ type Step_Save struct {
 	Save *SaveStep `protobuf:"bytes,140,opt,name=save,proto3,oneof"`
 }
 
+type Step_Group struct {
+	// Makes one record of each group.
+	Group *GroupStep `protobuf:"bytes,13,opt,name=group,proto3,oneof"`
+}
+
+type Step_Blank struct {
+	// Drops the values of unused columns.
+	Blank *BlankStep `protobuf:"bytes,14,opt,name=blank,proto3,oneof"`
+}
+
 func (*Step_Sql) isStep_Processor() {}
 
 func (*Step_Command) isStep_Processor() {}
@@ -2522,6 +2552,103 @@ func (*Step_Repeat) isStep_Processor() {}
 
 func (*Step_Save) isStep_Processor() {}
 
+func (*Step_Group) isStep_Processor() {}
+
+func (*Step_Blank) isStep_Processor() {}
+
+// GroupStep reads records that are sorted by their last column, a BLOB. For each of its values, it writes
+// one record with a list of the rows.
+type GroupStep struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GroupStep) Reset() {
+	*x = GroupStep{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GroupStep) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GroupStep) ProtoMessage() {}
+
+func (x *GroupStep) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GroupStep.ProtoReflect.Descriptor instead.
+func (*GroupStep) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
+}
+
+// BlankStep replaces the values of some columns by NULL, because no later query uses them.
+type BlankStep struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The columns, in lower case.
+	Names []string `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
+	// The named columns keep their values, and all others lose them.
+	Others        bool `protobuf:"varint,2,opt,name=others,proto3" json:"others,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BlankStep) Reset() {
+	*x = BlankStep{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BlankStep) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BlankStep) ProtoMessage() {}
+
+func (x *BlankStep) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BlankStep.ProtoReflect.Descriptor instead.
+func (*BlankStep) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *BlankStep) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+func (x *BlankStep) GetOthers() bool {
+	if x != nil {
+		return x.Others
+	}
+	return false
+}
+
 // SaveStep stores its input as an Arrow stream. Its output is the BookmarkChange that replaces a part by it.
 type SaveStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2533,7 +2660,7 @@ type SaveStep struct {
 
 func (x *SaveStep) Reset() {
 	*x = SaveStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2545,7 +2672,7 @@ func (x *SaveStep) String() string {
 func (*SaveStep) ProtoMessage() {}
 
 func (x *SaveStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2558,7 +2685,7 @@ func (x *SaveStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveStep.ProtoReflect.Descriptor instead.
 func (*SaveStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SaveStep) GetPart() string {
@@ -2581,7 +2708,7 @@ type SavedTable struct {
 
 func (x *SavedTable) Reset() {
 	*x = SavedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2593,7 +2720,7 @@ func (x *SavedTable) String() string {
 func (*SavedTable) ProtoMessage() {}
 
 func (x *SavedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2606,7 +2733,7 @@ func (x *SavedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedTable.ProtoReflect.Descriptor instead.
 func (*SavedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SavedTable) GetName() string {
@@ -2638,7 +2765,7 @@ type Needs struct {
 
 func (x *Needs) Reset() {
 	*x = Needs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2650,7 +2777,7 @@ func (x *Needs) String() string {
 func (*Needs) ProtoMessage() {}
 
 func (x *Needs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2663,7 +2790,7 @@ func (x *Needs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Needs.ProtoReflect.Descriptor instead.
 func (*Needs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Needs) GetCpus() uint32 {
@@ -2708,7 +2835,7 @@ type ReplanStep struct {
 
 func (x *ReplanStep) Reset() {
 	*x = ReplanStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2720,7 +2847,7 @@ func (x *ReplanStep) String() string {
 func (*ReplanStep) ProtoMessage() {}
 
 func (x *ReplanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2733,7 +2860,7 @@ func (x *ReplanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
 func (*ReplanStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ReplanStep) GetStage() uint32 {
@@ -2803,7 +2930,7 @@ type RepeatStep struct {
 
 func (x *RepeatStep) Reset() {
 	*x = RepeatStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2815,7 +2942,7 @@ func (x *RepeatStep) String() string {
 func (*RepeatStep) ProtoMessage() {}
 
 func (x *RepeatStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2828,7 +2955,7 @@ func (x *RepeatStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
 func (*RepeatStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RepeatStep) GetFirst() uint32 {
@@ -2917,7 +3044,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2929,7 +3056,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2942,7 +3069,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -3041,7 +3168,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3053,7 +3180,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3066,7 +3193,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Distinct) GetRows() []*Step {
@@ -3093,7 +3220,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3105,7 +3232,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3118,7 +3245,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Window) GetStart() string {
@@ -3161,7 +3288,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3173,7 +3300,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3186,7 +3313,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -3216,7 +3343,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3228,7 +3355,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3241,7 +3368,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -3294,7 +3421,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3306,7 +3433,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3319,7 +3446,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -3396,7 +3523,7 @@ type BookmarkDraft struct {
 
 func (x *BookmarkDraft) Reset() {
 	*x = BookmarkDraft{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3408,7 +3535,7 @@ func (x *BookmarkDraft) String() string {
 func (*BookmarkDraft) ProtoMessage() {}
 
 func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3421,7 +3548,7 @@ func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkDraft.ProtoReflect.Descriptor instead.
 func (*BookmarkDraft) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *BookmarkDraft) GetMarker() *BookmarkMarker {
@@ -3596,7 +3723,7 @@ type BookmarkMarker struct {
 
 func (x *BookmarkMarker) Reset() {
 	*x = BookmarkMarker{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3608,7 +3735,7 @@ func (x *BookmarkMarker) String() string {
 func (*BookmarkMarker) ProtoMessage() {}
 
 func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3621,7 +3748,7 @@ func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkMarker.ProtoReflect.Descriptor instead.
 func (*BookmarkMarker) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BookmarkMarker) GetId() string {
@@ -3667,7 +3794,7 @@ type BookmarkChange struct {
 
 func (x *BookmarkChange) Reset() {
 	*x = BookmarkChange{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3679,7 +3806,7 @@ func (x *BookmarkChange) String() string {
 func (*BookmarkChange) ProtoMessage() {}
 
 func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3692,7 +3819,7 @@ func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkChange.ProtoReflect.Descriptor instead.
 func (*BookmarkChange) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *BookmarkChange) GetPart() string {
@@ -3731,7 +3858,7 @@ type BookmarkObject struct {
 
 func (x *BookmarkObject) Reset() {
 	*x = BookmarkObject{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3743,7 +3870,7 @@ func (x *BookmarkObject) String() string {
 func (*BookmarkObject) ProtoMessage() {}
 
 func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3756,7 +3883,7 @@ func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkObject.ProtoReflect.Descriptor instead.
 func (*BookmarkObject) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *BookmarkObject) GetName() string {
@@ -3809,14 +3936,18 @@ type SqlStep struct {
 	// Columns of `batch` that the query ignores. A stored copy of the batch leaves them out.
 	Unread []string `protobuf:"bytes,11,rep,name=unread,proto3" json:"unread,omitempty"`
 	// What the query needs of its tables of remote Parquet files. It needs all of a table without one.
-	Selections    []*Selection `protobuf:"bytes,60,rep,name=selections,proto3" json:"selections,omitempty"`
+	Selections []*Selection `protobuf:"bytes,60,rep,name=selections,proto3" json:"selections,omitempty"`
+	// The query treats each row alone, and runs over each record batch, since their columns may differ.
+	RowByRow bool `protobuf:"varint,12,opt,name=row_by_row,json=rowByRow,proto3" json:"row_by_row,omitempty"`
+	// With row_by_row: the names in the query's expressions, in lower case. It only passes other columns on.
+	Names         []string `protobuf:"bytes,13,rep,name=names,proto3" json:"names,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3828,7 +3959,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3841,7 +3972,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -3928,6 +4059,20 @@ func (x *SqlStep) GetSelections() []*Selection {
 	return nil
 }
 
+func (x *SqlStep) GetRowByRow() bool {
+	if x != nil {
+		return x.RowByRow
+	}
+	return false
+}
+
+func (x *SqlStep) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
 // Selection is the columns and rows of a table on which a query's answer depends.
 type Selection struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3943,7 +4088,7 @@ type Selection struct {
 
 func (x *Selection) Reset() {
 	*x = Selection{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3955,7 +4100,7 @@ func (x *Selection) String() string {
 func (*Selection) ProtoMessage() {}
 
 func (x *Selection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3968,7 +4113,7 @@ func (x *Selection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Selection.ProtoReflect.Descriptor instead.
 func (*Selection) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Selection) GetTable() string {
@@ -4011,7 +4156,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4023,7 +4168,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4036,7 +4181,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Condition) GetOperator() string {
@@ -4088,7 +4233,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4100,7 +4245,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4113,7 +4258,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Table) GetName() string {
@@ -4189,7 +4334,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4201,7 +4346,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4214,7 +4359,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -4307,7 +4452,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4319,7 +4464,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4332,7 +4477,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -4361,8 +4506,8 @@ type PythonStep struct {
 	Columns []*Column `protobuf:"bytes,3,rep,name=columns,proto3" json:"columns,omitempty"`
 	// Write undeclared results as JSON lines, which need no common schema.
 	Json bool `protobuf:"varint,4,opt,name=json,proto3" json:"json,omitempty"`
-	// The records come from a program. If they have only the column line, the function gets a str, as for a
-	// text file.
+	// The records come from a program, or are filtered lines. If they have only the column line, the function
+	// gets a str, as for a text file.
 	AfterProgram  bool `protobuf:"varint,200,opt,name=after_program,json=afterProgram,proto3" json:"after_program,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4370,7 +4515,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4382,7 +4527,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4395,7 +4540,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -4437,14 +4582,18 @@ func (x *PythonStep) GetAfterProgram() bool {
 type UniteStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Set if the input is the framed output of a program.
-	Printed       *Printed `protobuf:"bytes,220,opt,name=printed,proto3" json:"printed,omitempty"`
+	Printed *Printed `protobuf:"bytes,220,opt,name=printed,proto3" json:"printed,omitempty"`
+	// The step writes the united columns without any record.
+	OnlySchema bool `protobuf:"varint,1,opt,name=only_schema,json=onlySchema,proto3" json:"only_schema,omitempty"`
+	// The stage's last read is the output of such a step, and decides the columns.
+	ReadsSchema   bool `protobuf:"varint,2,opt,name=reads_schema,json=readsSchema,proto3" json:"reads_schema,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4456,7 +4605,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4469,7 +4618,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *UniteStep) GetPrinted() *Printed {
@@ -4477,6 +4626,20 @@ func (x *UniteStep) GetPrinted() *Printed {
 		return x.Printed
 	}
 	return nil
+}
+
+func (x *UniteStep) GetOnlySchema() bool {
+	if x != nil {
+		return x.OnlySchema
+	}
+	return false
+}
+
+func (x *UniteStep) GetReadsSchema() bool {
+	if x != nil {
+		return x.ReadsSchema
+	}
+	return false
 }
 
 // Printed says how the outputs of a program's runs become one table.
@@ -4500,7 +4663,7 @@ type Printed struct {
 
 func (x *Printed) Reset() {
 	*x = Printed{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4512,7 +4675,7 @@ func (x *Printed) String() string {
 func (*Printed) ProtoMessage() {}
 
 func (x *Printed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4525,7 +4688,7 @@ func (x *Printed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Printed.ProtoReflect.Descriptor instead.
 func (*Printed) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Printed) GetFrom() millracev1.Format {
@@ -4586,7 +4749,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4598,7 +4761,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4611,7 +4774,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -4647,7 +4810,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4659,7 +4822,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4672,7 +4835,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -4707,7 +4870,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4719,7 +4882,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4732,7 +4895,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -4810,7 +4973,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4822,7 +4985,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4835,7 +4998,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -5028,7 +5191,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04seen\x18\x05 \x01(\bR\x04seen\x12\x16\n" +
 	"\x06serial\x18\x06 \x01(\bR\x06serial\x12\x1f\n" +
 	"\vleast_bytes\x18\a \x01(\x03R\n" +
-	"leastBytes\"\x89\a\n" +
+	"leastBytes\"\xf3\a\n" +
 	"\x04Step\x12-\n" +
 	"\x03sql\x18\x01 \x01(\v2\x19.millrace.work.v1.SqlStepH\x00R\x03sql\x129\n" +
 	"\acommand\x18\x02 \x01(\v2\x1d.millrace.work.v1.CommandStepH\x00R\acommand\x12<\n" +
@@ -5044,11 +5207,17 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06replan\x18\v \x01(\v2\x1c.millrace.work.v1.ReplanStepH\x00R\x06replan\x126\n" +
 	"\x06repeat\x18\f \x01(\v2\x1c.millrace.work.v1.RepeatStepH\x00R\x06repeat\x121\n" +
 	"\x04save\x18\x8c\x01 \x01(\v2\x1a.millrace.work.v1.SaveStepH\x00R\x04save\x123\n" +
+	"\x05group\x18\r \x01(\v2\x1b.millrace.work.v1.GroupStepH\x00R\x05group\x123\n" +
+	"\x05blank\x18\x0e \x01(\v2\x1b.millrace.work.v1.BlankStepH\x00R\x05blank\x123\n" +
 	"\x05saved\x18\x8d\x01 \x01(\v2\x1c.millrace.work.v1.SavedTableR\x05saved\x12/\n" +
 	"\x06tables\x18\x1e \x03(\v2\x17.millrace.work.v1.TableR\x06tables\x12-\n" +
 	"\x05needs\x18\x1f \x01(\v2\x17.millrace.work.v1.NeedsR\x05needs\x12\x1b\n" +
 	"\tjob_stage\x18  \x01(\rR\bjobStageB\v\n" +
-	"\tprocessor\"\x1e\n" +
+	"\tprocessor\"\v\n" +
+	"\tGroupStep\"9\n" +
+	"\tBlankStep\x12\x14\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\x12\x16\n" +
+	"\x06others\x18\x02 \x01(\bR\x06others\"\x1e\n" +
 	"\bSaveStep\x12\x12\n" +
 	"\x04part\x18\x01 \x01(\tR\x04part\"\\\n" +
 	"\n" +
@@ -5173,7 +5342,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x0eBookmarkObject\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x1a\n" +
-	"\bchecksum\x18\x03 \x01(\aR\bchecksum\"\xc3\x03\n" +
+	"\bchecksum\x18\x03 \x01(\aR\bchecksum\"\xf7\x03\n" +
 	"\aSqlStep\x12\x14\n" +
 	"\x05query\x18\x01 \x01(\tR\x05query\x122\n" +
 	"\acolumns\x18\x02 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x120\n" +
@@ -5189,7 +5358,10 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06unread\x18\v \x03(\tR\x06unread\x12;\n" +
 	"\n" +
 	"selections\x18< \x03(\v2\x1b.millrace.work.v1.SelectionR\n" +
-	"selections\"l\n" +
+	"selections\x12\x1c\n" +
+	"\n" +
+	"row_by_row\x18\f \x01(\bR\browByRow\x12\x14\n" +
+	"\x05names\x18\r \x03(\tR\x05names\"l\n" +
 	"\tSelection\x12\x14\n" +
 	"\x05table\x18\x01 \x01(\tR\x05table\x12\x18\n" +
 	"\acolumns\x18\x02 \x03(\tR\acolumns\x12/\n" +
@@ -5230,9 +5402,12 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\aoptions\x18\x02 \x01(\v2\x1a.millrace.v1.PythonOptionsR\aoptions\x122\n" +
 	"\acolumns\x18\x03 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x12\x12\n" +
 	"\x04json\x18\x04 \x01(\bR\x04json\x12$\n" +
-	"\rafter_program\x18\xc8\x01 \x01(\bR\fafterProgram\"A\n" +
+	"\rafter_program\x18\xc8\x01 \x01(\bR\fafterProgram\"\x85\x01\n" +
 	"\tUniteStep\x124\n" +
-	"\aprinted\x18\xdc\x01 \x01(\v2\x19.millrace.work.v1.PrintedR\aprinted\"\xe3\x01\n" +
+	"\aprinted\x18\xdc\x01 \x01(\v2\x19.millrace.work.v1.PrintedR\aprinted\x12\x1f\n" +
+	"\vonly_schema\x18\x01 \x01(\bR\n" +
+	"onlySchema\x12!\n" +
+	"\freads_schema\x18\x02 \x01(\bR\vreadsSchema\"\xe3\x01\n" +
 	"\aPrinted\x12'\n" +
 	"\x04from\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x04from\x12#\n" +
 	"\x02to\x18\x02 \x01(\x0e2\x13.millrace.v1.FormatR\x02to\x12\x1c\n" +
@@ -5340,7 +5515,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -5366,70 +5541,72 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*Read)(nil),                      // 21: millrace.work.v1.Read
 	(*Cut)(nil),                       // 22: millrace.work.v1.Cut
 	(*Step)(nil),                      // 23: millrace.work.v1.Step
-	(*SaveStep)(nil),                  // 24: millrace.work.v1.SaveStep
-	(*SavedTable)(nil),                // 25: millrace.work.v1.SavedTable
-	(*Needs)(nil),                     // 26: millrace.work.v1.Needs
-	(*ReplanStep)(nil),                // 27: millrace.work.v1.ReplanStep
-	(*RepeatStep)(nil),                // 28: millrace.work.v1.RepeatStep
-	(*StreamStep)(nil),                // 29: millrace.work.v1.StreamStep
-	(*Distinct)(nil),                  // 30: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 31: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 32: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 33: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 34: millrace.work.v1.CommitList
-	(*BookmarkDraft)(nil),             // 35: millrace.work.v1.BookmarkDraft
-	(*BookmarkMarker)(nil),            // 36: millrace.work.v1.BookmarkMarker
-	(*BookmarkChange)(nil),            // 37: millrace.work.v1.BookmarkChange
-	(*BookmarkObject)(nil),            // 38: millrace.work.v1.BookmarkObject
-	(*SqlStep)(nil),                   // 39: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 40: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 41: millrace.work.v1.Condition
-	(*Table)(nil),                     // 42: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 43: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 44: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 45: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 46: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 47: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 48: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 49: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 50: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 51: millrace.work.v1.ExistingFiles
-	nil,                               // 52: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 53: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 54: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 55: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 56: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 57: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 58: millrace.v1.Note
-	(*millracev1.FileSink)(nil),       // 59: millrace.v1.FileSink
-	(millracev1.Compression)(0),       // 60: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 61: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 62: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 63: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 64: millrace.v1.ParquetOptions
+	(*GroupStep)(nil),                 // 24: millrace.work.v1.GroupStep
+	(*BlankStep)(nil),                 // 25: millrace.work.v1.BlankStep
+	(*SaveStep)(nil),                  // 26: millrace.work.v1.SaveStep
+	(*SavedTable)(nil),                // 27: millrace.work.v1.SavedTable
+	(*Needs)(nil),                     // 28: millrace.work.v1.Needs
+	(*ReplanStep)(nil),                // 29: millrace.work.v1.ReplanStep
+	(*RepeatStep)(nil),                // 30: millrace.work.v1.RepeatStep
+	(*StreamStep)(nil),                // 31: millrace.work.v1.StreamStep
+	(*Distinct)(nil),                  // 32: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 33: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 34: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 35: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 36: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 37: millrace.work.v1.BookmarkDraft
+	(*BookmarkMarker)(nil),            // 38: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 39: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 40: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 41: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 42: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 43: millrace.work.v1.Condition
+	(*Table)(nil),                     // 44: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 45: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 46: millrace.work.v1.FunctionStep
+	(*PythonStep)(nil),                // 47: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 48: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 49: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 50: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 51: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 52: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 53: millrace.work.v1.ExistingFiles
+	nil,                               // 54: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 55: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 56: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 57: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 58: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 59: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 60: millrace.v1.Note
+	(*millracev1.FileSink)(nil),       // 61: millrace.v1.FileSink
+	(millracev1.Compression)(0),       // 62: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 63: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 64: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 65: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 66: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	14,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
 	16,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	56,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	57,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	58,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	59,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
 	12,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
 	12,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	56,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	58,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	35,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	58,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	60,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	37,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
 	11,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	59,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
+	61,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
 	10,  // 11: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	42,  // 12: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	44,  // 12: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
 	20,  // 13: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
 	16,  // 14: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
 	11,  // 15: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
 	15,  // 16: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
-	50,  // 17: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	52,  // 17: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
 	0,   // 18: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
 	0,   // 19: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	60,  // 20: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	62,  // 20: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
 	15,  // 21: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
 	13,  // 22: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
 	23,  // 23: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
@@ -5437,85 +5614,87 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	22,  // 25: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
 	23,  // 26: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
 	3,   // 27: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	56,  // 28: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	58,  // 28: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
 	17,  // 29: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
 	21,  // 30: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
 	20,  // 31: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
 	18,  // 32: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
 	19,  // 33: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
-	42,  // 34: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
-	42,  // 35: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	44,  // 34: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
+	44,  // 35: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
 	1,   // 36: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
 	4,   // 37: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
-	39,  // 38: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	43,  // 39: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	44,  // 40: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	50,  // 41: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	45,  // 42: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	32,  // 43: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	29,  // 44: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	46,  // 45: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	48,  // 46: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	49,  // 47: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	27,  // 48: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	28,  // 49: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	24,  // 50: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
-	25,  // 51: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
-	42,  // 52: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	26,  // 53: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	38,  // 54: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	52,  // 55: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	23,  // 56: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	23,  // 57: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	23,  // 58: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	23,  // 59: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	12,  // 60: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	31,  // 61: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	53,  // 62: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	30,  // 63: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	12,  // 64: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	23,  // 65: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,   // 66: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,   // 67: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	33,  // 68: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	37,  // 69: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	36,  // 70: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	36,  // 71: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	54,  // 72: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	37,  // 73: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	55,  // 74: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	38,  // 75: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	12,  // 76: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	12,  // 77: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	42,  // 78: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	40,  // 79: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	41,  // 80: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	41,  // 81: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	12,  // 82: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	61,  // 83: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	9,   // 84: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	12,  // 85: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	7,   // 86: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
-	62,  // 87: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	8,   // 88: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	63,  // 89: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	12,  // 90: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	47,  // 91: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	56,  // 92: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	56,  // 93: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	12,  // 94: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	12,  // 95: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	56,  // 96: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	64,  // 97: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	51,  // 98: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	12,  // 99: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	12,  // 100: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	38,  // 101: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	102, // [102:102] is the sub-list for method output_type
-	102, // [102:102] is the sub-list for method input_type
-	102, // [102:102] is the sub-list for extension type_name
-	102, // [102:102] is the sub-list for extension extendee
-	0,   // [0:102] is the sub-list for field type_name
+	41,  // 38: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	45,  // 39: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	46,  // 40: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	52,  // 41: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	47,  // 42: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	34,  // 43: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	31,  // 44: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	48,  // 45: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	50,  // 46: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	51,  // 47: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	29,  // 48: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	30,  // 49: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	26,  // 50: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
+	24,  // 51: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
+	25,  // 52: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
+	27,  // 53: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
+	44,  // 54: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	28,  // 55: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	40,  // 56: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	54,  // 57: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	23,  // 58: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	23,  // 59: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	23,  // 60: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	23,  // 61: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	12,  // 62: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	33,  // 63: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	55,  // 64: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	32,  // 65: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	12,  // 66: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	23,  // 67: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,   // 68: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,   // 69: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	35,  // 70: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	39,  // 71: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	38,  // 72: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	38,  // 73: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	56,  // 74: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	39,  // 75: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	57,  // 76: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	40,  // 77: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	12,  // 78: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	12,  // 79: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	44,  // 80: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	42,  // 81: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	43,  // 82: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	43,  // 83: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	12,  // 84: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	63,  // 85: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	9,   // 86: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	12,  // 87: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	7,   // 88: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
+	64,  // 89: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	8,   // 90: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	65,  // 91: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	12,  // 92: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	49,  // 93: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	58,  // 94: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	58,  // 95: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	12,  // 96: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	12,  // 97: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	58,  // 98: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	66,  // 99: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	53,  // 100: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	12,  // 101: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	12,  // 102: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	40,  // 103: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	104, // [104:104] is the sub-list for method output_type
+	104, // [104:104] is the sub-list for method input_type
+	104, // [104:104] is the sub-list for extension type_name
+	104, // [104:104] is the sub-list for extension extendee
+	0,   // [0:104] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -5539,15 +5718,17 @@ func file_millrace_work_v1_plan_proto_init() {
 		(*Step_Replan)(nil),
 		(*Step_Repeat)(nil),
 		(*Step_Save)(nil),
+		(*Step_Group)(nil),
+		(*Step_Blank)(nil),
 	}
-	file_millrace_work_v1_plan_proto_msgTypes[20].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   47,
+			NumMessages:   49,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

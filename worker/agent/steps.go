@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/printed"
@@ -144,6 +145,10 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 		return a.savedRecords(job).Save(p.Save), nil
 	case *workpb.Step_Read:
 		return format.NewReadStep(p.Read), nil
+	case *workpb.Step_Group:
+		return processor.StepFunc(exchange.Group), nil
+	case *workpb.Step_Blank:
+		return format.NewBlankStep(p.Blank), nil
 	case *workpb.Step_Pair:
 		return format.NewPairStep(p.Pair), nil
 	case *workpb.Step_Encode:

@@ -103,6 +103,10 @@ func stepName(step *workpb.Step) string {
 		return "unite columns"
 	case *workpb.Step_Read:
 		return "read records"
+	case *workpb.Step_Group:
+		return "form groups"
+	case *workpb.Step_Blank:
+		return "drop unused values"
 	case *workpb.Step_Pair:
 		if p.Pair.GetJoin() {
 			return "join keys and values"

@@ -35,6 +35,33 @@ func gather(batches []arrow.RecordBatch, excerpts []excerpt) (arrow.RecordBatch,
 	return array.NewRecordBatch(schema, columns, int64(columns[0].Len())), nil
 }
 
+// Take returns some rows of a column. The caller releases the result.
+func Take(column arrow.Array, rows []int64) (arrow.Array, error) {
+	var runs []excerpt
+	for i, row := range rows {
+		if i == 0 || row != rows[i-1]+1 {
+			runs = append(runs, excerpt{from: int(row)})
+		}
+		runs[len(runs)-1].to = int(row) + 1
+	}
+	switch len(runs) {
+	case 0:
+		return array.NewSlice(column, 0, 0), nil
+	case 1:
+		return array.NewSlice(column, rows[0], int64(runs[0].to)), nil
+	}
+	if data, err := gatherArrays([]arrow.ArrayData{column.Data()}, runs); err == nil {
+		defer data.Release()
+		return array.MakeFromData(data), nil
+	}
+	parts := make([]arrow.Array, len(runs)) // of a type that no query writes
+	for i, run := range runs {
+		parts[i] = array.NewSlice(column, int64(run.from), int64(run.to))
+		defer parts[i].Release()
+	}
+	return array.Concatenate(parts, memory.DefaultAllocator)
+}
+
 // selection is excerpts of arrays. They count from the start of the buffers, and none is empty.
 type selection struct {
 	sources  []arrow.ArrayData

@@ -43,7 +43,7 @@ func isColdProgram(s *workpb.Step) bool {
 func (b *builder) combines(n *node) bool {
 	isOtherStage := func(read *node) bool { return read.stage != nil && read != b.input }
 	switch s := n.stage; {
-	case !jobspec.Forwards(s.GetExchange()), slices.ContainsFunc(n.reads, isOtherStage):
+	case !jobspec.Forwards(s.GetExchange()), slices.ContainsFunc(n.reads, isOtherStage), len(s.GetPythonOptions().GetGroupBy()) > 0:
 		return true
 	case n.derived != nil && !n.derived.PerMicroBatch:
 		return n.derived.Kind != derive.Direct

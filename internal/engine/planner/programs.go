@@ -185,16 +185,14 @@ func jobStageOf(step *workpb.Step, spec *pb.JobSpec) *pb.Stage {
 
 // addPython adds a Python function to the current stage.
 func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
-	step := &workpb.PythonStep{Function: s.GetPython(), Options: pythonOptions(s), AfterProgram: b.input.stage.GetCommand() != ""}
+	step := &workpb.PythonStep{Function: s.GetPython(), Options: pythonOptions(s), AfterProgram: b.hasLines()}
 	if err := python.Check(step); err != nil {
 		return processor.Fatal("stage %s: %v", b.name, err)
 	}
-	if !b.flow.raw {
-		if err := b.table(ctx, nil); err != nil {
-			return err
-		}
+	if err := b.prepareArguments(ctx, step.GetOptions()); err != nil {
+		return err
 	}
-	how := caller{records: s.GetPythonOptions().GetSize(), shared: jobspec.SharesProcess(s.GetPython(), s.GetPythonOptions()), timed: true}
+	how := caller{records: jobspec.CallRecords(step.GetOptions()), shared: jobspec.SharesProcess(s.GetPython(), s.GetPythonOptions()), timed: true}
 	if err := b.prepareCalls(how); err != nil {
 		return err
 	}
@@ -209,20 +207,26 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if getsUsersBatches && !b.isOneBatch() {
 		b.reveal(boundsSeen)
 	}
-	if out.raw && !batches && b.nextReadsJSON() {
+	writesTables := batches || jobspec.KeepsRecords(step.GetOptions())
+	if jobspec.KeepsRecords(step.GetOptions()) {
+		if out, err = b.keptFlow(step.GetOptions(), columns); err != nil {
+			return err
+		}
+	}
+	if out.raw && !writesTables && b.nextReadsJSON() {
 		step.Json, out = true, flow{format: pb.Format_FORMAT_JSON}
 	}
 	b.add(&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Python{Python: step}}, jobspec.PythonProcessor(step.GetOptions()), out)
 	if err := b.addSideTables(ctx, true); err != nil {
 		return err
 	}
-	if batches && out.raw && b.next.GetPython() == "" && !b.nextIsQuery() { // the calls of one batch may return different types
+	if writesTables && out.raw && b.next.GetPython() == "" && !b.nextIsQuery() { // the calls of one batch may return different types
 		b.add(uniteStep(nil), "", flow{format: pb.Format_FORMAT_ARROW, varies: b.spec.GetFollow() == nil})
 	}
 	if !python.Converts(columns) {
-		b.addSQL(&workpb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, out)
+		b.addSQL(&workpb.SqlStep{Query: sql.Table, Columns: out.columns, Result: out.columns}, out)
 	}
-	if !batches && len(columns) > 0 && b.next != nil && b.nextReadsJSON() {
+	if !writesTables && len(columns) > 0 && b.next != nil && b.nextReadsJSON() {
 		out.format = pb.Format_FORMAT_JSON
 		b.encode(out, false)
 	}

@@ -41,13 +41,22 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 // withKey appends the exchange's key to the records of a query that sorts them. The sort then doesn't hold
 // it in memory. Columns is nil if they are unknown.
 func withKey(query string, keys []string, columns []*workpb.Column) (step *workpb.SqlStep, err error) {
-	const direction = ", 'ASC NULLS LAST'"
-	key := derive.SortKey(strings.Join(keys, direction+", ") + direction)
-	step = &workpb.SqlStep{Query: "SELECT *, " + key + " AS __sort_key FROM (" + query + ")", Columns: columns}
+	step = &workpb.SqlStep{Query: appendKey(query, keys), Columns: columns}
 	if len(columns) > 0 {
 		step.Query, _, step.Result, err = derive.Carry(step.GetQuery(), append(slices.Clone(columns), &workpb.Column{Name: "__sort_key", Type: "BLOB"}))
 	}
 	return step, err
+}
+
+// sortKey returns an expression for a BLOB that sorts like some expressions.
+func sortKey(keys []string) string {
+	const direction = ", 'ASC NULLS LAST'"
+	return derive.SortKey(strings.Join(keys, direction+", ") + direction)
+}
+
+// appendKey returns a query with the sort key as its last column.
+func appendKey(query string, keys []string) string {
+	return "SELECT *, " + sortKey(keys) + " AS __sort_key FROM (" + query + ")"
 }
 
 // nextIsQuery reports whether a query reads the current stage's records: the user's next stage, or the sort

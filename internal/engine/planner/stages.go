@@ -30,6 +30,8 @@ type flow struct {
 	raw bool
 	// varies means that the records are undeclared tables of a Python function. Each batch has its own columns.
 	varies bool
+	// lines means that the records are lines which have passed a filter.
+	lines bool
 	// printed is set while a program's text may still become records.
 	printed *printing
 	// undeclared means that the flow is a program's text, and that the job says nothing about its format.

@@ -253,7 +253,7 @@ func written(step *workpb.Step) pb.Format {
 	switch {
 	case step.GetPython().GetJson():
 		return pb.Format_FORMAT_JSON
-	case step.GetPython() != nil, step.GetUnite() != nil, step.GetRead() != nil, step.GetSql() != nil:
+	case step.GetPython() != nil, step.GetUnite() != nil, step.GetRead() != nil, step.GetSql() != nil, step.GetBlank() != nil:
 		return cmp.Or(step.GetUnite().GetPrinted().GetTo(), pb.Format_FORMAT_ARROW)
 	case step.GetCommand().GetOptions().GetTag():
 		return pb.Format_FORMAT_LINES

@@ -47,6 +47,8 @@ type records interface {
 	unread(from, end int) []*processor.Unread
 	// fields returns the schema; nil for lines.
 	fields() *arrow.Schema
+	// slice returns a range as Arrow. The caller releases the batches.
+	slice(from, end int) []arrow.RecordBatch
 	release()
 }
 
@@ -117,9 +119,14 @@ func (p *pickled) place(i int) (string, int64) {
 	return p.rows.Place(p.firstRow + i)
 }
 
+// lineText returns a line's text, with which its pickle ends.
+func (p *pickled) lineText(i int) []byte {
+	return p.data[p.starts[i+1]-int(p.lines[i].length) : p.starts[i+1]]
+}
+
 func (p *pickled) bad(i int, reason string) *processor.BadRecord {
-	if end := int64(p.starts[i+1]); p.isLines() { // a pickled str ends with its text
-		return format.NewBadRecord(p.rows.File, p.lines[i].offset, p.data[end-p.lines[i].length:end], reason)
+	if p.isLines() {
+		return format.NewBadRecord(p.rows.File, p.lines[i].offset, p.lineText(i), reason)
 	}
 	return badRow(p.rows, p.firstRow+i, reason)
 }
@@ -168,9 +175,8 @@ type span struct {
 	from, count int
 }
 
-func (s *spans) fields() *arrow.Schema { return s.schema }
-func (s *spans) len() int              { return s.count }
-func (s *spans) bytes(_, _ int) int64  { return 0 }
+func (s *spans) len() int             { return s.count }
+func (s *spans) bytes(_, _ int) int64 { return 0 }
 
 func (s *spans) write(to io.Writer, request uint32, from, end int) error {
 	if err := writeFrame(to, 'T', request); err != nil {
@@ -180,7 +186,7 @@ func (s *spans) write(to io.Writer, request uint32, from, end int) error {
 	if !slices.Contains([]string{"numpy", "pandas", "polars"}, as) {
 		return s.writeStream(to, from, end)
 	}
-	m, batches := &message{columns: columns{report: s.attempt.Note}}, s.slice(from, end)
+	m, batches := &message{columns: columns{report: s.attempt.Note}}, s.arguments(from, end)
 	defer releaseBatches(batches)
 	value := m.batch(as, batches)
 	if m.err != nil {
@@ -218,7 +224,7 @@ func (s *spans) argument(ctx context.Context, i int) []byte {
 }
 
 func (s *spans) writeStream(to io.Writer, from, end int) error {
-	batches := s.slice(from, end)
+	batches := s.arguments(from, end)
 	defer releaseBatches(batches)
 	stream := command.NewArrowWriter(s.attempt, s.in, batches[0].Schema(), to)
 	for _, batch := range batches {

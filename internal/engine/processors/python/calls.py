@@ -376,6 +376,8 @@ def load(settings, wait):
     elif args:
         import functools
         function = functools.partial(function, **args)
+    if settings["inputs"] or settings["column"]:
+        function = adapted(function, settings)
     return (lambda table: function(convert(table))) if convert else function, asynchronous
 
 

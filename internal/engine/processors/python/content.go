@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 )
 
@@ -54,6 +55,9 @@ func leftUnread(in processor.Input) processor.Input {
 
 // asksForContent reports whether the function's argument is a dict, which can ask for a file's content.
 func (f *function) asksForContent() bool {
+	if jobspec.KeepsRecords(f.options) || len(f.options.GetInputs()) > 0 {
+		return false
+	}
 	return !f.options.GetBatches() || f.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_NUMPY
 }
 

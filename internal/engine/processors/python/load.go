@@ -154,7 +154,7 @@ func (t *talk) settings(p *process) pickle {
 	s = s.text("search").text(t.search()).text("root").text(root).text("package").text(name)
 	s = s.text("batches").boolean(t.options.GetBatches()).text("format").text(jobspec.ShortName(t.options.GetFormat()))
 	s = s.text("timeout").float(t.attempt.Calls.Rules().Timeout.Seconds()).text("window").float(window.Seconds())
-	s = append(s.text("cursor").integer(int64(p.CursorFD())).text("args"), '}')
+	s = append(t.modeSettings(s).text("cursor").integer(int64(p.CursorFD())).text("args"), '}')
 	for name, value := range t.options.GetArgs() {
 		s = append(s.text(name).text(value), 's')
 	}

@@ -39,6 +39,8 @@ var (
 	argumentsCode string
 	//go:embed batches.py
 	batchesCode string
+	//go:embed modes.py
+	modesCode string
 	//go:embed shared.py
 	sharedCode string
 )
@@ -46,6 +48,9 @@ var (
 // runner returns the program for a step. Each process compiles it, so it has only the needed parts.
 func runner(step *workpb.PythonStep) string {
 	code := valuesCode + callsCode + modulesCode + fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helpers, argumentsCode)
+	if o := step.GetOptions(); jobspec.KeepsRecords(o) || len(o.GetInputs()) > 0 {
+		code += modesCode
+	}
 	if step.GetOptions().GetBatches() {
 		code += batchesCode
 	}
@@ -95,6 +100,9 @@ func New(step *workpb.PythonStep, in *box.Box) processor.Step {
 	path, name, _ := jobspec.SplitPython(step.GetFunction())
 	f := &function{path: path, name: name, options: step.GetOptions(), columns: step.GetColumns(), asJSON: step.GetJson(), shared: in != nil}
 	f.afterProgram = step.GetAfterProgram()
+	if f.options.GetFilter() {
+		f.columns = []*workpb.Column{verdict}
+	}
 	f.called = "the Python function " + name + " of " + filepath.Base(path)
 	f.pool, f.grace, f.blockBytes = command.NewPool(program, f.called, in), timeoutGrace, blockBytes
 	f.pace.Store(1)
@@ -143,4 +151,6 @@ type function struct {
 }
 
 // takesWholeBatch reports whether the function gets each batch in one call.
-func (f *function) takesWholeBatch() bool { return f.options.GetBatches() && f.options.GetSize() == 0 }
+func (f *function) takesWholeBatch() bool {
+	return f.options.GetBatches() && jobspec.CallRecords(f.options) == 0
+}

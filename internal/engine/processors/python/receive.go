@@ -24,7 +24,11 @@ func (t *talk) passOn() error {
 	}
 	defer held.close()
 	t.given = held.given
-	return held.each(t.writeResults)
+	err := held.each(t.writeResults)
+	if err == nil && t.merger != nil && len(t.merger.waiting) > 0 {
+		return errUnmatched
+	}
+	return err
 }
 
 // finishResults follows the last call of a batch that succeeded. The next step learns declared columns in any case.

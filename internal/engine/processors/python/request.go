@@ -123,6 +123,9 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 	if a.fault == nil {
 		t.callsSucceeded(b, finished, took)
 	}
+	if t.merger != nil && finished > 0 {
+		t.merger.expect(b.slice(b.next, b.next+finished))
+	}
 	if err := t.finish(b, finished); err != nil || a.fault == nil {
 		return nil, err
 	}

@@ -59,7 +59,11 @@ var errHalfPair = errors.New("a text has half of a surrogate pair, which is no c
 
 // skipResult reports a result that can't be written as a bad record.
 func (t *talk) skipResult(row *value, why error) error {
-	return t.attempt.Skip(format.NewBadRecord("", -1, row.appendText(nil, true), fmt.Sprintf("in a result of %s: %v", t.called, why)))
+	record := row.appendText(nil, true)
+	if t.merger != nil {
+		record = t.merger.drop()
+	}
+	return t.attempt.Skip(format.NewBadRecord("", -1, record, fmt.Sprintf("in a result of %s: %v", t.called, why)))
 }
 
 // scratch is the memory for the values of a frame.
@@ -96,7 +100,9 @@ func (t *talk) writeResults(pickles []byte) error {
 			*v = value{kind: kindDict, items: s.arena[len(s.arena)-2:]}
 		}
 		if s.halfPair {
-			return t.skipResult(v, errHalfPair)
+			err := t.writeRows(s.rows) // a merger needs the results in order
+			s.rows = s.rows[:0]
+			return errors.Join(err, t.skipResult(v, errHalfPair))
 		}
 		if t.options.GetBatches() && len(s.rows) == 0 && looksLikeTable(v) {
 			t.notes.once(t.attempt, note.ListOfRecords, "function", t.name)

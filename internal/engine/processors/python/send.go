@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 const (
@@ -25,7 +26,7 @@ const (
 func (t *talk) eachBlock(f func(*block) error) error {
 	ctx, cancel := context.WithCancel(t.ctx)
 	blocks := make(chan *block)
-	c := cutter{function: t.function, ctx: ctx, attempt: t.attempt, in: leftUnread(t.in), unwrapsLines: t.afterProgram, emit: func(b *block) error {
+	c := cutter{function: t.function, ctx: ctx, attempt: t.attempt, in: leftUnread(t.in), inputs: t.options.GetInputs(), unwrapsLines: t.afterProgram, emit: func(b *block) error {
 		blocks <- b
 		return context.Cause(ctx)
 	}}
@@ -67,6 +68,7 @@ type cutter struct {
 	attempt *processor.Attempt
 	in      processor.Input
 	emit    func(*block) error
+	inputs  []string // the columns that records have in Python; nil for all
 	// unwrapsLines makes a str of a record that has only the column line.
 	unwrapsLines bool
 
@@ -166,7 +168,9 @@ func (c *cutter) cutLines(part processor.Part) error {
 
 func (c *cutter) cutRows(rows format.Rows) error {
 	columns := &columns{report: c.attempt.Note}
-	row := columns.record(rows)
+	given := onlyInputs(rows, c.inputs)
+	defer given.Release()
+	row := columns.record(given)
 	if c.unwrapsLines && rows.NumCols() == 1 && rows.ColumnName(0) == "line" {
 		row = columns.item(rows.Schema().Field(0), rows.Column(0))
 	}
@@ -191,7 +195,7 @@ func (c *cutter) cutRows(rows format.Rows) error {
 
 // cutBatches makes a block for each call of a function of batches.
 func (c *cutter) cutBatches() error {
-	size := cmp.Or(int(c.options.GetSize()), math.MaxInt)
+	size := cmp.Or(int(jobspec.CallRecords(c.options)), math.MaxInt)
 	s := &spans{function: c.function, attempt: c.attempt, in: c.in}
 	for rows, err := range c.rows() {
 		if err == nil {

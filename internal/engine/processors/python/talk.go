@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/jobspec"
 )
 
 // talk makes the calls of one batch, by the rules of processor.Calls. It has one request open at a
@@ -28,6 +29,7 @@ type talk struct {
 	given    *arrow.Schema // of the records whose results are being written; nil for lines
 	notes    noter
 	held     *spool          // results of finished calls that are not passed on yet
+	merger   *merger         // the output, if the function keeps its records
 	finished int64           // records of the input, including bad ones
 	retried  *processor.Item // the record that settle handles, or nil
 }
@@ -35,6 +37,11 @@ type talk struct {
 // Run calls the function for the records of one batch.
 func (f *function) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	t := &talk{function: f, ctx: ctx, attempt: a, in: in, out: out}
+	if jobspec.KeepsRecords(f.options) {
+		t.merger = &merger{Output: out, options: f.options, ofLines: in.Format == pb.Format_FORMAT_LINES}
+		t.out = t.merger
+		defer func() { releaseBatches(t.merger.waiting) }()
+	}
 	defer t.closeResults()
 	defer t.release()
 	err := t.run()
@@ -64,7 +71,7 @@ func (t *talk) run() error {
 func (t *talk) callBlock(b *block) error {
 	t.attempt.Calls.Begin()
 	err := t.finish(b, 0)
-	if err == nil && b.len() == 0 && t.takesWholeBatch() {
+	if err == nil && b.len() == 0 && t.takesWholeBatch() && t.merger == nil {
 		err = t.callEmpty(b)
 	}
 	for err == nil && b.next < b.len() {

@@ -1,0 +1,40 @@
+package format
+
+import (
+	"context"
+	"slices"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// NewBlankStep makes the step that replaces the values of unused columns by NULL.
+func NewBlankStep(step *workpb.BlankStep) processor.StepFunc {
+	return func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		for batch, err := range InputRecords(ctx, a, in) {
+			if err == nil && batch.NumCols()+batch.NumRows() > 0 {
+				batch = blanked(batch, step)
+				err = out.WriteRecords(batch)
+				batch.Release()
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+}
+
+func blanked(batch arrow.RecordBatch, step *workpb.BlankStep) arrow.RecordBatch {
+	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
+	for i, name := range Distinct(batch.Schema()) {
+		if slices.Contains(step.GetNames(), sqlname.Fold(name)) != step.GetOthers() {
+			fields[i], columns[i] = arrow.Field{Name: fields[i].Name, Type: arrow.Null, Nullable: true}, array.NewNull(int(batch.NumRows()))
+		}
+	}
+	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
+}

@@ -1,0 +1,186 @@
+package python
+
+import (
+	"slices"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/exchange"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// With the options filter and column, the records stay in this process. modes.py turns the function's results
+// into one column, and a merger puts the two together.
+
+// verdict is the column with the results of a filter.
+var verdict = &workpb.Column{Name: "__keep", Type: "BOOLEAN"}
+
+// modeSettings appends the settings that modes.py reads.
+func (f *function) modeSettings(s pickle) pickle {
+	column := f.options.GetColumn()
+	if f.options.GetFilter() {
+		column = verdict.GetName()
+	}
+	s = append(s.text("column").text(column).text("filter").boolean(f.options.GetFilter()).text("inputs"), ']')
+	for _, name := range f.options.GetInputs() {
+		s = append(s.text(name), 'a')
+	}
+	return s
+}
+
+// onlyInputs returns those of the named columns that a batch has; all columns if there are no names. The caller
+// releases the result.
+func onlyInputs(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
+	var fields []arrow.Field
+	var columns []arrow.Array
+	for i, f := range batch.Schema().Fields() {
+		if len(names) == 0 || slices.Contains(names, f.Name) {
+			fields, columns = append(fields, f), append(columns, batch.Column(i))
+		}
+	}
+	return array.NewRecordBatch(arrow.NewSchema(fields, new(batch.Schema().Metadata())), columns, batch.NumRows())
+}
+
+// arguments is slice with the rows and the columns that the function gets.
+func (s *spans) arguments(from, end int) (batches []arrow.RecordBatch) {
+	all := s.slice(from, end)
+	defer releaseBatches(all)
+	for _, batch := range all {
+		if len(s.function.options.GetGroupBy()) > 0 {
+			batch = exchange.Ungroup(batch)
+			defer batch.Release()
+		}
+		batches = append(batches, onlyInputs(batch, s.function.options.GetInputs()))
+	}
+	return batches
+}
+
+func (s *spans) fields() *arrow.Schema {
+	if len(s.function.options.GetGroupBy()) == 0 || s.count == 0 {
+		return s.schema
+	}
+	rows := exchange.Ungroup(s.all[0])
+	defer rows.Release()
+	return rows.Schema()
+}
+
+func (p *pickled) slice(from, end int) []arrow.RecordBatch {
+	if !p.isLines() {
+		return []arrow.RecordBatch{p.rows.NewSlice(int64(p.firstRow+from), int64(p.firstRow+end))}
+	}
+	lines := array.NewRecordBuilder(memory.DefaultAllocator, format.SchemaOf(format.LineColumns()[:1]))
+	for i := from; i < end; i++ {
+		lines.Field(0).(*array.StringBuilder).Append(asString(p.lineText(i)))
+	}
+	return []arrow.RecordBatch{lines.NewRecordBatch()}
+}
+
+// merger is an output that takes one value for each record whose call has succeeded, and writes those records.
+type merger struct {
+	processor.Output
+	options *pb.PythonOptions
+	ofLines bool
+	waiting []arrow.RecordBatch // the records without a value; no batch is empty
+}
+
+// expect adds the records of successful calls, and releases the batches.
+func (m *merger) expect(batches []arrow.RecordBatch) {
+	defer releaseBatches(batches)
+	var names []string
+	if m.ofLines { // as for `*` in a query
+		names = []string{"line"}
+	}
+	for _, batch := range batches {
+		m.waiting = append(m.waiting, onlyInputs(batch, names))
+	}
+}
+
+var errUnmatched = processor.Fatal("a Python function didn't return one value for each record")
+
+// WriteRecords writes the records that the next values belong to.
+func (m *merger) WriteRecords(results arrow.RecordBatch) error {
+	for done := int64(0); done < results.NumRows(); {
+		if len(m.waiting) == 0 || results.NumCols() != 1 {
+			return errUnmatched
+		}
+		records := m.next(results.NumRows() - done)
+		values := array.NewSlice(results.Column(0), done, done+records.NumRows())
+		done += records.NumRows()
+		err := m.write(records, results.Schema().Field(0), values)
+		values.Release()
+		if records.Release(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// drop removes the next record, whose value can't be written, and returns its text.
+func (m *merger) drop() []byte {
+	if len(m.waiting) == 0 {
+		return nil
+	}
+	record := m.next(1)
+	defer record.Release()
+	return format.RowText(record, 0)
+}
+
+// next removes up to n waiting records. The caller releases them.
+func (m *merger) next(n int64) arrow.RecordBatch {
+	first := m.waiting[0]
+	if first.NumRows() <= n {
+		m.waiting = slices.Delete(m.waiting, 0, 1)
+		return first
+	}
+	defer first.Release()
+	m.waiting[0] = first.NewSlice(n, first.NumRows())
+	return first.NewSlice(0, n)
+}
+
+func (m *merger) write(records arrow.RecordBatch, field arrow.Field, values arrow.Array) (err error) {
+	if !m.options.GetFilter() {
+		records = withColumn(records, field, values)
+	} else if records, err = filtered(records, values); err != nil {
+		return err
+	}
+	defer records.Release()
+	return m.Output.WriteRecords(records)
+}
+
+// withColumn adds or replaces a column.
+func withColumn(records arrow.RecordBatch, field arrow.Field, values arrow.Array) arrow.RecordBatch {
+	fields, columns := records.Schema().Fields(), slices.Clone(records.Columns())
+	if at := format.FieldIndex(records.Schema(), field.Name); at >= 0 {
+		fields[at], columns[at] = field, values
+	} else {
+		fields, columns = append(fields, field), append(columns, values)
+	}
+	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, records.NumRows())
+}
+
+// filtered returns the records whose verdict is true.
+func filtered(records arrow.RecordBatch, verdicts arrow.Array) (_ arrow.RecordBatch, err error) {
+	keeps, ok := verdicts.(*array.Boolean)
+	if !ok {
+		return nil, errUnmatched
+	}
+	var rows []int64
+	for i := range keeps.Len() {
+		if keeps.Value(i) {
+			rows = append(rows, int64(i))
+		}
+	}
+	columns := make([]arrow.Array, records.NumCols())
+	for i := range columns {
+		if columns[i], err = exchange.Take(records.Column(i), rows); err != nil {
+			return nil, processor.Fatal("the column %q can't be filtered: %v", records.ColumnName(i), err)
+		}
+		defer columns[i].Release()
+	}
+	return array.NewRecordBatch(records.Schema(), columns, int64(len(rows))), nil
+}

@@ -1,0 +1,67 @@
+# Adapts a function to the options inputs, column and filter. modes.go has the other half.
+
+
+def with_inputs(function, names):
+    """Returns a function of a record or a batch that passes some columns as arguments."""
+
+    def call(record):
+        if type(record) is str:
+            record = {"line": record}
+        try:
+            values = [record[name] for name in names]
+        except KeyError as error:
+            raise Refused("the record lacks the column %s, which is one of the function's inputs" % error, "bad") from None
+        return function(*values)
+
+    return call
+
+
+def as_column(function, name, filters, batches):
+    """Returns a function whose result has one column, with a value for each record of the call."""
+
+    def finish(result, rows):
+        if hasattr(result, "__next__"):
+            result = list(result)
+        if batches:
+            check_length(result, rows)
+        if filters:
+            result = [is_true(v) for v in plain_list(result)] if batches else is_true(result)
+        return {name: result}
+
+    async def finish_later(pending, rows):
+        result = await pending if hasattr(pending, "__await__") else pending
+        return finish([item async for item in result] if hasattr(result, "__aiter__") else result, rows)
+
+    def call(argument):
+        rows = batches and len(argument[next(iter(argument))] if isinstance(argument, dict) else argument)
+        result = function(argument)
+        return finish_later(result, rows) if is_pending(result) else finish(result, rows)
+
+    return call
+
+
+def check_length(values, rows):
+    is_table = isinstance(values, dict) or hasattr(type(values), "columns")
+    is_single = isinstance(values, (str, bytes, set)) or getattr(values, "ndim", 1) == 0
+    if is_table or is_single or not hasattr(values, "__len__"):
+        raise Refused("it returned one %s; return a list or an array with a value for each record" % type_name(values), "fatal")
+    if len(values) != rows:
+        raise Refused("it returned %d values for %d records; return one for each" % (len(values), rows), "fatal")
+
+
+def plain_list(values):
+    """Returns the items of a column. Arrow's own items are true even if their value is false."""
+    convert = getattr(values, "to_pylist", None) or getattr(values, "tolist", None)
+    return convert() if convert else values
+
+
+def is_true(value):
+    return type(value).__name__ != "NAType" and bool(value)
+
+
+def adapted(function, settings):
+    if settings["inputs"]:
+        function = with_inputs(function, settings["inputs"])
+    if settings["column"]:
+        function = as_column(function, settings["column"], settings["filter"], settings["batches"])
+    return function

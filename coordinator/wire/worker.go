@@ -199,6 +199,7 @@ const maxInline = 64<<10 + 1<<10
 // outputs, and an object must have the attempt's own name.
 func checkedOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Output, err error) {
 	object, data := m.GetObject(), m.GetData()
+	var points []*workpb.SeekPoint
 	count := int64(1) // readers allocate by the count, so the worker's is not trusted
 	switch {
 	case object != "":
@@ -206,6 +207,9 @@ func checkedOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Ou
 			return nil, fmt.Errorf("the output lies in the object %s; that of its lease would be %s", protocol.Clip(object, maxNameBytes), own)
 		}
 		data = nil
+		for _, p := range m.SeekPoints[:min(len(m.SeekPoints), output.MaxSeekPoints)] {
+			points = append(points, &workpb.SeekPoint{Records: max(p.GetRecords(), 0), Offset: max(p.GetOffset(), 0)})
+		}
 	case len(data) == 0:
 		return nil, nil
 	case len(data) > maxInline:
@@ -217,7 +221,7 @@ func checkedOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Ou
 	}
 	*m = workpb.Output{
 		Kind: known(m.Kind), Bytes: max(m.Bytes, 0), Records: max(m.Records, 0), Count: count,
-		Object: object, ObjectBytes: max(m.ObjectBytes, 0), Data: data,
+		Object: object, ObjectBytes: max(m.ObjectBytes, 0), Data: data, SeekPoints: points,
 	}
 	return m, nil
 }

@@ -438,7 +438,7 @@ type stagedFiles interface {
 func (r *Runner) output(ctx context.Context, name string, lease *workpb.Lease, job *workpb.JobContext) (writer, error) {
 	if kind := job.GetStage().GetOutput(); kind != workpb.OutputKind_OUTPUT_KIND_FILES {
 		w := exchange.Create(ctx, r.Store, name, kind)
-		w.IsResult = job.GetStage().GetExports()
+		w.IsResult, w.IsQueued = job.GetStage().GetExports(), job.GetStage().GetFeeds()
 		return w, nil
 	}
 	to := target.Staging(r.Roots, r.Network, job)

@@ -92,8 +92,8 @@ func Slice(from store.Store, outputs []*workpb.Output, first, end int64) process
 	part := processor.Part{Rows: end - first, Bytes: bytes / max(records, 1) * (end - first)}
 	part.Records = func(ctx context.Context) processor.Records {
 		return func(yield func(arrow.RecordBatch, error) bool) {
-			at := int64(0)
-			for _, whole := range Parts(from, outputs) {
+			parts, at := partsFrom(from, outputs, first)
+			for _, whole := range parts {
 				for batch, err := range whole.Records(ctx) {
 					if err != nil {
 						yield(nil, err)

@@ -31,16 +31,19 @@ type Writer struct {
 	// IsResult puts the columns as text before a schema. The coordinator, which can't read Arrow, compares
 	// these texts when it joins the outputs.
 	IsResult bool
+	// IsQueued means that the output goes into the queue of a pipeline.
+	IsQueued bool
 
-	ctx    context.Context
-	store  store.Store
-	name   string
-	output *workpb.Output
-	frames output.Writer
-	object *object       // nil until the first bytes go to the store
-	stream *ipc.Writer   // nil unless the output has records
-	schema *arrow.Schema // of the stream
-	index  *indexer      // nil unless the output is keyed
+	ctx     context.Context
+	store   store.Store
+	name    string
+	output  *workpb.Output
+	frames  output.Writer
+	object  *object       // nil until the first bytes go to the store
+	stream  *ipc.Writer   // nil unless the output has records
+	schema  *arrow.Schema // of the stream
+	index   *indexer      // nil unless the output is keyed
+	records int64         // of a queued output
 }
 
 // Create starts an output. A large output becomes the object with the given name. Its frames are
@@ -65,11 +68,25 @@ func (w *Writer) Write(p []byte) (int, error) {
 
 // WriteRecords writes records. Another schema starts another Arrow stream, except in a result or a keyed output.
 func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
+	if w.IsQueued {
+		return w.writeSeekable(batch)
+	}
+	return w.write(batch)
+}
+
+// endStream ends the current Arrow stream, if there is one.
+func (w *Writer) endStream() (err error) {
+	if w.stream != nil {
+		err, w.stream = w.stream.Close(), nil
+	}
+	return err
+}
+
+func (w *Writer) write(batch arrow.RecordBatch) error {
 	if mayChange := w.index == nil && !w.IsResult; mayChange && w.stream != nil && !format.SameSchema(w.schema, batch.Schema()) {
-		if err := w.stream.Close(); err != nil {
+		if err := w.endStream(); err != nil {
 			return err
 		}
-		w.stream = nil
 	}
 	if w.stream == nil {
 		w.schema = batch.Schema()
@@ -151,7 +168,7 @@ func (w *Writer) end() error {
 	if err := w.frames.Frame(); err != nil {
 		return err
 	}
-	if max(w.frames.Size(), w.output.GetBytes()) <= maxInline {
+	if size := max(w.frames.Size(), w.output.GetBytes()); size <= maxQueuedInline || size <= maxInline && !w.IsQueued {
 		w.output.Data = bytes.Clone(w.frames.Buffered()) // don't keep the buffer's spare capacity
 		return nil
 	}

@@ -108,3 +108,6 @@ func OverflowSum(name string) []byte {
 	}
 	return sum
 }
+
+// MaxSeekPoints limits Output.seek_points.
+const MaxSeekPoints = 64

@@ -1,0 +1,76 @@
+package exchange
+
+import (
+	"context"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A hundred batches of a pipeline's next stage may each need one record of an output. So that output has seek points,
+// and is inline only if it is tiny: each of their leases would carry it.
+
+const (
+	maxQueuedInline = 4 << 10
+	// The distance between seek points is seekBytes, or the output's size so far divided by seekDivisor.
+	seekBytes, seekDivisor = 512 << 10, 8
+)
+
+// writeSeekable writes a batch of a queued output. It cuts a large one, if its types allow that.
+func (w *Writer) writeSeekable(batch arrow.RecordBatch) error {
+	rows, each := int(batch.NumRows()), rowBytes(batch)
+	if rows*each <= 8*w.seekDistance() {
+		return w.writeAtSeekPoint(batch)
+	}
+	for from, to := 0, 0; from < rows; from = to {
+		to = min(from+w.seekDistance()/each+1, rows)
+		part, err := gather([]arrow.RecordBatch{batch}, []excerpt{{0, from, to}})
+		if err != nil {
+			part, to = batch.NewSlice(int64(from), int64(rows)), rows
+		}
+		each, err = rowBytes(part), w.writeAtSeekPoint(part)
+		if part.Release(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (w *Writer) seekDistance() int { return int(max(seekBytes, w.frames.Size()/seekDivisor)) }
+
+// writeAtSeekPoint writes a batch, after a new seek point if one is due.
+func (w *Writer) writeAtSeekPoint(batch arrow.RecordBatch) error {
+	points, since := w.output.SeekPoints, w.frames.Size()
+	if len(points) > 0 {
+		since -= points[len(points)-1].Offset
+	}
+	if since >= int64(w.seekDistance()) && len(points) < output.MaxSeekPoints {
+		if err := w.endStream(); err != nil {
+			return err
+		}
+		w.output.SeekPoints = append(points, &workpb.SeekPoint{Records: w.records, Offset: w.frames.Size()})
+	}
+	w.records += batch.NumRows()
+	return w.write(batch)
+}
+
+// partsFrom is Parts, but may leave out records before the one with the number first. It returns how many.
+func partsFrom(from store.Store, outputs []*workpb.Output, first int64) (parts []processor.Part, skipped int64) {
+	if parts = Parts(from, outputs); len(parts) == 0 {
+		return nil, 0
+	}
+	o := outputs[0]
+	for _, point := range o.GetSeekPoints() {
+		if point.Records <= first {
+			open := func(ctx context.Context) (*output.Reader, error) {
+				return output.OpenRange(ctx, from, o.GetObject(), point.Offset, -1)
+			}
+			parts[0], skipped = part(o, open), point.Records
+		}
+	}
+	return parts, skipped
+}

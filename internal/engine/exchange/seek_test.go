@@ -1,0 +1,53 @@
+package exchange
+
+import (
+	"context"
+	"io"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// seeking is a store that notes where its latest read began.
+type seeking struct {
+	store.Store
+	offset int64
+}
+
+func (s *seeking) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	s.offset = offset
+	return s.Store.Read(ctx, name, offset, length)
+}
+
+func TestASliceOfAQueuedOutputStartsNearItsRecords(t *testing.T) {
+	const records = 1 << 20
+	in := &seeking{Store: store.NewMemory()}
+	w := Create(t.Context(), in, "o", ofRecords)
+	w.IsQueued = true
+	if err := w.WriteRecords(numbers(0, records)); err != nil {
+		t.Fatal(err)
+	}
+	o := finish(t, w)
+	o.Records = records
+	edge := o.SeekPoints[3].Records
+	for _, first := range []int64{0, edge - 1, edge, edge + 1, records - 3} {
+		next := first
+		for batch, err := range Slice(in, []*workpb.Output{o}, first, first+3).Parts[0].Records(t.Context()) {
+			if err != nil {
+				t.Fatal(err)
+			}
+			for _, n := range batch.Column(0).(*array.Int64).Int64Values() {
+				if n != next {
+					t.Fatalf("got record %d, want %d", n, next)
+				}
+				next++
+			}
+		}
+		if wasted := 8*first - in.offset; next != first+3 || wasted > o.ObjectBytes/4 {
+			t.Errorf("from record %d: got %d records after %d other bytes", first, next-first, wasted)
+		}
+	}
+}

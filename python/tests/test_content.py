@@ -75,6 +75,15 @@ def test_unused_content_stays_unread(with_video):
     assert column(with_video.map_batches(drop, batch_size=7), "size") == sizes
 
 
+def test_kept_records_stay_unread_until_they_leave(with_video):
+    data = with_video.filter(lambda r: r["path"]).with_column("n", lambda size: size or None, inputs=["size"])
+    assert column(data.map(lambda r: {"n": r["n"]}), "n")[-1] == 300 << 20
+    small = data.filter(lambda r: r["path"].endswith(".bin"))
+    assert column(small, "content") == column(small.map_batches(lambda b: b), "content") == CONTENTS
+    assert column(small.with_column("b", bytes, inputs=["bytes"]), "b") == CONTENTS
+    assert set(column(data.with_column("content", lambda _: b"new"), "content")) == {b"new"}
+
+
 def test_large_file_is_a_bad_record_once_it_is_used(with_video):
     data = with_video.map_batches(lambda b: {"b": b["bytes"]}, batch_size=7, max_bad=1)
     assert column(data, "b") == CONTENTS
@@ -115,6 +124,9 @@ def test_access_after_the_call_is_refused(files):
 
 def test_sandboxed_worker_reads(cluster):
     data = mill.connect(cluster.server).read(write_files(cluster.root / "contents"), format="files")
-    data = data.map(lambda r: {"n": r["bytes"][0]}, max_bad=1, retries=0)
+    assert column(data.map(lambda r: r), "content") == CONTENTS
+    data = data.with_column("n", lambda b: b[0], inputs=["bytes"], max_bad=1, retries=0)
     assert column(data, "n") == list(range(1, len(CONTENTS)))
     assert data.bad[0].input["bytes"] == b""
+    with pytest.raises(IndexError):
+        data.bad[0].replay()

@@ -54,14 +54,18 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 			return mapRows(c, to, c.Value), nil
 		}
 	case *arrow.ListType, *arrow.MapType, *arrow.LargeListType, *arrow.FixedSizeListType:
-		if fixed, ok := col.(*array.FixedSizeList); ok && to.ID() == arrow.LIST {
-			return castFixed(ctx, fixed, to.(*arrow.ListType))
+		if to.ID() == arrow.LIST && slices.Contains([]arrow.Type{arrow.FIXED_SIZE_LIST, arrow.LIST_VIEW, arrow.LARGE_LIST_VIEW}, col.DataType().ID()) {
+			return castToLists(ctx, col.(array.ListLike), to.(*arrow.ListType))
 		}
 		if col.DataType().ID() == to.ID() && FixedSize(col.DataType()) == FixedSize(to) {
 			return castNested(ctx, col, t.(arrow.NestedType))
 		}
 		if list, ok := col.(array.ListLike); ok && FixedSize(to) > 0 {
 			return castToArrays(ctx, list, to.(*arrow.FixedSizeListType))
+		}
+	case *arrow.SparseUnionType:
+		if c, ok := col.(*array.DenseUnion); ok && arrow.TypeEqual(Sliceable(c.DataType()), t) {
+			return castToSparse(c, t)
 		}
 	case *arrow.StructType:
 		if from, ok := col.DataType().(*arrow.StructType); ok && slices.EqualFunc(from.Fields(), t.Fields(), sameName) {
@@ -216,8 +220,8 @@ func withFieldsOf(col arrow.Array, to *arrow.StructType) arrow.Array {
 	return array.MakeFromData(data)
 }
 
-// castFixed converts lists of a fixed size to ordinary lists. A NULL list keeps no elements.
-func castFixed(ctx context.Context, c *array.FixedSizeList, to *arrow.ListType) (arrow.Array, error) {
+// castToLists converts views, or lists of a fixed size, to ordinary lists. A NULL list keeps no elements.
+func castToLists(ctx context.Context, c array.ListLike, to *arrow.ListType) (arrow.Array, error) {
 	values, err := Cast(ctx, c.ListValues(), to.Elem())
 	if err != nil {
 		return nil, err

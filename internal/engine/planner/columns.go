@@ -141,7 +141,7 @@ func (b *builder) noteLosses(result pb.Format) {
 			return len(b.flow.columns) > 0 && format.Find(b.flow.columns, name) == nil
 		})
 		for _, name := range kept {
-			if lost := lossOf(in.sniffed.Shapes, name, b.spec.GetTimeZone()); lost != "" && hasQuery {
+			if lost := lossOf(in.sniffed.Shapes, name, b.spec.GetTimeZone(), hasQuery); lost != "" {
 				in.source.Note(note.ChangedOnRead.New("column", name, "change", lost))
 			}
 		}
@@ -152,8 +152,13 @@ func (b *builder) noteLosses(result pb.Format) {
 }
 
 // lossOf says what a job in a time zone loses of a column; "" if nothing.
-func lossOf(shapes []*source.Shape, name, zone string) string {
+func lossOf(shapes []*source.Shape, name, zone string, hasQuery bool) string {
 	for _, shape := range shapes {
+		if !hasQuery && shape.Retyped[name] == "" {
+			continue
+		} else if !hasQuery {
+			return shape.Retyped[name]
+		}
 		if lost := shape.Losses[name]; lost != "" {
 			return lost
 		}

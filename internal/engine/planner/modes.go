@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/python"
+	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -23,7 +24,8 @@ func (b *builder) prepareArguments(ctx context.Context, o *pb.PythonOptions) err
 	}
 	known := format.NamesOf(b.flow.shownColumns())
 	for _, name := range slices.Concat(o.GetInputs(), o.GetGroupBy()) {
-		if len(known) > 0 && !slices.Contains(known, name) {
+		isAlias := name == python.ContentAlias && slices.Contains(known, source.Content)
+		if len(known) > 0 && !slices.Contains(known, name) && !isAlias {
 			return processor.Fatal("stage %s: there is no column %q: its input has %.1000s", b.name, name, strings.Join(known, ", "))
 		}
 	}

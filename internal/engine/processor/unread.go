@@ -16,3 +16,19 @@ type Unread struct {
 	// A file that is too large for a record gives a failure of the class BAD_DATA.
 	Content func(context.Context) (arrow.Array, error)
 }
+
+// NewSlice keeps the record unread.
+func (u *Unread) NewSlice(from, end int64) arrow.RecordBatch {
+	return KeepUnread(u, u.RecordBatch.NewSlice(from, end))
+}
+
+// KeepUnread returns records that were derived from others, as an *Unread if those were one.
+func KeepUnread(original, derived arrow.RecordBatch) arrow.RecordBatch {
+	if u, ok := original.(*Unread); ok && derived.NumRows() > 0 {
+		return &Unread{derived, u.Bytes, u.Content}
+	}
+	return derived
+}
+
+// UnreadOutput is an output that takes an *Unread, because a Python step reads it.
+type UnreadOutput struct{ Output }

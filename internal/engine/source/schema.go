@@ -85,5 +85,5 @@ func (s *commonSchema) plain(t arrow.DataType) arrow.DataType {
 	case *arrow.Float16Type, *arrow.Decimal256Type, *extensions.UUIDType:
 		return reader.TypeOf(format.TypeName(t))
 	}
-	return t
+	return format.Sliceable(t)
 }

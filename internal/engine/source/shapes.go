@@ -36,6 +36,8 @@ type Shape struct {
 	Marked map[string]string
 	// Folders has the types that Millrace has recorded for the columns of the files' folders, by name.
 	Folders map[string]string
+	// Retyped is like Losses, for a job without a query.
+	Retyped map[string]string
 	// Losses say what a query loses of some columns, by name: see format.LostOnReading.
 	Losses map[string]string
 	// Zones has the time zones of timestamp columns, by name, unless they are UTC.
@@ -138,7 +140,7 @@ func columnAt(columns []*workpb.Column, name string) int {
 func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape {
 	shape := &Shape{
 		Columns: columnsOf(schema), Folders: format.FolderTypes(recorded), Metadata: map[string][]string{"": format.ForeignKeys(keys)},
-		Marked: map[string]string{}, Losses: map[string]string{}, Zones: map[string]string{}, Variants: map[string]string{},
+		Marked: map[string]string{}, Retyped: map[string]string{}, Losses: map[string]string{}, Zones: map[string]string{}, Variants: map[string]string{},
 	}
 	for i, c := range shape.Columns {
 		stored, name := schema.Field(i), c.GetName()
@@ -156,6 +158,9 @@ func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape 
 		if lost := cmp.Or(format.LostOnReading(stored, s.Format), format.LostOnReading(own, s.Format)); lost != "" {
 			shape.Losses[name] = lost
 		}
+		if read := new(commonSchema).plain(stored.Type); !arrow.TypeEqual(read, stored.Type) && c.GetType() != "UUID" {
+			shape.Retyped[name] = "has the type " + stored.Type.String() + ", and is read as " + read.String()
+		}
 		if t, ok := own.Type.(*arrow.TimestampType); ok && t.TimeZone != "" && t.TimeZone != "UTC" {
 			shape.Zones[name] = t.TimeZone
 		}
@@ -171,7 +176,7 @@ func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape 
 
 // shared returns the one Shape of all files that are described alike. Stored tells their schemas apart.
 func (s *sniffer) shared(stored string, shape *Shape) *Shape {
-	known, _ := s.shapes.LoadOrStore(fmt.Sprintf("%s%q", stored, []any{shape.Marked, shape.Folders, shape.Losses, shape.Zones, shape.Variants, shape.Metadata}), shape)
+	known, _ := s.shapes.LoadOrStore(fmt.Sprintf("%s%q", stored, []any{shape.Marked, shape.Folders, shape.Losses, shape.Retyped, shape.Zones, shape.Variants, shape.Metadata}), shape)
 	return known.(*Shape)
 }
 

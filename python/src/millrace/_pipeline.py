@@ -60,6 +60,13 @@ class Call:
             os.pwrite(file.fileno(), encoded, 0)
             return _results.whole(file, self.python_options["format"])
 
+    def repeat(self, argument: Any) -> Any:
+        """Calls the function in this process."""
+        inputs = self.python_options.get("inputs")
+        if inputs and not isinstance(argument, str):
+            return self.function.local()(*(argument[name] for name in inputs))
+        return self.function.local()(argument)
+
     def file_argument(self, path: str) -> Any:
         """Returns the argument for a file in the format files."""
         from ._arguments import unread
@@ -194,7 +201,7 @@ class Pipeline:
             argument = call.file_argument(letter["file"])
         else:
             return letter.get("record"), _refuse_large
-        return argument, call.function.local()
+        return argument, call.repeat
 
     def limited(self, records: int) -> tuple[Pipeline, list[Pipeline]]:
         """Limits the records between the last functions. Also returns the pipeline up to each limit.

@@ -30,6 +30,8 @@ type Link struct {
 	// Stops means that the step ends when the next one has enough. This holds for a program, and for steps
 	// that pass its output on. Other steps finish their batch.
 	Stops bool
+	// TakesUnread means that the step's input may have a *processor.Unread.
+	TakesUnread bool
 }
 
 // New makes the links of a plan's steps. After an error, the caller closes the links that
@@ -43,7 +45,9 @@ func New(steps []*workpb.Step, make func(*workpb.Step) (processor.Step, error)) 
 		}
 		program := step.GetCommand() != nil && !step.GetCommand().GetOptions().GetWarm()
 		stops = program || stops && (step.GetSql() != nil || step.GetRead() != nil || step.GetEncode() != nil)
-		links = append(links, Link{Step: made, Format: written(step), Encodes: step.GetEncode() != nil, Headed: headed(step), Stops: stops})
+		links = append(links, Link{
+			Step: made, Format: written(step), Encodes: step.GetEncode() != nil, Headed: headed(step), Stops: stops, TakesUnread: step.GetPython() != nil,
+		})
 	}
 	return links, nil
 }
@@ -78,8 +82,12 @@ func run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	pipe := newPipe()
+	var between processor.Output = pipe
+	if links[1].TakesUnread {
+		between = processor.UnreadOutput{Output: pipe}
+	}
 	go func() {
-		pipe.err = run(ctx, a, links[:1], in, pipe, times)
+		pipe.err = run(ctx, a, links[:1], in, between, times)
 		times[0] = pipe.writerWaits.deduct(times[0])
 		close(pipe.ended)
 	}()

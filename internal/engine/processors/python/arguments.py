@@ -131,7 +131,7 @@ class File(dict):  # type: ignore[type-arg]
 def unread(values: dict[str, Any], fetch: Callable[[Any], Any], request: Any) -> File:
     """Returns a File whose content is `fetch(request)`."""
     file = File(values, content=_Unread(lambda: fetch(request)))
-    file._is_batch = values["content"] is not None
+    file._is_batch = values.get("content") is not None
     return file
 
 

@@ -192,7 +192,7 @@ func (s *spans) write(to io.Writer, request uint32, from, end int) error {
 	if m.err != nil {
 		return processor.Fatal("%s can't be given the records: %v", s.function.called, m.err)
 	}
-	if s.unread(from, end) != nil {
+	if as == "numpy" && s.unread(from, end) != nil {
 		value = asUnread(value, request)
 	}
 	return m.write(to, value)

@@ -13,7 +13,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/source"
-	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 )
 
@@ -21,8 +20,8 @@ import (
 // the file, because the function's process may have no right to, and no client for a bucket.
 
 const (
-	// contentAlias is Ray Data's name for a file's content.
-	contentAlias = "bytes"
+	// ContentAlias is Ray Data's name for a file's content.
+	ContentAlias = "bytes"
 	// aheadBytes is the largest file that is read before its call, while calls ask for their files.
 	aheadBytes = 16 << 20
 )
@@ -30,7 +29,7 @@ const (
 // isFile reports whether records have a file's content, and no column with the name of its alias.
 func isFile(schema *arrow.Schema) bool {
 	content, _ := schema.FieldsByName(source.Content)
-	return len(content) == 1 && format.TypeName(content[0].Type) == "BLOB" && !schema.HasField(contentAlias)
+	return len(content) == 1 && format.TypeName(content[0].Type) == "BLOB" && !schema.HasField(ContentAlias)
 }
 
 // record makes the appender of a record batch's rows.
@@ -53,19 +52,42 @@ func leftUnread(in processor.Input) processor.Input {
 	return in
 }
 
-// asksForContent reports whether the function's argument is a dict, which can ask for a file's content.
-func (f *function) asksForContent() bool {
-	if jobspec.KeepsRecords(f.options) || len(f.options.GetInputs()) > 0 {
-		return false
+// needsContentAtOnce reports whether the function gets a file's content, but not in a dict that can ask for it.
+func (f *function) needsContentAtOnce() bool {
+	if inputs := f.options.GetInputs(); len(inputs) > 0 {
+		return slices.Contains(inputs, source.Content) || slices.Contains(inputs, ContentAlias)
 	}
-	return !f.options.GetBatches() || f.options.GetFormat() == pb.PythonFormat_PYTHON_FORMAT_NUMPY
+	return f.options.GetBatches() && f.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY
+}
+
+// contentReader is an output that reads the unread files among its records.
+type contentReader struct {
+	processor.Output
+	ctx context.Context
+}
+
+// takingUnread returns an output that takes unread files.
+func takingUnread(ctx context.Context, out processor.Output) processor.Output {
+	if _, ok := out.(processor.UnreadOutput); ok {
+		return out
+	}
+	return contentReader{out, ctx}
+}
+
+// WriteRecords writes records with their content.
+func (r contentReader) WriteRecords(batch arrow.RecordBatch) error {
+	whole, err := source.WithContent(r.ctx, batch)
+	if err != nil {
+		return err
+	}
+	return r.Output.WriteRecords(whole)
 }
 
 // prepare reads a file whose content the call needs at once, or will probably ask for.
 func (c *cutter) prepare(batch arrow.RecordBatch) (arrow.RecordBatch, error) {
 	switch file, isUnread := batch.(*processor.Unread); {
 	case !isUnread:
-	case !c.asksForContent():
+	case c.needsContentAtOnce():
 		return source.WithContent(c.ctx, batch)
 	case c.askedLast.Load() && file.Bytes <= aheadBytes:
 		_, _ = file.Content(c.ctx) // the error matters only if the call asks

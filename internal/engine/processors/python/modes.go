@@ -11,6 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/exchange"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -40,6 +42,10 @@ func onlyInputs(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 	var columns []arrow.Array
 	for i, f := range batch.Schema().Fields() {
 		if len(names) == 0 || slices.Contains(names, f.Name) {
+			fields, columns = append(fields, f), append(columns, batch.Column(i))
+		}
+		if f.Name == source.Content && slices.Contains(names, ContentAlias) && isFile(batch.Schema()) {
+			f.Name = ContentAlias
 			fields, columns = append(fields, f), append(columns, batch.Column(i))
 		}
 	}
@@ -96,7 +102,7 @@ func (m *merger) expect(batches []arrow.RecordBatch) {
 		names = []string{"line"}
 	}
 	for _, batch := range batches {
-		m.waiting = append(m.waiting, onlyInputs(batch, names))
+		m.waiting = append(m.waiting, processor.KeepUnread(batch, onlyInputs(batch, names)))
 	}
 }
 
@@ -143,12 +149,16 @@ func (m *merger) next(n int64) arrow.RecordBatch {
 }
 
 func (m *merger) write(records arrow.RecordBatch, field arrow.Field, values arrow.Array) (err error) {
+	original := records
 	if !m.options.GetFilter() {
 		records = withColumn(records, field, values)
 	} else if records, err = filtered(records, values); err != nil {
 		return err
 	}
 	defer records.Release()
+	if !sqlname.Equal(m.options.GetColumn(), source.Content) {
+		records = processor.KeepUnread(original, records)
+	}
 	return m.Output.WriteRecords(records)
 }
 

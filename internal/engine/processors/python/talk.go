@@ -38,7 +38,7 @@ type talk struct {
 func (f *function) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	t := &talk{function: f, ctx: ctx, attempt: a, in: in, out: out}
 	if jobspec.KeepsRecords(f.options) {
-		t.merger = &merger{Output: out, options: f.options, ofLines: in.Format == pb.Format_FORMAT_LINES}
+		t.merger = &merger{Output: takingUnread(ctx, out), options: f.options, ofLines: in.Format == pb.Format_FORMAT_LINES}
 		t.out = t.merger
 		defer func() { releaseBatches(t.merger.waiting) }()
 	}

@@ -92,7 +92,7 @@ func (s *spans) unite() error {
 			return err
 		}
 		part.Release()
-		s.all[i].RecordBatch = table
+		s.all[i].RecordBatch = processor.KeepUnread(part.RecordBatch, table)
 	}
 	return nil
 }

@@ -2,8 +2,6 @@ package jobspec
 
 import (
 	"cmp"
-	"path/filepath"
-	"regexp"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -46,19 +44,11 @@ func SplitPython(function string) (path, name string, ok bool) {
 	return path, name, name != "" && !strings.ContainsAny(name, " /\\()")
 }
 
-// PythonPackage finds a folder above a module that the module's text imports as a package, as
-// pkg/job.py does with `import pkg.util`. It returns that folder's parent and name, or empty strings.
-func PythonPackage(path, text string) (root, name string) {
-	for folder := filepath.Dir(path); folder != filepath.Dir(folder); folder = filepath.Dir(folder) {
-		name := filepath.Base(folder)
-		if !strings.Contains(text, name) {
-			continue
-		}
-		if imports, _ := regexp.MatchString(`(?m)^[ \t]*(?:from|import(?: .*,)?) +`+regexp.QuoteMeta(name)+`\b`, text); imports {
-			return filepath.Dir(folder), name
-		}
-	}
-	return "", ""
+// IsGenerated reports whether a function's module has no file. As in Python, its name is then in angle
+// brackets. The package millrace makes such modules of pickled functions.
+func IsGenerated(function string) bool {
+	path, _, _ := SplitPython(function)
+	return strings.HasPrefix(path, "<") && strings.HasSuffix(path, ">")
 }
 
 // PythonInterpreter returns the interpreter for a Python stage.

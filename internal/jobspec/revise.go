@@ -143,11 +143,6 @@ func PlanChanges(before, after *pb.JobSpec) []string {
 	if HasInput(after) { // otherwise the plan's tables have the limit
 		paths = slices.DeleteFunc(paths, func(path string) bool { return path == "source.max_record_bytes" || path == "source.on_gap" })
 	}
-	sharesAlike := func(a, b *pb.Stage) bool {
-		return SharesProcess(a.GetPython(), a.GetPythonOptions()) == SharesProcess(b.GetPython(), b.GetPythonOptions())
-	}
-	if len(paths) == 0 && !slices.EqualFunc(Stages(before), Stages(after), sharesAlike) {
-		return []string{"a function's async def"}
 	}
 	return paths
 }

@@ -44,6 +44,8 @@ var (
 		"other runs print JSON or CSV, but $output is neither, so it is in the column line, and the other columns are NULL; it begins with $start")
 	OutputStaysLines = row("output_stays_lines", Warning,
 		"a stream or an incremental job takes the program's output as lines: if it is JSON, or CSV with a header, add $flags; otherwise add --command-output lines")
+	UnplannedAsync = row("unplanned_async", Warning,
+		"$function turned out to be async after the job was planned, so each running call takes a process: with --threads, they share one")
 	LimitWaits = row("limit_waits", Warning,
 		"the LIMIT can't stop the program, because all of its output decides the columns: give the program --columns, or --command-output lines")
 	PackedInput = row("packed_input", Notice,

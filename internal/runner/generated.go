@@ -9,12 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
-// isGenerated reports whether a stage's Python module has no file. As in Python, its name is then in angle
-// brackets. The package millrace makes such modules of pickled functions.
-func isGenerated(stage *pb.Stage) bool {
-	path, _, _ := jobspec.SplitPython(stage.GetPython())
-	return strings.HasPrefix(path, "<") && strings.HasSuffix(path, ">")
-}
+func isGenerated(stage *pb.Stage) bool { return jobspec.IsGenerated(stage.GetPython()) }
 
 // directive returns the value of "# millrace-NAME: VALUE" among the comments that begin a generated module.
 func directive(stage *pb.Stage, name string) string {

@@ -4,15 +4,11 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/engine/processors/python/outline"
 )
-
-// importStatement matches "import a, b" and "from a import". Its groups capture the module names.
-var importStatement = regexp.MustCompile(`(?m)^[ \t]*(?:import[ \t]+([\w. \t,]+)|from[ \t]+([\w.]+)[ \t]+import)`)
 
 // localImports returns the files that a Python file imports from its own folder or package, directly or indirectly.
 // For an imported package, it returns all files of the package. Installed modules are omitted. It also
@@ -21,46 +17,69 @@ func localImports(path string, more ...string) []string {
 	if filepath.Ext(path) != ".py" {
 		return nil
 	}
-	folder, found := filepath.Dir(path), []string{}
-	for queue := []string{path}; len(queue) > 0; queue = queue[1:] {
-		text, err := os.ReadFile(queue[0])
-		if err != nil {
-			continue // the error appears later, when the file is uploaded
+	found := []string{filepath.Clean(path)}
+	for next := 0; next < len(found); { // each round starts Python once
+		var texts []string
+		for _, file := range onlyModules(slices.Clone(found[next:])) {
+			if text, err := os.ReadFile(file); err == nil { // an error appears later, when the file is uploaded
+				texts = append(texts, string(text))
+			}
 		}
-		root, own := jobspec.PythonPackage(path, string(text))
-		for _, name := range importsOf(string(text)) {
-			files := moduleFiles(filepath.Join(folder, name))
-			if name == own && len(files) == 0 { // only modules: the folder may also have the job's data and results
-				files = slices.DeleteFunc(moduleFiles(filepath.Join(root, name)), func(file string) bool { return filepath.Ext(file) != ".py" })
-			}
-			for i := 0; i < len(more) && len(files) == 0; i++ {
-				files = moduleFiles(filepath.Join(more[i], name))
-			}
-			for _, file := range files {
-				if file == path || slices.Contains(found, file) {
-					continue
-				}
-				if found = append(found, file); filepath.Ext(file) == ".py" {
-					queue = append(queue, file)
+		isFirst := next == 0
+		next = len(found)
+		for _, module := range outline.All(texts) {
+			for _, file := range importedFiles(module, filepath.Dir(path), more, isFirst) {
+				if !slices.Contains(found, file) {
+					found = append(found, file)
 				}
 			}
 		}
 	}
-	return found
+	return found[1:]
 }
 
-// importsOf returns the top-level modules that Python source code imports. For "import a.b", it returns
-// "a".
-func importsOf(text string) (names []string) {
-	for _, match := range importStatement.FindAllStringSubmatch(text, -1) {
-		for name := range strings.SplitSeq(match[1]+match[2], ",") {
-			name, _, _ = strings.Cut(strings.TrimSpace(name), " ") // drop "as alias"
-			if first, _, _ := strings.Cut(name, "."); first != "" {
-				names = append(names, first)
-			}
+func onlyModules(files []string) []string {
+	return slices.DeleteFunc(files, func(file string) bool { return filepath.Ext(file) != ".py" })
+}
+
+// importedFiles returns the files that a module imports directly. The folder is that of the first module.
+func importedFiles(module outline.Module, folder string, more []string, isFirst bool) (all []string) {
+	if !module.Parsed && isFirst { // any neighbour may be needed
+		all, _ = filepath.Glob(filepath.Join(folder, "*.py"))
+	}
+	for _, name := range module.Imports {
+		var files []string
+		if name[0] != '.' {
+			files = moduleFiles(filepath.Join(folder, name))
+		} else if !isFirst { // its whole package is already listed
+			continue
+		}
+		if top := packageOf(folder, name); top != "" && len(files) == 0 {
+			files = onlyModules(moduleFiles(top + "/")) // the folder may also have the job's data and results
+		}
+		for i := 0; i < len(more) && len(files) == 0; i++ {
+			files = moduleFiles(filepath.Join(more[i], name))
+		}
+		all = append(all, files...)
+	}
+	return all
+}
+
+// packageOf returns the package around a folder's modules that an import means, by its name or by dots, or "".
+func packageOf(folder, name string) string {
+	if name[0] == '.' {
+		folder = filepath.Join(folder, strings.Repeat("../", len(name)-1))
+		for folder != filepath.Dir(folder) && fileVersion(filepath.Join(folder, "../__init__.py")) != "" {
+			folder = filepath.Dir(folder)
+		}
+		return folder
+	}
+	for ; folder != filepath.Dir(folder); folder = filepath.Dir(folder) {
+		if filepath.Base(folder) == name {
+			return folder
 		}
 	}
-	return names
+	return ""
 }
 
 // moduleFiles returns the files of a Python module or package. If path+".py" exists, that file is the

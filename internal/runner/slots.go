@@ -1,12 +1,14 @@
 package runner
 
 import (
+	"slices"
 	"syscall"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/processors/python/outline"
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
@@ -22,8 +24,12 @@ const (
 func (r *run) slots(local Local) int {
 	slots, limit := slotsForConcurrency(r.spec, local)
 	if limit != "" {
-		_, wanted := slotStages(r.spec)
-		r.notef("-j is %d, but %s allows only %d at once", wanted, limit, slots)
+		stages, wanted := slotStages(r.spec)
+		unless := ", unless the function is async"
+		if slices.ContainsFunc(stages, func(s *pb.Stage) bool { return writtenKind(s) == outline.Plain }) {
+			unless = ""
+		}
+		r.notef("-j is %d, but %s allows only %d at once%s", wanted, limit, slots, unless)
 	}
 	return slots
 }
@@ -55,7 +61,7 @@ func pipelineSlots(spec *pb.JobSpec, cores int) int {
 	for _, s := range jobspec.Stages(spec) {
 		switch limit := int(jobspec.LimitsOf(spec, s).GetConcurrency()); {
 		case s.GetPython() == "" || spec.GetFollow() != nil:
-		case jobspec.SharesProcess(s.GetPython(), s.GetPythonOptions()):
+		case sharesProcess(s):
 			own++
 		case limit > 0:
 			own += limit
@@ -69,11 +75,23 @@ func pipelineSlots(spec *pb.JobSpec, cores int) int {
 // slotStages returns the stages whose calls each take a slot, and their highest concurrency.
 func slotStages(spec *pb.JobSpec) (stages []*pb.Stage, concurrency int) {
 	for _, s := range jobspec.Stages(spec) {
-		if jobspec.RunsUsersCode(s) && !jobspec.SharesProcess(s.GetPython(), s.GetPythonOptions()) {
+		if jobspec.RunsUsersCode(s) && !sharesProcess(s) {
 			stages, concurrency = append(stages, s), max(concurrency, int(jobspec.LimitsOf(spec, s).GetConcurrency()))
 		}
 	}
 	return stages, concurrency
+}
+
+func sharesProcess(s *pb.Stage) bool {
+	return s.GetPythonOptions().GetThreads() || writtenKind(s) == outline.Async
+}
+
+// writtenKind returns the kind of a stage's function, if its own file shows it. Only the planner looks further.
+func writtenKind(s *pb.Stage) outline.Kind {
+	if _, name, ok := jobspec.SplitPython(s.GetPython()); ok && !isGenerated(s) {
+		return outline.Of(s.GetPythonOptions().GetModule()).Names[name]
+	}
+	return outline.Plain
 }
 
 // hostStages returns a job's stages, each with one host's share of its concurrency.

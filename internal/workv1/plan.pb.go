@@ -4508,7 +4508,9 @@ type PythonStep struct {
 	Json bool `protobuf:"varint,4,opt,name=json,proto3" json:"json,omitempty"`
 	// The records come from a program, or are filtered lines. If they have only the column line, the function
 	// gets a str, as for a text file.
-	AfterProgram  bool `protobuf:"varint,200,opt,name=after_program,json=afterProgram,proto3" json:"after_program,omitempty"`
+	AfterProgram bool `protobuf:"varint,200,opt,name=after_program,json=afterProgram,proto3" json:"after_program,omitempty"`
+	// The planner has learned from Python that the function is async.
+	Async         bool `protobuf:"varint,210,opt,name=async,proto3" json:"async,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4574,6 +4576,13 @@ func (x *PythonStep) GetJson() bool {
 func (x *PythonStep) GetAfterProgram() bool {
 	if x != nil {
 		return x.AfterProgram
+	}
+	return false
+}
+
+func (x *PythonStep) GetAsync() bool {
+	if x != nil {
+		return x.Async
 	}
 	return false
 }
@@ -5395,14 +5404,15 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06framed\x18\xdc\x01 \x01(\bR\x06framed\"Y\n" +
 	"\fFunctionStep\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
-	"\x05phase\x18\x02 \x01(\x0e2\x1f.millrace.work.v1.FunctionPhaseR\x05phase\"\xcc\x01\n" +
+	"\x05phase\x18\x02 \x01(\x0e2\x1f.millrace.work.v1.FunctionPhaseR\x05phase\"\xe3\x01\n" +
 	"\n" +
 	"PythonStep\x12\x1a\n" +
 	"\bfunction\x18\x01 \x01(\tR\bfunction\x124\n" +
 	"\aoptions\x18\x02 \x01(\v2\x1a.millrace.v1.PythonOptionsR\aoptions\x122\n" +
 	"\acolumns\x18\x03 \x03(\v2\x18.millrace.work.v1.ColumnR\acolumns\x12\x12\n" +
 	"\x04json\x18\x04 \x01(\bR\x04json\x12$\n" +
-	"\rafter_program\x18\xc8\x01 \x01(\bR\fafterProgram\"\x85\x01\n" +
+	"\rafter_program\x18\xc8\x01 \x01(\bR\fafterProgram\x12\x15\n" +
+	"\x05async\x18\xd2\x01 \x01(\bR\x05async\"\x85\x01\n" +
 	"\tUniteStep\x124\n" +
 	"\aprinted\x18\xdc\x01 \x01(\v2\x19.millrace.work.v1.PrintedR\aprinted\x12\x1f\n" +
 	"\vonly_schema\x18\x01 \x01(\bR\n" +

@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"path/filepath"
@@ -13,6 +14,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/python"
+	"github.com/millrace/millrace/internal/engine/processors/python/outline"
+	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -59,14 +62,41 @@ func (a *Agent) makeCommand(job *workpb.JobContext, step *workpb.Step) (processo
 	}), nil
 }
 
-// makePython makes the step of a Python function, if this worker has its environment or allows its
-// interpreter.
+// makePython makes the step of a Python function.
 func (a *Agent) makePython(job *workpb.JobContext, step *workpb.Step) (processor.Step, error) {
+	function, err := a.allowedPython(job, step.GetPython())
+	if err != nil {
+		return nil, err
+	}
+	return a.processes.Step(job, step, func(gpus []string) processor.Step {
+		return python.New(function, a.box.For(job.GetUser(), gpus))
+	}), nil
+}
+
+// isAsync asks Python about a stage's function, with the permissions and the sandbox of its calls.
+func (a *Agent) isAsync(ctx context.Context, job *workpb.JobContext, s *pb.Stage) (bool, error) {
+	function, err := a.allowedPython(job, &workpb.PythonStep{Function: s.GetPython(), Options: s.GetPythonOptions()})
+	if err != nil {
+		return false, err
+	}
+	if _, name, _ := jobspec.SplitPython(s.GetPython()); a.config.SingleUser { // the client has already asked
+		if kind := outline.Of(function.GetOptions().GetModule()).Names[name]; kind == outline.Plain || kind == outline.Async {
+			return kind == outline.Async, nil
+		}
+	}
+	trial := a.runner.Trial(job)
+	trial.Programs, trial.TempDir = a.runner.Uploads.Of(ctx, job).Programs, func() (string, error) { return a.temp.Path(), nil }
+	trial.Status, trial.Count = func(string) {}, func(string, int64) {}
+	mayRunHere := s.GetGpus() == 0 && len(s.GetLabels()) == 0
+	return python.IsAsync(ctx, trial, function, a.box.For(job.GetUser(), nil), mayRunHere)
+}
+
+// allowedPython returns a function with its interpreter, if this worker has its environment or allows its interpreter.
+func (a *Agent) allowedPython(job *workpb.JobContext, function *workpb.PythonStep) (*workpb.PythonStep, error) {
 	allowed, err := a.allowedFor(job)
 	if err != nil {
 		return nil, err
 	}
-	function := step.GetPython()
 	if name := function.GetOptions().GetEnvironment(); name != "" {
 		env, ok := a.pythons[name]
 		if !ok {
@@ -76,12 +106,7 @@ func (a *Agent) makePython(job *workpb.JobContext, step *workpb.Step) (processor
 		function.Options.Interpreter = env.Interpreter
 		allowed = append(slices.Clone(allowed), env.Interpreter)
 	}
-	if err := allowed.Check(python.Command(function), false, a.box); err != nil {
-		return nil, err
-	}
-	return a.processes.Step(job, step, func(gpus []string) processor.Step {
-		return python.New(function, a.box.For(job.GetUser(), gpus))
-	}), nil
+	return function, allowed.Check(python.Command(function), false, a.box)
 }
 
 // findPythons inspects the worker's Python environments. That runs them outside the sandbox, so jobs

@@ -213,7 +213,7 @@ func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 		Functions: a.config.Functions, Threads: a.config.Cores, Queries: a.engine.Planner, Derived: &a.derived, Force: a.config.Force,
 		Warm: a.engine.Warm, Roots: a.config.Roots, Network: a.config.Network, Uploads: files, ForHosts: a.config.Hosts > 0,
 		Resumable: a.config.Resumable, Begin: a.beginning, Store: a.store, OwnFolders: a.config.OwnFolders,
-		EarlierStream: stream.Earlier, DryRun: a.config.Console.isDryRun(),
+		EarlierStream: stream.Earlier, IsAsync: a.isAsync, DryRun: a.config.Console.isDryRun(),
 	}
 	if deps.DryRun {
 		deps.DryRunOf = a.config.Console.DryRunOf

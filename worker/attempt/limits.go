@@ -40,7 +40,7 @@ func WithLimits(made processor.Step, planned *workpb.Step, job *workpb.JobContex
 	if !all.Uneven(stage) {
 		return made
 	}
-	if jobspec.SharesProcess(planned.GetPython().GetFunction(), planned.GetPython().GetOptions()) {
+	if jobspec.SharesProcess(planned.GetPython()) {
 		cores = jobspec.DefaultSharedCalls
 	}
 	return counted{made, make(chan struct{}, cmp.Or(int(own.GetConcurrency()), cores))}

@@ -7,12 +7,12 @@ import (
 	"io/fs"
 	"slices"
 	"strconv"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/planner/catalog"
+	"github.com/millrace/millrace/internal/engine/processors/python/outline"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/sqlsecret"
@@ -83,19 +83,12 @@ func checkModules(list string, stages []*pb.Stage) (faults jobspec.Faults) {
 		if !ok || stage.GetPythonOptions().GetModule() != "" {
 			continue
 		}
-		text, err := readText(path)
+		text, err := readText(moduleFile(path))
 		if failed, ok := errors.AsType[*fs.PathError](err); ok {
 			faults = append(faults, jobspec.Fault{Path: at + ".python", Problem: "names the file " + path, Meant: failed.Err.Error()})
-		} else if !mayDefine(text, function) {
+		} else if !outline.Of(text).MayDefine(function) {
 			faults = append(faults, jobspec.Fault{Path: at + ".python", Problem: "names the function " + function, Meant: path + " doesn't define it"})
 		}
 	}
 	return faults
-}
-
-// mayDefine reports whether the text of a Python module can define a name, such as Cleaner.parse. Only
-// Python knows for sure, but checking a job must not run its code.
-func mayDefine(module, name string) bool {
-	first, _, _ := strings.Cut(name, ".")
-	return strings.Contains(module, first) || strings.Contains(module, "import *")
 }

@@ -2,6 +2,9 @@ package jobflags
 
 import (
 	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/jobspec"
@@ -12,7 +15,7 @@ import (
 // have the file.
 func embedModules(spec *pb.JobSpec) error {
 	for _, stage := range jobspec.Stages(spec) {
-		path, _, ok := jobspec.SplitPython(stage.GetPython())
+		path, function, ok := jobspec.SplitPython(stage.GetPython())
 		// Skip the stage if it names no Python file or already has the source code. If the function's name
 		// is malformed, jobspec.Check reports that later.
 		if !ok || stage.GetPythonOptions().GetModule() != "" {
@@ -21,6 +24,8 @@ func embedModules(spec *pb.JobSpec) error {
 		if location.IsURL(path) { // its imports would be missing
 			return fmt.Errorf("the Python file %s must be local: download it", location.Redacted(path))
 		}
+		path = moduleFile(path)
+		stage.Processor = &pb.Stage_Python{Python: path + ":" + function}
 		text, err := readText(path)
 		if err != nil {
 			return fmt.Errorf("the Python function %s: %w", stage.GetPython(), err)
@@ -28,6 +33,22 @@ func embedModules(spec *pb.JobSpec) error {
 		setField(stage.ProtoReflect(), "python_options.module", text)
 	}
 	return nil
+}
+
+// moduleFile returns the file of a module such as pkg.job, from the working directory or PYTHONPATH. It returns any
+// other path as it is.
+func moduleFile(path string) string {
+	files := []string{path}
+	for _, folder := range append([]string{"."}, filepath.SplitList(os.Getenv("PYTHONPATH"))...) {
+		module := filepath.Join(folder, strings.ReplaceAll(path, ".", "/"))
+		files = append(files, module+"/__init__.py", module+".py")
+	}
+	for _, file := range files {
+		if info, err := os.Stat(file); err == nil && !info.IsDir() {
+			return file
+		}
+	}
+	return path
 }
 
 // readText reads a Python file or a query file.

@@ -48,6 +48,8 @@ type Deps struct {
 	SlotBytes int64
 	// Try runs a query over some input, on one machine. It may be nil.
 	Try func(ctx context.Context, step *workpb.SqlStep, in processor.Input, out processor.Output) error
+	// IsAsync asks Python about the function of a stage. If it is nil, all functions are plain.
+	IsAsync func(context.Context, *workpb.JobContext, *pb.Stage) (bool, error)
 	// Queries opens the SQL engine; sql.OpenPlanner if nil.
 	Queries func() (*sql.Planner, error)
 	// Derived remembers queries; nil for none.

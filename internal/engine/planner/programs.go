@@ -183,16 +183,27 @@ func jobStageOf(step *workpb.Step, spec *pb.JobSpec) *pb.Stage {
 	return nil
 }
 
+// askPython finds out whether a step's function is async. The maker of a generated module knows that, and sets threads.
+func (b *builder) askPython(ctx context.Context, s *pb.Stage, step *workpb.PythonStep) (err error) {
+	if path, _, _ := jobspec.SplitPython(s.GetPython()); step.GetOptions().GetModule() == "" {
+		return processor.Fatal("stage %s: the text of %s is missing or empty: the job's client puts it into python_options.module", b.name, path)
+	}
+	if b.deps.IsAsync != nil && !jobspec.IsGenerated(s.GetPython()) {
+		step.Async, err = b.deps.IsAsync(ctx, b.job, s)
+	}
+	return err
+}
+
 // addPython adds a Python function to the current stage.
 func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	step := &workpb.PythonStep{Function: s.GetPython(), Options: pythonOptions(s), AfterProgram: b.hasLines()}
-	if err := python.Check(step); err != nil {
-		return processor.Fatal("stage %s: %v", b.name, err)
+	if err := b.askPython(ctx, s, step); err != nil {
+		return err
 	}
 	if err := b.prepareArguments(ctx, step.GetOptions()); err != nil {
 		return err
 	}
-	how := caller{records: jobspec.CallRecords(step.GetOptions()), shared: jobspec.SharesProcess(s.GetPython(), s.GetPythonOptions()), timed: true}
+	how := caller{records: jobspec.CallRecords(step.GetOptions()), shared: jobspec.SharesProcess(step), timed: true}
 	if err := b.prepareCalls(how); err != nil {
 		return err
 	}

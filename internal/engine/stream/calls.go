@@ -30,7 +30,7 @@ func lanes(plan *workpb.StreamStep, job *workpb.JobContext) int {
 	}
 	n := 1
 	for _, step := range plan.GetRows() {
-		if p := step.GetPython(); jobspec.SharesProcess(p.GetFunction(), p.GetOptions()) {
+		if jobspec.SharesProcess(step.GetPython()) {
 			n = min(cmp.Or(int(jobspec.AllLimits(job.GetSpec()).OfStep(step).GetConcurrency()), jobspec.DefaultSharedCalls), maxLanes)
 		} else if callsUsersCode(step) {
 			return 1

@@ -4,7 +4,7 @@
 # A frame starts with a letter, the number of its request, and the length of its content.
 # The worker sends:
 #   N  a table's name, pickled; the frames C up to the next N or M have its records
-#   M  the request to load the module, with pickled settings
+#   M  the request to load the module, with pickled settings; its answer counts one call if the function is async
 #   C  the request to call the function for each record; a pickled list of pickled groups
 #   T  the request to call the function once; an Arrow IPC stream or a message of arguments.py follows the empty frame
 #   X  the cancellation of a request; only in a shared process
@@ -154,7 +154,8 @@ async def settle(pending, results):
     if not hasattr(result, "__aiter__"):
         results.take(result)
     elif Coded.codec:
-        results.take([row async for row in result])
+        from copy import deepcopy  # the function may change a value after it has yielded it
+        results.take([deepcopy(row) async for row in result])
     else:
         async for row in result:
             results.add(row)
@@ -185,7 +186,7 @@ class Serial:
             page = bytearray(8)
         self.cursor = memoryview(page).cast("I")
         self.request, self.fetching = None, _thread.allocate_lock()
-        self.function, _ = load(settings, self.wait)
+        self.function, self.asynchronous = load(settings, self.wait)
 
     def fetch(self, request):
         """Returns the content of the frame F. Any thread may ask while the request runs."""
@@ -335,22 +336,10 @@ def traceback_of(error):
         for path, text in Source.texts.items():  # the file on this machine may differ
             linecache.cache[path] = (len(text), None, text.splitlines(True), path)
         report = traceback.TracebackException.from_exception(error)
-        report.stack[:] = [line for line in report.stack if line.filename != "<string>"]
+        report.stack[:] = [line for line in report.stack if not line.filename.startswith(("<string>", "<frozen importlib"))]
         return "".join(report.format())[-8000:]
     except Exception:  # a module of the user's hides one of Python's
         return ""
-
-
-class Source:
-    """The module's loader. It gives the text to `inspect` on a worker that lacks the file."""
-
-    texts = {}  # by path
-
-    def __init__(self, path, text):
-        self.text = self.texts[path] = text
-
-    def get_source(self, _):
-        return self.text
 
 
 def load(settings, wait):
@@ -367,8 +356,9 @@ def load(settings, wait):
         if "__call__" not in dir(function):
             raise Refused("the class %s has no method __call__: add one, or name a method, as in %s.predict" % (name, name), "fatal")
         owner, name, function = function, "__call__", function.__call__
-    code = getattr(function, "__code__", None) or getattr(function.__call__, "__code__", None)
-    asynchronous = getattr(code, "co_flags", 0) & (0x80 | 0x200)  # a coroutine or an asynchronous generator
+    asynchronous = is_async(function)
+    if settings["async"] and not wraps_async(function) and written_kind(settings) != "async":
+        raise Refused("the job was planned for an async def, and %s is none: change it back, or start a new job" % settings["function"], "fatal")
     if needs_instance(owner, name):
         async def make():  # some clients can only be made in a running loop
             return owner(**args)
@@ -378,6 +368,7 @@ def load(settings, wait):
         function = functools.partial(function, **args)
     if settings["inputs"] or settings["column"]:
         function = adapted(function, settings)
+    reseed()
     return (lambda table: function(convert(table))) if convert else function, asynchronous
 
 
@@ -402,29 +393,13 @@ def parsed(text):
         return text
 
 
-def run_module(settings):
-    path, text, search = settings["path"], settings["text"], settings["search"]
-    whole = os.path.abspath(path)
-    if search != "never":
-        sys.path.insert(0 if search == "first" else len(sys.path), os.path.dirname(whole))
-        if settings["root"]:
-            sys.path.append(os.path.abspath(settings["root"]))
-    name = os.path.splitext(os.path.basename(path))[0]
-    while name in sys.modules or name in getattr(sys, "stdlib_module_names", ()) or name == settings["package"]:
-        name += "_"
-    module = sys.modules[name] = type(sys)(name)
-    module.__file__, module.__loader__ = whole, Source(path, text)
-    exec(compile(text, path, "exec", dont_inherit=True), module.__dict__)
-    return module
-
-
 def find(module, path, function):
     """Follows a dotted name. Returns the owner of its last part, that part, and its value."""
     found = module
     for part in function.split("."):
         if not hasattr(found, part):
             names = [k for k, v in vars(module).items() if callable(v) and getattr(v, "__module__", "") == module.__name__]
-            raise Refused("%s has no function %s: it has %s" % (path, function, ", ".join(names) or "none"), "fatal")
+            raise Refused("%s has no function %s: it has %s" % (path, function, ", ".join(names) or "none"), "missing")
         owner, found = found, getattr(found, part)
     if not callable(found):
         raise Refused("%s in %s is not a function, but a value of type %s" % (function, path, type_name(found)), "fatal")
@@ -459,5 +434,5 @@ def main(server):
         return wire.answer(request, error=error, kind=kind_of(error))
     owner = os.getpid()  # a forked child must not use the wire
     HELPERS.fetch = lambda request: serving.fetch(request) if os.getpid() == owner else None
-    wire.answer(request)
+    wire.answer(request, serving.asynchronous)
     serving.serve()

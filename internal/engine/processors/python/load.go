@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // acquire gives the batch a process that has loaded the function, unless it has one.
@@ -27,6 +28,9 @@ func (t *talk) acquire() error {
 	}
 	t.attempt.Calls.Loaded(time.Since(began))
 	if loaded.fault == nil {
+		if t.process.isAsync() && !t.sharesProcess && t.attempt.Note != nil {
+			t.attempt.Note(note.UnplannedAsync.New("function", t.name))
+		}
 		return nil
 	}
 	t.process.retired.Store(true)
@@ -149,9 +153,9 @@ func (t *talk) sendTables(to io.Writer) error {
 
 // settings returns the content of the frame M.
 func (t *talk) settings(p *process) pickle {
-	root, name := jobspec.PythonPackage(t.path, t.options.GetModule())
 	s := append(newPickle(), '}', '(').text("path").text(t.path).text("function").text(t.name).text("text").text(t.options.GetModule())
-	s = s.text("search").text(t.search()).text("root").text(root).text("package").text(name)
+	s = s.text("search").text(t.search()).text("generated").boolean(jobspec.IsGenerated(t.path + ":" + t.name))
+	s = s.text("async").boolean(t.sharesProcess && !t.options.GetThreads())
 	s = s.text("batches").boolean(t.options.GetBatches()).text("format").text(jobspec.ShortName(t.options.GetFormat()))
 	s = s.text("timeout").float(t.attempt.Calls.Rules().Timeout.Seconds()).text("window").float(window.Seconds())
 	s = append(t.modeSettings(s).text("cursor").integer(int64(p.CursorFD())).text("args"), '}')

@@ -1,6 +1,106 @@
 # Makes the modules that a function sees: its own, and millrace.
 
 
+class Source:
+    """Imports the function's module from the job's text, since the worker may lack the file."""
+
+    texts = {}  # by path
+
+    def __init__(self, name, path, text):
+        self.name, self.path, self.texts[path] = name, path, text
+
+    def find_spec(self, name, path=None, target=None):
+        if name != self.name:
+            return None
+        spec = type(sys.__spec__)(name, self)
+        folder, file = os.path.split(os.path.abspath(self.path))
+        spec.submodule_search_locations = [folder] if file == "__init__.py" else None
+        return spec
+
+    def create_module(self, _):
+        return None
+
+    def exec_module(self, module):
+        module.__file__ = os.path.abspath(self.path)
+        exec(compile(self.texts[self.path], self.path, "exec", dont_inherit=True), vars(module))
+
+    def get_source(self, _):
+        return self.texts[self.path]
+
+
+def run_module(settings):
+    name = place_module(settings)
+    sys.meta_path.insert(0, Source(name, settings["path"], settings["text"]))
+    __import__(name)
+    return sys.modules[name]
+
+
+def place_module(settings):
+    """Extends sys.path for the module's imports, and returns its name. packageOf in package runner finds the same folders."""
+    *folders, name = os.path.splitext(os.path.abspath(settings["path"]))[0].split("/")
+    try:
+        imports = [] if settings["generated"] else Outline(settings["text"]).imports()
+    except SyntaxError:  # the import reports it
+        imports = []
+    levels = max([len(dots) for dots in imports if dots[0] == "."], default=0)
+    named = [n for n, folder in enumerate(folders) if folder in imports][-1:]
+    top = max(1, min(named + [len(folders) - levels]))
+    while top > 1 and levels and os.path.exists("/".join(folders[:top] + ["__init__.py"])):
+        top -= 1
+    own, root = "/".join(folders) or "/", "/".join(folders[:top]) or "/"
+    if settings["search"] != "never":
+        sys.path.insert(0 if settings["search"] == "first" else len(sys.path), root if levels else own)
+        if root != own:
+            sys.path.append(own if levels else root)
+    name = name.replace(".", "_")
+    if levels and settings["search"] != "never" and os.access(root, os.R_OK):
+        return ".".join(folders[top:] + ([] if name == "__init__" else [name]))
+    while name in sys.modules or name in getattr(sys, "stdlib_module_names", ()) or name in folders[top:]:
+        name += "_"
+    return name
+
+
+def reseed():
+    """Gives the process its own random numbers, although each has run the module's call of seed."""
+    for name, generator in (("random", "_inst"), ("numpy.random.mtrand", "_rand")):
+        if hasattr(sys.modules.get(name), generator):
+            sys.modules[name].seed()
+
+
+def is_async(function):
+    """Reports whether a call makes a coroutine or an asynchronous generator."""
+    while type(function).__name__ == "partial":
+        function = function.func
+    code = getattr(function, "__code__", None) or getattr(function.__call__, "__code__", None)
+    return bool(getattr(code, "co_flags", 0) & (0x80 | 0x200))
+
+
+def wraps_async(function):
+    """Is is_async, but also looks below decorators."""
+    import inspect
+    return is_async(inspect.unwrap(function, stop=is_async))
+
+
+def written_kind(settings):
+    return Outline(settings["text"], os.path.dirname(os.path.abspath(settings["path"])), sys.path).kind(settings["function"])
+
+
+class Probe:
+    """Tells the planner whether a function is async. It imports the module only if the syntax can't tell."""
+
+    may_import = False
+
+    def __init__(self, _, settings):
+        place_module(settings)
+        kind = written_kind(settings)
+        self.asynchronous = kind == "async"
+        if kind == "unknown" and self.may_import:
+            self.asynchronous = wraps_async(find(run_module(settings), settings["path"], settings["function"])[2])
+
+    def serve(self):
+        pass
+
+
 class Package:
     """Finds the installed package millrace on demand, since importing it takes longer than Python's start."""
 

@@ -7,14 +7,11 @@
 package python
 
 import (
-	"cmp"
 	_ "embed"
 	"fmt"
 	"maps"
 	"os"
 	"path/filepath"
-	"regexp"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -23,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/python/outline"
 	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -45,8 +43,8 @@ var (
 	sharedCode string
 )
 
-// runner returns the program for a step. Each process compiles it, so it has only the needed parts.
-func runner(step *workpb.PythonStep) string {
+// definitions returns the program for a step, without its start. Each process compiles it, so it has only the needed parts.
+func definitions(step *workpb.PythonStep) string {
 	code := valuesCode + callsCode + modulesCode + fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helpers, argumentsCode)
 	if o := step.GetOptions(); jobspec.KeepsRecords(o) || len(o.GetInputs()) > 0 {
 		code += modesCode
@@ -54,43 +52,30 @@ func runner(step *workpb.PythonStep) string {
 	if step.GetOptions().GetBatches() {
 		code += batchesCode
 	}
-	if jobspec.SharesProcess(step.GetFunction(), step.GetOptions()) {
-		return code + sharedCode + "main(Shared)"
+	if !jobspec.IsGenerated(step.GetFunction()) {
+		code += outline.Code
 	}
-	return code + "main(Serial)"
+	if jobspec.SharesProcess(step) {
+		code += sharedCode
+	}
+	return code
 }
 
 // Command returns the program that a step runs, for the check of --allow-command.
 func Command(step *workpb.PythonStep) *workpb.CommandStep {
-	interpreter := jobspec.PythonInterpreter(step.GetOptions())
-	return &workpb.CommandStep{Argv: []string{interpreter, "-c", runner(step)}, Options: &pb.CommandOptions{Warm: true, Env: step.GetOptions().GetEnv()}}
+	interpreter, start := jobspec.PythonInterpreter(step.GetOptions()), "main(Serial)"
+	if jobspec.SharesProcess(step) {
+		start = "main(Shared)"
+	}
+	return &workpb.CommandStep{Argv: []string{interpreter, "-c", definitions(step) + start}, Options: &pb.CommandOptions{Warm: true, Env: step.GetOptions().GetEnv()}}
 }
-
-// Check refuses a module whose text is missing, or doesn't mention the function.
-func Check(step *workpb.PythonStep) error {
-	path, name, _ := jobspec.SplitPython(step.GetFunction())
-	text := step.GetOptions().GetModule()
-	if text == "" {
-		return fmt.Errorf("the text of %s is missing or empty: the job's client puts it into python_options.module", path)
-	}
-	first, _, _ := strings.Cut(name, ".")
-	const edge = `(?:^|$|[^\pL\pN_])`
-	if regexp.MustCompile(edge+regexp.QuoteMeta(first)+edge).MatchString(text) || strings.Contains(text, "import *") {
-		return nil
-	}
-	var known []string
-	for _, found := range functions.FindAllStringSubmatch(text, -1) {
-		known = append(known, found[1])
-	}
-	return fmt.Errorf("%s has no function %s: it has %s", path, name, cmp.Or(strings.Join(known, ", "), "none"))
-}
-
-// functions finds the functions and classes of a module.
-var functions = regexp.MustCompile(`(?m)^(?:async def|def|class) (\w+)`)
 
 // New makes the step that calls a function, in processes that the box confines.
 func New(step *workpb.PythonStep, in *box.Box) processor.Step {
-	program := Command(step)
+	return newFunction(step, Command(step), in)
+}
+
+func newFunction(step *workpb.PythonStep, program *workpb.CommandStep, in *box.Box) *function {
 	// Newer versions of Python import modules before the runner can clean the path.
 	program.Options.Env = map[string]string{"PYTHONSAFEPATH": "1"}
 	maps.Copy(program.Options.Env, step.GetOptions().GetEnv())
@@ -106,7 +91,7 @@ func New(step *workpb.PythonStep, in *box.Box) processor.Step {
 	f.called = "the Python function " + name + " of " + filepath.Base(path)
 	f.pool, f.grace, f.blockBytes = command.NewPool(program, f.called, in), timeoutGrace, blockBytes
 	f.pace.Store(1)
-	if f.sharesProcess = jobspec.SharesProcess(step.GetFunction(), f.options); f.sharesProcess {
+	if f.sharesProcess = jobspec.SharesProcess(step); f.sharesProcess {
 		f.blockBytes, f.joining, f.aloneSlots = sharedBlockBytes, make(chan struct{}, 1), make(chan struct{}, mostAlone)
 	}
 	return f

@@ -56,6 +56,7 @@ func module(t *testing.T, text string, options *pb.PythonOptions) *call {
 func moduleStep(t *testing.T, text string, step *workpb.PythonStep) *call {
 	t.Helper()
 	step.Options.Module = text
+	step.Async = step.Async || strings.Contains(text, "async def parse") || strings.Contains(text, "async def __call__") // in place of the planner
 	c := &call{t: t, path: filepath.Join(t.TempDir(), "clean.py")}
 	step.Function = c.path + ":parse"
 	c.Step = New(step, nil)

@@ -34,6 +34,7 @@ const (
 	faultStuck   faultKind = "stuck"   // the call has timed out, and is still running
 	faultCrash   faultKind = "crash"   // the process has ended
 	faultFatal   faultKind = "fatal"   // no attempt can succeed
+	faultMissing faultKind = "missing" // the module lacks the function
 	faultUnable  faultKind = "unable"  // another worker may succeed
 )
 
@@ -52,7 +53,7 @@ type fault struct {
 func newFault(kind faultKind, reason, traceback string) *fault {
 	f := &fault{kind: kind, class: pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, reason: reason, traceback: traceback}
 	switch kind {
-	case faultFatal:
+	case faultMissing, faultFatal:
 		f.class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 	case faultUnable:
 		f.class = pb.OutcomeClass_OUTCOME_CLASS_UNABLE

@@ -65,7 +65,7 @@ func (p *Pool) Step(job *workpb.JobContext, planned *workpb.Step, makeStep func(
 	if sum := needs.Of(job.GetStage()); needs.IsWarm(planned) {
 		s.slots = float64(sum.Slots(p.slots)) / float64(max(sum.Warm, 1))
 	}
-	inLanes := s.streams() && jobspec.SharesProcess(planned.GetPython().GetFunction(), planned.GetPython().GetOptions())
+	inLanes := s.streams() && jobspec.SharesProcess(planned.GetPython())
 	hasNoSlot := s.slots == 0 && s.share == 0
 	s.shared = job.GetStage().GetCalls().GetShared() || inLanes || hasNoSlot
 	return s

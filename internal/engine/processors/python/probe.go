@@ -1,0 +1,45 @@
+package python
+
+import (
+	"context"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// probeWithin limits the import of a module during planning.
+const probeWithin = time.Minute
+
+// IsAsync asks the step's interpreter whether its function is async, and makes no call. It imports the module only if
+// that is allowed and the syntax can't tell. A module that fails to load counts as plain, because it may
+// load where its batches run.
+func IsAsync(ctx context.Context, a *processor.Attempt, step *workpb.PythonStep, in *box.Box, mayImport bool) (bool, error) {
+	program, start := Command(step), "main(Probe)"
+	if mayImport {
+		start = "Probe.may_import = True\n" + start
+	}
+	program.Argv[2] = definitions(step) + start
+	ctx, cancel := context.WithTimeout(ctx, probeWithin)
+	defer cancel()
+	t := &talk{function: newFunction(step, program, in), ctx: ctx, attempt: a}
+	defer t.Close()
+	p, err := t.borrow()
+	if err != nil {
+		return false, nil
+	}
+	defer p.Discard()
+	select {
+	case <-p.loaded.done:
+	case <-ctx.Done():
+		return false, nil
+	}
+	if f := p.loaded.fault; f != nil && f.kind == faultMissing {
+		return false, processor.Fatal("%s", f.reason)
+	}
+	return p.isAsync(), nil
+}
+
+// isAsync reports whether the function of a loaded process is async.
+func (p *process) isAsync() bool { return p.loaded.calls > 0 }

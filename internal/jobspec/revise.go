@@ -143,7 +143,6 @@ func PlanChanges(before, after *pb.JobSpec) []string {
 	if HasInput(after) { // otherwise the plan's tables have the limit
 		paths = slices.DeleteFunc(paths, func(path string) bool { return path == "source.max_record_bytes" || path == "source.on_gap" })
 	}
-	}
 	return paths
 }
 

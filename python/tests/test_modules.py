@@ -35,7 +35,7 @@ def run(request, tmp_path, monkeypatch):
             Path(name).parent.mkdir(parents=True, exist_ok=True)
             Path(name).write_text(text)
         if how == "submit":
-            flags += "--upload", "--server", request.getfixturevalue("cluster").server
+            flags += "--upload", "--wait", "--server", request.getfixturevalue("cluster").server
         else:
             flags += (f"--python-interpreter={sys.executable}",)
         command = [_program.find(), how, "in.txt", "--output-format=lines", "--retries=0", *flags]

@@ -123,7 +123,9 @@ class Codec:
         if type(result) is str:
             return result
         if type(result) is GeneratorType:
-            result = list(result)
+            from copy import deepcopy  # the function may change a value after it has yielded it
+
+            result = list(map(deepcopy, result))
         try:
             return self.dumps(result)
         except Exception as error:

@@ -11,6 +11,7 @@ import re
 import sys
 import zlib
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -25,8 +26,8 @@ _INLINE_BYTES = 512 << 10  # a larger parcel is a file, because the engine limit
 # The engine leaves code that `exec` runs out of traces. The function is no global, because its name may
 # be that of a builtin.
 _MODULE = """\
-_millrace = {{"arguments": {arguments!r}}}
-exec({loader!r}, _millrace)
+_millrace = {{"arguments": {arguments!r}, "text": {loader!r}}}
+exec(_millrace["text"], _millrace)
 _millrace["function"], shared = _millrace["load"](*_millrace["arguments"])
 def __getattr__(name):
     if name != {name!r}:
@@ -65,10 +66,10 @@ class Function:
         while isinstance(function, functools.partial):
             function = function.func
         self.name = re.sub(r"\W", "", getattr(function, "__name__", type(function).__name__)) or "function"
-        self.asynchronous = any(
-            inspect.iscoroutinefunction(part) or inspect.isasyncgenfunction(part)
-            for part in (function, function.__call__)  # type: ignore[operator]
-        )
+        parts = function, function.__call__  # type: ignore[operator]
+        self.asynchronous = any(map(_is_async, parts))
+        # A plain decorator around an async def may start its own event loop, so it is called in a thread.
+        self._shares_process = any(_is_async(inspect.unwrap(part, stop=_is_async)) for part in parts)
 
     def stage(self, job: Job) -> dict[str, Any]:
         """Pickles the function with the current values of its variables, and returns its stage.
@@ -76,9 +77,15 @@ class Function:
         Raises:
             TypeError: A value can't be pickled.
         """
-        from ._pack import pack
+        from ._modules import loaded
+        from ._pack import pack, warn
 
         packed = pack(self.name, *self._call, self._given)
+        if modules := loaded(packed.imports):
+            from ._changes import differences
+
+            for message in differences(modules, packed.code):
+                warn(message)
         self.shared = packed.shared
         name = "shared_" if self.name == "shared" else self.name
         label = f"<script-{len(job.versions) + 1}>:{name}" if job.versions else f"<script>:{name}"
@@ -86,22 +93,23 @@ class Function:
         options: dict[str, Any] = {"module": _module(name, self._parcel(packed, job), job.folder)}
         if job.target.kind == "local":
             options["interpreter"] = sys.executable
-        if self.asynchronous:
+        if self._shares_process:
             options["threads"] = True
         return {"python": label, "python_options": options}
 
     def _parcel(self, packed: Packed, job: Job) -> bytes:
         """Returns all that `_loader.load` needs."""
+        from ._modules import loaded, search_path, travelling
+
         imports: dict[str, Any]
         if job.target.kind == "local":
-            path = [os.path.abspath(folder) for folder in sys.path]
+            path = search_path(loaded(packed.imports))
             imports = {"interpreter": sys.executable, "path": path, "modules": {}}
         else:
-            from ._modules import travelling
-
             imports = {"interpreter": None, "path": [], "modules": travelling(packed.imports)}
         function = {"pickles": packed.pickles, "sources": packed.sources, "asynchronous": self.asynchronous}
-        return pickle.dumps(imports | function)
+        spawns = any(name.startswith(("multiprocessing", "concurrent")) for name in packed.imports)
+        return pickle.dumps(imports | function | {"spawns": spawns})
 
     def _version(self, imports: set[str]) -> str:
         from ._identity import digest
@@ -128,9 +136,13 @@ class Function:
             result = _loader.awaiting(start)(*items) if self.asynchronous else start(*items)
             if inspect.isawaitable(result):
                 return _wait(result)
-            return list(result) if inspect.isgenerator(result) else result
+            return list(map(deepcopy, result)) if inspect.isgenerator(result) else result
 
         return call
+
+
+def _is_async(function: object) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
 def _module(name: str, parcel: bytes, folder: Path) -> str:
@@ -153,7 +165,7 @@ def _wait(pending: Any) -> Any:
 
     async def settle() -> Any:
         result = await pending
-        return [row async for row in result] if inspect.isasyncgen(result) else result
+        return [deepcopy(row) async for row in result] if inspect.isasyncgen(result) else result
 
     if asyncio._get_running_loop() is None:
         return asyncio.run(settle())

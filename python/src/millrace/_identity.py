@@ -6,6 +6,7 @@ notebook cells. The hash covers the same parts without these, and ignores commen
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import marshal
 import pickle
@@ -119,6 +120,8 @@ def _definition(value: Any, reduced: Any) -> Sequence[object]:
     is_named = reduced is NotImplemented or len(reduced) < 3
     if is_named:
         return value.__module__, value.__qualname__
+    if reduced[0] is functools.singledispatch:
+        return [reduced[2]]
     if isinstance(value, FunctionType):
         return value.__name__, value.__code__, variables(value), vars(value)
     attributes = {name: part for name, part in sorted(reduced[2][0].items()) if name not in _DERIVED}

@@ -37,7 +37,13 @@ def load(version: str, inline: str, attached: str) -> tuple[Any, list[object]]:
     sys.meta_path.insert(0, Importer(parcel["modules"]))
     for path, text in parcel["sources"].items():
         remember(path, text)
-    (function, args, kwargs), shared = unpickle(parcel["pickles"])
+    unpickler = _pickle.Unpickler(io.BytesIO(parcel["pickles"]))
+    (function, args, kwargs, _), shared, script = (unpickler.load() for _ in range(3))
+    vars(sys.modules["__main__"]).update(script)  # pickle looks there, as for a Pool in the function
+    if parcel["spawns"] or "multiprocessing" in sys.modules:
+        from multiprocessing import current_process
+
+        vars(current_process())["_config"]["millrace"] = Reload()  # a spawned child unpickles this first
     if is_stateful(function):
         return factory(function, args, kwargs), shared
     call = bind(function, args, kwargs)
@@ -55,10 +61,12 @@ def read(attached: str) -> bytes:
         return file.read()
 
 
-def unpickle(pickles: bytes) -> tuple[Any, Any]:
-    """Returns the two values of a `Packed`."""
-    unpickler = _pickle.Unpickler(io.BytesIO(pickles))
-    return unpickler.load()[:3], unpickler.load()
+class Reload:
+    """Loads the function again where it is unpickled. The stage's module sets `text` and `arguments`."""
+
+    def __reduce__(self) -> Any:
+        scope = {name: globals()[name] for name in ("text", "arguments")}
+        return exec, (scope["text"] + "\nload(*arguments)", scope)
 
 
 def remember(path: str, text: str) -> None:
@@ -106,7 +114,7 @@ def factory(cls: Any, args: Any, kwargs: Any) -> type:
 
 
 def bind(function: Callable[..., Any], args: Any, kwargs: Any) -> Callable[[Any], Any]:
-    """Returns a function of one argument, which is never a class."""
+    """Returns a function of the engine's arguments alone. It is never a class."""
     if args or kwargs or isinstance(function, type):
         return lambda *item: function(*item, *args, **kwargs)
     return function

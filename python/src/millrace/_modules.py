@@ -9,8 +9,10 @@ import sys
 from collections.abc import Collection, Iterable, Iterator
 from importlib.machinery import ModuleSpec
 from pathlib import Path
+from types import FunctionType, ModuleType
 
 _TOOLS = ("cloudpickle", "millrace")
+_MOST_LOADED = 100  # modules; an editable install may have thousands
 
 
 def travelling(
@@ -40,15 +42,41 @@ def travelling(
     return dict(sorted(modules.items()))
 
 
+def loaded(imports: Iterable[str]) -> list[ModuleType]:
+    """Returns the caller's own imported modules that some imports lead to, the nearest first."""
+    names, found = sorted(imports), dict[str, ModuleType]()
+    for name in names:
+        is_new = name in sys.modules and name not in found
+        if is_new and len(found) < _MOST_LOADED and is_own(name.partition(".")[0]):
+            found[name] = sys.modules[name]
+            values = list(vars(found[name]).values())
+            names += [value.__name__ for value in values if type(value) is ModuleType]
+            names += {value.__module__ for value in values if issubclass(type(value), (type, FunctionType))}
+    return list(found.values())
+
+
+def search_path(modules: Iterable[ModuleType]) -> list[str]:
+    """Returns `sys.path` as absolute folders, after former ones that some modules came from."""
+    path = [os.path.abspath(getattr(sys.path_importer_cache.get(entry), "path", entry)) for entry in sys.path]
+    for module in modules:
+        if file := getattr(module, "__file__", None):
+            depth = module.__name__.count(".") + hasattr(module, "__path__")
+            root = os.path.abspath(os.path.dirname(file) + "/.." * depth)
+            if root not in path:
+                path.insert(0, root)
+    return path
+
+
 def is_own(name: str) -> bool:
     """Reports whether a top-level module is the caller's own, and not an installed one."""
     if name in (*_TOOLS, "__main__") or not (spec := _spec(name)):
         return False
     places = spec.submodule_search_locations or ([str(spec.origin)] if spec.has_location else [])
-    return bool(places) and not any(_is_installed(Path(place)) for place in places)
+    return bool(places) and not any(is_installed(Path(place)) for place in places)
 
 
-def _is_installed(path: Path) -> bool:
+def is_installed(path: Path) -> bool:
+    """Reports whether a file belongs to Python or to an installed package."""
     is_standard = path.is_relative_to(Path(os.__file__).parent)
     return is_standard or "site-packages" in path.parts or "dist-packages" in path.parts
 

@@ -12,32 +12,49 @@ import marshal
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import cloudpickle
+
+from ._modules import is_installed
 
 PROTOCOL = 5
 _LARGE_BYTES = 10_000_000
 _SEARCH_DEPTH, _SEARCH_WIDTH = 8, 1000  # of the search for a variable
 _CACHED_FUNCTION: Any = type(functools.cache(len))
 _ADVICE = "Make it in the __init__ of a class, and pass the class: each process then makes its own."
+SAME_NUMBERS = (
+    "is a random generator, so every process draws the same numbers from its copy. "
+    "Make it in the function, with a seed from the item, or use the functions of random or numpy.random."
+)
+# A class of random generators in each module, and the name of the module's own generator.
+_GENERATORS = {
+    "random": ("Random", "_inst"),
+    "numpy.random.mtrand": ("RandomState", "_rand"),
+    "numpy.random": ("Generator", ""),
+    "torch": ("Generator", "default_generator"),
+}
 
 
 class Packed(NamedTuple):
     """A pickled function.
 
     Attributes:
-        pickles: (function, args, kwargs, given values), and then `shared`. One unpickler must read both.
+        pickles: (function, args, kwargs, given values), `shared`, and the script's definitions by name.
+            One unpickler must read all three.
         shared: The given values, and then the other classes that are pickled by value.
         sources: The text of each file or notebook cell, with only the lines of the pickled code.
         imports: The modules that the pickle or its code imports.
+        code: The code that is pickled by value.
     """
 
     pickles: bytes
     shared: list[object]
     sources: dict[str, str]
     imports: set[str]
+    code: list[CodeType]
 
 
 class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
@@ -49,12 +66,28 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc]
         self.code: list[CodeType] = []
         self.classes: list[type] = []
         self.imports: set[str] = set()
+        self.script: dict[str, object] = {}
+        self.copies_generator = False
+        self._generators = _generator_classes()
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
         if kind is CodeType:  # cloudpickle drops the file's name
             self.code.append(value)
             return marshal.loads, (marshal.dumps(value),)
+        if issubclass(kind, self._generators):
+            for module, (_, name) in _GENERATORS.items():
+                if getattr(sys.modules.get(module), name, None) is value:
+                    return getattr, (sys.modules[module], name)
+            if kind.__name__ == "SystemRandom":  # it has no state
+                return kind, ()
+            self.copies_generator = True
+        if issubclass(kind, (type, FunctionType, _CACHED_FUNCTION)) and _is_in_script(value):
+            self.script[value.__name__] = value
+        if kind is FunctionType and _is_own_dispatcher(value):
+            registry = list(value.registry.items())
+            register = lambda made, pairs: [made.register(*pair) for pair in pairs]  # noqa: E731
+            return functools.singledispatch, (value.__wrapped__,), registry, None, None, register
         if kind is _CACHED_FUNCTION and not _is_importable(value):
             arguments = value.__wrapped__, value.cache_parameters()
             return lambda function, options: functools.lru_cache(**options)(function), arguments
@@ -76,6 +109,27 @@ def _is_importable(function: Any) -> bool:
     return function.__module__ != "__main__" and "<" not in function.__qualname__
 
 
+def _is_in_script(definition: Any) -> bool:
+    found = getattr(sys.modules["__main__"], getattr(definition, "__name__", ""), None)
+    return found is definition and definition.__module__ == "__main__"
+
+
+def _is_own_dispatcher(function: Any) -> bool:
+    """Reports whether `functools.singledispatch` has made a function that can't be imported."""
+    is_dispatcher = function.__globals__ is vars(functools) and hasattr(function, "registry")
+    return is_dispatcher and not _is_importable(function)
+
+
+def _generator_classes() -> tuple[type, ...]:
+    found = (getattr(sys.modules.get(module), name, None) for module, (name, _) in _GENERATORS.items())
+    return tuple(filter(None, found))
+
+
+def is_generator(value: object) -> bool:
+    """Reports whether a value draws random numbers."""
+    return issubclass(type(value), _generator_classes())
+
+
 def pack(
     name: str, function: object, args: Sequence[object], kwargs: Mapping[str, object], given: Sequence[object]
 ) -> Packed:
@@ -86,20 +140,23 @@ def pack(
     try:
         pickler.dump((function, args, kwargs, given))
     except Exception as error:
-        culprit = _blame(roots, lambda size: size is None) or name
+        culprit = _blame(roots, lambda probe: probe.failed) or name
         raise TypeError(f"{culprit} can't be sent to the workers: {error}. {_ADVICE}") from None
     # Stored results tell classes of one name apart by their order, which must not be that of a set.
     classes = sorted(pickler.classes, key=lambda cls: (cls.__module__, cls.__qualname__))
     shared = [*given, *(cls for cls in classes if cls not in given)]
     pickler.dump(shared)
+    pickler.dump(dict(pickler.script))
+    if pickler.copies_generator:
+        warn(f"{_blame(roots, lambda probe: probe.copies_generator) or 'a variable'} {SAME_NUMBERS}")
     if (total := pickler.data.tell()) > _LARGE_BYTES:
-        culprit = _blame(roots, lambda size: (size or 0) > total / 4) or "its variables"
-        _warn(f"{name} takes {total / 1e6:.0f} MB to each process, because of {culprit}. {_ADVICE}")
+        culprit = _blame(roots, lambda probe: probe.data.tell() > total / 4) or "its variables"
+        warn(f"{name} takes {total / 1e6:.0f} MB to each process, because of {culprit}. {_ADVICE}")
     imports = pickler.imports.union(*map(imported, pickler.code))
-    return Packed(pickler.data.getvalue(), shared, _sources(pickler.code), imports)
+    return Packed(pickler.data.getvalue(), shared, _sources(pickler.code), imports, pickler.code)
 
 
-def _warn(message: str) -> None:
+def warn(message: str) -> None:
     """Warns at the caller's line."""
     frame, level = sys._getframe(), 1
     while frame.f_back and frame.f_globals.get("__name__", "").startswith(("millrace.", "contextlib")):
@@ -107,15 +164,16 @@ def _warn(message: str) -> None:
     warnings.warn(message, stacklevel=level)
 
 
-def _nested(code: CodeType) -> Iterator[CodeType]:
+def nested(code: CodeType) -> Iterator[CodeType]:
+    """Yields some code, and then that of the functions and classes in it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _nested(constant)
+            yield from nested(constant)
 
 
 def _operands(code: CodeType, operation: str) -> set[str]:
-    parts = (part for part in _nested(code) if dis.opmap[operation] in part.co_code[::2])  # dis is slow
+    parts = (part for part in nested(code) if dis.opmap[operation] in part.co_code[::2])  # dis is slow
     return {step.argval for part in parts for step in dis.get_instructions(part) if step.opname == operation}
 
 
@@ -128,7 +186,7 @@ def _sources(codes: Iterable[CodeType]) -> dict[str, str]:
     """Returns the text of some code, by file. Other lines are empty, because they may hold secrets."""
     used: dict[str, set[int]] = {}
     for code in codes:
-        last = max((line or 0 for part in _nested(code) for _, _, line in part.co_lines()), default=0)
+        last = max((line or 0 for part in nested(code) for _, _, line in part.co_lines()), default=0)
         used.setdefault(code.co_filename, set()).update(range(code.co_firstlineno, last + 1))
     return {
         path: "".join(line if n in numbers else "\n" for n, line in enumerate(linecache.getlines(path), 1))
@@ -149,28 +207,27 @@ def variables(function: FunctionType) -> dict[str, object]:
 
 
 class _Probe(Pickler):
-    """Measures a value without its owners, to which it may refer."""
+    """Pickles a value without its owners, to which it may refer."""
 
-    def size(self, value: object, owners: set[int]) -> int | None:
-        """Returns the bytes of the pickle, or None if there is none."""
-        self.owners = owners
+    def __init__(self, value: object, owners: set[int]) -> None:
+        super().__init__()
+        self.owners, self.failed = owners, False
         try:
             self.dump(value)
         except Exception:
-            return None
-        return self.data.tell()
+            self.failed = True
 
     def persistent_id(self, value: object) -> int | None:
         return 0 if id(value) in self.owners else None
 
 
-def _blame(parts: Iterable[tuple[str, Any]], is_guilty: Callable[[int | None], bool]) -> str:
-    """Follows the parts whose size is guilty, and describes the innermost."""
+def _blame(parts: Iterable[tuple[str, Any]], is_guilty: Callable[[_Probe], bool]) -> str:
+    """Follows the guilty parts, and describes the innermost."""
     owners: set[int] = set()
     culprit = function = ""
     for _ in range(_SEARCH_DEPTH):
         for path, value in itertools.islice(parts, _SEARCH_WIDTH):
-            if is_guilty(_Probe().size(value, owners)):
+            if is_guilty(_Probe(value, owners)):
                 culprit = f"the variable `{path}` of {function}" if function else f"`{path}`"
                 break
         else:
@@ -184,9 +241,11 @@ def _blame(parts: Iterable[tuple[str, Any]], is_guilty: Callable[[int | None], b
 
 def _parts(path: str, value: Any) -> Iterable[tuple[str, object]]:
     """Returns the parts of a value, each with the expression that names it."""
+    if isinstance(value, FunctionType) and is_installed(Path(value.__code__.co_filename)):
+        return [(path, getattr(value, "__wrapped__", None))]  # a library's variables mean nothing to the user
     if isinstance(value, FunctionType):
         return variables(value).items()
-    if isinstance(value, MethodType):
+    if isinstance(value, MethodType) and not is_generator(value.__self__):
         return [("self", value.__self__), (path, value.__func__)]
     if isinstance(value, functools.partial):
         return [(path, value.func), ("args", value.args), *value.keywords.items()]

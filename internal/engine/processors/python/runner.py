@@ -9,6 +9,10 @@ import sys
 # Python puts the working folder first on the path. Other jobs may write there.
 sys.path[:] = [folder for folder in sys.path if folder]
 
+# The module __main__ is for the definitions of the caller's script.
+__name__ = "_runner"
+sys.modules[__name__], sys.modules["__main__"] = sys.modules["__main__"], type(sys)("__main__")
+
 import datetime
 import io
 import os

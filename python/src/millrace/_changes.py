@@ -1,0 +1,109 @@
+"""Finds out how the caller's own modules differ from their files, which each process imports anew."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import dis
+import functools
+import itertools
+import sys
+from collections.abc import Iterable, Iterator
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from types import CodeType, FrameType, FunctionType, ModuleType
+from typing import Any
+
+from ._pack import SAME_NUMBERS, is_generator, nested
+
+_ADVICE = "pass the value with args=, or set it in the __init__ of a class"
+
+
+def differences(modules: list[ModuleType], pickled: list[CodeType]) -> Iterator[str]:
+    """Yields a warning for each difference. A variable counts only if some function has its name."""
+    files = {}
+    for module in modules:
+        if type(module.__loader__) is SourceFileLoader:  # other loaders, such as pytest's, rewrite the code
+            with contextlib.suppress(OSError, SyntaxError, ValueError):  # the import reports it
+                files[module] = _File(Path(str(module.__file__)).read_bytes())
+    codes = itertools.chain(*map(nested, pickled), *(file.functions for file in files.values()))
+    used = {name for code in codes for name in code.co_names}
+    assigned = set(_assigned()) if files else set()
+    for module, file in files.items():
+        own = (code for code in _functions(vars(module).values()) if code.co_filename == module.__file__)
+        if not file.functions.issuperset(own):
+            yield f"{module.__file__} has changed since its import, and workers run the new code: reload it"
+            continue
+        for name in sorted(used & vars(module).keys()):
+            value, label = vars(module)[name], f"{module.__name__}.{name}"
+            if (id(module), name) in assigned or file.differs(name, value):
+                yield f"`{label}` has changed since its import, but workers import the file anew: {_ADVICE}"
+            elif name in file.made_with_arguments and is_generator(value):  # it has a seed
+                yield f"`{label}` {SAME_NUMBERS}"
+
+
+@functools.lru_cache(256)
+class _File:
+    """The functions of a module's source, and the globals whose values are certain."""
+
+    def __init__(self, source: bytes) -> None:
+        tree = ast.parse(source)
+        code, *functions = nested(compile(tree, "", "exec", dont_inherit=True))
+        self.functions, self.names = set(functions), {n for part in nested(code) for n in part.co_names}
+        self.literals: dict[str, object] = {}
+        self.made_with_arguments: set[str] = set()
+        self.has_star = False
+        for statement in tree.body:
+            if not isinstance(statement, (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)):
+                self._add(statement)
+
+    def _add(self, statement: ast.stmt) -> None:
+        for node in ast.walk(statement):
+            match node:
+                case (
+                    ast.Name(name, ast.Store())
+                    | ast.Attribute(ast.Name(name))
+                    | ast.Subscript(ast.Name(name))
+                ):
+                    self.literals.pop(name, None)
+                case ast.alias("*"):
+                    self.literals, self.has_star = {}, True
+        match statement:
+            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value) if value:
+                if isinstance(value, ast.Call) and (value.args or value.keywords):
+                    self.made_with_arguments.add(name)
+                with contextlib.suppress(ValueError, TypeError):
+                    self.literals[name] = ast.literal_eval(value)
+
+    def differs(self, name: str, value: object) -> bool:
+        """Reports whether a fresh import would give a global another value."""
+        if name not in self.literals:
+            is_added = name not in self.names and not self.has_star and not name.startswith("__")
+            return is_added and not isinstance(value, ModuleType)
+        literal = self.literals[name]
+        if literal in ([], {}, set()) and type(value) is type(literal):  # a cache or a registry
+            return False
+        try:
+            return type(value) is not type(literal) or value != literal
+        except Exception:  # an array has replaced one of its parts
+            return True
+
+
+def _functions(values: Iterable[Any]) -> Iterator[CodeType]:
+    """Yields the code of functions and of methods."""
+    for value in list(values):
+        for member in vars(value).values() if issubclass(type(value), type) else [value]:
+            if type(member) is FunctionType:
+                yield getattr(getattr(member, "__wrapped__", None), "__code__", member.__code__)
+
+
+def _assigned() -> Iterator[tuple[int, str]]:
+    """Yields the ID of x, and "y", for each `x.y = ...` that the running script has passed."""
+    frame: FrameType | None = sys._getframe()
+    while frame:
+        if frame.f_globals.get("__name__") == "__main__":
+            for load, store in itertools.pairwise(dis.get_instructions(frame.f_code)):
+                is_global = load.opname in ("LOAD_NAME", "LOAD_GLOBAL")
+                if is_global and store.opname == "STORE_ATTR" and store.offset < frame.f_lasti:
+                    yield id(frame.f_globals.get(load.argval)), store.argval
+        frame = frame.f_back

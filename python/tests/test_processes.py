@@ -1,0 +1,119 @@
+"""A function behaves as under multiprocessing.Pool, or its caller is warned."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import os
+import random
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+import millrace as mill
+from millrace._pack import pack
+
+pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+
+SETTINGS = """
+import os, random
+random.seed(1)
+LIMIT, COMPUTED = 1, os.sep
+SIZE: int = 1
+OPTIONS = {"a": 1}
+OPTIONS_BUILT = {"a": 1}
+OPTIONS_BUILT["b"] = 2
+CACHE = {}
+def read(n):
+    CACHE[n] = SIZE, OPTIONS, OPTIONS_BUILT
+    return random.random()
+"""
+
+
+@pytest.fixture
+def settings(tmp_path, monkeypatch):
+    """A module that was imported through a relative path, before a chdir."""
+    (tmp_path / "settings.py").write_text(SETTINGS)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend("")
+    module = importlib.import_module("settings")
+    monkeypatch.chdir("/")
+    yield module
+    del sys.modules["settings"]
+
+
+def test_each_process_draws_its_own_numbers(settings):
+    settings.read(0)
+    draws = [functools.partial(settings.read, 0), random.random, np.random.rand, random.SystemRandom().random]
+    first, second = (next(mill.map(lambda _: [draw() for draw in draws], [0])) for _ in range(2))
+    assert len({*first, *second}) == 8
+
+
+@pytest.mark.parametrize("rng", [random.Random().randint, np.random.default_rng(), np.random.RandomState()])
+def test_a_captured_generator_is_named(rng):
+    with pytest.warns(UserWarning, match="`rng` of <lambda> is a random generator"):
+        pack("f", lambda: rng, (), {}, ())
+
+
+def test_changes_of_a_module_are_named(settings, tmp_path):
+    settings.SIZE, settings.OPTIONS["a"], settings.NEW, settings.UNUSED = 5, 5, 5, 5
+    with pytest.warns(UserWarning) as caught:
+        mill.map(lambda _: settings.NEW, []).close()
+    assert [str(w.message).split("`")[1] for w in caught] == [
+        f"settings.{n}" for n in ("NEW", "OPTIONS", "SIZE")
+    ]
+    (tmp_path / "settings.py").write_text(SETTINGS.replace("return", "return 1 +"))
+    with pytest.warns(UserWarning, match="settings.py has changed"):
+        mill.map(settings.read, []).close()
+
+
+SCRIPT = """
+import dataclasses, functools, multiprocessing, millrace, settings
+
+@dataclasses.dataclass
+class Point:
+    x: int
+
+@functools.singledispatch
+def plain(value):
+    return plain(Point(value))
+
+@plain.register
+def _(value: Point):
+    return value.x * settings.COMPUTED
+
+def main(method):
+    with multiprocessing.get_context(method).Pool(1) as pool:
+        return pool.map_async(plain, [1, Point(2)]).get(60)
+
+settings.COMPUTED = "changed"
+assert list(millrace.map(main, ["fork", "spawn", "forkserver"], retries=0)) == [["/", "//"]] * 3
+"""
+
+
+def test_a_pool_in_a_function_runs_the_definitions_of_the_script(settings, tmp_path):
+    done = subprocess.run([sys.executable, "-c", SCRIPT], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert "`settings.COMPUTED` has changed" in done.stderr
+
+
+def test_each_yielded_state_arrives():
+    def states(state):
+        for state["n"] in range(3):
+            yield state
+
+    async def awaited(state):
+        for each in states(state):
+            yield each
+
+    for function in (states, awaited):
+        assert list(mill.map(function, [{}])) == [[{"n": 0}, {"n": 1}, {"n": 2}]]
+
+
+def test_a_decorated_coroutine_has_one_process():
+    async def ask(_):
+        return os.getpid()
+
+    assert len(set(mill.map(functools.wraps(ask)(lambda n: ask(n)), range(64), concurrency=64))) == 1

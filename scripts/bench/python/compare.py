@@ -23,7 +23,8 @@ from typing import NamedTuple
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 INSTALL = "pip install -r scripts/bench/python/requirements.txt"
-NEEDED = ["cloudpickle", "nanoarrow", "onnxruntime", "psutil", "pyarrow", "tokenizers"]
+NEEDED = ["cloudpickle", "nanoarrow", "numpy", "PIL", "psutil", "pyarrow"]
+FOR_VECTORS = ["onnxruntime", "tokenizers"]
 SAMPLE_SECONDS = 0.1
 
 
@@ -39,25 +40,60 @@ TASKS = {
     "first": Task("first", 2000, "calls of 50 ms, until the first result (wanted: 0.4 s)"),
     "waits": Task("waits", 2000, "async calls of 50 ms, 64 at once (wanted: 2 s and 80 MB)"),
     "rows": Task("rows", 5_000_000, "Parquet rows through pyarrow (wanted: 1.2 times the CPU of Daft)"),
+    "products": Task("products", 5_000_000, "rows get a new column (wanted: 1.2 times the CPU of Daft)"),
+    "records": Task("records", 1_000_000, "Parquet rows through a cheap function of records"),
+    "images": Task("images", 400, "JPEGs, decoded for a small model (wanted: the CPU of Daft)"),
+    "images2": Task("images2", 400, "JPEGs, with a second map before the model (wanted: the CPU of Daft)"),
     "vectors": Task("vectors", 3000, "texts to embeddings (wanted: 1.05 times the CPU of Daft)"),
 }
 
 
 def texts(folder, count):
-    """Returns a folder of four Parquet files with `count` texts in all."""
+    """Writes four Parquet files with `count` texts in all."""
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    path = folder / f"texts{count}"
+    words = (ROOT / "LICENSE").read_text().split()
+    choices = random.Random(1).choices
+    for part in range(4):
+        column = [" ".join(choices(words, k=8)) for _ in range(part, count, 4)]
+        pq.write_table(pa.table({"text": column}), folder / f"{part}.parquet", row_group_size=125_000)
+
+
+def sales(folder, count):
+    """Writes four Parquet files with `count` rows of numbers in all."""
+    import numpy as np
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    draw = np.random.default_rng(1).integers
+    for part, ids in enumerate(np.array_split(np.arange(count), 4)):
+        table = pa.table(
+            {"id": ids, "price": draw(1, 10_000, len(ids)) / 100, "count": draw(1, 50, len(ids))}
+        )
+        pq.write_table(table, folder / f"{part}.parquet", row_group_size=125_000)
+
+
+def photos(folder, count):
+    """Writes JPEGs of about 60 kB."""
+    import numpy as np
+    from PIL import Image
+
+    draw = np.random.default_rng(1).integers
+    for n in range(count):
+        Image.fromarray(draw(0, 256, (48, 64, 3), np.uint8)).resize((640, 480)).save(folder / f"{n}.jpg")
+
+
+INPUTS = dict(rows=texts, vectors=texts, products=sales, records=sales, images=photos, images2=photos)
+
+
+def input_folder(write, folder, count):
+    """Returns the folder of an input, which only the first run writes."""
+    path = folder / f"{write.__name__}{count}"
     if not path.exists():
-        words = (ROOT / "LICENSE").read_text().split()
-        choices = random.Random(1).choices
-        unfinished = Path(tempfile.mkdtemp(dir=folder))
-        for part in range(4):
-            column = [" ".join(choices(words, k=8)) for _ in range(part, count, 4)]
-            pq.write_table(pa.table({"text": column}), unfinished / f"{part}.parquet", row_group_size=125_000)
+        write(unfinished := Path(tempfile.mkdtemp(dir=folder)), count)
         unfinished.rename(path)
-    return path
+    return str(path)
 
 
 def checksum(folder):
@@ -66,6 +102,8 @@ def checksum(folder):
     import pyarrow.parquet as pq
 
     table = pq.read_table(sorted(folder.glob("*.parquet")))
+    if "total" in table.column_names:
+        return pc.sum(table["total"]).as_py()
     if "vector" in table.column_names:
         return pc.sum(pc.abs(pc.list_flatten(table["vector"]))).as_py()
     return pc.sum(pc.count_substring(table["upper"], "E")).as_py()
@@ -118,10 +156,10 @@ def compare(name, tools, flags):
     task = TASKS[name]
     count = max(10, int(task.count * flags.size))
     print(f"{name}: {count:,} {task.about}", flush=True)
-    source = str(texts(flags.folder.resolve(), count)) if task.work in ("rows", "vectors") else count
+    source = input_folder(INPUTS[task.work], flags.folder.resolve(), count) if task.work in INPUTS else count
     runs = {tool: [] for tool in tools if hasattr(tasks, f"{task.work}_{tool}")}
     answers = {tool: measure(f"{task.work}_{tool}", source)[0] for tool in runs}
-    tolerance = 1e-5 if task.work == "vectors" else 0
+    tolerance = 1e-5 if isinstance(answers["millrace"], float) else 0
     if not math.isclose(min(answers.values()), max(answers.values()), rel_tol=tolerance):
         sys.exit(f"the answers differ: {answers}")
     for _ in range(flags.runs):
@@ -143,7 +181,7 @@ def main():
     if unknown := set(flags.tasks) - set(TASKS):
         parser.error(f"there is no task {unknown.pop()}")
     tools = ["millrace", *flags.peers.split(",")]
-    missing = [name for name in (*NEEDED, "daft", "ray") if not find_spec(name)]
+    missing = [name for name in (*NEEDED, *FOR_VECTORS, "daft", "ray") if not find_spec(name)]
     if missing:
         print(f"missing: {', '.join(missing)}; to get them: {INSTALL}")
     if set(missing) & set(NEEDED):
@@ -153,7 +191,8 @@ def main():
     os.environ.update(PYTHONPATH=f"{HERE}:{ROOT}/python/src", DO_NOT_TRACK="1", RAY_USAGE_STATS_ENABLED="0")
     print("            wall s    CPU s  peak MB  our CPU / theirs")
     for name in flags.tasks or TASKS:
-        compare(name, [tool for tool in tools if tool not in missing], flags)
+        if name != "vectors" or not set(missing) & set(FOR_VECTORS):
+            compare(name, [tool for tool in tools if tool not in missing], flags)
 
 
 if __name__ == "__main__":

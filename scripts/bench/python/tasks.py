@@ -9,6 +9,7 @@ import time
 CORES = len(os.sched_getaffinity(0))
 CONCURRENCY = 64
 MODEL_BATCH = 64
+IMAGE_SHAPE = 3, 224, 224
 
 
 def ray_data():
@@ -151,6 +152,95 @@ def rows_daft(source, output):
 def rows_ray(source, output):
     texts = ray_data().read_parquet(source)
     texts.map_batches(upper, batch_format="pyarrow", batch_size=None).write_parquet(output)
+
+
+def products_millrace(source, output):
+    import millrace as mill
+
+    def with_total(table):
+        import pyarrow.compute as pc
+
+        return table.append_column("total", pc.multiply(table["price"], table["count"]))
+
+    mill.read(source).map_batches(with_total, format="arrow").write(output)
+
+
+def products_daft(source, output):
+    import daft
+    import pyarrow.compute as pc
+
+    @daft.func.batch(return_dtype=daft.DataType.float64())
+    def total(price, count):
+        return pc.multiply(price.to_arrow(), count.to_arrow())
+
+    sales = daft.read_parquet(source)
+    sales.with_column("total", total(sales["price"], sales["count"])).write_parquet(output)
+
+
+def records_millrace(source, output):
+    import millrace as mill
+
+    mill.read(source).map(lambda r: {"id": r["id"], "total": r["price"] * r["count"]}).write(output)
+
+
+def records_daft(source, output):
+    import daft
+
+    total = daft.func(lambda price, count: price * count, return_dtype=daft.DataType.float64())
+    sales = daft.read_parquet(source)
+    sales.select("id", total(sales["price"], sales["count"]).alias("total")).write_parquet(output)
+
+
+def decode(content):
+    import io
+
+    import numpy as np
+    from PIL import Image
+
+    pixels = np.asarray(Image.open(io.BytesIO(content)).resize(IMAGE_SHAPE[1:]), np.float32)
+    return np.ascontiguousarray(pixels.transpose(2, 0, 1)) / 255
+
+
+def normalize(image):
+    return (image - 0.25) / 0.5
+
+
+def score(images):
+    return images.mean(axis=(2, 3)) @ [0.3, 0.6, 0.1]
+
+
+def images_millrace(source, output, second_map=False):
+    import millrace as mill
+
+    files = mill.read(f"{source}/*.jpg", format="files")
+    images = files.map(lambda r: {"path": r["path"], "image": decode(r["content"])})
+    if second_map:
+        images = images.map(lambda r: {"path": r["path"], "image": normalize(r["image"])})
+    scores = images.map_batches(lambda b: {"path": b["path"], "total": score(b["image"])}, batch_size=16)
+    scores.write(output)
+
+
+def images_daft(source, output, second_map=False):
+    import daft
+    import numpy as np
+
+    @daft.func.batch(return_dtype=daft.DataType.float64(), batch_size=16)
+    def model(images):
+        return score(np.stack(images.to_pylist()))
+
+    tensor = daft.DataType.tensor(daft.DataType.float32(), IMAGE_SHAPE)
+    images = daft.func(decode, return_dtype=tensor)(daft.col("path").download())
+    if second_map:
+        images = daft.func(normalize, return_dtype=tensor)(images)
+    daft.from_glob_path(f"{source}/*.jpg").select("path", model(images).alias("total")).write_parquet(output)
+
+
+def images2_millrace(source, output):
+    images_millrace(source, output, second_map=True)
+
+
+def images2_daft(source, output):
+    images_daft(source, output, second_map=True)
 
 
 def model_files():

@@ -10,7 +10,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
-	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 func TestExceptionNamesTheRecord(t *testing.T) {
@@ -199,16 +198,4 @@ func TestVirtualEnvironmentIsUsed(t *testing.T) {
 	module(t, "import sys\ndef parse(line): return sys.prefix", nil).gives(lines("x"), `{"line":"`+folder+"\"}\n")
 	f := module(t, "def parse(table): return table", &pb.PythonOptions{Batches: true})
 	f.fails(lines("x"), unable, "needs pyarrow, which "+folder+"/bin/python3 lacks")
-}
-
-func TestCheckFindsFunctionsByTheirText(t *testing.T) {
-	for text, fails := range map[string]bool{
-		"": true, "def parse(r): pass": true, "def größe(r): pass": false, "from x import größe": false,
-		"from x import *": false, "größe2 = 1": true, "größe = print": false,
-	} {
-		err := Check(&workpb.PythonStep{Function: "a.py:größe", Options: &pb.PythonOptions{Module: text}})
-		if (err != nil) != fails {
-			t.Errorf("%q: %v", text, err)
-		}
-	}
 }

@@ -90,6 +90,13 @@ def test_large_file_is_a_bad_record_once_it_is_used(with_video):
     assert "video.mp4 has 314572800 bytes" in data.bad[0].error
 
 
+def test_failed_batch_has_its_file(files):
+    sizes = (len(CONTENTS[2]), len(CONTENTS[20]))  # only the first fits into the report
+    data = files.map_batches(lambda b: {"n": [1 / (n not in sizes) for n in b["size"]]}, max_bad=2, retries=0)
+    data.count()
+    assert sorted(bad.input["bytes"][0] for bad in data.bad) == [CONTENTS[2], CONTENTS[20]]
+
+
 def test_shared_process_reads(files):
     async def later(r):
         await asyncio.sleep(0)

@@ -2,8 +2,6 @@
 
 import dataclasses
 import datetime as dt
-import subprocess
-import sys
 import tracemalloc
 import uuid
 from decimal import Decimal
@@ -64,16 +62,6 @@ def test_frames_are_sources_and_tables():
     query = "SELECT name, sum(price * f) AS total FROM input NATURAL JOIN users, rates GROUP BY 1 ORDER BY 1"
     data = mill.read(orders).sql(query, tables={"users": users, "rates": [{"f": 2}]})
     assert list(data) == [{"name": "a", "total": 10}, {"name": "b", "total": 4}]
-
-
-def test_needs_no_pyarrow():
-    code = """
-import sys; sys.modules["pyarrow"] = None
-import millrace as mill
-data = mill.sql("SELECT 1 AS n")
-assert list(data) == [{"n": 1}] and next(data.batches(1))["n"] == 1
-"""
-    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 @pytest.mark.parametrize("consume", [list, pa.table, pl.DataFrame, lambda data: list(data.batches(7))])

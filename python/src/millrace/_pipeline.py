@@ -13,11 +13,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import IO, Any, cast
+from typing import IO, Any
 
 from . import _results
 from ._errors import Restored
-from ._frames import Frame, source_of
+from ._frames import Frame, need
 from ._function import Function
 from ._job import Job, Run, Target
 
@@ -75,8 +75,10 @@ class Call:
         if not self.python_options.get("batches"):
             return unread(record, lambda file: [file.read_bytes()], Path(path))
         record["content"] = Path(path).read_bytes()
-        stream = io.BytesIO()
-        cast(Frame, source_of([record])).write(stream)
+        pa, stream = need("pyarrow", "a failed batch"), io.BytesIO()
+        table = pa.Table.from_pylist([record])
+        with pa.ipc.new_stream(stream, table.schema) as writer:
+            writer.write(table)
         return self.argument(stream.getvalue(), True)
 
 

@@ -122,6 +122,9 @@ class File(dict):  # type: ignore[type-arg]
     def __ne__(self, other: object) -> bool:
         return not self == other
 
+    def __reduce__(self) -> Any:  # another process may lack this module
+        return dict, (dict(self),)
+
     def copy(self) -> File:
         copied = File(super().items())
         copied._is_batch = self._is_batch

@@ -185,8 +185,11 @@ func (c *columns) scalar(f arrow.Field, values arrow.Array) appender {
 		return func(p pickle, _ int) pickle { return p.none() }
 	case textArray:
 		text := func(p pickle, i int) pickle { return p.text(v.Value(i)) }
-		if parser, ok := textParsers[format.FieldType(f)]; ok {
-			return c.call(parser[0], parser[1], 1, text)
+		switch format.FieldType(f) {
+		case "UUID":
+			return c.call("uuid", "UUID", 1, text)
+		case "JSON":
+			return c.parsed(v)
 		}
 		return text
 	case interface{ Value(int) []byte }:
@@ -198,8 +201,16 @@ func (c *columns) scalar(f arrow.Field, values arrow.Array) appender {
 	return c.times(values)
 }
 
-// textParsers are the modules and functions that parse the types which Arrow holds as text.
-var textParsers = map[string][2]string{"JSON": {"json", "loads"}, "UUID": {"uuid", "UUID"}}
+// parsed makes the appender of JSON.
+func (c *columns) parsed(v textArray) appender {
+	confused := c.noter("has JSON's null, which is the same as NULL")
+	return c.call("json", "loads", 1, func(p pickle, i int) pickle {
+		if v.Value(i) == "null" {
+			confused()
+		}
+		return p.text(v.Value(i))
+	})
+}
 
 // decimalDigits makes the appender of a decimal's exact text.
 func decimalDigits(values arrow.Array, scale int32) appender {

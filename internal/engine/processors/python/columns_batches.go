@@ -172,7 +172,7 @@ func (m *message) objects(p pickle, f arrow.Field, chunks []arrow.Array) pickle 
 }
 
 func (m *message) pandasColumn(p pickle, f arrow.Field, chunks []arrow.Array) pickle {
-	_, isParsed := textParsers[format.FieldType(f)]
+	isParsed := format.FieldType(f) == "JSON" || format.FieldType(f) == "UUID"
 	switch t := f.Type.(type) {
 	case *arrow.TimestampType:
 		if t.TimeZone != "" {

@@ -79,7 +79,7 @@ type parquetEncoder struct {
 	batches  []arrow.RecordBatch // of the next row group
 	rows     int64               // in batches
 	bytes    uint64              // of memory in batches
-	encoding []func() (*bytes.Buffer, error)
+	encoding []func() (*rowGroupFile, error)
 	footer   *metadata.FileMetaData // nil until the first row group is written
 	written  int64                  // bytes
 }
@@ -137,7 +137,7 @@ func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
 // startRowGroup starts to encode the collected batches.
 func (e *parquetEncoder) startRowGroup() {
 	batches := e.batches
-	encoded := sync.OnceValues(func() (*bytes.Buffer, error) { return e.encodeRowGroup(batches) })
+	encoded := sync.OnceValues(func() (*rowGroupFile, error) { return e.encodeRowGroup(batches) })
 	if e.threads > 0 {
 		go func() {
 			defer func() { _ = recover() }() // drain gets the same panic
@@ -154,19 +154,25 @@ func (e *parquetEncoder) drain(keep int) error {
 		if err != nil {
 			return err
 		}
-		if err := e.appendFile(file.Bytes()); err != nil {
+		if err := e.appendFile(file.Bytes(), file.statistics); err != nil {
 			return err
 		}
 		file.Reset()
-		spareFiles.Put(file)
+		spareFiles.Put(file.Buffer)
 	}
 	return nil
+}
+
+// rowGroupFile is a Parquet file of at most one row group.
+type rowGroupFile struct {
+	*bytes.Buffer
+	statistics map[int]*metadata.EncodedStatistics // that its footer lacks, by Parquet column
 }
 
 var spareFiles = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 
 // encodeRowGroup returns a whole Parquet file with the batches, and releases them.
-func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*bytes.Buffer, error) {
+func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*rowGroupFile, error) {
 	table := array.NewTableFromRecords(e.schema, batches)
 	defer table.Release()
 	for _, batch := range batches {
@@ -177,21 +183,27 @@ func (e *parquetEncoder) encodeRowGroup(batches []arrow.RecordBatch) (*bytes.Buf
 		parquet.WithDataPageSize(pageBytes), parquet.WithCreatedBy("millrace"),
 		parquet.WithStoreDecimalAsInteger(true), // as DuckDB and Spark do; bytes take four times as long
 	}
-	columns := make([]*arrow.Chunked, e.schema.NumFields())
+	out := &rowGroupFile{spareFiles.Get().(*bytes.Buffer), map[int]*metadata.EncodedStatistics{}}
+	columns, leaves := make([]*arrow.Chunked, e.schema.NumFields()), 0
 	for k, field := range e.schema.Fields() {
 		columns[k] = table.Column(k).Data()
-		useDictionary := mayRepeat(columns[k])
-		if useDictionary && field.Type.ID() == arrow.STRING {
+		useDictionary, isDouble := mayRepeat(columns[k]), field.Type.ID() == arrow.FLOAT64
+		if isDouble {
+			out.statistics[leaves] = doubleStatistics(columns[k])
+		}
+		if useDictionary && isDouble {
+			columns[k], useDictionary = doubleDictionary(columns[k])
+		} else if useDictionary && field.Type.ID() == arrow.STRING {
 			columns[k], useDictionary = withDictionary(columns[k])
 		}
+		leaves += len(e.leaves[k])
 		properties = append(properties, parquet.WithDictionaryFor(field.Name, useDictionary))
-		if !hasOrder(field, columns[k]) {
+		if isDouble || !hasOrder(field, columns[k]) {
 			for _, leaf := range e.leaves[k] {
 				properties = append(properties, parquet.WithStatsFor(leaf.Path(), false))
 			}
 		}
 	}
-	out := spareFiles.Get().(*bytes.Buffer)
 	w, err := pqarrow.NewFileWriter(e.schema, out, parquet.NewWriterProperties(properties...), pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
 	if err == nil && table.NumRows() > 0 {
 		err = w.NewRowGroupChecked()
@@ -240,12 +252,17 @@ func (e *parquetEncoder) annotateIntervals() {
 func setEnum[T ~int64](field **T, value schema.ConvertedType) { *field = new(T(value)) }
 
 // appendFile writes the row groups of a Parquet file, and adds them to the footer.
-func (e *parquetEncoder) appendFile(file []byte) error {
+func (e *parquetEncoder) appendFile(file []byte, statistics map[int]*metadata.EncodedStatistics) error {
 	end := len(file) - 4 - len(parquetMagic) // of the footer; its size and the magic follow
 	start := end - int(binary.LittleEndian.Uint32(file[end:]))
 	footer, err := metadata.NewFileMetaData(file[start:end], nil)
 	if err != nil {
 		return err
+	}
+	for k, stats := range statistics {
+		if stats != nil && len(footer.RowGroups) > 0 {
+			footer.RowGroups[0].Columns[k].MetaData.Statistics = stats.ToThrift()
+		}
 	}
 	data := file[:start]
 	if e.footer == nil {

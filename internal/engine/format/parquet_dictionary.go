@@ -89,9 +89,14 @@ func withDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
 			indices.UnsafeAppend(index)
 		}
 	}
-	if len(known) == 0 {
-		return column, false
+	return dictionaryOr(column, indices.NewArray(), words.NewArray())
+}
+
+// dictionaryOr returns a column of indices into values. Without values, it returns the plain column and false.
+func dictionaryOr(plain *arrow.Chunked, indices, values arrow.Array) (*arrow.Chunked, bool) {
+	if values.Len() == 0 {
+		return plain, false
 	}
-	typ := &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int32, ValueType: arrow.BinaryTypes.String}
-	return arrow.NewChunked(typ, []arrow.Array{array.NewDictionaryArray(typ, indices.NewArray(), words.NewArray())}), true
+	typ := &arrow.DictionaryType{IndexType: indices.DataType(), ValueType: values.DataType()}
+	return arrow.NewChunked(typ, []arrow.Array{array.NewDictionaryArray(typ, indices, values)}), true
 }

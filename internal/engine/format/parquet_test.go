@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"io"
+	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -121,6 +122,42 @@ func TestParquetTextWithNulls(t *testing.T) {
 		}
 		if pages := pageEncodings(t, reader, 0); distinct == dictionaryWords && !slices.Equal(pages, []parquet.Encoding{parquet.Encodings.RLEDict}) {
 			t.Errorf("the largest dictionary has the pages %v, want one", pages)
+		}
+	}
+}
+
+// A DOUBLE column keeps its values, and has the statistics that Arrow's writer finds for it in a struct.
+func TestParquetDoubles(t *testing.T) {
+	const rows = 80_000
+	for name, value := range map[string]func(row int) float64{
+		"few":      func(row int) float64 { return float64(row%100) / 8 },
+		"unique":   func(row int) float64 { return -float64(row - 1) },
+		"too many": func(row int) float64 { return float64(min(row, rows/2)) },
+		"zeros":    func(row int) float64 { return math.Copysign(0, float64(row%2-1)) },
+		"infinite": func(row int) float64 { return math.Inf(row%2 - 1) },
+		"NaN":      func(row int) float64 { return math.Sqrt(float64(row%5 - 1)) },
+		"NULL":     func(int) float64 { return 1 },
+	} {
+		b, out := array.NewFloat64Builder(memory.DefaultAllocator), new(bytes.Buffer)
+		for row := range rows {
+			b.AppendValues([]float64{value(row)}, []bool{row%7 > 0 && name != "NULL"})
+		}
+		want := b.NewFloat64Array()
+		pair, _ := array.NewStructArray([]arrow.Array{want, want}, []string{"a", "b"})
+		schema := arrow.NewSchema([]arrow.Field{{Name: "pair", Type: pair.DataType()}, {Name: "x", Type: want.DataType(), Nullable: true}}, nil)
+		asParquet(t, out, array.NewRecordBatch(schema, []arrow.Array{pair, want}, rows), 5001, 0)
+		table, err := pqarrow.ReadTable(t.Context(), bytes.NewReader(out.Bytes()), nil, pqarrow.ArrowReadProperties{}, memory.DefaultAllocator)
+		if err != nil || table.Column(1).Data().Chunk(0).String() != want.String() {
+			t.Fatalf("%s: the column differs, or %v", name, err)
+		}
+		reader, _ := file.NewParquetReader(bytes.NewReader(out.Bytes()))
+		columns := reader.MetaData().RowGroups[0].Columns
+		theirs, ours := columns[0].MetaData.Statistics, columns[2].MetaData.Statistics
+		if theirs != nil {
+			theirs.DistinctCount = nil
+		}
+		if !ours.Equals(theirs) {
+			t.Errorf("%s: the statistics are %v, want %v", name, ours, theirs)
 		}
 	}
 }

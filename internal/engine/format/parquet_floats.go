@@ -1,0 +1,63 @@
+package format
+
+import (
+	"math"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+	"github.com/apache/arrow-go/v18/parquet/metadata"
+)
+
+// Arrow's writer spends most of its time for a DOUBLE column on the statistics and the dictionary. These loops
+// replace both.
+
+// doubleStatistics returns the statistics of a DOUBLE column, or nil if it has a NaN: see hasOrder.
+func doubleStatistics(column *arrow.Chunked) *metadata.EncodedStatistics {
+	low, high := math.Inf(1), math.Inf(-1)
+	for _, chunk := range column.Chunks() {
+		for i, v := range chunk.(*array.Float64).Values() {
+			if within := low <= v && v <= high; !within && chunk.IsValid(i) {
+				low, high = min(low, v), max(high, v) // a NaN stays
+			}
+		}
+	}
+	if math.IsNaN(low) {
+		return nil
+	}
+	if low == 0 { // the format wants bounds that include both zeros
+		low = math.Copysign(0, -1)
+	}
+	if high == 0 {
+		high = 0
+	}
+	stats := &metadata.EncodedStatistics{Signed: true}
+	if low <= high {
+		stats.SetMin(arrow.GetBytes([]float64{low})).SetMax(arrow.GetBytes([]float64{high}))
+	}
+	return stats.SetNullCount(int64(column.NullN()))
+}
+
+// doubleDictionary is withDictionary for a DOUBLE column.
+func doubleDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
+	known, values := map[uint64]int32{}, array.NewFloat64Builder(memory.DefaultAllocator)
+	indices, valid := make([]int32, 0, column.Len()), make([]bool, 0, column.Len())
+	for _, chunk := range column.Chunks() {
+		noNulls := chunk.NullN() == 0
+		for i, v := range chunk.(*array.Float64).Values() {
+			isValid := noNulls || chunk.IsValid(i)
+			index, ok := known[math.Float64bits(v)]
+			if !ok && isValid {
+				if index = int32(len(known)); (index+1)*8 >= dictionaryBytes {
+					return column, false
+				}
+				known[math.Float64bits(v)] = index
+				values.Append(v)
+			}
+			indices, valid = append(indices, index), append(valid, isValid)
+		}
+	}
+	built := array.NewInt32Builder(memory.DefaultAllocator)
+	built.AppendValues(indices, valid)
+	return dictionaryOr(column, built.NewArray(), values.NewArray())
+}

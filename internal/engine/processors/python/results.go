@@ -22,7 +22,7 @@ const (
 	// batchRows is the most results of records in a record batch. Their values fit into the CPU's cache.
 	batchRows = 2048
 	// maxNotes is how many notes a step makes about its results.
-	maxNotes = 10
+	maxNotes = 40
 )
 
 // noter reports each note once, up to maxNotes.

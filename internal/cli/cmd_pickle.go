@@ -2,18 +2,29 @@ package cli
 
 import (
 	"encoding/json"
+	"fmt"
+	"io"
 
 	"github.com/spf13/cobra"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 )
 
-// pickleCommand is only for the Python package. Its argument is a python.Conversion as JSON.
+// pickleCommand is only for the Python package. Its argument is a python.Conversion as JSON. Without
+// one it converts in the other direction, and prints notes to standard error.
 func (a *app) pickleCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "pickle CONVERSION", Short: "Convert an Arrow stream to Python's values", Hidden: true, Args: cobra.ExactArgs(1),
+		Use: "pickle [CONVERSION]", Short: "Convert between an Arrow stream and Python's values", Hidden: true, Args: cobra.MaximumNArgs(1),
 		PersistentPreRun: func(*cobra.Command, []string) {}, // it has no settings
-		RunE: func(_ *cobra.Command, args []string) error {
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if len(args) == 0 {
+				pickles, err := io.ReadAll(a.stdin)
+				if err != nil {
+					return err
+				}
+				return python.FromPickles(cmd.Context(), pickles, a.stdout, func(n *pb.Note) { fmt.Fprintln(a.stderr, "millrace:", n.GetText()) })
+			}
 			var conversion python.Conversion
 			if err := json.Unmarshal([]byte(args[0]), &conversion); err != nil {
 				return err

@@ -149,10 +149,11 @@ def test_each_kind_of_failure_is_blamed_on_its_item() -> None:
         return threading.Lock() if item == "lock" else item + 0
 
     large = os.urandom(2 << 20)
-    results = mill.map(fail, [*range(900), "crash", *range(900), "lock", large, 5], max_bad=3, retries=0)
+    results = mill.map(fail, [*range(900), "crash", *range(900), large, 5], max_bad=3, retries=0)
     assert list(results) == [*range(900), *range(900), 5]
-    assert [bad.input for bad in results.bad] == ["crash", "lock", large]
-    assert "can't be pickled" in results.bad[1].error
+    assert [bad.input for bad in results.bad] == ["crash", large]
+    with pytest.raises(mill.JobError, match="can't be pickled"):
+        list(mill.map(fail, ["lock"], max_bad=3))
 
 
 def test_a_failure_has_the_item() -> None:

@@ -21,11 +21,15 @@ type Writer struct {
 	// Compress stores each piece compressed if that makes it smaller.
 	Compress bool
 
-	buffer  []byte // bytes that To doesn't have yet
-	flushed int64
-	open    int    // the size of the unfinished piece that ends the buffer, with its header; or 0
-	scratch []byte // for compression
+	buffer    []byte // bytes that To doesn't have yet
+	flushed   int64
+	open      int    // the size of the unfinished piece that ends the buffer, with its header; or 0
+	scratch   []byte // for compression
+	rawPieces int    // how many of the next pieces are not worth an attempt to compress them
 }
+
+// futilePieces is how many pieces stay raw after a full one that shrank by less than an eighth, as pictures and floats do.
+const futilePieces = 7
 
 // Append appends one uncompressed frame with the concatenated parts to b. An empty frame ends the
 // output. The frame must have at most MaxFrame bytes.
@@ -97,9 +101,14 @@ func (w *Writer) full() bool { return w.open == HeaderBytes+pieceBytes }
 func (w *Writer) finishPiece(left int) {
 	start := len(w.buffer) - w.open
 	h, body := header{left: left}, w.buffer[start+HeaderBytes:]
-	if w.Compress && len(body) >= minCompressBytes {
+	if w.rawPieces > 0 {
+		w.rawPieces--
+	} else if w.Compress && len(body) >= minCompressBytes {
 		if w.scratch = s2.Encode(w.scratch[:cap(w.scratch)], body); len(w.scratch) < len(body) {
 			h.codec, body = codecS2, body[:copy(body, w.scratch)]
+		}
+		if len(body) > pieceBytes/8*7 {
+			w.rawPieces = futilePieces
 		}
 	}
 	h.body, h.bodySum = len(body), checksum(body)

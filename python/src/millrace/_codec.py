@@ -129,11 +129,15 @@ class Codec:
         try:
             return self.dumps(result)
         except Exception as error:
-            raise TypeError(f"the result of type {type(result).__name__} can't be pickled: {error}") from None
+            raise Unwritable(f"the result of type {type(result).__name__} can't be pickled: {error}") from None
 
     def join(self, results: list[object]) -> str:
         """Returns the line of consecutive results."""
         return to_line(pickle.dumps(results, PROTOCOL))
+
+
+class Unwritable(TypeError):
+    """A result can't be pickled. The engine knows this name, and repeats no call."""
 
 
 class Unpickler(pickle.Unpickler):

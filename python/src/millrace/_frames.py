@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import importlib
+import io
 import os
 import re
+import subprocess
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
+
+from ._program import find
 
 _CHUNK_RECORDS = 65_536  # slots share a file by its record batches
 _SAFE_PYARROW = [14, 0, 1]  # earlier versions unpickle a part of the schema (CVE-2023-47248)
@@ -43,16 +48,17 @@ def source_of(data: Any) -> str | Frame:
     if hasattr(data, "write_ipc_stream"):  # Polars, which needs no pyarrow
         frame, level = data.clone(), need("polars", name).CompatLevel.oldest()
         return Frame(name, lambda path: frame.write_ipc_stream(path, compat_level=level))
+    if isinstance(data, (dict, list)):
+        return _of_values(name, data)
     is_pandas = hasattr(data, "reset_index") and hasattr(data, "columns")
-    if not (is_pandas or isinstance(data, (dict, list)) or hasattr(data, "__arrow_c_stream__")):
+    if not (is_pandas or hasattr(data, "__arrow_c_stream__")):
         raise TypeError(f"can't read a value of type {name}: pass a path, a DataFrame or an Arrow table")
     pa = need("pyarrow", f"reading a {name}")
     if is_pandas:
-        table = pa.Table.from_pandas(_with_index(data), preserve_index=False)
-    elif isinstance(data, list):
-        if not all(isinstance(record, dict) for record in data):
-            raise TypeError("a list must hold only paths or only dicts: for other items, use from_items")
-        table = pa.Table.from_struct_array(pa.array(data))
+        try:
+            table = pa.Table.from_pandas(_with_index(data), preserve_index=False)
+        except (pa.ArrowException, OverflowError):  # it has objects that pyarrow refuses, such as images
+            return _of_values(name, dict(_with_index(data).items()))
     else:
         table = pa.table(data)
     table = table.replace_schema_metadata()
@@ -60,6 +66,33 @@ def source_of(data: Any) -> str | Frame:
     def write(path: str) -> None:
         with pa.ipc.new_stream(path, table.schema) as writer:
             writer.write_table(table, _CHUNK_RECORDS)
+
+    return Frame(name, write)
+
+
+def _of_values(name: str, data: Any) -> Frame:
+    """Pickles a list of records or a dict of columns. The engine converts them like a function's results."""
+    from . import _plain
+
+    values: Any = _plain  # it has no annotations
+    if isinstance(data, list) and any(isinstance(row, str) or not values.is_record(row) for row in data):
+        raise TypeError("a list must hold only paths or only dicts: for other items, use from_items")
+    pickles = io.BytesIO()
+    pickler = values.pickler(pickles)
+    try:
+        for table in values.tables(data):
+            pickler.dump(table)
+    except values.Refused as error:
+        raise TypeError(f"can't read the {name}: {str(error).replace('it returned', 'it has')}") from None
+
+    def write(path: str) -> None:
+        with open(path, "wb") as file:
+            command = [find(), "pickle"]
+            done = subprocess.run(command, input=pickles.getvalue(), stdout=file, stderr=subprocess.PIPE)
+        said = done.stderr.decode(errors="replace")
+        if done.returncode:
+            raise ValueError(f"can't read the {name}: {said.removeprefix('millrace: ').strip()}")
+        sys.stderr.write(said)
 
     return Frame(name, write)
 

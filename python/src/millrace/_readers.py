@@ -123,20 +123,15 @@ class Readers:
     def from_items(self, items: Iterable[Any], **options: Unpack[Options]) -> Dataset:
         """Returns a record for each `dict`. Any other value goes into the column `item`.
 
-        The values may be all that a function can return. Each process gets all items, so give large data
-        to `read`.
+        The values may be all that a function can return.
         """
         records = [dict(item) if isinstance(item, Mapping) else {"item": item} for item in items]
-
-        def from_items(row: Any) -> Any:
-            return records[row["id"]]
-
-        return self.range(len(records), **options).map(from_items)
+        return self.read(records or {"item": []}, **options)
 
     def from_numpy(self, array: Any, **options: Unpack[Options]) -> Dataset:
         """Returns a record for each row of an array, or of a list of arrays, with the column `data`."""
-        arrays = array if isinstance(array, list) else [array]
-        return self.from_items(({"data": row} for part in arrays for row in part), **options)
+        rows = [row for part in array for row in part] if isinstance(array, list) else array
+        return self.read({"data": rows}, **options)
 
     from_pandas = from_arrow = from_pydict = read
     from_pylist = from_items

@@ -3,14 +3,18 @@ package python
 import (
 	"bufio"
 	"cmp"
+	"context"
+	"errors"
 	"io"
 	"math"
 
 	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // Conversion gives the Python package the values that a function would get. It runs on the caller's
@@ -48,6 +52,47 @@ func (c Conversion) Run(from io.Reader, to io.Writer) error {
 		return nil
 	}
 	return w.write(waiting)
+}
+
+// FromPickles converts the caller's own records to an Arrow IPC stream, as if a function of batches had returned them.
+func FromPickles(ctx context.Context, pickles []byte, to io.Writer, report func(*pb.Note)) error {
+	a := &processor.Attempt{Read: func(int64, int64) {}, Skip: func(*processor.BadRecord) error { return errHalfPair }}
+	a.Note = func(n *pb.Note) {
+		if note.ChangedResult.Is(n) {
+			report(note.ChangedOnRead.New("column", n.GetValues()["column"], "change", n.GetValues()["change"]))
+		}
+	}
+	var results, united tableList
+	t := &talk{function: &function{options: &pb.PythonOptions{Batches: true}, called: "the caller"}, ctx: ctx, attempt: a, out: &results}
+	if err := t.writeResults(pickles); err != nil {
+		return err
+	}
+	if err := Unite(ctx, a, processor.Input{Parts: []processor.Part{{Whole: true, Records: results.records}}}, &united); err != nil {
+		return err
+	}
+	stream := ipc.NewWriter(to, ipc.WithSchema(united.all[0].Schema()))
+	united.all = united.all[1:] // it has only the schema
+	return errors.Join(eachTable(united.records(ctx), stream.Write), stream.Close())
+}
+
+// tableList is an output of records in memory.
+type tableList struct {
+	io.Writer
+	all []arrow.RecordBatch
+}
+
+// WriteRecords keeps a batch.
+func (l *tableList) WriteRecords(batch arrow.RecordBatch) error {
+	batch.Retain()
+	l.all = append(l.all, batch)
+	return nil
+}
+
+func (l *tableList) records(context.Context) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		for i := 0; i < len(l.all) && yield(l.all[i], nil); i++ {
+		}
+	}
 }
 
 // callerWriter writes the messages of a Conversion.

@@ -23,7 +23,6 @@ import time
 
 HEADER = struct.Struct("<cIQ")
 DONE = struct.Struct("<IQ")
-ANSWER = 4 << 20  # bytes of results after which a request starts no further call
 RUNNER = globals()
 
 
@@ -321,6 +320,8 @@ def describe(error, kind):
     """Returns a failure as the frame D has it."""
     if isinstance(error, Refused):
         parts = error.kind, text_of(error), ""
+    elif Coded.codec and type(error).__name__ == "Unwritable":
+        parts = "fatal", text_of(error), ""
     elif any(base.__name__ == "BadRecord" for base in type(error).__mro__):
         parts = "bad", text_of(error), ""
     else:

@@ -28,7 +28,9 @@ import (
 // The parts of the program that calls a function.
 var (
 	//go:embed runner.py
-	valuesCode string
+	startCode string
+	//go:embed results.py
+	resultsCode string
 	//go:embed calls.py
 	callsCode string
 	//go:embed modules.py
@@ -45,7 +47,7 @@ var (
 
 // definitions returns the program for a step, without its start. Each process compiles it, so it has only the needed parts.
 func definitions(step *workpb.PythonStep) string {
-	code := valuesCode + callsCode + modulesCode + fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helpers, argumentsCode)
+	code := startCode + resultsCode + callsCode + modulesCode + fmt.Sprintf("HELPERS = on_demand(%q, %q)\n", helpers, argumentsCode)
 	if o := step.GetOptions(); jobspec.KeepsRecords(o) || len(o.GetInputs()) > 0 {
 		code += modesCode
 	}

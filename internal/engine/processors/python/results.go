@@ -257,9 +257,12 @@ func arrowColumns(data []byte) (columns []resultColumn, _ error) {
 	if err != nil {
 		return nil, err
 	}
-	table := processor.None(stream.Schema())
+	var table arrow.RecordBatch
 	if stream.Next() {
 		table, err = format.Checked(stream.RecordBatch())
+	} else {
+		plain := format.MapField(arrow.Field{Type: arrow.StructOf(stream.Schema().Fields()...)}, withoutCategories)
+		table = processor.None(arrow.NewSchema(plain.Type.(*arrow.StructType).Fields(), nil))
 	}
 	if stream.Next() {
 		err = errors.New("a table has values of more than 2 GiB")
@@ -324,14 +327,16 @@ func (t *talk) arrowColumn(e exact, c resultColumn, given arrow.Field) (arrow.Fi
 		return c.Field, c.array, nil
 	}
 	e.tell("has categories, which become their values") // each call may have other ones
-	field := format.MapField(c.Field, func(f arrow.Field) arrow.Field {
-		if isCategory(f) {
-			f.Type, f.Metadata = f.Type.(*arrow.DictionaryType).ValueType, arrow.Metadata{}
-		}
-		return f
-	})
+	field := format.MapField(c.Field, withoutCategories)
 	column, err := format.Cast(t.ctx, c.array, field.Type)
 	return field, column, err
+}
+
+func withoutCategories(f arrow.Field) arrow.Field {
+	if isCategory(f) {
+		f.Type, f.Metadata = f.Type.(*arrow.DictionaryType).ValueType, arrow.Metadata{}
+	}
+	return f
 }
 
 // isCategory reports whether a field has a dictionary, and is no ENUM.

@@ -127,7 +127,7 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 	}
 	var number value
 	for _, v := range values {
-		if hasOtherDtype := v.dtype != 0 && own != 0 && v.dtype != own; hasOtherDtype && how != fitEqual {
+		if hasOtherDtype := v.dtype != 0 && own != 0 && v.dtype != own && !isSecondsInPolars(v.dtype, own); hasOtherDtype && how != fitEqual {
 			return nil
 		}
 		switch {
@@ -156,6 +156,11 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 		data = data[:(rows+7)/8]
 	}
 	return valid.data(f.Type, nil, data)
+}
+
+// isSecondsInPolars reports whether values have milliseconds in place of a field's seconds, which Polars lacks.
+func isSecondsInPolars(values, field dtype) bool {
+	return dtypes[values].code == strings.Replace(dtypes[field].code, "[s]", "[ms]", 1)
 }
 
 func appendInt(to []byte, n int64, width int) []byte {

@@ -251,7 +251,7 @@ func (d *decoder) fill(first int, k kind) {
 	d.stack = d.stack[:first]
 }
 
-// tagPrefix begins the first item of a tuple that stands for another value; see runner.py.
+// tagPrefix begins the first item of a tuple that stands for another value; see results.py.
 const tagPrefix = "\xff:millrace:"
 
 // tuple replaces the values from first on with a tuple of them, or with the value that they stand for.

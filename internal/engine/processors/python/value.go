@@ -68,7 +68,7 @@ func (k kind) String() string {
 	return strings.Join(names, ", ")
 }
 
-// standIns describe the values that runner.py replaces with others, by their numbers there.
+// standIns describe the values that results.py replaces with others, by their numbers there.
 var standIns = []string{
 	2: "has members of an enum, which become their values",
 	3: "has paths, which become text",

@@ -1,0 +1,324 @@
+# Makes a function's results plain, and pickles them. unpickle.go reads the pickles, and the engine decides
+# which Arrow type a value gets. This file is part of the runner, and of the package as millrace._plain.
+#
+# A value that pickle lacks, such as a time, an array or an Arrow table, is a tuple that starts with a tag.
+#
+# mypy: ignore-errors
+# ruff: noqa: E501, I001, UP031
+# fmt: off
+import _pickle as pickle  # the module pickle takes milliseconds to import
+import datetime
+import os
+import sys
+from _collections_abc import Mapping
+
+ANSWER = 4 << 20  # bytes of a piece of a table; a request with so many starts no further call
+ROWS = 8192  # of Python objects in a piece of a table
+
+
+class Refused(Exception):
+    """Fails a call with a message, and without a trace of this program."""
+
+    def __init__(self, message, kind="fatal"):
+        super().__init__(message)
+        self.kind = kind
+
+
+def plain(value):
+    """Stands before a value, in a pickle, that another one was made of."""
+    return value
+
+
+class Pickler(pickle.Pickler):
+    """Pickles what results are made of as plain values."""
+
+    reduced = False  # whether any of them was not plain
+
+    def reducer_override(self, value):
+        if value is plain:
+            return NotImplemented
+        self.reduced = True
+        kind = type(value)
+        reduce = REDUCTIONS.get(kind)
+        if reduce is None:
+            reduce = REDUCTIONS[kind] = reduction(kind)
+        return plain, (reduce(value),)
+
+
+def pickler(to):
+    made = Pickler(to, 5)
+    made.fast = True  # it repeats what is the same, so that nobody needs a memory of it
+    return made
+
+
+ARRAY, ARROW, AWARE, DATE, DECIMAL, DELTA, FOR, NAIVE, TIME, UUID = (
+    b"\xff:millrace:" + tag for tag in b"array arrow aware date decimal delta for naive time uuid".split())
+
+# The values that others stand FOR. value.go has their notes.
+AN_ARRAY, AN_ENUM, A_PATH, A_TIME, A_NUMBER, A_NAMED_TUPLE = range(1, 7)
+
+
+def plain_decimal(value):
+    return (DECIMAL, str(value)) if value.is_finite() else (FOR, A_NUMBER, float(value))
+
+
+def plain_datetime(value):
+    text = datetime.datetime.isoformat(value, " ")
+    return (NAIVE, text) if value.utcoffset() is None else (AWARE, text, zone_name(value.tzinfo, text))
+
+
+def zone_name(zone, text):
+    """Returns Arrow's name for a zone. text is a time that ends with the zone's offset."""
+    name = getattr(zone, "key", None) or getattr(zone, "zone", None)  # zoneinfo or pytz
+    return name or (text[-6:] if text[-6] in "+-" and text[-5:] != "00:00" else "UTC")
+
+
+def plain_date(value):
+    return DATE, datetime.date.isoformat(value)
+
+
+# Makes the most common values plain before they are pickled, by type. The result is
+# that of their reductions, in a fraction of the time.
+SHORTCUTS = {datetime.datetime: plain_datetime, datetime.date: plain_date}
+
+
+def shortened(row):
+    if type(row) is not dict:
+        return row
+    return {k: SHORTCUTS[type(v)](v) if type(v) in SHORTCUTS else v for k, v in row.items()}
+
+
+REDUCTIONS = {}  # by type, as they are found
+
+
+def reduction(kind):
+    """Returns the function that makes values of a type plain. It knows the types of other
+    packages by their names and methods, and so imports none."""
+    module, name = kind.__module__.partition(".")[0], kind.__name__
+    if (module, name) in NAMED:
+        SHORTCUTS[kind] = NAMED[module, name]
+        return SHORTCUTS[kind]
+    if hasattr(kind, "__members__"):
+        return lambda v: (FOR, AN_ENUM, v.value)
+    if hasattr(kind, "_asdict"):
+        return lambda v: (FOR, A_NAMED_TUPLE, v._asdict())
+    for base, reduce in BASES:
+        if issubclass(kind, base):
+            return reduce
+    if module == "pyarrow" and hasattr(kind, "as_py"):
+        return kind.as_py
+    if hasattr(kind, "__array_interface__") or is_tensor(kind):  # also a PIL image, or a number of numpy
+        return lambda v: plain_array(as_numpy(v))
+    return record_reduction(kind) or refuse
+
+
+def record_reduction(kind):
+    """Returns the function that makes a dict of a type's values, or None."""
+    if hasattr(kind, "__dataclass_fields__"):
+        names = [field.name for field in sys.modules["dataclasses"].fields(kind)]
+        return lambda v: {name: getattr(v, name) for name in names}
+    if hasattr(kind, "model_dump"):  # pydantic
+        return kind.model_dump
+    if hasattr(kind, "__fields__") and hasattr(kind, "dict"):  # pydantic 1
+        return kind.dict
+    return dict if issubclass(kind, Mapping) else None
+
+
+def is_tensor(kind):
+    """Whether a type is an array of numpy, PyTorch, JAX or the like."""
+    return hasattr(kind, "__dlpack__") and hasattr(kind, "ndim") or kind.__name__ == "ndarray"
+
+
+def as_numpy(tensor):
+    import numpy
+    if hasattr(tensor, "detach"):
+        tensor = tensor.detach().cpu()
+        if str(getattr(tensor, "dtype", "")) == "torch.bfloat16":  # numpy lacks it
+            tensor = tensor.float()
+    elif getattr(tensor, "mode", "") in ("P", "PA"):  # an image whose numbers refer to its palette
+        tensor = tensor.convert("RGBA" if tensor.mode == "PA" or "transparency" in tensor.info else "RGB")
+    return tensor if hasattr(tensor, "filled") else numpy.asarray(tensor)
+
+
+def refuse(value):
+    raise Refused("a value of type %s can't be written: convert it to a str, a number, a time, a list or a dict" % type_name(value))
+
+
+def plain_exact_datetime(value):
+    """Is plain_datetime for a subclass, which may have nanoseconds."""
+    tag, text, *zone = plain_datetime(value)
+    if getattr(value, "nanosecond", 0):
+        text = datetime.datetime.isoformat(value, " ", "microseconds")
+        text = "%s%03d%s" % (text[:26], value.nanosecond, text[26:])
+    return (tag, text, *zone)
+
+
+def plain_time(value):
+    if value.utcoffset() is not None:
+        return FOR, A_TIME, str(value)
+    nanos = getattr(value, "nanosecond", 0)
+    return TIME, "%s%03d" % (datetime.time.isoformat(value, "microseconds"), nanos) if nanos else value.isoformat()
+
+
+def plain_timedelta(value):
+    return DELTA, value.days * 86400 + value.seconds, value.microseconds * 1000 + getattr(value, "nanoseconds", 0)
+
+
+def plain_array(array, zone=None):
+    """Makes a numpy array plain, without a copy if possible. The zone is "" for times that surely have none."""
+    import numpy
+    kind, code, mask = array.dtype.kind, array.dtype.str[1:], None
+    if kind not in "fiubMm" or kind in "iub" and not array.ndim:
+        return (FOR, AN_ARRAY, array.tolist()) if array.ndim else array.tolist()
+    if kind == "f" and array.itemsize > 8:
+        return FOR, A_NUMBER, plain_array(array.astype("f8"))
+    if hasattr(array, "filled"):
+        array, mask = array.data, numpy.ma.getmaskarray(array)
+    if kind in "Mm":
+        unit = numpy.datetime_data(array.dtype)[0]
+        if unit in ("ps", "fs", "as") or kind == "m" and unit in "YM":
+            return FOR, A_TIME, array.astype(str).tolist()
+        code = "%s8[%s]" % (kind, unit if unit[-1] == "s" else "D" if kind == "M" and unit in "YMWD" else "s")
+        mask = numpy.isnat(array) if mask is None else mask | numpy.isnat(array)
+    data = numpy.ascontiguousarray(array, "<" + code).ravel().view("u1")
+    return ARRAY, code, array.shape, pickle.PickleBuffer(data), mask.tobytes() if mask is not None and mask.any() else b"", zone
+
+
+NAMED = {
+    ("decimal", "Decimal"): plain_decimal,
+    ("uuid", "UUID"): lambda v: (UUID, str(v)),
+    ("pandas", "NAType"): lambda _: None,
+    ("pandas", "NaTType"): lambda _: None,
+    ("pandas", "Interval"): str,  # from pandas.cut
+    ("pydantic", "AnyUrl"): str,
+    ("pydantic", "HttpUrl"): str,
+    ("pydantic_core", "Url"): str,
+    ("_millrace_arguments", "Numbers"): lambda v: (FOR, AN_ARRAY, list(v)),
+}
+
+BASES = [
+    (datetime.datetime, plain_exact_datetime),
+    (datetime.date, plain_date),
+    (datetime.time, plain_time),
+    (datetime.timedelta, plain_timedelta),
+    (str, str.__str__),
+    (memoryview, bytes),
+    (os.PathLike, lambda v: (FOR, A_PATH, os.fspath(v))),
+    *((base, base) for base in (int, float, bytes, dict, tuple, list, set, frozenset)),
+]
+
+
+def type_name(value):
+    kind = type(value)
+    return kind.__name__ if kind.__module__ == "builtins" else kind.__module__ + "." + kind.__name__
+
+
+RECORDS = {}  # whether the values of a type are records
+
+
+def is_record(value):
+    kind = type(value)
+    if kind not in RECORDS:
+        RECORDS[kind] = issubclass(kind, str) or hasattr(kind, "_asdict") or bool(record_reduction(kind))
+    return RECORDS[kind]
+
+
+def package_of(value):
+    return type(value).__module__.partition(".")[0]
+
+
+def tables(result):
+    """Yields the tables of a result, in plain pieces."""
+    if result is None:
+        return
+    if package_of(result) == "pyarrow" and hasattr(result, "num_rows"):
+        for rows in pieces(result.num_rows, [result]):
+            yield plain_arrow(result[rows])
+    elif isinstance(result, Mapping):
+        yield from plain_tables(result.items())
+    elif hasattr(result, "reset_index") and hasattr(result, "columns"):  # an index with a name becomes a column
+        yield from plain_tables((result.reset_index() if any(name is not None for name in result.index.names) else result).items())
+    elif hasattr(result, "to_arrow"):  # polars
+        yield from tables(result.to_arrow())
+    elif isinstance(result, list) and result and all(is_record(row) and not isinstance(row, str) for row in result):
+        yield from result
+    elif isinstance(result, (list, tuple)) or hasattr(result, "__next__") or hasattr(result, "read_next_batch"):
+        for part in result:
+            yield from tables(part)
+    else:
+        raise Refused("it returned a value of type %s; return a pyarrow.Table, a RecordBatch, "
+                      "a DataFrame, a dict of columns or a list of records" % type_name(result))
+
+
+def pieces(count, columns):
+    """Returns slices that divide the rows of columns into pieces of about ANSWER bytes."""
+    size, most = 1, count
+    for column in columns:
+        if type(column) is list:
+            sample, most = column[::count // 16 + 1], ROWS
+            size += sum(getattr(v, "nbytes", 0) or sys.getsizeof(v) for v in sample) * count // (len(sample) or 1)
+        else:
+            size += column.nbytes
+    step = max(1, min(most, count * ANSWER // size))
+    return [slice(start, start + step) for start in range(0, count or 1, step)]
+
+
+def plain_arrow(table):
+    import pyarrow
+    if hasattr(table, "combine_chunks"):
+        table = table.combine_chunks()
+    stream = pyarrow.BufferOutputStream()
+    with pyarrow.ipc.new_stream(stream, table.schema) as writer:
+        writer.write(table)
+    return ARROW, pickle.PickleBuffer(stream.getvalue())
+
+
+def plain_tables(named):
+    named = [(str(name), column_of(name, values)) for name, values in named]
+    lengths = {len(column) for _, column in named}
+    if len(lengths) > 1:
+        raise Refused("it returned columns of different lengths: " + ", ".join("%r has %d" % (k, len(v)) for k, v in named))
+    for rows in pieces(max(lengths, default=0), [column for _, column in named]):
+        yield [(name, plain_column(column[rows])) for name, column in named]
+
+
+def column_of(name, values):
+    """Returns a column as a list, an Arrow array, a numpy array, or pandas' array of datetimes."""
+    if isinstance(values, (str, bytes, dict)) or not hasattr(values, "__iter__") or getattr(values, "ndim", 1) == 0:
+        raise Refused("it returned one %s as the column %r; return a list or an array with a value for each row" % (type_name(values), name))
+    if package_of(values) == "pyarrow":
+        return values
+    if hasattr(values, "to_arrow"):  # polars
+        return values.to_arrow()
+    if package_of(values) == "pandas" and values.ndim == 1:
+        return column_of_pandas(getattr(values, "array", values))
+    if is_tensor(type(values)) or package_of(values) == "pandas":
+        values = as_numpy(values)
+        return values if values.dtype.kind in "fiubMm" else values.tolist()
+    return list(values)
+
+
+def column_of_pandas(values):
+    import numpy
+    dtype = values.dtype
+    if getattr(dtype, "storage", "").startswith("pyarrow"):
+        return values.__arrow_array__()
+    if hasattr(values, "tz"):
+        return values
+    if dtype.kind in "fiub" and package_of(dtype.na_value) == "pandas":  # such as Int64
+        return numpy.ma.array(values.to_numpy(dtype.numpy_dtype, na_value=dtype.type(0)), mask=values.isna())
+    if dtype.kind in "fiubm":
+        return numpy.asarray(values)
+    objects = numpy.asarray(values.astype(object))
+    return (objects if dtype.name == "object" else numpy.where(values.isna(), None, objects)).tolist()
+
+
+def plain_column(column):
+    if type(column) is list:
+        return column
+    if package_of(column) == "pyarrow":
+        return plain_arrow(sys.modules["pyarrow"].table([column], [""]))
+    if getattr(column, "tz", None):
+        zone = zone_name(column.tz, datetime.datetime(2000, 1, 1, tzinfo=column.tz).isoformat())
+        return plain_array(column.tz_convert(None).to_numpy(), zone)
+    return plain_array(as_numpy(column), "" if hasattr(column, "tz") else None)

@@ -1,0 +1,1 @@
+../../../internal/engine/processors/python/results.py

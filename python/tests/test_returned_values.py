@@ -54,6 +54,10 @@ NOTED = {
 ROWS = [{name: v[i] for name, v in (KEPT | NOTED).items() if i < len(v)} for i in range(3)]
 
 
+class Answer(BaseModel):
+    a: object
+
+
 def returned(together):
     rows = ROWS
     if together:
@@ -79,9 +83,6 @@ def test_one_schema_is_the_same_wherever_batches_end(capsys):
 
 
 def test_objects_become_dicts_and_arrays(capsys):
-    class Answer(BaseModel):
-        a: int
-
     @dataclass
     class Point:
         x: object
@@ -111,9 +112,6 @@ def test_likely_mistakes_get_a_note(capsys):
 
 
 def test_no_call_is_repeated_because_of_its_result(tmp_path):
-    class Answer(BaseModel):
-        a: object
-
     def paid(log, answer):
         async def ask(record):
             with open(tmp_path / log, "a") as file:

@@ -26,6 +26,9 @@ var (
 	exportedTypes = []string{"HUGEINT", "UUID", "JSON", "ENUM", "GEOMETRY"}
 )
 
+// PythonKey is the key of the mark that names a field's Python type, where the Arrow type doesn't tell it.
+const PythonKey = "millrace.python"
+
 // kindOf returns the name of a type without its parameters: ENUM for ENUM('a', 'b').
 func kindOf(typ string) string {
 	kind, _, _ := strings.Cut(typ, "(")

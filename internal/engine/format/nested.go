@@ -20,7 +20,7 @@ func nested(col arrow.Array, s style) appender {
 	case *array.Map:
 		return list(c, "{}", s, entries(c, s))
 	case *array.Struct:
-		return structs(c, s)
+		return structs(c, s, false)
 	case array.ListLike:
 		return list(c, "[]", s, item(c.ListValues(), c.DataType().(arrow.ListLikeType).ElemField(), s))
 	case *extensions.UUIDArray: // its own text is wanted, not its bytes
@@ -101,7 +101,7 @@ func entries(c *array.Map, s style) appender {
 	return func(b []byte, i int) []byte { return value(append(key(b, i), between...), i) }
 }
 
-func structs(c *array.Struct, s style) appender {
+func structs(c *array.Struct, s style, asList bool) appender {
 	t := c.DataType().(*arrow.StructType)
 	fields, labels, brackets := make([]appender, c.NumField()), make([]string, c.NumField()), "{}"
 	for k, f := range t.Fields() {
@@ -109,6 +109,8 @@ func structs(c *array.Struct, s style) appender {
 			labels[k] = s.separator()
 		}
 		switch {
+		case asList:
+			brackets = "[]"
 		case s == asJSON:
 			labels[k] += string(AppendJSONString(nil, f.Name)) + ":"
 		case t.Field(0).Name == "": // a ROW, whose fields have no names

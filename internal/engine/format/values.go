@@ -27,6 +27,10 @@ const (
 
 // fieldText makes the appender of a field's values. Unlike text, it knows the types that Arrow lacks.
 func fieldText(col arrow.Array, f arrow.Field, s style) appender {
+	if c, ok := col.(*array.Struct); ok && s == asJSON {
+		former, _ := f.Metadata.GetValue(PythonKey)
+		return structs(c, s, former == "tuple")
+	}
 	mark := reader.MarkOf(f)
 	isJSON := mark == "JSON" || mark == "UHUGEINT" || mark == "BIGNUM" || arrow.TypeEqual(f.Type, jsonType)
 	wkb, isBytes := col.(interface{ Value(int) []byte })

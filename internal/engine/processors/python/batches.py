@@ -29,6 +29,8 @@ class Tables(Results):
     """Sends the results of a function of batches. Each pickle is an Arrow table, a list of names with
     their columns, or a record."""
 
+    sequences = ()
+
     def take(self, result):
         for table in tables(result):
             try:

@@ -67,6 +67,7 @@ class Results:
     function may change it afterwards."""
 
     reduced = False  # whether the function's results have values that are not plain
+    sequences = (list, type(_ for _ in ()))  # the types whose items go straight to add
 
     def __init__(self, wire, request):
         self.wire, self.request, self.sent = wire, request, 0
@@ -291,7 +292,7 @@ class Serial:
             return 0, 0, error
 
     def take(self, result, results):
-        if type(result) in SEQUENCES:
+        if type(result) in results.sequences:
             for row in result:
                 results.add(row)
         elif is_pending(result):
@@ -311,9 +312,6 @@ class Serial:
         finally:
             if task.cancel():  # the call has timed out
                 self.loop.run_until_complete(asyncio.wait([task]))
-
-
-SEQUENCES = (list, type(_ for _ in ()))
 
 
 def describe(error, kind):

@@ -124,7 +124,7 @@ func (c *columns) call(module, name string, count byte, arguments appender) appe
 
 // formerType returns the Python type that a field's values had as results; "" if Arrow's type says it.
 func formerType(f arrow.Field) string {
-	name, _ := f.Metadata.GetValue(pythonKey)
+	name, _ := f.Metadata.GetValue(format.PythonKey)
 	return name
 }
 

@@ -41,7 +41,7 @@ func (c *columns) times(values arrow.Array) appender {
 	const mostSeconds = 999_999_999 * 86400
 	return c.call("datetime", "timedelta", 3, func(p pickle, i int) pickle {
 		seconds, micros := length(i)
-		if seconds > mostSeconds || seconds < -mostSeconds {
+		if seconds >= mostSeconds+daySeconds || seconds < -mostSeconds {
 			c.fault = "it has an interval of over 999,999,999 days, which Python can't represent"
 		}
 		return p.integer(0).integer(seconds).integer(micros)

@@ -11,10 +11,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// pythonKey is the key of the mark that names a field's Python type, where the Arrow type doesn't tell it.
-// Most marks are kindNames.
-const pythonKey = "millrace.python"
-
 // These marks exist only between Python steps. Unite settles the fields that have them.
 const (
 	// markMixed is on a struct with a field for each variant of the values. One of them is not NULL.
@@ -24,7 +20,7 @@ const (
 )
 
 func markOf(name string) arrow.Metadata {
-	return arrow.NewMetadata([]string{pythonKey}, []string{name})
+	return arrow.NewMetadata([]string{format.PythonKey}, []string{name})
 }
 
 func isSettled(f arrow.Field) bool {

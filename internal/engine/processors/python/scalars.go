@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"encoding/hex"
 	"encoding/json"
+	"fmt"
 	"math"
 	"math/big"
 	"regexp"
@@ -279,7 +280,10 @@ func (how fit) timeEncoder(t arrow.DataType, width int) encoder {
 	case arrow.TemporalWithUnit:
 		return inUnit(t.TimeUnit(), func(v *value) bool { return v.kind == kindTime })
 	case *arrow.Date64Type:
-		return inUnit(arrow.Millisecond, func(v *value) bool { return v.kind == kindDate })
+		return inUnit(arrow.Millisecond, func(v *value) bool {
+			isMidnight := v.kind == kindNaive && v.n%daySeconds == 0 && v.nanos == 0
+			return v.kind == kindDate || v.from != nil && isMidnight // as Polars has it
+		})
 	case *arrow.Date32Type:
 		return func(to []byte, v *value) ([]byte, bool) {
 			days := v.n / daySeconds
@@ -300,10 +304,20 @@ func (how fit) takesInZone(v *value, zone string) bool {
 	case zone == "":
 		return v.kind == kindNaive || how == fitEqual && v.kind == kindDate
 	case v.kind == kindAware:
-		return how == fitEqual || v.zone() == zone || v.zone() == "UTC" && slices.Contains(utcNames, zone)
+		return how == fitEqual || v.zone() == zone || offsetOf(v.zone()) == offsetOf(zone)
 	}
 	isOfNumpy := v.dtype != 0 && v.items == nil // numpy has no zones
 	return how == fitBatch && v.kind == kindNaive && isOfNumpy
 }
 
-var utcNames = []string{"Etc/UTC", "+00:00", "utc", "Z"}
+// offsetOf returns the offset of a zone that is named after it, and otherwise the name.
+func offsetOf(zone string) string {
+	if zone == "UTC" || zone == "Etc/UTC" {
+		return "+00:00"
+	}
+	if hours, ok := strings.CutPrefix(zone, "Etc/GMT"); ok {
+		west, _ := strconv.Atoi(hours)
+		return fmt.Sprintf("%+03d:00", -west)
+	}
+	return zone
+}

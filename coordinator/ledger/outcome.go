@@ -310,7 +310,7 @@ func (l *Ledger) advance(j *job, k *work, o *workpb.Outcome) {
 	l.pack(k, plan.Position(o.Range.From))
 	l.dropReleased(j)
 	if consumer := k.consumer(); consumer != nil {
-		l.grow(consumer)
+		l.passOn(k, consumer)
 	}
 	switch {
 	case j.Phase.Over():

@@ -19,11 +19,11 @@ const (
 	// queuedBatches is how many batches should wait for each slot of a consumer.
 	queuedBatches = 2
 	// queuedBytes bounds those batches, for each slot. A queue can still hold queuedBatches whole calls.
-	queuedBytes = 32 << 20
+	queuedBytes = 16 << 20
 	// The outputs behind a slow batch may reach heldQueues times the queue's size, and at least Config.UnreadBytes.
 	heldQueues = 4
-	// startUp is how long a producer waits for its first batches before it runs far ahead of them. They are often
-	// slow only because their processes start.
+	// startUp is the time after its first finished batch in which a producer doesn't run far ahead of the others.
+	// They are often slow only because their processes start.
 	startUp = 5 * time.Second
 	// hostWait is the least time for which a batch waits for a worker that has loaded its function.
 	hostWait = 5 * time.Second
@@ -31,7 +31,7 @@ const (
 
 // flow is the volatile state of a stage in a pipeline.
 type flow struct {
-	began       plan.Time
+	startUpEnd  plan.Time     // 0 before its first finished batch
 	width       plan.Position // that the free positions cover
 	recordBytes float64       // the size of the latest records in its queue; 0 if unknown
 	queueSize   float64       // the records that should wait for it
@@ -58,11 +58,19 @@ func (k *work) consumer() *work {
 // beginFlow sets up a stage of a pipeline.
 func (l *Ledger) beginFlow(k *work) {
 	anyStage := &work{job: k.job, plan: &workpb.StagePlan{}}
-	k.flow = flow{began: l.now, width: k.durable.Width, anyGroup: l.acquireGroup(anyStage), hosts: map[plan.WorkerID]int{}}
-	l.scheduleJob(k.job, l.now.Add(startUp), l.requeue)
+	k.flow = flow{width: k.durable.Width, anyGroup: l.acquireGroup(anyStage), hosts: map[plan.WorkerID]int{}}
 	if k.isFed() {
 		l.grow(k)
 	}
+}
+
+// passOn follows a finished range of a producer.
+func (l *Ledger) passOn(k, consumer *work) {
+	if k.durable.Batches == 1 {
+		k.flow.startUpEnd = l.now.Add(startUp)
+		l.scheduleJob(k.job, k.flow.startUpEnd, l.requeue)
+	}
+	l.grow(consumer)
 }
 
 // grow frees the positions that a consumer has gained.
@@ -119,6 +127,9 @@ func (l *Ledger) sizeQueues(j *job) {
 func (l *Ledger) queueSize(producer, consumer *work) float64 {
 	writers, readers := float64(l.slotsFor(producer)), float64(l.slotsFor(consumer))
 	calls := max(readers*float64(consumer.callPositions()), writers*float64(producer.callPositions())*producer.yield())
+	if consumer.durable.Batches == 0 { // its model may still be loading
+		return calls + 1
+	}
 	records := queuedBatches * readers * float64(consumer.callPace.Usual(&l.cfg.Sizes, l.mostFor(consumer)))
 	if size := consumer.flow.recordBytes; size > 0 {
 		records = min(records, max(writers, readers)*queuedBytes/size)
@@ -134,7 +145,7 @@ func (l *Ledger) mostFor(k *work) plan.Position {
 	case c == nil || k.yield() <= 0:
 		return 0
 	default:
-		return plan.Position(min(math.Ceil(c.flow.queueSize/float64(l.slotsFor(k))/k.yield()), 1<<60))
+		return plan.Position(min(math.Ceil(c.flow.queueSize/queuedBatches/float64(l.slotsFor(k))/k.yield()), 1<<60))
 	}
 }
 
@@ -146,11 +157,12 @@ func (l *Ledger) feedable(k, consumer *work) plan.Position {
 		return bytes >= max(float64(l.cfg.UnreadBytes), heldQueues*size*consumer.flow.recordBytes) || outputs >= unorderedLead*l.cfg.UnreadOutputs
 	}
 	queueIsHeld := tooMuch(float64(next.Queued())*consumer.flow.recordBytes, len(next.Queue.List)-next.Queue.After(next.Front))
-	startsUp := next.Batches == 0 && l.now < k.flow.began.Add(startUp)
+	isStarting := l.now < k.flow.startUpEnd && k.job.works[len(k.job.works)-1].durable.Batches == 0
+	ahead := float64(g.Sum.GetRecordsOut() - int64(next.Width))
 	switch {
 	case float64(consumer.free.Size) >= size, queueIsHeld && len(consumer.tasks.List) > 0:
 		return -1
-	case tooMuch(float64(g.Bytes), len(g.Done.List)-g.Done.After(g.Front)), startsUp && float64(g.Sum.GetRecordsOut()) >= size:
+	case tooMuch(float64(g.Bytes), len(g.Done.List)-g.Done.After(g.Front)), isStarting && ahead >= size:
 		return g.Front
 	}
 	return g.Width

@@ -142,9 +142,13 @@ func (p *CallPace) wanted(s *Sizes, a Ask, most float64) plan.Position {
 	return plan.Position(max(math.Floor(min(size, p.window, most)/p.call()), 1) * p.call())
 }
 
-// Usual returns the size of a batch while there are plenty of positions. Enough is as in Ask.
+// Usual returns the size to which batches grow while there are plenty of positions. Enough is as in Ask.
 func (p *CallPace) Usual(s *Sizes, enough plan.Position) plan.Position {
-	return p.wanted(s, Ask{Left: math.MaxInt64, Enough: enough}, math.Inf(1))
+	grown := *p
+	if p.speed() > 0 {
+		grown.window = 1 << 40
+	}
+	return grown.wanted(s, Ask{Left: math.MaxInt64, Enough: enough}, math.Inf(1))
 }
 
 // End returns the end of a batch at the start of the free range [from, end).

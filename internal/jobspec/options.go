@@ -60,7 +60,9 @@ func (s site) readsFiles() bool {
 func (s site) readsTopics() bool { return s.source.GetKafka() != nil }
 
 func (s site) sorts() bool {
-	isReducer := func(stage *pb.Stage) bool { return stage.GetExchange() == pb.Exchange_EXCHANGE_SORT }
+	isReducer := func(stage *pb.Stage) bool {
+		return stage.GetExchange() == pb.Exchange_EXCHANGE_SORT || len(stage.GetPythonOptions().GetGroupBy()) > 0
+	}
 	return slices.ContainsFunc(s.stages, isReducer) || len(s.spec.GetSink().GetFiles().GetPartitionBy()) > 0
 }
 
@@ -102,7 +104,7 @@ var scopes = map[pb.Scope]struct {
 	pb.Scope_SCOPE_STEP_FUNCTION:       {"Go functions", hasStep[*pb.Stage_Function]},
 	pb.Scope_SCOPE_STEP_PYTHON:         {"Python functions", hasStep[*pb.Stage_Python]},
 	pb.Scope_SCOPE_STEP_PYTHON_BATCHES: {"a function of batches", site.takesBatches},
-	pb.Scope_SCOPE_STEP_SORTED:         {"jobs with a reducer or a partitioned output", site.sorts},
+	pb.Scope_SCOPE_STEP_SORTED:         {"jobs with a reducer, groups or a partitioned output", site.sorts},
 
 	pb.Scope_SCOPE_INPUT_FILES:   {"input files", site.readsFiles},
 	pb.Scope_SCOPE_INPUT_STDIN:   {"standard input", func(s site) bool { return s.source.GetStdin() }},

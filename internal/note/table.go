@@ -272,6 +272,8 @@ var (
 	UnitedFiles      = row("united_files", Warning, "united files that differ by column name: $difference")
 	ChangedOnRead    = row("changed_on_read", Warning, "the column \"$column\" $change")
 	ChangedForPython = row("changed_for_python", Notice, "the column \"$column\" $change in Python")
+	LostForms        = row("lost_forms", Notice, "a query may return its arrays, tensors, tuples and sets as plain lists, because DuckDB doesn't show where its columns come from")
+	MissingForQuery  = row("missing_for_query", Notice, "a query reads the column \"$column\" as NULL where a function's results lack it: check its spelling")
 	ChangedOnWrite   = row("changed_on_write", Notice, "the column \"$column\" $change")
 	ChangedResult    = row("changed_result", Warning, "the column \"$column\" of a Python function's results $change")
 	UndeclaredKey    = row("undeclared_key", Warning, "$function returns \"$key\", which is dropped because the declared columns lack it")

@@ -1049,7 +1049,9 @@ type Column struct {
 	// equals one of them and is written differently, as 1.10 beside 1.1, doesn't fit the guessed type.
 	Versions string `protobuf:"bytes,20,opt,name=versions,proto3" json:"versions,omitempty"`
 	// Nothing in the sample shows whether time_format has the right order of day and month.
-	OrderGuessed  bool `protobuf:"varint,21,opt,name=order_guessed,json=orderGuessed,proto3" json:"order_guessed,omitempty"`
+	OrderGuessed bool `protobuf:"varint,21,opt,name=order_guessed,json=orderGuessed,proto3" json:"order_guessed,omitempty"`
+	// Absent if the type says all about the column's values.
+	Form          *Form `protobuf:"bytes,22,opt,name=form,proto3" json:"form,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1161,6 +1163,105 @@ func (x *Column) GetOrderGuessed() bool {
 	return false
 }
 
+func (x *Column) GetForm() *Form {
+	if x != nil {
+		return x.Form
+	}
+	return nil
+}
+
+// Form is the part of an Arrow field that DuckDB's types lack.
+type Form struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The length of a tensor, or of an array that a query reads as a list.
+	Size int32 `protobuf:"varint,1,opt,name=size,proto3" json:"size,omitempty"`
+	// The metadata of Arrow's type for tensors, with the shape.
+	Tensor string `protobuf:"bytes,2,opt,name=tensor,proto3" json:"tensor,omitempty"`
+	// The type that the values had in Python, such as ndarray.
+	Python string `protobuf:"bytes,3,opt,name=python,proto3" json:"python,omitempty"`
+	// The time zone of timestamps.
+	Zone string `protobuf:"bytes,4,opt,name=zone,proto3" json:"zone,omitempty"`
+	// The floats have 16 bits.
+	Half bool `protobuf:"varint,5,opt,name=half,proto3" json:"half,omitempty"`
+	// The forms of a struct's members, by lower-case name. The items of a list and the keys of a map are
+	// "0", and a map's values "1".
+	Parts         map[string]*Form `protobuf:"bytes,6,rep,name=parts,proto3" json:"parts,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Form) Reset() {
+	*x = Form{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Form) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Form) ProtoMessage() {}
+
+func (x *Form) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Form.ProtoReflect.Descriptor instead.
+func (*Form) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Form) GetSize() int32 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *Form) GetTensor() string {
+	if x != nil {
+		return x.Tensor
+	}
+	return ""
+}
+
+func (x *Form) GetPython() string {
+	if x != nil {
+		return x.Python
+	}
+	return ""
+}
+
+func (x *Form) GetZone() string {
+	if x != nil {
+		return x.Zone
+	}
+	return ""
+}
+
+func (x *Form) GetHalf() bool {
+	if x != nil {
+		return x.Half
+	}
+	return false
+}
+
+func (x *Form) GetParts() map[string]*Form {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
 // Section is the new part of a text file. Readers see the file's head, and then the new records.
 type Section struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1176,7 +1277,7 @@ type Section struct {
 
 func (x *Section) Reset() {
 	*x = Section{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1188,7 +1289,7 @@ func (x *Section) String() string {
 func (*Section) ProtoMessage() {}
 
 func (x *Section) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[4]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1201,7 +1302,7 @@ func (x *Section) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Section.ProtoReflect.Descriptor instead.
 func (*Section) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{4}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Section) GetHead() int64 {
@@ -1272,7 +1373,7 @@ type Fragment struct {
 
 func (x *Fragment) Reset() {
 	*x = Fragment{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1284,7 +1385,7 @@ func (x *Fragment) String() string {
 func (*Fragment) ProtoMessage() {}
 
 func (x *Fragment) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[5]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1297,7 +1398,7 @@ func (x *Fragment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fragment.ProtoReflect.Descriptor instead.
 func (*Fragment) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{5}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Fragment) GetPath() string {
@@ -1433,7 +1534,7 @@ type Partition struct {
 
 func (x *Partition) Reset() {
 	*x = Partition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1445,7 +1546,7 @@ func (x *Partition) String() string {
 func (*Partition) ProtoMessage() {}
 
 func (x *Partition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[6]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1458,7 +1559,7 @@ func (x *Partition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Partition.ProtoReflect.Descriptor instead.
 func (*Partition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{6}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Partition) GetTopic() string {
@@ -1564,7 +1665,7 @@ type StagePlan struct {
 
 func (x *StagePlan) Reset() {
 	*x = StagePlan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1576,7 +1677,7 @@ func (x *StagePlan) String() string {
 func (*StagePlan) ProtoMessage() {}
 
 func (x *StagePlan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1589,7 +1690,7 @@ func (x *StagePlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StagePlan.ProtoReflect.Descriptor instead.
 func (*StagePlan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *StagePlan) GetName() string {
@@ -1754,7 +1855,7 @@ type ListedTable struct {
 
 func (x *ListedTable) Reset() {
 	*x = ListedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1766,7 +1867,7 @@ func (x *ListedTable) String() string {
 func (*ListedTable) ProtoMessage() {}
 
 func (x *ListedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1779,7 +1880,7 @@ func (x *ListedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedTable.ProtoReflect.Descriptor instead.
 func (*ListedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListedTable) GetTable() *Table {
@@ -1826,7 +1927,7 @@ type Calls struct {
 
 func (x *Calls) Reset() {
 	*x = Calls{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1838,7 +1939,7 @@ func (x *Calls) String() string {
 func (*Calls) ProtoMessage() {}
 
 func (x *Calls) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1851,7 +1952,7 @@ func (x *Calls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Calls.ProtoReflect.Descriptor instead.
 func (*Calls) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Calls) GetStep() uint32 {
@@ -1911,7 +2012,7 @@ type Runs struct {
 
 func (x *Runs) Reset() {
 	*x = Runs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1923,7 +2024,7 @@ func (x *Runs) String() string {
 func (*Runs) ProtoMessage() {}
 
 func (x *Runs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1936,7 +2037,7 @@ func (x *Runs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Runs.ProtoReflect.Descriptor instead.
 func (*Runs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Runs) GetOfItems() bool {
@@ -1975,7 +2076,7 @@ type Scan struct {
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1987,7 +2088,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2000,7 +2101,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Scan) GetFirst() uint32 {
@@ -2045,7 +2146,7 @@ type Read struct {
 
 func (x *Read) Reset() {
 	*x = Read{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2057,7 +2158,7 @@ func (x *Read) String() string {
 func (*Read) ProtoMessage() {}
 
 func (x *Read) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2070,7 +2171,7 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Read.ProtoReflect.Descriptor instead.
 func (*Read) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Read) GetStages() []uint32 {
@@ -2134,7 +2235,7 @@ type Cut struct {
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2146,7 +2247,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2159,7 +2260,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Cut) GetRule() CutRule {
@@ -2249,7 +2350,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2261,7 +2362,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2274,7 +2375,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Step) GetProcessor() isStep_Processor {
@@ -2566,7 +2667,7 @@ type GroupStep struct {
 
 func (x *GroupStep) Reset() {
 	*x = GroupStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2578,7 +2679,7 @@ func (x *GroupStep) String() string {
 func (*GroupStep) ProtoMessage() {}
 
 func (x *GroupStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2591,7 +2692,7 @@ func (x *GroupStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupStep.ProtoReflect.Descriptor instead.
 func (*GroupStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 // BlankStep replaces the values of some columns by NULL, because no later query uses them.
@@ -2607,7 +2708,7 @@ type BlankStep struct {
 
 func (x *BlankStep) Reset() {
 	*x = BlankStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2619,7 +2720,7 @@ func (x *BlankStep) String() string {
 func (*BlankStep) ProtoMessage() {}
 
 func (x *BlankStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2632,7 +2733,7 @@ func (x *BlankStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlankStep.ProtoReflect.Descriptor instead.
 func (*BlankStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *BlankStep) GetNames() []string {
@@ -2660,7 +2761,7 @@ type SaveStep struct {
 
 func (x *SaveStep) Reset() {
 	*x = SaveStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2672,7 +2773,7 @@ func (x *SaveStep) String() string {
 func (*SaveStep) ProtoMessage() {}
 
 func (x *SaveStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2685,7 +2786,7 @@ func (x *SaveStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveStep.ProtoReflect.Descriptor instead.
 func (*SaveStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SaveStep) GetPart() string {
@@ -2708,7 +2809,7 @@ type SavedTable struct {
 
 func (x *SavedTable) Reset() {
 	*x = SavedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2720,7 +2821,7 @@ func (x *SavedTable) String() string {
 func (*SavedTable) ProtoMessage() {}
 
 func (x *SavedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2733,7 +2834,7 @@ func (x *SavedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedTable.ProtoReflect.Descriptor instead.
 func (*SavedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SavedTable) GetName() string {
@@ -2765,7 +2866,7 @@ type Needs struct {
 
 func (x *Needs) Reset() {
 	*x = Needs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2777,7 +2878,7 @@ func (x *Needs) String() string {
 func (*Needs) ProtoMessage() {}
 
 func (x *Needs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2790,7 +2891,7 @@ func (x *Needs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Needs.ProtoReflect.Descriptor instead.
 func (*Needs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Needs) GetCpus() uint32 {
@@ -2835,7 +2936,7 @@ type ReplanStep struct {
 
 func (x *ReplanStep) Reset() {
 	*x = ReplanStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2847,7 +2948,7 @@ func (x *ReplanStep) String() string {
 func (*ReplanStep) ProtoMessage() {}
 
 func (x *ReplanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2860,7 +2961,7 @@ func (x *ReplanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
 func (*ReplanStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ReplanStep) GetStage() uint32 {
@@ -2930,7 +3031,7 @@ type RepeatStep struct {
 
 func (x *RepeatStep) Reset() {
 	*x = RepeatStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2942,7 +3043,7 @@ func (x *RepeatStep) String() string {
 func (*RepeatStep) ProtoMessage() {}
 
 func (x *RepeatStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2955,7 +3056,7 @@ func (x *RepeatStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
 func (*RepeatStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RepeatStep) GetFirst() uint32 {
@@ -3044,7 +3145,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3056,7 +3157,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3069,7 +3170,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -3168,7 +3269,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3180,7 +3281,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3193,7 +3294,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Distinct) GetRows() []*Step {
@@ -3220,7 +3321,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3232,7 +3333,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3245,7 +3346,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Window) GetStart() string {
@@ -3288,7 +3389,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3300,7 +3401,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3313,7 +3414,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -3343,7 +3444,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3355,7 +3456,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3368,7 +3469,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -3421,7 +3522,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3433,7 +3534,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3446,7 +3547,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -3523,7 +3624,7 @@ type BookmarkDraft struct {
 
 func (x *BookmarkDraft) Reset() {
 	*x = BookmarkDraft{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3535,7 +3636,7 @@ func (x *BookmarkDraft) String() string {
 func (*BookmarkDraft) ProtoMessage() {}
 
 func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3548,7 +3649,7 @@ func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkDraft.ProtoReflect.Descriptor instead.
 func (*BookmarkDraft) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BookmarkDraft) GetMarker() *BookmarkMarker {
@@ -3723,7 +3824,7 @@ type BookmarkMarker struct {
 
 func (x *BookmarkMarker) Reset() {
 	*x = BookmarkMarker{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3735,7 +3836,7 @@ func (x *BookmarkMarker) String() string {
 func (*BookmarkMarker) ProtoMessage() {}
 
 func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3748,7 +3849,7 @@ func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkMarker.ProtoReflect.Descriptor instead.
 func (*BookmarkMarker) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *BookmarkMarker) GetId() string {
@@ -3794,7 +3895,7 @@ type BookmarkChange struct {
 
 func (x *BookmarkChange) Reset() {
 	*x = BookmarkChange{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3806,7 +3907,7 @@ func (x *BookmarkChange) String() string {
 func (*BookmarkChange) ProtoMessage() {}
 
 func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3819,7 +3920,7 @@ func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkChange.ProtoReflect.Descriptor instead.
 func (*BookmarkChange) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *BookmarkChange) GetPart() string {
@@ -3858,7 +3959,7 @@ type BookmarkObject struct {
 
 func (x *BookmarkObject) Reset() {
 	*x = BookmarkObject{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3870,7 +3971,7 @@ func (x *BookmarkObject) String() string {
 func (*BookmarkObject) ProtoMessage() {}
 
 func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3883,7 +3984,7 @@ func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkObject.ProtoReflect.Descriptor instead.
 func (*BookmarkObject) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *BookmarkObject) GetName() string {
@@ -3947,7 +4048,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3959,7 +4060,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3972,7 +4073,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -4088,7 +4189,7 @@ type Selection struct {
 
 func (x *Selection) Reset() {
 	*x = Selection{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4100,7 +4201,7 @@ func (x *Selection) String() string {
 func (*Selection) ProtoMessage() {}
 
 func (x *Selection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4113,7 +4214,7 @@ func (x *Selection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Selection.ProtoReflect.Descriptor instead.
 func (*Selection) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Selection) GetTable() string {
@@ -4156,7 +4257,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4168,7 +4269,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4181,7 +4282,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Condition) GetOperator() string {
@@ -4233,7 +4334,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4245,7 +4346,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4258,7 +4359,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Table) GetName() string {
@@ -4334,7 +4435,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4346,7 +4447,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4359,7 +4460,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -4452,7 +4553,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4464,7 +4565,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4477,7 +4578,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -4517,7 +4618,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4529,7 +4630,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4542,7 +4643,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -4602,7 +4703,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4614,7 +4715,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4627,7 +4728,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *UniteStep) GetPrinted() *Printed {
@@ -4672,7 +4773,7 @@ type Printed struct {
 
 func (x *Printed) Reset() {
 	*x = Printed{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4684,7 +4785,7 @@ func (x *Printed) String() string {
 func (*Printed) ProtoMessage() {}
 
 func (x *Printed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4697,7 +4798,7 @@ func (x *Printed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Printed.ProtoReflect.Descriptor instead.
 func (*Printed) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Printed) GetFrom() millracev1.Format {
@@ -4758,7 +4859,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4770,7 +4871,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4783,7 +4884,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -4819,7 +4920,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4831,7 +4932,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4844,7 +4945,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -4879,7 +4980,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4891,7 +4992,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4904,7 +5005,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -4982,7 +5083,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4994,7 +5095,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5007,7 +5108,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -5093,7 +5194,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x04unit\x18\x05 \x01(\x0e2\x16.millrace.work.v1.UnitR\x04unit\x12\x16\n" +
 	"\x06layout\x18\x06 \x01(\fR\x06layout\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\xd2\x02\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xfe\x02\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x1b\n" +
@@ -5106,9 +5207,21 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x06rounds\x18\b \x01(\bR\x06rounds\x12#\n" +
 	"\rwide_decimals\x18\t \x01(\bR\fwideDecimals\x12\x1a\n" +
 	"\bversions\x18\x14 \x01(\tR\bversions\x12#\n" +
-	"\rorder_guessed\x18\x15 \x01(\bR\forderGuessedB\t\n" +
+	"\rorder_guessed\x18\x15 \x01(\bR\forderGuessed\x12*\n" +
+	"\x04form\x18\x16 \x01(\v2\x16.millrace.work.v1.FormR\x04formB\t\n" +
 	"\a_memberB\x0e\n" +
-	"\f_time_format\"K\n" +
+	"\f_time_format\"\xfd\x01\n" +
+	"\x04Form\x12\x12\n" +
+	"\x04size\x18\x01 \x01(\x05R\x04size\x12\x16\n" +
+	"\x06tensor\x18\x02 \x01(\tR\x06tensor\x12\x16\n" +
+	"\x06python\x18\x03 \x01(\tR\x06python\x12\x12\n" +
+	"\x04zone\x18\x04 \x01(\tR\x04zone\x12\x12\n" +
+	"\x04half\x18\x05 \x01(\bR\x04half\x127\n" +
+	"\x05parts\x18\x06 \x03(\v2!.millrace.work.v1.Form.PartsEntryR\x05parts\x1aP\n" +
+	"\n" +
+	"PartsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12,\n" +
+	"\x05value\x18\x02 \x01(\v2\x16.millrace.work.v1.FormR\x05value:\x028\x01\"K\n" +
 	"\aSection\x12\x12\n" +
 	"\x04head\x18\x01 \x01(\x03R\x04head\x12\x18\n" +
 	"\askipped\x18\x02 \x01(\x03R\askipped\x12\x12\n" +
@@ -5525,7 +5638,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -5540,171 +5653,176 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*FileList)(nil),                  // 10: millrace.work.v1.FileList
 	(*Header)(nil),                    // 11: millrace.work.v1.Header
 	(*Column)(nil),                    // 12: millrace.work.v1.Column
-	(*Section)(nil),                   // 13: millrace.work.v1.Section
-	(*Fragment)(nil),                  // 14: millrace.work.v1.Fragment
-	(*Partition)(nil),                 // 15: millrace.work.v1.Partition
-	(*StagePlan)(nil),                 // 16: millrace.work.v1.StagePlan
-	(*ListedTable)(nil),               // 17: millrace.work.v1.ListedTable
-	(*Calls)(nil),                     // 18: millrace.work.v1.Calls
-	(*Runs)(nil),                      // 19: millrace.work.v1.Runs
-	(*Scan)(nil),                      // 20: millrace.work.v1.Scan
-	(*Read)(nil),                      // 21: millrace.work.v1.Read
-	(*Cut)(nil),                       // 22: millrace.work.v1.Cut
-	(*Step)(nil),                      // 23: millrace.work.v1.Step
-	(*GroupStep)(nil),                 // 24: millrace.work.v1.GroupStep
-	(*BlankStep)(nil),                 // 25: millrace.work.v1.BlankStep
-	(*SaveStep)(nil),                  // 26: millrace.work.v1.SaveStep
-	(*SavedTable)(nil),                // 27: millrace.work.v1.SavedTable
-	(*Needs)(nil),                     // 28: millrace.work.v1.Needs
-	(*ReplanStep)(nil),                // 29: millrace.work.v1.ReplanStep
-	(*RepeatStep)(nil),                // 30: millrace.work.v1.RepeatStep
-	(*StreamStep)(nil),                // 31: millrace.work.v1.StreamStep
-	(*Distinct)(nil),                  // 32: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 33: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 34: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 35: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 36: millrace.work.v1.CommitList
-	(*BookmarkDraft)(nil),             // 37: millrace.work.v1.BookmarkDraft
-	(*BookmarkMarker)(nil),            // 38: millrace.work.v1.BookmarkMarker
-	(*BookmarkChange)(nil),            // 39: millrace.work.v1.BookmarkChange
-	(*BookmarkObject)(nil),            // 40: millrace.work.v1.BookmarkObject
-	(*SqlStep)(nil),                   // 41: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 42: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 43: millrace.work.v1.Condition
-	(*Table)(nil),                     // 44: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 45: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 46: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 47: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 48: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 49: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 50: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 51: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 52: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 53: millrace.work.v1.ExistingFiles
-	nil,                               // 54: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 55: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 56: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 57: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 58: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 59: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 60: millrace.v1.Note
-	(*millracev1.FileSink)(nil),       // 61: millrace.v1.FileSink
-	(millracev1.Compression)(0),       // 62: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 63: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 64: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 65: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 66: millrace.v1.ParquetOptions
+	(*Form)(nil),                      // 13: millrace.work.v1.Form
+	(*Section)(nil),                   // 14: millrace.work.v1.Section
+	(*Fragment)(nil),                  // 15: millrace.work.v1.Fragment
+	(*Partition)(nil),                 // 16: millrace.work.v1.Partition
+	(*StagePlan)(nil),                 // 17: millrace.work.v1.StagePlan
+	(*ListedTable)(nil),               // 18: millrace.work.v1.ListedTable
+	(*Calls)(nil),                     // 19: millrace.work.v1.Calls
+	(*Runs)(nil),                      // 20: millrace.work.v1.Runs
+	(*Scan)(nil),                      // 21: millrace.work.v1.Scan
+	(*Read)(nil),                      // 22: millrace.work.v1.Read
+	(*Cut)(nil),                       // 23: millrace.work.v1.Cut
+	(*Step)(nil),                      // 24: millrace.work.v1.Step
+	(*GroupStep)(nil),                 // 25: millrace.work.v1.GroupStep
+	(*BlankStep)(nil),                 // 26: millrace.work.v1.BlankStep
+	(*SaveStep)(nil),                  // 27: millrace.work.v1.SaveStep
+	(*SavedTable)(nil),                // 28: millrace.work.v1.SavedTable
+	(*Needs)(nil),                     // 29: millrace.work.v1.Needs
+	(*ReplanStep)(nil),                // 30: millrace.work.v1.ReplanStep
+	(*RepeatStep)(nil),                // 31: millrace.work.v1.RepeatStep
+	(*StreamStep)(nil),                // 32: millrace.work.v1.StreamStep
+	(*Distinct)(nil),                  // 33: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 34: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 35: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 36: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 37: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 38: millrace.work.v1.BookmarkDraft
+	(*BookmarkMarker)(nil),            // 39: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 40: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 41: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 42: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 43: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 44: millrace.work.v1.Condition
+	(*Table)(nil),                     // 45: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 46: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 47: millrace.work.v1.FunctionStep
+	(*PythonStep)(nil),                // 48: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 49: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 50: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 51: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 52: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 53: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 54: millrace.work.v1.ExistingFiles
+	nil,                               // 55: millrace.work.v1.Form.PartsEntry
+	nil,                               // 56: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 57: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 58: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 59: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 60: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 61: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 62: millrace.v1.Note
+	(*millracev1.FileSink)(nil),       // 63: millrace.v1.FileSink
+	(millracev1.Compression)(0),       // 64: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 65: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 66: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 67: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 68: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
-	14,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
-	16,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	58,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	59,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	15,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
+	17,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
+	60,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	61,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
 	12,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
 	12,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	58,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	60,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	37,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	60,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	62,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	38,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
 	11,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	61,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
+	63,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
 	10,  // 11: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	44,  // 12: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
-	20,  // 13: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
-	16,  // 14: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
+	45,  // 12: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	21,  // 13: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
+	17,  // 14: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
 	11,  // 15: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	15,  // 16: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
-	52,  // 17: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	16,  // 16: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
+	53,  // 17: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
 	0,   // 18: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
-	0,   // 19: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	62,  // 20: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	15,  // 21: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
-	13,  // 22: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
-	23,  // 23: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
-	2,   // 24: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	22,  // 25: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
-	23,  // 26: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
-	3,   // 27: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	58,  // 28: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	17,  // 29: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
-	21,  // 30: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
-	20,  // 31: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	18,  // 32: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
-	19,  // 33: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
-	44,  // 34: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
-	44,  // 35: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,   // 36: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
-	4,   // 37: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
-	41,  // 38: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	45,  // 39: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	46,  // 40: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	52,  // 41: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	47,  // 42: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	34,  // 43: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	31,  // 44: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	48,  // 45: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	50,  // 46: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	51,  // 47: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	29,  // 48: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	30,  // 49: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	26,  // 50: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
-	24,  // 51: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
-	25,  // 52: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
-	27,  // 53: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
-	44,  // 54: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	28,  // 55: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	40,  // 56: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	54,  // 57: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	23,  // 58: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	23,  // 59: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	23,  // 60: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	23,  // 61: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	12,  // 62: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	33,  // 63: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	55,  // 64: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	32,  // 65: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	12,  // 66: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	23,  // 67: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,   // 68: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,   // 69: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	35,  // 70: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	39,  // 71: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	38,  // 72: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	38,  // 73: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	56,  // 74: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	39,  // 75: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	57,  // 76: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	40,  // 77: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	12,  // 78: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	12,  // 79: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	44,  // 80: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	42,  // 81: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	43,  // 82: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	43,  // 83: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	12,  // 84: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	63,  // 85: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	9,   // 86: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	12,  // 87: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	7,   // 88: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
-	64,  // 89: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	8,   // 90: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	65,  // 91: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	12,  // 92: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	49,  // 93: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	58,  // 94: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	58,  // 95: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	12,  // 96: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	12,  // 97: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	58,  // 98: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	66,  // 99: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	53,  // 100: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	12,  // 101: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	12,  // 102: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	40,  // 103: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	104, // [104:104] is the sub-list for method output_type
-	104, // [104:104] is the sub-list for method input_type
-	104, // [104:104] is the sub-list for extension type_name
-	104, // [104:104] is the sub-list for extension extendee
-	0,   // [0:104] is the sub-list for field type_name
+	13,  // 19: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
+	55,  // 20: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
+	0,   // 21: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
+	64,  // 22: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	16,  // 23: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
+	14,  // 24: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
+	24,  // 25: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	2,   // 26: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
+	23,  // 27: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
+	24,  // 28: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	3,   // 29: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
+	60,  // 30: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	18,  // 31: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
+	22,  // 32: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
+	21,  // 33: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	19,  // 34: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
+	20,  // 35: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
+	45,  // 36: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
+	45,  // 37: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	1,   // 38: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
+	4,   // 39: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
+	42,  // 40: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	46,  // 41: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	47,  // 42: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	53,  // 43: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	48,  // 44: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	35,  // 45: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	32,  // 46: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	49,  // 47: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	51,  // 48: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	52,  // 49: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	30,  // 50: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	31,  // 51: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	27,  // 52: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
+	25,  // 53: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
+	26,  // 54: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
+	28,  // 55: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
+	45,  // 56: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	29,  // 57: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	41,  // 58: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	56,  // 59: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	24,  // 60: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	24,  // 61: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	24,  // 62: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	24,  // 63: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	12,  // 64: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	34,  // 65: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	57,  // 66: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	33,  // 67: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	12,  // 68: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	24,  // 69: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,   // 70: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,   // 71: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	36,  // 72: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	40,  // 73: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	39,  // 74: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	39,  // 75: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	58,  // 76: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	40,  // 77: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	59,  // 78: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	41,  // 79: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	12,  // 80: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	12,  // 81: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	45,  // 82: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	43,  // 83: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	44,  // 84: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	44,  // 85: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	12,  // 86: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	65,  // 87: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	9,   // 88: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	12,  // 89: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	7,   // 90: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
+	66,  // 91: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	8,   // 92: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	67,  // 93: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	12,  // 94: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	50,  // 95: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	60,  // 96: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	60,  // 97: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	12,  // 98: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	12,  // 99: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	60,  // 100: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	68,  // 101: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	54,  // 102: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	12,  // 103: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	12,  // 104: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	13,  // 105: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
+	41,  // 106: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	107, // [107:107] is the sub-list for method output_type
+	107, // [107:107] is the sub-list for method input_type
+	107, // [107:107] is the sub-list for extension type_name
+	107, // [107:107] is the sub-list for extension extendee
+	0,   // [0:107] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -5713,8 +5831,8 @@ func file_millrace_work_v1_plan_proto_init() {
 		return
 	}
 	file_millrace_work_v1_plan_proto_msgTypes[3].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[7].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[14].OneofWrappers = []any{
+	file_millrace_work_v1_plan_proto_msgTypes[8].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[15].OneofWrappers = []any{
 		(*Step_Sql)(nil),
 		(*Step_Command)(nil),
 		(*Step_Function)(nil),
@@ -5731,14 +5849,14 @@ func file_millrace_work_v1_plan_proto_init() {
 		(*Step_Group)(nil),
 		(*Step_Blank)(nil),
 	}
-	file_millrace_work_v1_plan_proto_msgTypes[22].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   49,
+			NumMessages:   51,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

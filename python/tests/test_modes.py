@@ -3,9 +3,7 @@
 import math
 import os
 from collections import defaultdict
-from datetime import datetime, timedelta
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
@@ -89,7 +87,7 @@ def test_filtered_lines_stay_lines(tmp_path):
     assert list(data.map(lambda line: {"text": line.upper()})) == [{"text": "A"}, {"text": "BC"}]
 
 
-@pytest.mark.parametrize("before", [lambda d: d, lambda d: d.map(lambda r: r)])
+@pytest.mark.parametrize("before", [lambda d: d, lambda d: d.map(lambda r: r, partitions=3)])
 def test_each_group_is_one_call(before):
     keys = [None, math.nan, -math.nan, 0.0, -0.0, 1.5, 1.5]
     records = [{"n": n, "x": keys[n % 7], "s": "a" if n % 50 else None} for n in range(9000)]

@@ -136,7 +136,7 @@ func (a *Agent) makeProcessor(job *workpb.JobContext, step *workpb.Step) (proces
 		if how := p.Unite.GetPrinted(); how != nil {
 			return printed.Unite(how), nil
 		}
-		return processor.StepFunc(python.Unite), nil
+		return python.NewUniteStep(p.Unite), nil
 	case *workpb.Step_Function:
 		return function.New(p.Function, a.config.Functions), nil
 	case *workpb.Step_Commit:

@@ -1,7 +1,6 @@
 package excerpt
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -12,7 +11,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/apache/arrow-go/v18/arrow"
 	"golang.org/x/sync/errgroup"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -243,19 +241,4 @@ func (e *excerpt) floats() []string {
 	}
 	defer file.Close()
 	return format.ParquetFloats(file)
-}
-
-// Recorded is Part.Recorded for any part, also a remote one.
-func Recorded(ctx context.Context, part processor.Part) ([]arrow.Field, error) {
-	switch {
-	case part.Recorded != nil:
-		return part.Recorded(), nil
-	case part.Object == nil:
-		return nil, nil
-	}
-	p, err := openPart(ctx, part)
-	if err != nil {
-		return nil, err
-	}
-	return format.ParquetFields(bytes.NewReader(p.footer.Empty())), nil
 }

@@ -13,11 +13,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/bitutil"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"github.com/apache/arrow-go/v18/arrow/memory"
-	"github.com/apache/arrow-go/v18/parquet"
-	"github.com/apache/arrow-go/v18/parquet/file"
 	"github.com/apache/arrow-go/v18/parquet/metadata"
-
-	"github.com/millrace/millrace/internal/engine/processor"
 )
 
 // An array is a list of a fixed size, and a tensor is an array with a shape in its field's metadata.
@@ -33,16 +29,6 @@ func RecordedSchema(footer metadata.KeyValueMetadata) *arrow.Schema {
 		}
 	}
 	return arrow.NewSchema(nil, nil)
-}
-
-// ParquetFields returns the fields that a Parquet file's writer has recorded; none if the file can't be read.
-func ParquetFields(in parquet.ReaderAtSeeker) []arrow.Field {
-	defer recoverMalformed(new(error))
-	pf, err := file.NewParquetReader(in)
-	if err != nil {
-		return nil
-	}
-	return RecordedSchema(pf.MetaData().KeyValueMetadata()).Fields()
 }
 
 func hasArrays(f arrow.Field) bool {
@@ -102,7 +88,7 @@ func withSizesOf(stored, given arrow.Field) arrow.Field {
 // IsTensor reports whether a field has Arrow's type for tensors of one shape.
 func IsTensor(f arrow.Field) bool {
 	name, _ := f.Metadata.GetValue(extensionKey)
-	return name == "arrow.fixed_shape_tensor" && FixedSize(f.Type) > 0
+	return name == tensorName && FixedSize(f.Type) > 0
 }
 
 // maxQueryArray is the most values that an array has in a query. DuckDB reserves room for 2,048 arrays
@@ -116,24 +102,6 @@ func IsLargeArray(t arrow.DataType) bool {
 		values *= int(FixedSize(t))
 	}
 	return values > maxQueryArray
-}
-
-// WithShapes gives a query's records the shapes of its input's tensors and large arrays, which DuckDB
-// drops. Columns match by name and type. The caller releases the result.
-func WithShapes(batch arrow.RecordBatch, input []arrow.Field) (_ arrow.RecordBatch, err error) {
-	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
-	for i, f := range fields {
-		at := slices.IndexFunc(input, func(in arrow.Field) bool { return in.Name == f.Name && FieldType(in) == FieldType(f) })
-		if at < 0 {
-			continue
-		}
-		fields[i] = withSizesOf(f, input[at])
-		if columns[i], err = Cast(context.Background(), columns[i], fields[i].Type); err != nil {
-			return nil, processor.Fatal("the column %q doesn't have its recorded shape: %v", f.Name, err)
-		}
-		defer columns[i].Release()
-	}
-	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows()), nil
 }
 
 // castToArrays converts lists to arrays. It fails for a list of another size.

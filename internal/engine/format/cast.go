@@ -14,6 +14,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/bitutil"
 	"github.com/apache/arrow-go/v18/arrow/compute"
 	"github.com/apache/arrow-go/v18/arrow/extensions"
+	"github.com/apache/arrow-go/v18/arrow/float16"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	"github.com/millrace/millrace/internal/sqlname"
@@ -48,6 +49,14 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 	case *extensions.UUIDType, *extensions.JSONType:
 		if c, ok := col.(*array.String); ok {
 			return castToExtension(c, to.(arrow.ExtensionType))
+		}
+	case *arrow.Float16Type:
+		if c, ok := col.(*array.Float32); ok {
+			return mapRows(c, to, func(i int) float16.Num { return float16.FromBits(HalfBits(float64(c.Value(i)))) }), nil
+		}
+	case *arrow.Float32Type:
+		if c, ok := col.(*array.Float16); ok {
+			return mapRows(c, to, func(i int) float32 { return float32(HalfValue(c.Value(i).Uint16())) }), nil
 		}
 	case *arrow.BooleanType:
 		if c, ok := col.(*extensions.Bool8Array); ok {
@@ -289,4 +298,20 @@ func textColumn(col arrow.Array) arrow.Array {
 		b.BinaryBuilder.Append(buf)
 	}
 	return b.NewArray()
+}
+
+// HalfValue returns the value of a float16. Arrow's functions are wrong for subnormal numbers.
+func HalfValue(bits uint16) float64 {
+	if bits&0x7c00 == 0 {
+		return math.Copysign(float64(bits&0x3ff)*0x1p-24, float64(int16(bits)))
+	}
+	return float64(float16.FromBits(bits).Float32())
+}
+
+// HalfBits is the reverse of HalfValue.
+func HalfBits(f float64) uint16 {
+	if math.Abs(f) < 0x1p-14 {
+		return uint16(math.Float64bits(f)>>63<<15) | uint16(math.Abs(f)*0x1p24)
+	}
+	return float16.New(float32(f)).Uint16()
 }

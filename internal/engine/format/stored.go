@@ -57,7 +57,7 @@ func (s storage) field(f arrow.Field) arrow.Field {
 		children[i] = s.field(children[i])
 	}
 	if fixed, ok := f.Type.(*arrow.FixedSizeListType); ok && s.parquet { // the writer can't write a NULL array
-		f.Type, f.Metadata = arrow.ListOfField(children[0]), arrow.Metadata{} // see recordTypes
+		f.Type, f.Metadata = arrow.ListOfField(children[0]), listMetadata(f) // see recordTypes
 		if IsLargeArray(fixed) {
 			return f
 		}
@@ -296,11 +296,7 @@ func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
 			lost = "is stored in nanoseconds, and read in microseconds"
 		case isGeometry(f) && reader.MarkOf(f) == "" && crsOf(f) != nil:
 			lost = "is read without its coordinate system"
-		case IsLargeArray(f.Type):
-			lost = "has arrays so large that a query reads them as lists"
-		case IsTensor(f): // see WithShapes
-			lost = "is read as a flat array, and may lose its shape as a tensor"
-		case extension != "" && !isGeometry(f):
+		case extension != "" && !isGeometry(f) && !IsTensor(f):
 			lost = fmt.Sprintf("is read as %s, without its type %.60q", kindOf(name), extension)
 		}
 		return lost != ""

@@ -204,7 +204,7 @@ func (b *builder) keep(ctx context.Context, n *node) error {
 		return err
 	}
 	for _, c := range b.flow.columns {
-		n.columns = append(n.columns, &workpb.Column{Name: c.GetName(), Type: c.GetType()})
+		n.columns = append(n.columns, &workpb.Column{Name: c.GetName(), Type: c.GetType(), Form: c.GetForm()})
 	}
 	n.oneBatch, n.spreadAnswer = b.isOneBatch(), b.spreadAnswer
 	b.end()

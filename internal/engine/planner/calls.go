@@ -188,7 +188,7 @@ func (b *builder) limitCalls(d *derive.Derivation) {
 	switch {
 	case b.flow.framed != nil && d.Limited: // its stage counts lines, and a record may have several
 		b.addNote(note.LimitWaits.New())
-	case b.current.GetCalls() == nil || !mayEndEarly(b.current):
+	case b.current.GetCalls() == nil && !runsRowByRow(b.current), !mayEndEarly(b.current):
 	case d.FirstRecords != nil:
 		b.current.PrefixLimit = d.FirstRecords
 	case d.Limited:

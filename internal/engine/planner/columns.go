@@ -72,13 +72,20 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 	if earlier := p.earlierShape(); err == nil && len(earlier) > 0 {
 		tables, err = append(tables, earlier), p.inheritShape(ctx, earlier)
 	}
-	// DuckDB would round the integers and decimals of other files to FLOAT.
+	formed := map[*workpb.Column]bool{}
 	for _, c := range slices.Concat(tables...) {
 		united, own := format.Find(p.plan.GetColumns(), c.GetName()), c.GetType()
+		switch {
+		case united == nil || own == sql.NoType:
+		case formed[united]:
+			united.Form = format.CommonForm(united.GetForm(), c.GetForm())
+		default:
+			united.Form, formed[united] = c.GetForm(), true
+		}
 		if united != nil && c.GetWideDecimals() {
 			united.WideDecimals = true
 		}
-		if united.GetType() == "FLOAT" && own != "FLOAT" && own != sql.NoType {
+		if united.GetType() == "FLOAT" && own != "FLOAT" && own != sql.NoType { // DuckDB would round the other files' numbers
 			united.Type = "DOUBLE"
 		}
 		if united.GetType() == "DOUBLE" && (strings.HasSuffix(own, "BIGINT") || strings.HasPrefix(own, "DECIMAL")) {

@@ -27,6 +27,8 @@ type node struct {
 	reads []*node
 	// derived is the stage's query, once it is added to a job that ends.
 	derived *derive.Derivation
+	// flowing is the query's step, if it doesn't wait for undeclared columns.
+	flowing *workpb.SqlStep
 	covers  coverage
 	// lasting is as in derive.Lasting, for records that are made of totals.
 	lasting []bool

@@ -51,7 +51,7 @@ func (b *builder) addGroups(ctx context.Context, names []string) error {
 	if err := b.queryable(ctx); err != nil {
 		return err
 	}
-	if b.flow.varies {
+	if b.uniteInBatches(); b.flow.varies {
 		b.uniteAll()
 	}
 	keys := make([]string, len(names))
@@ -62,7 +62,7 @@ func (b *builder) addGroups(ctx context.Context, names []string) error {
 		return err
 	}
 	sorted := lastOf(b.current.GetSteps()).GetSql()
-	sorted.Query, sorted.Result = appendKey(sorted.GetQuery(), keys), nil
+	sorted.Query, sorted.Result = appendKey(sorted.GetQuery(), keys), nil // the step finds them
 	b.add(&workpb.Step{Processor: &workpb.Step_Group{Group: &workpb.GroupStep{}}}, "", records(nil))
 	return nil
 }

@@ -25,7 +25,8 @@ func mayFeed(producer, consumer *workpb.StagePlan) bool {
 	if consumer.GetInput() != workpb.StageInput_STAGE_INPUT_RECORDS || producer.PrefixLimit != nil {
 		return false
 	}
-	return callsPythonBySpeed(producer) && callsPythonBySpeed(consumer)
+	flows := func(s *workpb.StagePlan) bool { return callsPythonBySpeed(s) || runsRowByRow(s) }
+	return flows(producer) && flows(consumer)
 }
 
 // callsPythonBySpeed reports whether a stage calls Python and no program, in batches that the user hasn't sized.

@@ -204,6 +204,8 @@ func stepText(step *workpb.Step) string {
 			flagText(p.Python.GetJson(), ", as JSON"), flagText(len(p.Python.GetColumns()) > 0, ", as ("+columnText(p.Python.GetColumns())+")"))
 	case *workpb.Step_Unite:
 		return "unite"
+	case *workpb.Step_Blank:
+		return fmt.Sprintf("blank%s %q", flagText(p.Blank.GetOthers(), " all but"), p.Blank.GetNames())
 	case *workpb.Step_Read:
 		return fmt.Sprintf("read (%s)%s", columnText(p.Read.GetColumns()), flagText(p.Read.GetProgram(), " of a program"))
 	case *workpb.Step_Function:

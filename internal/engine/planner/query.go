@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -46,7 +47,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if err != nil {
 		return b.queryError(s, b.explainRefusal(ctx, s.GetSql(), err))
 	}
-	b.traits = d.Traits
+	d, b.traits = b.withForms(ctx, d), d.Traits
 	defer func() { b.traits = derive.Traits{} }()
 	if err := b.findReads(ctx, s.GetSql()); err != nil {
 		return err
@@ -76,10 +77,27 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if b.increment != nil {
 		return b.addIncremental(ctx, d)
 	}
+	if added, err := b.addFlowing(ctx, d); added || err != nil {
+		return err
+	}
 	if added, err := b.addRowByRow(ctx, d); added || err != nil {
 		return err
 	}
 	return b.addDerived(ctx, d)
+}
+
+// withForms returns a derivation whose result has the forms of the columns that it passes on.
+func (b *builder) withForms(ctx context.Context, d *derive.Derivation) *derive.Derivation {
+	step := &workpb.SqlStep{Query: d.Whole, Columns: slices.Clone(d.BatchColumns), Tables: b.tablesIn(d.Whole), Result: d.ResultColumns}
+	copy(step.Columns, b.flow.columns) // a remembered derivation may have other forms
+	if len(d.ResultColumns) == 0 || !sql.ReadsForms(step) {
+		return d
+	}
+	formed, shown := *d, false
+	if formed.ResultColumns, shown = b.queries.WithForms(ctx, step); !shown {
+		b.addNote(note.LostForms.New())
+	}
+	return &formed
 }
 
 // addDerived adds a query over a bounded input: with exchanges, over each batch, as partials and a

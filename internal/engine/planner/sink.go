@@ -67,6 +67,9 @@ func (b *builder) prepareResult(ctx context.Context) (pb.Format, error) {
 		return 0, err
 	}
 	if lastOf(b.spec.GetStages()).GetPython() != "" { // it returns records, not text
+		if files != nil && !files.GetSingle() {
+			b.uniteInBatches()
+		}
 		if to := b.spec.GetSink(); to.GetUnordered() && to.GetFormat() == pb.Format_FORMAT_JSON {
 			b.unite() // lines of JSON need no common columns
 		}

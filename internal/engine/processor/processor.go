@@ -171,8 +171,6 @@ type Part struct {
 	Slice func(fromRow, toRow int64) Part
 	// Floats returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns; none if it can't be read.
 	Floats func() []string
-	// Recorded returns the Arrow fields that a Parquet file's writer has recorded. It may be nil.
-	Recorded func() []arrow.Field
 	// Object opens a Parquet file in a bucket or on a web server; nil for other parts. Package excerpt turns
 	// such a part into parts that have Path and Floats.
 	Object func() (Object, error)

@@ -107,7 +107,7 @@ func (r *Reader) part(s *workpb.Split) processor.Part {
 		if r.options.isRemote(f) {
 			p.Object = func() (processor.Object, error) { return r.options.object(f) }
 		} else {
-			p.Floats, p.Recorded = fromFooter(r, f, format.ParquetFloats), fromFooter(r, f, format.ParquetFields)
+			p.Floats = fromFooter(r, f, format.ParquetFloats)
 		}
 	case r.input.Format == pb.Format_FORMAT_FILES:
 		p.ToRow = 1

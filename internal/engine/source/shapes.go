@@ -12,6 +12,7 @@ import (
 	"github.com/apache/arrow-go/v18/parquet/metadata"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 	"github.com/apache/arrow-go/v18/parquet/schema"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/excerpt"
@@ -108,7 +109,7 @@ func (s *sniffer) unite() {
 	for _, shape := range s.Shapes {
 		s.Mixed = s.Mixed || slices.ContainsFunc(s.Columns, func(c *workpb.Column) bool {
 			at := columnAt(shape.Columns, c.GetName())
-			return at < 0 || shape.Columns[at].GetType() != c.GetType()
+			return at < 0 || shape.Columns[at].GetType() != c.GetType() || !proto.Equal(shape.Columns[at].GetForm(), c.GetForm())
 		})
 	}
 	if first != "" && !s.source.GetUnionByName() && s.options.Note != nil {
@@ -148,7 +149,7 @@ func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape 
 		if i < recorded.NumFields() && recorded.Field(i).Name == stored.Name {
 			own = recorded.Field(i)
 		}
-		if s.Format == pb.Format_FORMAT_PARQUET {
+		if c.Form = format.FormOf(own, false); s.Format == pb.Format_FORMAT_PARQUET {
 			c.WideDecimals = format.AnyField(stored, format.IsWideDecimal)
 			if marked := format.WithMarksOf(stored, own); format.HasMarks(marked) {
 				c.Type = format.FieldType(marked)
@@ -176,7 +177,7 @@ func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape 
 
 // shared returns the one Shape of all files that are described alike. Stored tells their schemas apart.
 func (s *sniffer) shared(stored string, shape *Shape) *Shape {
-	known, _ := s.shapes.LoadOrStore(fmt.Sprintf("%s%q", stored, []any{shape.Marked, shape.Folders, shape.Losses, shape.Retyped, shape.Zones, shape.Variants, shape.Metadata}), shape)
+	known, _ := s.shapes.LoadOrStore(fmt.Sprintf("%s%q", stored, []any{shape.Columns, shape.Marked, shape.Folders, shape.Losses, shape.Retyped, shape.Zones, shape.Variants, shape.Metadata}), shape)
 	return known.(*Shape)
 }
 

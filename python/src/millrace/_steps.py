@@ -36,7 +36,7 @@ def quoted(name: str) -> str:
 def _with_columns(columns: Mapping[str, str]) -> str:
     """Returns a query that sets columns. Unlike `* REPLACE`, it needn't know whether they exist."""
     values = ", ".join(f"{quoted(name)} := ({sql}\n)" for name, sql in columns.items())
-    return f"SELECT unnest(struct_update(struct_pack(*COLUMNS(*)), {values})) FROM input"
+    return f"SELECT unnest(struct_update(__record, {values})) FROM input AS __record"
 
 
 class Steps:

@@ -71,7 +71,7 @@ func ForText(query string, columns []*workpb.Column) (showing string, shown []*w
 // distinctNames numbers repeated column names, as DuckDB does.
 func distinctNames(columns []*workpb.Column) (distinct []*workpb.Column) {
 	for i, name := range reader.Distinct(format.NamesOf(columns)) {
-		distinct = append(distinct, &workpb.Column{Name: name, Type: columns[i].GetType()})
+		distinct = append(distinct, &workpb.Column{Name: name, Type: columns[i].GetType(), Form: columns[i].GetForm()})
 	}
 	return distinct
 }

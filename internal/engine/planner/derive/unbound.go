@@ -8,7 +8,7 @@ import (
 )
 
 // RowByRow returns a query over `input` as one over `batch`, if it treats each row alone whatever the columns are.
-// Otherwise it returns "". It knows only `SELECT expressions FROM input WHERE condition`.
+// Otherwise it returns "". It knows only `SELECT expressions FROM input WHERE condition`, also nested.
 func RowByRow(ctx context.Context, q Querier, query string) (string, error) {
 	queries, err := parse(ctx, q, query)
 	if errors.Is(err, ErrNoTree) {
@@ -17,14 +17,21 @@ func RowByRow(ctx context.Context, q Querier, query string) (string, error) {
 		return "", err
 	}
 	root := queries[0].(node)
-	table := child(root, "from_table")
-	plain := selectNode(list(root, "select_list"), table)
-	plain["where_clause"] = root["where_clause"]
+	layers := selectsOf(root)
 	seesOtherRows := func(n node) bool { return class(n) == "WINDOW" || class(n) == "SUBQUERY" || n["sample"] != nil }
-	if !isData(table) || encode(root) != encode(plain) || anywhere(root, seesOtherRows) {
+	if layers == nil || anywhere(root, seesOtherRows) {
 		return "", nil
 	}
-	if aggregates, err := callsAggregate(ctx, q, list(root, "select_list")); aggregates || err != nil {
+	var table node
+	var items []any
+	for _, layer := range layers {
+		table, items = child(layer, "from_table"), append(items, list(layer, "select_list")...)
+		plain := selectNode(list(layer, "select_list"), table)
+		if plain["where_clause"] = layer["where_clause"]; encode(layer) != encode(plain) {
+			return "", nil
+		}
+	}
+	if aggregates, err := callsAggregate(ctx, q, items); aggregates || err != nil {
 		return "", err
 	}
 	if text(table, "alias") == "" {
@@ -44,7 +51,8 @@ var calledName = regexp.MustCompile(`(\w+)"?\(`)
 func callsAggregate(ctx context.Context, q Querier, expressions []any) (bool, error) {
 	var called []string
 	for n := range objects(expressions) {
-		if class(n) == "FUNCTION" && n["is_operator"] != true {
+		isScalar := n["is_operator"] == true || slices.Contains([]string{"unnest", "list_value", "struct_update"}, functionName(n))
+		if class(n) == "FUNCTION" && !isScalar {
 			called = append(called, functionName(n))
 		}
 	}

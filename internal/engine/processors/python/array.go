@@ -7,7 +7,8 @@ import (
 	"strconv"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/float16"
+
+	"github.com/millrace/millrace/internal/engine/format"
 )
 
 // dtype is a numpy type of numbers or times, as an index in dtypes. Python's own values have 0.
@@ -126,7 +127,7 @@ func (v *value) number(i int) value {
 	n := value{kind: v.numberKind(), dtype: v.dtype, n: int64(bits), items: v.items}
 	switch unused := 64 - 8*width; {
 	case v.dtype == dtypeFloat16:
-		n.n = int64(math.Float64bits(halfValue(uint16(bits))))
+		n.n = int64(math.Float64bits(format.HalfValue(uint16(bits))))
 	case v.dtype == dtypeFloat32:
 		n.n = int64(math.Float64bits(float64(math.Float32frombits(uint32(bits)))))
 	case t.code[0] == 'i':
@@ -139,19 +140,4 @@ func (v *value) number(i int) value {
 		n.setTime(arrow.Timestamp(bits).ToTime(t.arrow.(arrow.TemporalWithUnit).TimeUnit()))
 	}
 	return n
-}
-
-// halfValue and halfBits convert a float16. Arrow's functions are wrong for subnormal numbers.
-func halfValue(bits uint16) float64 {
-	if bits&0x7c00 == 0 {
-		return math.Copysign(float64(bits&0x3ff)*0x1p-24, float64(int16(bits)))
-	}
-	return float64(float16.FromBits(bits).Float32())
-}
-
-func halfBits(f float64) uint16 {
-	if math.Abs(f) < 0x1p-14 {
-		return uint16(math.Float64bits(f)>>63<<15) | uint16(math.Abs(f)*0x1p24)
-	}
-	return float16.New(float32(f)).Uint16()
 }

@@ -17,6 +17,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/bitutil"
 
 	"github.com/millrace/millrace/internal/engine/reader"
+
+	"github.com/millrace/millrace/internal/engine/format"
 )
 
 // encoder appends a value's bytes in an Arrow type, and reports whether the value fits.
@@ -215,7 +217,7 @@ func (how fit) encodeFloat(to []byte, v *value, width int) ([]byte, bool) {
 	bits, stored := math.Float64bits(f), f
 	switch width {
 	case 2:
-		bits, stored = uint64(halfBits(f)), halfValue(halfBits(f))
+		bits, stored = uint64(format.HalfBits(f)), format.HalfValue(format.HalfBits(f))
 	case 4:
 		bits, stored = uint64(math.Float32bits(float32(f))), float64(float32(f))
 	}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // Unite is the step that gives undeclared results one schema. Columns match by name, and get a type that holds
@@ -33,10 +34,47 @@ func Unite(ctx context.Context, a *processor.Attempt, in processor.Input, out pr
 		in.Parts = held.parts
 	}
 	all, err := newUnion(a, format.InputRecords(ctx, uncounted, in))
-	if err == nil {
-		err = out.WriteRecords(processor.None(all.schema))
-	}
 	if err != nil {
+		return err
+	}
+	return writeUnited(ctx, a, all, in, out)
+}
+
+// NewUniteStep returns Unite, or one of its two halves.
+func NewUniteStep(step *workpb.UniteStep) processor.StepFunc {
+	switch {
+	case step.GetOnlySchema():
+		return findSchema
+	case step.GetReadsSchema():
+		return applySchema
+	}
+	return Unite
+}
+
+// findSchema writes the united columns, under the names that they have in the input.
+func findSchema(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	all, err := newUnion(a, format.InputRecords(ctx, a, in))
+	if err != nil {
+		return err
+	}
+	fields := all.schema.Fields()
+	for i, c := range all.columns {
+		fields[i].Name = c.Name
+	}
+	return out.WriteRecords(processor.None(arrow.NewSchema(fields, nil)))
+}
+
+// applySchema converts records to the columns that findSchema has written.
+func applySchema(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	all, err := newUnion(a, format.InputRecords(ctx, a, processor.Input{Format: in.Format, Parts: a.Reads[len(a.Reads)-1].Parts}))
+	if err != nil {
+		return err
+	}
+	return writeUnited(ctx, a, all, in, out)
+}
+
+func writeUnited(ctx context.Context, a *processor.Attempt, all *union, in processor.Input, out processor.Output) error {
+	if err := out.WriteRecords(processor.None(all.schema)); err != nil {
 		return err
 	}
 	padding := paddingOf(arrow.StructOf(all.schema.Fields()...))
@@ -95,6 +133,15 @@ func (s *spans) unite() error {
 		s.all[i].RecordBatch = processor.KeepUnread(part.RecordBatch, table)
 	}
 	return nil
+}
+
+// Settle is Unite for one record batch. The caller releases the result.
+func Settle(a *processor.Attempt, table arrow.RecordBatch) (arrow.RecordBatch, error) {
+	all, err := newUnion(a, func(yield func(arrow.RecordBatch, error) bool) { yield(table, nil) })
+	if err != nil {
+		return nil, err
+	}
+	return all.convert(table)
 }
 
 // union has the columns that hold the rows of several tables.

@@ -8,8 +8,6 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/apache/arrow-go/v18/arrow"
-
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -23,16 +21,10 @@ import (
 // before and after that the files are unchanged.
 func (r *run) parquet(ctx context.Context) error {
 	if r.needsOwnReader() {
-		if err := r.findShaped(ctx); err != nil {
-			return err
-		}
 		return r.records(ctx)
 	}
 	local, err := r.fetch(ctx, r.in, excerpt.Request{Selection: r.selection("batch"), Divisible: r.a.Divisible})
 	if err != nil {
-		return err
-	}
-	if err := r.findShaped(ctx); err != nil { // after the fetch, which reads many footers at once
 		return err
 	}
 	query, err := parquetQuery(local, r.columns, r.batchRows())
@@ -79,26 +71,6 @@ func (r *run) needsOwnReader() bool {
 	isSplit := slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole })
 	hidesRowNumber := format.Find(r.in.Columns, rowNumber) != nil
 	return isSplit && hidesRowNumber || hasWideDecimals(r.in, r.columns)
-}
-
-// findShaped sets r.shaped if all Parquet files of the batch record the same shapes. It doesn't ask the
-// excerpts, because a batch without matching rows has none.
-func (r *run) findShaped(ctx context.Context) error {
-	isList := func(c *workpb.Column) bool { return reader.ParseNested(c.GetType()).Kind == "LIST" }
-	if !slices.ContainsFunc(r.columns, isList) {
-		return nil
-	}
-	var common []arrow.Field
-	for i, part := range r.in.Parts {
-		fields, err := excerpt.Recorded(ctx, part)
-		own := r.shapedOf(fields)
-		if len(own) == 0 || i > 0 && !slices.EqualFunc(common, own, arrow.Field.Equal) {
-			return err
-		}
-		common = own
-	}
-	r.shaped = common
-	return nil
 }
 
 // hasWideDecimals reports whether DuckDB would misread one of the wanted columns of Parquet files.

@@ -11,7 +11,6 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -95,22 +94,20 @@ func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*work
 // Arrow lacks some that DuckDB has.
 func (r *run) records(ctx context.Context) error {
 	records, isEmpty := r.parts(ctx), false
-	if len(r.columns) == 0 && len(r.q.step.GetBefore()) == 0 {
+	if len(r.columns) == 0 {
 		records = rowsFirst(records, func() { isEmpty = true })
 	}
 	stream, err := duckdb.NewStream(ctx, records)
 	if err != nil {
 		return err
 	}
-	if stream.Schema() == nil {
+	if stream.Schema() == nil || isEmpty && stream.Schema().NumFields() == 0 {
+		stream.Close()
 		return r.empty(ctx)
-	}
-	if r.in.Format == pb.Format_FORMAT_ARROW {
-		r.shaped = r.shapedOf(stream.Schema().Fields())
 	}
 	columns := r.columns
 	if len(columns) == 0 {
-		columns = columnsOf(stream.Schema())
+		columns, r.found = columnsOf(stream.Schema()), typedColumns(stream.Schema())
 	}
 	err = r.overStream(ctx, stream, newView(columns, stream.Schema()))
 	if err != nil && isEmpty && strings.Contains(err.Error(), "Binder Error") { // only rows would show the columns and their types

@@ -119,7 +119,7 @@ func (p *Planner) Optimized(ctx context.Context, step *workpb.SqlStep) (plan str
 
 func (p *Planner) optimizedWithout(ctx context.Context, optimizers, query string, step *workpb.SqlStep) (string, error) {
 	setup := fmt.Sprintf("BEGIN; SET disabled_optimizers = '%s, %s';", dataOptimizers, optimizers)
-	for _, t := range append([]*workpb.Table{{Name: "batch", Columns: step.GetColumns()}}, step.GetTables()...) {
+	for _, t := range tablesOf(step) {
 		// A batch reads views, of which DuckDB sometimes scans more columns than of a table.
 		setup += fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TABLE memory.main.%[1]s (%s); CREATE TEMP VIEW %[1]s AS FROM memory.main.%[1]s;",
 			duckdb.QuoteName(t.GetName()), duckdb.ColumnList(t.GetColumns()))

@@ -3,7 +3,6 @@
 package sql
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"io"
@@ -12,13 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/array"
-	"github.com/apache/arrow-go/v18/arrow/memory"
-	"github.com/apache/arrow-go/v18/parquet/pqarrow"
-
 	"github.com/millrace/millrace/internal/engine/duckdb"
-	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/roots"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -31,28 +24,6 @@ func remotePart(url string, content []byte, rows int64) processor.Part {
 			return err
 		}}, nil
 	}}
-}
-
-// The first batch decides the output's types, even if all its row groups are skipped.
-func TestSkippedRowGroupsKeepTensors(t *testing.T) {
-	mark := arrow.MetadataFrom(map[string]string{"ARROW:extension:name": "arrow.fixed_shape_tensor", "ARROW:extension:metadata": `{"shape":[1,2]}`})
-	schema := arrow.NewSchema([]arrow.Field{{Name: "t", Type: arrow.FixedSizeListOf(2, arrow.PrimitiveTypes.Float64), Metadata: mark}}, nil)
-	table, err := array.TableFromJSON(memory.DefaultAllocator, schema, []string{`[{"t": [1, 2]}]`})
-	if err != nil {
-		t.Fatal(err)
-	}
-	var file bytes.Buffer
-	if err := pqarrow.WriteTable(table, &file, 1, nil, pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema())); err != nil {
-		t.Fatal(err)
-	}
-	engine, noRows := NewEngine(Options{TempDir: t.TempDir()}), &workpb.Selection{Table: "batch", Rows: &workpb.Condition{Operator: "OR"}}
-	defer engine.Close()
-	step, out := engine.Step(&workpb.SqlStep{Query: "SELECT t FROM batch", Selections: []*workpb.Selection{noRows}}, nil), &collector{}
-	defer step.Close()
-	err = step.Run(t.Context(), &newAttempt(t).Attempt, parquetInput(columns("t DOUBLE[2]"), remotePart("s3://b/t.parquet", file.Bytes(), 1)), out)
-	if err != nil || len(out.rows) > 0 || !format.IsTensor(out.schema.Field(0)) {
-		t.Errorf("got %v, %v, %v; want a tensor column without rows", out.schema, out.rows, err)
-	}
 }
 
 func TestRemoteParquet(t *testing.T) {

@@ -7,8 +7,8 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -53,6 +53,9 @@ type query struct {
 	shared  *sharedTables
 	closed  atomic.Bool
 
+	forms   atomic.Pointer[foundForms] // the latest
+	missing sync.Map                   // the columns that a record batch has lacked, by lower-case name
+
 	excerpts   *excerpt.Folder
 	fetchesAll atomic.Bool // the step's selections have proved too narrow
 }
@@ -61,6 +64,9 @@ type query struct {
 func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	r := &run{q: q, a: a, in: in, out: out, columns: q.step.GetColumns(), excerpts: q.excerpts.Batch()}
 	defer r.excerpts.Close()
+	if q.step.GetRowByRow() {
+		return r.failure(ctx, r.rowByRow(ctx))
+	}
 	if in.Format == pb.Format_FORMAT_LINES {
 		in.Columns = format.LineColumns()
 	}
@@ -87,10 +93,11 @@ type run struct {
 	in      processor.Input
 	out     processor.Output
 	columns []*workpb.Column
-	request *format.Request // how the text was read; nil for other input
-	shaped  []arrow.Field   // see shapedOf
-	places  placeQueue      // of the records that the query Table has not yet written
-	wrote   bool            // the output has rows
+	request *format.Request  // how the text was read; nil for other input
+	found   []*workpb.Column // the columns, if only the records show them
+	result  []*workpb.Column // of the running query
+	places  placeQueue       // of the records that the query Table has not yet written
+	wrote   bool             // the output has rows
 
 	excerpts *excerpt.Batch
 }
@@ -110,17 +117,35 @@ func (r *run) batch(ctx context.Context) error {
 
 // empty runs the query over no records, since an aggregate has an answer even then. If the columns
 // are unknown, a query over a micro-batch has no answer. One over the whole input, which has
-// statements that run before it, gets a placeholder column.
+// statements that run before it, gets each column that it names.
 func (r *run) empty(ctx context.Context) error {
-	definition := cmp.Or(duckdb.ColumnList(r.columns), "json JSON")
-	if len(r.columns) == 0 && len(r.q.step.GetBefore()) == 0 {
+	if len(r.columns) > 0 {
+		return r.with(ctx, kind{}, func(i *instance) error { return r.overTable(ctx, i, "("+duckdb.ColumnList(r.columns)+")") })
+	}
+	if len(r.q.step.GetBefore()) == 0 {
 		return nil
 	}
-	err := r.with(ctx, kind{}, func(i *instance) error { return r.overTable(ctx, i, "("+definition+")") })
-	if err != nil && len(r.columns) == 0 {
-		return processor.Fatal("the previous stage wrote no records, so its columns are unknown: declare them (columns: id BIGINT, name VARCHAR). %s", strings.TrimSpace(err.Error()))
+	for named := []*workpb.Column{}; ; {
+		if r.found = named; len(named) == 0 { // a table needs a column
+			r.found = []*workpb.Column{{Name: "json", Type: "JSON"}}
+		}
+		err := r.with(ctx, kind{}, func(i *instance) error {
+			if err := i.define(ctx, duckdb.SelectNulls(r.found)+" WHERE false"); err != nil {
+				return err
+			}
+			return r.query(ctx, i)
+		})
+		switch name := missingColumn(err); {
+		case err == nil:
+			return nil
+		case strings.Contains(err.Error(), "SELECT list is empty") && format.Find(r.found, "json") == nil:
+			named = append(named, &workpb.Column{Name: "json", Type: "JSON"})
+		case name != "" && format.Find(r.found, name) == nil:
+			named = append(named, &workpb.Column{Name: name, Type: NoType})
+		default:
+			return processor.Fatal("the previous stage wrote no records, so its columns are unknown: declare them (columns: id BIGINT, name VARCHAR). %s", strings.TrimSpace(err.Error()))
+		}
 	}
-	return err
 }
 
 // overTable stores the table `batch`, runs the query, and frees the table's memory.
@@ -162,7 +187,7 @@ func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) err
 }
 
 // query runs the query and writes its answer. An empty batch goes first, for the columns.
-func (r *run) query(ctx context.Context, i *instance) error {
+func (r *run) query(ctx context.Context, i *instance) (err error) {
 	i.dirty = i.dirty || len(r.q.step.GetBefore()) > 0 || r.q.step.GetSetsSeed()
 	for _, statement := range r.q.step.GetBefore() {
 		if err := i.db.Exec(ctx, statement); err != nil {
@@ -173,7 +198,11 @@ func (r *run) query(ctx context.Context, i *instance) error {
 	if len(columns) == 0 { // the planner doesn't know them
 		columns, _ = i.db.Describe(ctx, query) // running the query reports the error
 		query = exported(query, columns)
+		if columns, err = r.withForms(ctx, columns); err != nil {
+			return err
+		}
 	}
+	r.result = columns
 	result, err := i.db.Again(ctx, query)
 	if err != nil {
 		return err
@@ -196,20 +225,9 @@ func (r *run) query(ctx context.Context, i *instance) error {
 	return nil
 }
 
-// shapedOf returns the input's fields whose shapes the answer gets. A large array is a list in the query,
-// so only the query Table is sure to keep its size.
-func (r *run) shapedOf(fields []arrow.Field) []arrow.Field {
-	return slices.DeleteFunc(fields, func(f arrow.Field) bool {
-		if format.IsLargeArray(f.Type) {
-			return r.q.step.GetQuery() != Table
-		}
-		return !format.IsTensor(f)
-	})
-}
-
 func (r *run) write(batch arrow.RecordBatch) (err error) {
-	if len(r.shaped) > 0 {
-		if batch, err = format.WithShapes(batch, r.shaped); err != nil {
+	if format.HasForms(r.result) {
+		if batch, err = format.WithForms(batch, r.result); err != nil {
 			return writeError{err}
 		}
 		defer batch.Release()

@@ -1,0 +1,166 @@
+package format
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A form is the part of an Arrow field that DuckDB's types lack. A column that a query only passes on gets it back.
+
+const (
+	// listedTensorKey has the size and the shape of a tensor that Parquet stores as a list.
+	listedTensorKey = "millrace.tensor"
+	tensorName      = "arrow.fixed_shape_tensor"
+	shapeKey        = "ARROW:extension:metadata"
+)
+
+// FormOf returns a field's form; nil if it has none. Time zones and half floats count only in values from Python.
+func FormOf(f arrow.Field, fromPython bool) *workpb.Form {
+	form := &workpb.Form{Parts: map[string]*workpb.Form{}, Half: fromPython && f.Type.ID() == arrow.FLOAT16}
+	form.Python, _ = f.Metadata.GetValue(PythonKey)
+	if IsLargeArray(f.Type) || IsTensor(f) {
+		form.Size = FixedSize(f.Type)
+	}
+	if IsTensor(f) {
+		form.Tensor, _ = f.Metadata.GetValue(shapeKey)
+	} else if listed, ok := f.Metadata.GetValue(listedTensorKey); ok {
+		digits, shape, _ := strings.Cut(listed, " ")
+		size, _ := strconv.ParseInt(digits, 10, 32)
+		form.Size, form.Tensor = int32(size), shape
+	}
+	if t, ok := f.Type.(*arrow.TimestampType); ok && fromPython {
+		form.Zone = t.TimeZone
+	}
+	for i, child := range childrenOf(f.Type) {
+		if part := FormOf(child, fromPython || form.Python+form.Tensor != ""); part != nil {
+			form.Parts[partName(f.Type, i)] = part
+		}
+	}
+	if proto.Size(form) == 0 {
+		return nil
+	}
+	return form
+}
+
+// partName returns the key of a type's child in Form.parts.
+func partName(t arrow.DataType, i int) string {
+	if s, ok := t.(*arrow.StructType); ok {
+		return sqlname.Fold(s.Field(i).Name)
+	}
+	return strconv.Itoa(i)
+}
+
+// CommonForm returns the form for the values of two columns.
+func CommonForm(a, b *workpb.Form) *workpb.Form {
+	switch {
+	case proto.Equal(a, b):
+		return a
+	case a == nil || b == nil:
+		return nil
+	}
+	common := &workpb.Form{Parts: map[string]*workpb.Form{}}
+	if a.GetPython() == b.GetPython() {
+		common.Python = a.GetPython()
+	}
+	for name, part := range a.GetParts() {
+		if part = CommonForm(part, b.GetParts()[name]); part != nil {
+			common.Parts[name] = part
+		}
+	}
+	return common
+}
+
+// listMetadata returns the metadata for an array that is stored as a list.
+func listMetadata(f arrow.Field) arrow.Metadata {
+	switch form := FormOf(f, false); {
+	case form.GetTensor() != "":
+		return arrow.NewMetadata([]string{listedTensorKey}, []string{fmt.Sprint(form.GetSize(), " ", form.GetTensor())})
+	case form.GetPython() != "":
+		return arrow.NewMetadata([]string{PythonKey}, []string{form.GetPython()})
+	}
+	return arrow.Metadata{}
+}
+
+// HasForms reports whether any of the columns has a form.
+func HasForms(columns []*workpb.Column) bool {
+	return slices.ContainsFunc(columns, func(c *workpb.Column) bool { return c.GetForm() != nil })
+}
+
+// WithForms gives a query's records the forms of its result's columns. The caller releases the result.
+func WithForms(batch arrow.RecordBatch, result []*workpb.Column) (arrow.RecordBatch, error) {
+	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
+	for i := range min(len(fields), len(result)) {
+		if result[i].GetForm() == nil {
+			continue
+		}
+		fields[i] = formed(fields[i], result[i].GetForm())
+		cast, err := Cast(context.Background(), columns[i], fields[i].Type)
+		if err != nil {
+			return nil, processor.Fatal("the column %q doesn't have its recorded shape: %v", fields[i].Name, err)
+		}
+		defer cast.Release()
+		columns[i] = Retyped(cast.Data(), fields[i].Type)
+		defer columns[i].Release()
+	}
+	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows()), nil
+}
+
+// formed returns a field with those parts of a form that fit its type.
+func formed(f arrow.Field, form *workpb.Form) arrow.Field {
+	if form == nil {
+		return f
+	}
+	children, metadata := childrenOf(f.Type), f.Metadata.ToMap()
+	for i := range children {
+		children[i] = formed(children[i], form.GetParts()[partName(f.Type, i)])
+	}
+	f.Type = withChildren(f.Type, children)
+	switch time, isTime := f.Type.(*arrow.TimestampType); {
+	case f.Type.ID() == arrow.LIST && form.GetSize() > 0:
+		f.Type = arrow.FixedSizeListOfField(form.GetSize(), children[0])
+	case f.Type.ID() == arrow.FLOAT32 && form.GetHalf():
+		f.Type = arrow.FixedWidthTypes.Float16
+	case isTime && time.TimeZone != "" && form.GetZone() != "":
+		f.Type = &arrow.TimestampType{Unit: time.Unit, TimeZone: form.GetZone()}
+	}
+	if form.GetTensor() != "" && FixedSize(f.Type) == form.GetSize() {
+		metadata[extensionKey], metadata[shapeKey] = tensorName, form.GetTensor()
+	}
+	if form.GetPython() != "" {
+		metadata[PythonKey] = form.GetPython()
+	}
+	f.Metadata = arrow.MetadataFrom(metadata)
+	return f
+}
+
+// Retyped returns values in a type that differs only in its metadata, or has the type Null for some parts. The
+// caller releases the result.
+func Retyped(data arrow.ArrayData, to arrow.DataType) arrow.Array {
+	nested, isNested := to.(arrow.NestedType)
+	switch {
+	case to.ID() == arrow.NULL:
+		return array.NewNull(data.Len())
+	case !isNested:
+		return array.MakeFromData(data)
+	}
+	children := slices.Clone(data.Children())
+	for i, f := range nested.Fields() {
+		child := Retyped(children[i], f.Type)
+		defer child.Release()
+		children[i] = child.Data()
+	}
+	data = array.NewData(to, data.Len(), data.Buffers(), children, data.NullN(), data.Offset())
+	defer data.Release()
+	return array.MakeFromData(data)
+}

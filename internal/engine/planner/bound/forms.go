@@ -1,0 +1,115 @@
+package bound
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/sqlname"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Forms returns a form for each column of the answer: that of the table's column whose values it passes on, or nil.
+// Tables has the columns of each stand-in.
+func (p *Plan) Forms(tables [][]*workpb.Column) []*workpb.Form {
+	known := make(forms, len(p.columns))
+	for id, c := range p.columns { // a column comes after those of which it is made
+		switch at := id - int(c.by.first); {
+		case c.expression != nil:
+			known[id] = known.of(c.expression, c.in)
+		case c.from >= 0:
+			known[id] = known[c.from]
+		case c.by.table >= 0 && at < len(tables[c.by.table]):
+			known[id] = tables[c.by.table][at].GetForm()
+		case c.by.combines == union:
+			known[id] = onlyNulls
+			for _, side := range c.by.children {
+				known[id] = common(known[id], known[side.out[at]])
+			}
+		}
+	}
+	answer := make([]*workpb.Form, len(p.root.out))
+	for i, id := range p.root.out {
+		if known[id] != onlyNulls {
+			answer[i] = known[id]
+		}
+	}
+	return answer
+}
+
+// forms has the form of each columnID.
+type forms []*workpb.Form
+
+// onlyNulls stands for the constant NULL, which fits any form.
+var onlyNulls = &workpb.Form{}
+
+func common(a, b *workpb.Form) *workpb.Form {
+	switch onlyNulls {
+	case a:
+		return b
+	case b:
+		return a
+	}
+	return format.CommonForm(a, b)
+}
+
+// pickers are the aggregates that return a value of their first argument.
+var pickers = []string{"first", "last", "any_value", "arbitrary", "arg_min", "arg_max", "min_by", "max_by"}
+
+// of returns the form of an expression over the columns in.
+func (known forms) of(e object, in []columnID) *workpb.Form {
+	arguments := objects(e, "children")
+	switch class, name := text(e, "expression_class"), text(e, "name"); {
+	case class == "BOUND_REF":
+		return known[in[number(e["index"])]]
+	case class == "BOUND_CONSTANT" && field(e, "value")["is_null"] == true:
+		return onlyNulls
+	case class == "BOUND_CAST":
+		return asArray(known.of(field(e, "child"), in), nil, e)
+	case class == "BOUND_UNNEST":
+		list := known.of(field(e, "child"), in)
+		return asArray(list, list.GetParts()["0"], e)
+	case slices.Contains(pickers, name) && len(arguments) < 3:
+		return known.of(arguments[0], in)
+	case name == "list", name == "array_agg":
+		return &workpb.Form{Parts: map[string]*workpb.Form{"0": known.of(arguments[0], in)}}
+	case name == "struct_extract", name == "struct_extract_at":
+		key := field(arguments[1], "value")
+		member, members := text(key, "value"), membersOf(arguments[0])
+		if at := number(key["value"]) - 1; at >= 0 && at < len(members) {
+			member = members[at]
+		}
+		return known.of(arguments[0], in).GetParts()[sqlname.Fold(member)]
+	case name == "struct_pack", name == "struct_update":
+		parts := map[string]*workpb.Form{}
+		if name == "struct_update" {
+			maps.Copy(parts, known.of(arguments[0], in).GetParts())
+			arguments = arguments[1:]
+		}
+		for _, a := range arguments {
+			parts[sqlname.Fold(text(a, "alias"))] = known.of(a, in)
+		}
+		return &workpb.Form{Parts: parts}
+	}
+	return nil
+}
+
+// membersOf returns the names in the type of a STRUCT expression.
+func membersOf(e object) (names []string) {
+	for _, member := range objects(field(field(e, "return_type"), "type_info"), "child_types") {
+		names = append(names, text(member, "first"))
+	}
+	return names
+}
+
+// asArray returns the form own for an expression that casts or unnests a value. A list that is made of a numpy
+// array is one too.
+func asArray(value, own *workpb.Form, e object) *workpb.Form {
+	switch id := text(field(e, "return_type"), "id"); {
+	case value == onlyNulls:
+		return value
+	case value.GetPython() == "ndarray" && (id == "LIST" || id == "ARRAY"):
+		return &workpb.Form{Python: "ndarray", Size: own.GetSize(), Parts: own.GetParts()}
+	}
+	return own
+}

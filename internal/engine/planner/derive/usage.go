@@ -1,0 +1,126 @@
+package derive
+
+import (
+	"context"
+	"slices"
+)
+
+// Usage says how a query uses an input whose columns are unknown. All names are in lower case.
+type Usage struct {
+	// Names has the columns that the query may read, and other names in its expressions.
+	Names []string
+	// Passes means that the answer has all other columns unchanged, except the Dropped ones. Otherwise the query
+	// ignores them.
+	Passes  bool
+	Dropped []string
+	// ReadsMembers means that it may name a member of a STRUCT.
+	ReadsMembers bool
+	// TakesFirst means that it needs only the first records.
+	TakesFirst bool
+}
+
+// UsageOf returns the usage of a query; nil if it may read columns that it doesn't name. It knows only a SELECT from
+// input, or from another such SELECT.
+func UsageOf(ctx context.Context, q Querier, query string) *Usage {
+	queries, err := parse(ctx, q, query)
+	if err != nil || len(queries) > 1 {
+		return nil
+	}
+	root := queries[0].(node)
+	first, _ := firstRecords(root)
+	u, tables, stars := &Usage{Passes: true, TakesFirst: first != nil}, []string{"input", "unnamed_subquery"}, 0
+	for _, layer := range selectsOf(root) {
+		own := passingStars(layer)
+		tables, stars = append(tables, lower(child(layer, "from_table"), "alias")), stars+len(own)
+		if u.Passes = u.Passes && len(own) > 0; len(own) == 1 {
+			u.Dropped = append(u.Dropped, folded(elements[string](own[0], "exclude_list"))...)
+		}
+	}
+	for n := range objects(root) {
+		switch class(n) {
+		case "STAR":
+			stars--
+		case "SUBQUERY", "POSITIONAL_REFERENCE":
+			return nil
+		}
+		path := u.addNames(n)
+		if len(path) > 0 && slices.Contains(tables, path[len(path)-1]) { // a whole row
+			return nil
+		}
+		u.ReadsMembers = u.ReadsMembers || isMember(n) || len(path) > 2 || len(path) == 2 && !slices.Contains(tables, path[0])
+	}
+	if stars != 0 || selectsOf(root) == nil {
+		return nil
+	}
+	slices.Sort(u.Names)
+	u.Names = slices.Compact(u.Names)
+	return u
+}
+
+// addNames adds the names in a node. It returns those of the column that the node refers to.
+func (u *Usage) addNames(n node) (path []string) {
+	path = folded(append(names(n), text(n, "catalog"), text(n, "schema"))) // x.lower() has the schema x
+	if len(path) > 0 && path[0] == "main" && class(n) == "FUNCTION" {      // the parser's own calls
+		u.Names, path = append(u.Names, "main"), path[1:]
+	}
+	u.Names = slices.Concat(u.Names, path, folded([]string{text(n, "alias"), text(n, "column")})) // RENAME has columns
+	return path
+}
+
+func folded(names []string) (lower []string) {
+	for _, name := range names {
+		if name != "" {
+			lower = append(lower, fold(name))
+		}
+	}
+	return lower
+}
+
+func isMember(n node) bool {
+	byText := kind(n) == "ARRAY_EXTRACT" && anywhere(nodes(n, "children")[1], func(t node) bool { return t["id"] == "VARCHAR" })
+	return byText || kind(n) == "STRUCT_EXTRACT" || functionName(n) == "struct_extract"
+}
+
+// selectsOf returns a SELECT and those that it reads, down to the one that reads input; nil for other queries.
+func selectsOf(query node) (layers []node) {
+	for kind(query) == "SELECT_NODE" && len(withQueries(query)) == 0 {
+		table := child(query, "from_table")
+		if layers = append(layers, query); len(list(table, "column_name_alias")) > 0 {
+			break
+		} else if isData(table) {
+			return layers
+		}
+		query = child(child(table, "subquery"), "node")
+	}
+	return nil
+}
+
+// passingStars returns the stars of a SELECT whose columns only go to its answer. It makes a star of the
+// row in unnest(struct_update(__record, …)), with which the Python package sets a column whether or not it exists.
+func passingStars(query node) (stars []node) {
+	usesAll := func(n node) bool {
+		return kind(n) == "DISTINCT_MODIFIER" || anywhere(n["orders"], func(e node) bool { return class(e) == "CONSTANT" })
+	}
+	if anywhere(query["modifiers"], usesAll) || len(list(query, "group_sets")) > 0 || query["aggregate_handling"] != "STANDARD_HANDLING" {
+		return nil
+	}
+	for _, item := range nodes(query, "select_list") {
+		row := argumentOf(argumentOf(item, "unnest"), "struct_update")
+		if plainName(row) == "__record" && len(list(item, "children")) == 1 {
+			overwrite(row, star())
+			item = row
+		}
+		if class(item) == "STAR" && item["expr"] == nil && text(item, "relation_name")+text(item, "alias") == "" {
+			stars = append(stars, item)
+		}
+	}
+	return stars
+}
+
+// argumentOf returns the first argument of a call; nil if it isn't one of the function.
+func argumentOf(call node, function string) node {
+	if arguments := nodes(call, "children"); functionName(call) == function && len(arguments) > 0 {
+		return arguments[0]
+	}
+	return nil
+}

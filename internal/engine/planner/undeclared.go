@@ -1,0 +1,121 @@
+package planner
+
+import (
+	"context"
+	"iter"
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// The columns of a Python function's undeclared results are known when its last call has ended. A query waits for
+// that, and only the values that it uses are stored meanwhile. But a query that treats each row alone doesn't wait if
+// that would hold up a later function, or keep a LIMIT from stopping the calls.
+
+// chain yields the stage that is being added, and each next one while that reads nothing else, and is its only reader.
+func (b *builder) chain() iter.Seq[*node] {
+	return func(yield func(*node) bool) {
+		previous, at := b.input, slices.Index(b.graph.stages, b.last)
+		for i := at; at >= 0 && i < len(b.graph.stages); i++ {
+			n := b.graph.stages[i]
+			follows := previous.readers == 1 && slices.Equal(n.reads, []*node{previous}) && !n.byName
+			if previous = n; !follows || !jobspec.Forwards(n.stage.GetExchange()) || !yield(n) {
+				return
+			}
+		}
+	}
+}
+
+// addFlowing adds a query over undeclared results if it should not wait for them. Otherwise it prepares the wait.
+func (b *builder) addFlowing(ctx context.Context, d *derive.Derivation) (added bool, err error) {
+	if !b.flow.raw || d.Kind != derive.One || b.isOneBatch() {
+		return false, nil
+	}
+	if b.last.flowing == nil && !b.findFlowing(ctx) {
+		b.blankUnused(ctx)
+		return false, nil
+	}
+	if (b.isCrowded() || b.hasRate()) && b.mayStoreInput(caller{}) { // the query's failure must not repeat paid calls
+		if err := b.beginOverRecords(); err != nil {
+			return false, err
+		}
+	}
+	b.last.derived = &derive.Derivation{Kind: derive.Direct, Whole: b.last.flowing.GetQuery(), Traits: d.Traits}
+	b.addSQL(b.last.flowing, b.flow)
+	return true, nil
+}
+
+// findFlowing reports whether the next queries treat each row alone, up to a function or a LIMIT. It then gives
+// their nodes their steps.
+func (b *builder) findFlowing(ctx context.Context) bool {
+	steps, leads := map[*node]*workpb.SqlStep{}, false
+	for n := range b.chain() {
+		usage := derive.UsageOf(ctx, b.queries, n.stage.GetSql())
+		if usage == nil {
+			leads = n.stage.GetPython() != "" && len(n.stage.GetPythonOptions().GetGroupBy()) == 0
+			break
+		}
+		if leads = usage.TakesFirst; leads || usage.ReadsMembers { // a record batch may lack the member
+			break
+		}
+		steps[n] = &workpb.SqlStep{RowByRow: true, Names: usage.Names}
+	}
+	for n, step := range steps {
+		if leads {
+			step.Query, _ = derive.RowByRow(ctx, b.queries, n.stage.GetSql()) // adding the stage reports the error
+			leads = step.GetQuery() != ""
+		}
+	}
+	if !leads {
+		return false
+	}
+	for n, step := range steps {
+		n.flowing = step
+	}
+	return len(steps) > 0
+}
+
+// blankUnused drops the values that the next queries neither read nor pass on.
+func (b *builder) blankUnused(ctx context.Context) {
+	var read []string
+	step := &workpb.BlankStep{}
+	for n := range b.chain() {
+		usage := derive.UsageOf(ctx, b.queries, n.stage.GetSql())
+		if usage == nil {
+			break
+		}
+		if read = append(read, usage.Names...); !usage.Passes {
+			step = &workpb.BlankStep{Names: read, Others: true}
+			break
+		}
+		step.Names = append(step.Names, slices.DeleteFunc(usage.Dropped, func(name string) bool { return slices.Contains(read, name) })...)
+	}
+	if step.GetOthers() || len(step.GetNames()) > 0 {
+		b.add(&workpb.Step{Processor: &workpb.Step_Blank{Blank: step}}, "", b.flow)
+	}
+}
+
+// runsRowByRow reports whether a stage begins with a query that doesn't wait.
+func runsRowByRow(s *workpb.StagePlan) bool {
+	return len(s.GetSteps()) > 0 && s.GetSteps()[0].GetSql().GetRowByRow() && s.GetCut().GetRule().IsLate()
+}
+
+// uniteInBatches is uniteAll for a large input on several machines; otherwise it does nothing. One batch only finds
+// the columns, and many batches convert the records.
+func (b *builder) uniteInBatches() {
+	if !b.flow.varies || !b.exchangesValues() || b.keepsItems() || b.increment != nil {
+		return
+	}
+	results, in := b.forwarded(), b.flow
+	step := func(how *workpb.UniteStep) *workpb.Step {
+		return &workpb.Step{Processor: &workpb.Step_Unite{Unite: how}}
+	}
+	b.end()
+	explain(b.add(step(&workpb.UniteStep{OnlySchema: true}), "", records(nil)), protocol.OneBatchLabel+"the columns of all batches are found (`columns` declares them)")
+	schema := &workpb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: workpb.ReadMode_READ_MODE_ALL, Table: "__columns"}
+	b.begin(b.partitioned(results, schema), in)
+	b.add(step(&workpb.UniteStep{ReadsSchema: true}), "", records(nil))
+}

@@ -1,0 +1,107 @@
+package sql
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/bound"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// tablesOf returns a query's input and its other tables.
+func tablesOf(step *workpb.SqlStep) []*workpb.Table {
+	return append([]*workpb.Table{{Name: "batch", Columns: step.GetColumns()}}, step.GetTables()...)
+}
+
+// ReadsForms reports whether a column of a query's tables has a form.
+func ReadsForms(step *workpb.SqlStep) bool {
+	return slices.ContainsFunc(tablesOf(step), func(t *workpb.Table) bool { return format.HasForms(t.GetColumns()) })
+}
+
+// WithForms returns a step's result, with the form of each column that the query only passes on. It returns the
+// result unchanged, and false, if DuckDB's plan doesn't show them.
+func (p *Planner) WithForms(ctx context.Context, step *workpb.SqlStep) ([]*workpb.Column, bool) {
+	setup := []string{"BEGIN"}
+	var tables [][]*workpb.Column
+	for n, t := range tablesOf(step) {
+		var values, names []string
+		for _, c := range t.GetColumns() {
+			values, names = append(values, "CAST(NULL AS "+c.GetType()+")"), append(names, duckdb.QuoteName(c.GetName()))
+		}
+		tables, setup = append(tables, t.GetColumns()), append(setup, fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TEMP VIEW %[1]s AS FROM %s t(%s)",
+			duckdb.QuoteName(t.GetName()), bound.StandIn(n, values), strings.Join(names, ", ")))
+	}
+	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
+	var rows [][]string
+	err := p.Exec(uninterrupted, strings.Join(append(setup, "CREATE TEMP VIEW IF NOT EXISTS input AS FROM batch"), ";"))
+	if err == nil {
+		rows, err = p.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), skip_null := true)", step.GetQuery())
+	}
+	if errors.Join(err, p.Exec(uninterrupted, "ROLLBACK")) != nil {
+		return step.GetResult(), false
+	}
+	plan, err := bound.Read(rows[0][0], len(tables))
+	if err != nil {
+		return step.GetResult(), false
+	}
+	result, forms := slices.Clone(step.GetResult()), plan.Forms(tables)
+	for i := range min(len(result), len(forms)) {
+		result[i] = proto.CloneOf(result[i])
+		result[i].Form = forms[i]
+	}
+	return result, true
+}
+
+// typedColumns returns the columns of records that the planner hasn't known.
+func typedColumns(schema *arrow.Schema) []*workpb.Column {
+	columns := columnsOf(schema)
+	for i, c := range columns {
+		c.Type, c.Form = format.FieldType(schema.Field(i)), format.FormOf(schema.Field(i), true)
+	}
+	return columns
+}
+
+// foundForms is a question to Planner.WithForms, and its answer.
+type foundForms struct {
+	step   *workpb.SqlStep
+	result []*workpb.Column
+}
+
+// withForms is Planner.WithForms for a result that is known only now.
+func (r *run) withForms(ctx context.Context, result []*workpb.Column) (_ []*workpb.Column, err error) {
+	step := &workpb.SqlStep{Query: r.q.sql, Columns: r.columns, Tables: r.q.step.GetTables(), Result: result}
+	if len(r.columns) == 0 {
+		step.Columns = r.found
+	}
+	if len(result) == 0 || !ReadsForms(step) {
+		return result, nil
+	}
+	if last := r.q.forms.Load(); last != nil && proto.Equal(last.step, step) {
+		return last.result, nil
+	}
+	p := r.q.engine.takePlanner()
+	if p == nil {
+		if p, err = newPlanner(r.q.engine.opts, r.q.engine); err != nil {
+			return nil, err
+		}
+	}
+	defer p.Close()
+	result, shown := p.WithForms(ctx, step)
+	if ctx.Err() != nil {
+		return nil, context.Cause(ctx)
+	}
+	if !shown && r.a.Note != nil {
+		r.a.Note(note.LostForms.New())
+	}
+	r.q.forms.Store(&foundForms{step, result})
+	return result, nil
+}

@@ -1,0 +1,122 @@
+"""Queries over the undeclared results of functions: when they run, and what stays of the values."""
+
+from datetime import datetime, timedelta, timezone
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import millrace as mill
+
+N = 6
+NUMBERS = [{"n": n} for n in range(N)]
+
+
+def values(record):
+    n = record["n"]
+    return {
+        "n": n,
+        "small": np.full((2, 3), n * 2e-5, "f2"),
+        "picture": np.full((2, 130, 130), n, "u1") if n else None,
+        "long": np.full(100_001, n, "i1"),
+        "ragged": np.full((n + 1, 2), n, "f4"),
+        "nested": {"pair": (n, "a"), "set": {n}, "list": [n]},
+    }
+
+
+def described(record):
+    return {k: (v.dtype, v.shape, v.max()) if isinstance(v, np.ndarray) else v for k, v in record.items()}
+
+
+def all_verbs(data):
+    data = data.rename_columns({"picture": "p"}).with_column("m", "[n, n]").explode("m").filter("n >= 0")
+    data = data.distinct("n").join(NUMBERS, "n", "left").union([{"n": N}]).shuffle(1).sort("n").limit(N)
+    return data.drop_columns("m").rename_columns({"p": "picture"})
+
+
+def from_parquet(data, path):
+    data.write(path / "a.parquet")
+    return mill.read(path / "a.parquet", partitions=2)
+
+
+@pytest.mark.parametrize(
+    "way",
+    [
+        lambda d, _: all_verbs(d),
+        lambda d, path: all_verbs(from_parquet(d, path)),
+        lambda d, path: from_parquet(d, path).groupby("n").map_groups(lambda g: g, batch_format="arrow"),
+        lambda d, _: mill.read(NUMBERS).join(d, "n").sort("n"),
+        lambda d, _: d.filter("len(ragged) > 0 OR picture IS NULL").map(lambda r: r),
+    ],
+)
+def test_values_keep_their_types(way, tmp_path):
+    got = way(mill.read(NUMBERS).map(values), tmp_path)
+    assert [described(r) for r in got] == [described(values(r)) for r in NUMBERS]
+
+
+@pytest.mark.parametrize("side", [2, 200])
+def test_tensors_keep_their_field(side, tmp_path):
+    tensors = pa.FixedShapeTensorArray.from_numpy_ndarray(np.ones((N, side, side), "f4"))
+    table = pa.table({"n": range(N), "picture": tensors.take([0, 1, 2, 3, 4, None])})
+    assert from_parquet(all_verbs(mill.read(table)), tmp_path).to_arrow() == table
+
+
+def test_only_passed_columns_keep_their_form():
+    at = datetime(2020, 1, 1, tzinfo=timezone(timedelta(hours=9)))
+    data = mill.read(NUMBERS).map(lambda r: {"v": np.ones(20_000), "s": {1}, "at": at})
+    got = next(iter(data.with_columns({"v": "v[:2]", "s": "s || s"})))
+    assert (got["v"], got["s"], str(got["at"])) == ([1, 1], [1, 1], str(at))
+
+
+UNEVEN = [
+    {},
+    {"w": None, "s": None, "v": None, "day": None},
+    {"w": 10, "s": "a", "v": [], "meta": {"a": 1}},
+    {"w": 10.5, "s": "b", "v": [1, 2], "day": datetime(2020, 1, 1), "meta": {"b": 2}},
+]
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    "verbs",
+    [
+        lambda d: d.filter("w > 10 OR s IS NULL").drop_columns("meta", "v").rename_columns({"day": "d"}),
+        lambda d: d.select("s", "v", y="year(day)").with_column("s", "s.upper() || len(v)").explode("v"),
+        lambda d: d.select(t="list_sum(v)", has="list_contains(v, 2)", w="coalesce(w, 0) + 1"),
+        lambda d: d.select("n", b="meta.b"),
+    ],
+)
+def test_flowing_queries_answer_as_over_united_columns(verbs):
+    data = mill.read(NUMBERS[:4], batches=4).map(lambda r: {**r, **UNEVEN[r["n"]]})
+    assert list(verbs(data).map(lambda r: r)) == list(verbs(data.materialize()))
+
+
+@pytest.mark.parametrize("options", [{}, {"rate": "5000/s"}])
+def test_limit_stops_functions_before_queries(options):
+    def decode(record):
+        assert record["n"] < 499_999
+        return {**record, "image": np.zeros(3), "junk": 1}
+
+    data = mill.read(pa.table({"n": np.arange(500_000)})).map(decode, **options)
+    data = data.drop_columns("junk").filter("n % 2 = 1").with_column("m", "[-n]").explode("m")
+    data = data.map_batches(lambda b: b, batch_size=4).select("m").limit(3)
+    assert list(data) == [{"m": -1}, {"m": -3}, {"m": -5}]
+
+
+def test_queries_after_no_records():
+    nothing = mill.read(NUMBERS).map(lambda r: None)
+    assert list(nothing.drop_columns("x").filter("s LIKE 'a'").select("id").sort("id")) == []
+    assert list(nothing.aggregate(n="count(*)", total="sum(x)")) == [{"n": 0, "total": None}]
+    assert list(nothing.groupby("k").map_groups(lambda g: 1 / 0)) == []
+    assert mill.read(NUMBERS).filter("false").filter(bool).to_arrow().column_names == ["n"]
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_many_batches_write_one_schema(tmp_path):
+    data = mill.read(NUMBERS, batches=4).filter("n < 4").map(lambda r: {**r, **UNEVEN[r["n"]]})
+    data.write_parquet(tmp_path / "one")
+    data.write_parquet(tmp_path / "many", partitions=4)
+    parts = [pq.read_table(path) for path in sorted((tmp_path / "many").glob("*.parquet"))]
+    assert len(parts) > 1
+    assert pa.concat_tables(parts) == pq.read_table(tmp_path / "one")

@@ -42,6 +42,16 @@ def test_columns_name_files_and_overwrite_replaces_them():
     assert written() == {"0.txt": "é".encode(), "1.txt": "é".encode()}
 
 
+def test_a_retry_adds_the_missing_files():
+    data = (
+        mill.read("in").map(lambda f: f if f["size"] or Path("fixed").stat() else None, retries=0).map(dict)
+    )
+    for bad in (1, 0):
+        assert len(data.write_files("out", max_bad=1, key="copy", store="store").bad) == bad
+        Path("fixed").touch()
+    assert written() == FILES
+
+
 def test_only_new_files_are_added():
     data = mill.read("in", incremental=True)
     data.write_files("out")

@@ -108,6 +108,13 @@ def test_looking(capsys):
     assert capsys.readouterr().out == "{'item': 'a'}\n{'item': 'b'}\n"
 
 
+def test_take_stops_a_chain_of_verbs(tmp_path):
+    data = mill.range(5000, slots=2).map(logged(tmp_path / "calls")).filter("id % 2 = 1")
+    data = data.with_column("x", "1").filter(len).drop_columns("x")
+    assert (ids(data.take(3)), data.columns()) == ([1, 3, 5], ["id"])
+    assert (tmp_path / "calls").stat().st_size < 2500
+
+
 def test_a_seed_repeats_whatever_the_plan():
     def chosen(seed, **plan):
         data = mill.read({"id": range(4000), "k": [0, 1] * 2000}, **plan)

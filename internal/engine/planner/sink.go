@@ -144,6 +144,8 @@ func (b *builder) writeToClient(want pb.Format) (err error) {
 
 // filesSink is sink for the format files, whose records need no common schema.
 func (b *builder) filesSink(ctx context.Context) error {
+	b.unite() // within each batch, so that a retry can add to the files
+	b.flow.varies = false
 	if err := b.table(ctx, nil); err != nil {
 		return err
 	}

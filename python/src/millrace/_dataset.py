@@ -185,20 +185,9 @@ class Dataset(Verbs):
     def head(self, n: int = 5) -> list[dict[str, Any]]:
         """Returns the first `n` records. Functions stop soon after there are enough.
 
-        A function still gets all records if a later query sorts or aggregates its results. Declare the
-        `columns` of an expensive function. Otherwise it also gets all records if a query filters or
-        computes with its results, and its first calls are repeated if later functions give too few records.
+        A function still gets all records if a later query sorts or aggregates its results.
         """
-        if (enough := operator.index(n)) < 0:
-            raise ValueError(f"n can't be negative: {n}")
-        while True:
-            pipeline, parts = self._pipeline.without_store().limited(enough)
-            first = Dataset(pipeline.then(f"FROM input LIMIT {n}"))
-            records = list(first)
-            if len(records) == n or all(sum(1 for _ in Dataset(part)) < enough for part in parts):
-                self.run = first.run
-                return records
-            enough *= 8  # a later function has dropped records
+        return self._look(self.limit(n))
 
     @also(n="limit")
     def take(self, limit: int = 20) -> list[dict[str, Any]]:

@@ -205,20 +205,6 @@ class Pipeline:
             return letter.get("record"), _refuse_large
         return argument, call.repeat
 
-    def limited(self, records: int) -> tuple[Pipeline, list[Pipeline]]:
-        """Limits the records between the last functions. Also returns the pipeline up to each limit.
-
-        A function without `columns` finishes before the next one starts, so a final LIMIT can't stop it.
-        """
-        pipeline, parts = replace(self, stages=()), []
-        for i, stage in enumerate(self.stages):
-            pipeline, later = pipeline.then(stage), self.stages[i + 1 :]
-            waits = isinstance(stage, Call) and not stage.fields["columns"]
-            if waits and later and all(isinstance(other, Call) for other in later):
-                pipeline = pipeline.then(f"FROM input LIMIT {records}")
-                parts.append(pipeline)
-        return pipeline, parts
-
     def result(self) -> tuple[IO[bytes], Run]:
         """Runs the job to its end. Returns a file without a name that holds the result as Arrow."""
         with contextlib.ExitStack() as on_failure:

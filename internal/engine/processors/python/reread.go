@@ -56,7 +56,12 @@ func nestedGetter(f arrow.Field, column arrow.Array) getter {
 		if k := kindOf(f); k != kindArray {
 			return itemsGetter(k, c, item)
 		}
-		return arrayGetter(c, tensorSizes(f), itemsGetter(kindList, c, item))
+		list := itemsGetter(kindList, c, item)
+		return arrayGetter(c, tensorSizes(f), func(row int) value {
+			v := list(row)
+			v.standIn = standsForArray
+			return v
+		})
 	}
 	return scalarGetter(f, column)
 }

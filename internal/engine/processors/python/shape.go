@@ -83,7 +83,11 @@ func (s *shape) observe(v *value, at place) {
 		s.from.value = v.from
 	}
 	s.from.add(v.from)
-	s.kinds, s.dtypes = s.kinds|v.kind, s.dtypes|1<<v.dtype
+	if v.kind == kindList && v.standIn == standsForArray {
+		s.kinds, s.size.differs = s.kinds|kindArray, true
+	} else {
+		s.kinds, s.dtypes = s.kinds|v.kind, s.dtypes|1<<v.dtype
+	}
 	switch {
 	case v.isInt64():
 		var digits [20]byte

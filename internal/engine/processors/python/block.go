@@ -25,6 +25,24 @@ type block struct {
 	repeats   int     // unfinished records before this one get more than one call
 }
 
+// brief describes a record whose call is slow. It leaves out arrays, whose text may cost more than the call.
+func (b *block) brief(i int) *processor.BadRecord {
+	isArray := func(f arrow.Field) bool { return elementOf(f.Type) != nil && becomesArray(f) }
+	hasArrays := func(f arrow.Field) bool { return format.AnyField(f, isArray) }
+	if b.fields() == nil || !slices.ContainsFunc(b.fields().Fields(), hasArrays) {
+		return b.bad(i, "")
+	}
+	names := []string{""} // no names would mean all
+	for _, f := range slices.DeleteFunc(b.fields().Fields(), hasArrays) {
+		names = append(names, f.Name)
+	}
+	row := b.slice(i, i+1)
+	rest := onlyInputs(row[0], names)
+	defer releaseBatches(append(row, rest))
+	file, offset := b.place(i)
+	return format.NewBadRecord(file, offset, format.RowText(rest, 0), "")
+}
+
 // unfit is a bad record that can't be sent to the function.
 type unfit struct {
 	*processor.BadRecord

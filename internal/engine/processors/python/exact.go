@@ -69,11 +69,20 @@ func (v variant) String() string {
 	return fmt.Sprint(kindNames[v.kind], " ", v.dimensions, dtypes[v.dtype].code, v.zone)
 }
 
+// isSurelyLike is a fast test that two values have one variant.
+func (v *value) isSurelyLike(other *value) bool {
+	return v.kind == other.kind && v.dtype == other.dtype && v.kind&(kindArray|kindAware|kindList) == 0
+}
+
 // variantsOf lists the variants of the values other than None. It stops after maxFields.
 func variantsOf(values []*value) (all []variant) {
+	last := noneValue
 	for _, v := range values {
-		if own := v.variant(); v.kind != kindNone && len(all) <= maxFields && !slices.Contains(all, own) {
-			all = append(all, own)
+		if v.kind == kindNone || v.isSurelyLike(last) {
+			continue
+		}
+		if last = v; len(all) <= maxFields && !slices.Contains(all, v.variant()) {
+			all = append(all, v.variant())
 		}
 	}
 	return all
@@ -83,7 +92,7 @@ func variantsOf(values []*value) (all []variant) {
 func (v variant) only(values []*value) []*value {
 	values = slices.Clone(values)
 	for i := range values {
-		if values[i].variant() != v {
+		if values[i].kind != v.kind || values[i].variant() != v {
 			values[i] = noneValue
 		}
 	}
@@ -164,8 +173,8 @@ func (e exact) uniform(k kind, values []*value, given arrow.Field) arrow.Field {
 		return e.lists(k, values, given)
 	case k == kindRows:
 		s.observeArray(values[0], values[0].array.sizes[1:])
-	case k == kindStr:
-		s.kinds = k
+	case k&(kindStr|kindBinary|kindBool|kindFloat) != 0, k == kindInt && !slices.ContainsFunc(values, isHuge):
+		s.kinds, s.dtypes = k, 1<<firstOf(values).dtype
 	default:
 		for _, v := range values {
 			s.observe(v, place{})
@@ -180,6 +189,8 @@ func (e exact) uniform(k kind, values []*value, given arrow.Field) arrow.Field {
 	}
 	return c.Field
 }
+
+func isHuge(v *value) bool { return v.text != nil }
 
 func (e exact) lists(k kind, values []*value, given arrow.Field) (f arrow.Field) {
 	if firstOf(values).standIn == standsForArray {

@@ -80,6 +80,8 @@ func New(step *workpb.PythonStep, in *box.Box) processor.Step {
 func newFunction(step *workpb.PythonStep, program *workpb.CommandStep, in *box.Box) *function {
 	// Newer versions of Python import modules before the runner can clean the path.
 	program.Options.Env = map[string]string{"PYTHONSAFEPATH": "1"}
+	// glibc would return the memory of each large array to the kernel, and fault it in again for the next call.
+	program.Options.Env["MALLOC_MMAP_THRESHOLD_"], program.Options.Env["MALLOC_TRIM_THRESHOLD_"] = "33554432", "67108864"
 	maps.Copy(program.Options.Env, step.GetOptions().GetEnv())
 	if step.GetOptions().GetInterpreter() == "" {
 		program.Argv[0] = activated(program.Argv[0])

@@ -165,7 +165,7 @@ func (t *talk) callsSucceeded(b *block, n int, took time.Duration) {
 	case n == 1 || !t.options.GetBatches():
 		record := &processor.BadRecord{}
 		if record.File, _ = b.place(b.next + n - 1); !t.in.Files || record.File == "" { // a file's content is large
-			record = b.bad(b.next+n-1, "")
+			record = b.brief(b.next + n - 1)
 		}
 		t.attempt.Calls.Item(format.ReportOf(record)).Called(lastCall(took, n), "").Succeeded()
 	}
@@ -269,7 +269,7 @@ func (t *talk) describe(b *block, end int) string {
 	case n > 1 && t.options.GetBatches():
 		return fmt.Sprintf("%d records%s", n, format.Where(b.place(b.next)))
 	}
-	record := b.bad(b.next+t.process.cursor(n), "")
+	record := b.brief(b.next + t.process.cursor(n))
 	return format.Excerpt(record.Record, slowRecordBytes) + format.Where(record.File, record.Offset)
 }
 

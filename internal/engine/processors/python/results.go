@@ -165,7 +165,11 @@ func (t *talk) columnsOf(rows []value) (columns []resultColumn, _ error) {
 	index := map[string]int{}
 	for row := range rows {
 		for i, items := 0, rows[row].items; i < len(items); i += 2 {
-			at, name, known := i/2, asString(items[i].plainText()), true
+			at, name, known := i/2, asString(items[i].text), true
+			if items[i].kind != kindStr {
+				name = string(items[i].plainText())
+				t.notes.changed(t.attempt, name, "has a key that is no str, and is named by its text")
+			}
 			if at >= len(columns) || columns[at].Name != name {
 				at, known = index[name]
 			}
@@ -180,11 +184,8 @@ func (t *talk) columnsOf(rows []value) (columns []resultColumn, _ error) {
 				at, index[name] = len(columns), len(columns)
 				columns = append(columns, resultColumn{Field: arrow.Field{Name: strings.Clone(name)}, values: slices.Repeat([]*value{absentValue}, len(rows))})
 			}
-			if at < 0 {
-				continue
-			}
-			if columns[at].values[row] = &items[i+1]; items[i].kind != kindStr {
-				t.notes.changed(t.attempt, columns[at].Name, "has a key that is no str, and is named by its text")
+			if at >= 0 {
+				columns[at].values[row] = &items[i+1]
 			}
 		}
 	}

@@ -118,7 +118,10 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 	for _, v := range values {
 		rows += v.rows()
 	}
-	data, ok := make([]byte, 0, rows*width+8), true
+	data, ok := []byte(nil), true
+	if len(values) > 1 { // for one large array, append saves clearing the memory
+		data = make([]byte, 0, rows*width+8)
+	}
 	add := func(v *value) {
 		if how.isNull(v) && (v.kind != kindFloat || !isFloat) {
 			valid.addNulls(v.rows())

@@ -219,22 +219,37 @@ func (u *union) match(table arrow.RecordBatch, i int) int {
 // add adds the fields of a table.
 func (u *union) add(table arrow.RecordBatch) error {
 	u.rows += table.NumRows()
-	for i, field := range table.Schema().Fields() {
+	for i := range table.Columns() {
 		at := u.match(table, i)
-		c, proven := u.columns[at], hasValue(table.Column(i))
+		field, column, rows := present(table, i)
+		c, proven := u.columns[at], hasValue(column)
 		nullable := c.Nullable || field.Nullable
-		if isVague := c.Type.ID() == arrow.NULL || formerType(c.Field) == markUnknown; !c.proven && (proven || isVague) {
+		if isVague := c.Type.ID() == arrow.NULL || !isSettled(c.Field); !c.proven && (proven || isVague) {
 			c.Field, c.proven = field, proven
 		}
 		if proven && (!sameField(c.Field, field) || !isSettled(field)) {
 			ensure(&c.shape)
 		}
-		c.Nullable, c.rows = nullable, c.rows+table.NumRows()
+		c.Nullable, c.rows = nullable, c.rows+int64(rows)
 	}
 	if len(u.columns) > max(maxColumns, int(table.NumCols())) {
 		return errManyColumns()
 	}
 	return nil
+}
+
+// present returns a table's column i, and how many rows have it. If absent keys are its only mixture, they become NULL.
+func present(table arrow.RecordBatch, i int) (_ arrow.Field, _ arrow.Array, rows int) {
+	field, column := table.Schema().Field(i), table.Column(i)
+	absent := absences(field, column)
+	if absent == nil {
+		return field, column, column.Len()
+	}
+	if variants := field.Type.(*arrow.StructType).Fields(); len(variants) == 2 {
+		k := max(0, slices.IndexFunc(variants, func(f arrow.Field) bool { return f.Name != kindNames[kindAbsent] }))
+		field.Type, field.Metadata, column = variants[k].Type, variants[k].Metadata, column.(*array.Struct).Field(k)
+	}
+	return field, column, absent.NullN()
 }
 
 func hasValue(column arrow.Array) bool { return column.NullN() < column.Len() }
@@ -252,9 +267,7 @@ func (u *union) observe(table arrow.RecordBatch) error {
 		}
 		get := newGetter(table.Schema().Field(i), column)
 		for row := range column.Len() {
-			if v = get(row); v.kind == kindAbsent {
-				c.rows--
-			}
+			v = get(row)
 			c.shape.observe(&v, place{})
 		}
 	}
@@ -264,9 +277,10 @@ func (u *union) observe(table arrow.RecordBatch) error {
 // convert returns a table with rows in the united schema.
 func (u *union) convert(table arrow.RecordBatch) (arrow.RecordBatch, error) {
 	columns := make([]arrow.Array, u.schema.NumFields())
-	for i, column := range table.Columns() {
+	for i := range table.Columns() {
 		at := u.match(table, i)
-		switch from, to := table.Schema().Field(i), u.schema.Field(at); {
+		from, column, _ := present(table, i)
+		switch to := u.schema.Field(at); {
 		case sameField(from, to):
 			columns[at] = column
 		case hasValue(column):

@@ -1,15 +1,21 @@
 package python
 
 import (
+	"io"
 	"strings"
 	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // A function can write any bytes in place of its results.
 func FuzzUnpickle(f *testing.F) {
 	f.Add("\x80\x04}(\x8c\x01aK\x01\x8c\x01b]\x8f(K\x02K\x01\x90au.")
 	f.Add("\x8c\x01m\x8c\x01n\x93C\x01x\x85R.\x8a\x09123456789.L12\n.")
+	f.Add("}\x8c\x01a(C\x10" + tagPrefix + "array\x8c\x02u1K\x01K\x02\x86C\x02xyC\x02\x00\x01Nts.}\x8c\x01aK\x01N\x86s.")
+	f.Add("]\x8c\x01a](K\x01}K\x01]sC\x12" + tagPrefix + "decimal\x8c\x031.5\x86e\x86a.")
 	f.Fuzz(func(t *testing.T, pickles string) {
+		_ = FromPickles(t.Context(), []byte(pickles), io.Discard, func(*pb.Note) {})
 		_ = new(decoder).each([]byte(pickles), func(v *value) error {
 			if len(v.appendJSON(nil)) > (1+len(pickles))<<20 {
 				t.Errorf("%q has a huge value", pickles)

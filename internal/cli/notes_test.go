@@ -32,7 +32,8 @@ var noteFiles = map[string]string{
 	"comment.csv": "k,v\n1,7\n# more\n2,8\n3,9\n", "short.csv": "k,v\n1,7\n2,8,9\n3,9\n4,1\n",
 	"hive/k=5/a.csv": "k,v\n1,7\n", "in/a.txt": "a\n", "in/_b.txt": "b\n", "out/old.txt": "old\n",
 	"delta/_delta_log/0.json": "{}",
-	"t.json":                  `{"ts":"2020-01-01 00:00:01"}` + "\n", "f.py": "def f(x): return x\ndef fail(x): raise ValueError\n",
+	"t.json":                  `{"ts":"2020-01-01 00:00:01"}` + "\n", "results.py": "def mixed(r): return {'v': [1, 'a']}\ndef lists(b): return [{'v': [1]}]\n",
+	"f.py": "def f(x): return x\ndef fail(x): raise ValueError\n",
 }
 
 // followed is the expected outcome of a command that follows a remedy.
@@ -82,6 +83,9 @@ var noteCases = []struct {
 	{note.DryRunEnds, "--dry-run --command 'cat {}' --command cat a.csv", nil},
 	{note.ChangedOnWrite, `"SELECT 'nan'::DOUBLE x FROM input" a.csv -o new/ --output-format json`, nil},
 	{note.ChangedForPython, "--sql 'SELECT to_months(k::INT) m FROM input' --python f.py:f a.csv", nil},
+	{note.ChangedResult, "--python results.py:mixed a.csv", nil},
+	{note.UndeclaredKey, "--python results.py:mixed --columns 'w INT' a.csv", nil},
+	{note.ListOfRecords, "--python results.py:lists --python-batches a.csv", nil},
 	{note.ChangedOnRead, "'FROM input' zone.arrow -o b.parquet", nil},
 	{note.DroppedMetadata, "'FROM input' zone.arrow -o b.parquet", nil},
 	{note.UnusedTable, "'FROM input' a.csv --table t=names.csv", nil},
@@ -209,6 +213,9 @@ func TestNotesAndTheirRemedies(t *testing.T) {
 			w := newWorld(t, noteFiles)
 			if _, err := exec.LookPath("python3"); err != nil && strings.Contains(c.args, "--python") {
 				t.Skip(err)
+			}
+			if strings.Contains(c.args, "--python-batches") && exec.Command("python3", "-c", "import pyarrow").Run() != nil {
+				t.Skip("python3 lacks pyarrow")
 			}
 			if setup := noteSetups[c.kind]; setup != nil {
 				setup(w)

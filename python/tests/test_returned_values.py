@@ -74,7 +74,7 @@ def test_the_next_function_gets_the_same_values(together, capsys):
 
 def test_one_schema_is_the_same_wherever_batches_end(capsys):
     results = []
-    for data in (returned(True), returned(False), mill.read(ROWS)):
+    for data in (returned(True), returned(False), mill.read(ROWS).map(dict)):
         rows, notes = list(data), capsys.readouterr().err
         assert {k: repr([r[k] for r in rows]) for k in KEPT} == {k: repr(v) for k, v in KEPT.items()}
         assert [name for name in ROWS[0] if f'"{name}"' in notes] == list(NOTED)

@@ -107,6 +107,15 @@ func TestRunSSHIsLikePlainRun(t *testing.T) {
 }
 
 // Each run waits for the other, so each host has one. The second host logs in only after the first has begun.
+func TestRunSSHCallsAnImportedCoroutineInOneProcess(t *testing.T) {
+	needTool(t, "python3", "Python")
+	w := withStandIns(t, map[string]string{
+		"pkg/job.py": "from .lib import ask",
+		"pkg/lib.py": "import asyncio, os\nasync def ask(_): return await asyncio.sleep(0.05, str(os.getpid()))",
+	})
+	w.done(w.runScript("--ssh a", "seq 64 >in.txt; run --python pkg.job:ask -j 64 --output-format lines in.txt | uniq | wc -l"), "1\n")
+}
+
 func TestRunSSHUsesALateHost(t *testing.T) {
 	w := withStandIns(t, map[string]string{"../hosts/b/login": `cat "$HOSTS/begun"`})
 	w.fifo("../hosts/begun")

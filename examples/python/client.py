@@ -1,7 +1,5 @@
 import httpx
-
-class BadRecord(Exception):
-    pass
+from millrace import BadRecord
 
 class Ask:
     def __init__(self, url):

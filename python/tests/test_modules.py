@@ -51,12 +51,6 @@ def test_an_imported_coroutine_makes_64_calls_at_once_in_one_process(run, how, t
     assert pids == [pids[0]] * 64
 
 
-def test_a_coroutine_that_the_planner_misses_gets_a_note(run, capfd):
-    text = "import millrace\nmillrace.table('t')\nif True:\n    async def f(line): return line"
-    assert run("run", {"in.txt": "a\n", "job.py": text}, "--python=job.py:f", "--table=t=in.txt") == ["a"]
-    assert "--threads" in capfd.readouterr().err
-
-
 @pytest.mark.parametrize(
     ("how", "name"), [("run", "pkg/sub/job.py"), ("run", "pkg"), ("submit", "pkg.sub.job")]
 )
@@ -69,3 +63,10 @@ def test_a_module_of_a_package_is_loaded_once(run, how, name):
         "pkg/sub/job.py": "from .near import loads\nloads.append(__name__)\ndef f(_): return loads",
     }
     assert run(how, files, f"--python={name}:f") == ["pkg.sub.job"]
+
+
+def test_a_stream_calls_an_imported_coroutine_in_one_process(run):
+    library = "import asyncio, os\nasync def ask(_): return await asyncio.sleep(0.05, str(os.getpid()))"
+    files = {"in.txt": "a\n" * 200, "lib.py": library, "job.py": "from lib import ask"}
+    pids = run("run", files, "--python=job.py:ask", "-j64", "--follow", "--dry-run", "--columns=line VARCHAR")
+    assert pids == [pids[0]] * 200

@@ -8,6 +8,7 @@ import os
 import random
 import subprocess
 import sys
+import threading
 
 import numpy as np
 import pytest
@@ -117,3 +118,14 @@ def test_a_decorated_coroutine_has_one_process():
         return os.getpid()
 
     assert len(set(mill.map(functools.wraps(ask)(lambda n: ask(n)), range(64), concurrency=64))) == 1
+
+
+def test_a_call_is_not_repeated_for_the_type_of_its_result(tmp_path):
+    def paid(_):
+        with open(tmp_path / "calls", "a") as calls:
+            calls.write("x")
+        return threading.Lock()
+
+    with pytest.raises(mill.JobError, match="can't be pickled"):
+        list(mill.map(paid, range(50), concurrency=1, max_bad=50))
+    assert (tmp_path / "calls").read_text() == "x"

@@ -129,7 +129,9 @@ class Codec:
         try:
             return self.dumps(result)
         except Exception as error:
-            raise Unwritable(f"the result of type {type(result).__name__} can't be pickled: {error}") from None
+            raise Unwritable(
+                f"the result of type {type(result).__name__} can't be pickled: {error}"
+            ) from None
 
     def join(self, results: list[object]) -> str:
         """Returns the line of consecutive results."""

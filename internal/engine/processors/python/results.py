@@ -4,7 +4,7 @@
 # A value that pickle lacks, such as a time, an array or an Arrow table, is a tuple that starts with a tag.
 #
 # mypy: ignore-errors
-# ruff: noqa: E501, I001, UP031
+# ruff: noqa: E501, RUF021, UP031
 # fmt: off
 import _pickle as pickle  # the module pickle takes milliseconds to import
 import datetime
@@ -190,6 +190,7 @@ NAMED = {
     ("pandas", "NAType"): lambda _: None,
     ("pandas", "NaTType"): lambda _: None,
     ("pandas", "Interval"): str,  # from pandas.cut
+    ("pandas", "Period"): lambda v: (FOR, A_TIME, str(v)),
     ("pydantic", "AnyUrl"): str,
     ("pydantic", "HttpUrl"): str,
     ("pydantic_core", "Url"): str,

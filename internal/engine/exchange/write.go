@@ -83,7 +83,7 @@ func (w *Writer) endStream() (err error) {
 }
 
 func (w *Writer) write(batch arrow.RecordBatch) error {
-	if mayChange := w.index == nil && !w.IsResult; mayChange && w.stream != nil && !format.SameSchema(w.schema, batch.Schema()) {
+	if mayChange := w.index == nil && !w.IsResult; mayChange && w.schema != nil && !format.SameSchema(w.schema, batch.Schema()) {
 		if err := w.endStream(); err != nil {
 			return err
 		}

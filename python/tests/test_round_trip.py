@@ -58,7 +58,7 @@ RARE = [
     *(pa.array([0, 86_399], kind) for kind in (pa.time32("s"), pa.time32("ms"), pa.time64("ns"))),
     pa.array(TICKS, pa.duration("ns")),
     pa.array(TICKS, pa.timestamp("ms", "+02:00")),
-    *(pa.array([span], pa.month_day_nano_interval()) for span in ((1, 2, 3), (0, 2, 3000), (0, 0, 10**14))),
+    *(pa.array([span], pa.month_day_nano_interval()) for span in ((1, 2, 3), (0, 2, 3000), (0, 0, 10**14), (0, 0, -1000))),
     pa.array([bytes(range(16))], pa.uuid()),
     pa.array(['{"a":[1,"x"]}', '"text"', "5"], pa.json_()),
     pa.array([0, 1], "int8").cast(pa.bool8()),
@@ -139,7 +139,7 @@ class Maker(random.Random):
 
 NESTINGS = ["list", "large_list", "fixed", "struct", "map"]
 RARE_NESTINGS = ["list_view", "large_list_view", "run_end", "sparse_union", "dense_union"]
-NOT_IN_POLARS = "union|run_end|list_view|decimal256|<.*interval"
+NOT_IN_POLARS = "union|run_end|<.*(decimal256|interval)|a: int64, a:"
 
 
 def columns(all_samples, nestings):
@@ -209,4 +209,4 @@ def test_other_types_are_unchanged_or_noted(chain, capsys):
 
 def test_a_type_that_polars_lacks_is_refused(capsys):
     with pytest.raises(mill.JobError, match='column "c0": Polars lacks'):
-        changes([decimals(pa.decimal256(76, 20))], ["polars"], capsys)
+        changes([Maker().array(ROWS, pa.array([1]), ["run_end"])], ["polars"], capsys)

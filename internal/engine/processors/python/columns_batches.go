@@ -251,11 +251,18 @@ var notInPolars = []arrow.Type{
 	arrow.INTERVAL_MONTHS, arrow.INTERVAL_DAY_TIME, arrow.INTERVAL_MONTH_DAY_NANO,
 }
 
+func polarsLacks(f arrow.Field) bool {
+	if t, ok := f.Type.(*arrow.StructType); ok {
+		return slices.ContainsFunc(t.Fields(), func(child arrow.Field) bool { return len(t.FieldIndices(child.Name)) > 1 })
+	}
+	return slices.Contains(notInPolars, f.Type.ID())
+}
+
 func (m *message) forPolars(batches []arrow.RecordBatch) (converted []arrow.RecordBatch) {
 	var fields []arrow.Field
 	arrays := make([][]arrow.Array, len(batches))
 	m.eachColumn(batches, func(f arrow.Field, chunks []arrow.Array) {
-		if format.AnyField(f, func(f arrow.Field) bool { return slices.Contains(notInPolars, f.Type.ID()) }) {
+		if format.AnyField(f, polarsLacks) {
 			m.err = fmt.Errorf("column %q: Polars lacks the type %s: cast it in an earlier SQL stage, or use another format", f.Name, f.Type)
 		}
 		fields = append(fields, f)

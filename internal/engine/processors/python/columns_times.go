@@ -116,9 +116,13 @@ func (c *columns) inZone(zone int, at func(int) time.Time, state appender) appen
 // lengths returns a function that reads durations or intervals; nil for other types.
 func (c *columns) lengths(values arrow.Array) func(row int) (seconds, micros int64) {
 	cut, counted := c.noter(cutNanoseconds), c.noter("has intervals of months, which become 30 days each")
+	merged := c.noter("has intervals that keep days and hours apart, which become one length")
 	sum := func(months, days int32, seconds, nanos int64) (int64, int64) {
 		if months != 0 {
 			counted()
+		}
+		if hours := time.Duration(nanos); hours.Abs() >= 24*time.Hour || float64(days)*hours.Hours() < 0 {
+			merged()
 		}
 		if nanos%1000 != 0 {
 			cut()

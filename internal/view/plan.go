@@ -266,7 +266,7 @@ func writeStep(to io.Writer, what string, step *workpb.Step) {
 	case *workpb.Step_Unite:
 		fmt.Fprintf(to, "  %s: unite the columns of the results\n", what)
 	case *workpb.Step_Read:
-		fmt.Fprintf(to, "  %s: read the text as records\n", what)
+		fmt.Fprintf(to, "  %s: read the input as records\n", what)
 	case *workpb.Step_Function:
 		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, Plain(p.Function.GetName()), jobspec.ShortName(p.Function.GetPhase()))
 	case *workpb.Step_Group:

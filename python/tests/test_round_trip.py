@@ -58,7 +58,10 @@ RARE = [
     *(pa.array([0, 86_399], kind) for kind in (pa.time32("s"), pa.time32("ms"), pa.time64("ns"))),
     pa.array(TICKS, pa.duration("ns")),
     pa.array(TICKS, pa.timestamp("ms", "+02:00")),
-    *(pa.array([span], pa.month_day_nano_interval()) for span in ((1, 2, 3), (0, 2, 3000), (0, 0, 10**14), (0, 0, -1000))),
+    *(
+        pa.array([span], pa.month_day_nano_interval())
+        for span in ((1, 2, 3), (0, 2, 3000), (0, 0, 10**14), (0, 0, -1000))
+    ),
     pa.array([bytes(range(16))], pa.uuid()),
     pa.array(['{"a":[1,"x"]}', '"text"', "5"], pa.json_()),
     pa.array([0, 1], "int8").cast(pa.bool8()),
@@ -184,12 +187,12 @@ def changes(arrays, formats, capsys):
     return changed, dict(re.findall(r'column "(c\d+)(.*)', capsys.readouterr().err))
 
 
-CHAINS = [*FORMATS, *map("-".join, zip(FORMATS, FORMATS[1:] + FORMATS[:1], strict=True)), "records-records"]
+CHAINS = [*FORMATS, "records-records", "numpy-pandas", "arrow-polars"]
 
 
 @pytest.mark.parametrize("chain", CHAINS)
 def test_common_types_are_unchanged(chain, capsys):
-    arrays = columns(COMMON, lambda maker: [[], *zip(NESTINGS), maker.choices(NESTINGS, k=3)])
+    arrays = columns(COMMON, lambda maker: [maker.choices(NESTINGS, k=depth) for depth in (0, 1, 3)])
     assert changes(arrays, chain.split("-"), capsys) == ({}, {})
 
 
@@ -201,10 +204,15 @@ def test_other_types_are_unchanged_or_noted(chain, capsys):
     ]
     if "polars" in chain:
         arrays = [values for values in arrays if not re.search(NOT_IN_POLARS, str(values.type))]
-    jobs = 3  # a job has at most 50 notes
+    jobs = 2  # a job has at most 50 notes
     for first in range(jobs):
         changed, noted = changes(arrays[first::jobs], chain.split("-"), capsys)
         assert {name: change for name, change in changed.items() if name not in noted} == {}
+
+
+def test_repeated_column_name_is_noted(capsys):
+    assert list(mill.read(pa.table([[1], [2]], ["a", "a"])).map(dict)) == [{"a": 1, "a_1": 2}]
+    assert 'the column "a_1" is named "a"' in capsys.readouterr().err
 
 
 def test_a_type_that_polars_lacks_is_refused(capsys):

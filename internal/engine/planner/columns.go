@@ -133,9 +133,6 @@ func (p *planner) recorded(typeIn func(*source.Shape) string) (typ string) {
 
 // noteLosses notes what the result loses of the Parquet or Arrow files of the source and the tables.
 func (b *builder) noteLosses(result pb.Format) {
-	hasQuery := slices.ContainsFunc(b.stages, func(stage *workpb.StagePlan) bool {
-		return slices.ContainsFunc(stage.GetSteps(), func(step *workpb.Step) bool { return step.GetSql() != nil })
-	})
 	inputs := []*planner{b.planner}
 	for _, t := range b.tables {
 		inputs = append(inputs, b.described[t])
@@ -144,11 +141,14 @@ func (b *builder) noteLosses(result pb.Format) {
 		if in == nil || in.sniffed == nil {
 			continue
 		}
+		if in.columns == nil { // no query reads it
+			in.noteRetyped()
+		}
 		kept := slices.DeleteFunc(format.NamesOf(in.columns), func(name string) bool {
 			return len(b.flow.columns) > 0 && format.Find(b.flow.columns, name) == nil
 		})
 		for _, name := range kept {
-			if lost := lossOf(in.sniffed.Shapes, name, b.spec.GetTimeZone(), hasQuery); lost != "" {
+			if lost := lossOf(in.sniffed.Shapes, name, b.spec.GetTimeZone()); lost != "" {
 				in.source.Note(note.ChangedOnRead.New("column", name, "change", lost))
 			}
 		}
@@ -158,14 +158,19 @@ func (b *builder) noteLosses(result pb.Format) {
 	}
 }
 
-// lossOf says what a job in a time zone loses of a column; "" if nothing.
-func lossOf(shapes []*source.Shape, name, zone string, hasQuery bool) string {
-	for _, shape := range shapes {
-		if !hasQuery && shape.Retyped[name] == "" {
-			continue
-		} else if !hasQuery {
-			return shape.Retyped[name]
+func (p *planner) noteRetyped() {
+	for _, shape := range p.sniffed.Shapes {
+		for _, c := range shape.Columns {
+			if change := shape.Retyped[c.GetName()]; change != "" {
+				p.source.Note(note.ChangedOnRead.New("column", c.GetName(), "change", change))
+			}
 		}
+	}
+}
+
+// lossOf says what a job in a time zone loses of a column; "" if nothing.
+func lossOf(shapes []*source.Shape, name, zone string) string {
+	for _, shape := range shapes {
 		if lost := shape.Losses[name]; lost != "" {
 			return lost
 		}

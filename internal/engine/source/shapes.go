@@ -37,7 +37,7 @@ type Shape struct {
 	Marked map[string]string
 	// Folders has the types that Millrace has recorded for the columns of the files' folders, by name.
 	Folders map[string]string
-	// Retyped is like Losses, for a job without a query.
+	// Retyped says how some columns change even if no query reads them, by name.
 	Retyped map[string]string
 	// Losses say what a query loses of some columns, by name: see format.LostOnReading.
 	Losses map[string]string
@@ -160,7 +160,9 @@ func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape 
 			shape.Losses[name] = lost
 		}
 		if read := new(commonSchema).plain(stored.Type); !arrow.TypeEqual(read, stored.Type) && c.GetType() != "UUID" {
-			shape.Retyped[name] = "has the type " + stored.Type.String() + ", and is read as " + read.String()
+			shape.Retyped[name] = fmt.Sprintf("has the type %.200s, and is read as %.200s", stored.Type, read)
+		} else if name != stored.Name {
+			shape.Retyped[name] = fmt.Sprintf("is named %.60q in its file, but each column needs a name of its own", stored.Name)
 		}
 		if t, ok := own.Type.(*arrow.TimestampType); ok && t.TimeZone != "" && t.TimeZone != "UTC" {
 			shape.Zones[name] = t.TimeZone

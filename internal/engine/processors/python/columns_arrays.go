@@ -48,10 +48,16 @@ func hasFixedNumbers(t arrow.DataType) bool {
 	return numberCodes[t.ID()] != ""
 }
 
+// hasTensors reports whether a list's elements have Arrow's type for tensors, and so a shape of their own.
+func hasTensors(t arrow.DataType) bool {
+	list, ok := t.(arrow.ListLikeType)
+	return ok && format.AnyField(list.ElemField(), format.IsTensor)
+}
+
 // becomesArray reports whether a field's lists become numpy arrays of a dtype.
 func becomesArray(f arrow.Field) bool {
 	if formerType(f) != "ndarray" {
-		return formerType(f) == "" && hasFixedNumbers(f.Type)
+		return formerType(f) == "" && hasFixedNumbers(f.Type) && !hasTensors(f.Type)
 	}
 	t := f.Type
 	for elementOf(t) != nil {

@@ -129,7 +129,8 @@ func (m *message) reader64(f arrow.Field, chunk arrow.Array) (arrow.DataType, fu
 
 // isVector reports whether a column's lists become arrays in a batch, though they are lists in a record.
 func isVector(f arrow.Field) bool {
-	return elementOf(f.Type) != nil && hasFixedNumbers(elementOf(f.Type)) && formerType(f) == ""
+	hasNumbers := elementOf(f.Type) != nil && hasFixedNumbers(elementOf(f.Type))
+	return hasNumbers && formerType(f) == "" && !hasTensors(f.Type)
 }
 
 func (m *message) numpyColumn(p pickle, f arrow.Field, chunks []arrow.Array) pickle {

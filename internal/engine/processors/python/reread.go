@@ -8,6 +8,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/extensions"
 
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/reader"
@@ -47,6 +48,10 @@ func nestedGetter(f arrow.Field, column arrow.Array) getter {
 	case *array.Dictionary:
 		get := newGetter(plainLayout(f), c.Dictionary())
 		return func(row int) value { return get(c.GetValueIndex(row)) }
+	case *extensions.Bool8Array:
+		return func(row int) value {
+			return value{kind: kindBool, n: int64(min(uint8(c.Storage().(*array.Int8).Value(row)), 1))}
+		}
 	case *array.Struct:
 		return structGetter(f, c)
 	case *array.Map:

@@ -26,6 +26,7 @@ import (
 var noteFiles = map[string]string{
 	"a.csv": "k,v\n1,7\n2,x\n", "a.txt": "a\nb\n", "table": "k,v\n1,7\n2,8\n", "numbers": "1,2,3\n4,5,6\n7,8,9\n",
 	"two.csv": "1,a;b\n2,c;d\n", "one.csv": "root:x:0\nbin:x:1\n", "names.csv": "AD,Andorra\nAT,Austria\n", "year.csv": "country,2024\nAustria,5\n",
+	"set.py":      "def f(r): return {'v': {1}}\n",
 	"version.csv": "v\n1.9\n1.10\n", "packed.xz": "\xfd7zXZ\x00",
 	"table.py": "import millrace\nif millrace.table('t'):\n async def f(x): pass\n",
 	"code.csv": "v\n900\n12e3\n", "many.csv": "a,b,c,d\n1.9,1.9,1.9,1.9\n1.10,1.10,1.10,1.10\n",
@@ -82,6 +83,8 @@ var noteCases = []struct {
 	{note.JoinedRuns, "--command echo --each-line --command cat a.csv", nil},
 	{note.BesideOut, "--command 'tee {out} {out}.log' a.csv -o beside --output-name {name}", nil},
 	{note.DryRunEnds, "--dry-run --command 'cat {}' --command cat a.csv", nil},
+	{note.MissingForQuery, "--python f.py:f --sql 'FROM input WHERE w IS NULL' --python f.py:f a.csv", nil},
+	{note.LostForms, "--python set.py:f --sql 'FROM input, range((SELECT count(*) FROM input))' a.csv", nil},
 	{note.ChangedOnWrite, `"SELECT 'nan'::DOUBLE x FROM input" a.csv -o new/ --output-format json`, nil},
 	{note.ChangedForPython, "--sql 'SELECT to_months(k::INT) m FROM input' --python f.py:f a.csv", nil},
 	{note.ChangedResult, "--python results.py:mixed a.csv", nil},

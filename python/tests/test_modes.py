@@ -83,7 +83,7 @@ def test_mistakes_fail(verb, message):
 
 def test_filtered_lines_stay_lines(tmp_path):
     (tmp_path / "a.txt").write_text("a\n\nbc\nd\n")
-    data = mill.read(tmp_path / "a.txt").filter(bool).filter(lambda line: line != "d", inputs="line")
+    data = mill.read(tmp_path / "a.txt").filter(bool).limit(9).filter(lambda line: line != "d", inputs="line")
     assert list(data.map(lambda line: {"text": line.upper()})) == [{"text": "A"}, {"text": "BC"}]
 
 

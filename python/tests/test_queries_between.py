@@ -108,6 +108,7 @@ def test_queries_after_no_records():
     nothing = mill.read(NUMBERS).map(lambda r: None)
     assert list(nothing.drop_columns("x").filter("s LIKE 'a'").select("id").sort("id")) == []
     assert list(nothing.aggregate(n="count(*)", total="sum(x)")) == [{"n": 0, "total": None}]
+    assert list(nothing.union(NUMBERS)) == NUMBERS
     assert list(nothing.groupby("k").map_groups(lambda g: 1 / 0)) == []
     assert mill.read(NUMBERS).filter("false").filter(bool).to_arrow().column_names == ["n"]
 

@@ -94,7 +94,9 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 			err = b.addQuery(ctx, &pb.Stage{Processor: &pb.Stage_Sql{Sql: query}})
 		}
 	case s.GetSql() != "":
+		hadLines := b.flow.lines || b.flow.source && b.flow.format == pb.Format_FORMAT_LINES
 		err = b.addQuery(ctx, s)
+		b.flow.lines = err == nil && hadLines && b.passesAll(ctx, s)
 	case s.GetCommand() != "":
 		err = b.addCommand(ctx, s)
 	case s.GetPython() != "":

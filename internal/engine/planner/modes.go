@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -94,4 +95,13 @@ func (b *builder) keptFlow(o *pb.PythonOptions, declared []*workpb.Column) (flow
 // hasLines reports whether a Python function gets a str for a record that has only the column line.
 func (b *builder) hasLines() bool {
 	return b.flow.lines || b.flow.format == pb.Format_FORMAT_LINES || b.input.stage.GetCommand() != ""
+}
+
+// passesAll reports whether a stage's query hands its records to a later stage with `*`.
+func (b *builder) passesAll(ctx context.Context, s *pb.Stage) bool {
+	if b.next == nil {
+		return false
+	}
+	usage := derive.UsageOf(ctx, b.queries, s.GetSql())
+	return usage != nil && usage.Passes
 }

@@ -30,7 +30,7 @@ type flow struct {
 	raw bool
 	// varies means that the records are undeclared tables of a Python function. Each batch has its own columns.
 	varies bool
-	// lines means that the records are lines which have passed a filter.
+	// lines means that the records are lines which have passed a filter, or a query with `*`.
 	lines bool
 	// printed is set while a program's text may still become records.
 	printed *printing

@@ -70,24 +70,47 @@ func typedColumns(schema *arrow.Schema) []*workpb.Column {
 	return columns
 }
 
-// foundForms is a question to Planner.WithForms, and its answer.
-type foundForms struct {
-	step   *workpb.SqlStep
+// described is a query over one input, as the first batch with its columns has found it.
+type described struct {
+	input  []*workpb.Column
+	query  string
 	result []*workpb.Column
 }
 
-// withForms is Planner.WithForms for a result that is known only now.
-func (r *run) withForms(ctx context.Context, result []*workpb.Column) (_ []*workpb.Column, err error) {
-	step := &workpb.SqlStep{Query: r.q.sql, Columns: r.columns, Tables: r.q.step.GetTables(), Result: result}
+// describe finds the columns of the answer, and returns the query that exports them.
+func (r *run) describe(ctx context.Context, i *instance) (query string, result []*workpb.Column, err error) {
+	step := &workpb.SqlStep{Query: r.q.sql, Columns: r.columns, Tables: r.q.step.GetTables()}
 	if len(r.columns) == 0 {
 		step.Columns = r.found
 	}
-	if len(result) == 0 || !ReadsForms(step) {
-		return result, nil
+	same := func(a, b *workpb.Column) bool { return proto.Equal(a, b) }
+	if last := r.q.described.Load(); last != nil && slices.EqualFunc(last.input, step.Columns, same) {
+		return last.query, last.result, nil
 	}
-	if last := r.q.forms.Load(); last != nil && proto.Equal(last.step, step) {
-		return last.result, nil
+	if step.Result, err = i.db.Describe(ctx, step.Query); err != nil {
+		return step.Query, nil, nil //nolint:nilerr // running the query reports the error
 	}
+	if r.passesPlaceholder(step.Result) {
+		step.Query, step.Result = "SELECT * EXCLUDE json FROM ("+step.Query+"\n)", step.Result[1:]
+	}
+	if query, result = exported(step.Query, step.Result), step.Result; ReadsForms(step) {
+		result, err = r.withForms(ctx, step)
+	}
+	if err == nil && r.q.step.GetRowByRow() { // the columns of another query may depend on its values
+		r.q.described.Store(&described{step.Columns, query, result})
+	}
+	return query, result, err
+}
+
+// passesPlaceholder reports whether an answer begins with the placeholder, and has columns of its own.
+func (r *run) passesPlaceholder(result []*workpb.Column) bool {
+	hasOwn := slices.ContainsFunc(r.q.step.GetTables(), func(t *workpb.Table) bool { return format.Find(t.GetColumns(), "json") != nil })
+	begins := len(result) > 1 && proto.Equal(result[0], placeholder)
+	return begins && !hasOwn && slices.Contains(r.found, placeholder)
+}
+
+// withForms is Planner.WithForms for a result that is known only now.
+func (r *run) withForms(ctx context.Context, step *workpb.SqlStep) (_ []*workpb.Column, err error) {
 	p := r.q.engine.takePlanner()
 	if p == nil {
 		if p, err = newPlanner(r.q.engine.opts, r.q.engine); err != nil {
@@ -102,6 +125,5 @@ func (r *run) withForms(ctx context.Context, result []*workpb.Column) (_ []*work
 	if !shown && r.a.Note != nil {
 		r.a.Note(note.LostForms.New())
 	}
-	r.q.forms.Store(&foundForms{step, result})
 	return result, nil
 }

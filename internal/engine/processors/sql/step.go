@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -53,8 +54,8 @@ type query struct {
 	shared  *sharedTables
 	closed  atomic.Bool
 
-	forms   atomic.Pointer[foundForms] // the latest
-	missing sync.Map                   // the columns that a record batch has lacked, by lower-case name
+	described atomic.Pointer[described] // the latest
+	missing   sync.Map                  // the columns that a record batch has lacked, by lower-case name
 
 	excerpts   *excerpt.Folder
 	fetchesAll atomic.Bool // the step's selections have proved too narrow
@@ -115,6 +116,9 @@ func (r *run) batch(ctx context.Context) error {
 	return r.text(ctx)
 }
 
+// placeholder is the column of a table that would have none.
+var placeholder = &workpb.Column{Name: "json", Type: "JSON"}
+
 // empty runs the query over no records, since an aggregate has an answer even then. If the columns
 // are unknown, a query over a micro-batch has no answer. One over the whole input, which has
 // statements that run before it, gets each column that it names.
@@ -126,8 +130,8 @@ func (r *run) empty(ctx context.Context) error {
 		return nil
 	}
 	for named := []*workpb.Column{}; ; {
-		if r.found = named; len(named) == 0 { // a table needs a column
-			r.found = []*workpb.Column{{Name: "json", Type: "JSON"}}
+		if r.found = named; len(named) == 0 {
+			r.found = []*workpb.Column{placeholder}
 		}
 		err := r.with(ctx, kind{}, func(i *instance) error {
 			if err := i.define(ctx, duckdb.SelectNulls(r.found)+" WHERE false"); err != nil {
@@ -138,8 +142,8 @@ func (r *run) empty(ctx context.Context) error {
 		switch name := missingColumn(err); {
 		case err == nil:
 			return nil
-		case strings.Contains(err.Error(), "SELECT list is empty") && format.Find(r.found, "json") == nil:
-			named = append(named, &workpb.Column{Name: "json", Type: "JSON"})
+		case strings.Contains(err.Error(), "SELECT list is empty") && !slices.Contains(r.found, placeholder):
+			named = append(named, placeholder)
 		case name != "" && format.Find(r.found, name) == nil:
 			named = append(named, &workpb.Column{Name: name, Type: NoType})
 		default:
@@ -196,9 +200,7 @@ func (r *run) query(ctx context.Context, i *instance) (err error) {
 	}
 	query, columns := r.q.sql, r.q.step.GetResult()
 	if len(columns) == 0 { // the planner doesn't know them
-		columns, _ = i.db.Describe(ctx, query) // running the query reports the error
-		query = exported(query, columns)
-		if columns, err = r.withForms(ctx, columns); err != nil {
+		if query, columns, err = r.describe(ctx, i); err != nil {
 			return err
 		}
 	}

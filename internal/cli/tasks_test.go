@@ -104,7 +104,7 @@ var everydayTasks = []everydayTask{{
 	name: "one model per group", programs: "python3",
 	given: `printf 'shop,sold\na,1\nb,5\na,3\n' >sales.csv
 		echo 'def fit(g): return {"shop": g["shop"][:1], "mean": [g["sold"].mean()]}' >model.py
-		echo '{source: {paths: [sales.csv]}, stages: [{python: "model.py:fit", python_options: {batches: true, format: numpy, group_by: [shop]}}]}' >job.yaml`,
+		echo '{source: {files: [sales.csv]}, stages: [{python: "model.py:fit", python_options: {batches: true, format: numpy, group_by: [shop]}}]}' >job.yaml`,
 	servers: []func(*world){withNumpy},
 	typed:   [2]string{`millrace run job.yaml -o models.csv`},
 	check:   `cat models.csv`, want: "shop,mean\na,2.0\nb,5.0\n",

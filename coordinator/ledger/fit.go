@@ -26,6 +26,8 @@ func (l *Ledger) stageBlocked(k *work) why.Reason {
 	j := k.job
 	due := j.Submitted.Add(j.Settings.Delay.AsDuration())
 	switch {
+	case j.failing != nil:
+		return why.Reason{Kind: why.Failing}
 	case j.Uploading:
 		return why.Reason{Kind: why.Uploading}
 	case l.earlierOf(j) != nil:

@@ -48,6 +48,7 @@ type job struct {
 	limits   jobspec.StepLimits
 	rates    []rate // one for each of limits
 	cutOff   why.CutOff
+	failing  *failing // nil unless the job only waits for its running calls
 
 	arriving   plan.Time // when its client last uploaded
 	runnableAt plan.Time // when a worker last ran it, or could have
@@ -255,6 +256,9 @@ func (l *Ledger) endWork(k *work) {
 func (l *Ledger) requeue(j *job) {
 	live := l.jobs[j.ID] == j
 	l.sizeQueues(j)
+	if live && j.failing != nil && !j.runsBefore(j.failing.stage) {
+		l.scheduleJob(j, l.now, l.failureDue(j.failing))
+	}
 	for _, k := range j.works {
 		offered := live && l.stageBlocked(k).Kind == why.Nothing && l.hasLeasable(k)
 		l.newWork = l.newWork || offered && !k.offered

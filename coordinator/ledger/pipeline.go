@@ -8,7 +8,9 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/factsv1"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -27,6 +29,8 @@ const (
 	startUp = 5 * time.Second
 	// hostWait is the least time for which a batch waits for a worker that has loaded its function.
 	hostWait = 5 * time.Second
+	// failureWait is the most time that a failure waits for the running batches of earlier stages.
+	failureWait = time.Minute
 )
 
 // flow is the volatile state of a stage in a pipeline.
@@ -166,6 +170,42 @@ func (l *Ledger) feedable(k, consumer *work) plan.Position {
 		return g.Front
 	}
 	return g.Width
+}
+
+// failing is a consumer's failure that has not ended its job yet.
+type failing struct {
+	stage int
+	fault *facts.Fault
+}
+
+// failAt fails a job because of a range. The earlier stages of a pipeline first finish their running batches, so that a
+// retry doesn't repeat those calls.
+func (l *Ledger) failAt(k *work, r plan.Range, fault *facts.Fault) {
+	j := k.job
+	if j.failing == nil {
+		if !k.isFed() || !j.runsBefore(k.stage) {
+			l.endJob(j, state.PhaseFailed, fault)
+			return
+		}
+		j.failing = &failing{k.stage, fault}
+		l.scheduleJob(j, l.now.Add(failureWait), l.failureDue(j.failing))
+	}
+	l.cancelRange(k, r.From, r.To, "the job fails")
+	l.requeue(j)
+}
+
+// failureDue returns the timer that ends a job with a failure, unless the job was retried since.
+func (l *Ledger) failureDue(f *failing) func(*job) {
+	return func(j *job) {
+		if j.failing == f {
+			l.endJob(j, state.PhaseFailed, f.fault)
+		}
+	}
+}
+
+// runsBefore reports whether a stage before the given one has a lease.
+func (j *job) runsBefore(stage int) bool {
+	return j.findWork(func(k *work) bool { return k.stage < stage && k.leases > 0 }) != nil
 }
 
 // A stage of a pipeline often waits for records. If any free slot got its next batch, every worker would load its

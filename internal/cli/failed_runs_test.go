@@ -6,6 +6,7 @@ import (
 	"bufio"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -205,6 +206,18 @@ const twoSteps = "run lines.txt --each-line --command 'sh p.sh' --command 'sh p.
 func TestFailedRunHintSaysWhatRunsAgain(t *testing.T) {
 	w := newWorld(t, threeItems)
 	w.provoke(w.words(twoSteps), note.RetryInFull, note.RetryRepeats)
+}
+
+func TestRetryOfAPipelineAppendsItsRecords(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip(err)
+	}
+	w := newWorld(t, threeItems)
+	w.write("f.py", "import os\ndef f(x):\n    assert x != 'b' or os.path.exists('fixed')\n    return {'x': x}\ndef g(r): return r\n")
+	w.provoke(w.words("run lines.txt --retries 0 --python f.py:f --python f.py:g --max-bad 1 -o out.csv"), note.RetryAppends)
+	w.write("fixed", "")
+	w.want(w.line("retry"), 0, "")
+	w.wantText("out.csv", "x\na\nc\nb\n")
 }
 
 func TestFailedRunBeforeNamedOutputs(t *testing.T) {

@@ -130,6 +130,26 @@ def test_a_retry_repeats_no_paid_call(tmp_path, broken, columns):
     assert sorted(map(int, paid.read_text().split())) == list(range(200))
 
 
+def test_a_failure_keeps_the_running_calls_of_earlier_steps(tmp_path):
+    async def pay(record):
+        log(tmp_path / "paid", record["range"])
+        while record["range"] and not (tmp_path / "failed").exists():
+            await asyncio.sleep(0.2)
+        return record
+
+    def fail_once(record):
+        if not (tmp_path / "failed").exists():
+            (tmp_path / "failed").touch()
+            raise ValueError
+        return record
+
+    chain = mill.sql("FROM range(50)", key=tmp_path.name).map(pay).map(fail_once, retries=0)
+    with pytest.raises(mill.JobError, match="ValueError"):
+        chain.to_arrow()
+    assert chain.to_arrow()["range"].to_pylist() == list(range(50))
+    assert sorted(map(int, (tmp_path / "paid").read_text().split())) == list(range(50))
+
+
 def test_a_limit_stops_all_steps(tmp_path):
     def first(record):
         log(tmp_path / "calls", "call")

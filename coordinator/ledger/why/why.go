@@ -32,6 +32,7 @@ const (
 	Later                 // the named stage waits for this one: N of M positions are done
 	Reader                // the job waits for its result to be read
 	Packing               // the stage's input is being written to the store
+	Failing               // a stage has failed, and the earlier ones finish their batches
 	NoWorkers             // no worker is attached
 	NoHosts               // no host of --ssh is attached
 	Pool                  // Name says what a pool does, or why it can't help
@@ -137,6 +138,8 @@ func (r Reason) String() string {
 		return fmt.Sprintf("stage `%s` waits for the previous stage, which is %.0f%% done", r.Name, 100*float64(r.N)/float64(max(r.M, 1)))
 	case Reader:
 		return "the job waits for its result to be read"
+	case Failing:
+		return "a step has failed, and the earlier steps finish their running calls"
 	case Packing:
 		return "its input is being written to the store"
 	case Pool:

@@ -100,7 +100,7 @@ func (b *builder) joinsCalls(how caller) bool {
 // calls, holds no GPU or cores for the earlier steps, and shares no failure with a paid call.
 func (b *builder) wantsOwnLeases(how caller) bool {
 	s, sum := b.last.stage, needs.Of(b.current)
-	if s.GetPython() == "" || !callsPythonBySpeed(b.current) {
+	if s.GetPython() == "" || sum.Warm == 0 {
 		return false
 	}
 	isPaid := b.hasRate() || jobspec.LimitsOf(b.spec, s).GetRate() != nil
@@ -108,7 +108,14 @@ func (b *builder) wantsOwnLeases(how caller) bool {
 		return isPaid
 	}
 	hasNeeds := sum.GPUs > 0 || s.GetGpus() > 0 || max(sum.CPUs, int(s.GetCpus())) > 1
-	return isPaid || hasNeeds || how.records > 1
+	mayBePaid := isPaid || slices.ContainsFunc(b.current.GetSteps(), mapsRecords)
+	return mayBePaid || hasNeeds || how.records > 1
+}
+
+// mapsRecords reports whether a step makes its results by a Python call for each record.
+func mapsRecords(step *workpb.Step) bool {
+	options := step.GetPython().GetOptions()
+	return step.GetPython() != nil && !options.GetBatches() && !options.GetFilter()
 }
 
 // hasRate reports whether a step of the current stage has a rate.

@@ -349,6 +349,7 @@ def load(settings, wait):
     convert = converter(settings["format"]) if settings["batches"] else None
     args = {name: parsed(text) for name, text in settings["args"].items()}
     module = run_module(settings)
+    reseed()
     owner, name, function = find(module, settings["path"], settings["function"])
     Coded.codec = None if settings["batches"] else vars(module).get("__millrace_codec__")
     if isinstance(function, type) and not is_record_type(function):
@@ -367,7 +368,6 @@ def load(settings, wait):
         function = functools.partial(function, **args)
     if settings["inputs"] or settings["column"]:
         function = adapted(function, settings)
-    reseed()
     return (lambda table: function(convert(table))) if convert else function, asynchronous
 
 

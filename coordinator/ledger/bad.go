@@ -237,7 +237,7 @@ func (k *work) maxBad(o *workpb.Outcome) uint64 {
 		return anyBad
 	}
 	if k.overRecords() { // the share refers to this stage's own records
-		return k.othersBad() + j.MaxBad().Of(float64(k.durable.Width))
+		return k.othersBad() + k.badShare()
 	}
 	var all, allowed int64
 	for n, g := range j.Stages {

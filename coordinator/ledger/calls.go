@@ -37,7 +37,7 @@ func (k *work) sizedByCalls() bool {
 // haste says how soon the stage's results are wanted.
 func (k *work) haste() cut.Haste {
 	switch {
-	case !k.job.Unordered(k.stage):
+	case !k.job.Unordered(k.job.PipelineEnd(k.stage)):
 		return cut.NoHaste
 	case slices.ContainsFunc(k.plan.Steps, func(s *workpb.Step) bool { return s.GetCommand().GetEach() }):
 		return cut.EachCall

@@ -74,7 +74,8 @@
 //   - How many batches does an exchange get? batches in cut/partitions.go.
 //   - Which stages run at the same time? Open in state/open.go, chooseOf in stages.go.
 //   - When does a stage of a pipeline wait for the next one? feedable, queueSize in pipeline.go.
-//   - Which worker gets the next batch of a model? wouldLoadAgain in pipeline.go.
+//   - Which worker gets the next batch of a model? wouldLoadAgain in hosts.go.
+//   - When does a failure in a pipeline end its job? failAt in failing.go.
 //   - Which outputs does a batch read? inputs in reads.go.
 //   - When are a stage's outputs deleted? release in state/graph.go, dropReleased in reads.go.
 //   - Which user and job get the next slot? servedBefore in shares.go.

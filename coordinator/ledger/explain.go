@@ -88,6 +88,9 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	if j == nil {
 		return nil
 	}
+	if j.failing != nil {
+		return []why.Reason{{Kind: why.Failing}}
+	}
 	k := l.neediest(j)
 	if r := l.blocked(k); r.Kind != why.Nothing {
 		return []why.Reason{r}

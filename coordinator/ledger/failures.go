@@ -325,7 +325,7 @@ func (l *Ledger) failJobBy(t *task, reason string, causes ...*pb.Note) {
 	if first := l.firstCause(t); first != nil {
 		fault.Class, fault.Detail, fault.Attempt = first.Class, first.Detail, 1
 	}
-	l.failAt(k, t.rangeOf(), fault)
+	l.failAt(t, fault)
 }
 
 // firstCause returns the first logged error of a batch, which is usually the cause of the later

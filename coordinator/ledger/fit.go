@@ -26,7 +26,7 @@ func (l *Ledger) stageBlocked(k *work) why.Reason {
 	j := k.job
 	due := j.Submitted.Add(j.Settings.Delay.AsDuration())
 	switch {
-	case j.failing != nil:
+	case j.failing.blocks():
 		return why.Reason{Kind: why.Failing}
 	case j.Uploading:
 		return why.Reason{Kind: why.Uploading}
@@ -209,7 +209,7 @@ func (l *Ledger) readable(k *work) plan.Position {
 		return g.Front
 	}
 	if consumer := k.consumer(); consumer != nil {
-		return l.feedable(k, consumer)
+		return min(l.feedable(k, consumer), k.job.failing.lastBefore(k.stage))
 	}
 	read, most := max(k.job.Read, k.job.sent), l.cfg.UnreadOutputs
 	if k.job.Unordered(k.stage) {

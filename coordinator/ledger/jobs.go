@@ -48,7 +48,7 @@ type job struct {
 	limits   jobspec.StepLimits
 	rates    []rate // one for each of limits
 	cutOff   why.CutOff
-	failing  *failing // nil unless the job only waits for its running calls
+	failing  *failing // may be nil
 
 	arriving   plan.Time // when its client last uploaded
 	runnableAt plan.Time // when a worker last ran it, or could have
@@ -256,8 +256,8 @@ func (l *Ledger) endWork(k *work) {
 func (l *Ledger) requeue(j *job) {
 	live := l.jobs[j.ID] == j
 	l.sizeQueues(j)
-	if live && j.failing != nil && !j.runsBefore(j.failing.stage) {
-		l.scheduleJob(j, l.now, l.failureDue(j.failing))
+	if live {
+		l.checkFailing(j)
 	}
 	for _, k := range j.works {
 		offered := live && l.stageBlocked(k).Kind == why.Nothing && l.hasLeasable(k)

@@ -157,7 +157,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 		if x != nil {
 			x.task.describeIn(fault)
 		}
-		l.failAt(k, r, fault)
+		l.endJob(j, state.PhaseFailed, fault)
 		return
 	}
 	if o.Kind == plan.KindPlan {

@@ -8,9 +8,6 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/workers"
-	facts "github.com/millrace/millrace/internal/factsv1"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -27,10 +24,8 @@ const (
 	// startUp is the time after its first finished batch in which a producer doesn't run far ahead of the others.
 	// They are often slow only because their processes start.
 	startUp = 5 * time.Second
-	// hostWait is the least time for which a batch waits for a worker that has loaded its function.
-	hostWait = 5 * time.Second
-	// failureWait is the most time that a failure waits for the running batches of earlier stages.
-	failureWait = time.Minute
+	// queriedRecords is the least size of a batch of a stage that only runs a query.
+	queriedRecords = 1024
 )
 
 // flow is the volatile state of a stage in a pipeline.
@@ -40,12 +35,7 @@ type flow struct {
 	recordBytes float64       // the size of the latest records in its queue; 0 if unknown
 	queueSize   float64       // the records that should wait for it
 	anyGroup    *group        // includes the workers of all stages of the job
-
-	hosts     map[plan.WorkerID]int // the most leases that each worker has had at once
-	processes int                   // the sum of hosts
-	loading   time.Duration         // the longest start of a process
-	hostsOnly plan.Time             // until then, no further process starts
-	hasTimer  bool                  // for hostsOnly
+	hosts
 }
 
 func (k *work) inPipeline() bool { return k.flow.anyGroup != nil }
@@ -62,7 +52,7 @@ func (k *work) consumer() *work {
 // beginFlow sets up a stage of a pipeline.
 func (l *Ledger) beginFlow(k *work) {
 	anyStage := &work{job: k.job, plan: &workpb.StagePlan{}}
-	k.flow = flow{width: k.durable.Width, anyGroup: l.acquireGroup(anyStage), hosts: map[plan.WorkerID]int{}}
+	k.flow = flow{width: k.durable.Width, anyGroup: l.acquireGroup(anyStage), hosts: hosts{most: map[plan.WorkerID]int{}}}
 	if k.isFed() {
 		l.grow(k)
 	}
@@ -104,7 +94,7 @@ func (k *work) callPositions() plan.Position { return plan.Position(max(k.calls(
 
 // wholeCalls shortens the last free range of a growing stage, so that a call waits until it is full.
 func (k *work) wholeCalls(from, to plan.Position) plan.Position {
-	if !k.durable.Growing || to < k.durable.Width {
+	if !k.durable.Growing || to < k.durable.Width || k.job.failing != nil {
 		return to
 	}
 	if k.job.MaxBad().Share > 0 { // one outcome must follow the last record's arrival, because it checks the share
@@ -134,11 +124,20 @@ func (l *Ledger) queueSize(producer, consumer *work) float64 {
 	if consumer.durable.Batches == 0 { // its model may still be loading
 		return calls + 1
 	}
-	records := queuedBatches * readers * float64(consumer.callPace.Usual(&l.cfg.Sizes, l.mostFor(consumer)))
+	records := queuedBatches * readers * l.usualBatch(consumer)
 	if size := consumer.flow.recordBytes; size > 0 {
 		records = min(records, max(writers, readers)*queuedBytes/size)
 	}
 	return max(records, queuedBatches*calls)
+}
+
+// usualBatch returns the records of a consumer's batch while it has plenty.
+func (l *Ledger) usualBatch(k *work) float64 {
+	most := l.mostFor(k)
+	if k.sizedByCalls() {
+		return float64(k.callPace.Usual(&l.cfg.Sizes, most))
+	}
+	return min(max(k.pace.mean*l.cfg.Sizes.Target.Seconds(), queriedRecords), float64(cmp.Or(most, endOfInput)))
 }
 
 // mostFor returns the positions that a batch needs for a LIMIT, or to fill its share of a queue; 0 for any number.
@@ -161,7 +160,7 @@ func (l *Ledger) feedable(k, consumer *work) plan.Position {
 		return bytes >= max(float64(l.cfg.UnreadBytes), heldQueues*size*consumer.flow.recordBytes) || outputs >= unorderedLead*l.cfg.UnreadOutputs
 	}
 	queueIsHeld := tooMuch(float64(next.Queued())*consumer.flow.recordBytes, len(next.Queue.List)-next.Queue.After(next.Front))
-	isStarting := l.now < k.flow.startUpEnd && k.job.works[len(k.job.works)-1].durable.Batches == 0
+	isStarting := l.now < k.flow.startUpEnd && k.job.Stages[k.job.PipelineEnd(k.stage)].Batches == 0
 	ahead := float64(g.Sum.GetRecordsOut() - int64(next.Width))
 	switch {
 	case float64(consumer.free.Size) >= size, queueIsHeld && len(consumer.tasks.List) > 0:
@@ -172,97 +171,22 @@ func (l *Ledger) feedable(k, consumer *work) plan.Position {
 	return g.Width
 }
 
-// failing is a consumer's failure that has not ended its job yet.
-type failing struct {
-	stage int
-	fault *facts.Fault
-}
-
-// failAt fails a job because of a range. The earlier stages of a pipeline first finish their running batches, so that a
-// retry doesn't repeat those calls.
-func (l *Ledger) failAt(k *work, r plan.Range, fault *facts.Fault) {
-	j := k.job
-	if j.failing == nil {
-		if !k.isFed() || !j.runsBefore(k.stage) {
-			l.endJob(j, state.PhaseFailed, fault)
-			return
-		}
-		j.failing = &failing{k.stage, fault}
-		l.scheduleJob(j, l.now.Add(failureWait), l.failureDue(j.failing))
-	}
-	l.cancelRange(k, r.From, r.To, "the job fails")
-	l.requeue(j)
-}
-
-// failureDue returns the timer that ends a job with a failure, unless the job was retried since.
-func (l *Ledger) failureDue(f *failing) func(*job) {
-	return func(j *job) {
-		if j.failing == f {
-			l.endJob(j, state.PhaseFailed, f.fault)
-		}
-	}
-}
-
-// runsBefore reports whether a stage before the given one has a lease.
-func (j *job) runsBefore(stage int) bool {
-	return j.findWork(func(k *work) bool { return k.stage < stage && k.leases > 0 }) != nil
-}
-
-// A stage of a pipeline often waits for records. If any free slot got its next batch, every worker would load its
-// model. So a stage with a concurrency waits a while for the workers that have its processes (delay scheduling:
-// M. Zaharia et al., EuroSys 2010).
-
-// keepsHosts reports whether that rule holds for the stage.
-func (l *Ledger) keepsHosts(k *work) bool {
-	return !l.cfg.OneWorker && k.inPipeline() && k.needs.Warm > 0 && k.mostSlots() > 0
-}
-
-// awaitHosts begins the wait of a stage that has got a batch to lease.
-func (l *Ledger) awaitHosts(k *work) {
-	if k.flow.hostsOnly = l.now.Add(max(hostWait, min(k.flow.loading, maxSlice))); !k.flow.hasTimer {
-		l.hostsDue(k)
-	}
-}
-
-// hostsDue offers a stage to all workers once its wait is over.
-func (l *Ledger) hostsDue(k *work) {
-	if k.flow.hasTimer = l.now < k.flow.hostsOnly; k.flow.hasTimer {
-		l.scheduleJob(k.job, k.flow.hostsOnly, func(*job) { l.hostsDue(k) })
-	} else {
-		l.newWork = true
-	}
-}
-
-// wouldLoadAgain reports whether a lease on a worker would start more processes than the stage can use at once.
-func (l *Ledger) wouldLoadAgain(k *work, w *workers.Worker) bool {
-	if l.now >= k.flow.hostsOnly || l.leasesOn(k, w) < k.flow.hosts[w.Worker] {
-		return false
-	}
-	return k.flow.processes >= k.mostSlots()
-}
-
-// noteHost follows a new lease on a worker.
-func (l *Ledger) noteHost(k *work, w *workers.Worker) {
-	if l.keepsHosts(k) && l.leasesOn(k, w) > k.flow.hosts[w.Worker] {
-		k.flow.hosts[w.Worker]++
-		k.flow.processes++
-	}
-}
-
-// leasesOn counts the leases of a stage that have a slot on a worker.
-func (l *Ledger) leasesOn(k *work, w *workers.Worker) (n int) {
-	for _, x := range l.loads[w].leases {
-		if x.task.work == k && !x.guest() {
-			n++
-		}
-	}
-	return n
-}
-
 // offeredGroup returns the workers that should look at a job, whose first work with a batch to lease is given.
 func (j *job) offeredGroup(first *work) *group {
 	if j.findWork(func(k *work) bool { return k.offered && k.group != first.group }) == nil {
 		return first.group
 	}
 	return cmp.Or(first.flow.anyGroup, first.group)
+}
+
+// badShare returns how many of its records a stage may set aside under a percentage. The stages of a pipeline share it.
+func (k *work) badShare() uint64 {
+	j, good := k.job, 1.0
+	for n := k.stage - 1; j.Feeds(n); n-- {
+		sum := j.Stages[n].Sum
+		good *= 1 - float64(sum.GetRecordsSkipped())/float64(max(sum.GetRecordsIn(), 1))
+	}
+	width := float64(k.durable.Width)
+	all := math.Round(width / max(good, 1e-9)) // without the earlier stages' bad records
+	return uint64(max(float64(j.MaxBad().Of(all))-(all-width), 0))
 }

@@ -165,9 +165,7 @@ func (t *task) inputs(r *workpb.Read) (list []*workpb.Output) {
 // dropReleased deletes the outputs that the job no longer needs after its latest finished batch. A
 // retry of dead letters deletes only those of rounds, because the earlier result is in the same folders.
 func (l *Ledger) dropReleased(j *job) {
-	if j.Before == nil {
-		l.dropOutputs(j.Spent(), 0, endOfInput)
-	}
+	l.dropOutputs(j.Spent(), 0, endOfInput)
 	for _, r := range j.Released() {
 		switch {
 		case j.Before != nil && plan.IterationOf(j.Plan, r.Stage) == nil:

@@ -69,13 +69,9 @@ func (l *Ledger) cancelAll(j *job, reason string) {
 	}
 }
 
-// chooseOf is chooseWarm for the first work of a job that has a batch for the worker. In a pipeline, the last
-// stage goes first.
+// chooseOf is chooseWarm for the first work of a job that has a batch for the worker.
 func (l *Ledger) chooseOf(j *job, w *workers.Worker) (t *task, busy bool) {
-	for i, k := range j.works {
-		if k.inPipeline() {
-			k = j.works[len(j.works)-1-i]
-		}
+	for _, k := range l.worksFor(j, w) {
 		if !k.offered {
 			continue
 		}
@@ -84,6 +80,23 @@ func (l *Ledger) chooseOf(j *job, w *workers.Worker) (t *task, busy bool) {
 		}
 	}
 	return t, busy
+}
+
+// worksFor returns a job's works in the order in which they get a worker's slot. In a pipeline, the last stage goes
+// first. But a stage that waits for this worker goes before those that can run elsewhere.
+func (l *Ledger) worksFor(j *job, w *workers.Worker) []*work {
+	if !j.oldest().inPipeline() {
+		return j.works
+	}
+	var loaded, others []*work
+	for _, k := range slices.Backward(j.works) {
+		if !k.shared() && l.hasIdleProcess(k, w) {
+			loaded = append(loaded, k)
+		} else {
+			others = append(others, k)
+		}
+	}
+	return append(loaded, others...)
 }
 
 // crampedOn reports whether a large batch would take a worker's free slots while other stages of its

@@ -160,6 +160,29 @@ def test_a_limit_stops_all_steps(tmp_path):
     assert len((tmp_path / "calls").read_text().split()) < 1000
 
 
+def test_a_limit_needs_no_later_record():
+    inverted = mill.sql("FROM range(60)").map(lambda r: {"x": 12 // (4 - r["range"])}, retries=0)
+    chain = inverted.map_batches(dict, batch_size=16)
+    assert chain.take(4) == [{"x": x} for x in (3, 4, 6, 12)]
+    with pytest.raises(mill.JobError, match="ZeroDivisionError"):
+        chain.take(5)
+
+
+def test_the_steps_share_a_percentage_of_bad_records():
+    def check(record, rest):
+        assert record["range"] % 20 != rest
+        return record
+
+    def chain(max_bad):
+        return (
+            mill.sql("FROM range(100)", retries=0, max_bad=max_bad).map(check, args=[1]).map(check, args=[2])
+        )
+
+    assert len(list(chain("10%"))) == 90
+    with pytest.raises(mill.JobError, match="9%"):
+        list(chain("9%"))
+
+
 def test_a_step_without_input_gives_no_records(tmp_path):
     nothing = mill.sql("FROM range(9)").filter(lambda _: False).map(dict, concurrency=1, columns="range INT")
     assert list(nothing) == []

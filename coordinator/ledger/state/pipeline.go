@@ -19,19 +19,30 @@ func (j *Job) IsFed(stage int) bool { return j.Feeds(stage - 1) }
 // InPipeline reports whether a stage is a producer or a consumer.
 func (j *Job) InPipeline(stage int) bool { return j.Feeds(stage) || j.IsFed(stage) }
 
+// PipelineEnd returns the last stage of a stage's pipeline, or else that stage.
+func (j *Job) PipelineEnd(stage int) int {
+	for j.Feeds(stage) {
+		stage++
+	}
+	return stage
+}
+
 // flow follows a finished range of a stage in a pipeline. Front is the stage's front before that range.
-func (j *Job) flow(stage int, front plan.Position) {
-	g := j.Stages[stage]
+func (j *Job) flow(r plan.Range, front plan.Position) {
+	g := j.Stages[r.Stage]
 	j.dequeue(g, front, g.Front)
-	if j.Feeds(stage) {
-		j.enqueue(g, j.Stages[stage+1], front)
+	if j.Feeds(r.Stage) {
+		j.enqueue(g, j.Stages[r.Stage+1], front, g.Front)
+		if j.Unordered(j.PipelineEnd(r.Stage)) {
+			j.enqueue(g, j.Stages[r.Stage+1], r.From, r.To)
+		}
 	}
 	j.markGrowing()
 }
 
-// enqueue moves a producer's outputs between a position and its front into its consumer's queue.
-func (j *Job) enqueue(producer, consumer *Stage, from plan.Position) {
-	first, end := producer.Done.After(from), producer.Done.After(producer.Front)
+// enqueue moves a producer's outputs between two positions into its consumer's queue.
+func (j *Job) enqueue(producer, consumer *Stage, from, to plan.Position) {
+	first, end := producer.Done.After(from), producer.Done.After(to)
 	for i := first; i < end; i++ {
 		x := &producer.Done.List[i]
 		if n := RecordsOf(x.Value); n > 0 {
@@ -43,7 +54,7 @@ func (j *Job) enqueue(producer, consumer *Stage, from plan.Position) {
 		producer.Bytes -= x.Value.GetBytes()
 		x.Value = nil
 	}
-	for i := end - 1; i >= first; i-- {
+	for i := end; i >= first; i-- {
 		producer.join(i - 1)
 	}
 	consumer.HandedOut = consumer.Width
@@ -65,8 +76,11 @@ func (j *Job) dequeue(g *Stage, from, to plan.Position) {
 // Queued estimates the records in a stage's queue that wait for its front.
 func (g *Stage) Queued() plan.Position { return min(g.Width-g.Front, g.Queue.Size) }
 
-// Spent returns the outputs that the job's latest RangeDone has dropped from a pipeline.
-func (j *Job) Spent() []Span { return j.spent }
+// Spent returns the outputs that the job's latest RangeDone has dropped from a pipeline. It leaves out those that the
+// job needs again if its retry of dead letters fails.
+func (j *Job) Spent() []Span {
+	return slices.DeleteFunc(slices.Clone(j.spent), func(x Span) bool { return queues(j.Before.stages(), x.Value.GetObject()) })
+}
 
 // markGrowing sets Growing for each consumer.
 func (j *Job) markGrowing() {

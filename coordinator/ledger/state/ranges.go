@@ -179,7 +179,7 @@ func (j *Job) rangeDone(f *facts.RangeDone, basis uint64) error {
 	}
 	front := g.Front
 	if g.insert(r.From, r.To, f.Output); j.InPipeline(r.Stage) {
-		j.flow(r.Stage, front)
+		j.flow(r, front)
 	}
 	if r.Stage == 0 {
 		if err := j.planned(f.Plan); err != nil {

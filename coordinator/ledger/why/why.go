@@ -32,7 +32,7 @@ const (
 	Later                 // the named stage waits for this one: N of M positions are done
 	Reader                // the job waits for its result to be read
 	Packing               // the stage's input is being written to the store
-	Failing               // a stage has failed, and the earlier ones finish their batches
+	Failing               // a stage has failed, and the others finish their batches
 	NoWorkers             // no worker is attached
 	NoHosts               // no host of --ssh is attached
 	Pool                  // Name says what a pool does, or why it can't help
@@ -139,7 +139,7 @@ func (r Reason) String() string {
 	case Reader:
 		return "the job waits for its result to be read"
 	case Failing:
-		return "a step has failed, and the earlier steps finish their running calls"
+		return "a step has failed, and the other steps finish their calls"
 	case Packing:
 		return "its input is being written to the store"
 	case Pool:

@@ -72,7 +72,8 @@ func (b *checker) mayFailByCalls(j *jobModel, job *state.Job) bool {
 		return !x.aside && from < to
 	}
 	overShare := overRecords(j.plan, stage) && uint64(failed) > job.MaxBad().Of(float64(t.width))
-	return overShare || !slices.ContainsFunc(t.done, succeeded)
+	sharesLimit := isFed(j.plan, stage) && job.MaxBad().Share > 0
+	return overShare || sharesLimit || !slices.ContainsFunc(t.done, succeeded)
 }
 
 // hasRuns reports whether the job's calls are runs of a program.

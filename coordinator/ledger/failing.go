@@ -1,0 +1,81 @@
+package ledger
+
+import (
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+// A failure in a pipeline doesn't end its job at once. The earlier stages finish their running batches, so that a
+// retry doesn't repeat those calls. If the pipeline ends in a LIMIT, the records before the failure flow on, because
+// they may be enough.
+
+// failureWait is the most time that a failure waits for the running batches of earlier stages.
+const failureWait = time.Minute
+
+// failing is a failure that has not ended its job yet.
+type failing struct {
+	plan.Range
+	fault       *facts.Fault
+	beforeLimit bool // a later stage's LIMIT may not need the range
+}
+
+// blocks reports whether the failure, which may be nil, stops all leases.
+func (f *failing) blocks() bool { return f != nil && !f.beforeLimit }
+
+// lastBefore returns a stage's last position that comes before the failure, which may be nil.
+func (f *failing) lastBefore(stage int) plan.Position {
+	switch {
+	case f == nil || stage > f.Stage:
+		return endOfInput
+	case stage == f.Stage:
+		return f.From - 1
+	}
+	return -1
+}
+
+// failAt fails a job because of a batch, now or later.
+func (l *Ledger) failAt(t *task, fault *facts.Fault) {
+	k, j, r := t.work, t.work.job, t.rangeOf()
+	if isFirst := !j.failing.blocks() && r.From <= j.failing.lastBefore(r.Stage); isFirst {
+		beforeLimit := k.plan.GetFeeds() && j.StagePlan(j.PipelineEnd(k.stage)).PrefixLimit != nil
+		if waits := k.isFed() && j.runsBefore(k.stage); !waits && !beforeLimit {
+			l.endJob(j, state.PhaseFailed, fault)
+			return
+		}
+		if j.failing = (&failing{r, fault, beforeLimit}); !beforeLimit {
+			l.failIn(j, failureWait)
+		}
+	}
+	l.cancelRange(k, r.From, r.To, "the job fails")
+	l.requeue(j)
+}
+
+// checkFailing ends the wait of a job's failure when nothing is left to wait for.
+func (l *Ledger) checkFailing(j *job) {
+	switch f := j.failing; {
+	case f == nil:
+	case f.beforeLimit && j.Stages[f.Stage].Complete():
+		j.failing = nil
+	case f.beforeLimit && !slices.ContainsFunc(j.works, l.maySucceed), f.blocks() && !j.runsBefore(f.Stage):
+		l.failIn(j, 0)
+	}
+}
+
+// failIn ends a job with its failure after a delay, if it still has that failure then.
+func (l *Ledger) failIn(j *job, delay time.Duration) {
+	f := j.failing
+	l.scheduleJob(j, l.now.Add(delay), func(j *job) {
+		if j.failing == f {
+			l.endJob(j, state.PhaseFailed, f.fault)
+		}
+	})
+}
+
+// runsBefore reports whether a stage before the given one has a lease.
+func (j *job) runsBefore(stage int) bool {
+	return j.findWork(func(k *work) bool { return k.stage < stage && k.leases > 0 }) != nil
+}

@@ -9,7 +9,7 @@ import millrace as mill
     ("habit", "error", "advice"),
     [
         (lambda: mill.col, AttributeError, "is SQL"),
-        (lambda: mill.sql("SELECT 1").repartition, AttributeError, "leave it out"),
+        (lambda: mill.sql("SELECT 1").zip, AttributeError, "join on a key"),
         (lambda: mill.sql("SELECT 1").other, AttributeError, "'other'$"),
         (lambda: mill.map(max, [1], [2]), TypeError, "zip"),
         (lambda: list(mill.map(abs, [1], max_workers=2)), mill.JobError, "max_workers: concurrency=N"),

@@ -28,6 +28,12 @@ inverted = client.read("in.csv").map(lambda record: {"m": helper.invert(record["
 run = inverted.sql("SELECT sum(m) AS total FROM input").write("out.csv", max_bad=1, retries=0)
 assert pathlib.Path("out.csv").read_text() == "total\\n11\\n"
 assert run.bad[0].input == {"n": 0}, run.bad
+
+kept = client.read("in.csv").filter(lambda record: record["n"]).materialize()
+joined = kept.join(client.read("in.csv").filter("n > 1"), "n").union(client.read("in.csv"))
+assert sorted(record["n"] for record in joined) == [0, 1, 2, 2, 3, 3]
+files = client.read("in.csv", format="files").filter(lambda file: file["size"])
+assert list(files.map(lambda file: {"start": file["content"][:1]})) == [{"start": b"n"}]
 """
 
 DISTRUST = """

@@ -1,9 +1,12 @@
 """Workloads as a user of Ray Data types them, and arrays in every verb."""
 
 import io
+import sys
 import wave
+from types import SimpleNamespace
 
 import numpy as np
+import pandas as pd
 import pyarrow.parquet as pq
 import pytest
 from PIL import Image
@@ -27,6 +30,57 @@ def test_crawl_to_vectors():
         Embed, batch_size=2, fn_constructor_args=(2,), concurrency=(1, 2), num_cpus=0.5
     )
     assert vectors.take_batch()["vector"].tolist() == [[8, 8], [6, 6], [15, 15]]
+
+
+def test_arguments_for_the_calls_of_a_class(cluster):
+    class Scale:
+        def __init__(self, base):
+            self.base = base
+
+        def __call__(self, row, factor):
+            return {"id": self.base + row["id"] * factor}
+
+    class Later:
+        async def __call__(self, row, *, less):
+            yield {"id": row["id"] - less}
+
+    data = mill.connect(cluster.server).range(2)
+    data = data.map(Scale, fn_constructor_args=[10], fn_args=[3], compute=mill.ActorPoolStrategy(size=1))
+    assert "concurrency 1" in data.explain()
+    assert data.map(Later, fn_kwargs={"less": 1}).to_pydict() == {"id": [9, 12]}
+
+
+def test_one_partition(tmp_path):
+    data = mill.range(500).repartition(1).map(lambda r: r, columns="id BIGINT")
+    assert data.map_batches(lambda b: {"n": [len(b["id"])]}).take_all() == [{"n": 500}]
+    data.write_parquet(tmp_path)
+    assert [len(pq.read_table(path)) for path in tmp_path.glob("*.parquet")] == [500]
+
+
+def test_labels_beside_pictures(tmp_path):
+    Image.new("L", (4, 2)).save(tmp_path / "a.png")
+    (labels := tmp_path / "labels.csv").write_text("n\n1\n")
+    assert mill.read_images(tmp_path).count() == 1
+    assert list(mill.read_csv(labels, include_paths=True)) == [{"n": 1, "path": str(labels)}]
+    labels.write_text("filename,n\na.png,1\n")
+    with pytest.raises(mill.JobError, match="without the columns filename"):
+        list(mill.read_csv(labels, include_paths=True))
+
+
+def test_metadata_of_pandas_gets_a_note_only_if_it_matters(tmp_path, capfd):
+    plain = pd.DataFrame({"n": [1, 2], "text": "a", "day": pd.Timestamp(0)})
+    for frame in (plain, plain.set_index("text"), plain[1:], plain.astype({"n": "Int64"})):
+        frame.to_parquet(tmp_path / "a.parquet")
+        mill.read(tmp_path / "a.parquet").take_all()
+        assert ("not copied" in capfd.readouterr().err) == (frame is not plain)
+
+
+def test_torch_gets_no_null(monkeypatch):
+    monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(as_tensor=lambda a, dtype, device: [*a, dtype]))
+    batches = mill.read({"n": [1, 2]}).iter_torch_batches(batch_size=2, dtypes={"n": "half"})
+    assert list(batches) == [{"n": [1, 2, "half"]}]
+    with pytest.raises(TypeError, match="without NULL"):
+        list(mill.read({"n": [1, None]}).iter_torch_batches())
 
 
 def test_sound(tmp_path):

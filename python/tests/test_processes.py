@@ -70,6 +70,13 @@ def test_changes_of_a_module_are_named(settings, tmp_path):
         mill.map(settings.read, []).close()
 
 
+def test_a_module_from_pip_gets_no_warning(settings, tmp_path):
+    (tmp_path / "a.dist-info").mkdir()
+    (tmp_path / "a.dist-info/RECORD").write_text("settings.py,,\n")
+    settings.SIZE = 5
+    mill.map(settings.read, []).close()
+
+
 SCRIPT = """
 import dataclasses, functools, multiprocessing, millrace, settings
 

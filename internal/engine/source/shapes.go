@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"cmp"
 	"crypto/sha256"
+	"encoding/json"
 	"fmt"
+	"regexp"
 	"slices"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -139,6 +141,9 @@ func columnAt(columns []*workpb.Column, name string) int {
 // shapeOf describes a file with a schema. Recorded is the Arrow schema that its writer has recorded, and keys are
 // those of the file's metadata.
 func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape {
+	if text, _ := recorded.Metadata().GetValue("pandas"); isPlainFrame(text) {
+		keys = slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return key == "pandas" })
+	}
 	shape := &Shape{
 		Columns: columnsOf(schema), Folders: format.FolderTypes(recorded), Metadata: map[string][]string{"": format.ForeignKeys(keys)},
 		Marked: map[string]string{}, Retyped: map[string]string{}, Losses: map[string]string{}, Zones: map[string]string{}, Variants: map[string]string{},
@@ -175,6 +180,30 @@ func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape 
 		}
 	}
 	return shape
+}
+
+// impliedDtype matches the types that pandas also chooses without its metadata.
+var impliedDtype = regexp.MustCompile(`^(object|str|bool|(u?int|float)\d+|(datetime|timedelta)64\[.*)$`)
+
+// isPlainFrame reports whether pandas' metadata only repeats the schema, and numbers the rows.
+func isPlainFrame(metadata string) bool {
+	type index struct {
+		Name        string
+		Start, Step int
+	}
+	type column struct {
+		Dtype string `json:"numpy_type"`
+	}
+	var frame struct {
+		Indexes    []index `json:"index_columns"` // a stored index is a string, which fails to decode
+		Columns    []column
+		Attributes map[string]any
+	}
+	if json.Unmarshal([]byte(metadata), &frame) != nil || len(frame.Attributes) > 0 {
+		return false
+	}
+	return !slices.ContainsFunc(frame.Indexes, func(i index) bool { return i != index{Step: 1} }) &&
+		!slices.ContainsFunc(frame.Columns, func(c column) bool { return !impliedDtype.MatchString(c.Dtype) })
 }
 
 // shared returns the one Shape of all files that are described alike. Stored tells their schemas apart.

@@ -3,6 +3,7 @@
 import typing as _typing
 
 from . import _advice
+from ._aliases import ActorPoolStrategy
 from ._client import Client, connect, ssh
 from ._dataset import Dataset
 from ._errors import BadInput, JobError, Run
@@ -13,6 +14,7 @@ from ._options import Options, StepOptions
 from ._verbs import Groups
 
 __all__ = [
+    "ActorPoolStrategy",
     "BadInput",
     "BadRecord",
     "Client",
@@ -25,6 +27,7 @@ __all__ = [
     "StepOptions",
     "connect",
     "cpus",
+    "from_glob_path",
     "from_items",
     "from_numpy",
     "map",
@@ -46,6 +49,7 @@ map = _local.map
 read = from_pandas = from_arrow = from_pydict = _local.read
 range = _local.range
 from_items = from_pylist = _local.from_items
+from_glob_path = _local.from_glob_path
 from_numpy = _local.from_numpy
 read_parquet = _local.read_parquet
 read_csv = _local.read_csv
@@ -54,6 +58,7 @@ read_text = _local.read_text
 read_binary_files = _local.read_binary_files
 read_images = _local.read_images
 sql = _local.sql
+TaskPoolStrategy = ActorPoolStrategy
 
 if not _typing.TYPE_CHECKING:  # a type checker would accept every name
 

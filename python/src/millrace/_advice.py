@@ -11,14 +11,14 @@ from ._options import Options
 
 PACKAGE = {
     "col|lit|udf|func": 'an expression is SQL or a function, as in with_column("y", "2 * x")',
-    "(Actor|Task)PoolStrategy": "give the step concurrency=N",
     "starmap": "use map(lambda pair: function(*pair), pairs)",
     ".*Pool.*|imap.*|submit|delayed|remote": "use map(function, items, concurrency=N), which needs no pool",
     "init|shutdown|close|LocalCluster": "map, read and sql start and stop their own processes",
 }
 DATASET = {
-    "repartition|into_(partitions|batches)": "leave it out, because the job divides the work itself",
-    "iter_torch_batches|to_torch.*": "use batches(size), and torch.from_numpy for each array",
+    "to_torch.*": "use iter_torch_batches",
+    "zip": "join on a key, or add the columns with with_column",
+    "stats": "`run` has the statistics of the latest job",
 }
 _OPTIONS = {
     "(n_|num_|max_)?workers|processes|n_jobs|compute": "concurrency=N sets the number of calls at once",
@@ -26,6 +26,7 @@ _OPTIONS = {
     "size": "map_batches takes batch_size=N",
     "num_[cg]pus": "use cpus=N and gpus=N",
     "initializer|initargs": "pass a class as the function, which is made once in each process",
+    "on_error|ignore_errors|max_errored_blocks": "max_bad=N sets up to N bad records aside",
     "sep": "use csv_delimiter",
 }
 

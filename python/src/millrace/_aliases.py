@@ -5,9 +5,11 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
-from ._loader import is_stateful
+from ._function import is_async
+from ._loader import awaiting, is_stateful
 
 _STEP_OPTIONS = {
     "fn_args": "args",
@@ -16,7 +18,9 @@ _STEP_OPTIONS = {
     "fn_constructor_kwargs": "kwargs",
     "num_cpus": "cpus",
     "num_gpus": "gpus",
-    "zero_copy_batch": None,
+    "compute": "concurrency",
+    "max_retries": "retries",
+    **dict.fromkeys(("zero_copy_batch", "retry_exceptions", "memory")),
 }
 BATCH_FORMATS = {"pyarrow": "arrow", "default": "numpy"}
 JOINS = {
@@ -26,6 +30,17 @@ JOINS = {
 }
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+
+@dataclass(frozen=True, kw_only=True)
+class ActorPoolStrategy:
+    """Ray Data's value for `compute=`. Its `size` or `max_size` is the step's `concurrency`."""
+
+    size: int | None = None
+    min_size: int | None = None
+    max_size: int | None = None
+    initial_size: int | None = None
+    max_tasks_in_flight_per_actor: int | None = None
 
 
 def also(**names: str | None) -> Callable[[F], F]:
@@ -51,10 +66,24 @@ def _renamed(given: Mapping[str, Any], names: Mapping[str, str | None]) -> dict[
     return renamed
 
 
-def step_options(function: object, given: Mapping[str, Any]) -> dict[str, Any]:
+def with_call_arguments(function: Any, given: Mapping[str, Any]) -> tuple[Any, Mapping[str, Any]]:
+    """Moves a class's `fn_args` and `fn_kwargs` from the options into a subclass."""
+    if not is_stateful(function):
+        return function, given
+    rest = dict(given)
+    args, kwargs = rest.pop("fn_args", None) or (), rest.pop("fn_kwargs", None) or {}
+    if not (args or kwargs):
+        return function, rest
+
+    def call(self: Any, *item: Any) -> Any:  # nested, because workers lack this module
+        return function.__call__(self, *item, *args, **kwargs)
+
+    members = {"__call__": awaiting(call) if is_async(function.__call__) else call}
+    return type(function.__name__, (function,), members), rest
+
+
+def step_options(given: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a step's options with our names and values, and without those that are None."""
-    if is_stateful(function) and (given.get("fn_args") or given.get("fn_kwargs")):
-        raise TypeError("only the constructor of a class gets arguments: pass them with args= or kwargs=")
     options = _renamed({name: value for name, value in given.items() if value is not None}, _STEP_OPTIONS)
     if "batch_format" in options:
         form = options.pop("format", options["batch_format"])
@@ -63,6 +92,8 @@ def step_options(function: object, given: Mapping[str, Any]) -> dict[str, Any]:
         del options["batch_size"]
     if isinstance(options.get("concurrency"), tuple):  # the least and the most
         options["concurrency"] = options["concurrency"][1]
+    if isinstance(pool := options.get("concurrency"), ActorPoolStrategy):
+        options["concurrency"] = pool.size or pool.max_size
     if "cpus" in options:
         options["cpus"] = math.ceil(options["cpus"])
-    return options
+    return {name: value for name, value in options.items() if value is not None}

@@ -23,7 +23,8 @@ def differences(modules: list[ModuleType], pickled: list[CodeType]) -> Iterator[
     """Yields a warning for each difference. A variable counts only if some function has its name."""
     files = {}
     for module in modules:
-        if type(module.__loader__) is SourceFileLoader:  # other loaders, such as pytest's, rewrite the code
+        # Other loaders, such as pytest's, rewrite the code.
+        if type(module.__loader__) is SourceFileLoader and not _is_from_pip(module):
             with contextlib.suppress(OSError, SyntaxError, ValueError):  # the import reports it
                 files[module] = _File(Path(str(module.__file__)).read_bytes())
     codes = itertools.chain(*map(nested, pickled), *(file.functions for file in files.values()))
@@ -42,6 +43,18 @@ def differences(modules: list[ModuleType], pickled: list[CodeType]) -> Iterator[
                 yield f"`{label}` {SAME_NUMBERS}"
 
 
+def _is_from_pip(module: ModuleType) -> bool:
+    """Reports whether pip has installed a module outside site-packages, as with --target."""
+    path, depth = Path(str(module.__file__)), module.__name__.count(".") + hasattr(module, "__path__")
+    return any(path.relative_to(root).as_posix() in _pip_files(root) for root in path.parents[depth:][:1])
+
+
+@functools.lru_cache(16)
+def _pip_files(root: Path) -> set[str]:
+    texts = (file.read_text(errors="replace") for file in root.glob("*.dist-info/RECORD"))
+    return {line.partition(",")[0] for text in texts for line in text.splitlines()}
+
+
 @functools.lru_cache(256)
 class _File:
     """The functions of a module's source, and the globals whose values are certain."""
@@ -52,7 +65,7 @@ class _File:
         self.functions, self.names = set(functions), {n for part in nested(code) for n in part.co_names}
         self.literals: dict[str, object] = {}
         self.made_with_arguments: set[str] = set()
-        self.has_star = False
+        self.has_unknown_names = not self.names.isdisjoint(("globals", "exec"))
         for statement in tree.body:
             if not isinstance(statement, (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)):
                 self._add(statement)
@@ -67,7 +80,7 @@ class _File:
                 ):
                     self.literals.pop(name, None)
                 case ast.alias("*"):
-                    self.literals, self.has_star = {}, True
+                    self.literals, self.has_unknown_names = {}, True
         match statement:
             case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value) if value:
                 if isinstance(value, ast.Call) and (value.args or value.keywords):
@@ -78,7 +91,7 @@ class _File:
     def differs(self, name: str, value: object) -> bool:
         """Reports whether a fresh import would give a global another value."""
         if name not in self.literals:
-            is_added = name not in self.names and not self.has_star and not name.startswith("__")
+            is_added = name not in self.names and not self.has_unknown_names and not name.startswith("__")
             return is_added and not isinstance(value, ModuleType)
         literal = self.literals[name]
         if literal in ([], {}, set()) and type(value) is type(literal):  # a cache or a registry

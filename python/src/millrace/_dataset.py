@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import operator
 import os
 from collections.abc import Callable, Generator, Sequence
@@ -32,9 +33,9 @@ class Schema(dict[str, str]):
 
 
 def _total(name: str) -> Callable[..., Any]:
-    def method(self: Dataset, on: Names) -> Any:
+    def method(self: Dataset, on: Names = ()) -> Any:
         [record] = self._look(getattr(self.groupby(None), name)(on))
-        return record.popitem()[1] if isinstance(on, str) else record
+        return record.popitem()[1] if isinstance(on, str) or (not on and len(record) == 1) else record
 
     method.__name__, method.__doc__ = (
         name,
@@ -53,7 +54,9 @@ def _writer_of(format: str) -> Callable[..., Run]:
 
     method.__name__ = f"write_{format}"
     method.__doc__ = f'Is `write` with `output_format="{format}"`. `mode` may be `"append"` or `"overwrite"`.'
-    return also(root_dir="path", write_mode="mode", partition_cols="partition_by")(method)
+    return also(root_dir="path", write_mode="mode", partition_cols="partition_by", min_rows_per_file=None)(
+        method
+    )
 
 
 class Dataset(Verbs):
@@ -87,6 +90,8 @@ class Dataset(Verbs):
     if not TYPE_CHECKING:  # a type checker would accept every name
 
         def __getattr__(self, name: str) -> object:
+            if name == "column_names":  # a debugger would evaluate a property, and so run the job
+                return self.columns()
             raise _advice.no_attribute("'Dataset' object", name, _advice.DATASET)
 
     @property
@@ -109,6 +114,9 @@ class Dataset(Verbs):
             raise ValueError("write needs a file or a folder: to get the records, iterate over them")
         is_server = path.startswith(("postgres:", "postgresql:", "kafka:"))
         is_folder = not os.path.splitext(path)[1] and not is_server
+        is_divided = {"output_name", "partition_by"} & {*options} or options.get("output_format") == "files"
+        if is_folder and self._pipeline.is_one_block and not is_divided:
+            options.setdefault("single", True)
         sink = None
         if is_folder and not {"output_format", "output_name"} & {*self._pipeline.options, *options}:
             sink = {"files": {"folder": path, "default_format": "parquet"}}  # text would lose types
@@ -159,6 +167,25 @@ class Dataset(Verbs):
         rest = 0 if equal else rest
         return [data.limit(size + (i < rest), offset=i * size + min(i, rest)) for i in range(n)]
 
+    def split_at_indices(self, indices: Sequence[int]) -> list[Dataset]:
+        """Materializes the records, and cuts them before each of these ascending positions."""
+        return self.materialize()._cut(indices)
+
+    def split_proportionately(self, proportions: Sequence[float]) -> list[Dataset]:
+        """Materializes the records, and returns a part for each share, and one for the rest."""
+        if min(proportions) <= 0 or sum(proportions) >= 1:
+            raise ValueError(f"the shares must be positive, and less than 1 together, not {proportions}")
+        data = self.materialize()
+        count = data.count()
+        return data._cut([round(count * share) for share in itertools.accumulate(proportions)])
+
+    def _cut(self, indices: Sequence[int]) -> list[Dataset]:
+        starts = [0, *indices]
+        return [
+            *(self.limit(b - a, offset=a) for a, b in itertools.pairwise(starts)),
+            self.offset(starts[-1]),
+        ]
+
     def train_test_split(
         self, test_size: float, *, shuffle: bool = False, seed: int | None = None
     ) -> tuple[Dataset, Dataset]:
@@ -197,6 +224,12 @@ class Dataset(Verbs):
     def take_all(self) -> list[dict[str, Any]]:
         """Returns all records in a list."""
         return list(self)
+
+    def to_pydict(self) -> dict[str, list[Any]]:
+        """Returns a list of values for each column."""
+        data = self.materialize()
+        records = list(data)
+        return {name: [r[name] for r in records] for name in (records[0] if records else data.columns())}
 
     @also(n="limit")
     def show(self, limit: int = 20) -> None:
@@ -281,6 +314,21 @@ class Dataset(Verbs):
         shuffle = bool(local_shuffle_buffer_size) and (seed is None or seed)
         return self.batches(batch_size, format=form, shuffle=shuffle, drop_last=drop_last)
 
+    def iter_torch_batches(
+        self, *, dtypes: Any = None, device: Any = None, collate_fn: Any = None, **options: Any
+    ) -> Generator[Any, None, None]:
+        """Is `iter_batches` with a PyTorch tensor for each column, or with the results of `collate_fn`."""
+        torch = need("torch", "iter_torch_batches()")
+
+        def tensor(name: str, array: Any) -> Any:
+            if hasattr(array, "mask") or array.dtype.kind not in "biuf":
+                raise TypeError(f"the column {name!r} must have numbers of one shape, without NULL")
+            dtype = dtypes.get(name) if isinstance(dtypes, dict) else dtypes
+            return torch.as_tensor(array, dtype=dtype, device=None if device == "auto" else device)
+
+        for batch in self.iter_batches(**options):
+            yield collate_fn(batch) if collate_fn else {name: tensor(name, a) for name, a in batch.items()}
+
     def take_batch(self, batch_size: int = 20, *, batch_format: str = "numpy") -> Any:
         """Returns the first records as one batch."""
         first = Dataset(self._pipeline.without_store()).limit(batch_size)
@@ -345,6 +393,7 @@ class Dataset(Verbs):
             yield from _results.converted(job.output, format, size, drop_last, wait)
 
     collect = materialize
+    streaming_split = split
     count_rows = count
     iter_rows = __iter__
     to_pylist = take_all

@@ -67,9 +67,9 @@ class Function:
             function = function.func
         self.name = re.sub(r"\W", "", getattr(function, "__name__", type(function).__name__)) or "function"
         parts = function, function.__call__  # type: ignore[operator]
-        self.asynchronous = any(map(_is_async, parts))
+        self.asynchronous = any(map(is_async, parts))
         # A plain decorator around an async def may start its own event loop, so it is called in a thread.
-        self._shares_process = any(_is_async(inspect.unwrap(part, stop=_is_async)) for part in parts)
+        self._shares_process = any(is_async(inspect.unwrap(part, stop=is_async)) for part in parts)
 
     def stage(self, job: Job) -> dict[str, Any]:
         """Pickles the function with the current values of its variables, and returns its stage.
@@ -141,7 +141,7 @@ class Function:
         return call
 
 
-def _is_async(function: object) -> bool:
+def is_async(function: object) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 

@@ -120,7 +120,7 @@ def bind(function: Callable[..., Any], args: Any, kwargs: Any) -> Callable[[Any]
     return function
 
 
-def awaiting(function: Callable[[Any], Any]) -> Callable[[Any], Any]:
+def awaiting(function: Callable[..., Any]) -> Callable[[Any], Any]:
     """Returns a function that the engine recognizes as asynchronous, also for a `functools.partial`."""
 
     async def call(*item: Any) -> Any:

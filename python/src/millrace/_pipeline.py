@@ -101,6 +101,7 @@ class Pipeline:
     options: Mapping[str, Any] = field(default_factory=dict)
     # For the index of a query whose order may vary between runs: a slower query with a fixed order.
     ordered: Mapping[int, str] = field(default_factory=dict)
+    is_one_block: bool = False  # after repartition(1)
 
     @property
     def has_calls(self) -> bool:
@@ -166,7 +167,7 @@ class Pipeline:
         os.utime(file.name, (1, 1))  # a job with a key sets this time, while others may read the file
         frame = Frame("materialized", lambda path: os.link(keeper.folder / "result", path))
         options = _only(self.options, *_SHARED_OPTIONS)
-        return Pipeline(self.target, (frame,), options=options), run
+        return Pipeline(self.target, (frame,), options=options, is_one_block=self.is_one_block), run
 
     @contextlib.contextmanager
     def started(self, sink: Mapping[str, Any] | None = None, /, **flags: Any) -> Iterator[Job]:

@@ -20,16 +20,31 @@ if TYPE_CHECKING:
     from ._job import Options, Target
     from ._steps import Names
 
+# A file's own column `filename` would take the place of the engine's.
+_WITH_PATH = """SELECT *, filename AS path FROM input
+WHERE CASE WHEN lower(alias(COLUMNS(*))) IN ('filename', 'path')
+THEN error('include_paths needs files without the columns filename and path') ELSE true END"""
 _reader = also(paths="source", path="source", override_num_blocks=None, parallelism=None)
 
 
 def _reader_of(format: str) -> Callable[..., Dataset]:
-    def method(self: Readers, source: Any, *, columns: Names | None = None, **options: Any) -> Dataset:
+    def method(
+        self: Readers,
+        source: Any,
+        *,
+        columns: Names | None = None,
+        include_paths: bool = False,
+        **options: Any,
+    ) -> Dataset:
         data = self.read(source, format=format, **options)
-        return data.select(columns) if columns else data
+        if include_paths:
+            data = data.sql(_WITH_PATH)
+        return data.select(columns, ["path"] * include_paths) if columns else data
 
     method.__name__ = f"read_{format}"
-    method.__doc__ = f'Is `read` with `format="{format}"`. With `columns`, it keeps only those.'
+    method.__doc__ = (
+        f'Is `read` with `format="{format}"`. `columns` selects, and `include_paths` adds `path`.'
+    )
     return _reader(method)
 
 
@@ -58,12 +73,14 @@ class Readers:
         """Returns the records of files or of a DataFrame.
 
         Args:
-            source: A file, a folder, a pattern or a URL; a list of these; a DataFrame or an Arrow table.
+            source: A file, a folder, a pattern or a URL; a DataFrame or an Arrow table; or a list of them.
             **options: The job's options. With `format="files"`, each file is one record with `path`,
                 `size` and `content`. That is the default for pictures, sound, video and PDFs.
         """
         if isinstance(source, Dataset):
             raise TypeError("the source already is a Dataset: use it as it is, or call its materialize()")
+        if isinstance(source, list) and source and all(hasattr(type(part), "columns") for part in source):
+            return self.read(source[0], **options).union(*source[1:])
         return Dataset(Pipeline(self._target, sources_of(source), options=options))
 
     read_parquet = _reader_of("parquet")
@@ -71,15 +88,23 @@ class Readers:
     read_json = _reader_of("json")
 
     @_reader
-    def read_text(self, source: Any, *, drop_empty_lines: bool = True, **options: Any) -> Dataset:
-        """Returns the lines of files, in the column `text`."""
-        lines = self.read(source, format="lines", **options).select(text="line")
+    def read_text(
+        self, source: Any, *, drop_empty_lines: bool = True, include_paths: bool = False, **options: Any
+    ) -> Dataset:
+        """Returns the lines of files, in the column `text`, and optionally their `path`."""
+        path = {"path": "filename"} if include_paths else {}
+        lines = self.read(source, format="lines", **options).select(text="line", **path)
         return lines.filter(r"regexp_matches(text, '\S')") if drop_empty_lines else lines
 
     @_reader
     def read_binary_files(self, source: Any, *, include_paths: bool = False, **options: Any) -> Dataset:
         """Returns a record for each file, with the column `bytes`, and optionally `path`."""
         return self.read(source, format="files", **options).select(["path"] * include_paths, bytes="content")
+
+    @_reader
+    def from_glob_path(self, source: Any, **options: Any) -> Dataset:
+        """Returns the `path` and the `size` of each file."""
+        return self.read(source, format="files", **options).select("path", "size")
 
     @_reader
     def read_images(
@@ -94,7 +119,7 @@ class Readers:
         """Returns each picture as an array, in the column `image`. The workers need Pillow and numpy.
 
         Args:
-            source: The files, as in `read`.
+            source: The files, as in `read`. Text files such as `labels.csv` are skipped.
             size: Resizes each picture to this height and width.
             mode: Converts each picture to a mode of Pillow, such as `"RGB"`.
             include_paths: Adds the column `path`.
@@ -107,6 +132,8 @@ class Readers:
             import numpy as np
             from PIL import Image
 
+            if file["path"].lower().endswith((".txt", ".md", ".csv", ".json", ".jsonl", ".xml", ".yaml")):
+                return None
             image = Image.open(io.BytesIO(file["content"])).convert(mode)  # it also applies a palette
             if size:
                 image = image.resize((size[1], size[0]), Image.Resampling.BILINEAR)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from ._aliases import also, step_options
+from ._aliases import also, step_options, with_call_arguments
 from ._frames import source_of
 from ._function import Function
 from ._options import take_limits
@@ -149,7 +149,8 @@ class Steps:
 
     def _call(self, verb: str, function: Callable[..., Any], given: Mapping[str, Any], **mode: Any) -> Self:
         """Adds a function. `mode` has fields of the job file's `python_options`."""
-        options = step_options(function, given)
+        function, given = with_call_arguments(function, given)
+        options = step_options(given)
         shipped = Function(function, options.pop("args", ()), options.pop("kwargs", None))
         fields = {name: options.pop(name, None) for name in ("columns", "cpus", "gpus")}
         fields["limits"] = take_limits(options) or None
@@ -157,6 +158,9 @@ class Steps:
         if {"batch_size", "batch_format"} & set(options):
             size, form = options.pop("batch_size", None), options.pop("batch_format", "numpy")
             mode.update(batches=True, size=size, format=form)
+            if self._pipeline.is_one_block and not size and "group_by" not in mode:
+                fields["exchange"] = "collect"
+                return self._then("FROM input")._then(Call(verb, shipped, fields, mode), **options)
         return self._then(Call(verb, shipped, fields, mode), **options)
 
     def _then(self, stage: str | Call, /, tables: Mapping[str, Any] | None = None, **options: Any) -> Self:

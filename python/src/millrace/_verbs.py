@@ -16,14 +16,23 @@ if TYPE_CHECKING:
     from ._dataset import Dataset
     from ._options import StepOptions
 
-# SQL's UNION would turn numbers into text, and round integers. This condition allows only other widths.
+# SQL's UNION would turn numbers into text. This allows only other widths, and integers with DOUBLE.
 _SAME_TYPES = r"""NOT EXISTS (
 FROM (DESCRIBE input) AS a JOIN (DESCRIBE {}) AS b ON lower(a.column_name) = lower(b.column_name)
 WHERE CASE WHEN 1 < list_unique([
   regexp_replace(replace(t, 'FLOAT', 'DOUBLE'), 'U?(TINY|SMALL|BIG|HUGE)INT|U?INTEGER|\d', '', 'g')
   FOR t IN [a.column_type, b.column_type] IF t != '"NULL"'])
+AND list_sort([a.column_type, b.column_type])::VARCHAR
+  NOT SIMILAR TO '.(BIGINT, DOUBLE|DOUBLE, \w*INT(EGER)?).'
 THEN error(printf('union: the column %s is %s and %s: cast one with with_column',
   a.column_name, a.column_type, b.column_type)) END)"""
+# Each side lists the columns whose integers a DOUBLE would round. None of them may become a DOUBLE.
+_WITH_LARGE = """SELECT *, list_value(UNPACK(CASE WHEN suffix(typeof(COLUMNS(*)), 'INT')
+AND abs(TRY_CAST(COLUMNS(*) AS HUGEINT)) > 9007199254740992
+THEN lower(alias(COLUMNS(*))) END)) AS __large"""
+_NOT_ROUNDED = """CASE WHEN typeof(COLUMNS(*)) = 'DOUBLE' AND list_contains(__large, lower(alias(COLUMNS(*))))
+THEN error(printf('union: DOUBLE would round the integers of the column %s: cast one side with with_column',
+  alias(COLUMNS(*)))) ELSE true END"""
 
 
 def _select_list(names: Sequence[Names], computed: Mapping[str, str] | None = None) -> list[str]:
@@ -55,13 +64,38 @@ class Verbs(Steps):
         names = ", ".join(_select_list([cols, *more]))
         return self._then(f"SELECT * EXCLUDE ({names}) FROM input") if names else self
 
-    def rename_columns(self, names: Mapping[str, str]) -> Self:
-        """Renames columns: `rename_columns({"old": "new"})`."""
+    def rename_columns(self, names: Mapping[str, str] | Sequence[str]) -> Self:
+        """Renames columns: `rename_columns({"old": "new"})`. A list names them from the left."""
         if not isinstance(names, Mapping):
-            raise TypeError('rename_columns takes a dict, such as {"old": "new"}')
+            return self._then(f"FROM (FROM input) AS renamed({', '.join(_select_list([names]))})")
         pairs = ", ".join(f"{quoted(old)} AS {quoted(new)}" for old, new in names.items())
         exist = "".join(f" OR input.{quoted(old)} IS NULL" for old in names)  # RENAME ignores a wrong name
         return self._then(f"SELECT * RENAME ({pairs}) FROM input WHERE true{exist}") if names else self
+
+    def with_column_renamed(self, existing: str, new: str) -> Self:
+        """Renames one column."""
+        return self.rename_columns({existing: new})
+
+    def drop_null(self, *cols: Names) -> Self:
+        """Removes the records that have NULL in one of these columns, by default in any."""
+        return self.filter(" AND ".join(f"{c} IS NOT NULL" for c in _select_list(cols) or ["COLUMNS(*)"]))
+
+    def offset(self, num: int) -> Self:
+        """Skips the first `num` records."""
+        return self._then(f"FROM input OFFSET {operator.index(num)}")
+
+    @also(num="num_blocks", target_num_rows_per_block=None)
+    def repartition(self, num_blocks: int | None = None, *, shuffle: bool = False) -> Self:
+        """With 1, a folder gets one file, and a function of batches without `batch_size` gets all records.
+
+        With any other number, the job divides the work itself.
+        """
+        data = type(self)(replace(self._pipeline, is_one_block=num_blocks == 1))
+        return data.shuffle() if shuffle else data
+
+    def into_batches(self, batch_size: int) -> Self:
+        """Lets the job divide the work itself. To fix the size of calls, give `batch_size` to their step."""
+        return self.repartition()
 
     @also(limit="n", num="n")
     def limit(self, n: int, *, offset: int = 0) -> Self:
@@ -127,7 +161,9 @@ class Verbs(Steps):
         data = self
         for other in others:
             name = data._new_table()
-            query = f"FROM input UNION ALL BY NAME FROM {name} WHERE {_SAME_TYPES.format(name)}"
+            second = f"{_WITH_LARGE} FROM {name} WHERE {_SAME_TYPES.format(name)}"
+            both = f"{_WITH_LARGE} FROM input UNION ALL BY NAME {second}"
+            query = f"SELECT * EXCLUDE __large FROM ({both}) WHERE {_NOT_ROUNDED}"
             data = data._then(query, {name: other._repeatable() if isinstance(other, Verbs) else other})
         return data
 
@@ -182,7 +218,8 @@ class Verbs(Steps):
     select_columns = select
     exclude = drop_columns
     with_columns_renamed = rename_columns
-    random_shuffle = shuffle
+    into_partitions = repartition
+    random_shuffle = randomize_block_order = shuffle
     random_sample = sample
     drop_duplicates = distinct
     concat = union
@@ -191,7 +228,10 @@ class Verbs(Steps):
 
 
 def _aggregation(name: str, function: str) -> Callable[..., Dataset]:
-    def method(self: Groups, on: Names, *more: str) -> Dataset:
+    def method(self: Groups, on: Names = (), *more: str) -> Dataset:
+        if not on:
+            others = f"* EXCLUDE ({', '.join(_select_list(self._keys))})" if self._keys else "*"
+            return self.aggregate(rf'{function}(COLUMNS({others})) AS "{name}(\0)"')
         return self.aggregate(**{f"{name}({c})": f"{function}({quoted(c)})" for c in listed(on, *more)})
 
     method.__name__, method.__doc__ = name, f"Returns SQL's `{function}` of each column `x`, as `{name}(x)`."
@@ -213,9 +253,10 @@ class Groups:
         groups = "GROUP BY {0} ORDER BY {0}".format(", ".join(keys)) if keys else "GROUP BY ()"
         return self._data._then(f"SELECT {columns} FROM input {groups}")
 
-    def count(self) -> Dataset:
-        """Returns the number of records in each group, as `count()`."""
-        return self.aggregate(**{"count()": "count(*)"})
+    def count(self, *on: Names) -> Dataset:
+        """Counts each group's records as `count()`, or the values of each column `x` as `count(x)`."""
+        counts = {f"count({c})": f"count({quoted(c)})" for c in listed(*on)}
+        return self.aggregate(**(counts or {"count()": "count(*)"}))
 
     sum = _aggregation("sum", "sum")
     min = _aggregation("min", "min")

@@ -215,7 +215,8 @@ def other_array(items: list[Any]) -> Any:
         import numpy
     except ImportError:
         return items
-    return numpy.array(items, object)
+    has_rows = all(type(item) is list for item in items)
+    return numpy.array(items, object) if has_rows else objects(items)
 
 
 def frame(columns: dict[str, Any]) -> Any:

@@ -58,12 +58,12 @@ type ndarray struct {
 const (
 	// maxDimensions is numpy's limit.
 	maxDimensions = 64
-	// maxEmptyRows limits the rows of an array without numbers, such as one of the shape (n, 0).
-	maxEmptyRows = 1 << 16
+	// maxEmptyRows limits the rows that take no bytes in a frame, as those of an array of the shape (n, 0) do.
+	maxEmptyRows = 4 << 20
 )
 
 // arrayOf makes an array of the code of its dtype, its shape, its bytes, its mask and its zone.
-func arrayOf(parts []value) (_ value, ok bool) {
+func (d *decoder) arrayOf(parts []value) (_ value, ok bool) {
 	if len(parts) != 5 {
 		return value{}, false
 	}
@@ -71,7 +71,10 @@ func arrayOf(parts []value) (_ value, ok bool) {
 	a, count := ndarray{data: parts[2].text, mask: parts[3].text}, 1
 	for _, size := range parts[1].items {
 		a.sizes, count = append(a.sizes, int(size.n)), count*int(size.n)
-		if uint64(size.n) > math.MaxInt32 || count > max(len(a.data), maxEmptyRows) {
+		if count > len(a.data) {
+			d.empty += count
+		}
+		if uint64(size.n) > math.MaxInt32 || d.empty > maxEmptyRows {
 			return value{}, false
 		}
 	}

@@ -43,6 +43,24 @@ func (b *block) brief(i int) *processor.BadRecord {
 	return format.NewBadRecord(file, offset, format.RowText(rest, 0), "")
 }
 
+// masked names the columns of a call with a batch in which numpy has 0 for NULL, below a mask.
+func (b *block) masked(end int) (names []string) {
+	s, ok := b.records.(*spans)
+	if !ok || s.function.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY {
+		return nil
+	}
+	batches := s.arguments(b.next, end)
+	defer releaseBatches(batches)
+	for _, batch := range batches {
+		for i, column := range batch.Columns() {
+			if id := column.DataType().ID(); (arrow.IsInteger(id) || id == arrow.BOOL) && column.NullN() > 0 {
+				names = append(names, batch.ColumnName(i))
+			}
+		}
+	}
+	return names
+}
+
 // unfit is a bad record that can't be sent to the function.
 type unfit struct {
 	*processor.BadRecord

@@ -34,6 +34,9 @@ func (c Conversion) Run(from io.Reader, to io.Writer) error {
 	size, count := int64(cmp.Or(c.Size, math.MaxInt)), int64(0)
 	var waiting []arrow.RecordBatch
 	for batch, err := range format.ArrowRecords(from) {
+		if err == nil {
+			err = checkEmptyRows(batch)
+		}
 		if err == nil && c.Size == 0 && waiting == nil && batch.NumRows() == 0 {
 			waiting = append(waiting, processor.None(batch.Schema()))
 		}

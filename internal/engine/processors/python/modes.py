@@ -20,12 +20,14 @@ def as_column(function, name, filters, batches):
     """Returns a function whose result has one column, with a value for each record of the call."""
 
     def finish(result, rows):
-        if hasattr(result, "__next__"):
+        if hasattr(result, "__next__") and not hasattr(result, "read"):  # a file is not its lines
             result = list(result)
         if batches:
             check_length(result, rows)
+            if is_series(result):
+                check_order([sys.modules["pandas"].RangeIndex(rows), result.index])
         if filters:
-            result = [is_true(v) for v in plain_list(result)] if batches else is_true(result)
+            result = verdicts(result) if batches else is_true(result)
         return {name: result}
 
     async def finish_later(pending, rows):
@@ -49,10 +51,12 @@ def check_length(values, rows):
         raise Refused("it returned %d values for %d records; return one for each" % (len(values), rows), "fatal")
 
 
-def plain_list(values):
-    """Returns the items of a column. Arrow's own items are true even if their value is false."""
+def verdicts(values):
+    """Returns whether each item of a column is true. Python takes NaN, [False] and Arrow's own items for true."""
+    if getattr(values, "ndim", 1) > 1:
+        raise Refused("it returned an array of the shape %s; return one value for each record" % (tuple(values.shape),))
     convert = getattr(values, "to_pylist", None) or getattr(values, "tolist", None)
-    return convert() if convert else values
+    return [is_true(v) and bool(v == v) for v in (convert() if convert else values)]
 
 
 def is_true(value):

@@ -23,7 +23,7 @@ func (t *talk) passOn() error {
 		return nil
 	}
 	defer held.close()
-	t.given = held.given
+	t.given, t.masked = held.given, held.masked
 	err := held.each(t.writeResults)
 	if err == nil && t.merger != nil && len(t.merger.waiting) > 0 {
 		return errUnmatched
@@ -62,6 +62,7 @@ func spoolFile(tempDir func() (string, error)) (*os.File, error) {
 type spool struct {
 	tempDir func() (string, error)
 	given   *arrow.Schema // of the request's records; nil for lines
+	masked  []string      // see block.masked
 	memory  [][]byte
 	file    *os.File
 	sizes   []int // of the pieces in the file

@@ -113,7 +113,7 @@ func (t *talk) request(b *block, end int) (*fault, error) {
 		t.abandon(a)
 		return f, err
 	}
-	t.held, a.results.given = &a.results, b.fields()
+	t.held, a.results.given, a.results.masked = &a.results, b.fields(), b.masked(end)
 	t.setPace(end-b.next, a.calls)
 	finished := min(a.calls, end-b.next)
 	if t.options.GetBatches() && a.fault == nil {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -184,7 +185,9 @@ func (t *talk) columnsOf(rows []value) (columns []resultColumn, _ error) {
 				at, index[name] = len(columns), len(columns)
 				columns = append(columns, resultColumn{Field: arrow.Field{Name: strings.Clone(name)}, values: slices.Repeat([]*value{absentValue}, len(rows))})
 			}
-			if at >= 0 {
+			if at >= 0 && columns[at].values[row] != absentValue {
+				return nil, unwritable{fmt.Errorf("two keys of a record would be the column %q: use keys of the type str", name)}
+			} else if at >= 0 {
 				columns[at].values[row] = &items[i+1]
 			}
 		}
@@ -208,11 +211,39 @@ func (t *talk) writeTable(v *value) error {
 	if rows.value == 0 && t.declared != nil { // a table that is made of an empty list has no columns
 		return nil
 	}
+	t.noteNumpyLosses(columns)
 	table, err := t.table(columns, rows.value)
 	if err != nil {
 		return processor.Fatal("in a result of %s: %v", t.called, err)
 	}
 	return t.out.WriteRecords(table)
+}
+
+// noteNumpyLosses notes the arrays that may have lost the mask or the zone of a column from which they were computed.
+func (t *talk) noteNumpyLosses(result []resultColumn) {
+	if t.options.GetFormat() != pb.PythonFormat_PYTHON_FORMAT_NUMPY || t.given == nil {
+		return
+	}
+	for _, c := range result {
+		if len(c.values) != 1 || c.values[0].kind != kindRows {
+			continue
+		}
+		v, isNew := c.values[0], !t.given.HasField(c.Name)
+		mayNeedMask := isNew && len(t.masked) > 0 || slices.Contains(t.masked, c.Name)
+		mayNeedZone := isNew && t.declared == nil && slices.ContainsFunc(t.given.Fields(), hasZone)
+		switch {
+		case v.numberKind() == kindNaive && mayNeedZone:
+			t.notes.changed(t.attempt, c.Name, "has times without a zone: numpy gets the input's times in UTC, and the format pandas keeps their zone")
+		case v.array.mask == nil && mayNeedMask:
+			t.notes.changed(t.attempt, c.Name, "has no mask, though the input has NULL among integers or booleans: "+
+				"functions such as numpy.where read that as 0, and those of numpy.ma keep it")
+		}
+	}
+}
+
+func hasZone(f arrow.Field) bool {
+	stamp, ok := f.Type.(*arrow.TimestampType)
+	return ok && stamp.TimeZone != ""
 }
 
 func (c *resultColumn) rows() int {
@@ -271,10 +302,32 @@ func arrowColumns(data []byte) (columns []resultColumn, _ error) {
 	if err = errors.Join(err, stream.Err()); err != nil {
 		return nil, err
 	}
+	if err := checkEmptyRows(table); err != nil {
+		return nil, err
+	}
 	for i, f := range table.Schema().Fields() {
 		columns = append(columns, resultColumn{Field: f, array: table.Column(i)})
 	}
 	return columns, nil
+}
+
+// checkEmptyRows refuses a table that claims far more values than it has bits, as a column of the type Null can.
+func checkEmptyRows(table arrow.RecordBatch) error {
+	most, allowed := int(table.NumRows()), maxEmptyRows
+	for _, column := range table.Columns() {
+		most, allowed = max(most, countValues(column.Data())), allowed+8*int(column.Data().SizeInBytes())
+	}
+	if most > allowed {
+		return fmt.Errorf("a table has more than %d values without content: give its columns of NULLs a type", maxEmptyRows)
+	}
+	return nil
+}
+
+func countValues(data arrow.ArrayData) (n int) {
+	for _, child := range data.Children() {
+		n += min(countValues(child), math.MaxInt32)
+	}
+	return max(n, data.Len())
 }
 
 // table converts the columns of a result.

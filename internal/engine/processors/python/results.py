@@ -137,6 +137,8 @@ def as_numpy(tensor):
             tensor = tensor.float()
     elif getattr(tensor, "mode", "") in ("P", "PA"):  # an image whose numbers refer to its palette
         tensor = tensor.convert("RGBA" if tensor.mode == "PA" or "transparency" in tensor.info else "RGB")
+    elif getattr(getattr(tensor, "dtype", None), "names", None):
+        raise Refused("a numpy array with fields would lose their names: convert it to a dict or a DataFrame")
     return tensor if hasattr(tensor, "filled") else numpy.asarray(tensor)
 
 
@@ -179,9 +181,10 @@ def plain_array(array, zone=None):
         if unit in ("ps", "fs", "as") or kind == "m" and unit in "YM":
             return FOR, A_TIME, array.astype(str).tolist()
         code = "%s8[%s]" % (kind, unit if unit[-1] == "s" else "D" if kind == "M" and unit in "YMWD" else "s")
-        mask = numpy.isnat(array) if mask is None else mask | numpy.isnat(array)
+        if numpy.isnat(array).any():
+            mask = numpy.isnat(array) if mask is None else mask | numpy.isnat(array)
     data = numpy.ascontiguousarray(array, "<" + code).ravel().view("u1")
-    return ARRAY, code, array.shape, pickle.PickleBuffer(data), mask.tobytes() if mask is not None and mask.any() else b"", zone
+    return ARRAY, code, array.shape, pickle.PickleBuffer(data), None if mask is None else mask.tobytes(), zone
 
 
 NAMED = {
@@ -236,9 +239,10 @@ def tables(result):
         for rows in pieces(result.num_rows, [result]):
             yield plain_arrow(result[rows])
     elif isinstance(result, Mapping):
+        check_order([values.index for values in result.values() if is_series(values)])
         yield from plain_tables(result.items())
-    elif hasattr(result, "reset_index") and hasattr(result, "columns"):  # an index with a name becomes a column
-        yield from plain_tables((result.reset_index() if any(name is not None for name in result.index.names) else result).items())
+    elif hasattr(result, "reset_index") and hasattr(result, "columns"):
+        yield from plain_tables((result.reset_index() if has_values(result.index) else result).items())
     elif hasattr(result, "to_arrow"):  # polars
         yield from tables(result.to_arrow())
     elif isinstance(result, list) and result and all(is_record(row) and not isinstance(row, str) for row in result):
@@ -251,9 +255,29 @@ def tables(result):
                       "a DataFrame, a dict of columns or a list of records" % type_name(result))
 
 
+def has_values(index):
+    """Whether a DataFrame's index is more than the numbers of its rows, and so becomes columns."""
+    has_labels = len(index) and any(level.dtype.kind not in "iu" for level in getattr(index, "levels", [index]))
+    return has_labels or any(name is not None for name in index.names)
+
+
+def is_series(values):
+    return package_of(values) == "pandas" and hasattr(values, "iloc")
+
+
+def check_order(indexes):
+    """Refuses indexes with the same labels in different orders. pandas matches rows by label, and Millrace by position."""
+    for index in indexes[1:]:
+        if index.nlevels > indexes[0].nlevels:  # from groupby
+            index = index.get_level_values(-1)
+        if not index.equals(indexes[0]) and set(index) == set(indexes[0]):
+            raise Refused("it returned a Series whose index is in another order than the other rows; call "
+                          ".sort_index(level=-1) on it to match them by index, or .to_numpy() to match them by position")
+
+
 def pieces(count, columns):
     """Returns slices that divide the rows of columns into pieces of about ANSWER bytes."""
-    size, most = 1, count
+    size, most = 1 + count, count  # a row counts even if it takes no bytes
     for column in columns:
         if type(column) is list:
             sample, most = column[::count // 16 + 1], ROWS
@@ -285,7 +309,7 @@ def plain_tables(named):
 
 def column_of(name, values):
     """Returns a column as a list, an Arrow array, a numpy array, or pandas' array of datetimes."""
-    if isinstance(values, (str, bytes, dict)) or not hasattr(values, "__iter__") or getattr(values, "ndim", 1) == 0:
+    if isinstance(values, (str, bytes, bytearray, dict, set, frozenset)) or not hasattr(values, "__iter__") or getattr(values, "ndim", 1) == 0:
         raise Refused("it returned one %s as the column %r; return a list or an array with a value for each row" % (type_name(values), name))
     if package_of(values) == "pyarrow":
         return values
@@ -310,8 +334,7 @@ def column_of_pandas(values):
         return numpy.ma.array(values.to_numpy(dtype.numpy_dtype, na_value=dtype.type(0)), mask=values.isna())
     if dtype.kind in "fiubm":
         return numpy.asarray(values)
-    objects = numpy.asarray(values.astype(object))
-    return (objects if dtype.name == "object" else numpy.where(values.isna(), None, objects)).tolist()
+    return numpy.where(values.isna(), None, numpy.asarray(values.astype(object))).tolist()
 
 
 def plain_column(column):

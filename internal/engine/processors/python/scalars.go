@@ -141,7 +141,7 @@ func (how fit) numbers(values []*value, f arrow.Field) arrow.ArrayData {
 			add(v)
 		case len(v.array.sizes) > 1:
 			return nil
-		case v.dtype == own && len(v.array.mask) == 0:
+		case v.dtype == own && !slices.Contains(v.array.mask, 1):
 			number = value{kind: v.numberKind(), dtype: own, items: v.items}
 			_, ok = encode(data, &number) // for the zone
 			data, valid.rows = append(data, v.array.data...), valid.rows+v.length()
@@ -312,7 +312,7 @@ func (how fit) takesInZone(v *value, zone string) bool {
 		return how == fitEqual || v.zone() == zone || offsetOf(v.zone()) == offsetOf(zone)
 	}
 	isOfNumpy := v.dtype != 0 && v.items == nil // numpy has no zones
-	return how == fitBatch && v.kind == kindNaive && isOfNumpy
+	return how >= fitBatch && v.kind == kindNaive && isOfNumpy
 }
 
 // offsetOf returns the offset of a zone that is named after it, and otherwise the name.

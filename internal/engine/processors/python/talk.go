@@ -27,6 +27,7 @@ type talk struct {
 	alone    bool          // the next request must not share its process
 	declared *declared     // nil unless the stage declares its columns
 	given    *arrow.Schema // of the records whose results are being written; nil for lines
+	masked   []string      // see block.masked
 	notes    noter
 	held     *spool          // results of finished calls that are not passed on yet
 	merger   *merger         // the output, if the function keeps its records

@@ -24,6 +24,7 @@ type decoder struct {
 	marks []int   // the height of the stack at each mark
 	arena []value // holds the items of the collections
 	named int     // names that no reduction has used
+	empty int     // rows of arrays without numbers
 	// halfPair means that a text of the current pickle has half of a surrogate pair.
 	halfPair bool
 	err      error
@@ -195,12 +196,10 @@ func (d *decoder) collect(op byte) bool {
 		d.fill(d.mark(), kindDict)
 	case 0x90: // ADDITEMS
 		d.fill(d.mark(), kindSet)
-		d.sortSet()
 	case 't': // TUPLE
 		d.tuple(d.mark())
 	case 0x91: // FROZENSET
 		d.wrap(d.mark(), kindFrozenset)
-		d.sortSet()
 	case 0x85, 0x86, 0x87: // TUPLE1, TUPLE2, TUPLE3
 		d.tuple(len(d.stack) - int(op-0x84))
 	case 0x93: // STACK_GLOBAL: the module and the name stay on the stack, for REDUCE
@@ -236,6 +235,9 @@ func (d *decoder) fill(first int, k kind) {
 		}
 		if items[i].kind == kindArrow && k != kindTuple {
 			d.fail("a table is no value")
+		}
+		if items[i].kind&(kindSet|kindFrozenset) != 0 {
+			items[i].sortSet()
 		}
 		into.depth = max(into.depth, items[i].depth+1)
 	}
@@ -273,7 +275,7 @@ func (d *decoder) tagged(tag string, parts []value) (v value, ok bool) {
 	text, last := parts[0].text, parts[len(parts)-1]
 	switch tag {
 	case "array":
-		return arrayOf(parts)
+		return d.arrayOf(parts)
 	case "arrow":
 		return value{kind: kindArrow, text: text}, true
 	case "decimal":
@@ -323,11 +325,17 @@ func (d *decoder) wrap(first int, k kind) {
 	d.fill(first+1, k)
 }
 
-// sortSet sorts the set on top of the stack, because its order differs between processes.
-func (d *decoder) sortSet() {
-	if d.err == nil {
-		slices.SortFunc(d.stack[len(d.stack)-1].items, func(a, b value) int { return bytes.Compare(a.appendJSON(nil), b.appendJSON(nil)) })
+// sortSet sorts a complete set once, because its order differs between processes.
+func (v *value) sortSet() {
+	if v.n != 0 {
+		return
 	}
+	var left, right []byte
+	slices.SortFunc(v.items, func(a, b value) int {
+		left, right = a.appendJSON(left[:0]), b.appendJSON(right[:0])
+		return bytes.Compare(left, right)
+	})
+	v.n = 1
 }
 
 // reduce replaces a module, a name and their arguments with the one argument, which is

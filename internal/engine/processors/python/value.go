@@ -87,7 +87,7 @@ type value struct {
 	depth   uint16  // of nesting
 	dtype   dtype   // of an array, or of a number from one
 	standIn uint8   // an index in standIns, or 0
-	n       int64   // a bool, an int that fits, the bits of a float, or the seconds of a time since 1970
+	n       int64   // a bool, an int that fits, the bits of a float, the seconds of a time since 1970, or 1 for a sorted set
 	text    []byte  // every other scalar; of an int, nil if it fits n
 	items   []value // of a collection; of a dict, each key and then its value; of a time, its zone
 	array   *ndarray

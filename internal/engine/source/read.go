@@ -6,9 +6,8 @@ import (
 	"io"
 	"os"
 
-	"github.com/apache/arrow-go/v18/parquet"
-
 	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/parquet"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"

@@ -1,7 +1,6 @@
 package python
 
 import (
-	"encoding/json"
 	"math"
 	"slices"
 
@@ -352,24 +351,4 @@ func kindOf(f arrow.Field) kind {
 		return kindArray
 	}
 	return kindList
-}
-
-// tensorSizes returns the shape of a field of Arrow's type for tensors; nil for other fields.
-func tensorSizes(f arrow.Field) []int {
-	var tensor struct{ Shape, Permutation []int }
-	text, _ := f.Metadata.GetValue("ARROW:extension:metadata")
-	if !format.IsTensor(f) || json.Unmarshal([]byte(text), &tensor) != nil || !slices.IsSorted(tensor.Permutation) {
-		return nil
-	}
-	left := int(format.FixedSize(f.Type))
-	for _, size := range tensor.Shape {
-		if size <= 0 || left%size != 0 {
-			return nil
-		}
-		left /= size
-	}
-	if left != 1 || len(tensor.Shape) == 0 {
-		return nil
-	}
-	return tensor.Shape
 }

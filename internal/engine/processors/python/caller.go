@@ -65,17 +65,17 @@ func FromPickles(ctx context.Context, pickles []byte, to io.Writer, report func(
 			report(note.ChangedOnRead.New("column", n.GetValues()["column"], "change", n.GetValues()["change"]))
 		}
 	}
-	var results, united tableList
+	var results tableList
 	t := &talk{function: &function{options: &pb.PythonOptions{Batches: true}, called: "the caller"}, ctx: ctx, attempt: a, out: &results}
 	if err := t.writeResults(pickles); err != nil {
 		return err
 	}
-	if err := Unite(ctx, a, processor.Input{Parts: []processor.Part{{Whole: true, Records: results.records}}}, &united); err != nil {
+	all, err := newUnion(a, listed(results.all...))
+	if err != nil {
 		return err
 	}
-	stream := ipc.NewWriter(to, ipc.WithSchema(united.all[0].Schema()))
-	united.all = united.all[1:] // it has only the schema
-	return errors.Join(eachTable(united.records(ctx), stream.Write), stream.Close())
+	stream := ipc.NewWriter(to, ipc.WithSchema(all.schema))
+	return errors.Join(all.each(listed(results.all...), stream.Write), stream.Close())
 }
 
 // tableList is an output of records in memory.
@@ -89,13 +89,6 @@ func (l *tableList) WriteRecords(batch arrow.RecordBatch) error {
 	batch.Retain()
 	l.all = append(l.all, batch)
 	return nil
-}
-
-func (l *tableList) records(context.Context) processor.Records {
-	return func(yield func(arrow.RecordBatch, error) bool) {
-		for i := 0; i < len(l.all) && yield(l.all[i], nil); i++ {
-		}
-	}
 }
 
 // callerWriter writes the messages of a Conversion.

@@ -354,11 +354,11 @@ def load(settings, wait):
     Coded.codec = None if settings["batches"] else vars(module).get("__millrace_codec__")
     if isinstance(function, type) and not is_record_type(function):
         if "__call__" not in dir(function):
-            raise Refused("the class %s has no method __call__: add one, or name a method, as in %s.predict" % (name, name), "fatal")
+            raise Refused("the class %s has no method __call__: add one, or name a method, as in %s.predict" % (name, name))
         owner, name, function = function, "__call__", function.__call__
     asynchronous = is_async(function)
     if settings["async"] and not wraps_async(function) and written_kind(settings) != "async":
-        raise Refused("the job was planned for an async def, and %s is none: change it back, or start a new job" % settings["function"], "fatal")
+        raise Refused("the job was planned for an async def, and %s is none: change it back, or start a new job" % settings["function"])
     if needs_instance(owner, name):
         async def make():  # some clients can only be made in a running loop
             return owner(**args)
@@ -401,7 +401,7 @@ def find(module, path, function):
             raise Refused("%s has no function %s: it has %s" % (path, function, ", ".join(names) or "none"), "missing")
         owner, found = found, getattr(found, part)
     if not callable(found):
-        raise Refused("%s in %s is not a function, but a value of type %s" % (function, path, type_name(found)), "fatal")
+        raise Refused("%s in %s is not a function, but a value of type %s" % (function, path, type_name(found)))
     return owner, part, found
 
 

@@ -170,15 +170,39 @@ func (c *columns) tensor(f arrow.Field, values arrow.Array, irregular appender) 
 	}
 }
 
-// tensorShape returns the shape in Arrow's type for tensors; nil for other types. numpy checks it.
-func (c *columns) tensorShape(f arrow.Field) []int {
+// storedShape returns the shape of a field of Arrow's type for tensors; nil for other fields and for a wrong shape.
+func storedShape(f arrow.Field) (_ []int, isPermuted bool) {
 	var tensor struct{ Shape, Permutation []int }
 	text, _ := f.Metadata.GetValue("ARROW:extension:metadata")
 	if !format.IsTensor(f) || json.Unmarshal([]byte(text), &tensor) != nil {
-		return nil
+		return nil, false
 	}
-	if !slices.IsSorted(tensor.Permutation) {
+	left := int(format.FixedSize(f.Type))
+	for _, size := range tensor.Shape {
+		if size <= 0 || left%size != 0 {
+			return nil, false
+		}
+		left /= size
+	}
+	if left != 1 || len(tensor.Shape) == 0 {
+		return nil, false
+	}
+	return tensor.Shape, !slices.IsSorted(tensor.Permutation)
+}
+
+// tensorSizes is storedShape for results. No array fits a field with a permutation.
+func tensorSizes(f arrow.Field) []int {
+	if shape, isPermuted := storedShape(f); !isPermuted {
+		return shape
+	}
+	return nil
+}
+
+// tensorShape is storedShape for arguments.
+func (c *columns) tensorShape(f arrow.Field) []int {
+	shape, isPermuted := storedShape(f)
+	if isPermuted {
 		c.noter("has tensors with a permutation, which keep the stored order of their dimensions")()
 	}
-	return tensor.Shape
+	return shape
 }

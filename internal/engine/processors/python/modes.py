@@ -43,12 +43,10 @@ def as_column(function, name, filters, batches):
 
 
 def check_length(values, rows):
-    is_table = isinstance(values, dict) or hasattr(type(values), "columns")
-    is_single = isinstance(values, (str, bytes, set)) or getattr(values, "ndim", 1) == 0
-    if is_table or is_single or not hasattr(values, "__len__"):
-        raise Refused("it returned one %s; return a list or an array with a value for each record" % type_name(values), "fatal")
+    if hasattr(type(values), "columns") or is_single(values) or not hasattr(values, "__len__"):
+        raise Refused("it returned one %s; return a list or an array with a value for each record" % type_name(values))
     if len(values) != rows:
-        raise Refused("it returned %d values for %d records; return one for each" % (len(values), rows), "fatal")
+        raise Refused("it returned %d values for %d records; return one for each" % (len(values), rows))
 
 
 def verdicts(values):

@@ -121,53 +121,25 @@ func strValue(text string) value {
 // arrayGetter reads nested lists of numbers as arrays. It calls ragged for a row that is none.
 func arrayGetter(column arrow.Array, tensor []int, ragged getter) getter {
 	return func(row int) value {
-		var sizes []int
-		inner, from, end := column, row, row+1
-		for lists, ok := inner.(array.ListLike); ok; lists, ok = inner.(array.ListLike) {
-			first, size := 0, int(format.FixedSize(lists.DataType()))
-			for i := from; i < end; i++ {
-				start, stop := lists.ValueOffsets(i)
-				if i == from {
-					first, size = int(start), int(stop-start)
-				}
-				if lists.IsNull(i) || int(start) != first+(i-from)*size || int(stop-start) != size {
-					return ragged(row)
-				}
-			}
-			sizes, inner, from, end = append(sizes, size), lists.ListValues(), first, first+(end-from)*size
-		}
-		if dtypeFor(inner.DataType()) == 0 {
+		d, ok := denseOf(extent{column, row, row + 1})
+		if !ok || dtypeFor(d.items[0].DataType()) == 0 {
 			return ragged(row)
 		}
-		v := numbersOf(inner, from, end)
-		if v.array.sizes = sizes; tensor != nil && len(sizes) == 1 {
+		v := d.items[0].numbers()
+		if v.array.sizes = d.shape[1:]; tensor != nil && len(v.array.sizes) == 1 {
 			v.array.sizes = tensor
 		}
 		return v
 	}
 }
 
-// numbersOf returns rows of a column that has a dtype, as an array without sizes.
-func numbersOf(column arrow.Array, from, end int) value {
-	v := value{kind: kindArray, dtype: dtypeFor(column.DataType()), array: &ndarray{}}
-	flags := func(is func(int) bool) []byte {
-		all := make([]byte, end-from)
-		for i := range all {
-			if is(from + i) {
-				all[i] = 1
-			}
-		}
-		return all
+// numbers returns rows that have a dtype, as an array without sizes.
+func (e extent) numbers() value {
+	v := value{kind: kindArray, dtype: dtypeFor(e.DataType()), array: &ndarray{data: e.bytes()}}
+	if e.NullN() > 0 {
+		v.array.mask = e.flags(e.IsNull)
 	}
-	if truths, ok := column.(*array.Boolean); ok {
-		v.array.data = flags(truths.Value)
-	} else if d, width := column.Data(), v.dtype.width(); from < end {
-		v.array.data = d.Buffers()[1].Bytes()[(d.Offset()+from)*width : (d.Offset()+end)*width]
-	}
-	if column.NullN() > 0 {
-		v.array.mask = flags(column.IsNull)
-	}
-	if stamp, ok := column.DataType().(*arrow.TimestampType); ok {
+	if stamp, ok := e.DataType().(*arrow.TimestampType); ok {
 		v.items = []value{strValue(stamp.TimeZone)}
 	}
 	return v
@@ -175,7 +147,7 @@ func numbersOf(column arrow.Array, from, end int) value {
 
 func scalarGetter(f arrow.Field, column arrow.Array) getter {
 	if dtypeFor(f.Type) != 0 {
-		all := numbersOf(column, 0, column.Len())
+		all := extent{column, 0, column.Len()}.numbers()
 		return all.number
 	}
 	k := scalarKind(f)

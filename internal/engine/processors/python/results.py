@@ -307,9 +307,14 @@ def plain_tables(named):
         yield [(name, plain_column(column[rows])) for name, column in named]
 
 
+def is_single(value):
+    """Whether a value is no sequence with an item for each row."""
+    return isinstance(value, (str, bytes, bytearray, dict, set, frozenset)) or not hasattr(value, "__iter__") or getattr(value, "ndim", 1) == 0
+
+
 def column_of(name, values):
     """Returns a column as a list, an Arrow array, a numpy array, or pandas' array of datetimes."""
-    if isinstance(values, (str, bytes, bytearray, dict, set, frozenset)) or not hasattr(values, "__iter__") or getattr(values, "ndim", 1) == 0:
+    if is_single(values):
         raise Refused("it returned one %s as the column %r; return a list or an array with a value for each row" % (type_name(values), name))
     if package_of(values) == "pyarrow":
         return values

@@ -16,9 +16,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/bitutil"
 
-	"github.com/millrace/millrace/internal/engine/reader"
-
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // encoder appends a value's bytes in an Arrow type, and reports whether the value fits.

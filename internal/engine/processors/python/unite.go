@@ -77,12 +77,17 @@ func writeUnited(ctx context.Context, a *processor.Attempt, all *union, in proce
 	if err := out.WriteRecords(processor.None(all.schema)); err != nil {
 		return err
 	}
-	padding := paddingOf(arrow.StructOf(all.schema.Fields()...))
-	return eachTable(format.InputRecords(ctx, a, in), func(table arrow.RecordBatch) error {
+	return all.each(format.InputRecords(ctx, a, in), out.WriteRecords)
+}
+
+// each converts tables in pieces, because the NULLs of missing columns take up memory.
+func (u *union) each(tables processor.Records, use func(arrow.RecordBatch) error) error {
+	padding := paddingOf(arrow.StructOf(u.schema.Fields()...))
+	return eachTable(tables, func(table arrow.RecordBatch) error {
 		for from, step := int64(0), int64(maxPadding/padding+1); from < table.NumRows(); from += step {
-			united, err := all.convert(table.NewSlice(from, min(from+step, table.NumRows())))
+			united, err := u.convert(table.NewSlice(from, min(from+step, table.NumRows())))
 			if err == nil {
-				err = out.WriteRecords(united)
+				err = use(united)
 			}
 			if err != nil {
 				return err
@@ -90,6 +95,13 @@ func writeUnited(ctx context.Context, a *processor.Attempt, all *union, in proce
 		}
 		return nil
 	})
+}
+
+func listed(tables ...arrow.RecordBatch) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		for i := 0; i < len(tables) && yield(tables[i], nil); i++ {
+		}
+	}
 }
 
 func eachTable(tables processor.Records, use func(arrow.RecordBatch) error) error {
@@ -110,16 +122,15 @@ func (s *spans) unite() error {
 	if len(s.all) == 0 || !slices.ContainsFunc(s.all, differs) && isSettled(arrow.Field{Type: arrow.StructOf(s.schema.Fields()...)}) {
 		return nil
 	}
+	var tables []arrow.RecordBatch
 	for i, part := range s.all {
 		s.all[i].RecordBatch, s.all[i].from = part.NewSlice(int64(part.from), int64(part.from+part.count)), 0
 		if part.Release(); part.First >= 0 {
 			s.all[i].First += int64(part.from)
 		}
+		tables = append(tables, s.all[i].RecordBatch)
 	}
-	all, err := newUnion(s.attempt, func(yield func(arrow.RecordBatch, error) bool) {
-		for i := 0; i < len(s.all) && yield(s.all[i].RecordBatch, nil); i++ {
-		}
-	})
+	all, err := newUnion(s.attempt, listed(tables...))
 	if err != nil {
 		return err
 	}
@@ -137,7 +148,7 @@ func (s *spans) unite() error {
 
 // Settle is Unite for one record batch. The caller releases the result.
 func Settle(a *processor.Attempt, table arrow.RecordBatch) (arrow.RecordBatch, error) {
-	all, err := newUnion(a, func(yield func(arrow.RecordBatch, error) bool) { yield(table, nil) })
+	all, err := newUnion(a, listed(table))
 	if err != nil {
 		return nil, err
 	}
@@ -318,7 +329,7 @@ func (h *heldTables) hold(table arrow.RecordBatch) (err error) {
 		records, err = h.spill(table)
 	} else {
 		table.Retain()
-		records = func(yield func(arrow.RecordBatch, error) bool) { yield(table, nil) }
+		records = listed(table)
 	}
 	h.parts = append(h.parts, processor.Part{Records: func(context.Context) processor.Records { return records }})
 	return err

@@ -1,6 +1,7 @@
 """The next function gets what a function returns. Where one type is needed, a note names each change."""
 
 import datetime as dt
+import io
 from collections import Counter, UserDict
 from dataclasses import dataclass
 from decimal import Decimal
@@ -46,6 +47,7 @@ NOTED = {
     "keys": [{1: 1}, {"a": 2}, {}],
     "zones": [NOON.replace(tzinfo=dt.timezone(dt.timedelta(hours=h))) for h in (0, 1, 2)],
     "dtypes": [np.array([6e-8, 1], "f2"), np.array([1, 2], "i1"), None],
+    "layers": [np.fromiter([np.ones((2, 2)), np.ones((2, 3), "u1")], object), None, None],
     "ranks": [np.ones(1), np.ones((1, 1)), None],
     "collections": [[1], (2,), {3}],
     "missing": ["a", float("nan"), None],
@@ -130,3 +132,54 @@ def test_no_call_is_repeated_because_of_its_result(tmp_path):
         with pytest.raises(mill.JobError, match="type complex can't be written"):
             list(bad)
     assert [len((tmp_path / log).read_text().splitlines()) for log in ("records", "batches")] == [1, 1]
+
+
+def test_numpy_keeps_instants_and_notes_lost_masks_and_zones(capsys):
+    table = pa.table({"n": [5, None], "t": pa.array([0, 1], pa.timestamp("us", "UTC"))})
+    data = mill.read(table, batches=1, time_zone="Asia/Tokyo")
+    assert list(data.map_batches(lambda b: b, columns="n INT, t TIMESTAMPTZ")) == table.to_pylist()
+    assert "column" not in capsys.readouterr().err
+    data.map_batches(lambda b: {"n": np.where(True, b["n"], 1), "u": b["t"]}).count()
+    notes = capsys.readouterr().err
+    assert "has no mask" in notes and "has times without a zone" in notes
+
+
+def test_text_shows_a_time_with_its_own_offset(tmp_path):
+    time = NOON.replace(tzinfo=dt.timezone(dt.timedelta(hours=5.5)))
+    mill.range(1).map(lambda _: {"t": time}).write(tmp_path / "t.csv")
+    assert (tmp_path / "t.csv").read_text() == f"t\n{time}\n"
+
+
+def test_pandas_keeps_labels_and_takes_nan_for_missing():
+    frame = pd.DataFrame({"s": ["a", np.nan], "n": [3, np.nan]}, ["x", "y"], dtype=object)
+    rows = list(mill.range(1).map_batches(lambda _: frame, batch_size=1))
+    assert rows == [{"index": "x", "s": "a", "n": 3}, {"index": "y", "s": None, "n": None}]
+
+
+@pytest.mark.parametrize(
+    ("column", "error"),
+    [
+        (lambda b: pd.Series(b["n"]).sort_values(), "index is in another order"),
+        (lambda b: pd.Series(b["n"]).groupby(b["n"]).rolling(1).sum(), "index is in another order"),
+        (lambda b: np.zeros(3, [("a", "i4")]), "would lose their names"),
+        (lambda b: io.BytesIO(b"a\nb\nc"), "one _io.BytesIO"),
+        (lambda b: pa.ListArray.from_arrays([0, 0, 0, 2**23], pa.nulls(2**23)), "values without content"),
+    ],
+)
+def test_a_column_that_would_change_is_refused(column, error):
+    with pytest.raises(mill.JobError, match=error):
+        list(mill.read({"n": [3, 1, 2]}, batches=1).with_column("v", column, batch_size=3))
+
+
+def test_two_keys_with_one_text_are_refused():
+    with pytest.raises(mill.JobError, match='would be the column "1"'):
+        list(mill.range(1).map(lambda _: {1: "a", "1": "b"}))
+
+
+def test_categories_of_several_files_get_a_note(tmp_path, capsys):
+    for name in "ab":
+        table = pa.table({"c": pa.array([name]).dictionary_encode()})
+        with pa.ipc.new_file(tmp_path / f"{name}.arrow", table.schema) as file:
+            file.write(table)
+    assert list(mill.read(tmp_path / "*.arrow", batches=1).map(dict)) == [{"c": "a"}, {"c": "b"}]
+    assert '"c" has categories' in capsys.readouterr().err

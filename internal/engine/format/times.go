@@ -61,7 +61,7 @@ func timestamps(at func(int) time.Time, zoneName string) appender {
 	if zoneName == "" {
 		return func(b []byte, i int) []byte { return appendTimestamp(b, at(i)) }
 	}
-	zone, err := time.LoadLocation(zoneName)
+	zone, err := (&arrow.TimestampType{TimeZone: zoneName}).GetZone() // a name or an offset
 	if err != nil {
 		zone = time.UTC
 	}

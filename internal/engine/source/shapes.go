@@ -19,6 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/excerpt"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/formats"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/sqlname"
@@ -166,6 +167,8 @@ func (s *sniffer) shapeOf(schema, recorded *arrow.Schema, keys []string) *Shape 
 		}
 		if read := new(commonSchema).plain(stored.Type); !arrow.TypeEqual(read, stored.Type) && c.GetType() != "UUID" {
 			shape.Retyped[name] = fmt.Sprintf("has the type %.200s, and is read as %.200s", stored.Type, read)
+		} else if d, ok := stored.Type.(*arrow.DictionaryType); ok && len(s.fragments) > 1 && reader.MarkOf(stored) == "" {
+			shape.Retyped[name] = fmt.Sprintf("has categories, and is read as %.200s where a batch has several files", d.ValueType)
 		} else if name != stored.Name {
 			shape.Retyped[name] = fmt.Sprintf("is named %.60q in its file, but each column needs a name of its own", stored.Name)
 		}

@@ -32,3 +32,13 @@ func TestDictsInKeysAreBounded(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestEmptyRowsAreBoundedForEachFrame(t *testing.T) {
+	empty := append(pickle{'('}.bytes([]byte(tagPrefix+"array")).text("u1").integer(maxEmptyRows).integer(0), "\x86NNNt."...)
+	for count := 1; count <= 2; count++ {
+		err := new(decoder).each([]byte(strings.Repeat(string(empty), count)), func(*value) error { return nil })
+		if (err == nil) != (count == 1) {
+			t.Errorf("%d arrays: %v", count, err)
+		}
+	}
+}

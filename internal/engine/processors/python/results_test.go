@@ -120,7 +120,7 @@ func TestUndeclaredColumnsAreUnited(t *testing.T) {
 		{`b"a\0"; bytearray()`, "BLOB", `"a\\x00"; ""`},
 		{`date(1, 1, 1); date(1969, 12, 31)`, "DATE", `"0001-01-01"; "1969-12-31"`},
 		{`date(2026, 1, 2); datetime(1969, 1, 2, 3, 4, 5, 6)`, "TIMESTAMP", `"2026-01-02 00:00:00"; "1969-01-02 03:04:05.000006"`},
-		{`datetime(2026, 1, 2, tzinfo=EAST); None`, "TIMESTAMP WITH TIME ZONE", `"2026-01-01 22:00:00+00"; null`},
+		{`datetime(2026, 1, 2, tzinfo=EAST); None`, "TIMESTAMP WITH TIME ZONE", `"2026-01-02 00:00:00+02"; null`},
 		{`time(1, 2, 3, 4); None`, "TIME", `"01:02:03.000004"; null`},
 		{`timedelta(days=1, hours=1); None`, "INTERVAL", `"1 day 01:00:00"; null`},
 		{`datetime(2026, 1, 2); time(1, 2, 3, 40); timedelta(1, 2, 3); ""`, "VARCHAR", `"2026-01-02 00:00:00"; "01:02:03.000040"; "1 days 2 seconds 3 microseconds"; ""`},

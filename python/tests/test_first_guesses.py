@@ -53,7 +53,7 @@ def test_arguments_for_the_calls_of_a_class(cluster):
 def test_one_partition(tmp_path):
     data = mill.range(500).repartition(1).map(lambda r: r, columns="id BIGINT")
     assert data.map_batches(lambda b: {"n": [len(b["id"])]}).take_all() == [{"n": 500}]
-    data.write_parquet(tmp_path)
+    assert data.write_parquet(tmp_path).records_out == 500
     assert [len(pq.read_table(path)) for path in tmp_path.glob("*.parquet")] == [500]
 
 

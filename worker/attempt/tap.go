@@ -8,6 +8,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -80,12 +81,44 @@ func (t *tap) total() int64 {
 // counted before they are encoded.
 func (t *tap) insert(links []chain.Link) ([]chain.Link, processor.Output) {
 	last := len(links) - 1
-	if last == 0 || !links[last].Encodes {
+	if !links[last].Encodes {
 		return links, t
 	}
 	links = slices.Clone(links)
-	links[last-1].Step = tapped{links[last-1].Step, t}
+	if last == 0 {
+		links[0].Step = loneEncoder{links[0].Step, t}
+	} else {
+		links[last-1].Step = tapped{links[last-1].Step, t}
+	}
 	return links, t.Output
+}
+
+// loneEncoder is an encoder that is its stage's only step.
+type loneEncoder tapped
+
+// Run counts the input's rows, because the lines of a format such as Parquet are no records.
+func (s loneEncoder) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	if in.Format != pb.Format_FORMAT_ARROW {
+		return tapped(s).Run(ctx, a, in, out)
+	}
+	in.Parts = slices.Clone(in.Parts)
+	for i, part := range in.Parts {
+		in.Parts[i].Records = func(ctx context.Context) processor.Records { return s.tap.counted(part.Records(ctx)) }
+	}
+	return s.Step.Run(ctx, a, in, out)
+}
+
+func (t *tap) counted(records processor.Records) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		for batch, err := range records {
+			if err == nil {
+				t.records.Add(batch.NumRows())
+			}
+			if !yield(batch, err) {
+				return
+			}
+		}
+	}
 }
 
 // tapped is a step that writes to the next through a tap.

@@ -108,14 +108,18 @@ func (b *builder) wantsOwnLeases(how caller) bool {
 		return isPaid
 	}
 	hasNeeds := sum.GPUs > 0 || s.GetGpus() > 0 || max(sum.CPUs, int(s.GetCpus())) > 1
-	mayBePaid := isPaid || slices.ContainsFunc(b.current.GetSteps(), mapsRecords)
+	mayBePaid := isPaid || slices.ContainsFunc(b.current.GetSteps(), b.storesResults)
 	return mayBePaid || hasNeeds || how.records > 1
 }
 
-// mapsRecords reports whether a step makes its results by a Python call for each record.
-func mapsRecords(step *workpb.Step) bool {
+// storesResults reports whether a step of the current stage makes its results by a Python call for each record. A new
+// column of files doesn't count, because storing it would read the content of each file.
+func (b *builder) storesResults(step *workpb.Step) bool {
 	options := step.GetPython().GetOptions()
-	return step.GetPython() != nil && !options.GetBatches() && !options.GetFilter()
+	if step.GetPython() == nil || options.GetBatches() || options.GetFilter() {
+		return false
+	}
+	return options.GetColumn() == "" || !scansInput(b.current) || b.plan.GetFormat() != pb.Format_FORMAT_FILES
 }
 
 // hasRate reports whether a step of the current stage has a rate.

@@ -179,9 +179,29 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	l.rangeDone(k, w, o)
 }
 
+// misspelled returns an error if an outcome completes its stage, and a query in a complete stage has never found one
+// of its columns. Otherwise it returns nil.
+func (k *work) misspelled(o *workpb.Outcome) *pb.Note {
+	r, g := plan.RangeOf(o.Range), k.durable
+	if completes := g.Done.Size+r.To-r.From == g.Width && !g.Growing; !completes || k.job.Before != nil {
+		return nil
+	}
+	cause := note.Misspelled(note.Gather(g.Sum.GetNotes(), o.Counters.GetNotes()...))
+	for _, other := range k.job.Stages { // a LIMIT, or the end of its input, may have completed it
+		if cause == nil && other != g && other.Complete() {
+			cause = note.Misspelled(other.Sum.GetNotes())
+		}
+	}
+	return cause
+}
+
 // rangeDone logs the range of a successful attempt, and advances its job.
 func (l *Ledger) rangeDone(k *work, w *workers.Worker, o *workpb.Outcome) {
 	j, r := k.job, plan.RangeOf(o.Range)
+	if cause := k.misspelled(o); cause != nil { // the range stays open, so that a retry fails too
+		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassFatal, Reason: cause.Text, Causes: []*pb.Note{cause}})
+		return
+	}
 	l.cancelRange(k, r.From, r.To, "the batch is done")
 	k.free.Cut(r.From, r.To)
 	f := &facts.RangeDone{

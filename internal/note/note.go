@@ -123,7 +123,10 @@ const MaxGathered = 50
 
 // Gather is Add for the notes from attempts. One last note stands for all beyond MaxGathered.
 func Gather(notes []*pb.Note, more ...*pb.Note) []*pb.Note {
-	if notes = Add(slices.Clip(notes), more...); len(notes) > MaxGathered {
+	for _, n := range more {
+		notes = addMerged(notes, n)
+	}
+	if len(notes) > MaxGathered {
 		return append(notes[:MaxGathered:MaxGathered], MoreColumns.New())
 	}
 	return notes

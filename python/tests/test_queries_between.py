@@ -72,7 +72,7 @@ def test_only_passed_columns_keep_their_form():
 UNEVEN = [
     {},
     {"w": None, "s": None, "v": None, "day": None},
-    {"w": 10, "s": "a", "v": [], "meta": {"a": 1}},
+    {"w": 10, "s": "a", "v": [], "meta": {"a": 1}, "user": "u"},
     {"w": 10.5, "s": "b", "v": [1, 2], "day": datetime(2020, 1, 1), "meta": {"b": 2}},
 ]
 
@@ -81,10 +81,13 @@ UNEVEN = [
 @pytest.mark.parametrize(
     "verbs",
     [
-        lambda d: d.filter("w > 10 OR s IS NULL").drop_columns("meta", "v").rename_columns({"day": "d"}),
+        lambda d: (
+            d.filter("w > 10 OR s IS NULL").drop_columns("meta", "v", "user").rename_columns({"day": "d"})
+        ),
         lambda d: d.select("s", "v", y="year(day)").with_column("s", "s.upper() || len(v)").explode("v"),
         lambda d: d.select(t="list_sum(v)", has="list_contains(v, 2)", w="coalesce(w, 0) + 1"),
         lambda d: d.select("n", b="meta.b"),
+        lambda d: d.sql("SELECT n_1 + 1 AS m, user FROM (SELECT *, * FROM input)"),
     ],
 )
 def test_flowing_queries_answer_as_over_united_columns(verbs):
@@ -104,11 +107,55 @@ def test_limit_stops_functions_before_queries(options):
     assert list(data) == [{"m": -1}, {"m": -3}, {"m": -5}]
 
 
+@pytest.mark.parametrize(
+    ("x", "sql", "column"), [([1, 1.5], "x // 2", "x"), ([None, 1.5], "coalesce(x, 0.5)", "m")]
+)
+def test_types_that_differ_between_batches_are_noted(x, sql, column, capfd):
+    data = mill.read(NUMBERS[:2], batches=2, slots=1).map(lambda r: {"x": x[r["n"]]})
+    list(data.with_column("m", sql).map(lambda r: {"m": str(r["m"])}))
+    assert f'"{column}" was both ' in capfd.readouterr().err
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("options", [{}, {"rate": "5000/s"}])
+def test_misspelled_columns_fail(options):
+    data = mill.read(NUMBERS).map(lambda r: {**r, "score": 2}, **options)
+    for wrong in data.filter("scroe > 1").map(lambda r: r), data.select("scroe").limit(1):
+        with pytest.raises(mill.JobError, match=r'"scroe".*n, score'):
+            list(wrong)
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_a_batch_may_lose_all_columns():
+    data = mill.read(NUMBERS[:3], batches=3).map(lambda r: [{"a": 1}, {}, {"a": 1, "b": 2}][r["n"]])
+    assert [r["k"] for r in data.drop_columns("a").map(lambda r: {"k": "".join(r)})] == ["", "", "b"]
+
+
+def test_shuffle_of_pictures_needs_little_memory():
+    data = mill.range(300, max_memory="512MiB").map(
+        lambda r: {**r, "p": np.full((3, 224, 224), r["id"], "f4")}
+    )
+    got = sorted((r["id"], r["p"].min(), r["p"].max(), r["p"].shape) for r in data.shuffle())
+    assert got == [(n, n, n, (3, 224, 224)) for n in range(300)]
+
+
+@pytest.mark.parametrize(
+    ("sql", "want"),
+    [("v[1]", 2), ("v::VARCHAR LIKE '[2%'", True), ("typeof(v)", "TINYINT[]"), ("v < w", True)],
+)
+def test_queries_see_the_large_tensors_that_they_read(sql, want):
+    data = mill.range(1).map(lambda _: {c: np.full(20_000, n, "i1") for n, c in enumerate("uvw", 1)})
+    assert [(r["m"], r["u"][0], r["v"][0]) for r in data.with_column("m", sql)] == [(want, 1, 2)]
+
+
 def test_queries_after_no_records():
     nothing = mill.read(NUMBERS).map(lambda r: None)
     assert list(nothing.drop_columns("x").filter("s LIKE 'a'").select("id").sort("id")) == []
     assert list(nothing.aggregate(n="count(*)", total="sum(x)")) == [{"n": 0, "total": None}]
-    assert list(nothing.union(NUMBERS)) == NUMBERS
+    assert list(nothing.union(NUMBERS)) == list(mill.read(NUMBERS).union(nothing)) == NUMBERS
+    assert list(mill.read(NUMBERS).join(nothing, "n", "anti").sort("n")) == NUMBERS
+    assert list(nothing.materialize().union(NUMBERS)) == NUMBERS
+    assert nothing.columns() == list(nothing.to_pandas()) == nothing.limit(1).to_arrow().column_names == []
     assert list(nothing.groupby("k").map_groups(lambda g: 1 / 0)) == []
     assert mill.read(NUMBERS).filter("false").filter(bool).to_arrow().column_names == ["n"]
 

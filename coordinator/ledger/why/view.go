@@ -105,7 +105,7 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 		s.Counters.RecordsSkipped += g.Sum.GetRecordsSkipped()
 		s.Counters.RecordsRepeated += g.Sum.GetRecordsRepeated()
 		plan.AddCustom(s.Counters, g.Sum.GetCustom())
-		s.Counters.Notes = note.Gather(s.Counters.Notes, g.Sum.GetNotes()...)
+		s.Counters.Notes = note.Gather(s.Counters.Notes, note.ForClients(g.Sum.GetNotes())...)
 	}
 	c, last := s.Counters, written(j, stages)
 	c.RecordsOut, c.BytesOut, c.FilesOut = last.Sum.GetRecordsOut(), last.Sum.GetBytesOut(), last.Sum.GetFilesOut()

@@ -3,12 +3,14 @@ package exchange
 import (
 	"errors"
 	"math"
+	"slices"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/bitutil"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
 
@@ -60,6 +62,54 @@ func Take(column arrow.Array, rows []int64) (arrow.Array, error) {
 		defer parts[i].Release()
 	}
 	return array.Concatenate(parts, memory.DefaultAllocator)
+}
+
+// Concat copies columns of one type into one.
+func Concat(columns ...arrow.Array) (arrow.Array, error) {
+	sources, all := make([]arrow.ArrayData, len(columns)), make([]excerpt, len(columns))
+	for i, column := range columns {
+		sources[i], all[i] = column.Data(), excerpt{i, 0, column.Len()}
+	}
+	data, err := gatherArrays(sources, all)
+	if err != nil {
+		return array.Concatenate(columns, memory.DefaultAllocator)
+	}
+	return array.MakeFromData(data), nil
+}
+
+// The limits of a record batch that Joined makes.
+const joinedRows, joinedBytes = 2048, 1 << 20
+
+// Joined joins small neighbouring record batches that have the same schema.
+func Joined(records processor.Records) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		held, size := &grouper{}, 0
+		defer held.release()
+		flush := func() bool {
+			defer held.release()
+			if size = 0; len(held.batches) > 1 && held.batches[0].NumCols() > 0 {
+				if all, err := gather(held.batches, held.rows); err == nil { // it lacks some types
+					defer all.Release()
+					return yield(all, nil)
+				}
+			}
+			return !slices.ContainsFunc(held.batches, func(batch arrow.RecordBatch) bool { return !yield(batch, nil) })
+		}
+		for batch, err := range records {
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			own := rowBytes(batch) * int(batch.NumRows())
+			fits := size+own <= joinedBytes && held.count+batch.NumRows() <= joinedRows
+			if joins := fits && len(held.batches) > 0 && format.SameSchema(held.batches[0].Schema(), batch.Schema()); !joins && !flush() {
+				return
+			}
+			held.hold(batch, 0, int(batch.NumRows()))
+			size += own
+		}
+		flush()
+	}
 }
 
 // selection is excerpts of arrays. They count from the start of the buffers, and none is empty.

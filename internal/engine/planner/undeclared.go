@@ -58,7 +58,7 @@ func (b *builder) findFlowing(ctx context.Context) bool {
 			leads = n.stage.GetPython() != "" && len(n.stage.GetPythonOptions().GetGroupBy()) == 0
 			break
 		}
-		if leads = usage.TakesFirst; leads || usage.ReadsMembers { // a record batch may lack the member
+		if leads = usage.TakesFirst; leads || usage.ReadsMembers || usage.ReadsUser { // a record batch may lack them
 			break
 		}
 		steps[n] = &workpb.SqlStep{RowByRow: true, Names: usage.Names}

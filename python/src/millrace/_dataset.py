@@ -154,6 +154,8 @@ class Dataset(Verbs):
         self._refuse_incremental("a temporary file")
         pipeline, self.run = self._repeatable()._pipeline.materialized()
         result = Dataset(pipeline)
+        if pipeline.lacks_columns:  # only a query after a function may name any column
+            result = result.map(lambda _: None)
         result.run = self.run
         return result
 
@@ -239,7 +241,11 @@ class Dataset(Verbs):
 
     def schema(self) -> Schema:
         """Returns a `dict` with the SQL type of each column. Functions run until there is a first record."""
-        first = self.limit(int(self._pipeline.has_calls)).sql("DESCRIBE input")
+        real = "column_name != 'json' OR column_type != 'JSON' OR (SELECT count(*) FROM input) > 0"
+        calls = self._pipeline.has_calls  # without results, the engine makes that column up
+        first = self.limit(int(calls)).sql(
+            f"FROM (DESCRIBE input) WHERE {real}" if calls else "DESCRIBE input"
+        )
         return Schema((column["column_name"], column["column_type"]) for column in self._look(first))
 
     def columns(self) -> list[str]:

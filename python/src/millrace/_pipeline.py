@@ -27,6 +27,7 @@ _STORE_OPTIONS = ("store", "key", "if_changed", "incremental")
 _SHARED_OPTIONS = ("quiet", "max_bad", "time_zone", "slots", "max_memory")
 # These options also hold for the functions of a Dataset's tables.
 _CALL_OPTIONS = ("concurrency", "rate", "retries", "timeout", "env", "python_env", "python_interpreter")
+_NO_COLUMNS = "nothing"
 
 
 @dataclass(frozen=True)
@@ -101,6 +102,8 @@ class Pipeline:
     options: Mapping[str, Any] = field(default_factory=dict)
     # For the index of a query whose order may vary between runs: a slower query with a fixed order.
     ordered: Mapping[int, str] = field(default_factory=dict)
+    # For a table that turns out to have no columns: the start of its query, and what replaces that.
+    if_empty: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     is_one_block: bool = False  # after repartition(1)
 
     @property
@@ -149,23 +152,31 @@ class Pipeline:
 
     def _with_tables(self, done: dict[int, tuple[Pipeline, Run]]) -> Pipeline:
         """Runs the jobs of the computed tables. `done` has the results by `id`, so that each runs once."""
-        tables = dict(self.tables)
+        tables, stages = dict(self.tables), self.stages
         for name, table in self.computed_tables().items():
             if id(table) not in done:
                 done[id(table)] = table._as_table(name, self)._with_tables(done).materialized()
             tables[name] = done[id(table)][0]
-        return replace(self, tables=tables)
+            if done[id(table)][0].lacks_columns and name in self.if_empty:
+                stages = tuple(s.replace(*self.if_empty[name]) if isinstance(s, str) else s for s in stages)
+        return replace(self, tables=tables, stages=stages)
+
+    @property
+    def lacks_columns(self) -> bool:
+        """Whether the source is the materialized result of a function that has returned nothing."""
+        return any(isinstance(source, Frame) and source.name == _NO_COLUMNS for source in self.sources)
 
     def materialized(self) -> tuple[Pipeline, Run]:
         """Runs the job. Returns a pipeline that reads the result, whose file lasts as long as it is used."""
         keeper = Job(self.target)  # it never starts, but removes its folder even if the caller is killed
         with contextlib.ExitStack() as on_failure:
             on_failure.enter_context(keeper)
-            with (keeper.folder / "result").open("wb") as file:
+            with (keeper.folder / "result").open("w+b") as file:
                 run = self._write_result(file)
+                name = _NO_COLUMNS if _has_only_placeholder(file, run) else "materialized"
             on_failure.pop_all()
         os.utime(file.name, (1, 1))  # a job with a key sets this time, while others may read the file
-        frame = Frame("materialized", lambda path: os.link(keeper.folder / "result", path))
+        frame = Frame(name, lambda path: os.link(keeper.folder / "result", path))
         options = _only(self.options, *_SHARED_OPTIONS)
         return Pipeline(self.target, (frame,), options=options, is_one_block=self.is_one_block), run
 
@@ -174,11 +185,12 @@ class Pipeline:
         """Starts the job, after those of its tables, and stops it at the end of the block."""
         flags = {**self.options, **flags}
         done: dict[int, tuple[Pipeline, Run]] = {}
-        tables = replace(self, options=flags)._with_tables(done).tables
+        ready = replace(self, options=flags)._with_tables(done)
+        tables = ready.tables
         with Job(self.target) as job:
             job.earlier_bad = [bad for _, run in done.values() for bad in run.bad]
             stages, calls = [], {}
-            for stage in self.stages or ("FROM input",):
+            for stage in ready.stages or ("FROM input",):
                 stages.append({"sql": stage} if isinstance(stage, str) else stage.stage(job))
                 if isinstance(stage, Call):
                     calls[stages[-1]["python"]] = stage
@@ -211,6 +223,9 @@ class Pipeline:
         with contextlib.ExitStack() as on_failure:
             file = on_failure.enter_context(tempfile.TemporaryFile())
             run = self._write_result(file)
+            if _has_only_placeholder(file, run):
+                file.truncate(file.seek(0))
+                _write_no_columns(file)
             on_failure.pop_all()
         file.seek(0)
         return file, run
@@ -222,6 +237,19 @@ class Pipeline:
         if not file.tell():  # an incremental job has found nothing new
             _write_no_columns(file)
         return run
+
+
+def _has_only_placeholder(file: IO[bytes], run: Run) -> bool:
+    """Whether a result has no records, and only the column that the engine gives to a file without any."""
+    if run.records_out:
+        return False
+    import nanoarrow as na
+
+    file.seek(0)
+    with contextlib.suppress(RuntimeError), na.ArrayStream.from_readable(file) as stream:  # an unknown type
+        fields = [(f.name, b"arrow.json" in dict(f.metadata.items()).values()) for f in stream.schema.fields]
+        return fields == [("json", True)] and not any(len(batch) for batch in stream)
+    return False
 
 
 def _write_no_columns(file: IO[bytes]) -> None:

@@ -165,6 +165,7 @@ class Verbs(Steps):
             both = f"{_WITH_LARGE} FROM input UNION ALL BY NAME {second}"
             query = f"SELECT * EXCLUDE __large FROM ({both}) WHERE {_NOT_ROUNDED}"
             data = data._then(query, {name: other._repeatable() if isinstance(other, Verbs) else other})
+            data = data._if_empty(name, query, "FROM input")
         return data
 
     @also(ds="other", left_on="on", join_type="how", num_partitions=None)
@@ -186,7 +187,9 @@ class Verbs(Steps):
             match = " ON " + " AND ".join(f"input.{a} = {name}.{b}" for a, b in zip(left, right, strict=True))
         else:
             match = f" USING ({', '.join(left)})" if left else ""
-        return self._unordered(f"FROM (FROM input {JOINS[how]} JOIN {name}{match})", tables={name: other})
+        start, nulls = f"FROM (FROM input {JOINS[how]} JOIN", ", ".join(f"NULL AS {key}" for key in right)
+        data = self._unordered(f"{start} {name}{match})", tables={name: other})
+        return data._if_empty(name, f"{start} {name} ", f"{start} (SELECT {nulls} WHERE false) AS {name} ")
 
     @also(num_partitions=None)
     def groupby(self, key: Names | None, *more: str) -> Groups:
@@ -199,6 +202,9 @@ class Verbs(Steps):
 
     def _new_table(self) -> str:
         return f"other_{len(self._pipeline.stages) + 1}"
+
+    def _if_empty(self, table: str, old: str, new: str) -> Self:
+        return type(self)(replace(self._pipeline, if_empty={**self._pipeline.if_empty, table: (old, new)}))
 
     def _unordered(
         self, query: str, keys: Sequence[str] = (), tables: Mapping[str, Any] | None = None

@@ -3,6 +3,7 @@ package derive
 import (
 	"context"
 	"slices"
+	"strings"
 )
 
 // Usage says how a query uses an input whose columns are unknown. All names are in lower case.
@@ -15,6 +16,8 @@ type Usage struct {
 	Dropped []string
 	// ReadsMembers means that it may name a member of a STRUCT.
 	ReadsMembers bool
+	// ReadsUser means that it names the column user. If that is missing, DuckDB calls its function of that name.
+	ReadsUser bool
 	// TakesFirst means that it needs only the first records.
 	TakesFirst bool
 }
@@ -47,10 +50,16 @@ func UsageOf(ctx context.Context, q Querier, query string) *Usage {
 		if len(path) > 0 && slices.Contains(tables, path[len(path)-1]) { // a whole row
 			return nil
 		}
+		u.ReadsUser = u.ReadsUser || slices.Equal(path, []string{"user"})
 		u.ReadsMembers = u.ReadsMembers || isMember(n) || len(path) > 2 || len(path) == 2 && !slices.Contains(tables, path[0])
 	}
 	if stars != 0 || selectsOf(root) == nil {
 		return nil
+	}
+	for _, name := range u.Names { // in a subquery, a second x is named x_1
+		if stem := strings.TrimRight(name, "0123456789"); stem != name && len(selectsOf(root)) > 1 {
+			u.Names = append(u.Names, strings.TrimSuffix(stem, "_"))
+		}
 	}
 	slices.Sort(u.Names)
 	u.Names = slices.Compact(u.Names)

@@ -30,28 +30,13 @@ func ReadsForms(step *workpb.SqlStep) bool {
 // WithForms returns a step's result, with the form of each column that the query only passes on. It returns the
 // result unchanged, and false, if DuckDB's plan doesn't show them.
 func (p *Planner) WithForms(ctx context.Context, step *workpb.SqlStep) ([]*workpb.Column, bool) {
-	setup := []string{"BEGIN"}
-	var tables [][]*workpb.Column
-	for n, t := range tablesOf(step) {
-		var values, names []string
-		for _, c := range t.GetColumns() {
-			values, names = append(values, "CAST(NULL AS "+c.GetType()+")"), append(names, duckdb.QuoteName(c.GetName()))
-		}
-		tables, setup = append(tables, t.GetColumns()), append(setup, fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TEMP VIEW %[1]s AS FROM %s t(%s)",
-			duckdb.QuoteName(t.GetName()), bound.StandIn(n, values), strings.Join(names, ", ")))
-	}
-	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
-	var rows [][]string
-	err := p.Exec(uninterrupted, strings.Join(append(setup, "CREATE TEMP VIEW IF NOT EXISTS input AS FROM batch"), ";"))
-	if err == nil {
-		rows, err = p.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), skip_null := true)", step.GetQuery())
-	}
-	if errors.Join(err, p.Exec(uninterrupted, "ROLLBACK")) != nil {
-		return step.GetResult(), false
-	}
-	plan, err := bound.Read(rows[0][0], len(tables))
+	plan, err := p.bind(ctx, step, func() {})
 	if err != nil {
 		return step.GetResult(), false
+	}
+	var tables [][]*workpb.Column
+	for _, t := range tablesOf(step) {
+		tables = append(tables, t.GetColumns())
 	}
 	result, forms := slices.Clone(step.GetResult()), plan.Forms(tables)
 	for i := range min(len(result), len(forms)) {
@@ -59,6 +44,38 @@ func (p *Planner) WithForms(ctx context.Context, step *workpb.SqlStep) ([]*workp
 		result[i].Form = forms[i]
 	}
 	return result, true
+}
+
+// bind returns the plan of a step's query. It calls meanwhile when the query's tables exist.
+func (p *Planner) bind(ctx context.Context, step *workpb.SqlStep, meanwhile func()) (*bound.Plan, error) {
+	setup := []string{"BEGIN"}
+	for n, t := range tablesOf(step) {
+		var values, names []string
+		for _, c := range t.GetColumns() {
+			values, names = append(values, "CAST(NULL AS "+c.GetType()+")"), append(names, duckdb.QuoteName(c.GetName()))
+		}
+		setup = append(setup, fmt.Sprintf("DROP TABLE IF EXISTS %s; CREATE TEMP VIEW %[1]s AS FROM %s t(%s)",
+			duckdb.QuoteName(t.GetName()), bound.StandIn(n, values), strings.Join(names, ", ")))
+	}
+	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
+	var rows [][]string
+	err := p.Exec(uninterrupted, strings.Join(append(setup, "CREATE TEMP VIEW IF NOT EXISTS input AS FROM batch"), ";"))
+	if err == nil {
+		rows, err = p.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), skip_null := true)", step.GetQuery())
+		meanwhile()
+	}
+	if err := errors.Join(err, p.Exec(uninterrupted, "ROLLBACK")); err != nil {
+		return nil, err
+	}
+	return bound.Read(rows[0][0], len(tablesOf(step)))
+}
+
+// planner returns a planner, which the caller closes.
+func (r *run) planner() (*Planner, error) {
+	if p := r.q.engine.takePlanner(); p != nil {
+		return p, nil
+	}
+	return newPlanner(r.q.engine.opts, r.q.engine)
 }
 
 // typedColumns returns the columns of records that the planner hasn't known.
@@ -110,12 +127,10 @@ func (r *run) passesPlaceholder(result []*workpb.Column) bool {
 }
 
 // withForms is Planner.WithForms for a result that is known only now.
-func (r *run) withForms(ctx context.Context, step *workpb.SqlStep) (_ []*workpb.Column, err error) {
-	p := r.q.engine.takePlanner()
-	if p == nil {
-		if p, err = newPlanner(r.q.engine.opts, r.q.engine); err != nil {
-			return nil, err
-		}
+func (r *run) withForms(ctx context.Context, step *workpb.SqlStep) ([]*workpb.Column, error) {
+	p, err := r.planner()
+	if err != nil {
+		return nil, err
 	}
 	defer p.Close()
 	result, shown := p.WithForms(ctx, step)

@@ -70,7 +70,7 @@ func (r *run) isWorthTracking() bool {
 func (r *run) needsOwnReader() bool {
 	isSplit := slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole })
 	hidesRowNumber := format.Find(r.in.Columns, rowNumber) != nil
-	return isSplit && hidesRowNumber || hasWideDecimals(r.in, r.columns)
+	return isSplit && hidesRowNumber || hasWideDecimals(r.in, r.columns) || slices.ContainsFunc(r.columns, r.stash.has)
 }
 
 // hasWideDecimals reports whether DuckDB would misread one of the wanted columns of Parquet files.

@@ -94,10 +94,16 @@ func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*work
 // Arrow lacks some that DuckDB has.
 func (r *run) records(ctx context.Context) error {
 	records, isEmpty := r.parts(ctx), false
-	if len(r.columns) == 0 {
+	if len(r.columns) == 0 || slices.ContainsFunc(r.columns, isTensor) {
 		records = rowsFirst(records, func() { isEmpty = true })
 	}
-	stream, err := duckdb.NewStream(ctx, records)
+	stream, err := duckdb.NewStream(ctx, r.withTickets(ctx, records, func(first arrow.RecordBatch) ([]*workpb.Column, error) {
+		if len(r.columns) > 0 {
+			return r.columns, r.openStash(ctx, r.columns, first)
+		}
+		r.found = typedColumns(first.Schema())
+		return r.found, r.openStash(ctx, r.found, first)
+	}))
 	if err != nil {
 		return err
 	}
@@ -105,9 +111,9 @@ func (r *run) records(ctx context.Context) error {
 		stream.Close()
 		return r.empty(ctx)
 	}
-	columns := r.columns
+	columns := r.stash.shown(r.columns)
 	if len(columns) == 0 {
-		columns, r.found = columnsOf(stream.Schema()), typedColumns(stream.Schema())
+		columns = columnsOf(stream.Schema())
 	}
 	err = r.overStream(ctx, stream, newView(columns, stream.Schema()))
 	if err != nil && isEmpty && strings.Contains(err.Error(), "Binder Error") { // only rows would show the columns and their types

@@ -3,8 +3,10 @@ package sql
 import (
 	"context"
 	"fmt"
+	"hash/crc32"
 	"regexp"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -27,12 +29,18 @@ import (
 // standInName is the format of that member's name.
 const standInName = "__column_%d"
 
+// spareName names a column that keeps a query from having none.
+const spareName = "__spare"
+
 // rowByRow runs the query over each record batch.
 func (r *run) rowByRow(ctx context.Context) error {
-	out := &restorer{Output: r.out}
-	for batch, err := range format.InputRecords(ctx, r.a, r.in) {
+	out, records := &restorer{Output: r.out}, format.InputRecords(ctx, r.a, r.in)
+	if isStored := len(r.in.Parts) > 1 || len(r.in.Parts) == 1 && r.in.Parts[0].Bytes > 0; isStored { // the next record of a pipe may take long
+		records = exchange.Joined(records)
+	}
+	for batch, err := range records {
 		if err == nil && batch.NumCols()+batch.NumRows() > 0 {
-			out.input = batch
+			out.input, out.types = batch, map[string]string{}
 			err = r.overBatch(ctx, batch, out)
 		}
 		if err != nil {
@@ -47,7 +55,7 @@ func (r *run) rowByRow(ctx context.Context) error {
 var nullTypes = []arrow.DataType{arrow.Null, &arrow.TimestampType{Unit: arrow.Microsecond}, arrow.ListOf(arrow.Null)}
 
 // overBatch runs the query over a record batch, in which a missing column is NULL.
-func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out processor.Output) (first error) {
+func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *restorer) (first error) {
 	shown := withStandIns(batch, r.q.step.GetNames())
 	defer shown.Release()
 	settled, err := python.Settle(r.a, shown)
@@ -66,6 +74,7 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out proces
 		err, schema := one.records(ctx), complete.Schema()
 		complete.Release()
 		if kind, ofDuckDB := duckdb.KindOf(err); !ofDuckDB || kind != duckdb.KindQuery || one.wrote {
+			r.report(settled, out)
 			return err
 		}
 		if name := missingColumn(err); name != "" && format.FieldIndex(schema, name) < 0 {
@@ -75,6 +84,44 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out proces
 		}
 	}
 	return first
+}
+
+// report tells the coordinator the types that the query has read and written.
+func (r *run) report(batch arrow.RecordBatch, out *restorer) {
+	if r.a.Note == nil || batch.NumRows() == 0 {
+		return
+	}
+	read := map[string]string{}
+	for name := range r.q.missing.Range {
+		read[name.(string)] = note.Absent
+	}
+	for i, f := range batch.Schema().Fields() {
+		if name := sqlname.Fold(f.Name); slices.Contains(r.q.step.GetNames(), name) {
+			read[name] = sightedType(f, batch.Column(i))
+		} else if strings.Contains(sqlname.Fold(r.q.sql), strings.ReplaceAll(name, `"`, `""`)) { // as in EXCLUDE
+			read[name] = note.OnlyNulls
+		}
+	}
+	id, has := crc32.ChecksumIEEE([]byte(r.q.sql)), strings.Join(format.Distinct(out.input.Schema()), ", ")
+	r.a.Note(note.Sighting(fmt.Sprint(id), fmt.Sprintf("%.300s", has), read, out.types))
+}
+
+var arraySize = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`\[\d+\]`) })
+
+// sightedType returns a column's type, without the differences that change no answer.
+func sightedType(f arrow.Field, column arrow.Array) string {
+	if !hasValues(column) {
+		return note.OnlyNulls
+	}
+	return fmt.Sprintf("%.200s", arraySize().ReplaceAllString(strings.ReplaceAll(format.FieldType(f), "INTEGER", "BIGINT"), "[]"))
+}
+
+// hasValues reports whether a column has more than NULLs, and lists of them.
+func hasValues(column arrow.Array) bool {
+	if list, ok := column.(*array.List); ok && list.NullN() < list.Len() {
+		column = list.ListValues()
+	}
+	return column.NullN() < column.Len()
 }
 
 var missingName = sync.OnceValue(func() *regexp.Regexp {
@@ -90,7 +137,7 @@ func missingColumn(err error) string {
 }
 
 // withNulls adds the columns that earlier record batches have shown the query to need. Columns without values get
-// the type null, since their own type is only a guess.
+// the type of earlier values, or else the type null, since their own type is only a guess.
 func (r *run) withNulls(batch arrow.RecordBatch, null arrow.DataType) arrow.RecordBatch {
 	fields, columns, rows := batch.Schema().Fields(), slices.Clone(batch.Columns()), int(batch.NumRows())
 	var missing []string
@@ -106,18 +153,28 @@ func (r *run) withNulls(batch arrow.RecordBatch, null arrow.DataType) arrow.Reco
 		}
 	}
 	for i := 0; i < len(columns) && rows > 0; i++ {
-		if columns[i].NullN() == rows {
-			fields[i], columns[i] = arrow.Field{Name: fields[i].Name, Type: null, Nullable: true}, array.MakeArrayOfNull(memory.DefaultAllocator, null, rows)
-		} else if list, ok := columns[i].(*array.List); ok && list.ListValues().NullN() == list.ListValues().Len() {
+		switch name := sqlname.Fold(fields[i].Name); {
+		case hasValues(columns[i]):
+			if slices.Contains(r.q.step.GetNames(), name) && !arrow.IsNested(fields[i].Type.ID()) { // a NULL array takes room
+				r.q.latest.Store(name, fields[i])
+			}
+		case columns[i].NullN() == rows:
+			like := arrow.Field{Type: null}
+			if latest, ok := r.q.latest.Load(name); ok {
+				like = latest.(arrow.Field)
+			}
+			like.Name, like.Nullable = fields[i].Name, true
+			fields[i], columns[i] = like, array.MakeArrayOfNull(memory.DefaultAllocator, like.Type, rows)
+		default:
 			fields[i].Type = arrow.ListOf(arrow.Null)
-			columns[i] = format.Retyped(list.Data(), fields[i].Type)
+			columns[i] = format.Retyped(columns[i].Data(), fields[i].Type)
 			defer columns[i].Release()
 		}
 	}
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
 }
 
-// withStandIns replaces the columns that have none of the names.
+// withStandIns replaces the columns that have none of the names, and adds the spare column.
 func withStandIns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 	numbers := array.NewInt64Builder(memory.DefaultAllocator)
 	for row := range batch.NumRows() {
@@ -130,6 +187,7 @@ func withStandIns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 			fields[i] = arrow.Field{Name: fields[i].Name, Type: columns[i].DataType()}
 		}
 	}
+	fields, columns = append(fields, arrow.Field{Name: spareName, Type: rows.DataType()}), append(columns, rows)
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
 }
 
@@ -137,6 +195,7 @@ func withStandIns(batch arrow.RecordBatch, names []string) arrow.RecordBatch {
 type restorer struct {
 	processor.Output
 	input arrow.RecordBatch
+	types map[string]string // of the columns that the query has made of the input
 	wrote bool
 }
 
@@ -147,9 +206,14 @@ func (r *restorer) WriteRecords(batch arrow.RecordBatch) (err error) {
 	}
 	r.wrote = true
 	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
-	for i, f := range fields {
+	for i, f := range slices.Backward(fields) {
+		if strings.HasPrefix(f.Name, spareName) {
+			fields, columns = slices.Delete(fields, i, i+1), slices.Delete(columns, i, i+1)
+			continue
+		}
 		standIn, ok := f.Type.(*arrow.StructType)
 		if !ok || standIn.NumFields() != 1 {
+			r.types[f.Name] = max(r.types[f.Name], sightedType(f, columns[i]))
 			continue
 		}
 		var at int

@@ -56,6 +56,7 @@ type query struct {
 
 	described atomic.Pointer[described] // the latest
 	missing   sync.Map                  // the columns that a record batch has lacked, by lower-case name
+	latest    sync.Map                  // the latest arrow.Field in which each column has had values, by lower-case name
 
 	excerpts   *excerpt.Folder
 	fetchesAll atomic.Bool // the step's selections have proved too narrow
@@ -65,6 +66,7 @@ type query struct {
 func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	r := &run{q: q, a: a, in: in, out: out, columns: q.step.GetColumns(), excerpts: q.excerpts.Batch()}
 	defer r.excerpts.Close()
+	defer func() { r.stash.close() }()
 	if q.step.GetRowByRow() {
 		return r.failure(ctx, r.rowByRow(ctx))
 	}
@@ -101,10 +103,16 @@ type run struct {
 	wrote   bool             // the output has rows
 
 	excerpts *excerpt.Batch
+	stash    *stash
 }
 
 // batch runs the query in the way that suits the input's format.
 func (r *run) batch(ctx context.Context) error {
+	if r.in.Format != pb.Format_FORMAT_ARROW { // whose first record batch helps to decide
+		if err := r.openStash(ctx, r.columns, nil); err != nil {
+			return err
+		}
+	}
 	switch {
 	case len(r.in.Parts) == 0:
 		return r.empty(ctx)
@@ -124,7 +132,9 @@ var placeholder = &workpb.Column{Name: "json", Type: "JSON"}
 // statements that run before it, gets each column that it names.
 func (r *run) empty(ctx context.Context) error {
 	if len(r.columns) > 0 {
-		return r.with(ctx, kind{}, func(i *instance) error { return r.overTable(ctx, i, "("+duckdb.ColumnList(r.columns)+")") })
+		return r.with(ctx, kind{}, func(i *instance) error {
+			return r.overTable(ctx, i, "("+duckdb.ColumnList(r.stash.shown(r.columns))+")")
+		})
 	}
 	if len(r.q.step.GetBefore()) == 0 {
 		return nil
@@ -213,12 +223,12 @@ func (r *run) query(ctx context.Context, i *instance) (err error) {
 	result.Mark(columns)
 	none := processor.None(result.Schema())
 	defer none.Release()
-	if err := r.write(none); err != nil {
+	if err := r.stash.restore(none, r.write); err != nil {
 		return err
 	}
 	for batch, err := range result.Records() {
 		if err == nil {
-			err = r.write(batch)
+			err = r.stash.restore(batch, r.write)
 		}
 		if err != nil {
 			return err

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"github.com/apache/arrow-go/v18/arrow"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
 	"github.com/millrace/millrace/internal/engine/excerpt"
@@ -57,7 +59,7 @@ func (r *run) openTables(ctx context.Context) (tables []*table, err error) {
 		if err != nil {
 			return tables, err
 		}
-		reused := t.version != "" && !r.a.OnlyBatch
+		reused := t.version != "" && !r.a.OnlyBatch && !slices.ContainsFunc(t.GetColumns(), r.stash.has)
 		small := expandedBytes(t.in) <= min(loadedBytes, r.a.MemoryBytes/2)
 		rescanned := r.q.step.GetRecursive() && t.in.Format != pb.Format_FORMAT_PARQUET
 		t.shared = reused && !t.GetReloads()
@@ -201,8 +203,9 @@ func (r *run) create(ctx context.Context, i *instance, t *table, object string) 
 
 // selectTable returns a query for a table's records. It attaches them, unless DuckDB reads them by path.
 func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, error) {
-	columns := t.GetColumns()
-	if t.in.Format == pb.Format_FORMAT_PARQUET && len(t.in.Parts) > 0 && !hasWideDecimals(t.in, columns) {
+	columns := r.stash.shown(t.GetColumns())
+	needsOwnReader := hasWideDecimals(t.in, columns) || slices.ContainsFunc(t.GetColumns(), r.stash.has)
+	if t.in.Format == pb.Format_FORMAT_PARQUET && len(t.in.Parts) > 0 && !needsOwnReader {
 		var request excerpt.Request // other steps may use a loaded table, so it is complete
 		var rows int64
 		if !t.loads {
@@ -245,6 +248,7 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 			}
 			counts = false
 			records := (&run{a: &a, in: t.in, columns: t.GetColumns()}).parts(ctx)
+			records = r.withTickets(ctx, records, func(arrow.RecordBatch) ([]*workpb.Column, error) { return t.GetColumns(), nil })
 			return duckdb.NewStream(ctx, r.q.shared.records(ctx, t, "", records))
 		}, nil
 	}

@@ -1,0 +1,56 @@
+package bound
+
+import (
+	"slices"
+	"strings"
+)
+
+// carriers are the functions and operators that don't look into their arguments.
+var carriers = []string{"struct_pack", "struct_update", "first", "any_value", "OPERATOR_IS_NULL", "OPERATOR_IS_NOT_NULL"}
+
+// OnlyPasses reports whether a query does nothing with marked values but pass them on, or give them to the allowed
+// functions. A marked value is a STRUCT whose member's name begins with the mark.
+func (p *Plan) OnlyPasses(mark string, allowed ...string) bool {
+	var passes func(v any, mayBeMarked bool) bool
+	passes = func(v any, mayBeMarked bool) bool {
+		if list, ok := v.([]any); ok {
+			return !slices.ContainsFunc(list, func(item any) bool { return !passes(item, mayBeMarked) })
+		}
+		n, _ := v.(object)
+		kind, name, marked := text(n, "type"), text(n, "name"), hasMark(n["return_type"], mark)
+		comparesRows := n["setop_all"] == false || kind == "LOGICAL_EXCEPT" || kind == "LOGICAL_INTERSECT"
+		converts := kind == "OPERATOR_CAST" && field(field(n, "child"), "value")["is_null"] != true
+		if comparesRows || marked && (converts || !mayBeMarked) {
+			return false
+		}
+		carries := slices.Contains(carriers, name) || slices.Contains(carriers, kind) || slices.Contains(allowed, name)
+		if arguments := objects(n, "children"); strings.HasPrefix(name, "struct_extract") && len(arguments) > 0 {
+			carries = !hasMark(strings.Join(membersOf(arguments[0]), ""), mark)
+		}
+		projects := kind == "LOGICAL_"+projection || kind == "LOGICAL_"+aggregate
+		for key, part := range n {
+			if !passes(part, carries && key == "children" || projects && key == "expressions") {
+				return false
+			}
+		}
+		return true
+	}
+	return passes(p.document, false)
+}
+
+// hasMark reports whether any text in a part of a plan begins with the mark.
+func hasMark(v any, mark string) bool {
+	switch v := v.(type) {
+	case string:
+		return strings.HasPrefix(v, mark)
+	case []any:
+		return slices.ContainsFunc(v, func(item any) bool { return hasMark(item, mark) })
+	case object:
+		for _, part := range v {
+			if hasMark(part, mark) {
+				return true
+			}
+		}
+	}
+	return false
+}

@@ -1,0 +1,102 @@
+package note
+
+import (
+	"maps"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// A query over a function's undeclared results sees one record batch at a time. Only all attempts together show
+// that a column is misspelled, or has several types. So each attempt reports a sighting: a note that no client gets,
+// with the type of each column. Gather merges the sightings of one query.
+
+var sighting = &Kind{Name: "sighting", Severity: Remark}
+
+// These replace a type in a sighting. They sort before all types.
+const (
+	Absent    = "0"
+	OnlyNulls = "1"
+)
+
+const (
+	// The keys of a sighting's columns begin with one of these.
+	readKey, writtenKey = "<", ">"
+	// twoTypes separates the types of a column that has several.
+	twoTypes = "\n"
+	// maxSighted limits the values of a merged sighting.
+	maxSighted = 1000
+)
+
+// Sighting reports the types of the columns that a query has read and written. Has lists the input's columns.
+func Sighting(query, has string, read, written map[string]string) *pb.Note {
+	pairs := []string{"query", query, "has", has}
+	for column, typ := range read {
+		pairs = append(pairs, readKey+column, typ)
+	}
+	for column, typ := range written {
+		pairs = append(pairs, writtenKey+column, typ)
+	}
+	return sighting.New(pairs...)
+}
+
+// addMerged is Add, but merges the sightings of one query. It leaves its arguments unchanged.
+func addMerged(notes []*pb.Note, n *pb.Note) []*pb.Note {
+	at := slices.IndexFunc(notes, func(old *pb.Note) bool {
+		return sighting.Is(n) && sighting.Is(old) && old.Values["query"] == n.Values["query"]
+	})
+	if at < 0 {
+		return Add(slices.Clip(notes), n)
+	}
+	merged := sighting.render(notes[at].Values, nil)
+	for _, key := range slices.Sorted(maps.Keys(n.Values)) {
+		old, known := merged.Values[key]
+		switch low, high := min(old, n.Values[key]), max(old, n.Values[key]); {
+		case strings.Contains(old, twoTypes), !known && len(merged.Values) >= maxSighted:
+		case strings.Contains(n.Values[key], twoTypes):
+			merged.Values[key] = n.Values[key]
+		case low <= OnlyNulls, low == high, key == "has":
+			merged.Values[key] = high
+		default:
+			merged.Values[key] = low + twoTypes + high
+		}
+	}
+	return slices.Replace(slices.Clone(notes), at, at+1, merged)
+}
+
+// Misspelled returns an error for a column that is absent in all gathered sightings, or nil.
+func Misspelled(notes []*pb.Note) *pb.Note {
+	isClipped := func(n *pb.Note) bool { return MoreColumns.Is(n) || sighting.Is(n) && len(n.Values) == 0 }
+	if slices.ContainsFunc(notes, isClipped) {
+		return nil
+	}
+	for _, n := range notes {
+		if column, _ := findSighted(n, func(typ string) bool { return typ == Absent }); column != "" {
+			return UnknownForQuery.New("column", column, "columns", n.Values["has"])
+		}
+	}
+	return nil
+}
+
+// ForClients returns gathered notes without the sightings, and with a note for each query that has met several types.
+func ForClients(notes []*pb.Note) []*pb.Note {
+	shown := slices.DeleteFunc(slices.Clone(notes), sighting.Is)
+	for _, n := range notes {
+		if column, types := findSighted(n, func(typ string) bool { return strings.Contains(typ, twoTypes) }); column != "" {
+			shown = Add(shown, TypesForQuery.New("column", column, "types", strings.ReplaceAll(types, twoTypes, " and ")))
+		}
+	}
+	return shown
+}
+
+// findSighted returns the first column of a sighting whose type matches; "" if there is none.
+func findSighted(n *pb.Note, matches func(typ string) bool) (column, typ string) {
+	for _, key := range slices.Sorted(maps.Keys(n.Values)) {
+		isColumn := strings.HasPrefix(key, readKey) || strings.HasPrefix(key, writtenKey)
+		if isColumn && sighting.Is(n) && matches(n.Values[key]) {
+			return key[1:], n.Values[key]
+		}
+	}
+	return "", ""
+}

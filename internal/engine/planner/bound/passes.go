@@ -23,6 +23,9 @@ func (p *Plan) OnlyPasses(mark string, allowed ...string) bool {
 		if comparesRows || marked && (converts || !mayBeMarked) {
 			return false
 		}
+		if n["try_cast"] == true && slices.Contains(allowed, "try_cast") {
+			return passes(n["child"], true)
+		}
 		carries := slices.Contains(carriers, name) || slices.Contains(carriers, kind) || slices.Contains(allowed, name)
 		if arguments := objects(n, "children"); strings.HasPrefix(name, "struct_extract") && len(arguments) > 0 {
 			carries = !hasMark(strings.Join(membersOf(arguments[0]), ""), mark)

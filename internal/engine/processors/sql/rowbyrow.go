@@ -131,6 +131,9 @@ var missingName = sync.OnceValue(func() *regexp.Regexp {
 // missingColumn returns the column that a query's error says is missing; "" for other errors.
 func missingColumn(err error) string {
 	if match := missingName().FindStringSubmatch(fmt.Sprint(err)); match != nil {
+		if name := match[1]; len(name) > 2 && name[0] == '"' { // EXCLUDE quotes a name again if SQL needs that
+			return strings.ReplaceAll(name[1:len(name)-1], `""`, `"`)
+		}
 		return match[1]
 	}
 	return ""

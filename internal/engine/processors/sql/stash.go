@@ -34,6 +34,8 @@ import (
 const (
 	// ticketMark, followed by the value's SQL type, is the name of a ticket's member.
 	ticketMark = "__stashed "
+	// unionCheck is in the query with which the Python package appends a table.
+	unionCheck = " as __large "
 	// largeValueBytes is the mean size from which a column's lists are stashed.
 	largeValueBytes = 32 << 10
 	// restoredBytes is about the size of the record batches that are made of stashed values.
@@ -156,9 +158,12 @@ func (r *run) ticketsInAnswer(ctx context.Context, p *Planner, s *stash, own []*
 	if !dependsOnBatch && strings.Count(text, "hash(") == 1 && tieBreak().MatchString(text) {
 		allowed = []string{"hash"}
 	}
+	if strings.Contains(text, unionCheck) || strings.Contains(text, SortAlias) { // these only look for plain numbers
+		allowed = append(allowed, "typeof", "alias", "try_cast")
+	}
 	var result []*workpb.Column
-	plan, err := p.bind(ctx, step, func() { result, _ = p.Describe(ctx, r.q.sql) })      // an error leaves no columns
-	readsTypes := strings.Contains(text, "typeof") && !strings.Contains(text, SortAlias) // the plan shows only a constant
+	plan, err := p.bind(ctx, step, func() { result, _ = p.Describe(ctx, r.q.sql) })       // an error leaves no columns
+	readsTypes := strings.Contains(text, "typeof") && !slices.Contains(allowed, "typeof") // the plan shows only a constant
 	if err != nil || readsTypes || !plan.OnlyPasses(ticketMark, allowed...) {
 		return 0
 	}

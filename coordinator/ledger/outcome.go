@@ -186,13 +186,13 @@ func (k *work) misspelled(o *workpb.Outcome) *pb.Note {
 	if completes := g.Done.Size+r.To-r.From == g.Width && !g.Growing; !completes || k.job.Before != nil {
 		return nil
 	}
-	cause := note.Misspelled(note.Gather(g.Sum.GetNotes(), o.Counters.GetNotes()...))
+	notes := note.Gather(g.Sum.GetNotes(), o.Counters.GetNotes()...)
 	for _, other := range k.job.Stages { // a LIMIT, or the end of its input, may have completed it
-		if cause == nil && other != g && other.Complete() {
-			cause = note.Misspelled(other.Sum.GetNotes())
+		if other != g && other.Complete() {
+			notes = slices.Concat(notes, other.Sum.GetNotes())
 		}
 	}
-	return cause
+	return note.Misspelled(notes)
 }
 
 // rangeDone logs the range of a successful attempt, and advances its job.

@@ -22,21 +22,25 @@ const (
 
 const (
 	// The keys of a sighting's columns begin with one of these.
-	readKey, writtenKey = "<", ">"
+	readKey, writtenKey, hiddenKey = "<", ">", "-"
 	// twoTypes separates the types of a column that has several.
 	twoTypes = "\n"
 	// maxSighted limits the values of a merged sighting.
 	maxSighted = 1000
 )
 
-// Sighting reports the types of the columns that a query has read and written. Has lists the input's columns.
-func Sighting(query, has string, read, written map[string]string) *pb.Note {
+// Sighting reports the types of the columns that a query has read and written. Has lists the input's columns. Later
+// queries may never see the hidden columns, because this one has dropped their rows.
+func Sighting(query, has string, read, written map[string]string, hidden ...string) *pb.Note {
 	pairs := []string{"query", query, "has", has}
 	for column, typ := range read {
 		pairs = append(pairs, readKey+column, typ)
 	}
 	for column, typ := range written {
 		pairs = append(pairs, writtenKey+column, typ)
+	}
+	for _, column := range hidden {
+		pairs = append(pairs, hiddenKey+column, OnlyNulls)
 	}
 	return sighting.New(pairs...)
 }
@@ -71,8 +75,11 @@ func Misspelled(notes []*pb.Note) *pb.Note {
 	if slices.ContainsFunc(notes, isClipped) {
 		return nil
 	}
+	isUnknown := func(column, typ string) bool {
+		return typ == Absent && !slices.ContainsFunc(notes, func(n *pb.Note) bool { return n.Values[hiddenKey+column] != "" })
+	}
 	for _, n := range notes {
-		if column, _ := findSighted(n, func(typ string) bool { return typ == Absent }); column != "" {
+		if column, _ := findSighted(n, isUnknown); column != "" {
 			return UnknownForQuery.New("column", column, "columns", n.Values["has"])
 		}
 	}
@@ -83,18 +90,18 @@ func Misspelled(notes []*pb.Note) *pb.Note {
 func ForClients(notes []*pb.Note) []*pb.Note {
 	shown := slices.DeleteFunc(slices.Clone(notes), sighting.Is)
 	for _, n := range notes {
-		if column, types := findSighted(n, func(typ string) bool { return strings.Contains(typ, twoTypes) }); column != "" {
+		if column, types := findSighted(n, func(_, typ string) bool { return strings.Contains(typ, twoTypes) }); column != "" {
 			shown = Add(shown, TypesForQuery.New("column", column, "types", strings.ReplaceAll(types, twoTypes, " and ")))
 		}
 	}
 	return shown
 }
 
-// findSighted returns the first column of a sighting whose type matches; "" if there is none.
-func findSighted(n *pb.Note, matches func(typ string) bool) (column, typ string) {
+// findSighted returns the first column of a sighting that matches; "" if there is none.
+func findSighted(n *pb.Note, matches func(column, typ string) bool) (column, typ string) {
 	for _, key := range slices.Sorted(maps.Keys(n.Values)) {
 		isColumn := strings.HasPrefix(key, readKey) || strings.HasPrefix(key, writtenKey)
-		if isColumn && sighting.Is(n) && matches(n.Values[key]) {
+		if isColumn && sighting.Is(n) && matches(key[1:], n.Values[key]) {
 			return key[1:], n.Values[key]
 		}
 	}

@@ -74,7 +74,7 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 		err, schema := one.records(ctx), complete.Schema()
 		complete.Release()
 		if kind, ofDuckDB := duckdb.KindOf(err); !ofDuckDB || kind != duckdb.KindQuery || one.wrote {
-			r.report(settled, out)
+			r.report(settled, out, one.wrote)
 			return err
 		}
 		if name := missingColumn(err); name != "" && format.FieldIndex(schema, name) < 0 {
@@ -86,8 +86,11 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 	return first
 }
 
+// maxHidden keeps the report about a wide table within the size of a note.
+const maxHidden = 100
+
 // report tells the coordinator the types that the query has read and written.
-func (r *run) report(batch arrow.RecordBatch, out *restorer) {
+func (r *run) report(batch arrow.RecordBatch, out *restorer, hasRows bool) {
 	if r.a.Note == nil || batch.NumRows() == 0 {
 		return
 	}
@@ -102,8 +105,16 @@ func (r *run) report(batch arrow.RecordBatch, out *restorer) {
 			read[name] = note.OnlyNulls
 		}
 	}
+	var hidden []string
+	for i, column := range out.input.Columns() {
+		name := sqlname.Fold(out.input.ColumnName(i))
+		mayBeAdded := column.NullN() == column.Len() // by an earlier query
+		if !hasRows && !mayBeAdded && len(hidden) < maxHidden {
+			hidden = append(hidden, name)
+		}
+	}
 	id, has := crc32.ChecksumIEEE([]byte(r.q.sql)), strings.Join(format.Distinct(out.input.Schema()), ", ")
-	r.a.Note(note.Sighting(fmt.Sprint(id), fmt.Sprintf("%.300s", has), read, out.types))
+	r.a.Note(note.Sighting(fmt.Sprint(id), fmt.Sprintf("%.300s", has), read, out.types, hidden...))
 }
 
 var arraySize = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`\[\d+\]`) })

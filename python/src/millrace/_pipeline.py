@@ -245,8 +245,9 @@ def _has_only_placeholder(file: IO[bytes], run: Run) -> bool:
         return False
     import nanoarrow as na
 
-    file.seek(0)
-    with contextlib.suppress(RuntimeError), na.ArrayStream.from_readable(file) as stream:  # an unknown type
+    file.flush()
+    head = io.BytesIO(os.pread(file.fileno(), 4096, 0))  # a buffered read would move the descriptor
+    with contextlib.suppress(RuntimeError), na.ArrayStream.from_readable(head) as stream:  # an unknown type
         fields = [(f.name, b"arrow.json" in dict(f.metadata.items()).values()) for f in stream.schema.fields]
         return fields == [("json", True)] and not any(len(batch) for batch in stream)
     return False

@@ -28,7 +28,8 @@ type hosts struct {
 
 // keepsHosts reports whether that rule holds for the stage.
 func (l *Ledger) keepsHosts(k *work) bool {
-	return !l.cfg.OneWorker && k.inPipeline() && k.needs.Warm > 0 && k.mostSlots() > 0
+	hasFewProcesses := k.needs.Warm > 0 && k.mostSlots() > 0
+	return !l.cfg.OneWorker && k.inPipeline() && hasFewProcesses
 }
 
 // awaitHosts begins the wait of a stage that has got a batch to lease.

@@ -9,7 +9,7 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// A stage reads the outputs of complete stages. Packing moves those outputs into objects, but their
+// A stage reads the outputs of complete stages, or its queue. Packing moves outputs into objects, but their
 // order and sizes stay the same. So every leader gives a range the same inputs.
 
 // scans reports whether the stage's batches read fragments.

@@ -237,7 +237,8 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if !python.Converts(columns) {
 		b.addSQL(&workpb.SqlStep{Query: sql.Table, Columns: out.columns, Result: out.columns}, out)
 	}
-	if !writesTables && len(columns) > 0 && b.next != nil && b.nextReadsJSON() {
+	declaresRecords := !writesTables && len(columns) > 0
+	if declaresRecords && b.next != nil && b.nextReadsJSON() {
 		out.format = pb.Format_FORMAT_JSON
 		b.encode(out, false)
 	}

@@ -106,7 +106,8 @@ func runsRowByRow(s *workpb.StagePlan) bool {
 // uniteInBatches is uniteAll for a large input on several machines; otherwise it does nothing. One batch only finds
 // the columns, and many batches convert the records.
 func (b *builder) uniteInBatches() {
-	if !b.flow.varies || !b.exchangesValues() || b.keepsItems() || b.increment != nil {
+	keepsBatches := b.keepsItems() || b.increment != nil
+	if !b.flow.varies || !b.exchangesValues() || keepsBatches {
 		return
 	}
 	results, in := b.forwarded(), b.flow

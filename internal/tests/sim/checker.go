@@ -210,20 +210,7 @@ func (b *checker) checkFact(f state.Fact) {
 			}
 		}
 	case *facts.JobReopened:
-		job := b.durable.Job(id)
-		if f.Revision != nil && !proto.Equal(job.Settings, f.Revision.Settings) {
-			b.fail("job %d lacks the changes of its retry", id)
-		}
-		if f.DiscardFailedRetry {
-			b.jobs[id].suspended = nil
-		}
-		b.reopened(b.jobs[id], job.Before != nil && job.ResultStage() == 0)
-		b.jobs[id].flow()
-		for i, t := range b.jobs[id].stages {
-			b.jobs[id].stages[i].earlier = len(t.done)
-		}
-		b.jobs[id].crashes = 0
-		b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.durable.Facts })
+		b.checkReopened(id, f)
 	case *facts.RangeCrashed:
 		b.checkCrash(id, f)
 	case *facts.JobRestarted:
@@ -247,6 +234,24 @@ func (b *checker) checkFact(f state.Fact) {
 			b.fail("job %d is forgotten under its reader", id)
 		}
 	}
+}
+
+// checkReopened follows the retry of a job.
+func (b *checker) checkReopened(id plan.JobID, f *facts.JobReopened) {
+	job := b.durable.Job(id)
+	if f.Revision != nil && !proto.Equal(job.Settings, f.Revision.Settings) {
+		b.fail("job %d lacks the changes of its retry", id)
+	}
+	if f.DiscardFailedRetry {
+		b.jobs[id].suspended = nil
+	}
+	b.reopened(b.jobs[id], job.Before != nil && job.ResultStage() == 0)
+	b.jobs[id].flow()
+	for i, t := range b.jobs[id].stages {
+		b.jobs[id].stages[i].earlier = len(t.done)
+	}
+	b.jobs[id].crashes = 0
+	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.durable.Facts })
 }
 
 // restore undoes a retry of dead letters.
@@ -414,39 +419,6 @@ func (b *checker) hasRightInput(j *jobModel, r plan.Range, p piece) bool {
 	old := b.jobs[plan.JobID(b.durable.Job(r.Job).Settings.Replaces)]
 	continues := r.From == 0 && old != nil && old.stages != nil && slices.ContainsFunc(old.stages[0].done, func(x doneRange) bool { return p.Read == sumOf(x.pieces) })
 	return (p.Read == read || continues) && int(p.From) == from && int(p.To) == to
-}
-
-// between returns the winning outputs of a range, in order.
-func (t *stageModel) between(from, to plan.Position) (list []piece) {
-	for _, x := range t.done {
-		if x.from >= from && x.to <= to {
-			list = append(list, x.pieces...)
-		}
-	}
-	return list
-}
-
-func (t *stageModel) complete() bool {
-	at := plan.Position(0)
-	for _, x := range t.done {
-		if x.from != at {
-			return false
-		}
-		at = x.to
-	}
-	return at == t.width && !t.growing
-}
-
-// cutOff drops the ranges after the prefix that reaches the limit, and reports whether there is one.
-func (t *stageModel) cutOff(limit int64) bool {
-	at, records, i := plan.Position(0), int64(0), 0
-	for ; i < len(t.done) && t.done[i].from == at; i++ {
-		at, records = t.done[i].to, records+t.done[i].records
-	}
-	if records >= limit {
-		t.done, t.width, t.growing = t.done[:i], at, false
-	}
-	return records >= limit
 }
 
 func (b *checker) piecesOf(o *workpb.Output) []piece {

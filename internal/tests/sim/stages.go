@@ -59,6 +59,39 @@ func (t stageModel) hasAside() bool {
 	return slices.ContainsFunc(t.done, func(x doneRange) bool { return x.aside })
 }
 
+// between returns the winning outputs of a range, in order.
+func (t *stageModel) between(from, to plan.Position) (list []piece) {
+	for _, x := range t.done {
+		if x.from >= from && x.to <= to {
+			list = append(list, x.pieces...)
+		}
+	}
+	return list
+}
+
+func (t *stageModel) complete() bool {
+	at := plan.Position(0)
+	for _, x := range t.done {
+		if x.from != at {
+			return false
+		}
+		at = x.to
+	}
+	return at == t.width && !t.growing
+}
+
+// cutOff drops the ranges after the prefix that reaches the limit, and reports whether there is one.
+func (t *stageModel) cutOff(limit int64) bool {
+	at, records, i := plan.Position(0), int64(0), 0
+	for ; i < len(t.done) && t.done[i].from == at; i++ {
+		at, records = t.done[i].to, records+t.done[i].records
+	}
+	if records >= limit {
+		t.done, t.width, t.growing = t.done[:i], at, false
+	}
+	return records >= limit
+}
+
 // scanned returns the done ranges of all scanning stages.
 func (j *jobModel) scanned() (list []doneRange) {
 	for i, t := range j.stages {

@@ -20,7 +20,8 @@ func (p *Plan) OnlyPasses(mark string, allowed ...string) bool {
 		kind, name, marked := text(n, "type"), text(n, "name"), hasMark(n["return_type"], mark)
 		comparesRows := n["setop_all"] == false || kind == "LOGICAL_EXCEPT" || kind == "LOGICAL_INTERSECT"
 		converts := kind == "OPERATOR_CAST" && field(field(n, "child"), "value")["is_null"] != true
-		if comparesRows || marked && (converts || !mayBeMarked) {
+		usesValue := marked && (converts || !mayBeMarked)
+		if comparesRows || usesValue {
 			return false
 		}
 		if n["try_cast"] == true && slices.Contains(allowed, "try_cast") {

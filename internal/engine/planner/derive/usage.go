@@ -51,7 +51,8 @@ func UsageOf(ctx context.Context, q Querier, query string) *Usage {
 			return nil
 		}
 		u.ReadsUser = u.ReadsUser || slices.Equal(path, []string{"user"})
-		u.ReadsMembers = u.ReadsMembers || isMember(n) || len(path) > 2 || len(path) == 2 && !slices.Contains(tables, path[0])
+		namesMember := len(path) > 2 || len(path) == 2 && !slices.Contains(tables, path[0])
+		u.ReadsMembers = u.ReadsMembers || isMember(n) || namesMember
 	}
 	if stars != 0 || selectsOf(root) == nil {
 		return nil

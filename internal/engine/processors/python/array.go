@@ -78,7 +78,8 @@ func (d *decoder) arrayOf(parts []value) (_ value, ok bool) {
 			return value{}, false
 		}
 	}
-	isWhole := t > 0 && len(a.data) == count*dtype(t).width() && (len(a.mask) == 0 || len(a.mask) == count)
+	maskFits := len(a.mask) == 0 || len(a.mask) == count
+	isWhole := t > 0 && len(a.data) == count*dtype(t).width() && maskFits
 	if !isWhole || len(a.sizes) > maxDimensions {
 		return value{}, false
 	}

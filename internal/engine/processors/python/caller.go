@@ -37,7 +37,8 @@ func (c Conversion) Run(from io.Reader, to io.Writer) error {
 		if err == nil {
 			err = checkEmptyRows(batch)
 		}
-		if err == nil && c.Size == 0 && waiting == nil && batch.NumRows() == 0 {
+		passesAtOnce := c.Size == 0 && waiting == nil
+		if err == nil && passesAtOnce && batch.NumRows() == 0 {
 			waiting = append(waiting, processor.None(batch.Schema()))
 		}
 		for at := int64(0); err == nil && at < batch.NumRows(); {

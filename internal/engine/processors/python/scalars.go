@@ -223,7 +223,8 @@ func (how fit) encodeFloat(to []byte, v *value, width int) ([]byte, bool) {
 	case 4:
 		bits, stored = uint64(math.Float32bits(float32(f))), float64(float32(f))
 	}
-	isClose := stored == f || math.IsNaN(f) || how == fitEqual && !math.IsInf(stored, 0)
+	mayRound := how == fitEqual && !math.IsInf(stored, 0)
+	isClose := stored == f || math.IsNaN(f) || mayRound
 	return appendInt(to, int64(bits), width), ok && isClose
 }
 

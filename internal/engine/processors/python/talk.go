@@ -72,7 +72,8 @@ func (t *talk) run() error {
 func (t *talk) callBlock(b *block) error {
 	t.attempt.Calls.Begin()
 	err := t.finish(b, 0)
-	if err == nil && b.len() == 0 && t.takesWholeBatch() && t.merger == nil {
+	mayAddRecords := t.takesWholeBatch() && t.merger == nil
+	if err == nil && b.len() == 0 && mayAddRecords {
 		err = t.callEmpty(b)
 	}
 	for err == nil && b.next < b.len() {

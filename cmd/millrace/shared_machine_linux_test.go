@@ -87,10 +87,12 @@ func (m sharedMachine) hostSendsPickle() {
 	if err != nil {
 		m.Skipf("SKIPPED: scripts/python can't install cloudpickle: %v", err)
 	}
-	for _, from := range []string{"../../python/src/millrace", string(cloudpickle)} {
-		if err := os.CopyFS(filepath.Join(m.hosts.Home("head"), "site-packages", filepath.Base(from)), os.DirFS(from)); err != nil {
-			m.Fatal(err)
-		}
+	packages := filepath.Join(m.hosts.Home("head"), "site-packages")
+	if err := os.MkdirAll(packages, 0o755); err != nil {
+		m.Fatal(err)
+	}
+	if out, err := exec.Command("cp", "-rL", "../../python/src/millrace", string(cloudpickle), packages).CombinedOutput(); err != nil { // the package has links
+		m.Fatalf("%v: %s", err, out)
 	}
 	site := strings.TrimSpace(m.finish(m.owner("python3 -m site --user-site")).stdout)
 	m.hosts.Write("node2", strings.TrimPrefix(site, "/home/try")+"/usercustomize.py", hostilePython)

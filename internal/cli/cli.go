@@ -344,6 +344,9 @@ Exit statuses:
 			if cmd.Name() == cobra.ShellCompRequestCmd {
 				return nil // tab completion is running; fetchNames loads the settings later
 			}
+			if cmd.Name() == "pickle" {
+				return nil // it has no settings
+			}
 			a.command = cmd.CommandPath()
 			if err := a.checkRepeats(cmd); err != nil {
 				return usage("%w", err)

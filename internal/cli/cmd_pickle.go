@@ -16,7 +16,6 @@ import (
 func (a *app) pickleCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "pickle [CONVERSION]", Short: "Convert between an Arrow stream and Python's values", Hidden: true, Args: cobra.MaximumNArgs(1),
-		PersistentPreRun: func(*cobra.Command, []string) {}, // it has no settings
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
 				pickles, err := io.ReadAll(a.stdin)

@@ -76,6 +76,7 @@ same = {
     "uuid": pa.array([uuid.UUID(int=0).bytes, uuid.UUID(int=2**128 - 1).bytes, None], pa.uuid()),
     "json": pa.array(['{"a":1}', "[]", None], pa.json_()),
     "bool8": pa.ExtensionArray.from_storage(pa.bool8(), pa.array([0, 1, None], pa.int8())),
+    "tensor": pa.ExtensionArray.from_storage(pa.fixed_shape_tensor(pa.int8(), [1, 2]), pa.array([[1, 2], [3, 4], None], pa.list_(pa.int8(), 2))),
 }
 noted = {
     "zoned": pa.array([moment, moment, None], pa.timestamp("s", "Asia/Tokyo")),
@@ -83,7 +84,6 @@ noted = {
     "wide": pa.array([Decimal("1.50"), Decimal("-2.25"), None], pa.decimal256(39, 2)),
     "wide_list": pa.array([[Decimal("1.50")], [], None], pa.list_(pa.decimal256(60, 2))),
     "nanoseconds": pa.array([1000, -1000, None], pa.timestamp("ns", "UTC")),
-    "tensor": pa.ExtensionArray.from_storage(pa.fixed_shape_tensor(pa.int8(), [1, 2]), pa.array([[1, 2], [3, 4], None], pa.list_(pa.int8(), 2))),
 }
 durations = pa.array([0, 86_400_001, None], pa.duration("ms"))
 save(pa.table({**same, **noted, "duration": durations}), "types.arrow")
@@ -102,12 +102,14 @@ pq.write_table(pa.table({"x": [3.0, float("nan"), 3.0]}), "nan.parquet")
 expect("NaN in pyarrow's file", millrace("SELECT count(*) AS n FROM input WHERE x != 3", "nan.parquet").stdout, "n\n1\n")
 
 # Parquet lacks these types, so pyarrow and pandas record them in the metadata. The table's notes name it.
-fields = [pa.field("n", pa.int64(), metadata={"unit": "kg"}), ("took", durations.type), ("zoned", noted["zoned"].type), ("tensor", noted["tensor"].type)]
-tensors = pa.ExtensionArray.from_storage(noted["tensor"].type, pa.array([[1, 2]] * 3, pa.list_(pa.int8(), 2)))
+fields = [pa.field("n", pa.int64(), metadata={"unit": "kg"}), ("took", durations.type), ("zoned", noted["zoned"].type), ("tensor", same["tensor"].type)]
+tensors = pa.ExtensionArray.from_storage(same["tensor"].type, pa.array([[1, 2]] * 3, pa.list_(pa.int8(), 2)))
 pq.write_table(pa.table([[1, 2, 3], durations, noted["zoned"], tensors], pa.schema(fields, {"pandas": "{}"})), "pandas.parquet")
 told = millrace("FROM input JOIN 'pandas.parquet' USING (n)", "n.csv", "-o", "joined.parquet").stderr
-for note in '"took" is a duration', '"zoned" has the time zone', '"tensor" is read as', 'not copied: "pandas", "unit" of the column "n" (the table':
+for note in '"took" is a duration', '"zoned" has the time zone', 'not copied: "unit" of the column "n" (the table':
     expect(f"{note} in {told}", note in told, True)
+for path in "out.arrow", "joined.parquet":
+    expect(f"the tensor in {path}", load(path)["tensor"].type, same["tensor"].type)
 expect("metadata in a table", "metadata" in millrace("FROM input", "pandas.parquet", "--output-format=table").stderr, False)
 
 # Other programs keep Millrace's metadata when they change a column's type, or its folder.

@@ -149,12 +149,15 @@ func parquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64
 		return err
 	}
 	defer rows.Release()
-	if skip > 0 {
+	at := s.GetFrom()
+	if hasLists(pf) { // SeekToRow can land on another row, or inside a list
+		at -= skip
+	} else if skip > 0 {
 		if err := rows.SeekToRow(skip); err != nil {
 			return err
 		}
 	}
-	for at := s.GetFrom(); at < end; {
+	for at < end {
 		b, err := rows.Read()
 		if err == io.EOF {
 			return fmt.Errorf("%d rows are missing at its end", end-at)
@@ -171,6 +174,16 @@ func parquetRows(ctx context.Context, in File, s *workpb.Split, yield func(int64
 		at += b.NumRows()
 	}
 	return nil
+}
+
+func hasLists(pf *file.Reader) bool {
+	columns := pf.MetaData().Schema
+	for i := range columns.NumColumns() {
+		if columns.Column(i).MaxRepetitionLevel() > 0 {
+			return true
+		}
+	}
+	return false
 }
 
 // groupBytes returns the range of a row group's chunks, in a file of a size.

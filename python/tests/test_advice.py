@@ -11,6 +11,7 @@ import millrace as mill
         (lambda: mill.col, AttributeError, "is SQL"),
         (lambda: mill.sql("SELECT 1").zip, AttributeError, "join on a key"),
         (lambda: mill.sql("SELECT 1").other, AttributeError, "'other'$"),
+        (lambda: mill.range(1).join(mill.range(1), "id", suffix="_r"), TypeError, "x_1"),
         (lambda: mill.map(max, [1], [2]), TypeError, "zip"),
         (lambda: list(mill.map(abs, [1], max_workers=2)), mill.JobError, "max_workers: concurrency=N"),
         (lambda: list(mill.map(abs, [1], max_retries=2)), mill.JobError, "did you mean retries"),

@@ -1,6 +1,7 @@
 """Workloads as a user of Ray Data types them, and arrays in every verb."""
 
 import io
+import pickle
 import sys
 import wave
 from types import SimpleNamespace
@@ -161,3 +162,25 @@ def test_every_verb_keeps_an_array(heights):
     for record, array in zip(data, arrays, strict=True):
         for column in "ab":
             np.testing.assert_array_equal(record[column], array, strict=True)
+
+
+@pytest.mark.parametrize("kind", [int, float])
+def test_the_habits_for_nan_find_null(kind):
+    def clean(batch):
+        x = batch["x"]
+        found = {"nan": np.isnan(x), "na": pd.isna(x), "ok": np.isfinite(x * 2), "zero": np.nan_to_num(x)}
+        assert pickle.loads(pickle.dumps(x)).tolist() == [1, None]
+        x[np.isnan(x)] = -1
+        return {**found, "x": x}
+
+    cleaned = mill.read({"x": [kind(1), None]}, batches=1).map_batches(clean, batch_size=2).to_pydict()
+    found = [False, True]
+    assert cleaned == {"nan": found, "na": found, "ok": found[::-1], "zero": [1, 0], "x": [1, -1]}
+
+
+def test_a_condition_and_aggregates_as_ray_data_spells_them(tmp_path):
+    data = mill.read({"item": ["item", "it's", 'a "b"'], "n": [1, 2, 4]})
+    assert data.filter(expr="""item == "it's" or item == 'a "b"'""").sum("n") == 6
+    assert data.filter(expr='item == "item"').count() == 1
+    data.aggregate(mill.Count(), mill.Sum("n"), mill.Max("n", alias_name="top")).write(f"local://{tmp_path}")
+    assert mill.read(f"local://{tmp_path}").take_all() == [{"count()": 3, "sum(n)": 7, "top": 4}]

@@ -3,6 +3,7 @@
 from datetime import datetime, timedelta, timezone
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -168,3 +169,40 @@ def test_many_batches_write_one_schema(tmp_path):
     parts = [pq.read_table(path) for path in sorted((tmp_path / "many").glob("*.parquet"))]
     assert len(parts) > 1
     assert pa.concat_tables(parts) == pq.read_table(tmp_path / "one")
+
+
+@pytest.mark.parametrize("rows_per_page", [1, 4, 100])
+def test_a_batch_that_begins_inside_a_row_group_gets_its_own_pictures(tmp_path, rows_per_page):
+    pictures = mill.range(12).map(lambda r: {"v": np.full((200 + r["id"], 200, 3), r["id"], "u1")})
+    pictures.write(own := tmp_path / "own.parquet")
+    pq.write_table(pq.read_table(own), other := tmp_path / "other.parquet", max_rows_per_page=rows_per_page)
+    for path in (own, other):
+        found = mill.read(path, batches=3).map(lambda r: {"n": len(r["v"]) - 200, "v": int(r["v"].max())})
+        assert list(found) == [{"n": n, "v": n} for n in range(12)]
+
+
+def test_an_alias_never_stands_for_a_missing_key():
+    data = mill.range(6).map(lambda r: {"a": r["id"], **({"b": 100} if r["id"] == 5 else {})}, concurrency=1)
+    assert data.select(b="a * 2", old="b").map(dict).to_pydict()["old"] == [None] * 5 + [100]
+    assert data.sql("SELECT a AS b FROM input WHERE b > 0").map(dict).take_all() == [{"b": 5}]
+
+
+def test_columns_without_values_get_types_of_their_own():
+    data = mill.range(1).map(lambda _: {"t": None, "p": None, "l": None})
+    found = data.select(y="year(t)", n="p * 2", s="list_sum(l)").map(dict).take_all()
+    assert found == [{"y": None, "n": None, "s": None}]
+
+
+def test_a_bad_row_of_a_query_repeats_no_call(tmp_path):
+    def ask(record):
+        with open(tmp_path / "calls", "a") as file:
+            print(record["id"], file=file)
+        return {"s": "x" if record["id"] % 20 == 19 else "1"}
+
+    assert mill.range(200).map(ask).with_column("v", "CAST(s AS INT)").map(dict, max_bad=20).count() == 190
+    assert len((tmp_path / "calls").read_text().split()) == 200
+
+
+def test_lost_nanoseconds_of_a_result_get_a_note(capsys):
+    mill.range(1).map(lambda _: {"t": pd.Timestamp(1001, tz="UTC")}).sort("t").take_all()
+    assert '"t" is stored in nanoseconds' in capsys.readouterr().err

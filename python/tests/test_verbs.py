@@ -3,6 +3,7 @@
 import gc
 import tempfile
 from collections import Counter
+from decimal import Decimal
 
 import pandas as pd
 import pyarrow.parquet as pq
@@ -190,3 +191,15 @@ def test_materialize_runs_once_and_cleans_up(tmp_path, monkeypatch):
     del data
     gc.collect()
     assert [path.name for path in tmp_path.iterdir()] == ["calls"]
+
+
+def test_union_rounds_no_decimal():
+    cents, tenths = (mill.from_items([{"p": Decimal(text)}]) for text in ("19.99", "5.5"))
+    assert cents.union(mill.sql("SELECT 1.25 AS p")).sum("p") == Decimal("21.24")
+    with pytest.raises(mill.JobError, match="cast one"):
+        cents.union(tenths).take_all()
+
+
+def test_shards_need_a_seed():
+    with pytest.raises(ValueError, match="a seed"):
+        mill.range(10).shuffle().shard(2, 0)

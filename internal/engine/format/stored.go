@@ -278,13 +278,8 @@ var unitNames = map[arrow.TimeUnit]string{
 // LostOnReading says what a query loses when it reads a field of a file, as words that follow the column's
 // name. It returns "" if nothing is lost. The field may also be one that a Parquet file's writer has recorded.
 func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
-	inMicroseconds := []string{"INTERVAL", reader.TimestampTZ}
-	if file == pb.Format_FORMAT_PARQUET {
-		inMicroseconds = append(inMicroseconds, "TIME_NS")
-	}
 	AnyField(f, func(f arrow.Field) bool {
 		unit, _ := f.Type.(arrow.TemporalWithUnit)
-		nanos := unit != nil && unit.TimeUnit() == arrow.Nanosecond
 		name := TypeName(f.Type)
 		extension, _ := f.Metadata.GetValue(extensionKey)
 		switch {
@@ -292,8 +287,8 @@ func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
 			lost = "has decimals of more than 38 digits, which are read as DOUBLE"
 		case f.Type.ID() == arrow.DURATION && file == pb.Format_FORMAT_PARQUET:
 			lost = fmt.Sprintf("is a duration, and is read as a BIGINT that counts %s", unitNames[unit.TimeUnit()])
-		case nanos && slices.Contains(inMicroseconds, name):
-			lost = "is stored in nanoseconds, and read in microseconds"
+		case LosesNanoseconds(f), name == "TIME_NS" && file == pb.Format_FORMAT_PARQUET:
+			lost = InMicroseconds
 		case isGeometry(f) && reader.MarkOf(f) == "" && crsOf(f) != nil:
 			lost = "is read without its coordinate system"
 		case extension != "" && !isGeometry(f) && !IsTensor(f):
@@ -302,6 +297,15 @@ func LostOnReading(f arrow.Field, file pb.Format) (lost string) {
 		return lost != ""
 	})
 	return lost
+}
+
+// InMicroseconds describes the loss of nanoseconds, as LostOnReading does.
+const InMicroseconds = "is stored in nanoseconds, and read in microseconds"
+
+// LosesNanoseconds reports whether a field has nanoseconds, and DuckDB's type for it has none.
+func LosesNanoseconds(f arrow.Field) bool {
+	unit, ok := f.Type.(arrow.TemporalWithUnit)
+	return ok && unit.TimeUnit() == arrow.Nanosecond && slices.Contains([]string{"INTERVAL", reader.TimestampTZ}, TypeName(f.Type))
 }
 
 // IsWideDecimal reports whether a field has decimals with more digits than DuckDB's.

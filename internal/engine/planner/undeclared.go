@@ -38,7 +38,8 @@ func (b *builder) addFlowing(ctx context.Context, d *derive.Derivation) (added b
 		b.blankUnused(ctx)
 		return false, nil
 	}
-	if (b.isCrowded() || b.hasRate()) && b.mayStoreInput(caller{}) { // the query's failure must not repeat paid calls
+	mayBePaid := b.isCrowded() || b.hasRate() || slices.ContainsFunc(b.current.GetSteps(), b.storesResults)
+	if mayBePaid && b.mayStoreInput(caller{}) { // the query's failure must not repeat the calls
 		if err := b.beginOverRecords(); err != nil {
 			return false, err
 		}
@@ -58,7 +59,7 @@ func (b *builder) findFlowing(ctx context.Context) bool {
 			leads = n.stage.GetPython() != "" && len(n.stage.GetPythonOptions().GetGroupBy()) == 0
 			break
 		}
-		if leads = usage.TakesFirst; leads || usage.ReadsMembers || usage.ReadsUser { // a record batch may lack them
+		if leads = usage.TakesFirst; leads || usage.ReadsMembers || usage.ReadsAmbiguous { // a record batch may lack them
 			break
 		}
 		steps[n] = &workpb.SqlStep{RowByRow: true, Names: usage.Names}

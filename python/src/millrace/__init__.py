@@ -11,7 +11,13 @@ from ._inside import BadRecord, cpus, table
 from ._job import Target as _Target
 from ._map import Results
 from ._options import Options, StepOptions
+from ._verbs import Count as Count
 from ._verbs import Groups
+from ._verbs import Max as Max
+from ._verbs import Mean as Mean
+from ._verbs import Min as Min
+from ._verbs import Std as Std
+from ._verbs import Sum as Sum
 
 __all__ = [
     "ActorPoolStrategy",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
@@ -59,11 +60,22 @@ def also(**names: str | None) -> Callable[[F], F]:
 def _renamed(given: Mapping[str, Any], names: Mapping[str, str | None]) -> dict[str, Any]:
     renamed = {}
     for name, value in given.items():
+        if name in ("suffix", "left_suffix", "right_suffix"):
+            raise TypeError(f"there is no {name}=: a join names the second x x_1, unless you rename it first")
         if (ours := names.get(name, name)) in renamed:
             raise TypeError(f"{ours}= is given twice, under two of its names")
         if ours:
             renamed[ours] = value
     return renamed
+
+
+def with_single_quotes(condition: str) -> str:
+    """Returns SQL for a condition whose texts may be in double quotes."""
+
+    def respell(text: re.Match[str]) -> str:
+        return text[0] if text[1] is None else "'" + text[1].replace("'", "''") + "'"
+
+    return re.sub(r"""'[^']*'|"([^"]*)\"""", respell, condition)
 
 
 def with_call_arguments(function: Any, given: Mapping[str, Any]) -> tuple[Any, Mapping[str, Any]]:

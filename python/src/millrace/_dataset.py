@@ -109,7 +109,7 @@ class Dataset(Verbs):
             **options: The job's options. With `key`, the same line continues after a crash, and does
                 nothing after a success. With `incremental=True`, it reads only the input that is new.
         """
-        path = os.path.expanduser(output)
+        path = os.path.expanduser(output).removeprefix("local://")  # as Ray Data spells a path
         if path in ("", "-"):
             raise ValueError("write needs a file or a folder: to get the records, iterate over them")
         is_server = path.startswith(("postgres:", "postgresql:", "kafka:"))

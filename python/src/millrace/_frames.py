@@ -43,7 +43,7 @@ def need(package: str, purpose: str) -> Any:
 def source_of(data: Any) -> str | Frame:
     """Returns a path or URL as text, and records as a Frame."""
     if isinstance(data, (str, os.PathLike)):
-        return os.path.expanduser(os.fsdecode(data))
+        return os.path.expanduser(os.fsdecode(data)).removeprefix("local://")
     name = type(data).__name__
     if hasattr(data, "write_ipc_stream"):  # Polars, which needs no pyarrow
         frame, level = data.clone(), need("polars", name).CompatLevel.oldest()

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from ._aliases import also, step_options, with_call_arguments
+from ._aliases import also, step_options, with_call_arguments, with_single_quotes
 from ._frames import source_of
 from ._function import Function
 from ._options import take_limits
@@ -91,24 +91,28 @@ class Steps:
         batches = {"batch_size": batch_size, "batch_format": batch_format or "arrow"}
         return self._call("map_batches", function, {**batches, **options})
 
-    @also(fn="expr", predicate="expr")
+    @also(fn="condition", predicate="condition")
     def filter(
         self,
-        expr: str | Callable[..., Any],
+        condition: str | Callable[..., Any] = "",
         *,
+        expr: str = "",
         inputs: Names = (),
         **options: Unpack[StepOptions],
     ) -> Self:
         """Keeps the records for which a condition is true.
 
         Args:
-            expr: SQL such as `"price > 5"`, or a function of a record.
+            condition: SQL such as `"price > 5"`, or a function of a record.
+            expr: A condition as Ray Data spells it, in which `"tea"` is a text and not a column.
             inputs: The columns that the function gets in place of the record, one argument each.
             **options: The options of the step and of the job.
         """
-        if isinstance(expr, str):
-            return self._then(f"FROM input WHERE ({expr}\n)", **options)
-        return self._call("filter", expr, options, filter=True, inputs=listed(inputs))
+        if (condition == "") == (expr == ""):
+            raise TypeError('filter needs one condition, as in filter("price > 5")')
+        if isinstance(condition, str):
+            return self._then(f"FROM input WHERE ({condition or with_single_quotes(expr)}\n)", **options)
+        return self._call("filter", condition, options, filter=True, inputs=listed(inputs))
 
     def with_column(
         self,

@@ -16,11 +16,12 @@ if TYPE_CHECKING:
     from ._dataset import Dataset
     from ._options import StepOptions
 
-# SQL's UNION would turn numbers into text. This allows only other widths, and integers with DOUBLE.
+# SQL's UNION would turn numbers into text, and round decimals. This allows only other widths, and integers
+# with DOUBLE.
 _SAME_TYPES = r"""NOT EXISTS (
 FROM (DESCRIBE input) AS a JOIN (DESCRIBE {}) AS b ON lower(a.column_name) = lower(b.column_name)
 WHERE CASE WHEN 1 < list_unique([
-  regexp_replace(replace(t, 'FLOAT', 'DOUBLE'), 'U?(TINY|SMALL|BIG|HUGE)INT|U?INTEGER|\d', '', 'g')
+  regexp_replace(replace(t, 'FLOAT', 'DOUBLE'), 'U?(TINY|SMALL|BIG|HUGE)INT|U?INTEGER|\d+,|\d*]', '', 'g')
   FOR t IN [a.column_type, b.column_type] IF t != '"NULL"'])
 AND list_sort([a.column_type, b.column_type])::VARCHAR
   NOT SIMILAR TO '.(BIGINT, DOUBLE|DOUBLE, \w*INT(EGER)?).'
@@ -141,6 +142,8 @@ class Verbs(Steps):
         """Keeps one of every `num_shards` records. Each record is in one shard; `index` counts from 0."""
         if not 0 <= operator.index(index) < operator.index(num_shards):
             raise ValueError(f"index must be from 0 to {num_shards - 1}, not {index}")
+        if any(isinstance(stage, str) and _random(None) in stage for stage in self._pipeline.stages):
+            raise ValueError("each shard would draw other records: give shuffle or sample a seed")
         return self._repeatable()._then(
             f"FROM input QUALIFY (row_number() OVER () - 1) % {num_shards} = {index}"
         )
@@ -242,6 +245,19 @@ def _aggregation(name: str, function: str) -> Callable[..., Dataset]:
 
     method.__name__, method.__doc__ = name, f"Returns SQL's `{function}` of each column `x`, as `{name}(x)`."
     return method
+
+
+def _aggregate_as_sql(name: str, function: str) -> Callable[..., str]:
+    def as_sql(on: str | None = None, *, alias_name: str | None = None) -> str:
+        label = alias_name or f"{name}({on or ''})"
+        return f"{function}({quoted(on) if on else '*'}) AS {quoted(label)}"
+
+    return as_sql
+
+
+# Ray Data's classes for `aggregate`.
+Count, Sum, Min, Max = (_aggregate_as_sql(name, name) for name in ("count", "sum", "min", "max"))
+Mean, Std = _aggregate_as_sql("mean", "avg"), _aggregate_as_sql("std", "stddev_samp")
 
 
 class Groups:

@@ -16,8 +16,9 @@ type Usage struct {
 	Dropped []string
 	// ReadsMembers means that it may name a member of a STRUCT.
 	ReadsMembers bool
-	// ReadsUser means that it names the column user. If that is missing, DuckDB calls its function of that name.
-	ReadsUser bool
+	// ReadsAmbiguous means that a name has another meaning if its column is missing: it is also an alias, or it
+	// is user, for which DuckDB has a function.
+	ReadsAmbiguous bool
 	// TakesFirst means that it needs only the first records.
 	TakesFirst bool
 }
@@ -34,6 +35,7 @@ func UsageOf(ctx context.Context, q Querier, query string) *Usage {
 	u, tables, stars := &Usage{Passes: true, TakesFirst: first != nil}, []string{"input", "unnamed_subquery"}, 0
 	for _, layer := range selectsOf(root) {
 		own := passingStars(layer)
+		u.ReadsAmbiguous = u.ReadsAmbiguous || readsAlias(layer)
 		tables, stars = append(tables, lower(child(layer, "from_table"), "alias")), stars+len(own)
 		if u.Passes = u.Passes && len(own) > 0; len(own) == 1 {
 			u.Dropped = append(u.Dropped, folded(elements[string](own[0], "exclude_list"))...)
@@ -50,7 +52,7 @@ func UsageOf(ctx context.Context, q Querier, query string) *Usage {
 		if len(path) > 0 && slices.Contains(tables, path[len(path)-1]) { // a whole row
 			return nil
 		}
-		u.ReadsUser = u.ReadsUser || slices.Equal(path, []string{"user"})
+		u.ReadsAmbiguous = u.ReadsAmbiguous || slices.Equal(path, []string{"user"})
 		namesMember := len(path) > 2 || len(path) == 2 && !slices.Contains(tables, path[0])
 		u.ReadsMembers = u.ReadsMembers || isMember(n) || namesMember
 	}
@@ -65,6 +67,21 @@ func UsageOf(ctx context.Context, q Querier, query string) *Usage {
 	slices.Sort(u.Names)
 	u.Names = slices.Compact(u.Names)
 	return u
+}
+
+// readsAlias reports whether a SELECT names one item's alias in another item, or in its condition.
+func readsAlias(query node) bool {
+	items := nodes(query, "select_list")
+	for i, item := range items {
+		alias := lower(item, "alias")
+		names := func(n node) bool { return fold(plainName(n)) == alias }
+		inItem := func(other node) bool { return anywhere(other, names) }
+		elsewhere := slices.ContainsFunc(slices.Concat(items[:i], items[i+1:]), inItem)
+		if alias != "" && (elsewhere || anywhere(query["where_clause"], names)) {
+			return true
+		}
+	}
+	return false
 }
 
 // addNames adds the names in a node. It returns those of the column that the node refers to.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import _pickle
 import _thread
 import datetime
+import functools
 import sys
 
 TYPE_CHECKING = False
@@ -181,7 +182,35 @@ def array(dtype: str, shape: Any, data: bytearray, nulls: bytearray | None) -> A
         values[mask] = "NaT"
         return values
     values[mask] = numpy.nan if values.dtype.kind == "f" else 0  # for code that drops the mask
-    return numpy.ma.MaskedArray(values, mask)
+    return _masked_type()(values, mask)
+
+
+@functools.lru_cache(None)
+def _masked_type() -> Any:
+    """Returns a masked array's type in which the tests for NaN find NULL. Other tools give NaN for NULL."""
+    import numpy
+
+    class MaskedArray(numpy.ma.MaskedArray):  # type: ignore[misc,type-arg,unused-ignore]
+        def __array_wrap__(self, result: Any, context: Any = None, *more: Any) -> Any:
+            wrapped: Any = super().__array_wrap__(result, context, *more)
+            if context and context[0] in (numpy.isnan, numpy.isfinite):
+                return numpy.ma.filled(wrapped, context[0] is numpy.isnan)
+            return wrapped
+
+        def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
+            if function is numpy.nan_to_num:
+                result = function(self.data, *args[1:], **kwargs)
+                if result.dtype.kind != "f":  # floats have NaN below the mask
+                    result[numpy.ma.getmaskarray(self)] = kwargs.get("nan", 0)
+                if numpy.may_share_memory(result, self.data):
+                    self.mask = False
+                return result
+            return super().__array_function__(function, types, args, kwargs)
+
+        def __reduce__(self) -> Any:
+            return self.view(numpy.ma.MaskedArray).__reduce__()
+
+    return MaskedArray
 
 
 class Numbers(list):  # type: ignore[type-arg]

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/sqlname"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -98,6 +99,7 @@ func (r *run) records(ctx context.Context) error {
 		records = rowsFirst(records, func() { isEmpty = true })
 	}
 	stream, err := duckdb.NewStream(ctx, r.withTickets(ctx, records, func(first arrow.RecordBatch) ([]*workpb.Column, error) {
+		r.noteNanoseconds(first.Schema())
 		if len(r.columns) > 0 {
 			return r.columns, r.openStash(ctx, r.columns, first)
 		}
@@ -120,6 +122,16 @@ func (r *run) records(ctx context.Context) error {
 		return r.empty(ctx)
 	}
 	return err
+}
+
+// noteNanoseconds names the columns that lose digits. The planner can't do so for a function's results.
+func (r *run) noteNanoseconds(schema *arrow.Schema) {
+	for _, f := range schema.Fields() {
+		isRead := len(r.columns) == 0 || format.Find(r.columns, f.Name) != nil
+		if isRead && r.a.Note != nil && format.AnyField(f, format.LosesNanoseconds) {
+			r.a.Note(note.ChangedOnRead.New("column", f.Name, "change", format.InMicroseconds))
+		}
+	}
 }
 
 // rowsFirst leaves out the empty batches. If there are no others, it calls onEmpty, and then yields one.

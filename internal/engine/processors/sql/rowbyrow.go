@@ -54,6 +54,9 @@ func (r *run) rowByRow(ctx context.Context) error {
 // such as year, refuse the type Null.
 var nullTypes = []arrow.DataType{arrow.Null, &arrow.TimestampType{Unit: arrow.Microsecond}, arrow.ListOf(arrow.Null)}
 
+// maxGuessed is how many columns without values are tried with all combinations of nullTypes. Further ones get the first.
+const maxGuessed = 4
+
 // overBatch runs the query over a record batch, in which a missing column is NULL.
 func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *restorer) (first error) {
 	shown := withStandIns(batch, r.q.step.GetNames())
@@ -65,8 +68,17 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 	defer settled.Release()
 	quiet := *r.a
 	quiet.Read = func(int64, int64) {}
-	for types := nullTypes; len(types) > 0; {
-		complete := r.withNulls(settled, types[0])
+	for try, tries := 0, 1; try < tries; {
+		tries = 1
+		guessed := 0
+		complete := r.withNulls(settled, func() arrow.DataType { // each column's type is one digit of try
+			if guessed++; guessed > maxGuessed {
+				return nullTypes[0]
+			}
+			digit := try / tries % len(nullTypes)
+			tries *= len(nullTypes)
+			return nullTypes[digit]
+		})
 		part := processor.Part{Records: func(context.Context) processor.Records {
 			return func(yield func(arrow.RecordBatch, error) bool) { yield(complete, nil) }
 		}}
@@ -79,7 +91,7 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 		}
 		if name := missingColumn(err); name != "" && format.FieldIndex(schema, name) < 0 {
 			r.q.missing.Store(sqlname.Fold(name), name)
-		} else if types = types[1:]; first == nil {
+		} else if try++; first == nil {
 			first = err
 		}
 	}
@@ -151,8 +163,8 @@ func missingColumn(err error) string {
 }
 
 // withNulls adds the columns that earlier record batches have shown the query to need. Columns without values get
-// the type of earlier values, or else the type null, since their own type is only a guess.
-func (r *run) withNulls(batch arrow.RecordBatch, null arrow.DataType) arrow.RecordBatch {
+// the type of earlier values, or else the next one from guess.
+func (r *run) withNulls(batch arrow.RecordBatch, guess func() arrow.DataType) arrow.RecordBatch {
 	fields, columns, rows := batch.Schema().Fields(), slices.Clone(batch.Columns()), int(batch.NumRows())
 	var missing []string
 	for _, name := range r.q.missing.Range {
@@ -173,9 +185,11 @@ func (r *run) withNulls(batch arrow.RecordBatch, null arrow.DataType) arrow.Reco
 				r.q.latest.Store(name, fields[i])
 			}
 		case columns[i].NullN() == rows:
-			like := arrow.Field{Type: null}
+			var like arrow.Field
 			if latest, ok := r.q.latest.Load(name); ok {
 				like = latest.(arrow.Field)
+			} else {
+				like.Type = guess()
 			}
 			like.Name, like.Nullable = fields[i].Name, true
 			fields[i], columns[i] = like, array.MakeArrayOfNull(memory.DefaultAllocator, like.Type, rows)

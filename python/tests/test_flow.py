@@ -36,7 +36,7 @@ def size_of(folder):
 
 
 def test_pictures_flow_through_a_model(tmp_path, monkeypatch):
-    pictures, side, events, work = 5000, 96, tmp_path / "events", tmp_path / "work"
+    pictures, side, events, work = 5000, 128, tmp_path / "events", tmp_path / "work"
     for folder in (work, tmp_path / "photos"):
         folder.mkdir()
     for name in ("TMPDIR", "XDG_STATE_HOME"):
@@ -78,6 +78,7 @@ def test_pictures_flow_through_a_model(tmp_path, monkeypatch):
     assert Counter(kinds) == {"decode": pictures, "load": 1, "call": len(kept) // 64 + 1, "ask": len(kept)}
     assert {records for records, _ in calls[:-1]} == {"64"}
     assert kinds[: kinds.index("call")].count("decode") < pictures / 10
+    # Two queues of 16 MiB for each of 8 slots, and the running batches, are less than half of the pictures.
     assert max(int(size) for _, size in calls) < pictures * side * side * 3 * 4 / 2
 
 

@@ -1,5 +1,6 @@
 // Package sshhosts gives a test the machines of scripts/hosts/ssh-try: head, node1 and node2. A user without
 // root can log in from head to the nodes. They share no home and no /tmp, and only port 22 is open.
+// [StartLinked] gives it those of scripts/hosts/link-try instead, whose links have a limited rate.
 package sshhosts
 
 import (
@@ -9,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -29,6 +31,12 @@ type Hosts struct {
 // Start starts the machines, or skips the test if this machine can't.
 func Start(t testing.TB) *Hosts {
 	t.Helper()
+	return start(t, "ssh-try")
+}
+
+// start runs a script of scripts/hosts, with these arguments between its folder and its command.
+func start(t testing.TB, script string, args ...string) *Hosts {
+	t.Helper()
 	longtest.Skip(t)
 	const check = `PATH=$PATH:/usr/sbin:/sbin; for p in sshd ssh ip setpriv; do command -v $p || exit; done; unshare --net --mount nft list ruleset`
 	if out, err := exec.Command("sh", "-c", check).CombinedOutput(); err != nil {
@@ -37,7 +45,8 @@ func Start(t testing.TB) *Hosts {
 	h := &Hosts{t, filepath.Join(t.TempDir(), "hosts")}
 	module, err := exec.Command("go", "env", "GOMOD").Output()
 	h.check(err)
-	cmd := exec.Command(filepath.Join(filepath.Dir(string(module)), "scripts/hosts/ssh-try"), h.dir, "sh", "-c", "echo ready; read -r end; true")
+	cmd := exec.Command(filepath.Join(filepath.Dir(string(module)), "scripts/hosts", script),
+		slices.Concat([]string{h.dir}, args, []string{"sh", "-c", "echo ready; read -r end; true"})...)
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr
 	input, err := cmd.StdinPipe()
@@ -48,7 +57,7 @@ func Start(t testing.TB) *Hosts {
 	t.Cleanup(func() {
 		input.Close()
 		if err := cmd.Wait(); err != nil {
-			t.Errorf("ssh-try: %v\n%s", err, &stderr)
+			t.Errorf("%s: %v\n%s", script, err, &stderr)
 		}
 	})
 	_, err = bufio.NewReader(output).ReadString('\n')
@@ -136,6 +145,16 @@ func (h *Hosts) Processes(host string) map[int]string {
 func (h *Hosts) Kill(node string) {
 	h.t.Helper()
 	h.check(syscall.Kill(h.firstProcess(node), syscall.SIGKILL))
+}
+
+// Signal sends a signal to the user's processes on a machine whose command lines contain a text.
+func (h *Hosts) Signal(host, text string, signal syscall.Signal) {
+	h.t.Helper()
+	for pid, line := range h.Processes(host) {
+		if strings.Contains(line, text) {
+			_ = syscall.Kill(pid, signal) // it may have ended
+		}
+	}
 }
 
 // SetLink sets a node's network link "up" or "down". While it is down, the node's connections are silent.

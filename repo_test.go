@@ -128,7 +128,7 @@ var mayImport = map[string][]string{
 
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist", "internal/mask"}, base...),
 	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
-	"internal/engine": {"internal/awake", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
+	"internal/engine": {"internal/awake", "internal/linkwait", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
 	"internal/engine/processor": {"internal/needs", "internal/placeholder", "api"},
 	"internal/engine/reader":    {"internal/sqlname"},
@@ -137,8 +137,9 @@ var mayImport = map[string][]string{
 	"internal/bookmarkv1":  {"api"},
 	"internal/relay":       {"api"},
 	"internal/joblog":      {"internal/store", "api"},
-	"internal/store":       {"internal/bucket", "internal/location", "internal/private", "api"},
-	"internal/bucket":      {"internal/location"},
+	"internal/store":       {"internal/bucket", "internal/linkwait", "internal/location", "internal/private", "api"},
+	"internal/bucket":      {"internal/linkwait", "internal/location"},
+	"internal/linkwait":    {},
 	"internal/location":    {},
 	"internal/gossip":      {"internal/connlimit", "internal/sameuser", "api"},
 	"internal/identity":    {"internal/mtls", "internal/connlimit", "internal/sameuser", "api"},
@@ -169,7 +170,7 @@ var mayImport = map[string][]string{
 }
 
 var (
-	base = []string{"internal/awake", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
+	base = []string{"internal/awake", "internal/linkwait", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/relay", "internal/bucket", "internal/location", "internal/gossip", "internal/identity", "internal/telemetry", "internal/connlimit", "internal/mtls", "internal/sameuser", "internal/supervisor", "internal/sqlsecret", "internal/needs", "api"}
 	// contract may be imported wherever api may.
 	contract  = []string{"internal/formats", "internal/note", "internal/advice", "internal/jobspec", "internal/protocol", "internal/rpc", "internal/workv1"}
 	processes = append([]string{"coordinator", "worker", "internal/engine"}, base...)

@@ -870,7 +870,7 @@ func (x *Items) GetTotal() int64 {
 // SlotTime divides a job's slot time by use. Two slots for one second count as two seconds.
 type SlotTime struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Winning attempts.
+	// Winning attempts, without their time in `link`.
 	Useful *durationpb.Duration `protobuf:"bytes,1,opt,name=useful,proto3" json:"useful,omitempty"`
 	// Failed attempts whose batches were retried unchanged.
 	Retried *durationpb.Duration `protobuf:"bytes,2,opt,name=retried,proto3" json:"retried,omitempty"`
@@ -881,7 +881,9 @@ type SlotTime struct {
 	// Other attempts whose work was discarded.
 	Refused *durationpb.Duration `protobuf:"bytes,5,opt,name=refused,proto3" json:"refused,omitempty"`
 	// Idle slots of the cluster while the job ran.
-	Idle          *durationpb.Duration `protobuf:"bytes,6,opt,name=idle,proto3" json:"idle,omitempty"`
+	Idle *durationpb.Duration `protobuf:"bytes,6,opt,name=idle,proto3" json:"idle,omitempty"`
+	// The time in which winning attempts waited for a network link.
+	Link          *durationpb.Duration `protobuf:"bytes,310,opt,name=link,proto3" json:"link,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -954,6 +956,13 @@ func (x *SlotTime) GetRefused() *durationpb.Duration {
 func (x *SlotTime) GetIdle() *durationpb.Duration {
 	if x != nil {
 		return x.Idle
+	}
+	return nil
+}
+
+func (x *SlotTime) GetLink() *durationpb.Duration {
+	if x != nil {
+		return x.Link
 	}
 	return nil
 }
@@ -4047,14 +4056,15 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x05Items\x12\x12\n" +
 	"\x04unit\x18\x01 \x01(\tR\x04unit\x12\x12\n" +
 	"\x04done\x18\x02 \x01(\x03R\x04done\x12\x14\n" +
-	"\x05total\x18\x03 \x01(\x03R\x05total\"\xbe\x02\n" +
+	"\x05total\x18\x03 \x01(\x03R\x05total\"\xee\x02\n" +
 	"\bSlotTime\x121\n" +
 	"\x06useful\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06useful\x123\n" +
 	"\aretried\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\aretried\x125\n" +
 	"\bbisected\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bbisected\x12/\n" +
 	"\x05raced\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x05raced\x123\n" +
 	"\arefused\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\arefused\x12-\n" +
-	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\"\xd1\x04\n" +
+	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\x12.\n" +
+	"\x04link\x18\xb6\x02 \x01(\v2\x19.google.protobuf.DurationR\x04link\"\xd1\x04\n" +
 	"\x10SubmitJobRequest\x12(\n" +
 	"\x04spec\x18\x01 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1b\n" +
@@ -4418,86 +4428,87 @@ var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	61, // 25: millrace.v1.SlotTime.raced:type_name -> google.protobuf.Duration
 	61, // 26: millrace.v1.SlotTime.refused:type_name -> google.protobuf.Duration
 	61, // 27: millrace.v1.SlotTime.idle:type_name -> google.protobuf.Duration
-	65, // 28: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
-	61, // 29: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
-	51, // 30: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
-	58, // 31: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
-	53, // 32: millrace.v1.SubmitJobRequest.real_paths:type_name -> millrace.v1.SubmitJobRequest.RealPathsEntry
-	1,  // 33: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
-	45, // 34: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
-	1,  // 35: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
-	45, // 36: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
-	1,  // 37: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 38: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
-	0,  // 39: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
-	1,  // 40: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
-	1,  // 41: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 42: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 43: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
-	1,  // 44: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
-	66, // 45: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
-	50, // 46: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
-	61, // 47: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
-	61, // 48: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
-	61, // 49: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
-	30, // 50: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
-	67, // 51: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
-	52, // 52: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
-	58, // 53: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
-	35, // 54: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
-	68, // 55: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	65, // 56: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
-	54, // 57: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
-	55, // 58: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
-	51, // 59: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
-	65, // 60: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
-	1,  // 61: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
-	48, // 62: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
-	49, // 63: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
-	58, // 64: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
-	7,  // 65: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
-	9,  // 66: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
-	11, // 67: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
-	13, // 68: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
-	15, // 69: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
-	17, // 70: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
-	19, // 71: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
-	21, // 72: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
-	23, // 73: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
-	25, // 74: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
-	28, // 75: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
-	31, // 76: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
-	40, // 77: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
-	42, // 78: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	44, // 79: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
-	46, // 80: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
-	33, // 81: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
-	36, // 82: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
-	38, // 83: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
-	8,  // 84: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
-	10, // 85: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
-	12, // 86: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
-	14, // 87: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
-	16, // 88: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
-	18, // 89: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
-	20, // 90: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
-	22, // 91: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
-	24, // 92: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
-	26, // 93: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
-	29, // 94: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
-	32, // 95: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
-	41, // 96: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
-	43, // 97: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	45, // 98: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
-	47, // 99: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
-	34, // 100: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
-	37, // 101: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
-	39, // 102: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
-	84, // [84:103] is the sub-list for method output_type
-	65, // [65:84] is the sub-list for method input_type
-	65, // [65:65] is the sub-list for extension type_name
-	65, // [65:65] is the sub-list for extension extendee
-	0,  // [0:65] is the sub-list for field type_name
+	61, // 28: millrace.v1.SlotTime.link:type_name -> google.protobuf.Duration
+	65, // 29: millrace.v1.SubmitJobRequest.spec:type_name -> millrace.v1.JobSpec
+	61, // 30: millrace.v1.SubmitJobRequest.keep_for:type_name -> google.protobuf.Duration
+	51, // 31: millrace.v1.SubmitJobRequest.uploads:type_name -> millrace.v1.Upload
+	58, // 32: millrace.v1.SubmitJobRequest.finish_by:type_name -> google.protobuf.Timestamp
+	53, // 33: millrace.v1.SubmitJobRequest.real_paths:type_name -> millrace.v1.SubmitJobRequest.RealPathsEntry
+	1,  // 34: millrace.v1.SubmitJobResponse.job:type_name -> millrace.v1.Job
+	45, // 35: millrace.v1.SubmitJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	1,  // 36: millrace.v1.SubmitLargeJobResponse.job:type_name -> millrace.v1.Job
+	45, // 37: millrace.v1.SubmitLargeJobResponse.retry:type_name -> millrace.v1.RetryJobResponse
+	1,  // 38: millrace.v1.StartJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 39: millrace.v1.GetJobResponse.job:type_name -> millrace.v1.Job
+	0,  // 40: millrace.v1.ListJobsRequest.state:type_name -> millrace.v1.JobState
+	1,  // 41: millrace.v1.ListJobsResponse.jobs:type_name -> millrace.v1.Job
+	1,  // 42: millrace.v1.WatchJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 43: millrace.v1.CancelJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 44: millrace.v1.PauseJobResponse.job:type_name -> millrace.v1.Job
+	1,  // 45: millrace.v1.ResumeJobResponse.job:type_name -> millrace.v1.Job
+	66, // 46: millrace.v1.RunningBatch.kind:type_name -> millrace.v1.LeaseKind
+	50, // 47: millrace.v1.RunningBatch.place:type_name -> millrace.v1.Place
+	61, // 48: millrace.v1.RunningBatch.age:type_name -> google.protobuf.Duration
+	61, // 49: millrace.v1.RunningBatch.usual:type_name -> google.protobuf.Duration
+	61, // 50: millrace.v1.RunningBatch.left:type_name -> google.protobuf.Duration
+	30, // 51: millrace.v1.ReadResultResponse.header:type_name -> millrace.v1.ResultHeader
+	67, // 52: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
+	52, // 53: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
+	58, // 54: millrace.v1.Bookmark.updated:type_name -> google.protobuf.Timestamp
+	35, // 55: millrace.v1.ListBookmarksResponse.bookmarks:type_name -> millrace.v1.Bookmark
+	68, // 56: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
+	65, // 57: millrace.v1.RetryJobRequest.changes:type_name -> millrace.v1.JobSpec
+	54, // 58: millrace.v1.RetryJobRequest.env:type_name -> millrace.v1.RetryJobRequest.EnvEntry
+	55, // 59: millrace.v1.RetryJobRequest.modules:type_name -> millrace.v1.RetryJobRequest.ModulesEntry
+	51, // 60: millrace.v1.RetryJobRequest.programs:type_name -> millrace.v1.Upload
+	65, // 61: millrace.v1.RetryJobRequest.like:type_name -> millrace.v1.JobSpec
+	1,  // 62: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
+	48, // 63: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
+	49, // 64: millrace.v1.LogPage.entries:type_name -> millrace.v1.LogEntry
+	58, // 65: millrace.v1.LogEntry.time:type_name -> google.protobuf.Timestamp
+	7,  // 66: millrace.v1.JobService.SubmitJob:input_type -> millrace.v1.SubmitJobRequest
+	9,  // 67: millrace.v1.JobService.SubmitLargeJob:input_type -> millrace.v1.SubmitLargeJobRequest
+	11, // 68: millrace.v1.JobService.UploadFile:input_type -> millrace.v1.UploadFileRequest
+	13, // 69: millrace.v1.JobService.StartJob:input_type -> millrace.v1.StartJobRequest
+	15, // 70: millrace.v1.JobService.GetJob:input_type -> millrace.v1.GetJobRequest
+	17, // 71: millrace.v1.JobService.ListJobs:input_type -> millrace.v1.ListJobsRequest
+	19, // 72: millrace.v1.JobService.WatchJob:input_type -> millrace.v1.WatchJobRequest
+	21, // 73: millrace.v1.JobService.CancelJob:input_type -> millrace.v1.CancelJobRequest
+	23, // 74: millrace.v1.JobService.PauseJob:input_type -> millrace.v1.PauseJobRequest
+	25, // 75: millrace.v1.JobService.ResumeJob:input_type -> millrace.v1.ResumeJobRequest
+	28, // 76: millrace.v1.JobService.ReadResult:input_type -> millrace.v1.ReadResultRequest
+	31, // 77: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
+	40, // 78: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
+	42, // 79: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
+	44, // 80: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
+	46, // 81: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
+	33, // 82: millrace.v1.JobService.ConfirmResult:input_type -> millrace.v1.ConfirmResultRequest
+	36, // 83: millrace.v1.JobService.ListBookmarks:input_type -> millrace.v1.ListBookmarksRequest
+	38, // 84: millrace.v1.JobService.RemoveBookmark:input_type -> millrace.v1.RemoveBookmarkRequest
+	8,  // 85: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
+	10, // 86: millrace.v1.JobService.SubmitLargeJob:output_type -> millrace.v1.SubmitLargeJobResponse
+	12, // 87: millrace.v1.JobService.UploadFile:output_type -> millrace.v1.UploadFileResponse
+	14, // 88: millrace.v1.JobService.StartJob:output_type -> millrace.v1.StartJobResponse
+	16, // 89: millrace.v1.JobService.GetJob:output_type -> millrace.v1.GetJobResponse
+	18, // 90: millrace.v1.JobService.ListJobs:output_type -> millrace.v1.ListJobsResponse
+	20, // 91: millrace.v1.JobService.WatchJob:output_type -> millrace.v1.WatchJobResponse
+	22, // 92: millrace.v1.JobService.CancelJob:output_type -> millrace.v1.CancelJobResponse
+	24, // 93: millrace.v1.JobService.PauseJob:output_type -> millrace.v1.PauseJobResponse
+	26, // 94: millrace.v1.JobService.ResumeJob:output_type -> millrace.v1.ResumeJobResponse
+	29, // 95: millrace.v1.JobService.ReadResult:output_type -> millrace.v1.ReadResultResponse
+	32, // 96: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
+	41, // 97: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
+	43, // 98: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
+	45, // 99: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
+	47, // 100: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
+	34, // 101: millrace.v1.JobService.ConfirmResult:output_type -> millrace.v1.ConfirmResultResponse
+	37, // 102: millrace.v1.JobService.ListBookmarks:output_type -> millrace.v1.ListBookmarksResponse
+	39, // 103: millrace.v1.JobService.RemoveBookmark:output_type -> millrace.v1.RemoveBookmarkResponse
+	85, // [85:104] is the sub-list for method output_type
+	66, // [66:85] is the sub-list for method input_type
+	66, // [66:66] is the sub-list for extension type_name
+	66, // [66:66] is the sub-list for extension extendee
+	0,  // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_service_proto_init() }

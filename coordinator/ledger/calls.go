@@ -63,9 +63,10 @@ func (l *Ledger) callFor(t *task) time.Duration {
 // learnCalls passes the timing of a successful batch to callPace.
 func (k *work) learnCalls(x *lease, o *workpb.Outcome) {
 	seeking := o.Seeking.AsDuration()
+	onLink := max(linkTime(o.LinkWait)-seeking-o.Loading.AsDuration(), 0) // the rest may lie in those two
 	k.callPace.Learn(cut.Timing{
 		Positions: plan.Position(o.Range.To - o.Range.From), Records: o.Counters.GetRecordsIn(),
-		Calling: workTime(o) - seeking, Seeking: seeking,
+		Calling: workTime(o) - seeking - onLink, Seeking: seeking,
 		HandedBack: o.Stop != nil && o.Stop.Failure == nil || o.ReleasedFrom > 0, CallFor: x.callFor,
 		Outdated: x.granted < k.releasedAt,
 	})

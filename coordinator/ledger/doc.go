@@ -86,6 +86,7 @@
 //   - Which worker is served first? Demand in workers/demand.go.
 //   - When is a batch preempted? mustYield in preempt.go.
 //   - When is a slow stage cut again for idle slots? recut in recut.go.
+//   - Which decisions ignore the time on a network link? ownTime in link.go.
 //   - How long may an attempt take? timeout in timeout.go.
 //   - Does a failure cost a retry, or exclude the worker? failures in failures.go.
 //   - Is a failed batch retried, halved or set aside? decide in failures.go, giveUp in bad.go.

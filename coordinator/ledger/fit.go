@@ -230,7 +230,7 @@ func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task
 	ask := l.askFor(k, k.pace.of(w))
 	t := task{work: k, kind: k.kind(), from: from, to: l.batchEnd(k, from, to, ask)}
 	if ask.Speed > 0 && !l.endsInTime(&t, w, 1) {
-		fits := ask.Speed * (w.Until.Sub(l.now) - endSlack).Seconds() / 2 // a cut may come later than asked
+		fits := k.pace.withLink(w) * (w.Until.Sub(l.now) - endSlack).Seconds() / 2 // a cut may come later than asked
 		ask.Most = plan.Position(max(min(fits, float64(t.to-from)), 1))
 		t.to = min(t.to, l.batchEnd(k, from, to, ask))
 	}
@@ -270,17 +270,19 @@ func (l *Ledger) batchEnd(k *work, from, to plan.Position, ask cut.Ask) plan.Pos
 	return k.layout.End(from, to, &l.cfg.Sizes, ask)
 }
 
-// pace is the speed of workers in a stage, in positions per second. It is 0 while unknown.
+// pace is the speed of workers in a stage, in positions per second of their own time. It is 0 while unknown.
 type pace struct {
 	mean   float64
+	link   float64 // the seconds on a link that each position takes besides
 	worker map[plan.WorkerID]float64
 }
 
 // smoothing is the weight of a new measurement.
 const smoothing = 0.3
 
-func (p *pace) learn(w *workers.Worker, positions plan.Position, took plan.Duration) {
+func (p *pace) learn(w *workers.Worker, positions plan.Position, took, onLink plan.Duration) {
 	measured := float64(positions) / max(took.Seconds(), 1e-6)
+	link := onLink.Seconds() / float64(max(positions, 1))
 	smooth := func(old float64) float64 {
 		if old == 0 {
 			return measured
@@ -288,8 +290,9 @@ func (p *pace) learn(w *workers.Worker, positions plan.Position, took plan.Durat
 		return old + smoothing*(measured-old)
 	}
 	if p.worker == nil {
-		p.worker = map[plan.WorkerID]float64{}
+		p.worker, p.link = map[plan.WorkerID]float64{}, link
 	}
+	p.link += smoothing * (link - p.link)
 	p.mean, p.worker[w.Worker] = smooth(p.mean), smooth(p.worker[w.Worker])
 	w.Speed += smoothing * (measured/p.mean - w.Speed)
 }
@@ -309,9 +312,20 @@ func (p *pace) of(w *workers.Worker) float64 {
 	return p.mean * w.Speed
 }
 
+// withLink returns a worker's pace with the time on a link.
+func (p *pace) withLink(w *workers.Worker) float64 {
+	own := p.of(w)
+	return own / (1 + own*p.link)
+}
+
 // estimate returns the batch's expected duration on a worker, or 0 if it is unknown.
-func (t *task) estimate(w *workers.Worker) plan.Duration {
-	speed := t.work.pace.of(w)
+func (t *task) estimate(w *workers.Worker) plan.Duration { return t.timeAt(t.work.pace.withLink(w)) }
+
+// ownEstimate is estimate without the time on a link.
+func (t *task) ownEstimate(w *workers.Worker) plan.Duration { return t.timeAt(t.work.pace.of(w)) }
+
+// timeAt returns the batch's duration at a pace, or 0 if it is unknown.
+func (t *task) timeAt(speed float64) plan.Duration {
 	if speed == 0 || t.kind != t.work.kind() { // the pace says nothing about executors, or the search for a bad record
 		return 0
 	}

@@ -53,6 +53,8 @@ type job struct {
 	arriving   plan.Time // when its client last uploaded
 	runnableAt plan.Time // when a worker last ran it, or could have
 
+	linksMatter bool // see noteLink
+
 	chronicle *chronicle.Chronicle
 	wantedAt  plan.Time // when the chronicle last got the wanted slots
 }
@@ -110,6 +112,7 @@ type work struct {
 
 	takesAtLeast time.Duration  // the longest of its tasks
 	worked       time.Duration  // the time of the batches that finished under this leader
+	onSharedLink time.Duration  // the part of worked that more workers can't shorten
 	permits      map[uint32]int // the calls that this leader has permitted, by step
 }
 
@@ -121,29 +124,31 @@ type success struct {
 
 // lease is a worker's right to attempt a task.
 type lease struct {
-	fence      plan.Fence
-	task       *task
-	kind       plan.Kind // as granted; the task of a duplicate may have another kind by now
-	worker     *workers.Worker
-	granted    plan.Time
-	slots      int
-	gpus       needs.Devices
-	sliceEnd   plan.Time            // of its warm process; 0 for a new process
-	cost       int64                // the estimate charged to its job, in nanoseconds
-	limit      time.Duration        // its time limit; 0 for none
-	callFor    time.Duration        // see Lease.call_for
-	running    bool                 // it has a slot, going by the grant order
-	began      plan.Time            // when it got the slot
-	started    bool                 // the worker has reported its start
-	alone      bool                 // its batch is isolated, and the worker has had no other lease since its start
-	duplicate  bool                 // other tasks also process its range
-	read       *workpb.Progress     // the last reported progress, or nil
-	slowRecord string               // from the last report
-	programs   []*pb.RunningProgram // from the latest report
-	share      float32              // Progress.share_done of the last report
-	progressAt plan.Time            // when read last changed
-	recallAt   plan.Time            // when it may next be recalled
-	readopted  bool                 // it had ended in this term, so its failure is counted already
+	fence         plan.Fence
+	task          *task
+	kind          plan.Kind // as granted; the task of a duplicate may have another kind by now
+	worker        *workers.Worker
+	granted       plan.Time
+	slots         int
+	gpus          needs.Devices
+	sliceEnd      plan.Time            // of its warm process; 0 for a new process
+	cost          int64                // the estimate charged to its job, in nanoseconds
+	limit         time.Duration        // its time limit; 0 for none
+	callFor       time.Duration        // see Lease.call_for
+	running       bool                 // it has a slot, going by the grant order
+	began         plan.Time            // when it got the slot
+	started       bool                 // the worker has reported its start
+	alone         bool                 // its batch is isolated, and the worker has had no other lease since its start
+	duplicate     bool                 // other tasks also process its range
+	read          *workpb.Progress     // the last reported progress, or nil
+	slowRecord    string               // from the last report
+	programs      []*pb.RunningProgram // from the latest report
+	share         float32              // Progress.share_done of the last report
+	progressAt    plan.Time            // when read last changed
+	ownAtProgress time.Duration        // its ownTime at that report
+	link          linkReport
+	recallAt      plan.Time // when it may next be recalled
+	readopted     bool      // it had ended in this term, so its failure is counted already
 
 	attempt   chronicle.Attempt
 	ranUnseen bool            // it was adopted while running, and has not reported since

@@ -47,6 +47,7 @@ func (l *Ledger) outcome(w *workers.Worker, o *workpb.Outcome) {
 	}
 	if x != nil {
 		l.release(x, o.ReleasedFrom)
+		l.noteLink(x, o.LinkWait, elapsed)
 	}
 	refused := ""
 	if plan.Succeeded(o.Class) {
@@ -173,7 +174,11 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *workpb.Outcome) {
 	case plan.KindSetAside:
 		j.time.Bisected += took
 	default:
-		j.time.Useful += took
+		onLink := linkTime(o.LinkWait)
+		if x != nil {
+			onLink = x.slotTime(onLink)
+		}
+		j.time.Useful, j.time.Link = j.time.Useful+took-onLink, j.time.Link+onLink
 		l.succeeded(k, x, w, o)
 	}
 	l.rangeDone(k, w, o)
@@ -257,10 +262,11 @@ func (l *Ledger) replace(by *job) {
 // succeeded learns from a success: it updates the speeds, and closes the breaker.
 func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *workpb.Outcome) {
 	if x != nil {
-		k.pace.learn(w, plan.Position(o.Range.To-o.Range.From), workTime(o))
+		k.pace.learn(w, plan.Position(o.Range.To-o.Range.From), ownTimeOf(o), linkTime(o.LinkWait))
 		k.meter.Reported(o)
-		k.meter.Done(x.measured(plan.Position(o.Range.To), o.Counters.GetRecordsIn(), workTime(o)-o.RetryTime.AsDuration()))
+		k.meter.Done(x.measured(plan.Position(o.Range.To), o.Counters.GetRecordsIn(), max(ownTimeOf(o)-o.RetryTime.AsDuration(), 0)))
 		k.worked += workTime(o)
+		k.onSharedLink += min(sharedLinkTime(o.LinkWait), workTime(o))
 		if k.sizedByCalls() {
 			k.learnCalls(x, o)
 		}

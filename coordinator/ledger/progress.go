@@ -108,7 +108,7 @@ func (x *lease) isSlow(at plan.Time) bool {
 	if g := k.durable; g.Batches > 0 {
 		limit = max(slowAfter, slowTimes*g.Elapsed/plan.Duration(g.Batches))
 	}
-	return x.started && at.Sub(x.began) > limit && k.runsUsersCode()
+	return x.started && at.Sub(x.began)-x.heldUp(at) > limit && k.runsUsersCode()
 }
 
 // showProgress notifies the watchers of a lease's job, if a report changes what they see.

@@ -89,7 +89,7 @@ func (l *Ledger) cancelSuperseded(k *work) {
 // first part.
 func (l *Ledger) speculate(t *task, w *workers.Worker) {
 	k := t.work
-	if !l.tooLarge(t, w, t.estimate(w)) { // the parts of an oversized batch may be raced again
+	if !l.tooLarge(t, w, t.ownEstimate(w)) { // the parts of an oversized batch may be raced again
 		k.raced.Add(t.from, t.to)
 	}
 	l.detachLease(t)
@@ -163,20 +163,21 @@ func (l *Ledger) timeSaved(t *task, w *workers.Worker) time.Duration {
 	if !t.mayRace() || x.worker == w {
 		return 0
 	}
-	if age := l.now.Sub(x.granted); t.kind == plan.KindPlan && age > l.cfg.Stuck && l.fit(t, w).Kind == why.Nothing {
+	if age := x.ownTime(l.now); t.kind == plan.KindPlan && age > l.cfg.Stuck && l.fit(t, w).Kind == why.Nothing {
 		return age // planning has no expected duration
 	}
 	if t.kind != plan.KindProcess {
 		return 0
 	}
-	left, fromStart := l.timeLeft(x), t.estimate(w)
+	left, fromStart := l.timeLeft(x), t.ownEstimate(w)
 	if fromStart == 0 { // only the workers' relative speeds are known
-		left = l.now.Sub(x.granted)
+		left = x.ownTime(l.now)
 		fromStart = time.Duration(float64(left) * max(x.worker.Speed, 0.01) / w.Speed)
 	}
 	if l.tooLarge(t, w, fromStart) {
 		fromStart /= time.Duration(1 + l.fleet.Free) // each free slot runs a part
 	}
+	fromStart += t.estimate(w) - t.ownEstimate(w) // its bytes would cross the link again
 	if left < raceEvery || float64(left) < l.cfg.Race*float64(fromStart) || l.fit(t, w).Kind != why.Nothing {
 		return 0
 	}
@@ -192,15 +193,15 @@ func (l *Ledger) tooLarge(t *task, w *workers.Worker, takes time.Duration) bool 
 	return next.kind == plan.KindProcess && next.to-t.from < (t.to-t.from)/2
 }
 
-// timeLeft estimates a lease's remaining time from its progress and from the stage's pace. It takes
+// timeLeft estimates a lease's remaining own time from its progress and from the stage's pace. It takes
 // the longer one, because programs read ahead. A lease that is overdue or silent is expected to
 // take as long again.
 func (l *Ledger) timeLeft(x *lease) time.Duration {
-	age := l.now.Sub(x.granted)
-	usual := x.task.estimate(x.worker)
+	age := x.ownTime(l.now)
+	usual := x.task.ownEstimate(x.worker)
 	if size := l.bytesOf(x.task); x.read.GetBytes() > 0 && x.read.GetBytes() < size {
-		whole := time.Duration(float64(x.progressAt.Sub(x.granted)) * float64(size) / float64(x.read.GetBytes()))
-		return max(whole-age, usual-age, l.now.Sub(x.progressAt)-2*x.worker.Heartbeat)
+		whole := time.Duration(float64(x.ownAtProgress) * float64(size) / float64(x.read.GetBytes()))
+		return max(whole-age, usual-age, age-x.ownAtProgress-2*x.worker.Heartbeat)
 	}
 	if usual > age {
 		return usual - age
@@ -215,7 +216,7 @@ func (l *Ledger) progress(x *lease, p *workpb.Progress) {
 		l.notifyJob(k.job.ID)
 	}
 	if !x.started || !sameProgress(p, x.read) {
-		x.started, x.read, x.progressAt = true, p, l.now
+		x.started, x.read, x.progressAt, x.ownAtProgress = true, p, l.now, x.ownTime(l.now)
 		l.estimatePace(x)
 	}
 }
@@ -231,6 +232,6 @@ func (l *Ledger) estimatePace(x *lease) {
 		return
 	}
 	if size := l.bytesOf(t); x.read.GetBytes() < size {
-		t.work.pace.guess(float64(t.to-t.from)*float64(x.read.GetBytes())/float64(size), l.now.Sub(x.granted))
+		t.work.pace.guess(float64(t.to-t.from)*float64(x.read.GetBytes())/float64(size), x.ownAtProgress)
 	}
 }

@@ -88,8 +88,13 @@ func (l *Ledger) withStage(earlier slow.Findings, k *work, at plan.Time) slow.Fi
 	m := slow.Moment{Now: at}
 	m.Error, m.Failures = j.chronicle.MostFailures()
 	for _, x := range k.activeLeases() {
-		if age := at.Sub(x.began); x.running && age > m.Oldest.Took {
-			m.Oldest = x.measured(x.task.to, x.read.GetRecords(), age)
+		if !x.running {
+			continue
+		}
+		m.RunningTime += max(x.link.at.Sub(x.began), 0)
+		m.RunningOnLinks.Add(x.link.wait)
+		if own := at.Sub(x.began) - x.heldUp(at); own > m.Oldest.Took {
+			m.Oldest = x.measured(x.task.to, x.read.GetRecords(), own)
 			m.Oldest.Running, m.Oldest.SlowRecord = !j.Phase.Over(), x.slowRecord
 		}
 	}

@@ -57,5 +57,6 @@ func (l *Ledger) isCostly(t *task) bool {
 		return false
 	}
 	s, healthy := &l.cfg.Sizes, t.firstFailure == 0 && !t.isolated
-	return healthy && t.lease.age(l.now)/s.Target >= time.Duration(costlyTargets+l.bytesOf(t)/s.First)
+	own := t.lease.age(l.now) - t.lease.heldUp(l.now)
+	return healthy && own/s.Target >= time.Duration(costlyTargets+l.bytesOf(t)/s.First)
 }

@@ -23,9 +23,11 @@ func (l *Ledger) viewLeases(leases []*lease, limit int, at plan.Time) []why.Leas
 	for i := range list {
 		x := leases[i]
 		t := x.task
+		usual := t.estimate(x.worker)
+		onLink := max(usual-t.ownEstimate(x.worker)-linkTime(x.link.wait), 0) // still to come
 		list[i] = why.Lease{
 			Fence: x.fence, Worker: x.worker.Worker, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries, SlowRecord: x.slowRecord,
-			Age: max(at, l.now).Sub(x.granted), Usual: t.estimate(x.worker), Left: l.timeLeft(x), Waits: x.waits(), Read: x.read,
+			Age: max(at, l.now).Sub(x.granted), Usual: usual, Left: l.timeLeft(x) + onLink, Waits: x.waits(), Read: x.read,
 		}
 		if t.kind == plan.KindProcess && t.work.scans() {
 			list[i].Ends = t.work.layout.Ends(t.from, t.to)

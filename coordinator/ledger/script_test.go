@@ -365,7 +365,7 @@ func (h *harness) workerEvent(a args) ledger.Event {
 			e.Progress = append(e.Progress, &workpb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read"), Status: a.named["status"], Records: a.num("records"), SlowRecord: a.named["slow"], ShareDone: float32(a.num("share")) / 100})
 		}
 		for _, p := range e.Progress {
-			p.Input, p.Call = a.named["input"], callOf(a)
+			p.Input, p.Call, p.LinkWait = a.named["input"], callOf(a), linkWaitOf(a)
 		}
 		if wanted := a.num("wants"); wanted > 0 {
 			e.Progress[0].Stream = &pb.StreamStatus{WantedSlots: uint32(wanted)}
@@ -481,7 +481,7 @@ func (h *harness) outcome(a args, lease string) *workpb.Outcome {
 		records = a.num("records")
 	}
 	o := &workpb.Outcome{
-		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: durationpb.New(a.time("took")),
+		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: durationpb.New(a.time("took")), LinkWait: linkWaitOf(a),
 		Counters: &pb.Counters{RecordsIn: records, RecordsOut: records, RecordsSkipped: a.num("skipped")},
 	}
 	if other := a.named["fence"]; other != "" { // a faulty worker mixes up two leases
@@ -554,4 +554,13 @@ func rateOf(text string) *pb.Rate {
 		panic(err)
 	}
 	return rate
+}
+
+// linkWaitOf returns the report of "link=5s via=store". The default link is the coordinator's.
+func linkWaitOf(a args) *workpb.LinkWait {
+	if a.named["link"] == "" {
+		return nil
+	}
+	via := workpb.Link_value["LINK_"+strings.ToUpper(cmp.Or(a.named["via"], "coordinator"))]
+	return &workpb.LinkWait{Time: durationpb.New(a.time("link")), Link: workpb.Link(via)}
 }

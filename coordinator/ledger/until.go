@@ -58,7 +58,7 @@ func (l *Ledger) mayEndInTime(t *task, w *workers.Worker) bool {
 // usualTime is estimate without its cap of an hour. It is 0 for a stream, which can stop at any time.
 func (t *task) usualTime(w *workers.Worker) time.Duration {
 	const year = 365 * 24 * 3600
-	speed := t.work.pace.of(w)
+	speed := t.work.pace.withLink(w)
 	if speed == 0 || t.kind != plan.KindProcess || t.work.role == roleStream {
 		return 0
 	}

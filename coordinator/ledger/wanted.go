@@ -20,10 +20,11 @@ const (
 // activity describes the batches of a stage that are cut. A batch counts once, even if a speculative
 // attempt repeats it.
 type activity struct {
-	running   []*lease // each has a slot
-	long      int      // the running batches that are older than worthASlot
-	waiting   int      // batches that wait at the coordinator, or at a busy worker
-	age       time.Duration
+	running   []*lease      // each has a slot
+	long      int           // the running batches that are older than worthASlot
+	costly    int           // the long ones that are so even without the time on a shared link
+	waiting   int           // batches that wait at the coordinator, or at a busy worker
+	age       time.Duration // without the time on a shared link
 	positions plan.Position // like age, the sum over the running batches
 }
 
@@ -37,9 +38,13 @@ func (l *Ledger) activityOf(k *work, at plan.Time) (a activity) {
 			a.waiting++
 		default:
 			a.running = append(a.running, x)
-			a.age, a.positions = a.age+x.age(at), a.positions+t.to-t.from
+			age := max(x.age(at)-sharedLinkTime(x.link.wait), 0)
+			a.age, a.positions = a.age+age, a.positions+t.to-t.from
 			if x.age(at) > worthASlot {
 				a.long++
+			}
+			if age > worthASlot {
+				a.costly++
 			}
 		}
 	}
@@ -117,7 +122,7 @@ func (l *Ledger) leasesForWork(k *work, a activity, at plan.Time) float64 {
 	switch {
 	case k.runsSteps() && k.durable.Done.Size > 0:
 		return k.secondsLeft(a) / l.timePerSlot(k, at).Seconds()
-	case a.long == 0 && k.takesAtLeast <= worthASlot:
+	case a.costly == 0 && k.takesAtLeast <= worthASlot:
 		return float64(len(a.running))
 	case k.limited():
 		return float64(k.plan.GetPrefixLimit())
@@ -131,7 +136,8 @@ func (l *Ledger) leasesForWork(k *work, a activity, at plan.Time) float64 {
 func (k *work) secondsLeft(a activity) float64 {
 	g := k.durable
 	perPosition := g.Elapsed.Seconds() / float64(g.Done.Size)
-	if a.long > 0 { // the finished batches may have been the quick ones
+	perPosition *= 1 - float64(k.onSharedLink)/float64(max(k.worked, 1))
+	if a.costly > 0 { // the finished batches may have been the quick ones
 		perPosition = max(perPosition, a.age.Seconds()/float64(a.positions))
 	}
 	left := k.job.ExpectedWidth(k.stage) - float64(g.Done.Size)

@@ -327,6 +327,7 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 				continue
 			}
 			l.release(x, p.ReleasedFrom)
+			l.noteLink(x, p.LinkWait, x.age(l.now))
 			l.noteStream(x.task.work, p.Stream)
 			l.meterWait(x.task.work.job)
 			l.meterSlots(x.task.work) // workers come and go during a long batch

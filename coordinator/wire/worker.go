@@ -74,7 +74,7 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 				Status: protocol.Clip(p.Status, protocol.MaxProgressBytes), SlowRecord: protocol.Clip(p.SlowRecord, protocol.MaxProgressBytes),
 				ShareDone: clipFloat(p.ShareDone, 1), Stream: clipStream(p.Stream),
 				Input: protocol.Clip(p.Input, protocol.MaxProgressBytes), Call: protocol.ClipItem(p.Call),
-				Programs: protocol.ClipPrograms(p.Programs), ReleasedFrom: p.ReleasedFrom,
+				Programs: protocol.ClipPrograms(p.Programs), ReleasedFrom: p.ReleasedFrom, LinkWait: clipLinkWait(p.LinkWait, maxTimeLeft),
 			}
 		}
 		events = append(events, ledger.Heartbeat{
@@ -122,6 +122,7 @@ func checkOutcome(o *workpb.Outcome) {
 	}
 	o.Loading = clipDuration(o.Loading, o.Elapsed.AsDuration())
 	o.RateWait = clipDuration(o.RateWait, o.Elapsed.AsDuration())
+	o.LinkWait = clipLinkWait(o.LinkWait, o.Elapsed.AsDuration())
 	o.RetryTime = clipDuration(o.RetryTime, o.Elapsed.AsDuration()-o.Loading.AsDuration())
 	o.RetriedError = protocol.Clip(o.RetriedError, protocol.MaxProgressBytes)
 	o.Input, o.Calls = protocol.Clip(o.Input, protocol.MaxProgressBytes), o.Calls[:min(len(o.Calls), protocol.MaxCallItems)]
@@ -164,6 +165,14 @@ func clipDuration(part *durationpb.Duration, whole time.Duration) *durationpb.Du
 		return nil
 	}
 	return durationpb.New(min(max(part.AsDuration(), 0), whole))
+}
+
+// clipLinkWait keeps the time on a link within an attempt's time. Nil stays nil.
+func clipLinkWait(wait *workpb.LinkWait, whole time.Duration) *workpb.LinkWait {
+	if wait == nil {
+		return nil
+	}
+	return &workpb.LinkWait{Time: clipDuration(wait.Time, whole), Link: known(wait.Link)}
 }
 
 // maxPause limits the pause before a postponed retry.

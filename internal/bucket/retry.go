@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/time/rate"
 
+	"github.com/millrace/millrace/internal/linkwait"
 	"github.com/millrace/millrace/internal/location"
 )
 
@@ -50,6 +51,9 @@ func newServer(l location.Location, isStore bool) *server {
 // retry repeats a request after transient failures, with exponential backoff and jitter. It returns an
 // *Error about the key, or the context's error.
 func (s *server) retry(ctx context.Context, key string, request func() error) error {
+	if !s.isStore { // the worker measures its store, of whatever kind
+		defer linkwait.On(ctx, linkwait.Bucket)()
+	}
 	var firstFailure time.Time
 	for try, backoff := 1, firstBackoff; ctx.Err() == nil; try, backoff = try+1, min(2*backoff, maxBackoff) {
 		err := request()

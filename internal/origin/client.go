@@ -17,6 +17,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/linkwait"
 	originpb "github.com/millrace/millrace/internal/originv1"
 )
 
@@ -58,6 +59,7 @@ func fileOf(o bucket.Object) *originpb.File {
 
 // Stat implements roots.Origin.
 func (c *Client) Stat(ctx context.Context, path string) (bucket.Object, error) {
+	defer linkwait.On(ctx, linkwait.Origin)()
 	answer, err := c.stub.StatFile(ctx, &originpb.StatFileRequest{Path: path})
 	file := answer.GetFile()
 	return bucket.Object{Key: path, Size: file.GetSizeBytes(), Modified: time.Unix(0, file.GetModifiedUnixNanos())}, requestError(ctx, path, err)
@@ -81,6 +83,7 @@ func (d *download) Close() error {
 }
 
 func (c *Client) read(ctx context.Context, file *originpb.File, offset, length int64) (*download, error) {
+	defer linkwait.On(ctx, linkwait.Origin)()
 	if err := c.reads.Acquire(ctx, 1); err != nil {
 		return nil, err
 	}
@@ -92,6 +95,7 @@ func (c *Client) read(ctx context.Context, file *originpb.File, offset, length i
 		return nil, requestError(ctx, file.GetPath(), err)
 	}
 	d.next = func() ([]byte, error) {
+		defer linkwait.On(ctx, linkwait.Origin)()
 		chunk, err := stream.Recv()
 		d.executable = d.executable || chunk.GetExecutable()
 		return chunk.GetData(), requestError(ctx, file.GetPath(), err)
@@ -112,12 +116,14 @@ func stagedMessage(file roots.Staged) *originpb.Staged {
 
 // Claim implements roots.Origin.
 func (c *Client) Claim(ctx context.Context, staging roots.Staged, name, item string) (bool, error) {
+	defer linkwait.On(ctx, linkwait.Origin)()
 	r, err := c.stub.ClaimOutput(ctx, &originpb.ClaimOutputRequest{Staging: stagedMessage(staging), Name: name, Item: []byte(item)})
 	return r.GetExists(), requestError(ctx, staging.Folder, err)
 }
 
 // Publish implements roots.Origin.
 func (c *Client) Publish(ctx context.Context, file roots.Staged, name string) error {
+	defer linkwait.On(ctx, linkwait.Origin)()
 	_, err := c.stub.PublishOutput(ctx, &originpb.PublishOutputRequest{File: stagedMessage(file), Name: name})
 	return requestError(ctx, file.Folder, err)
 }
@@ -143,6 +149,7 @@ func (u *upload) Write(p []byte) (n int, _ error) {
 }
 
 func (u *upload) send(last bool) {
+	defer linkwait.On(u.ctx, linkwait.Origin)()
 	if broken := u.stream.Send(u.unsent); broken != nil || last {
 		_, err := u.stream.CloseAndRecv() // it returns the cause of a failed Send
 		u.err = requestError(u.ctx, u.folder, cmp.Or(err, broken))

@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/linkwait"
 	originpb "github.com/millrace/millrace/internal/originv1"
 )
 
@@ -36,6 +37,7 @@ type mirror struct {
 type copied struct {
 	users    int
 	fetching sync.Mutex
+	link     linkwait.Meter // of the fetch
 	version  *originpb.File // as the host's file system has stored it; nil until the copy is complete
 }
 
@@ -76,10 +78,11 @@ func (c *Client) hold(ctx context.Context, file *originpb.File) (err error) {
 	c.copies[file.GetPath()] = held
 	held.users++
 	c.mu.Unlock()
+	defer linkwait.For(ctx, &held.link)()
 	held.fetching.Lock()
 	defer held.fetching.Unlock()
 	if held.version == nil {
-		held.version, err = c.fetch(ctx, file)
+		held.version, err = c.fetch(linkwait.With(ctx, &held.link), file)
 	}
 	return err
 }

@@ -236,7 +236,7 @@ func slotTimes(t *pb.SlotTime) (uses []string) {
 		name string
 		time *durationpb.Duration
 	}{
-		{"useful", t.GetUseful()}, {"retried", t.GetRetried()}, {"finding bad records", t.GetBisected()},
+		{"useful", t.GetUseful()}, {"waiting for the network", t.GetLink()}, {"retried", t.GetRetried()}, {"finding bad records", t.GetBisected()},
 		{"lost to faster attempts", t.GetRaced()}, {"discarded", t.GetRefused()}, {"idle", t.GetIdle()},
 	} {
 		if d := part.time.AsDuration(); d >= time.Millisecond {

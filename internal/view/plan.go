@@ -24,6 +24,7 @@ func Plan(explained *workpb.ExplainJobResponse, job *pb.Job) string {
 		writePlan(&b, explained)
 	}
 	writeSentences(&b, "notes", note.Texts(job.GetNotes()))
+	writeSentences(&b, "slow", slowSentences(job))
 	if !api.Ended(job.GetState()) {
 		writeSentences(&b, "cut", explained.GetCutting())
 		writeSentences(&b, "waits", explained.GetWaiting())

@@ -39,6 +39,14 @@ func slowSummary(job *pb.Job) (text string) {
 	return text
 }
 
+// slowSentences returns the finding and the advice of each reason why a job is or was slow.
+func slowSentences(job *pb.Job) (sentences []string) {
+	for _, r := range job.GetStats().GetReasons() {
+		sentences = append(sentences, r.GetFinding(), r.GetAdvice())
+	}
+	return sentences
+}
+
 // slowJobs returns lines with the first reason of some slow jobs. A width of 0 means no limit.
 func slowJobs(jobs []*pb.Job, width int) (lines []string) {
 	for _, job := range jobs {

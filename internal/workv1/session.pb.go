@@ -25,6 +25,71 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Link is the other end of a worker's transfer.
+type Link int32
+
+const (
+	// Unknown.
+	Link_LINK_UNSPECIFIED Link = 0
+	// The store, reached through a coordinator on another machine.
+	Link_LINK_COORDINATOR Link = 1
+	// The store itself, in a bucket or on a network file system.
+	Link_LINK_STORE Link = 2
+	// The user's files, with `run --ssh`.
+	Link_LINK_ORIGIN Link = 3
+	// A job's input or output, in a bucket or on a web server.
+	Link_LINK_BUCKET Link = 4
+	// Outputs that another worker holds.
+	Link_LINK_WORKER Link = 5
+)
+
+// Enum value maps for Link.
+var (
+	Link_name = map[int32]string{
+		0: "LINK_UNSPECIFIED",
+		1: "LINK_COORDINATOR",
+		2: "LINK_STORE",
+		3: "LINK_ORIGIN",
+		4: "LINK_BUCKET",
+		5: "LINK_WORKER",
+	}
+	Link_value = map[string]int32{
+		"LINK_UNSPECIFIED": 0,
+		"LINK_COORDINATOR": 1,
+		"LINK_STORE":       2,
+		"LINK_ORIGIN":      3,
+		"LINK_BUCKET":      4,
+		"LINK_WORKER":      5,
+	}
+)
+
+func (x Link) Enum() *Link {
+	p := new(Link)
+	*p = x
+	return p
+}
+
+func (x Link) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Link) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_work_v1_session_proto_enumTypes[0].Descriptor()
+}
+
+func (Link) Type() protoreflect.EnumType {
+	return &file_millrace_work_v1_session_proto_enumTypes[0]
+}
+
+func (x Link) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Link.Descriptor instead.
+func (Link) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{0}
+}
+
 // How a retry completes the output that its job has committed before.
 type Repair int32
 
@@ -62,11 +127,11 @@ func (x Repair) String() string {
 }
 
 func (Repair) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_work_v1_session_proto_enumTypes[0].Descriptor()
+	return file_millrace_work_v1_session_proto_enumTypes[1].Descriptor()
 }
 
 func (Repair) Type() protoreflect.EnumType {
-	return &file_millrace_work_v1_session_proto_enumTypes[0]
+	return &file_millrace_work_v1_session_proto_enumTypes[1]
 }
 
 func (x Repair) Number() protoreflect.EnumNumber {
@@ -75,7 +140,7 @@ func (x Repair) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Repair.Descriptor instead.
 func (Repair) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{0}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{1}
 }
 
 // SessionRequest is a message from the worker. Its fields are independent, so one message can carry
@@ -890,7 +955,9 @@ type Progress struct {
 	Programs []*millracev1.RunningProgram `protobuf:"bytes,250,rep,name=programs,proto3" json:"programs,omitempty"`
 	// The batch makes no call from this position on, and counts as if its range ended here; 0 if it
 	// keeps its range. All later messages about the lease repeat the value.
-	ReleasedFrom  int64 `protobuf:"varint,240,opt,name=released_from,json=releasedFrom,proto3" json:"released_from,omitempty"`
+	ReleasedFrom int64 `protobuf:"varint,240,opt,name=released_from,json=releasedFrom,proto3" json:"released_from,omitempty"`
+	// As in Outcome, so far.
+	LinkWait      *LinkWait `protobuf:"bytes,310,opt,name=link_wait,json=linkWait,proto3" json:"link_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1002,6 +1069,69 @@ func (x *Progress) GetReleasedFrom() int64 {
 	return 0
 }
 
+func (x *Progress) GetLinkWait() *LinkWait {
+	if x != nil {
+		return x.LinkWait
+	}
+	return nil
+}
+
+// LinkWait is the wall time for which network links have held up an attempt. A transfer in the
+// background counts only while the attempt waits for it.
+type LinkWait struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The time in which the attempt waited for any link.
+	Time *durationpb.Duration `protobuf:"bytes,1,opt,name=time,proto3" json:"time,omitempty"`
+	// The link that took the most.
+	Link          Link `protobuf:"varint,2,opt,name=link,proto3,enum=millrace.work.v1.Link" json:"link,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LinkWait) Reset() {
+	*x = LinkWait{}
+	mi := &file_millrace_work_v1_session_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LinkWait) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LinkWait) ProtoMessage() {}
+
+func (x *LinkWait) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_session_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LinkWait.ProtoReflect.Descriptor instead.
+func (*LinkWait) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *LinkWait) GetTime() *durationpb.Duration {
+	if x != nil {
+		return x.Time
+	}
+	return nil
+}
+
+func (x *LinkWait) GetLink() Link {
+	if x != nil {
+		return x.Link
+	}
+	return Link_LINK_UNSPECIFIED
+}
+
 // Outcome is the report of one attempt. The coordinator accepts it if its range is still needed,
 // even if an earlier leader granted the lease.
 type Outcome struct {
@@ -1057,6 +1187,8 @@ type Outcome struct {
 	CallRetries uint32 `protobuf:"varint,25,opt,name=call_retries,json=callRetries,proto3" json:"call_retries,omitempty"`
 	// The records whose calls succeeded after a failure, including those in `calls`.
 	Recovered uint32 `protobuf:"varint,26,opt,name=recovered,proto3" json:"recovered,omitempty"`
+	// The part of `elapsed` in which a network link held the attempt up; absent if none did.
+	LinkWait *LinkWait `protobuf:"bytes,310,opt,name=link_wait,json=linkWait,proto3" json:"link_wait,omitempty"`
 	// As in Progress.
 	ReleasedFrom  int64 `protobuf:"varint,240,opt,name=released_from,json=releasedFrom,proto3" json:"released_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1065,7 +1197,7 @@ type Outcome struct {
 
 func (x *Outcome) Reset() {
 	*x = Outcome{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1077,7 +1209,7 @@ func (x *Outcome) String() string {
 func (*Outcome) ProtoMessage() {}
 
 func (x *Outcome) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1090,7 +1222,7 @@ func (x *Outcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outcome.ProtoReflect.Descriptor instead.
 func (*Outcome) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{9}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Outcome) GetFence() *Fence {
@@ -1261,6 +1393,13 @@ func (x *Outcome) GetRecovered() uint32 {
 	return 0
 }
 
+func (x *Outcome) GetLinkWait() *LinkWait {
+	if x != nil {
+		return x.LinkWait
+	}
+	return nil
+}
+
 func (x *Outcome) GetReleasedFrom() int64 {
 	if x != nil {
 		return x.ReleasedFrom
@@ -1288,7 +1427,7 @@ type Stop struct {
 
 func (x *Stop) Reset() {
 	*x = Stop{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1300,7 +1439,7 @@ func (x *Stop) String() string {
 func (*Stop) ProtoMessage() {}
 
 func (x *Stop) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1313,7 +1452,7 @@ func (x *Stop) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stop.ProtoReflect.Descriptor instead.
 func (*Stop) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{10}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Stop) GetAt() int64 {
@@ -1364,7 +1503,7 @@ type PostponedRetry struct {
 
 func (x *PostponedRetry) Reset() {
 	*x = PostponedRetry{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1376,7 +1515,7 @@ func (x *PostponedRetry) String() string {
 func (*PostponedRetry) ProtoMessage() {}
 
 func (x *PostponedRetry) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1389,7 +1528,7 @@ func (x *PostponedRetry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PostponedRetry.ProtoReflect.Descriptor instead.
 func (*PostponedRetry) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{11}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PostponedRetry) GetNumber() uint32 {
@@ -1435,7 +1574,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1447,7 +1586,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1460,7 +1599,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{12}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Output) GetKind() OutputKind {
@@ -1532,7 +1671,7 @@ type SeekPoint struct {
 
 func (x *SeekPoint) Reset() {
 	*x = SeekPoint{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1544,7 +1683,7 @@ func (x *SeekPoint) String() string {
 func (*SeekPoint) ProtoMessage() {}
 
 func (x *SeekPoint) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1557,7 +1696,7 @@ func (x *SeekPoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekPoint.ProtoReflect.Descriptor instead.
 func (*SeekPoint) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SeekPoint) GetRecords() int64 {
@@ -1612,7 +1751,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1624,7 +1763,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1637,7 +1776,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SessionResponse) GetAttached() *Attached {
@@ -1763,7 +1902,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1775,7 +1914,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1788,7 +1927,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Attached) GetTerm() uint64 {
@@ -1930,7 +2069,7 @@ type JobContext struct {
 
 func (x *JobContext) Reset() {
 	*x = JobContext{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1942,7 +2081,7 @@ func (x *JobContext) String() string {
 func (*JobContext) ProtoMessage() {}
 
 func (x *JobContext) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1955,7 +2094,7 @@ func (x *JobContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobContext.ProtoReflect.Descriptor instead.
 func (*JobContext) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *JobContext) GetDigest() string {
@@ -2134,7 +2273,7 @@ type Commit struct {
 
 func (x *Commit) Reset() {
 	*x = Commit{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2146,7 +2285,7 @@ func (x *Commit) String() string {
 func (*Commit) ProtoMessage() {}
 
 func (x *Commit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2159,7 +2298,7 @@ func (x *Commit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Commit.ProtoReflect.Descriptor instead.
 func (*Commit) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Commit) GetRetry() uint32 {
@@ -2199,7 +2338,7 @@ type Overflow struct {
 
 func (x *Overflow) Reset() {
 	*x = Overflow{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2211,7 +2350,7 @@ func (x *Overflow) String() string {
 func (*Overflow) ProtoMessage() {}
 
 func (x *Overflow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2224,7 +2363,7 @@ func (x *Overflow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Overflow.ProtoReflect.Descriptor instead.
 func (*Overflow) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Overflow) GetObject() string {
@@ -2317,7 +2456,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2329,7 +2468,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2342,7 +2481,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -2552,7 +2691,7 @@ type Outputs struct {
 
 func (x *Outputs) Reset() {
 	*x = Outputs{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2564,7 +2703,7 @@ func (x *Outputs) String() string {
 func (*Outputs) ProtoMessage() {}
 
 func (x *Outputs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2577,7 +2716,7 @@ func (x *Outputs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
 func (*Outputs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Outputs) GetOutputs() []*Output {
@@ -2604,7 +2743,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2616,7 +2755,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2629,7 +2768,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -2674,7 +2813,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2686,7 +2825,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2699,7 +2838,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -2731,7 +2870,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2743,7 +2882,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2756,7 +2895,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -2859,7 +2998,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\bprogress\x18\x02 \x03(\v2\x1a.millrace.work.v1.ProgressR\bprogress\x12\x1d\n" +
 	"\n" +
 	"used_cores\x18\x03 \x01(\x02R\tusedCores\x12*\n" +
-	"\x11used_memory_bytes\x18\x04 \x01(\x03R\x0fusedMemoryBytes\"\x91\x03\n" +
+	"\x11used_memory_bytes\x18\x04 \x01(\x03R\x0fusedMemoryBytes\"\xcb\x03\n" +
 	"\bProgress\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x03R\arecords\x12\x14\n" +
@@ -2873,7 +3012,11 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x05input\x18\b \x01(\tR\x05input\x12%\n" +
 	"\x04call\x18\t \x01(\v2\x11.millrace.v1.ItemR\x04call\x128\n" +
 	"\bprograms\x18\xfa\x01 \x03(\v2\x1b.millrace.v1.RunningProgramR\bprograms\x12$\n" +
-	"\rreleased_from\x18\xf0\x01 \x01(\x03R\freleasedFrom\"\xbb\b\n" +
+	"\rreleased_from\x18\xf0\x01 \x01(\x03R\freleasedFrom\x128\n" +
+	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\"e\n" +
+	"\bLinkWait\x12-\n" +
+	"\x04time\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x04time\x12*\n" +
+	"\x04link\x18\x02 \x01(\x0e2\x16.millrace.work.v1.LinkR\x04link\"\xf5\b\n" +
 	"\aOutcome\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2901,7 +3044,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x05input\x18\x17 \x01(\tR\x05input\x12'\n" +
 	"\x05calls\x18\x18 \x03(\v2\x11.millrace.v1.ItemR\x05calls\x12!\n" +
 	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x12\x1c\n" +
-	"\trecovered\x18\x1a \x01(\rR\trecovered\x12$\n" +
+	"\trecovered\x18\x1a \x01(\rR\trecovered\x128\n" +
+	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\x12$\n" +
 	"\rreleased_from\x18\xf0\x01 \x01(\x03R\freleasedFrom\"\xcb\x01\n" +
 	"\x04Stop\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12.\n" +
@@ -3039,7 +3183,15 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12\x1d\n" +
 	"\n" +
 	"if_waiting\x18\x02 \x01(\bR\tifWaiting\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason*D\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason*u\n" +
+	"\x04Link\x12\x14\n" +
+	"\x10LINK_UNSPECIFIED\x10\x00\x12\x14\n" +
+	"\x10LINK_COORDINATOR\x10\x01\x12\x0e\n" +
+	"\n" +
+	"LINK_STORE\x10\x02\x12\x0f\n" +
+	"\vLINK_ORIGIN\x10\x03\x12\x0f\n" +
+	"\vLINK_BUCKET\x10\x04\x12\x0f\n" +
+	"\vLINK_WORKER\x10\x05*D\n" +
 	"\x06Repair\x12\x16\n" +
 	"\x12REPAIR_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -3060,140 +3212,146 @@ func file_millrace_work_v1_session_proto_rawDescGZIP() []byte {
 	return file_millrace_work_v1_session_proto_rawDescData
 }
 
-var file_millrace_work_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_millrace_work_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_millrace_work_v1_session_proto_goTypes = []any{
-	(Repair)(0),                       // 0: millrace.work.v1.Repair
-	(*SessionRequest)(nil),            // 1: millrace.work.v1.SessionRequest
-	(*Permits)(nil),                   // 2: millrace.work.v1.Permits
-	(*Attach)(nil),                    // 3: millrace.work.v1.Attach
-	(*Crash)(nil),                     // 4: millrace.work.v1.Crash
-	(*Fence)(nil),                     // 5: millrace.work.v1.Fence
-	(*HeldLease)(nil),                 // 6: millrace.work.v1.HeldLease
-	(*Credit)(nil),                    // 7: millrace.work.v1.Credit
-	(*Heartbeat)(nil),                 // 8: millrace.work.v1.Heartbeat
-	(*Progress)(nil),                  // 9: millrace.work.v1.Progress
-	(*Outcome)(nil),                   // 10: millrace.work.v1.Outcome
-	(*Stop)(nil),                      // 11: millrace.work.v1.Stop
-	(*PostponedRetry)(nil),            // 12: millrace.work.v1.PostponedRetry
-	(*Output)(nil),                    // 13: millrace.work.v1.Output
-	(*SeekPoint)(nil),                 // 14: millrace.work.v1.SeekPoint
-	(*SessionResponse)(nil),           // 15: millrace.work.v1.SessionResponse
-	(*Attached)(nil),                  // 16: millrace.work.v1.Attached
-	(*JobContext)(nil),                // 17: millrace.work.v1.JobContext
-	(*Commit)(nil),                    // 18: millrace.work.v1.Commit
-	(*Overflow)(nil),                  // 19: millrace.work.v1.Overflow
-	(*Lease)(nil),                     // 20: millrace.work.v1.Lease
-	(*Outputs)(nil),                   // 21: millrace.work.v1.Outputs
-	(*Split)(nil),                     // 22: millrace.work.v1.Split
-	(*OutcomeAck)(nil),                // 23: millrace.work.v1.OutcomeAck
-	(*Revoke)(nil),                    // 24: millrace.work.v1.Revoke
-	nil,                               // 25: millrace.work.v1.Attach.LabelsEntry
-	(*durationpb.Duration)(nil),       // 26: google.protobuf.Duration
-	(millracev1.LeaseKind)(0),         // 27: millrace.v1.LeaseKind
-	(*millracev1.Range)(nil),          // 28: millrace.v1.Range
-	(*millracev1.StreamStatus)(nil),   // 29: millrace.v1.StreamStatus
-	(*millracev1.Item)(nil),           // 30: millrace.v1.Item
-	(*millracev1.RunningProgram)(nil), // 31: millrace.v1.RunningProgram
-	(millracev1.OutcomeClass)(0),      // 32: millrace.v1.OutcomeClass
-	(*millracev1.Counters)(nil),       // 33: millrace.v1.Counters
-	(*millracev1.Failure)(nil),        // 34: millrace.v1.Failure
-	(*Plan)(nil),                      // 35: millrace.work.v1.Plan
-	(OutputKind)(0),                   // 36: millrace.work.v1.OutputKind
-	(*millracev1.JobSpec)(nil),        // 37: millrace.v1.JobSpec
-	(*StagePlan)(nil),                 // 38: millrace.work.v1.StagePlan
-	(*millracev1.Upload)(nil),         // 39: millrace.v1.Upload
-	(*millracev1.Widening)(nil),       // 40: millrace.v1.Widening
-	(*FileList)(nil),                  // 41: millrace.work.v1.FileList
-	(*millracev1.StepLimits)(nil),     // 42: millrace.v1.StepLimits
-	(*Fragment)(nil),                  // 43: millrace.work.v1.Fragment
+	(Link)(0),                         // 0: millrace.work.v1.Link
+	(Repair)(0),                       // 1: millrace.work.v1.Repair
+	(*SessionRequest)(nil),            // 2: millrace.work.v1.SessionRequest
+	(*Permits)(nil),                   // 3: millrace.work.v1.Permits
+	(*Attach)(nil),                    // 4: millrace.work.v1.Attach
+	(*Crash)(nil),                     // 5: millrace.work.v1.Crash
+	(*Fence)(nil),                     // 6: millrace.work.v1.Fence
+	(*HeldLease)(nil),                 // 7: millrace.work.v1.HeldLease
+	(*Credit)(nil),                    // 8: millrace.work.v1.Credit
+	(*Heartbeat)(nil),                 // 9: millrace.work.v1.Heartbeat
+	(*Progress)(nil),                  // 10: millrace.work.v1.Progress
+	(*LinkWait)(nil),                  // 11: millrace.work.v1.LinkWait
+	(*Outcome)(nil),                   // 12: millrace.work.v1.Outcome
+	(*Stop)(nil),                      // 13: millrace.work.v1.Stop
+	(*PostponedRetry)(nil),            // 14: millrace.work.v1.PostponedRetry
+	(*Output)(nil),                    // 15: millrace.work.v1.Output
+	(*SeekPoint)(nil),                 // 16: millrace.work.v1.SeekPoint
+	(*SessionResponse)(nil),           // 17: millrace.work.v1.SessionResponse
+	(*Attached)(nil),                  // 18: millrace.work.v1.Attached
+	(*JobContext)(nil),                // 19: millrace.work.v1.JobContext
+	(*Commit)(nil),                    // 20: millrace.work.v1.Commit
+	(*Overflow)(nil),                  // 21: millrace.work.v1.Overflow
+	(*Lease)(nil),                     // 22: millrace.work.v1.Lease
+	(*Outputs)(nil),                   // 23: millrace.work.v1.Outputs
+	(*Split)(nil),                     // 24: millrace.work.v1.Split
+	(*OutcomeAck)(nil),                // 25: millrace.work.v1.OutcomeAck
+	(*Revoke)(nil),                    // 26: millrace.work.v1.Revoke
+	nil,                               // 27: millrace.work.v1.Attach.LabelsEntry
+	(*durationpb.Duration)(nil),       // 28: google.protobuf.Duration
+	(millracev1.LeaseKind)(0),         // 29: millrace.v1.LeaseKind
+	(*millracev1.Range)(nil),          // 30: millrace.v1.Range
+	(*millracev1.StreamStatus)(nil),   // 31: millrace.v1.StreamStatus
+	(*millracev1.Item)(nil),           // 32: millrace.v1.Item
+	(*millracev1.RunningProgram)(nil), // 33: millrace.v1.RunningProgram
+	(millracev1.OutcomeClass)(0),      // 34: millrace.v1.OutcomeClass
+	(*millracev1.Counters)(nil),       // 35: millrace.v1.Counters
+	(*millracev1.Failure)(nil),        // 36: millrace.v1.Failure
+	(*Plan)(nil),                      // 37: millrace.work.v1.Plan
+	(OutputKind)(0),                   // 38: millrace.work.v1.OutputKind
+	(*millracev1.JobSpec)(nil),        // 39: millrace.v1.JobSpec
+	(*StagePlan)(nil),                 // 40: millrace.work.v1.StagePlan
+	(*millracev1.Upload)(nil),         // 41: millrace.v1.Upload
+	(*millracev1.Widening)(nil),       // 42: millrace.v1.Widening
+	(*FileList)(nil),                  // 43: millrace.work.v1.FileList
+	(*millracev1.StepLimits)(nil),     // 44: millrace.v1.StepLimits
+	(*Fragment)(nil),                  // 45: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
-	3,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
-	7,  // 1: millrace.work.v1.SessionRequest.credit:type_name -> millrace.work.v1.Credit
-	10, // 2: millrace.work.v1.SessionRequest.outcomes:type_name -> millrace.work.v1.Outcome
-	8,  // 3: millrace.work.v1.SessionRequest.heartbeat:type_name -> millrace.work.v1.Heartbeat
-	2,  // 4: millrace.work.v1.SessionRequest.permits:type_name -> millrace.work.v1.Permits
-	25, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
-	6,  // 6: millrace.work.v1.Attach.leases:type_name -> millrace.work.v1.HeldLease
-	10, // 7: millrace.work.v1.Attach.outcomes:type_name -> millrace.work.v1.Outcome
-	4,  // 8: millrace.work.v1.Attach.crash:type_name -> millrace.work.v1.Crash
-	26, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
-	5,  // 10: millrace.work.v1.HeldLease.fence:type_name -> millrace.work.v1.Fence
-	27, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
-	28, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
-	26, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
-	9,  // 14: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
-	5,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
-	29, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
-	30, // 17: millrace.work.v1.Progress.call:type_name -> millrace.v1.Item
-	31, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
-	5,  // 19: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
-	27, // 20: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	28, // 21: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
-	32, // 22: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	13, // 23: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
-	33, // 24: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	34, // 25: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	26, // 26: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	35, // 27: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
-	13, // 28: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
-	11, // 29: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
-	26, // 30: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	26, // 31: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
-	26, // 32: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
-	26, // 33: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
-	26, // 34: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
-	30, // 35: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
-	34, // 36: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
-	30, // 37: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
-	12, // 38: millrace.work.v1.Stop.postponed:type_name -> millrace.work.v1.PostponedRetry
-	26, // 39: millrace.work.v1.PostponedRetry.pause:type_name -> google.protobuf.Duration
-	36, // 40: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
-	14, // 41: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
-	16, // 42: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
-	17, // 43: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
-	20, // 44: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
-	23, // 45: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
-	24, // 46: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
-	26, // 47: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	2,  // 48: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
-	28, // 49: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	26, // 50: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
-	26, // 51: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	5,  // 52: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
-	5,  // 53: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
-	37, // 54: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	38, // 55: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
-	35, // 56: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
-	39, // 57: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	40, // 58: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	41, // 59: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
-	19, // 60: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
-	0,  // 61: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
-	18, // 62: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
-	42, // 63: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
-	5,  // 64: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	27, // 65: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	28, // 66: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	22, // 67: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	13, // 68: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	26, // 69: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	34, // 70: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	21, // 71: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
-	19, // 72: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
-	26, // 73: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	13, // 74: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
-	43, // 75: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	5,  // 76: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	5,  // 77: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	1,  // 78: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	15, // 79: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	79, // [79:80] is the sub-list for method output_type
-	78, // [78:79] is the sub-list for method input_type
-	78, // [78:78] is the sub-list for extension type_name
-	78, // [78:78] is the sub-list for extension extendee
-	0,  // [0:78] is the sub-list for field type_name
+	4,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
+	8,  // 1: millrace.work.v1.SessionRequest.credit:type_name -> millrace.work.v1.Credit
+	12, // 2: millrace.work.v1.SessionRequest.outcomes:type_name -> millrace.work.v1.Outcome
+	9,  // 3: millrace.work.v1.SessionRequest.heartbeat:type_name -> millrace.work.v1.Heartbeat
+	3,  // 4: millrace.work.v1.SessionRequest.permits:type_name -> millrace.work.v1.Permits
+	27, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
+	7,  // 6: millrace.work.v1.Attach.leases:type_name -> millrace.work.v1.HeldLease
+	12, // 7: millrace.work.v1.Attach.outcomes:type_name -> millrace.work.v1.Outcome
+	5,  // 8: millrace.work.v1.Attach.crash:type_name -> millrace.work.v1.Crash
+	28, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
+	6,  // 10: millrace.work.v1.HeldLease.fence:type_name -> millrace.work.v1.Fence
+	29, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
+	30, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
+	28, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	10, // 14: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
+	6,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
+	31, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
+	32, // 17: millrace.work.v1.Progress.call:type_name -> millrace.v1.Item
+	33, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
+	11, // 19: millrace.work.v1.Progress.link_wait:type_name -> millrace.work.v1.LinkWait
+	28, // 20: millrace.work.v1.LinkWait.time:type_name -> google.protobuf.Duration
+	0,  // 21: millrace.work.v1.LinkWait.link:type_name -> millrace.work.v1.Link
+	6,  // 22: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
+	29, // 23: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	30, // 24: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
+	34, // 25: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	15, // 26: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
+	35, // 27: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	36, // 28: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	28, // 29: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	37, // 30: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
+	15, // 31: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
+	13, // 32: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
+	28, // 33: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	28, // 34: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	28, // 35: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
+	28, // 36: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
+	28, // 37: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
+	32, // 38: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
+	11, // 39: millrace.work.v1.Outcome.link_wait:type_name -> millrace.work.v1.LinkWait
+	36, // 40: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
+	32, // 41: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
+	14, // 42: millrace.work.v1.Stop.postponed:type_name -> millrace.work.v1.PostponedRetry
+	28, // 43: millrace.work.v1.PostponedRetry.pause:type_name -> google.protobuf.Duration
+	38, // 44: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
+	16, // 45: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
+	18, // 46: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
+	19, // 47: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
+	22, // 48: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
+	25, // 49: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
+	26, // 50: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
+	28, // 51: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	3,  // 52: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
+	30, // 53: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	28, // 54: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
+	28, // 55: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	6,  // 56: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
+	6,  // 57: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
+	39, // 58: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	40, // 59: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
+	37, // 60: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
+	41, // 61: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	42, // 62: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	43, // 63: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
+	21, // 64: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
+	1,  // 65: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
+	20, // 66: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
+	44, // 67: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
+	6,  // 68: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	29, // 69: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	30, // 70: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	24, // 71: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	15, // 72: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	28, // 73: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	36, // 74: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	23, // 75: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
+	21, // 76: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
+	28, // 77: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	15, // 78: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
+	45, // 79: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	6,  // 80: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	6,  // 81: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	2,  // 82: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	17, // 83: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	83, // [83:84] is the sub-list for method output_type
+	82, // [82:83] is the sub-list for method input_type
+	82, // [82:82] is the sub-list for extension type_name
+	82, // [82:82] is the sub-list for extension extendee
+	0,  // [0:82] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }
@@ -3207,8 +3365,8 @@ func file_millrace_work_v1_session_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_session_proto_rawDesc), len(file_millrace_work_v1_session_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   25,
+			NumEnums:      2,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -16,6 +16,7 @@ import (
 
 	"google.golang.org/grpc/peer"
 
+	"github.com/millrace/millrace/internal/linkwait"
 	"github.com/millrace/millrace/internal/location"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/remote"
@@ -178,14 +179,33 @@ func (s *access) CrossesNetwork() bool {
 	return s.distant.Load()
 }
 
+// link returns the link that objects cross, if CrossesNetwork.
+func (s *access) link() linkwait.Link {
+	if s.direct.Load() != nil {
+		return linkwait.Store
+	}
+	return linkwait.Coordinator
+}
+
 // Create makes an object.
 func (s *access) Create(ctx context.Context, name string, content io.Reader) error {
+	if s.CrossesNetwork() {
+		defer linkwait.On(ctx, s.link())()
+	}
 	return s.current().Create(ctx, name, content)
 }
 
 // Read returns a part of an object.
 func (s *access) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
-	return s.current().Read(ctx, name, offset, length)
+	if !s.CrossesNetwork() {
+		return s.current().Read(ctx, name, offset, length)
+	}
+	defer linkwait.On(ctx, s.link())()
+	object, err := s.current().Read(ctx, name, offset, length)
+	if err != nil {
+		return nil, err
+	}
+	return linkwait.Reader(ctx, s.link(), object), nil
 }
 
 // List lists objects. It needs direct access.

@@ -35,6 +35,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/uploads"
 	"github.com/millrace/millrace/internal/joblog"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/linkwait"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/filelist"
@@ -150,6 +151,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	outcome := &workpb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
 	}
+	ctx = linkwait.With(ctx, &live.link)
 	var damage atomic.Pointer[store.Damage]
 	ctx = store.WatchDamage(remote.WithLease(ctx, r.Proof(lease)), &damage)
 	var unread atomic.Pointer[processor.Failure]
@@ -172,7 +174,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	if d := damage.Load(); d != nil { // no retry can help, and neither the worker nor a record is at fault
 		err = processor.Fatal("%v; %s", d, store.DamageAdvice)
 	}
-	outcome.Elapsed = durationpb.New(time.Since(started))
+	outcome.LinkWait, outcome.Elapsed = live.linkWait(), durationpb.New(time.Since(started))
 	if waited := live.rateWait.Load(); waited > 0 {
 		outcome.RateWait = durationpb.New(time.Duration(waited))
 	}

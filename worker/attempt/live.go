@@ -11,6 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/linkwait"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -28,6 +29,7 @@ type Live struct {
 	rateWait                          atomic.Int64 // nanoseconds that calls have waited for the job's rate
 	releasedFrom                      atomic.Int64
 
+	link  linkwait.Meter
 	calls atomic.Pointer[processor.Calls] // nil unless the stage makes calls
 	gauge atomic.Pointer[gauge]           // see addGauge
 
@@ -60,7 +62,7 @@ func (l *Live) Progress(fence *workpb.Fence) *workpb.Progress {
 	return &workpb.Progress{
 		Fence: fence, Records: records, Bytes: bytes, ShareDone: l.gauge.Load().share(records, bytes),
 		Status: l.status, SlowRecord: slow, Stream: l.stream, Input: l.input, Call: l.calls.Load().Running(),
-		Programs: protocol.ClipPrograms(programs), ReleasedFrom: l.ReleasedFrom(),
+		Programs: protocol.ClipPrograms(programs), ReleasedFrom: l.ReleasedFrom(), LinkWait: l.linkWait(),
 	}
 }
 

@@ -60,20 +60,20 @@ func AddCustom(sum *pb.Counters, custom map[string]int64) {
 }
 
 // SlotTime is a pb.SlotTime as a value that can be added to.
-type SlotTime struct{ Useful, Retried, Bisected, Raced, Refused, Idle Duration }
+type SlotTime struct{ Useful, Retried, Bisected, Raced, Refused, Idle, Link Duration }
 
 // SlotTimeOf returns the value of a message; zero for nil.
 func SlotTimeOf(m *pb.SlotTime) SlotTime {
 	if m == nil {
 		return SlotTime{}
 	}
-	return SlotTime{m.Useful.AsDuration(), m.Retried.AsDuration(), m.Bisected.AsDuration(), m.Raced.AsDuration(), m.Refused.AsDuration(), m.Idle.AsDuration()}
+	return SlotTime{m.Useful.AsDuration(), m.Retried.AsDuration(), m.Bisected.AsDuration(), m.Raced.AsDuration(), m.Refused.AsDuration(), m.Idle.AsDuration(), m.Link.AsDuration()}
 }
 
 // Proto returns a new message.
 func (t SlotTime) Proto() *pb.SlotTime {
 	d := durationpb.New
-	return &pb.SlotTime{Useful: d(t.Useful), Retried: d(t.Retried), Bisected: d(t.Bisected), Raced: d(t.Raced), Refused: d(t.Refused), Idle: d(t.Idle)}
+	return &pb.SlotTime{Useful: d(t.Useful), Retried: d(t.Retried), Bisected: d(t.Bisected), Raced: d(t.Raced), Refused: d(t.Refused), Idle: d(t.Idle), Link: Limit(t.Link)}
 }
 
 // Add adds o to t.
@@ -84,4 +84,5 @@ func (t *SlotTime) Add(o SlotTime) {
 	t.Raced += o.Raced
 	t.Refused += o.Refused
 	t.Idle += o.Idle
+	t.Link += o.Link
 }

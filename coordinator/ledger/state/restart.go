@@ -31,7 +31,7 @@ func (j *Job) restart(f *facts.JobRestarted, basis uint64) error {
 	}
 	spent := j.Time
 	spent.Add(plan.SlotTimeOf(f.Time))
-	spent.Useful, spent.Refused = 0, spent.Refused+spent.Useful
+	spent.Useful, spent.Link, spent.Refused = 0, 0, spent.Refused+spent.Useful+spent.Link
 	*j = Job{
 		ID: j.ID, Key: j.Key, Settings: j.Settings, Spec: j.Spec, Uploads: j.Uploads, Paused: j.Paused,
 		Submitted: j.Submitted, Reopened: j.Reopened, Rested: j.Rested, Pauses: j.Pauses, Replanned: j.Replanned,

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/linkwait"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -200,6 +201,8 @@ func (b *Batch) fetchBlock(ctx context.Context, p remotePart, block []group, r R
 
 // fill writes the excerpt's file, unless another batch has.
 func (e *excerpt) fill(ctx context.Context, p remotePart, block []group) error {
+	defer linkwait.For(ctx, &e.link)()
+	ctx = linkwait.With(ctx, &e.link)
 	select {
 	case e.turn <- struct{}{}:
 		defer func() { <-e.turn }()

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/linkwait"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -57,7 +58,8 @@ type excerpt struct {
 	stays bool // until its folder closes or its room is needed
 	kept  bool // as stays, but only until its next use
 
-	turn     chan struct{} // full while a user checks or writes the rest
+	link     linkwait.Meter // of the fill, for which other users wait too
+	turn     chan struct{}  // full while a user checks or writes the rest
 	complete bool
 	rows     []span // as in layout; without any, there is no file
 }

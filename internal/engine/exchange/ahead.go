@@ -6,6 +6,7 @@ import (
 	"io"
 	"sync"
 
+	"github.com/millrace/millrace/internal/linkwait"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -55,21 +56,30 @@ func (s span) load(ctx context.Context, from store.Store) ([]byte, error) {
 
 // ahead reads the concatenated bytes of spans. It loads the next few pieces in the background.
 type ahead struct {
-	ctx     context.Context
+	ctx     context.Context // of the loads
+	reader  context.Context
+	link    linkwait.Meter // of the loads
 	cancel  context.CancelFunc
 	store   store.Store
-	spans   []span                   // not yet requested
-	pieces  []func() ([]byte, error) // each waits for its piece
-	waiting int64                    // the bytes of these pieces
+	spans   []span   // not yet requested
+	pieces  []*piece // requested, and not yet read
+	waiting int64    // the bytes of these pieces
 	current []byte
 	loading sync.WaitGroup
 
 	pieceBytes, mostBytes int64 // a merge lowers these limits
 }
 
+// piece is one read from the store. Its other fields are valid once done is closed.
+type piece struct {
+	done chan struct{}
+	data []byte
+	err  error
+}
+
 func readAhead(ctx context.Context, from store.Store, spans []span) *ahead {
-	a := &ahead{store: from, spans: spans, pieceBytes: pieceBytes, mostBytes: aheadBytes}
-	a.ctx, a.cancel = context.WithCancel(ctx)
+	a := &ahead{reader: ctx, store: from, spans: spans, pieceBytes: pieceBytes, mostBytes: aheadBytes}
+	a.ctx, a.cancel = context.WithCancel(linkwait.With(ctx, &a.link))
 	return a
 }
 
@@ -81,9 +91,12 @@ func (a *ahead) request() {
 		if a.spans[0].from = s.to; s.to == a.spans[0].to {
 			a.spans = a.spans[1:]
 		}
-		piece := sync.OnceValues(func() ([]byte, error) { return s.load(a.ctx, a.store) })
-		a.pieces, a.waiting = append(a.pieces, piece), a.waiting+s.to-s.from
-		a.loading.Go(func() { _, _ = piece() })
+		next := &piece{done: make(chan struct{})}
+		a.pieces, a.waiting = append(a.pieces, next), a.waiting+s.to-s.from
+		a.loading.Go(func() {
+			defer close(next.done)
+			next.data, next.err = s.load(a.ctx, a.store)
+		})
 	}
 }
 
@@ -93,7 +106,7 @@ func (a *ahead) Read(p []byte) (_ int, err error) {
 		if a.request(); len(a.pieces) == 0 {
 			return 0, io.EOF
 		}
-		if a.current, err = a.pieces[0](); err != nil {
+		if a.current, err = a.await(a.pieces[0]); err != nil {
 			return 0, err
 		}
 		a.pieces[0], a.pieces, a.waiting = nil, a.pieces[1:], a.waiting-int64(len(a.current))
@@ -101,6 +114,13 @@ func (a *ahead) Read(p []byte) (_ int, err error) {
 	n := copy(p, a.current)
 	a.current = a.current[n:]
 	return n, nil
+}
+
+// await waits for a piece. Only this part of the loads' time holds the reader up.
+func (a *ahead) await(next *piece) ([]byte, error) {
+	defer linkwait.For(a.reader, &a.link)()
+	<-next.done
+	return next.data, next.err
 }
 
 // close stops the reads, and waits for them.

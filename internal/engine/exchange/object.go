@@ -7,12 +7,15 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/millrace/millrace/internal/linkwait"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 )
 
 // object is a store object that is being written.
 type object struct {
+	ctx  context.Context // the writer's
+	link linkwait.Meter  // of the store's Create
 	pipe *io.PipeWriter
 	made chan error // the result of the store's Create
 }
@@ -22,17 +25,24 @@ var errAbandoned = errors.New("the output was abandoned")
 
 func create(ctx context.Context, in store.Store, name string) *object {
 	from, to := io.Pipe()
-	o := &object{pipe: to, made: make(chan error, 1)}
+	o := &object{ctx: ctx, pipe: to, made: make(chan error, 1)}
 	go func() {
-		err := in.Create(ctx, name, content{from})
+		err := in.Create(linkwait.With(ctx, &o.link), name, content{from})
 		from.CloseWithError(fmt.Errorf("write an output: %w", cmp.Or(err, errors.New("the store created an incomplete object"))))
 		o.made <- err
 	}()
 	return o
 }
 
+// Write adds to the content.
+func (o *object) Write(p []byte) (int, error) {
+	defer linkwait.For(o.ctx, &o.link)()
+	return o.pipe.Write(p)
+}
+
 // finish ends the content and waits for the store. With an end other than io.EOF, no object is created.
 func (o *object) finish(end error) error {
+	defer linkwait.For(o.ctx, &o.link)()
 	o.pipe.CloseWithError(end)
 	return <-o.made
 }

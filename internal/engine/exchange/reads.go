@@ -14,6 +14,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/linkwait"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/output"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -47,9 +48,10 @@ type Reader struct {
 // catalog has the indexes of a stage's keyed inputs.
 type catalog struct {
 	name    string
-	turn    chan struct{} // full while an attempt loads the fields below
-	indexes [][][]index   // by input and output
-	divider divider       // nil until the catalog is loaded
+	turn    chan struct{}  // full while an attempt loads the fields below
+	link    linkwait.Meter // of the load, for which other attempts wait too
+	indexes [][][]index    // by input and output
+	divider divider        // nil until the catalog is loaded
 }
 
 // Open returns a batch's part of each input of its stage.
@@ -199,6 +201,8 @@ func (r *Reader) catalog(inputs []Input, positions int64) *catalog {
 
 // load reads the inputs' indexes once. After a failure, the next attempt tries again.
 func (c *catalog) load(ctx context.Context, from store.Store, inputs []Input, positions int64) (err error) {
+	defer linkwait.For(ctx, &c.link)()
+	ctx = linkwait.With(ctx, &c.link)
 	select {
 	case c.turn <- struct{}{}:
 		defer func() { <-c.turn }()

@@ -141,7 +141,7 @@ func (w *objectWriter) Write(p []byte) (int, error) {
 	if w.object == nil {
 		w.object = create(w.ctx, w.store, w.name)
 	}
-	return w.object.pipe.Write(p)
+	return w.object.Write(p)
 }
 
 // Finish completes the output. It returns nil if nothing was written.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/linkwait"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -22,6 +23,8 @@ const (
 
 // Upload writes one new object, which appears only if Close succeeds.
 type Upload struct {
+	ctx  context.Context // the writer's
+	link linkwait.Meter  // of the bucket's Create
 	pipe *io.PipeWriter
 	done chan struct{}
 	err  error // is set before done is closed
@@ -30,20 +33,24 @@ type Upload struct {
 // StartUpload begins an object. The caller must call Close or Abort.
 func StartUpload(ctx context.Context, b bucket.Bucket, key string) *Upload {
 	from, to := io.Pipe()
-	u := &Upload{pipe: to, done: make(chan struct{})}
+	u := &Upload{ctx: ctx, pipe: to, done: make(chan struct{})}
 	go func() {
 		defer close(u.done)
-		u.err = b.Create(ctx, key, from)
+		u.err = b.Create(linkwait.With(ctx, &u.link), key, from)
 		from.CloseWithError(u.err)
 	}()
 	return u
 }
 
 // Write adds to the object.
-func (u *Upload) Write(p []byte) (int, error) { return u.pipe.Write(p) }
+func (u *Upload) Write(p []byte) (int, error) {
+	defer linkwait.For(u.ctx, &u.link)()
+	return u.pipe.Write(p)
+}
 
 // Close completes the object. If its key is taken, the error matches fs.ErrExist.
 func (u *Upload) Close() error {
+	defer linkwait.For(u.ctx, &u.link)()
 	u.pipe.Close()
 	<-u.done
 	return u.err
@@ -60,6 +67,8 @@ func (u *Upload) Abort() {
 type uploader struct {
 	ctx    context.Context // ends with the first failure
 	stop   context.CancelCauseFunc
+	writer context.Context
+	link   linkwait.Meter // of all uploads
 	bucket bucket.Bucket
 	prefix string
 	budget *semaphore.Weighted
@@ -73,8 +82,8 @@ type uploader struct {
 }
 
 func newUploader(ctx context.Context, b bucket.Bucket, prefix string) *uploader {
-	u := &uploader{bucket: b, prefix: prefix, budget: semaphore.NewWeighted(uploadBudget)}
-	u.ctx, u.stop = context.WithCancelCause(ctx)
+	u := &uploader{writer: ctx, bucket: b, prefix: prefix, budget: semaphore.NewWeighted(uploadBudget)}
+	u.ctx, u.stop = context.WithCancelCause(linkwait.With(ctx, &u.link))
 	return u
 }
 
@@ -89,6 +98,7 @@ func (u *uploader) Write(p []byte) (int, error) {
 		u.start = append(u.start, p...)
 		return len(p), nil
 	}
+	defer linkwait.For(u.writer, &u.link)()
 	if u.stream == nil {
 		u.stream = StartUpload(u.ctx, u.bucket, u.key)
 		if _, err := u.stream.Write(u.start); err != nil {
@@ -100,6 +110,7 @@ func (u *uploader) Write(p []byte) (int, error) {
 }
 
 func (u *uploader) end() (int64, error) {
+	defer linkwait.For(u.writer, &u.link)()
 	share := min(max(u.size, uploadBudget/bucket.Requests), uploadBudget)
 	if err := u.budget.Acquire(u.ctx, share); err != nil {
 		return 0, u.failed(err)
@@ -127,6 +138,7 @@ func (u *uploader) failed(err error) error {
 }
 
 func (u *uploader) wait() error {
+	defer linkwait.For(u.writer, &u.link)()
 	defer u.stop(nil)
 	u.ending.Wait()
 	return context.Cause(u.ctx)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/linkwait"
 	"github.com/millrace/millrace/internal/location"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -74,14 +75,24 @@ func (r byteRange) firstBlock() byteRange {
 	return byteRange{r.from, r.from + (r.size()+blocks-1)/blocks}
 }
 
-// block is one request. Its other fields are valid once done is closed.
+// block is one request. Its last fields are valid once done is closed.
 type block struct {
 	byteRange
 	done chan struct{}
+	link linkwait.Meter // of the request
 
 	bytes     []byte
 	err       error
 	cancelled bool
+}
+
+// await returns when the request or the context has ended.
+func (b *block) await(ctx context.Context) {
+	defer linkwait.For(ctx, &b.link)()
+	select {
+	case <-b.done:
+	case <-ctx.Done():
+	}
 }
 
 // rangeReader is a bucket.Bucket or a roots.Origin.
@@ -119,7 +130,7 @@ func (r remote) fetch(ctx context.Context, wanted byteRange) *block {
 		if b.bytes = r.spool.get(r.name); b.bytes != nil {
 			return
 		}
-		if b.bytes, b.err = r.read(ctx, wanted); b.err == nil && ctx.Err() == nil {
+		if b.bytes, b.err = r.read(linkwait.With(ctx, &b.link), wanted); b.err == nil && ctx.Err() == nil {
 			r.spool.put(r.name, b.bytes)
 		}
 		b.cancelled = b.err != nil && ctx.Err() != nil
@@ -184,10 +195,7 @@ func (f *objectFile) ReadAt(p []byte, offset int64) (n int, err error) {
 		}
 		b := f.blockAt(at, int64(len(p)-n))
 		f.slide(at, b)
-		select {
-		case <-b.done:
-		case <-f.ctx.Done():
-		}
+		b.await(f.ctx)
 		switch {
 		case f.ctx.Err() != nil:
 			f.err = f.ctx.Err()

@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/linkwait"
 	"github.com/millrace/millrace/internal/store/output"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -156,6 +157,7 @@ func (f *Files) copy(i int, path string) error {
 	f.mu.Lock()
 	f.held = append(f.held, c)
 	f.mu.Unlock()
+	defer linkwait.For(f.ctx, &c.link)()
 	select {
 	case c.turn <- struct{}{}:
 		defer func() { <-c.turn }()
@@ -177,7 +179,7 @@ func (f *Files) copy(i int, path string) error {
 	if info, err := in.Stat(name); err == nil && info.Size() == c.size {
 		return nil
 	}
-	return f.fetch(i, in, name)
+	return f.fetch(linkwait.With(f.ctx, &c.link), i, in, name)
 }
 
 // copied is a local copy of a file, or the space reserved for one.
@@ -185,17 +187,18 @@ type copied struct {
 	job     *job
 	path    string
 	size    int64
-	program bool          // may be running, so it isn't evicted before its job ends
-	users   int           // guarded by Uploads
-	turn    chan struct{} // a cancellable mutex for checking and fetching the copy
+	program bool           // may be running, so it isn't evicted before its job ends
+	users   int            // guarded by Uploads
+	turn    chan struct{}  // a cancellable mutex for checking and fetching the copy
+	link    linkwait.Meter // of the fetch
 }
 
 // fetch copies upload i to a file. The file gets its name once its hash is verified.
-func (f *Files) fetch(i int, in *os.Root, name string) error {
+func (f *Files) fetch(ctx context.Context, i int, in *os.Root, name string) error {
 	if err := in.MkdirAll(filepath.Dir(name), 0o700); err != nil {
 		return err
 	}
-	frames, err := output.OpenRange(f.ctx, f.uploads.store, f.object(i), 0, -1)
+	frames, err := output.OpenRange(ctx, f.uploads.store, f.object(i), 0, -1)
 	if err != nil {
 		return err
 	}

@@ -30,6 +30,10 @@ type Moment struct {
 	Error    string           // the job's most frequent error
 	Failures int64            // with that error
 	Stream   *pb.StreamStatus // nil unless a stream is running
+
+	// RunningTime and RunningOnLinks are sums over the running batches, up to their latest reports.
+	RunningTime    time.Duration
+	RunningOnLinks LinkTimes
 }
 
 // finding is a sign that a job shows. The zero value means that it doesn't.
@@ -84,6 +88,10 @@ func (all Findings) add(kind string, f finding) Findings {
 func (all Findings) Reasons(elapsed time.Duration) (reasons []*pb.SlowReason) {
 	all = slices.Clone(all)
 	slices.SortStableFunc(all, func(a, b summary) int { return cmp.Compare(b.cost, a.cost) })
+	if link := slices.IndexFunc(all, func(s summary) bool { return s.kind == linkKind }); link >= 0 {
+		cheaper := slices.DeleteFunc(all[link:], func(s summary) bool { return slices.Contains(hiddenByLink, s.kind) })
+		all = all[:link+len(cheaper)]
+	}
 	for _, s := range all[:min(len(all), maxReasons)] {
 		if s.cost >= max(leastCost, scale(elapsed, leastShare)) {
 			reasons = append(reasons, &pb.SlowReason{Kind: s.kind, Finding: protocol.Clip(s.worst.text, maxFindingBytes), Advice: s.worst.advice})

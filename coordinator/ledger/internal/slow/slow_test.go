@@ -62,6 +62,48 @@ func TestSignsOfManyBatches(t *testing.T) {
 	}
 }
 
+func TestALinkIsBlamedInPlaceOfAWorker(t *testing.T) {
+	for name, c := range map[string]struct {
+		onB, linkOnB time.Duration // a batch on a takes a second
+		want         string
+	}{
+		"a slow machine":            {9 * time.Second, 0, "slow_worker"},
+		"a slow machine, some link": {9 * time.Second, time.Second, "slow_worker"},
+		"an unfair link":            {9 * time.Second, 8 * time.Second, "link"},
+		"a link below the limit":    {2500 * time.Millisecond, 1500 * time.Millisecond, ""},
+	} {
+		s := Stage{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{}}}, Number: 1, Slots: 2}
+		s.Enter(0, Nothing, 2)
+		for range 10 {
+			s.Reported(&workpb.Outcome{Elapsed: durationpb.New(time.Second)})
+			s.Done(Batch{Worker: "a", To: 1, Took: time.Second})
+			s.Reported(&workpb.Outcome{Elapsed: durationpb.New(c.onB), LinkWait: &workpb.LinkWait{Time: durationpb.New(c.linkOnB), Link: workpb.Link_LINK_STORE}})
+			s.Done(Batch{Worker: "b", To: 1, Took: c.onB - c.linkOnB})
+		}
+		if got := (Findings{}).With(s, Moment{Now: plan.Time(s.busy / 2)}).Reasons(s.busy / 2); kindsOf(got) != c.want {
+			t.Errorf("%s: got %v, want %q", name, got, c.want)
+		}
+	}
+}
+
+func TestALinkHidesCheaperAdviceOfOtherStages(t *testing.T) {
+	var all Findings
+	for i, kind := range []string{"skew", "no_slot", "slow_worker", "link", "retries"} {
+		all = all.add(kind, finding{cost: time.Duration(i+1) * 10 * time.Second})
+	}
+	if got := kindsOf(all.Reasons(0)); got != "retries link skew" {
+		t.Errorf("got %q", got)
+	}
+}
+
+func TestEveryLinkHasARemedy(t *testing.T) {
+	for link, name := range workpb.Link_name {
+		if link > 0 && (int(link) >= len(links) || links[link].name == "" || links[link].advice == "") {
+			t.Errorf("%s has no row in links", name)
+		}
+	}
+}
+
 func TestSkewShowsAmongFewBatches(t *testing.T) {
 	read := &workpb.Read{Mode: workpb.ReadMode_READ_MODE_HASH, Key: "user"}
 	p := &workpb.Plan{Stages: []*workpb.StagePlan{{Input: workpb.StageInput_STAGE_INPUT_PARTITIONS, Reads: []*workpb.Read{read}}}}

@@ -42,6 +42,7 @@ type Stage struct {
 	longest Batch
 
 	busy, rateWait, retrying time.Duration // sums over attempts; busy includes the others
+	onLinks                  LinkTimes     // a part of busy too
 }
 
 // Batch is a running or a successful attempt.
@@ -51,7 +52,7 @@ type Batch struct {
 	From, To plan.Position
 	Slots    int
 	Records  int64
-	Took     time.Duration
+	Took     time.Duration // without the time on a link
 	Running  bool
 	// Input is the name that its worker has reported, if any.
 	Input string
@@ -100,6 +101,7 @@ func (s *Stage) Enter(now plan.Time, wait Wait, running int) {
 func (s *Stage) Reported(o *workpb.Outcome) {
 	s.busy += o.Elapsed.AsDuration()
 	s.rateWait += o.RateWait.AsDuration()
+	s.onLinks.Add(o.LinkWait)
 	s.retrying += o.RetryTime.AsDuration()
 }
 

@@ -15,6 +15,7 @@ import (
 
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/linkwait"
 )
 
 // copyBuffer is the buffer size for the file of a shared copy, in bytes.
@@ -55,7 +56,8 @@ type sharedCopy struct {
 	version string
 	users   atomic.Int64 // the running scans, plus 1 while sharedTables lists the copy
 
-	turn   chan struct{} // full while a scan loads the fields below, or checks loaded and unfit
+	link   linkwait.Meter // of the load, for which other scans wait too
+	turn   chan struct{}  // full while a scan loads the fields below, or checks loaded and unfit
 	loaded bool
 	unfit  bool // there was no room, so each scan reads the table itself
 
@@ -66,9 +68,9 @@ type sharedCopy struct {
 }
 
 // records returns one scan of a table. The first scan copies original, while other scans wait for it.
-func (s *sharedTables) records(ctx context.Context, t *table, columns string, original processor.Records) processor.Records {
+func (s *sharedTables) records(ctx context.Context, t *table, columns string, original func(context.Context) processor.Records) processor.Records {
 	if !t.shared {
-		return original
+		return original(ctx)
 	}
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		c := s.acquire(copyKey{t.GetName(), columns}, t.version)
@@ -78,7 +80,7 @@ func (s *sharedTables) records(ctx context.Context, t *table, columns string, or
 			t.rows.Store(c.rows)
 			c.scan(yield)
 		case errNoRoom:
-			original(yield)
+			original(ctx)(yield)
 		default:
 			yield(nil, err)
 		}
@@ -112,7 +114,8 @@ func (s *sharedTables) close() {
 }
 
 // load copies the records, unless an earlier scan has. If they can't be read, the next scan tries again.
-func (c *sharedCopy) load(ctx context.Context, original processor.Records) error {
+func (c *sharedCopy) load(ctx context.Context, original func(context.Context) processor.Records) error {
+	defer linkwait.For(ctx, &c.link)()
 	select {
 	case c.turn <- struct{}{}:
 		defer func() { <-c.turn }()
@@ -130,7 +133,7 @@ func (c *sharedCopy) load(ctx context.Context, original processor.Records) error
 			c.free()
 		}
 	}()
-	err := c.fill(original)
+	err := c.fill(original(linkwait.With(ctx, &c.link)))
 	if ctx.Err() != nil { // the records may be incomplete
 		return context.Cause(ctx)
 	}

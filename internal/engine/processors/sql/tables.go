@@ -247,9 +247,10 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 				a.Read = func(int64, int64) {}
 			}
 			counts = false
-			records := (&run{a: &a, in: t.in, columns: t.GetColumns()}).parts(ctx)
-			records = r.withTickets(ctx, records, func(arrow.RecordBatch) ([]*workpb.Column, error) { return t.GetColumns(), nil })
-			return duckdb.NewStream(ctx, r.q.shared.records(ctx, t, "", records))
+			return duckdb.NewStream(ctx, r.q.shared.records(ctx, t, "", func(ctx context.Context) processor.Records {
+				records := (&run{a: &a, in: t.in, columns: t.GetColumns()}).parts(ctx)
+				return r.withTickets(ctx, records, func(arrow.RecordBatch) ([]*workpb.Column, error) { return t.GetColumns(), nil })
+			}))
 		}, nil
 	}
 	request := format.Request{Columns: t.GetColumns(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Reuse: true, Skip: source.BadInTable(t.Table), Note: r.a.Note}
@@ -265,7 +266,7 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 	// number of rows.
 	if t.shared && expandedBytes(t.in) <= r.a.MemoryBytes/2 {
 		return func() (*duckdb.Stream, error) {
-			return duckdb.NewStream(ctx, r.q.shared.records(ctx, t, "", format.Read(ctx, t.in, request)))
+			return duckdb.NewStream(ctx, r.q.shared.records(ctx, t, "", t.reader(request)))
 		}, nil
 	}
 	decoder, err := request.Decoder(t.in)
@@ -273,9 +274,14 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 		return duckdb.NewProjectedStream(ctx, decoder.Schema(), func(ctx context.Context, columns []int) processor.Records {
 			projected := request
 			projected.Columns = pick(request.Columns, columns)
-			return r.q.shared.records(ctx, t, fmt.Sprint(columns), format.Read(ctx, t.in, projected))
+			return r.q.shared.records(ctx, t, fmt.Sprint(columns), t.reader(projected))
 		}), nil
 	}, err
+}
+
+// reader returns a function that reads the table's text.
+func (t *table) reader(request format.Request) func(context.Context) processor.Records {
+	return func(ctx context.Context) processor.Records { return format.Read(ctx, t.in, request) }
 }
 
 // readHeader gives a file of a stream's CSV table the columns that its header has now.

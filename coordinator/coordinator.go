@@ -49,7 +49,7 @@ type Coordinator struct {
 
 	lists     *filelist.Reader
 	overflows *overflow.Reader
-	probe     string        // the object by which workers recognize the store
+	probe     atomic.Value  // see storeProbe
 	probes    chan struct{} // a semaphore for probes of workers' addresses
 	dial      dialer
 }
@@ -90,8 +90,8 @@ func (c *Coordinator) Limits() (memory int64, workers int) {
 // Run serves until the context ends, and returns when all its goroutines have ended. Open streams
 // get UNAVAILABLE. Call it once. Earlier calls wait for it, and later calls fail.
 func (c *Coordinator) Run(ctx context.Context) error {
-	c.createProbe(ctx)
 	watching, stopWatching := context.WithCancel(ctx)
+	c.createProbe(watching)
 	if c.config.Lasting && !c.config.LoneWorker { // otherwise no standby can exist
 		c.work.run(func() { c.watchOwner(watching) })
 	}

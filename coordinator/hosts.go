@@ -35,17 +35,18 @@ type hostService struct {
 
 // Session serves a host's session.
 func (h *hostService) Session(stream workpb.WorkerService_SessionServer) error {
-	return h.WorkerServiceServer.Session(hostStream{stream, h})
+	return h.WorkerServiceServer.Session(hostStream{stream, &requests{sessionStream: stream}, h})
 }
 
 type hostStream struct {
 	workpb.WorkerService_SessionServer
+	whole   *requests
 	service *hostService
 }
 
 // Recv returns the next whole request, if a host may send it.
 func (s hostStream) Recv() (*workpb.SessionRequest, error) {
-	request, err := receiveWhole(s.WorkerService_SessionServer)
+	request, err := s.whole.Recv()
 	if err != nil {
 		return nil, err
 	}

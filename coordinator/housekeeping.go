@@ -21,8 +21,9 @@ import (
 const (
 	// storeOpsAtOnce is how many operations of one lane run at a time.
 	storeOpsAtOnce = 8
-	// probeWithin is the timeout for creating the store probe.
-	probeWithin = 5 * time.Second
+	// probeWithin is the timeout of the first try to create the store probe, for which the start waits.
+	// Later tries have probeAgainWithin.
+	probeWithin, probeAgainWithin = 5 * time.Second, time.Minute
 	// firstRetry is the pause before an operation is retried. It doubles up to lastRetry.
 	firstRetry, lastRetry = 100 * time.Millisecond, 30 * time.Second
 	// abandonAfter is how long an operation that may be abandoned is retried.
@@ -33,21 +34,44 @@ const (
 const probes = "probe/"
 
 // createProbe creates an object by which a worker recognizes the store when it opens it directly.
-// It deletes this coordinator's earlier probes. Without a probe, workers use the coordinator.
+// It deletes this coordinator's earlier probes. After a failure it goes on trying in the background,
+// and workers use the coordinator meanwhile.
 func (c *Coordinator) createProbe(ctx context.Context) {
 	if c.config.StoreURL == "" {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, probeWithin)
-	defer cancel()
 	own := fmt.Sprintf("%s%x/", probes, sha256.Sum256([]byte(c.config.Address)))
-	name := own + rand.Text()
-	err := errors.Join(store.DeleteAll(ctx, c.config.Store, own), c.config.Store.Create(ctx, name, strings.NewReader(name)))
-	if err == nil {
-		c.probe = name
-	} else if !errors.Is(err, context.Canceled) {
-		c.config.Logger.Warn("workers reach the store only through this coordinator", "error", err)
+	try := func(within time.Duration) error {
+		ctx, cancel := context.WithTimeout(ctx, within)
+		defer cancel()
+		name := own + rand.Text()
+		err := errors.Join(store.DeleteAll(ctx, c.config.Store, own), c.config.Store.Create(ctx, name, strings.NewReader(name)))
+		if err == nil {
+			c.probe.Store(name)
+		}
+		return err
 	}
+	err := try(probeWithin)
+	if err == nil || ctx.Err() != nil {
+		return
+	}
+	c.config.Logger.Warn("workers reach the store only through this coordinator, until it accepts a write", "error", err)
+	c.work.run(func() {
+		for pause := firstRetry; try(probeAgainWithin) != nil; pause = min(2*pause, lastRetry) {
+			select {
+			case <-time.After(pause):
+			case <-ctx.Done():
+				return
+			}
+		}
+		c.config.Logger.Info("the store has accepted a write, so workers may use it directly")
+	})
+}
+
+// storeProbe returns the name of the probe; "" until it exists.
+func (c *Coordinator) storeProbe() string {
+	name, _ := c.probe.Load().(string)
+	return name
 }
 
 // housekeeping holds the leader's background operations in the store. An operation that fails returns to the

@@ -149,9 +149,7 @@ func (l *leader) Do(order ledger.Order) {
 	case ledger.Changed:
 		l.changed(e.Job)
 	case ledger.Renewed:
-		if out := l.to(e.Worker, e.Session); out != nil {
-			out.Heartbeat = e.Sequence
-		}
+		l.renewed(e)
 	case ledger.Revoke:
 		if out := l.to(e.Worker, e.Session); out != nil {
 			out.Revokes = append(out.Revokes, &workpb.Revoke{Fence: e.Fence.Proto(), IfWaiting: e.IfWaiting, Reason: e.Reason})

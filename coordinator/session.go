@@ -10,7 +10,6 @@ import (
 	"sync"
 
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
@@ -54,7 +53,8 @@ type session struct {
 
 	out   *workpb.SessionResponse // collects orders until the next flush
 	known knownJobs
-	left  bool // the worker is draining
+	left  bool   // the worker is draining
+	probe string // the store's probe, as the worker knows it
 }
 
 // knownJobs are the jobs that a worker holds data for, each with its latest grant in this session.
@@ -90,33 +90,10 @@ type sessionStream interface {
 	Send(*workpb.SessionResponse) error
 }
 
-// receiveWhole returns a worker's next request, and joins it if it comes in pieces.
-func receiveWhole(stream sessionStream) (*workpb.SessionRequest, error) {
-	var joined []byte
-	for {
-		m, err := stream.Recv()
-		switch {
-		case err != nil || joined == nil && len(m.GetPiece()) == 0:
-			return m, err
-		case len(m.GetPiece()) == 0:
-			return nil, rpc.Errorf(api.Invalid, "the worker sent a request between the pieces of another one")
-		case len(joined)+len(m.GetPiece()) > protocol.MaxMessageBytes:
-			return nil, rpc.Errorf(api.Full, "the worker sent a request of more than %d bytes", protocol.MaxMessageBytes)
-		}
-		if joined = append(joined, m.GetPiece()...); m.GetLastPiece() {
-			break
-		}
-	}
-	whole := &workpb.SessionRequest{}
-	if err := proto.Unmarshal(joined, whole); err != nil {
-		return nil, rpc.Errorf(api.Internal, "decode the pieces of a worker's request: %v", err)
-	}
-	return whole, nil
-}
-
 // session serves one worker from its attach to its end.
 func (l *leader) session(ctx context.Context, stream sessionStream) error {
-	first, err := receiveWhole(stream)
+	stream = &requests{sessionStream: stream}
+	first, err := stream.Recv()
 	if err != nil {
 		return err
 	}
@@ -152,7 +129,7 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 // readSession receives a worker's messages.
 func (l *leader) readSession(ctx context.Context, s *session, stream sessionStream) error {
 	for {
-		request, err := receiveWhole(stream)
+		request, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
 			return nil
 		}
@@ -230,10 +207,10 @@ func (l *leader) attached(e ledger.Attached) {
 	l.sessions[e.Worker] = s
 	k := l.fleet.of(e.Worker)
 	k.stopProbe()
-	k.intro = s.intro
+	k.intro, s.probe = s.intro, l.c.storeProbe()
 	answer := &workpb.Attached{
 		Version: l.c.config.Version, Protocol: protocol.Version, Term: uint64(e.Term), Lease: durationpb.New(e.Lease), Heartbeat: durationpb.New(e.Heartbeat),
-		Store: l.c.config.StoreURL, StoreProbe: l.c.probe, StorePrivate: l.c.config.PrivateStore,
+		Store: l.c.config.StoreURL, StoreProbe: s.probe, StorePrivate: l.c.config.PrivateStore,
 	}
 	for _, f := range e.Keep {
 		answer.Keep = append(answer.Keep, f.Proto())
@@ -242,6 +219,18 @@ func (l *leader) attached(e ledger.Attached) {
 		answer.Drop = append(answer.Drop, f.Proto())
 	}
 	l.to(e.Worker, e.Session).Attached = answer
+}
+
+// renewed answers a heartbeat. The answer also names a probe that the store has accepted since the attach.
+func (l *leader) renewed(e ledger.Renewed) {
+	out := l.to(e.Worker, e.Session)
+	if out == nil {
+		return
+	}
+	out.Heartbeat = e.Sequence
+	if s, probe := l.sessions[e.Worker], l.c.storeProbe(); s.probe != probe {
+		s.probe, out.StoreProbe = probe, probe
+	}
 }
 
 // endAbsent informs a worker of the jobs that ended while it was away. Unknown jobs count as ended.

@@ -14,6 +14,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/tests/storetest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -267,7 +269,7 @@ func TestALargePlanArrivesInPieces(t *testing.T) {
 
 func TestPiecesAreLimited(t *testing.T) {
 	piece := &workpb.SessionRequest{Piece: make([]byte, protocol.MaxPieceBytes)}
-	if _, err := receiveWhole(repeating{request: piece}); err == nil || api.CodeOf(err) != api.Full {
+	if _, err := (&requests{sessionStream: repeating{request: piece}}).Recv(); err == nil || api.CodeOf(err) != api.Full {
 		t.Errorf("endless pieces: got %v, want Full", err)
 	}
 }
@@ -279,3 +281,42 @@ type repeating struct {
 }
 
 func (r repeating) Recv() (*workpb.SessionRequest, error) { return r.request, nil }
+
+// On a slow link, a large outcome takes longer than a lease lasts, and all heartbeats wait behind it.
+func TestPiecesRenewLeases(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		w.submit("")
+		f := w.attachWithCredit()
+		o := outcome(f.grant(), "")
+		o.Plan = planOf(1)
+		o.Plan.Stages[0].Reason = strings.Repeat("r", 30_000)
+		encoded, err := proto.Marshal(&workpb.SessionRequest{Outcomes: []*workpb.Outcome{o}})
+		w.must(err)
+		for piece := range slices.Chunk(encoded, 1000) {
+			advance(time.Second)
+			f.send(&workpb.SessionRequest{Piece: piece, LastPiece: len(piece) < 1000})
+		}
+		if a := f.ack(); a.GetRefused() != "" || len(f.received.Revokes) > 0 {
+			t.Errorf("the lease has ended: %v, %v", a, f.received.Revokes)
+		}
+	})
+}
+
+func TestALateProbeReachesAttachedWorkers(t *testing.T) {
+	failing := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{Fail: 1})
+	inWorld(t, Config{Store: failing, StoreURL: "s3://store"}, func(w *world) {
+		early := w.attach("early", 1)
+		if probe := early.received.Attached.GetStoreProbe(); probe != "" {
+			t.Errorf("the probe %s is named before it exists", probe)
+		}
+		failing.Set(storetest.Odds{})
+		advance(time.Second)
+		early.send(&workpb.SessionRequest{Heartbeat: &workpb.Heartbeat{Sequence: 1}})
+		early.receiveUntil(func() bool { return early.received.Heartbeat == 1 })
+		probe := early.received.GetStoreProbe()
+		content, err := store.ReadAll(w.ctx, failing, probe, 0, -1)
+		if late := w.attach("late", 1).received.Attached; err != nil || string(content) != probe || late.GetStoreProbe() != probe {
+			t.Errorf("the probe %q holds %q, and a later worker gets %q: %v", probe, content, late.GetStoreProbe(), err)
+		}
+	})
+}

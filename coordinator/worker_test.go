@@ -86,6 +86,7 @@ func (f *fakeWorker) record(m *workpb.SessionResponse) {
 	if m.Attached != nil {
 		f.received.Attached = m.Attached
 	}
+	f.received.StoreProbe += m.StoreProbe
 	for _, j := range m.Jobs {
 		if f.contexts[j.GetDigest()] != nil {
 			f.Errorf("context %.8s was sent twice", j.GetDigest())

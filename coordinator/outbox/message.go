@@ -12,7 +12,7 @@ import (
 // count returns the number of items in a message.
 func count(m *workpb.SessionResponse) int {
 	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs) + len(m.StoppedJobs) + len(m.Permits) + len(m.EndedStages)
-	if m.Attached != nil || m.Heartbeat != 0 || m.Drain || m.Warning != "" {
+	if m.Attached != nil || m.Heartbeat != 0 || m.Drain || m.Warning+m.StoreProbe != "" {
 		n++
 	}
 	return n
@@ -34,6 +34,7 @@ func join(m, later *workpb.SessionResponse) {
 	m.Heartbeat = max(m.Heartbeat, later.Heartbeat)
 	m.Drain = m.Drain || later.Drain
 	m.Warning = cmp.Or(later.Warning, m.Warning)
+	m.StoreProbe = cmp.Or(later.StoreProbe, m.StoreProbe)
 	if later.DrainWithin != nil {
 		m.DrainWithin = later.DrainWithin
 	}
@@ -60,6 +61,7 @@ func split(m *workpb.SessionResponse, room int) (first *workpb.SessionResponse) 
 	first = &workpb.SessionResponse{Attached: m.Attached, Heartbeat: m.Heartbeat, Drain: m.Drain, DrainWithin: m.DrainWithin}
 	m.Attached, m.Heartbeat, m.Drain, m.DrainWithin = nil, 0, false, nil
 	first.Warning, m.Warning = m.Warning, ""
+	first.StoreProbe, m.StoreProbe = m.StoreProbe, ""
 	first.Permits, m.Permits = m.Permits, nil
 	first.EndedStages, m.EndedStages = m.EndedStages, nil
 	first.Acks, m.Acks = cut(&room, m.Acks, ackSize)

@@ -230,7 +230,7 @@ func checkedOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Ou
 	}
 	*m = workpb.Output{
 		Kind: known(m.Kind), Bytes: max(m.Bytes, 0), Records: max(m.Records, 0), Count: count,
-		Object: object, ObjectBytes: max(m.ObjectBytes, 0), Data: data, SeekPoints: points,
+		Object: object, ObjectBytes: max(m.ObjectBytes, 0), Data: data, SeekPoints: points, IndexBytes: max(m.IndexBytes, 0),
 	}
 	return m, nil
 }

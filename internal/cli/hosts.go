@@ -65,9 +65,10 @@ func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) err
 		}
 		stop()
 	}()
+	var arrivals agent.Arrivals
 	dial := func(string) (agent.Conn, error) {
-		return grpc.NewClient("passthrough:///origin", grpc.WithContextDialer(c.Tunnel),
-			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes)))
+		return arrivals.NewClient("passthrough:///origin", insecure.NewCredentials(), grpc.WithContextDialer(c.Tunnel),
+			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes)))
 	}
 	err = runner.RunHost(ctx, agent.Config{
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes, GPUs: gpus, Dial: dial,

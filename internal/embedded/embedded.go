@@ -233,8 +233,7 @@ const KeepFor = 10 * 365 * 24 * time.Hour
 // workerName names the worker in this process.
 const workerName = "embedded"
 
-// hostLease is how long a host may be silent. It is long, because heartbeats wait behind data on a slow line, and
-// because ssh reports a lost host anyway.
+// hostLease is how long a host may be silent. It is long, because ssh reports a lost host anyway.
 const hostLease = 30 * time.Second
 
 // startHosts starts the hosts of config.Origin, if there are any.

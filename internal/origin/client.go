@@ -3,11 +3,15 @@ package origin
 import (
 	"cmp"
 	"context"
+	"encoding/json"
+	"errors"
 	"io"
 	"io/fs"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
+	"unicode/utf8"
 
 	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
@@ -16,6 +20,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/linkwait"
 	originpb "github.com/millrace/millrace/internal/originv1"
@@ -27,6 +32,7 @@ type Client struct {
 
 	stub  originpb.OriginServiceClient
 	reads *semaphore.Weighted // each keeps a file open on the origin
+	sent  atomic.Int64        // see packer
 	mirror
 }
 
@@ -72,7 +78,7 @@ func (c *Client) Read(ctx context.Context, file bucket.Object, offset, length in
 
 // download is an open call of ReadFile.
 type download struct {
-	chunks
+	io.Reader
 	executable bool // known after the first Read
 	end        func()
 }
@@ -94,20 +100,35 @@ func (c *Client) read(ctx context.Context, file *originpb.File, offset, length i
 		d.end()
 		return nil, requestError(ctx, file.GetPath(), err)
 	}
-	d.next = func() ([]byte, error) {
+	d.Reader = unpack(ctx, nil, func() ([]byte, error) {
 		defer linkwait.On(ctx, linkwait.Origin)()
 		chunk, err := stream.Recv()
 		d.executable = d.executable || chunk.GetExecutable()
 		return chunk.GetData(), requestError(ctx, file.GetPath(), err)
-	}
+	})
 	return d, nil
+}
+
+// FindRecord implements roots.Origin.
+func (c *Client) FindRecord(ctx context.Context, file bucket.Object, dialect *reader.Dialect, known, cut int64) (int64, error) {
+	if !utf8.ValidString(dialect.Delimiter) { // JSON would change it
+		return 0, errors.ErrUnsupported
+	}
+	encoded, err := json.Marshal(dialect)
+	if err != nil {
+		return 0, err
+	}
+	defer linkwait.On(ctx, linkwait.Origin)() // the answer waits behind data
+	r, err := c.stub.FindRecord(ctx, &originpb.FindRecordRequest{File: fileOf(file), Dialect: encoded, Known: known, Cut: cut})
+	return r.GetStart(), requestError(ctx, file.Key, err)
 }
 
 // Stage implements roots.Origin.
 func (c *Client) Stage(ctx context.Context, file roots.Staged, packed bool) (io.WriteCloser, error) {
 	stream, err := c.stub.StageFile(ctx)
-	first := &originpb.StageFileRequest{File: stagedMessage(file), Packed: packed}
-	return &upload{ctx: ctx, folder: file.Folder, stream: stream, unsent: first}, requestError(ctx, file.Folder, err)
+	u := &upload{ctx: ctx, folder: file.Folder, stream: stream, next: &originpb.StageFileRequest{File: stagedMessage(file), Packed: packed}}
+	u.packer = newPacker(&c.sent, u.send)
+	return u, requestError(ctx, file.Folder, err)
 }
 
 func stagedMessage(file roots.Staged) *originpb.Staged {
@@ -130,38 +151,34 @@ func (c *Client) Publish(ctx context.Context, file roots.Staged, name string) er
 
 // upload is an open call of StageFile.
 type upload struct {
+	*packer
 	ctx    context.Context
 	folder string
 	stream originpb.OriginService_StageFileClient
-	unsent *originpb.StageFileRequest
+	next   *originpb.StageFileRequest // without its data
 	err    error
 }
 
-func (u *upload) Write(p []byte) (n int, _ error) {
-	for n < len(p) && u.err == nil {
-		fits := min(len(p)-n, chunkBytes-len(u.unsent.Data))
-		u.unsent.Data = append(u.unsent.Data, p[n:n+fits]...)
-		if n += fits; len(u.unsent.Data) == chunkBytes {
-			u.send(false)
-		}
+func (u *upload) send(data []byte) error {
+	if u.next.Data = data; u.err != nil {
+		return u.err
 	}
-	return n, u.err
-}
-
-func (u *upload) send(last bool) {
 	defer linkwait.On(u.ctx, linkwait.Origin)()
-	if broken := u.stream.Send(u.unsent); broken != nil || last {
+	if broken := u.stream.Send(u.next); broken != nil {
 		_, err := u.stream.CloseAndRecv() // it returns the cause of a failed Send
 		u.err = requestError(u.ctx, u.folder, cmp.Or(err, broken))
 	}
-	u.unsent = &originpb.StageFileRequest{}
+	u.next = &originpb.StageFileRequest{}
+	return u.err
 }
 
 func (u *upload) Close() error {
-	if u.err == nil {
-		u.send(true)
+	if err := cmp.Or(u.packer.Close(), u.err); err != nil {
+		return err
 	}
-	return u.err
+	defer linkwait.On(u.ctx, linkwait.Origin)()
+	_, err := u.stream.CloseAndRecv()
+	return requestError(u.ctx, u.folder, err)
 }
 
 // Output shows a program's standard error to the user. It waits for that, so the job can't end first.

@@ -1,7 +1,9 @@
 package origin
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"io/fs"
 	"os"
@@ -12,13 +14,14 @@ import (
 
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 	"github.com/millrace/millrace/internal/engine/fileid"
+	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
 	originpb "github.com/millrace/millrace/internal/originv1"
 )
 
-// chunkBytes is the most file data in one message.
+// chunkBytes is how much of a file is read at once.
 const chunkBytes = 256 << 10
 
 // Describe returns the current version of a file.
@@ -63,8 +66,8 @@ func (s *Server) StatFile(_ context.Context, r *originpb.StatFileRequest) (*orig
 	return &originpb.StatFileResponse{File: Describe(r.GetPath(), info)}, nil
 }
 
-// ReadFile implements OriginService. It sends at least one chunk. It checks the version after reading each
-// one, so a host never gets bytes of two versions.
+// ReadFile implements OriginService. It sends at least one chunk. It checks the version after each read, so a
+// host never gets bytes of two versions.
 func (s *Server) ReadFile(r *originpb.ReadFileRequest, stream originpb.OriginService_ReadFileServer) error {
 	wanted, at := r.GetFile(), r.GetOffset()
 	file, err := s.open(wanted.GetPath())
@@ -72,25 +75,62 @@ func (s *Server) ReadFile(r *originpb.ReadFileRequest, stream originpb.OriginSer
 		return err
 	}
 	defer file.Close()
-	for left := max(min(r.GetLength(), wanted.GetSizeBytes()-at), 0); ; {
-		chunk := make([]byte, min(left, chunkBytes))
+	var now *originpb.File
+	to := newPacker(&s.sent, func(data []byte) error {
+		return stream.Send(&originpb.ReadFileResponse{Data: data, Executable: now.GetExecutable()})
+	})
+	left := max(min(r.GetLength(), wanted.GetSizeBytes()-at), 0)
+	for chunk := make([]byte, min(left, chunkBytes)); ; chunk = chunk[:min(left, chunkBytes)] {
 		_, unread := file.ReadAt(chunk, at)
-		info, err := file.Stat()
-		if err != nil {
-			return statusOf(err)
+		if now, err = checkVersion(file, wanted); err != nil || unread != nil {
+			return cmp.Or(err, statusOf(unread))
 		}
-		now := Describe(wanted.GetPath(), info)
-		if !sameVersion(now, wanted) && !hasOnlyGrown(file, wanted) {
-			return status.Error(codes.Aborted, "it has changed since the job began")
-		} else if unread != nil {
-			return statusOf(unread)
-		}
-		at, left = at+int64(len(chunk)), left-int64(len(chunk))
-		if err := stream.Send(&originpb.ReadFileResponse{Data: chunk, Executable: now.GetExecutable()}); err != nil || left == 0 {
+		if _, err := to.Write(chunk); err != nil {
 			return err
+		}
+		if at, left = at+int64(len(chunk)), left-int64(len(chunk)); left == 0 {
+			return to.Close()
 		}
 	}
 }
+
+// checkVersion describes a file, and fails unless it has the wanted version.
+func checkVersion(file *os.File, wanted *originpb.File) (*originpb.File, error) {
+	info, err := file.Stat()
+	if err != nil {
+		return nil, statusOf(err)
+	}
+	now := Describe(wanted.GetPath(), info)
+	if !sameVersion(now, wanted) && !hasOnlyGrown(file, wanted) {
+		return nil, status.Error(codes.Aborted, "it has changed since the job began")
+	}
+	return now, nil
+}
+
+// FindRecord implements OriginService. One search runs on each core, because each may hold a long record.
+func (s *Server) FindRecord(ctx context.Context, r *originpb.FindRecordRequest) (*originpb.FindRecordResponse, error) {
+	var dialect reader.Dialect
+	err := json.Unmarshal(r.GetDialect(), &dialect)
+	isCSV := err == nil && dialect.Format == reader.CSV && dialect.Delimiter != "" && dialect.RecordStart == nil
+	if !isCSV || dialect.MaxRecord <= 0 || dialect.MaxRecord > maxRecordBytes || r.GetKnown() < 0 {
+		return nil, status.Error(codes.InvalidArgument, "the dialect or the offsets are invalid")
+	}
+	if err := s.searches.Acquire(ctx, 1); err != nil {
+		return nil, err
+	}
+	defer s.searches.Release(1)
+	file, err := s.open(r.GetFile().GetPath())
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	start, unread := dialect.Start(file, r.GetFile().GetSizeBytes(), r.GetKnown(), r.GetCut())
+	_, err = checkVersion(file, r.GetFile())
+	return &originpb.FindRecordResponse{Start: start}, cmp.Or(err, statusOf(unread))
+}
+
+// maxRecordBytes limits the records that FindRecord reads. In a job with longer ones, hosts search by themselves.
+const maxRecordBytes = 256 << 20
 
 // hasOnlyGrown reports whether a file may grow, and still begins with the wanted version.
 func hasOnlyGrown(file *os.File, wanted *originpb.File) bool {
@@ -111,10 +151,10 @@ func (s *Server) StageFile(stream originpb.OriginService_StageFileServer) error 
 	if err != nil {
 		return err
 	}
-	err = sink.Stage(stagedOf(first.GetFile()), first.GetPacked(), &chunks{rest: first.GetData(), next: func() ([]byte, error) {
+	err = sink.Stage(stagedOf(first.GetFile()), first.GetPacked(), unpack(stream.Context(), first.GetData(), func() ([]byte, error) {
 		chunk, err := stream.Recv()
 		return chunk.GetData(), err
-	}})
+	}))
 	if err != nil {
 		return statusOf(err)
 	}
@@ -134,19 +174,4 @@ func (s *Server) ClaimOutput(_ context.Context, r *originpb.ClaimOutputRequest) 
 // PublishOutput implements OriginService.
 func (s *Server) PublishOutput(_ context.Context, r *originpb.PublishOutputRequest) (*originpb.PublishOutputResponse, error) {
 	return &originpb.PublishOutputResponse{}, statusOf(sink.Publish(stagedOf(r.GetFile()), r.GetName()))
-}
-
-// chunks reads the data of a stream's messages.
-type chunks struct {
-	rest []byte
-	next func() ([]byte, error)
-}
-
-func (c *chunks) Read(into []byte) (n int, err error) {
-	for len(c.rest) == 0 && err == nil {
-		c.rest, err = c.next()
-	}
-	n = copy(into, c.rest)
-	c.rest = c.rest[n:]
-	return n, err
 }

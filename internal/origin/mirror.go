@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"io"
 	"io/fs"
@@ -19,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/linkwait"
 	originpb "github.com/millrace/millrace/internal/originv1"
+	"github.com/millrace/millrace/internal/private"
 )
 
 // mirror is a host's folder for copies of the origin's files. Each has the origin's absolute path below it, and
@@ -41,8 +43,11 @@ type copied struct {
 	version  *originpb.File // as the host's file system has stored it; nil until the copy is complete
 }
 
+// Folders with the files of programs begin with keptPrefix. A later run removes them after keptDays.
+const keptPrefix, keptDays = "millrace-kept-", 7
+
 func newMirror(temp string) mirror {
-	keepAs := filepath.Join(filepath.Dir(temp), "millrace-kept-"+strings.ToLower(rand.Text()[:10]))
+	keepAs := filepath.Join(filepath.Dir(temp), keptPrefix+strings.ToLower(rand.Text()[:10]))
 	return mirror{root: filepath.Join(temp, "files"), keepAs: keepAs, copies: map[string]*copied{}}
 }
 
@@ -141,18 +146,24 @@ func (m *mirror) findWritten() (found string) {
 	_ = filepath.WalkDir(m.root, func(path string, entry fs.DirEntry, err error) error {
 		switch {
 		case err != nil: // a program has removed it
-		case entry.IsDir() && entry.Name() == "__pycache__":
+		case entry.IsDir() && entry.Name() == pythonCache:
 			return fs.SkipDir
-		case !entry.IsDir():
-			original := strings.TrimPrefix(path, m.root)
-			if held := m.copies[original]; held == nil || held.differsFrom(path) {
-				found = original
-				return fs.SkipAll
-			}
+		case !entry.IsDir() && m.isWritten(path):
+			found = strings.TrimPrefix(path, m.root)
+			return fs.SkipAll
 		}
 		return nil
 	})
 	return found
+}
+
+// pythonCache is a folder that Python writes by itself.
+const pythonCache = "__pycache__"
+
+// isWritten reports whether a program has made or changed a file.
+func (m *mirror) isWritten(path string) bool {
+	held := m.copies[strings.TrimPrefix(path, m.root)]
+	return held == nil || held.differsFrom(path)
 }
 
 // differsFrom reports whether a complete copy has changed.
@@ -179,17 +190,50 @@ func (c *Client) CheckWritten(ctx context.Context) {
 	path := c.findWritten()
 	if c.written, c.nextCheck = path != "", began.Add(checkShare*time.Since(began)); c.written {
 		name, _ := filepath.Rel(c.Setup.GetWorkDir(), path) // both are absolute
-		c.Note(ctx, fmt.Sprintf("a program has written %q. Such files don't come back, and stay on that host in %s: "+
-			"write to {out} instead, with -o FOLDER --output-name PATTERN", name, filepath.Join(c.keepAs, c.Setup.GetWorkDir())))
+		c.Note(ctx, fmt.Sprintf("a program has written %q. Such files don't come back, and stay on that host for %d days, in %s: "+
+			"write to {out} instead, with -o FOLDER --output-name PATTERN", name, keptDays, filepath.Join(c.keepAs, c.Setup.GetWorkDir())))
 	}
 }
 
-// KeepWritten moves the folder out of the temporary one if programs have left files in it.
+// KeepWritten moves the files that programs have made or changed out of the temporary folder. It also removes those
+// of old runs.
 func (m *mirror) KeepWritten() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	removeOldKept(filepath.Dir(m.keepAs))
 	if m.findWritten() == "" {
 		return nil
 	}
-	return os.Rename(m.root, m.keepAs)
+	m.removeCopies(m.root)
+	return errors.Join(os.Chtimes(m.root, time.Time{}, time.Now()), os.Rename(m.root, m.keepAs))
+}
+
+// removeCopies leaves only the written files in a folder. Whatever it can't remove expires with them.
+func (m *mirror) removeCopies(folder string) {
+	entries, _ := os.ReadDir(folder)
+	for _, entry := range entries {
+		switch path := filepath.Join(folder, entry.Name()); {
+		case entry.IsDir() && entry.Name() == pythonCache:
+			_ = os.RemoveAll(path)
+		case entry.IsDir():
+			m.removeCopies(path)
+			_ = os.Remove(path) // if it is empty
+		case !m.isWritten(path):
+			_ = os.Remove(path)
+		}
+	}
+}
+
+// removeOldKept removes the user's expired folders from a temporary folder, which others may share.
+func removeOldKept(temp string) {
+	entries, _ := os.ReadDir(temp)
+	for _, entry := range entries {
+		if !entry.IsDir() || !strings.HasPrefix(entry.Name(), keptPrefix) {
+			continue
+		}
+		path := filepath.Join(temp, entry.Name())
+		if info, err := entry.Info(); err == nil && time.Since(info.ModTime()) > keptDays*24*time.Hour && private.CheckOwner(path, info) == nil {
+			_ = os.RemoveAll(path) // the next run tries again
+		}
+	}
 }

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -19,6 +20,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -156,5 +158,52 @@ func TestCopyLastsWhileItIsUsedOrChanged(t *testing.T) {
 	release()
 	if must(t, c.KeepWritten()); versionOf(filepath.Join(c.keepAs, file.Key)).GetSizeBytes() != 5 {
 		t.Error("a program's change is lost")
+	}
+}
+
+func TestOnlyWrittenFilesAreKeptAndNotForEver(t *testing.T) {
+	c, _, dir := connect(t)
+	file, err := c.Stat(t.Context(), dir+"/a.txt")
+	must(t, err)
+	must(t, c.hold(t.Context(), fileOf(file))) // like an --upload-file
+	temp := filepath.Dir(c.keepAs)
+	for path, days := range map[string]int{
+		c.Path(dir + "/out/written"): 0, c.Path(dir + "/__pycache__/a.pyc"): 0,
+		temp + "/" + keptPrefix + "old/file": keptDays + 1, temp + "/" + keptPrefix + "new/file": keptDays - 1, temp + "/other/file": 99,
+	} {
+		must(t, os.MkdirAll(filepath.Dir(path), 0o700))
+		must(t, os.WriteFile(path, nil, 0o600))
+		must(t, os.Chtimes(filepath.Dir(path), time.Time{}, time.Now().AddDate(0, 0, -days)))
+	}
+	must(t, c.KeepWritten())
+	for path, want := range map[string]bool{
+		c.keepAs + dir + "/out/written": true, c.keepAs + dir + "/a.txt": false, c.keepAs + dir + "/__pycache__": false,
+		temp + "/" + keptPrefix + "old": false, temp + "/" + keptPrefix + "new/file": true, temp + "/other/file": true,
+	} {
+		if exists := versionOf(path) != nil; exists != want {
+			t.Errorf("%s exists: %t, want %t", path, exists, want)
+		}
+	}
+}
+
+func TestOriginFindsRecords(t *testing.T) {
+	c, _, dir := connect(t)
+	const first = "1,\"a\n2,b\n\"\n"
+	must(t, os.WriteFile(dir+"/a.txt", []byte(first+"3,c\n"), 0o600))
+	file, err := c.Stat(t.Context(), dir+"/a.txt")
+	must(t, err)
+	csv := reader.Dialect{Format: reader.CSV, Delimiter: ",", Quote: '"', MaxRecord: 100}
+	if start, err := c.FindRecord(t.Context(), file, &csv, 0, 2); start != int64(len(first)) || err != nil {
+		t.Errorf("the second record starts at %d: %v", start, err)
+	}
+	secret, changed, endless := file, file, csv
+	secret.Key, changed.Size, endless.MaxRecord = dir+"/secret", 5, 1<<40
+	for i, r := range []struct {
+		file    bucket.Object
+		dialect reader.Dialect
+	}{{secret, csv}, {changed, csv}, {file, endless}, {file, reader.Dialect{}}} {
+		if _, err := c.FindRecord(t.Context(), r.file, &r.dialect, 0, 2); err == nil {
+			t.Errorf("request %d is answered", i)
+		}
 	}
 }

@@ -11,9 +11,12 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/proto"
@@ -61,6 +64,8 @@ type Server struct {
 	grpc        *grpc.Server
 	workers     *ssh.Workers
 	serving     sync.WaitGroup
+	searches    *semaphore.Weighted // calls of FindRecord
+	sent        atomic.Int64        // see packer
 
 	mu    sync.Mutex // guards the changing fields of hosts
 	hosts []*host
@@ -94,7 +99,7 @@ func Start(config Config, c *coordinator.Coordinator, objects store.Store) (_ *S
 }
 
 func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *Server {
-	s := &Server{config: config, coordinator: c}
+	s := &Server{config: config, coordinator: c, searches: semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0)))}
 	for i, h := range config.Hosts {
 		s.hosts = append(s.hosts, &host{Host: h, worker: h.ShortName(i)})
 	}

@@ -394,7 +394,7 @@ func (x *ReadFileRequest) GetLength() int64 {
 // ReadFileResponse is a chunk of the range.
 type ReadFileResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The bytes.
+	// The next bytes of the range's compressed frames (docs/adr/0018-checked-frames.md).
 	Data []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
 	// As in File.
 	Executable    bool `protobuf:"varint,2,opt,name=executable,proto3" json:"executable,omitempty"`
@@ -446,6 +446,125 @@ func (x *ReadFileResponse) GetExecutable() bool {
 	return false
 }
 
+// FindRecordRequest names a cut in a CSV file.
+type FindRecordRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The version to read.
+	File *File `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
+	// The file's reader.Dialect, as JSON.
+	Dialect []byte `protobuf:"bytes,2,opt,name=dialect,proto3" json:"dialect,omitempty"`
+	// The offset of an earlier record.
+	Known int64 `protobuf:"varint,3,opt,name=known,proto3" json:"known,omitempty"`
+	// The offset of the cut.
+	Cut           int64 `protobuf:"varint,4,opt,name=cut,proto3" json:"cut,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindRecordRequest) Reset() {
+	*x = FindRecordRequest{}
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindRecordRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindRecordRequest) ProtoMessage() {}
+
+func (x *FindRecordRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindRecordRequest.ProtoReflect.Descriptor instead.
+func (*FindRecordRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *FindRecordRequest) GetFile() *File {
+	if x != nil {
+		return x.File
+	}
+	return nil
+}
+
+func (x *FindRecordRequest) GetDialect() []byte {
+	if x != nil {
+		return x.Dialect
+	}
+	return nil
+}
+
+func (x *FindRecordRequest) GetKnown() int64 {
+	if x != nil {
+		return x.Known
+	}
+	return 0
+}
+
+func (x *FindRecordRequest) GetCut() int64 {
+	if x != nil {
+		return x.Cut
+	}
+	return 0
+}
+
+// FindRecordResponse answers FindRecord.
+type FindRecordResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The offset of the first record at or after the cut, or else the file's size.
+	Start         int64 `protobuf:"varint,1,opt,name=start,proto3" json:"start,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindRecordResponse) Reset() {
+	*x = FindRecordResponse{}
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindRecordResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindRecordResponse) ProtoMessage() {}
+
+func (x *FindRecordResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindRecordResponse.ProtoReflect.Descriptor instead.
+func (*FindRecordResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *FindRecordResponse) GetStart() int64 {
+	if x != nil {
+		return x.Start
+	}
+	return 0
+}
+
 // Staged names a file in a staging folder.
 type Staged struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -463,7 +582,7 @@ type Staged struct {
 
 func (x *Staged) Reset() {
 	*x = Staged{}
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[7]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -475,7 +594,7 @@ func (x *Staged) String() string {
 func (*Staged) ProtoMessage() {}
 
 func (x *Staged) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[7]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -488,7 +607,7 @@ func (x *Staged) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Staged.ProtoReflect.Descriptor instead.
 func (*Staged) Descriptor() ([]byte, []int) {
-	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{7}
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Staged) GetFolder() string {
@@ -526,7 +645,7 @@ type StageFileRequest struct {
 	File *Staged `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
 	// The bytes are a tar archive of a file or a folder, whose own entry is called ".".
 	Packed bool `protobuf:"varint,2,opt,name=packed,proto3" json:"packed,omitempty"`
-	// The bytes.
+	// The next bytes of the file's compressed frames.
 	Data          []byte `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -534,7 +653,7 @@ type StageFileRequest struct {
 
 func (x *StageFileRequest) Reset() {
 	*x = StageFileRequest{}
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[8]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -546,7 +665,7 @@ func (x *StageFileRequest) String() string {
 func (*StageFileRequest) ProtoMessage() {}
 
 func (x *StageFileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[8]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -559,7 +678,7 @@ func (x *StageFileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageFileRequest.ProtoReflect.Descriptor instead.
 func (*StageFileRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{8}
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *StageFileRequest) GetFile() *Staged {
@@ -592,7 +711,7 @@ type StageFileResponse struct {
 
 func (x *StageFileResponse) Reset() {
 	*x = StageFileResponse{}
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[9]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -604,7 +723,7 @@ func (x *StageFileResponse) String() string {
 func (*StageFileResponse) ProtoMessage() {}
 
 func (x *StageFileResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[9]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -617,7 +736,7 @@ func (x *StageFileResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageFileResponse.ProtoReflect.Descriptor instead.
 func (*StageFileResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{9}
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{11}
 }
 
 // ClaimOutputRequest asks for an item's output file.
@@ -635,7 +754,7 @@ type ClaimOutputRequest struct {
 
 func (x *ClaimOutputRequest) Reset() {
 	*x = ClaimOutputRequest{}
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[10]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -647,7 +766,7 @@ func (x *ClaimOutputRequest) String() string {
 func (*ClaimOutputRequest) ProtoMessage() {}
 
 func (x *ClaimOutputRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[10]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -660,7 +779,7 @@ func (x *ClaimOutputRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimOutputRequest.ProtoReflect.Descriptor instead.
 func (*ClaimOutputRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{10}
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ClaimOutputRequest) GetStaging() *Staged {
@@ -695,7 +814,7 @@ type ClaimOutputResponse struct {
 
 func (x *ClaimOutputResponse) Reset() {
 	*x = ClaimOutputResponse{}
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[11]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -707,7 +826,7 @@ func (x *ClaimOutputResponse) String() string {
 func (*ClaimOutputResponse) ProtoMessage() {}
 
 func (x *ClaimOutputResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[11]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -720,7 +839,7 @@ func (x *ClaimOutputResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimOutputResponse.ProtoReflect.Descriptor instead.
 func (*ClaimOutputResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{11}
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ClaimOutputResponse) GetExists() bool {
@@ -743,7 +862,7 @@ type PublishOutputRequest struct {
 
 func (x *PublishOutputRequest) Reset() {
 	*x = PublishOutputRequest{}
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[12]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -755,7 +874,7 @@ func (x *PublishOutputRequest) String() string {
 func (*PublishOutputRequest) ProtoMessage() {}
 
 func (x *PublishOutputRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[12]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -768,7 +887,7 @@ func (x *PublishOutputRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishOutputRequest.ProtoReflect.Descriptor instead.
 func (*PublishOutputRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{12}
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PublishOutputRequest) GetFile() *Staged {
@@ -794,7 +913,7 @@ type PublishOutputResponse struct {
 
 func (x *PublishOutputResponse) Reset() {
 	*x = PublishOutputResponse{}
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[13]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -806,7 +925,7 @@ func (x *PublishOutputResponse) String() string {
 func (*PublishOutputResponse) ProtoMessage() {}
 
 func (x *PublishOutputResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[13]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -819,7 +938,7 @@ func (x *PublishOutputResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishOutputResponse.ProtoReflect.Descriptor instead.
 func (*PublishOutputResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{13}
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{15}
 }
 
 // TellRequest has one of its fields.
@@ -835,7 +954,7 @@ type TellRequest struct {
 
 func (x *TellRequest) Reset() {
 	*x = TellRequest{}
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[14]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -847,7 +966,7 @@ func (x *TellRequest) String() string {
 func (*TellRequest) ProtoMessage() {}
 
 func (x *TellRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[14]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -860,7 +979,7 @@ func (x *TellRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TellRequest.ProtoReflect.Descriptor instead.
 func (*TellRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{14}
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *TellRequest) GetOutput() *millracev1.LogEntry {
@@ -886,7 +1005,7 @@ type TellResponse struct {
 
 func (x *TellResponse) Reset() {
 	*x = TellResponse{}
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[15]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -898,7 +1017,7 @@ func (x *TellResponse) String() string {
 func (*TellResponse) ProtoMessage() {}
 
 func (x *TellResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_origin_v1_origin_proto_msgTypes[15]
+	mi := &file_millrace_origin_v1_origin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -911,7 +1030,7 @@ func (x *TellResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TellResponse.ProtoReflect.Descriptor instead.
 func (*TellResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{15}
+	return file_millrace_origin_v1_origin_proto_rawDescGZIP(), []int{17}
 }
 
 var File_millrace_origin_v1_origin_proto protoreflect.FileDescriptor
@@ -949,7 +1068,14 @@ const file_millrace_origin_v1_origin_proto_rawDesc = "" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12\x1e\n" +
 	"\n" +
 	"executable\x18\x02 \x01(\bR\n" +
-	"executable\"^\n" +
+	"executable\"\x83\x01\n" +
+	"\x11FindRecordRequest\x12,\n" +
+	"\x04file\x18\x01 \x01(\v2\x18.millrace.origin.v1.FileR\x04file\x12\x18\n" +
+	"\adialect\x18\x02 \x01(\fR\adialect\x12\x14\n" +
+	"\x05known\x18\x03 \x01(\x03R\x05known\x12\x10\n" +
+	"\x03cut\x18\x04 \x01(\x03R\x03cut\"*\n" +
+	"\x12FindRecordResponse\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\x03R\x05start\"^\n" +
 	"\x06Staged\x12\x16\n" +
 	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x10\n" +
 	"\x03job\x18\x02 \x01(\tR\x03job\x12\x16\n" +
@@ -973,11 +1099,13 @@ const file_millrace_origin_v1_origin_proto_rawDesc = "" +
 	"\vTellRequest\x12-\n" +
 	"\x06output\x18\x01 \x01(\v2\x15.millrace.v1.LogEntryR\x06output\x12\x12\n" +
 	"\x04note\x18\x02 \x01(\tR\x04note\"\x0e\n" +
-	"\fTellResponse2\x83\x05\n" +
+	"\fTellResponse2\xe0\x05\n" +
 	"\rOriginService\x12U\n" +
 	"\bGetSetup\x12#.millrace.origin.v1.GetSetupRequest\x1a$.millrace.origin.v1.GetSetupResponse\x12U\n" +
 	"\bStatFile\x12#.millrace.origin.v1.StatFileRequest\x1a$.millrace.origin.v1.StatFileResponse\x12W\n" +
-	"\bReadFile\x12#.millrace.origin.v1.ReadFileRequest\x1a$.millrace.origin.v1.ReadFileResponse0\x01\x12Z\n" +
+	"\bReadFile\x12#.millrace.origin.v1.ReadFileRequest\x1a$.millrace.origin.v1.ReadFileResponse0\x01\x12[\n" +
+	"\n" +
+	"FindRecord\x12%.millrace.origin.v1.FindRecordRequest\x1a&.millrace.origin.v1.FindRecordResponse\x12Z\n" +
 	"\tStageFile\x12$.millrace.origin.v1.StageFileRequest\x1a%.millrace.origin.v1.StageFileResponse(\x01\x12^\n" +
 	"\vClaimOutput\x12&.millrace.origin.v1.ClaimOutputRequest\x1a'.millrace.origin.v1.ClaimOutputResponse\x12d\n" +
 	"\rPublishOutput\x12(.millrace.origin.v1.PublishOutputRequest\x1a).millrace.origin.v1.PublishOutputResponse\x12I\n" +
@@ -995,7 +1123,7 @@ func file_millrace_origin_v1_origin_proto_rawDescGZIP() []byte {
 	return file_millrace_origin_v1_origin_proto_rawDescData
 }
 
-var file_millrace_origin_v1_origin_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_millrace_origin_v1_origin_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_millrace_origin_v1_origin_proto_goTypes = []any{
 	(*File)(nil),                  // 0: millrace.origin.v1.File
 	(*GetSetupRequest)(nil),       // 1: millrace.origin.v1.GetSetupRequest
@@ -1004,46 +1132,51 @@ var file_millrace_origin_v1_origin_proto_goTypes = []any{
 	(*StatFileResponse)(nil),      // 4: millrace.origin.v1.StatFileResponse
 	(*ReadFileRequest)(nil),       // 5: millrace.origin.v1.ReadFileRequest
 	(*ReadFileResponse)(nil),      // 6: millrace.origin.v1.ReadFileResponse
-	(*Staged)(nil),                // 7: millrace.origin.v1.Staged
-	(*StageFileRequest)(nil),      // 8: millrace.origin.v1.StageFileRequest
-	(*StageFileResponse)(nil),     // 9: millrace.origin.v1.StageFileResponse
-	(*ClaimOutputRequest)(nil),    // 10: millrace.origin.v1.ClaimOutputRequest
-	(*ClaimOutputResponse)(nil),   // 11: millrace.origin.v1.ClaimOutputResponse
-	(*PublishOutputRequest)(nil),  // 12: millrace.origin.v1.PublishOutputRequest
-	(*PublishOutputResponse)(nil), // 13: millrace.origin.v1.PublishOutputResponse
-	(*TellRequest)(nil),           // 14: millrace.origin.v1.TellRequest
-	(*TellResponse)(nil),          // 15: millrace.origin.v1.TellResponse
-	(*millracev1.JobSpec)(nil),    // 16: millrace.v1.JobSpec
-	(*millracev1.LogEntry)(nil),   // 17: millrace.v1.LogEntry
+	(*FindRecordRequest)(nil),     // 7: millrace.origin.v1.FindRecordRequest
+	(*FindRecordResponse)(nil),    // 8: millrace.origin.v1.FindRecordResponse
+	(*Staged)(nil),                // 9: millrace.origin.v1.Staged
+	(*StageFileRequest)(nil),      // 10: millrace.origin.v1.StageFileRequest
+	(*StageFileResponse)(nil),     // 11: millrace.origin.v1.StageFileResponse
+	(*ClaimOutputRequest)(nil),    // 12: millrace.origin.v1.ClaimOutputRequest
+	(*ClaimOutputResponse)(nil),   // 13: millrace.origin.v1.ClaimOutputResponse
+	(*PublishOutputRequest)(nil),  // 14: millrace.origin.v1.PublishOutputRequest
+	(*PublishOutputResponse)(nil), // 15: millrace.origin.v1.PublishOutputResponse
+	(*TellRequest)(nil),           // 16: millrace.origin.v1.TellRequest
+	(*TellResponse)(nil),          // 17: millrace.origin.v1.TellResponse
+	(*millracev1.JobSpec)(nil),    // 18: millrace.v1.JobSpec
+	(*millracev1.LogEntry)(nil),   // 19: millrace.v1.LogEntry
 }
 var file_millrace_origin_v1_origin_proto_depIdxs = []int32{
-	16, // 0: millrace.origin.v1.GetSetupResponse.spec:type_name -> millrace.v1.JobSpec
+	18, // 0: millrace.origin.v1.GetSetupResponse.spec:type_name -> millrace.v1.JobSpec
 	0,  // 1: millrace.origin.v1.GetSetupResponse.programs:type_name -> millrace.origin.v1.File
 	0,  // 2: millrace.origin.v1.StatFileResponse.file:type_name -> millrace.origin.v1.File
 	0,  // 3: millrace.origin.v1.ReadFileRequest.file:type_name -> millrace.origin.v1.File
-	7,  // 4: millrace.origin.v1.StageFileRequest.file:type_name -> millrace.origin.v1.Staged
-	7,  // 5: millrace.origin.v1.ClaimOutputRequest.staging:type_name -> millrace.origin.v1.Staged
-	7,  // 6: millrace.origin.v1.PublishOutputRequest.file:type_name -> millrace.origin.v1.Staged
-	17, // 7: millrace.origin.v1.TellRequest.output:type_name -> millrace.v1.LogEntry
-	1,  // 8: millrace.origin.v1.OriginService.GetSetup:input_type -> millrace.origin.v1.GetSetupRequest
-	3,  // 9: millrace.origin.v1.OriginService.StatFile:input_type -> millrace.origin.v1.StatFileRequest
-	5,  // 10: millrace.origin.v1.OriginService.ReadFile:input_type -> millrace.origin.v1.ReadFileRequest
-	8,  // 11: millrace.origin.v1.OriginService.StageFile:input_type -> millrace.origin.v1.StageFileRequest
-	10, // 12: millrace.origin.v1.OriginService.ClaimOutput:input_type -> millrace.origin.v1.ClaimOutputRequest
-	12, // 13: millrace.origin.v1.OriginService.PublishOutput:input_type -> millrace.origin.v1.PublishOutputRequest
-	14, // 14: millrace.origin.v1.OriginService.Tell:input_type -> millrace.origin.v1.TellRequest
-	2,  // 15: millrace.origin.v1.OriginService.GetSetup:output_type -> millrace.origin.v1.GetSetupResponse
-	4,  // 16: millrace.origin.v1.OriginService.StatFile:output_type -> millrace.origin.v1.StatFileResponse
-	6,  // 17: millrace.origin.v1.OriginService.ReadFile:output_type -> millrace.origin.v1.ReadFileResponse
-	9,  // 18: millrace.origin.v1.OriginService.StageFile:output_type -> millrace.origin.v1.StageFileResponse
-	11, // 19: millrace.origin.v1.OriginService.ClaimOutput:output_type -> millrace.origin.v1.ClaimOutputResponse
-	13, // 20: millrace.origin.v1.OriginService.PublishOutput:output_type -> millrace.origin.v1.PublishOutputResponse
-	15, // 21: millrace.origin.v1.OriginService.Tell:output_type -> millrace.origin.v1.TellResponse
-	15, // [15:22] is the sub-list for method output_type
-	8,  // [8:15] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	0,  // 4: millrace.origin.v1.FindRecordRequest.file:type_name -> millrace.origin.v1.File
+	9,  // 5: millrace.origin.v1.StageFileRequest.file:type_name -> millrace.origin.v1.Staged
+	9,  // 6: millrace.origin.v1.ClaimOutputRequest.staging:type_name -> millrace.origin.v1.Staged
+	9,  // 7: millrace.origin.v1.PublishOutputRequest.file:type_name -> millrace.origin.v1.Staged
+	19, // 8: millrace.origin.v1.TellRequest.output:type_name -> millrace.v1.LogEntry
+	1,  // 9: millrace.origin.v1.OriginService.GetSetup:input_type -> millrace.origin.v1.GetSetupRequest
+	3,  // 10: millrace.origin.v1.OriginService.StatFile:input_type -> millrace.origin.v1.StatFileRequest
+	5,  // 11: millrace.origin.v1.OriginService.ReadFile:input_type -> millrace.origin.v1.ReadFileRequest
+	7,  // 12: millrace.origin.v1.OriginService.FindRecord:input_type -> millrace.origin.v1.FindRecordRequest
+	10, // 13: millrace.origin.v1.OriginService.StageFile:input_type -> millrace.origin.v1.StageFileRequest
+	12, // 14: millrace.origin.v1.OriginService.ClaimOutput:input_type -> millrace.origin.v1.ClaimOutputRequest
+	14, // 15: millrace.origin.v1.OriginService.PublishOutput:input_type -> millrace.origin.v1.PublishOutputRequest
+	16, // 16: millrace.origin.v1.OriginService.Tell:input_type -> millrace.origin.v1.TellRequest
+	2,  // 17: millrace.origin.v1.OriginService.GetSetup:output_type -> millrace.origin.v1.GetSetupResponse
+	4,  // 18: millrace.origin.v1.OriginService.StatFile:output_type -> millrace.origin.v1.StatFileResponse
+	6,  // 19: millrace.origin.v1.OriginService.ReadFile:output_type -> millrace.origin.v1.ReadFileResponse
+	8,  // 20: millrace.origin.v1.OriginService.FindRecord:output_type -> millrace.origin.v1.FindRecordResponse
+	11, // 21: millrace.origin.v1.OriginService.StageFile:output_type -> millrace.origin.v1.StageFileResponse
+	13, // 22: millrace.origin.v1.OriginService.ClaimOutput:output_type -> millrace.origin.v1.ClaimOutputResponse
+	15, // 23: millrace.origin.v1.OriginService.PublishOutput:output_type -> millrace.origin.v1.PublishOutputResponse
+	17, // 24: millrace.origin.v1.OriginService.Tell:output_type -> millrace.origin.v1.TellResponse
+	17, // [17:25] is the sub-list for method output_type
+	9,  // [9:17] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_millrace_origin_v1_origin_proto_init() }
@@ -1057,7 +1190,7 @@ func file_millrace_origin_v1_origin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_origin_v1_origin_proto_rawDesc), len(file_millrace_origin_v1_origin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,6 +25,7 @@ const (
 	OriginService_GetSetup_FullMethodName      = "/millrace.origin.v1.OriginService/GetSetup"
 	OriginService_StatFile_FullMethodName      = "/millrace.origin.v1.OriginService/StatFile"
 	OriginService_ReadFile_FullMethodName      = "/millrace.origin.v1.OriginService/ReadFile"
+	OriginService_FindRecord_FullMethodName    = "/millrace.origin.v1.OriginService/FindRecord"
 	OriginService_StageFile_FullMethodName     = "/millrace.origin.v1.OriginService/StageFile"
 	OriginService_ClaimOutput_FullMethodName   = "/millrace.origin.v1.OriginService/ClaimOutput"
 	OriginService_PublishOutput_FullMethodName = "/millrace.origin.v1.OriginService/PublishOutput"
@@ -43,6 +44,8 @@ type OriginServiceClient interface {
 	StatFile(ctx context.Context, in *StatFileRequest, opts ...grpc.CallOption) (*StatFileResponse, error)
 	// ReadFile reads a byte range of such a file. ABORTED: it has another size or time.
 	ReadFile(ctx context.Context, in *ReadFileRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadFileResponse], error)
+	// FindRecord finds the start of a CSV record in such a file, so that the proof crosses no link.
+	FindRecord(ctx context.Context, in *FindRecordRequest, opts ...grpc.CallOption) (*FindRecordResponse, error)
 	// StageFile writes a file into the job's staging folder, and answers when it is durable.
 	StageFile(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[StageFileRequest, StageFileResponse], error)
 	// ClaimOutput looks for an output file, in a job that skips existing ones.
@@ -100,6 +103,16 @@ func (c *originServiceClient) ReadFile(ctx context.Context, in *ReadFileRequest,
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type OriginService_ReadFileClient = grpc.ServerStreamingClient[ReadFileResponse]
 
+func (c *originServiceClient) FindRecord(ctx context.Context, in *FindRecordRequest, opts ...grpc.CallOption) (*FindRecordResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FindRecordResponse)
+	err := c.cc.Invoke(ctx, OriginService_FindRecord_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *originServiceClient) StageFile(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[StageFileRequest, StageFileResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &OriginService_ServiceDesc.Streams[1], OriginService_StageFile_FullMethodName, cOpts...)
@@ -155,6 +168,8 @@ type OriginServiceServer interface {
 	StatFile(context.Context, *StatFileRequest) (*StatFileResponse, error)
 	// ReadFile reads a byte range of such a file. ABORTED: it has another size or time.
 	ReadFile(*ReadFileRequest, grpc.ServerStreamingServer[ReadFileResponse]) error
+	// FindRecord finds the start of a CSV record in such a file, so that the proof crosses no link.
+	FindRecord(context.Context, *FindRecordRequest) (*FindRecordResponse, error)
 	// StageFile writes a file into the job's staging folder, and answers when it is durable.
 	StageFile(grpc.ClientStreamingServer[StageFileRequest, StageFileResponse]) error
 	// ClaimOutput looks for an output file, in a job that skips existing ones.
@@ -181,6 +196,9 @@ func (UnimplementedOriginServiceServer) StatFile(context.Context, *StatFileReque
 }
 func (UnimplementedOriginServiceServer) ReadFile(*ReadFileRequest, grpc.ServerStreamingServer[ReadFileResponse]) error {
 	return status.Error(codes.Unimplemented, "method ReadFile not implemented")
+}
+func (UnimplementedOriginServiceServer) FindRecord(context.Context, *FindRecordRequest) (*FindRecordResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FindRecord not implemented")
 }
 func (UnimplementedOriginServiceServer) StageFile(grpc.ClientStreamingServer[StageFileRequest, StageFileResponse]) error {
 	return status.Error(codes.Unimplemented, "method StageFile not implemented")
@@ -262,6 +280,24 @@ func _OriginService_ReadFile_Handler(srv interface{}, stream grpc.ServerStream) 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type OriginService_ReadFileServer = grpc.ServerStreamingServer[ReadFileResponse]
 
+func _OriginService_FindRecord_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FindRecordRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(OriginServiceServer).FindRecord(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: OriginService_FindRecord_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(OriginServiceServer).FindRecord(ctx, req.(*FindRecordRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _OriginService_StageFile_Handler(srv interface{}, stream grpc.ServerStream) error {
 	return srv.(OriginServiceServer).StageFile(&grpc.GenericServerStream[StageFileRequest, StageFileResponse]{ServerStream: stream})
 }
@@ -337,6 +373,10 @@ var OriginService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "StatFile",
 			Handler:    _OriginService_StatFile_Handler,
+		},
+		{
+			MethodName: "FindRecord",
+			Handler:    _OriginService_FindRecord_Handler,
 		},
 		{
 			MethodName: "ClaimOutput",

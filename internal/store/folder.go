@@ -24,6 +24,7 @@ import (
 type Folder struct {
 	root   *os.Root
 	synced bool
+	remote bool // it is on a network file system
 
 	mu      sync.Mutex
 	durable map[string]bool // folders whose directory entries are known to be durable
@@ -63,7 +64,7 @@ func openFolder(path string, synced bool) (*Folder, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open the store: %w; name a new folder, or one that only you can change", err)
 	}
-	f := &Folder{root: root, synced: synced, durable: map[string]bool{}}
+	f := &Folder{root: root, synced: synced, remote: onNetwork(path), durable: map[string]bool{}}
 	if errMkdir == nil {
 		err = f.sync(os.Open, filepath.Dir(path))
 	}
@@ -102,6 +103,9 @@ func (f *Folder) prepare() error {
 	}
 	return err
 }
+
+// CrossesNetwork reports whether the folder is on a network file system, such as NFS or Lustre.
+func (f *Folder) CrossesNetwork() bool { return f.remote }
 
 // Create implements Store.
 func (f *Folder) Create(ctx context.Context, name string, content io.Reader) error {

@@ -157,8 +157,8 @@ type SessionRequest struct {
 	Heartbeat *Heartbeat `protobuf:"bytes,4,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
 	// The worker is draining, and takes no new leases.
 	Drain bool `protobuf:"varint,5,opt,name=drain,proto3" json:"drain,omitempty"`
-	// A piece of an encoded SessionRequest, at most 1 MiB. A request of more than 1 MiB is sent in
-	// pieces, in consecutive messages that have no other fields. It may have 64 MiB.
+	// A piece of an encoded SessionRequest, at most 1 MiB. A large request is sent in pieces, in
+	// consecutive messages that have no other fields. It may have 64 MiB. Pieces renew the leases.
 	Piece []byte `protobuf:"bytes,6,opt,name=piece,proto3" json:"piece,omitempty"`
 	// This piece completes the request.
 	LastPiece bool `protobuf:"varint,7,opt,name=last_piece,json=lastPiece,proto3" json:"last_piece,omitempty"`
@@ -1567,7 +1567,9 @@ type Output struct {
 	// The frames, inline, if they take at most 64 KiB per batch.
 	Data []byte `protobuf:"bytes,7,opt,name=data,proto3" json:"data,omitempty"`
 	// The places inside the object at which a reader can start, ascending; at most 64.
-	SeekPoints    []*SeekPoint `protobuf:"bytes,8,rep,name=seek_points,json=seekPoints,proto3" json:"seek_points,omitempty"`
+	SeekPoints []*SeekPoint `protobuf:"bytes,8,rep,name=seek_points,json=seekPoints,proto3" json:"seek_points,omitempty"`
+	// The bytes at the end of a keyed object that hold its index. Readers check it against the object.
+	IndexBytes    int64 `protobuf:"varint,300,opt,name=index_bytes,json=indexBytes,proto3" json:"index_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1658,6 +1660,13 @@ func (x *Output) GetSeekPoints() []*SeekPoint {
 	return nil
 }
 
+func (x *Output) GetIndexBytes() int64 {
+	if x != nil {
+		return x.IndexBytes
+	}
+	return 0
+}
+
 // SeekPoint is the start of an Arrow stream inside an output.
 type SeekPoint struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1744,7 +1753,9 @@ type SessionResponse struct {
 	// the worker asked for.
 	Permits []*Permits `protobuf:"bytes,12,rep,name=permits,proto3" json:"permits,omitempty"`
 	// Stages that are done, without positions. The worker ends their processes.
-	EndedStages   []*millracev1.Range `protobuf:"bytes,13,rep,name=ended_stages,json=endedStages,proto3" json:"ended_stages,omitempty"`
+	EndedStages []*millracev1.Range `protobuf:"bytes,13,rep,name=ended_stages,json=endedStages,proto3" json:"ended_stages,omitempty"`
+	// Attached.store_probe, if the coordinator has created the probe only after the attach.
+	StoreProbe    string `protobuf:"bytes,300,opt,name=store_probe,json=storeProbe,proto3" json:"store_probe,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1870,13 +1881,19 @@ func (x *SessionResponse) GetEndedStages() []*millracev1.Range {
 	return nil
 }
 
+func (x *SessionResponse) GetStoreProbe() string {
+	if x != nil {
+		return x.StoreProbe
+	}
+	return ""
+}
+
 // Attached answers an attach.
 type Attached struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The leader's term.
 	Term uint64 `protobuf:"varint,1,opt,name=term,proto3" json:"term,omitempty"`
-	// The lease duration, counted from when the worker sent the message that won or renewed the
-	// lease.
+	// The lease duration, counted from the grant or from the last heartbeat's arrival.
 	Lease *durationpb.Duration `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"`
 	// The heartbeat interval.
 	Heartbeat *durationpb.Duration `protobuf:"bytes,3,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
@@ -1891,7 +1908,8 @@ type Attached struct {
 	// The store's address, as the coordinator opens it. A worker that finds store_probe there uses
 	// the store directly. Other workers use StoreService.
 	Store string `protobuf:"bytes,8,opt,name=store,proto3" json:"store,omitempty"`
-	// The name of an object for testing access to the store. Its content is its name.
+	// The name of an object for testing access to the store. Its content is its name. Empty while
+	// the store hasn't accepted it.
 	StoreProbe string `protobuf:"bytes,9,opt,name=store_probe,json=storeProbe,proto3" json:"store_probe,omitempty"`
 	// Workers must use StoreService. A worker that can read the probe says so in a new
 	// attach, and is refused.
@@ -3055,7 +3073,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponed\"Y\n" +
 	"\x0ePostponedRetry\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12/\n" +
-	"\x05pause\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05pause\"\x8d\x02\n" +
+	"\x05pause\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05pause\"\xaf\x02\n" +
 	"\x06Output\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.millrace.work.v1.OutputKindR\x04kind\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x18\n" +
@@ -3065,10 +3083,12 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\fobject_bytes\x18\x06 \x01(\x03R\vobjectBytes\x12\x12\n" +
 	"\x04data\x18\a \x01(\fR\x04data\x12<\n" +
 	"\vseek_points\x18\b \x03(\v2\x1b.millrace.work.v1.SeekPointR\n" +
-	"seekPoints\"=\n" +
+	"seekPoints\x12 \n" +
+	"\vindex_bytes\x18\xac\x02 \x01(\x03R\n" +
+	"indexBytes\"=\n" +
 	"\tSeekPoint\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x03R\arecords\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x03R\x06offset\"\xcc\x04\n" +
+	"\x06offset\x18\x02 \x01(\x03R\x06offset\"\xee\x04\n" +
 	"\x0fSessionResponse\x126\n" +
 	"\battached\x18\x01 \x01(\v2\x1a.millrace.work.v1.AttachedR\battached\x120\n" +
 	"\x04jobs\x18\x02 \x03(\v2\x1c.millrace.work.v1.JobContextR\x04jobs\x12/\n" +
@@ -3084,7 +3104,9 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	" \x03(\x04R\vstoppedJobs\x12\x18\n" +
 	"\awarning\x18\v \x01(\tR\awarning\x123\n" +
 	"\apermits\x18\f \x03(\v2\x19.millrace.work.v1.PermitsR\apermits\x125\n" +
-	"\fended_stages\x18\r \x03(\v2\x12.millrace.v1.RangeR\vendedStages\"\xf4\x02\n" +
+	"\fended_stages\x18\r \x03(\v2\x12.millrace.v1.RangeR\vendedStages\x12 \n" +
+	"\vstore_probe\x18\xac\x02 \x01(\tR\n" +
+	"storeProbe\"\xf4\x02\n" +
 	"\bAttached\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12/\n" +
 	"\x05lease\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x127\n" +

@@ -59,13 +59,20 @@ func (a *Agent) connectStore(coordinator string, distant bool, r *workpb.Attache
 		s.conn.Close() // calls in progress fail and are retried
 	}
 	s.conn = conn
-	if s.probe == r.GetStoreProbe() && s.direct.Load() != nil {
+	a.useProbe(r, r.GetStoreProbe())
+}
+
+// useProbe begins to look for a coordinator's probe, unless the worker has found it before. The probe is empty
+// until the coordinator has created it.
+func (a *Agent) useProbe(r *workpb.Attached, probe string) {
+	s := a.access
+	if s == nil || s.probe == probe && s.direct.Load() != nil {
 		return
 	}
-	s.probe = r.GetStoreProbe()
+	s.probe = probe
 	s.direct.Store(nil)
 	s.stopSearch()
-	if a.config.OpenStore != nil && r.GetStore() != "" && !r.GetStorePrivate() {
+	if a.config.OpenStore != nil && probe != "" && !r.GetStorePrivate() {
 		var search context.Context
 		search, s.stopSearch = context.WithCancel(a.ctx)
 		go a.findStore(search, r.GetStore(), s.probe, s.opened[r.GetStore()])
@@ -171,13 +178,9 @@ func (s *access) current() store.Store {
 	return s.remote
 }
 
-// CrossesNetwork reports whether objects go to a bucket, or to a coordinator on another machine.
-func (s *access) CrossesNetwork() bool {
-	if direct := s.direct.Load(); direct != nil {
-		return store.CrossesNetwork(*direct)
-	}
-	return s.distant.Load()
-}
+// CrossesNetwork reports whether objects leave the machine. If the coordinator is on another machine, they do so
+// even in a folder that looks local, because that folder is shared.
+func (s *access) CrossesNetwork() bool { return s.distant.Load() || store.CrossesNetwork(s.current()) }
 
 // link returns the link that objects cross, if CrossesNetwork.
 func (s *access) link() linkwait.Link {

@@ -62,6 +62,7 @@ func TestTheWayToTheStore(t *testing.T) {
 		direct  bool
 	}{
 		"the same bucket":      {"s3://store", "store/probe", nil, true},
+		"a late probe":         {"s3://late", "store/probe", nil, true},
 		"the same folder":      {here, "store/probe", nil, true},
 		"another store":        {here, "another", nil, false},
 		"a bucket to be read":  {"s3://read", "store/probe", nil, false},
@@ -87,6 +88,11 @@ func TestTheWayToTheStore(t *testing.T) {
 			hear(t, b, attach)
 			hello := answer()
 			hello.Attached.Store, hello.Attached.StoreProbe = c.address, "store/probe"
+			if c.address == "s3://late" {
+				hello.Attached.StoreProbe = ""
+				b.says <- hello
+				hello = &workpb.SessionResponse{StoreProbe: "store/probe"}
+			}
 			b.says <- hello
 			for lease := uint64(1); ; lease++ { // once it has found the way
 				b.says <- large(lease)

@@ -156,7 +156,7 @@ func (a *Agent) Run(parent context.Context) error {
 	a.started = awake.Now()
 	a.machine = session.New(a.config.session(a.started))
 	a.ctx, a.leave = context.WithCancel(parent)
-	a.wake = time.AfterFunc(0, func() { a.post(func() { a.step(session.Ticked{}) }) })
+	a.wake = time.AfterFunc(0, func() { a.post(a.tick) })
 	defer a.wake.Stop()
 	for _, do := range a.early {
 		do()

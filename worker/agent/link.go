@@ -15,7 +15,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/rpc"
 	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/session"
@@ -27,7 +26,10 @@ type link struct {
 	number session.Number
 	cancel context.CancelFunc
 	wake   chan struct{}
-	dirty  bool // queue was called since the last flush; guarded by the agent's mutex
+
+	// The agent's mutex guards these.
+	dirty  bool           // queue was called since the last flush
+	client *watchedClient // nil unless the stream is open, and its connection is from Arrivals
 
 	mu     sync.Mutex
 	unsent *workpb.SessionRequest
@@ -69,25 +71,42 @@ func (a *Agent) serve(ctx context.Context, l *link, leader string) error {
 	if err != nil {
 		return err
 	}
-	a.post(func() { a.step(session.Opened{Session: l.number}) })
+	a.post(func() {
+		l.client, _ = conn.(*watchedClient)
+		a.step(session.Opened{Session: l.number})
+	})
 	written := make(chan error, 1)
 	go func() { written <- l.write(ctx, stream) }()
-	for err == nil {
-		var response *workpb.SessionResponse
-		if response, err = stream.Recv(); err == nil {
-			a.config.Roots.HideStore(response.GetAttached().GetStore()) // before the first lease
-			err = a.checkPrivate(ctx, response.GetAttached())
-		}
-		if err == nil {
-			a.post(func() { a.received(l, stream, response) })
-		}
-	}
+	err = a.read(ctx, l, stream)
 	l.cancel()
 	wrote := <-written
 	if errors.Is(err, io.EOF) {
 		err = wrote // EOF only means that the stream has ended
 	}
 	return err
+}
+
+// read passes on the coordinator's messages until the link ends.
+func (a *Agent) read(ctx context.Context, l *link, from workpb.WorkerService_SessionClient) error {
+	var attached *workpb.Attached
+	for {
+		response, err := from.Recv()
+		if err != nil {
+			return err
+		}
+		attached = cmp.Or(response.GetAttached(), attached)
+		a.config.Roots.HideStore(response.GetAttached().GetStore()) // before the first lease
+		probe := cmp.Or(response.GetStoreProbe(), response.GetAttached().GetStoreProbe())
+		if err := a.checkPrivate(ctx, attached, probe); err != nil {
+			return err
+		}
+		current := attached
+		a.post(func() {
+			if a.received(l, from, response); l == a.link && response.GetStoreProbe() != "" {
+				a.useProbe(current, probe)
+			}
+		})
+	}
 }
 
 // write sends the queued messages until the link ends.
@@ -108,15 +127,18 @@ func (l *link) write(ctx context.Context, to workpb.WorkerService_SessionClient)
 	}
 }
 
+// pieceBytes limits a message. Each one renews the leases, so it must cross a slow link in a few seconds.
+const pieceBytes = 32 << 10
+
 // send sends a request, in pieces if it is too large for one message.
 func send(to workpb.WorkerService_SessionClient, request *workpb.SessionRequest) error {
 	size := proto.MarshalOptions{UseCachedSize: true}.Size(request) // each outcome was measured when its attempt ended
-	if size <= protocol.MaxPieceBytes {
+	if size <= pieceBytes {
 		return to.Send(request)
 	}
 	rest, err := proto.Marshal(request)
 	for err == nil && len(rest) > 0 {
-		n := min(len(rest), protocol.MaxPieceBytes)
+		n := min(len(rest), pieceBytes)
 		err = to.Send(&workpb.SessionRequest{Piece: rest[:n], LastPiece: n == len(rest)})
 		rest = rest[n:]
 	}

@@ -6,7 +6,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -40,14 +39,14 @@ func (r *recording) Send(m *workpb.SessionRequest) error {
 }
 
 func TestALargeRequestIsSentInPieces(t *testing.T) {
-	want := &workpb.SessionRequest{Outcomes: []*workpb.Outcome{{Output: &workpb.Output{Data: make([]byte, 2*protocol.MaxPieceBytes)}}}}
+	want := &workpb.SessionRequest{Outcomes: []*workpb.Outcome{{Output: &workpb.Output{Data: make([]byte, 2*pieceBytes)}}}}
 	to := &recording{}
 	if err := send(to, want); err != nil {
 		t.Fatal(err)
 	}
 	var joined []byte
 	for i, m := range to.sent {
-		if joined = append(joined, m.GetPiece()...); len(m.GetPiece()) > protocol.MaxPieceBytes || m.GetLastPiece() != (i == 2) {
+		if joined = append(joined, m.GetPiece()...); len(m.GetPiece()) > pieceBytes || m.GetLastPiece() != (i == 2) {
 			t.Errorf("piece %d has %d bytes, and last_piece is %t", i, len(m.GetPiece()), m.GetLastPiece())
 		}
 	}

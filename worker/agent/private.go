@@ -27,18 +27,18 @@ type privateStore struct {
 
 // checkPrivate ends the session if the worker can read a private store. The next attach
 // reports that, and the coordinator refuses the worker.
-func (a *Agent) checkPrivate(ctx context.Context, r *workpb.Attached) error {
-	if !r.GetStorePrivate() || r.GetStoreProbe() == "" {
+func (a *Agent) checkPrivate(ctx context.Context, r *workpb.Attached, probe string) error {
+	if !r.GetStorePrivate() || probe == "" {
 		return nil
 	}
-	before := a.private.probe.Swap(r.GetStoreProbe())
-	if before == r.GetStoreProbe() {
+	before := a.private.probe.Swap(probe)
+	if before == probe {
 		return nil
 	}
 	wait, done := context.WithTimeout(ctx, privateCheckWait)
 	go func() {
 		defer done()
-		if a.canRead(r.GetStore(), r.GetStoreProbe()) {
+		if a.canRead(r.GetStore(), probe) {
 			a.private.readable.Store(true)
 			a.post(a.disconnect)
 		}

@@ -135,16 +135,24 @@ func TestAReadablePrivateBucketIsReported(t *testing.T) {
 	if err := bucket.Create(t.Context(), "probe/1", strings.NewReader("probe/1")); err != nil {
 		t.Fatal(err)
 	}
-	b, h := start(t, func(c *agent.Config) {
-		c.OpenStore = func(context.Context, string) (store.Store, error) { return bucket, nil }
-	})
-	defer h.stop()
-	hear(t, b, attach)
-	hello := answer()
-	hello.Attached.Store, hello.Attached.StoreProbe, hello.Attached.StorePrivate = "s3://store", "probe/1", true
-	b.says <- hello
-	if again := hear(t, b, attach); !again.GetReadsPrivateStore() {
-		t.Errorf("the next attach is %v", again)
+	for _, late := range []bool{false, true} {
+		b, h := start(t, func(c *agent.Config) {
+			c.OpenStore = func(context.Context, string) (store.Store, error) { return bucket, nil }
+		})
+		hear(t, b, attach)
+		hello := answer()
+		hello.Attached.Store, hello.Attached.StorePrivate = "s3://store", true
+		if late {
+			b.says <- hello
+			b.says <- &workpb.SessionResponse{StoreProbe: "probe/1"}
+		} else {
+			hello.Attached.StoreProbe = "probe/1"
+			b.says <- hello
+		}
+		if again := hear(t, b, attach); !again.GetReadsPrivateStore() {
+			t.Errorf("with a late probe (%t), the next attach is %v", late, again)
+		}
+		h.stop()
 	}
 }
 

@@ -33,8 +33,9 @@ const (
 	firstPause, longestPause = 50 * time.Millisecond, time.Second
 	// connectWithin is the dial timeout.
 	connectWithin = 3 * time.Second
-	// probeAfter is the idle time before a keepalive ping, and probeAnswer is the ping's timeout.
-	probeAfter, probeAnswer = 10 * time.Second, 5 * time.Second
+	// probeAfter is the idle time before a keepalive ping, and probeAnswer is the ping's timeout. It is
+	// long, because the ping waits behind an upload. The session notices a silent coordinator sooner.
+	probeAfter, probeAnswer = 10 * time.Second, 30 * time.Second
 	// windowBytes is the HTTP/2 flow-control window.
 	windowBytes = 4 << 20
 )
@@ -42,6 +43,8 @@ const (
 // coordinators tracks the coordinators that gossip or a token names.
 type coordinators struct {
 	log       *slog.Logger
+	creds     credentials.TransportCredentials
+	arrivals  agent.Arrivals
 	options   []grpc.DialOption
 	fromToken func() []string
 	tunneled  bool
@@ -58,8 +61,8 @@ type process struct {
 }
 
 func newCoordinators(creds credentials.TransportCredentials, fromToken func() []string, log *slog.Logger) *coordinators {
-	return &coordinators{log: log, fromToken: fromToken, members: map[process]gossip.Member{}, options: []grpc.DialOption{
-		grpc.WithTransportCredentials(creds), grpc.WithDisableServiceConfig(),
+	return &coordinators{log: log, creds: creds, fromToken: fromToken, members: map[process]gossip.Member{}, options: []grpc.DialOption{
+		grpc.WithDisableServiceConfig(),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: firstPause, Multiplier: 1.6, Jitter: 0.2, MaxDelay: longestPause},
 			MinConnectTimeout: connectWithin,
@@ -95,7 +98,7 @@ func (c *coordinators) dial(address string) (agent.Conn, error) {
 	}
 	r := manual.NewBuilderWithScheme("millrace")
 	r.InitialState(state)
-	return grpc.NewClient(r.Scheme()+":///coordinators", append(slices.Clone(c.options), grpc.WithResolvers(r))...)
+	return c.arrivals.NewClient(r.Scheme()+":///coordinators", c.creds, append(slices.Clone(c.options), grpc.WithResolvers(r))...)
 }
 
 // observe records a gossip update, and reports whether the member is a new leader.

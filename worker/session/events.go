@@ -38,6 +38,14 @@ type Received struct {
 	Response Response
 }
 
+// Heard reports when bytes have last arrived from the coordinator, even if they are only a part of a
+// message. The shell reports it before each Ticked.
+type Heard struct {
+	Session Number
+	// At is the time for the session's own connection, and AnyAt for all of the worker's.
+	At, AnyAt Time
+}
+
 // Finished reports that a started lease has ended or was killed. Exactly one follows each Start.
 type Finished struct {
 	Fence Fence
@@ -65,6 +73,7 @@ func (Opened) event()     {}
 func (Broken) event()     {}
 func (Led) event()        {}
 func (Received) event()   {}
+func (Heard) event()      {}
 func (Finished) event()   {}
 func (DrainAsked) event() {}
 func (Progressed) event() {}

@@ -24,8 +24,8 @@ type link struct {
 
 	term      uint64        // the term of the last attached session
 	lease     time.Duration // the lease duration; 0 until first attached
-	renewed   Time          // when the last answered heartbeat or attach was sent
-	heard     Time          // when the last message arrived
+	heard     Time          // when bytes last arrived on this link
+	heardAny  Time          // the same for all connections to the coordinator
 	heartbeat time.Duration
 	nextBeat  Time
 	sequence  uint64 // of the last heartbeat
@@ -40,12 +40,23 @@ type beat struct {
 	ended    uint64 // credit.count when it was sent
 }
 
-// silentAt is the time at which the link is dropped, because the coordinator is silent or leaves
-// heartbeats unanswered. It is well before the leases expire, so that a new link can still confirm
-// them.
+// silentAt is the time at which the link is dropped, because the coordinator is silent. Data on
+// another connection may hold the link up for longer, but a new link must still be able to confirm
+// the leases.
 func (l *link) silentAt() Time {
 	limit := l.lease * 3 / 4
-	return min(l.heard.Add(min(missedHeartbeats*l.heartbeat, limit)), l.renewed.Add(limit))
+	return min(l.heardAny.Add(missedHeartbeats*l.heartbeat), l.heard.Add(limit))
+}
+
+// hear notes when bytes have arrived. The answer to an attach or a heartbeat may wait behind them.
+func (l *link) hear(e Heard) {
+	if e.Session != l.number || l.phase < attaching {
+		return
+	}
+	l.heard, l.heardAny = max(l.heard, e.At), max(l.heardAny, e.At, e.AnyAt)
+	if l.phase == attaching {
+		l.next = max(l.next, e.At.Add(attachWithin))
+	}
 }
 
 func (m *Machine) expireLink() {
@@ -145,7 +156,7 @@ func (m *Machine) received(e Received) {
 	if l.phase != attached {
 		return
 	}
-	l.heard = m.now
+	l.heard, l.heardAny = m.now, m.now
 	for _, lease := range r.Grants {
 		m.granted(lease)
 	}
@@ -207,14 +218,13 @@ func (m *Machine) beat() {
 	m.do(SendHeartbeat{l.number, l.sequence, due})
 }
 
-// beatAnswered renews all leases, counting from when the heartbeat was sent. The coordinator counts
-// from its arrival, so the worker's deadline always comes first.
+// beatAnswered measures the round trips of the heartbeats up to a sequence number.
 func (m *Machine) beatAnswered(sequence uint64) {
 	l := &m.link
 	n := 0
 	for ; n < len(l.beats) && l.beats[n].sequence <= sequence; n++ {
 		b := l.beats[n]
-		l.renewed, l.answered = b.sent, b.sequence
+		l.answered = b.sequence
 		m.credit.measure(m.now.Sub(b.sent), m.credit.count-b.ended, m.config.Slots)
 		if b.sequence > 0 {
 			l.tries = 0

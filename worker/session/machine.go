@@ -42,6 +42,9 @@ func (m *Machine) Step(at Time, seed uint64, e Event) []Effect {
 	}
 	m.now, m.seed = max(m.now, at), seed
 	m.message, m.effects = Message{}, nil
+	if e, ok := e.(Heard); ok { // it is about the past
+		m.link.hear(e)
+	}
 	m.expireLink() // first, so that no event sees an expired lease as live
 	m.expireUntil()
 	m.expireDrain()

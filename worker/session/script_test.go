@@ -79,6 +79,9 @@ func eventOf(t *testing.T, m *Machine, words []string) Event {
 	switch words[0] {
 	case "tick":
 		return Ticked{}
+	case "bytes":
+		at := func(word string) Time { return Time(time.Duration(number(t, word)) * time.Second) }
+		return Heard{Number(number(t, words[1])), at(words[2]), at(words[3])}
 	case "progressed":
 		return Progressed{}
 	case "opened":

@@ -3,9 +3,8 @@
 // arguments of Step, and I/O is returned as effects. Running batches, their timeouts and the wire
 // format are the shell's job; they pass through as opaque payloads.
 //
-// A lease is timed from when the worker sent the message that won or renewed it, so it always
-// expires on the worker first. All leases of a session are renewed together, and share one
-// deadline. Well before that deadline, the worker drops the link, and reports nothing until a
+// All leases of a session are renewed together. A coordinator whose bytes arrive is alive. If it
+// falls silent, the worker drops the link well before the leases expire, and reports nothing until a
 // coordinator has answered a new attach. Meanwhile the leases keep running, and their outcomes are
 // kept. The ledger decides whether those still count.
 //

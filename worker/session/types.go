@@ -93,8 +93,7 @@ type Message struct {
 type Attached struct {
 	// Term is the leader's term.
 	Term uint64
-	// Lease is the lease duration, counted from when the worker sent the message that won or
-	// renewed the lease.
+	// Lease is the lease duration.
 	Lease time.Duration
 	// Heartbeat is the heartbeat interval.
 	Heartbeat time.Duration

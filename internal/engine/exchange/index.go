@@ -110,6 +110,7 @@ type indexer struct {
 	from   int64  // the offset of the first block; 0 until it begins
 	to     int64  // the offset after the last block
 	size   int64  // the uncompressed size of all blocks
+	stored int64  // the stored size of the index and all after it; 0 until it is written
 
 	blockBytes int64 // replaces blockShare, unless it is 0
 }
@@ -224,6 +225,7 @@ func (w *Writer) writeIndex() error {
 	if err := w.WriteFrame(data); err != nil {
 		return err
 	}
+	w.index.stored = w.frames.Size() - start + trailerBytes
 	return w.WriteFrame(binary.BigEndian.AppendUint32(nil, uint32(w.frames.Size()-start)))
 }
 

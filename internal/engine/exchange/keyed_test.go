@@ -3,6 +3,7 @@ package exchange
 import (
 	"bytes"
 	"context"
+	"crypto/md5"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -20,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/tests/storetest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -239,7 +241,7 @@ func TestRangesAreEven(t *testing.T) {
 		{3, 1, 2048, 7, 1, 0},
 		{21, 1, 2048, 7, 0, 0},
 		{1000, 1, 2048, 3, 40, 1 + 3},
-		{3000, 1, 1, 7, 10, 2 + 7},        // blocks of several frames, and an index beyond tailBytes
+		{3000, 1, 1, 7, 10, 1 + 7},        // blocks of several frames, and a long index
 		{600, 10_000, 10, 2, 10, 1 + 2*2}, // several pieces
 	} {
 		in, r := &meter{Store: store.NewMemory()}, &Reader{}
@@ -255,6 +257,29 @@ func TestRangesAreEven(t *testing.T) {
 		if total != c.rows || in.reads.Load() != int64(c.reads) || c.perFrame < c.rows && in.bytes.Load() > o.GetObjectBytes()*5/4 {
 			t.Errorf("%+v: %d rows come from %d reads of %d bytes, in an object of %d", c, total, in.reads.Load(), in.bytes.Load(), o.GetObjectBytes())
 		}
+	}
+}
+
+// Eight workers read a small sort's outputs over a network about once, with their indexes.
+func TestDistantOutputsAreReadAboutOnce(t *testing.T) {
+	const workers, rowsEach = 8, 30_000
+	in := &meter{Store: store.NewMemory()}
+	distant := &storetest.Damaged{Store: in, Distant: true}
+	rows := make([]row, rowsEach)
+	for i := range rows {
+		hash := fmt.Sprintf("%x", md5.Sum(fmt.Append(nil, i)))
+		rows[i] = row{hash, hash}
+	}
+	slices.SortFunc(rows, func(a, b row) int { return strings.Compare(a.key, b.key) })
+	o, total := writeRows(t, distant, "o", byRange, rows, 2048), 0
+	for p := range int64(workers) {
+		got, err := readShare(t.Context(), &Reader{}, in, byRange, []*workpb.Output{o}, Share{p, p + 1, workers})
+		if total += len(got); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if stored := o.GetObjectBytes(); total != rowsEach || stored > o.GetBytes()*4/10 || in.bytes.Load() > stored*5/4 {
+		t.Errorf("%d rows come from %d bytes; the object has %d, and %d before compression", total, in.bytes.Load(), stored, o.GetBytes())
 	}
 }
 

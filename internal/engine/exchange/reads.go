@@ -20,9 +20,6 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// tailBytes is how much of an object's end is read for its index. A longer index takes a second read.
-const tailBytes = 64 << 10
-
 // Share is a batch's part of an exchange: the positions [From, To) of Partitions. All positions stand for about
 // the same number of bytes.
 type Share struct{ From, To, Partitions int64 }
@@ -258,7 +255,7 @@ func loadIndexes(ctx context.Context, from store.Store, outputs []*workpb.Output
 // loadIndex reads the index of one batch's output.
 func loadIndex(ctx context.Context, from store.Store, o *workpb.Output) ([]index, error) {
 	size := sizeOf(o)
-	tail, err := span{o, max(size-tailBytes, 0), size}.load(ctx, from)
+	tail, err := span{o, size - min(max(o.GetIndexBytes(), trailerBytes), size, 2*maxIndexBytes), size}.load(ctx, from)
 	if err != nil {
 		return nil, err
 	}

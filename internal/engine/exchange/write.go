@@ -101,17 +101,33 @@ func (w *Writer) write(batch arrow.RecordBatch) error {
 	return w.stream.Write(batch)
 }
 
-// keyedFrameBytes is the size to which large batches of a keyed output are cut. A consumer reads whole frames.
-const keyedFrameBytes = 128 << 10
+// A consumer reads whole frames, so it also gets the records of other shares in its first and its last frame.
+const (
+	// keyedFrameBytes is the size to which large batches of a keyed output are cut.
+	keyedFrameBytes = 128 << 10
+	// If frames cross a network, they have 1/frameShare of the bytes before them. They begin with minFrameBytes,
+	// and with columnFrameBytes for each column, which has its own metadata in every frame.
+	frameShare, minFrameBytes, columnFrameBytes = 128, 16 << 10, 1 << 10
+)
+
+// frameBytes returns the size of the next frame of a keyed batch, and the size up to which the batch stays whole.
+func (w *Writer) frameBytes(batch arrow.RecordBatch) (size, whole int) {
+	if !w.frames.Compress {
+		return keyedFrameBytes, 4 * keyedFrameBytes
+	}
+	size = int(min(max(w.index.size/frameShare, minFrameBytes, batch.NumCols()*columnFrameBytes), keyedFrameBytes))
+	return size, 2 * size
+}
 
 // writeInFrames writes a keyed batch as one frame, or as several if it is large.
 func (w *Writer) writeInFrames(batch arrow.RecordBatch) error {
 	rows, each := int(batch.NumRows()), rowBytes(batch)
-	if rows*each <= 4*keyedFrameBytes {
+	if _, whole := w.frameBytes(batch); rows*each <= whole {
 		return w.writeKeyed(batch)
 	}
 	for from := 0; from < rows; {
-		to := min(from+keyedFrameBytes/each+1, rows)
+		size, _ := w.frameBytes(batch)
+		to := min(from+size/each+1, rows)
 		frame, err := gather([]arrow.RecordBatch{batch}, []excerpt{{0, from, to}})
 		if err != nil {
 			return err
@@ -182,6 +198,9 @@ func (w *Writer) end() error {
 		return fmt.Errorf("write an output: %w", err)
 	}
 	w.output.Object, w.output.ObjectBytes = w.name, w.frames.Size()
+	if w.index != nil {
+		w.output.IndexBytes = w.index.stored
+	}
 	return nil
 }
 

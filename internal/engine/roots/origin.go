@@ -5,6 +5,7 @@ import (
 	"io"
 
 	"github.com/millrace/millrace/internal/bucket"
+	"github.com/millrace/millrace/internal/engine/reader"
 )
 
 // Origin is the user's machine, as a host of `run --ssh` sees it. All local paths of a job name files there.
@@ -13,6 +14,8 @@ type Origin interface {
 	// Stat and Read are as in bucket.Bucket, but the length is never negative.
 	Stat(ctx context.Context, path string) (bucket.Object, error)
 	Read(ctx context.Context, file bucket.Object, offset, length int64) (io.ReadCloser, error)
+	// FindRecord is the dialect's Start for a CSV file. It runs on the origin, because it may read megabytes.
+	FindRecord(ctx context.Context, file bucket.Object, dialect *reader.Dialect, known, cut int64) (int64, error)
 	// Borrow copies a file for a program. The path is the user's spelling if that is relative. The caller
 	// calls release, also after an error.
 	Borrow(ctx context.Context, file bucket.Object, spelling string) (path string, release func(), err error)

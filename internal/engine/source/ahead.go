@@ -49,13 +49,21 @@ func (r *Reader) over(splits []*workpb.Split) *Reader {
 	return &own
 }
 
+// originMargin is how much a host fetches on each side of a split, in bytes. It is less than for a bucket, because
+// another request costs little, and the origin proves the cuts.
+const originMargin = 8 << 10
+
 // expectedBytes returns the bytes that a split reads in order; none if they are unknown.
 func (r *Reader) expectedBytes(s *workpb.Split) byteRange {
 	f := s.GetSource()
 	switch size := f.GetSizeBytes(); {
 	case r.hasCodec() && f.GetUnit() == workpb.Unit_UNIT_ROWS && size > mostBlock:
 	case f.GetUnit().IsBytes() && !r.numbered(f): // the margins hold the records at both cuts
-		return byteRange{max(skipped(f)+s.GetFrom()-leastBlock, 0), skipped(f) + min(s.GetTo()+leastBlock, size)}
+		margin := int64(leastBlock)
+		if atOrigin(f, r.options.Roots) {
+			margin = originMargin
+		}
+		return byteRange{max(skipped(f)+s.GetFrom()-margin, 0), skipped(f) + min(s.GetTo()+margin, size)}
 	case f.GetNumbered() && size > mostBlock: // a batch may stop early, and all must ask the Spool for the same blocks
 	case f.GetNumbered(), s.GetTo() >= f.GetExtent():
 		return byteRange{storedEnd(f) - size, storedEnd(f)}

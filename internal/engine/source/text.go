@@ -139,12 +139,27 @@ func (t *textReader) recordAt(cut int64) (int64, error) {
 		return t.known, nil
 	}
 	r := t.reader
-	start, err := r.dialect.Start(t, t.fragment.GetSizeBytes(), t.known, cut)
+	start, err := t.prove(cut)
 	if err != nil {
 		return 0, format.ScanFailure(err, t.fragment.GetPath())
 	}
 	r.options.Starts.add(r.options.Job, t.fragment, cut, start)
 	return start, nil
+}
+
+// prove finds the first record start at or after a cut. Between quotes, the proof may read far beyond the batch, so
+// a host leaves that to the origin.
+func (t *textReader) prove(cut int64) (int64, error) {
+	f, d, roots := t.fragment, t.reader.dialect, t.reader.options.Roots
+	mayReadFar := d.Format == reader.CSV && d.Quote != 0 && cut-t.known > originMargin/2
+	if mayReadFar && atOrigin(f, roots) && t.reader.options.opened == nil {
+		// All records of a section lie behind its skipped bytes.
+		start, err := roots.Origin().FindRecord(t.ctx, originFile(f), d, t.known+skipped(f), cut+skipped(f))
+		if err == nil { // otherwise the proof below explains the fault
+			return start - skipped(f), nil
+		}
+	}
+	return d.Start(t, f.GetSizeBytes(), t.known, cut)
 }
 
 // ReadAt fills p from the file, or fails.

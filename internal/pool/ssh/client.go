@@ -2,6 +2,7 @@ package ssh
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -168,9 +169,12 @@ func (c *client) start(ctx context.Context, p *process, w worker) error {
 		defer c.copies.Release(1)
 		word, err = ask(strings.NewReader("\n"))
 	}
-	if word == "send" {
+	if encoding, ok := strings.CutPrefix(word, "send "); ok {
 		c.report(Status{Host: p.host, State: Copying})
-		word, err = ask(io.NewSectionReader(c.program.file, 0, c.program.bytes))
+		var content io.Reader
+		if content, err = c.program.content(encoding == "gzip"); err == nil {
+			word, err = ask(content)
+		}
 	}
 	if word != "worker" {
 		return errors.Join(err, io.ErrUnexpectedEOF)
@@ -178,19 +182,25 @@ func (c *client) start(ctx context.Context, p *process, w worker) error {
 	return writeToken(timedWriter{p.to}, w.token)
 }
 
-// timedWriter allows stepWithin for each write, so that a slow copy goes on and a stalled one fails.
+// timedWriter allows stepWithin for each piece of a write, so that a slow copy goes on and a stalled one fails.
 type timedWriter struct{ to *os.File }
 
-func (w timedWriter) Write(b []byte) (int, error) {
-	_ = w.to.SetDeadline(time.Now().Add(stepWithin))
+func (w timedWriter) Write(b []byte) (n int, _ error) {
 	defer func() { _ = w.to.SetDeadline(time.Time{}) }()
-	return w.to.Write(b)
+	for piece := range slices.Chunk(b, maxWrite) {
+		_ = w.to.SetDeadline(time.Now().Add(stepWithin))
+		written, err := w.to.Write(piece)
+		if n += written; err != nil {
+			return n, err
+		}
+	}
+	return n, nil
 }
 
-// serve serves a worker's connections until its session ends. It returns the time of the first one, for which
-// the last deadline of start still applies.
+// serve serves a worker's connections until its session ends. It returns the time of the first one, which may
+// take stepWithin.
 func (c *client) serve(ctx context.Context, p *process, w worker) (readyAt time.Time, err error) {
-	session, err := yamux.Server(p.pipes, sessionConfig())
+	session, err := yamux.Server(watched{p.pipes}, sessionConfig())
 	if err != nil {
 		return readyAt, err
 	}
@@ -199,19 +209,20 @@ func (c *client) serve(ctx context.Context, p *process, w worker) (readyAt time.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer session.Close()
-	for session.NumStreams() <= maxConns {
-		stream, err := session.Accept()
+	first, stop := context.WithTimeoutCause(ctx, stepWithin, os.ErrDeadlineExceeded)
+	defer stop()
+	for within := first; session.NumStreams() <= maxConns; within = ctx {
+		stream, err := session.AcceptStreamWithContext(within)
 		if err != nil {
-			return readyAt, err
+			return readyAt, cmp.Or(context.Cause(within), err)
 		}
 		if readyAt.IsZero() {
 			readyAt = time.Now()
-			_ = p.from.SetDeadline(time.Time{})
 			p.stderr.forget()
 			c.report(Status{Host: p.host, State: Ready})
 			w.ready()
 		}
-		served.Go(func() { w.serve(ctx, conn{stream, address(p.host.Name)}) })
+		served.Go(func() { w.serve(ctx, conn{pace(stream, session.Ping), address(p.host.Name)}) })
 	}
 	return readyAt, errFlood
 }

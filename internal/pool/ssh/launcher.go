@@ -126,6 +126,11 @@ func (l *Launcher) forward(ctx context.Context, from net.Conn) {
 		return
 	}
 	defer context.AfterFunc(ctx, func() { to.Close() })()
+	if local, ok := to.(*net.TCPConn); ok {
+		// The system would let this buffer grow to megabytes. A slow link empties that so slowly that the
+		// coordinator takes the connection for dead.
+		_ = local.SetReadBuffer(4 * maxWrite)
+	}
 	splice(from, to)
 }
 

@@ -1,16 +1,23 @@
 package ssh
 
 import (
+	"bytes"
 	"cmp"
 	"crypto/sha256"
 	_ "embed"
+	"errors"
 	"fmt"
 	"io"
 	"os"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
+	"weak"
+
+	"github.com/klauspost/compress/gzip"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/millrace/millrace/internal/private"
 	"github.com/millrace/millrace/internal/protocol"
@@ -22,6 +29,9 @@ type program struct {
 	bytes  int64
 	sum    string // SHA-256, in hexadecimal
 	system string // as `uname -sm` prints it
+
+	mu      sync.Mutex
+	gzipped weak.Pointer[bytes.Reader] // the hosts that receive the program at the same time share it
 }
 
 // systems has the output of `uname -sm` for each of Go's platforms.
@@ -88,10 +98,54 @@ func (p *program) identify() error {
 }
 
 // hash returns the checksum of the program's first bytes.
-func (p *program) hash(bytes int64) (string, error) {
+func (p *program) hash(length int64) (string, error) {
 	h := sha256.New()
-	_, err := io.Copy(h, io.NewSectionReader(p.file, 0, bytes))
+	_, err := io.Copy(h, io.NewSectionReader(p.file, 0, length))
 	return fmt.Sprintf("%x", h.Sum(nil)), err
+}
+
+// content returns a line with a size, and then the program in so many bytes.
+func (p *program) content(gzipped bool) (io.Reader, error) {
+	content := io.NewSectionReader(p.file, 0, p.bytes)
+	if gzipped {
+		packed, err := p.compress()
+		if err != nil {
+			return nil, fmt.Errorf("compress this program: %w", err)
+		}
+		content = io.NewSectionReader(packed, 0, packed.Size())
+	}
+	return io.MultiReader(strings.NewReader(fmt.Sprintln(content.Size())), content), nil
+}
+
+// memberBytes is the part of the program that one core compresses at a time. A gzip file may have many members.
+const memberBytes = 4 << 20
+
+// compress returns the program as a gzip file.
+func (p *program) compress() (*bytes.Reader, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if packed := p.gzipped.Value(); packed != nil {
+		return packed, nil
+	}
+	members := make([][]byte, p.bytes/memberBytes+1)
+	var cores errgroup.Group
+	cores.SetLimit(runtime.GOMAXPROCS(0))
+	for i := range members {
+		cores.Go(func() error {
+			var member bytes.Buffer
+			w := gzip.NewWriter(&member)
+			_, err := io.Copy(w, io.NewSectionReader(p.file, int64(i)*memberBytes, memberBytes))
+			err = errors.Join(err, w.Close())
+			members[i] = member.Bytes()
+			return err
+		})
+	}
+	if err := cores.Wait(); err != nil {
+		return nil, err
+	}
+	packed := bytes.NewReader(slices.Concat(members...))
+	p.gzipped = weak.Make(packed)
+	return packed, nil
 }
 
 //go:embed start.sh

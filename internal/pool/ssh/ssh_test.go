@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -188,6 +189,29 @@ func TestHostsWithOneHomeShareTheProgram(t *testing.T) {
 	h.fails(t, "truncated", oddArgument)
 	if h.copied != 1 {
 		t.Errorf("%d more copies, want one for the truncated file", h.copied)
+	}
+}
+
+func TestProgramIsSentCompressedIfTheHostHasGzip(t *testing.T) {
+	tools := t.TempDir()
+	for _, name := range strings.Fields("uname wc sha256sum shasum find id mkdir chmod mktemp rm ls grep tail head cat mv touch") {
+		if path, err := exec.LookPath(name); err == nil {
+			check(t, os.Symlink(path, filepath.Join(tools, name)))
+		}
+	}
+	for login, compressed := range map[string]bool{"": true, "PATH=" + tools: false} {
+		h := newLocalHost(t, `mkfifo "$HOME/in"; exec 3<&0; tee "$HOME/sent" <&3 >"$HOME/in" 2>&- & exec <"$HOME/in"; `+login)
+		path := os.Getenv("HOME") + "/program"
+		text, err := os.ReadFile(path)
+		check(t, err, os.WriteFile(path, append(text, strings.Repeat("#\n", memberBytes)...), 0o755))
+		h.program, err = openProgram(path)
+		check(t, err)
+		h.fails(t, "a", oddArgument)
+		sent, err := os.Stat(os.Getenv("HOME") + "/sent")
+		check(t, err, h.program.file.Close())
+		if sent.Size() < h.program.bytes/10 != compressed {
+			t.Errorf("after %q, %d bytes are sent for a program of %d", login, sent.Size(), h.program.bytes)
+		}
 	}
 }
 

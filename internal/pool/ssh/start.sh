@@ -21,8 +21,10 @@ install() (
 	for old in $(ls -t | grep '^[0-9a-f]\{64\}$' | tail -n +4) part.*; do
 		find "$old" -prune -mtime +0 -exec rm -rf {} +
 	done 2>/dev/null
-	say send
-	head -c "$size" >"$part" || fail "no room for the program in $folder; $elsewhere"
+	if command -v gzip >/dev/null; then encoding=gzip unpack='gzip -d'; else encoding=plain unpack=cat; fi
+	say "send $encoding"
+	read -r bytes || exit
+	head -c "$bytes" | $unpack >"$part" || fail "no room for the program in $folder; $elsewhere"
 	found=$(checksum <"$part") || fail "it needs sha256sum or shasum to check the program"
 	[ "${found%% *}" = "$sum" ] || fail "the copy of the program has the wrong checksum"
 	# A host that shares this folder may have been faster. Its worker would crash if its file were replaced.

@@ -56,7 +56,7 @@ func OpenTunnel() (*Tunnel, error) {
 	if t.requests, t.Socket, err = socketPair(); err != nil {
 		return nil, err
 	}
-	if t.session, err = yamux.Client(streams, sessionConfig()); err != nil {
+	if t.session, err = yamux.Client(watched{streams}, sessionConfig()); err != nil {
 		return nil, err
 	}
 	go t.relay()
@@ -89,12 +89,12 @@ func (t *Tunnel) relay() {
 		if err != nil {
 			return
 		}
-		stream, err := t.session.Open()
+		stream, err := t.session.OpenStream()
 		if err != nil {
 			local.Close()
 			return
 		}
-		go splice(local, conn{Conn: stream})
+		go splice(local, conn{Conn: pace(stream, t.session.Ping)})
 	}
 }
 

@@ -15,26 +15,35 @@ import (
 
 // The host speaks first, in lines that begin with marker. Other lines come from the login shell's files.
 //
-//	missing  start.sh lacks the program. An empty line answers when it is this host's turn.
-//	send     The program's bytes answer.
-//	worker   The worker runs. Its token answers, which may be empty.
+//	missing     start.sh lacks the program. An empty line answers when it is this host's turn.
+//	send gzip   A line with a size answers, and then the compressed program, which has that size.
+//	send plain  The same without compression, for a host without gzip.
+//	worker      The worker runs. Its token answers, which may be empty.
 //
 // From then on the streams carry a yamux session. The worker opens a stream for each connection.
 const marker = "millrace-ssh: "
 
 const (
-	// Each end pings the other every pingEvery, and ends the session if the answer takes answerWithin.
-	pingEvery, answerWithin = 2 * time.Second, 15 * time.Second
-	// windowBytes limits a connection's data in transit. Heartbeats have a connection of their own, but wait
-	// behind that data in ssh's buffers.
-	windowBytes = 512 << 10
+	// Each end pings the other every pingEvery, and ends the session if no byte arrives for silentAfter.
+	pingEvery, silentAfter = 2 * time.Second, 15 * time.Second
+	// stuckAfter is yamux's timeout for a ping or a write. It is long, because a full link delays them.
+	stuckAfter = 10 * time.Minute
 )
 
 func sessionConfig() *yamux.Config {
 	c := yamux.DefaultConfig()
-	c.KeepAliveInterval, c.ConnectionWriteTimeout, c.MaxStreamWindowSize = pingEvery, answerWithin, windowBytes
+	c.KeepAliveInterval, c.MaxStreamWindowSize = pingEvery, maxWindow
+	c.ConnectionWriteTimeout, c.StreamOpenTimeout = stuckAfter, stuckAfter
 	c.LogOutput = io.Discard
 	return c
+}
+
+// watched are pipes whose reads fail with os.ErrDeadlineExceeded when the other end is silent.
+type watched struct{ pipes }
+
+func (w watched) Read(b []byte) (int, error) {
+	_ = w.from.SetReadDeadline(time.Now().Add(silentAfter)) // if the pipe is closed, Read fails too
+	return w.pipes.Read(b)
 }
 
 // pipes joins two pipes to a connection.

@@ -31,8 +31,8 @@ const (
 type codec byte
 
 const (
-	codecRaw codec = iota
-	codecS2        // one S2 block, which is smaller than its content
+	codecRaw  codec = iota
+	codecZstd       // one Zstandard frame, which is smaller than its content
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -76,7 +76,7 @@ func parseHeader(b []byte, owed int) (header, error) {
 	switch {
 	case left > MaxFrame, owed > 0 && h.left != owed:
 		return h, errors.New("a frame has an invalid length")
-	case h.codec > codecS2:
+	case h.codec > codecZstd:
 		return h, errors.New("a frame has an unknown codec")
 	case !h.fits():
 		return h, errors.New("a piece of a frame has an invalid length")

@@ -2,6 +2,7 @@ package output
 
 import (
 	"bytes"
+	"encoding/hex"
 	"errors"
 	"io"
 	"math/rand/v2"
@@ -10,8 +11,6 @@ import (
 	"strings"
 	"testing"
 	"testing/iotest"
-
-	"github.com/klauspost/compress/s2"
 
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/tests/storetest"
@@ -88,6 +87,38 @@ func TestOnlySmallerPiecesAreCompressed(t *testing.T) {
 	}
 }
 
+// Hashes have no repeats, but only 16 different bytes. A little noise doesn't end the compression.
+func TestHashesShrinkByHalf(t *testing.T) {
+	hashes := hex.AppendEncode(nil, noise(4*pieceBytes))
+	if n := len(encode(t, true, [][]byte{noise(pieceBytes), hashes})) - pieceBytes; n > len(hashes)*55/100 {
+		t.Errorf("%d hexadecimal digits take %d bytes", len(hashes), n)
+	}
+}
+
+func TestNoiseIsSeldomTried(t *testing.T) {
+	w, tries := Writer{Compress: true}, 0
+	for piece := range slices.Chunk(noise(128*pieceBytes), pieceBytes) {
+		w.scratch = w.scratch[:0]
+		if _, _ = w.Write(piece); len(w.scratch) > 0 {
+			tries++
+		}
+	}
+	if tries < 3 || tries > 10 {
+		t.Errorf("%d of 128 pieces were compressed in vain", tries)
+	}
+}
+
+func BenchmarkCompress(b *testing.B) {
+	for name, data := range map[string][]byte{"hashes": hex.AppendEncode(nil, noise(4<<20)), "noise": noise(8 << 20)} {
+		b.Run(name, func(b *testing.B) {
+			b.SetBytes(int64(len(data)))
+			for b.Loop() {
+				_, _ = (&Writer{To: io.Discard, Compress: true}).Write(data)
+			}
+		})
+	}
+}
+
 // Stored outputs outlive the program that wrote them.
 func TestFormatIsStable(t *testing.T) {
 	const want = "\x00\x00\x00\x09\x00\x00\x00\x09\xe3\x06\x92\x83\x75\x0e\xfb\xd8123456789" +
@@ -161,9 +192,10 @@ func piece(left int, c codec, body []byte) []byte {
 
 func TestForgedPiecesAreRefused(t *testing.T) {
 	for want, data := range map[string][]byte{
-		"a compressed frame has an invalid length": piece(pieceBytes, codecS2, s2.Encode(nil, make([]byte, 16<<20))),
-		"can't be decompressed":                    piece(100, codecS2, []byte{100, 0xff}),
-		"unknown codec":                            piece(1, codecS2+1, []byte{1}),
+		"a compressed frame has an invalid length": piece(pieceBytes, codecZstd, compress(nil, text(600))),
+		"a frame can't be decompressed":            piece(pieceBytes, codecZstd, compress(nil, make([]byte, 16<<20))),
+		"can't be decompressed":                    piece(100, codecZstd, []byte{100, 0xff}),
+		"unknown codec":                            piece(1, codecZstd+1, []byte{1}),
 		"a piece of a frame has an invalid length": piece(1, codecRaw, []byte{1, 2}),
 		": a frame has an invalid length":          append(piece(pieceBytes+2, codecRaw, text(pieceBytes)), piece(1, codecRaw, []byte{1})...),
 	} {
@@ -188,8 +220,8 @@ func TestUploadsAreFramed(t *testing.T) {
 // FuzzReader reads any bytes, and a forged piece that passes the checksums.
 func FuzzReader(f *testing.F) {
 	f.Add(Single([]byte("abc")), uint32(3), byte(codecRaw))
-	f.Add(encode(f, true, [][]byte{text(pieceBytes + 600), nil}), uint32(MaxFrame), byte(codecS2))
-	f.Add(s2.Encode(nil, text(600)), uint32(600), byte(codecS2))
+	f.Add(encode(f, true, [][]byte{text(pieceBytes + 600), nil}), uint32(MaxFrame), byte(codecZstd))
+	f.Add(compress(nil, text(600)), uint32(600), byte(codecZstd))
 	f.Fuzz(func(t *testing.T, data []byte, left uint32, c byte) {
 		for _, data := range [][]byte{data, Append(piece(int(left), codec(c), data))} {
 			frames, err := readAll(inline(t, data), 1000)

@@ -8,8 +8,6 @@ import (
 	"io"
 	"slices"
 
-	"github.com/klauspost/compress/s2"
-
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -177,11 +175,13 @@ func (r *Reader) load(p []byte) error {
 	if err := r.fill(r.body, r.next.bodyIntact); err != nil {
 		return err
 	}
-	if n, err := s2.DecodedLen(r.body); err != nil || n != len(p) {
-		return r.Damaged("a compressed frame has an invalid length")
-	}
-	if _, err := s2.Decode(p, r.body); err != nil {
+	switch content, err := decoder.DecodeAll(r.body, p[:0:len(p)]); {
+	case err != nil:
 		return r.Damaged("a frame can't be decompressed")
+	case len(content) != len(p):
+		return r.Damaged("a compressed frame has an invalid length")
+	case &content[0] != &p[0]: // the decoder wanted spare capacity
+		copy(p, content)
 	}
 	return nil
 }

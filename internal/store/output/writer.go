@@ -3,8 +3,6 @@ package output
 import (
 	"fmt"
 	"io"
-
-	"github.com/klauspost/compress/s2"
 )
 
 const (
@@ -26,10 +24,12 @@ type Writer struct {
 	open      int    // the size of the unfinished piece that ends the buffer, with its header; or 0
 	scratch   []byte // for compression
 	rawPieces int    // how many of the next pieces are not worth an attempt to compress them
+	pause     int    // rawPieces after the next futile attempt
 }
 
-// futilePieces is how many pieces stay raw after a full one that shrank by less than an eighth, as pictures and floats do.
-const futilePieces = 7
+// maxPause is the most pieces that stay raw after a futile attempt: one that saved less than an eighth, as with
+// pictures and floats. The pause doubles with each such attempt in a row.
+const maxPause = 31
 
 // Append appends one uncompressed frame with the concatenated parts to b. An empty frame ends the
 // output. The frame must have at most MaxFrame bytes.
@@ -104,11 +104,14 @@ func (w *Writer) finishPiece(left int) {
 	if w.rawPieces > 0 {
 		w.rawPieces--
 	} else if w.Compress && len(body) >= minCompressBytes {
-		if w.scratch = s2.Encode(w.scratch[:cap(w.scratch)], body); len(w.scratch) < len(body) {
-			h.codec, body = codecS2, body[:copy(body, w.scratch)]
+		w.scratch = compress(w.scratch[:0], body)
+		if len(w.scratch) > len(body)/8*7 {
+			w.rawPieces, w.pause = w.pause, min(2*w.pause+1, maxPause)
+		} else {
+			w.pause = 0
 		}
-		if len(body) > pieceBytes/8*7 {
-			w.rawPieces = futilePieces
+		if len(w.scratch) < len(body) {
+			h.codec, body = codecZstd, body[:copy(body, w.scratch)]
 		}
 	}
 	h.body, h.bodySum = len(body), checksum(body)

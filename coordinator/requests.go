@@ -1,0 +1,71 @@
+package coordinator
+
+import (
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/rpc"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// repeatBeatAfter is the time without a heartbeat after which any other message counts as one.
+const repeatBeatAfter = 2 * time.Second
+
+// requests is a session's stream that joins the pieces of large requests. On a slow link, heartbeats wait behind
+// those. A worker whose messages arrive is alive, so the stream then repeats its last heartbeat.
+type requests struct {
+	sessionStream
+	joined []byte            // the pieces so far
+	beat   *workpb.Heartbeat // without progress; nil before the attach
+	beatAt time.Time
+}
+
+// Recv returns the next whole request.
+func (r *requests) Recv() (*workpb.SessionRequest, error) {
+	for {
+		m, err := r.sessionStream.Recv()
+		if err == nil {
+			m, err = r.join(m)
+		}
+		if err != nil {
+			return nil, err
+		}
+		if m.GetHeartbeat() == nil && r.beat != nil && time.Since(r.beatAt) >= repeatBeatAfter {
+			if m == nil {
+				m = &workpb.SessionRequest{}
+			}
+			m.Heartbeat = r.beat
+		}
+		if h := m.GetHeartbeat(); h != nil || m.GetAttach() != nil {
+			r.beat = &workpb.Heartbeat{Sequence: h.GetSequence(), UsedCores: h.GetUsedCores(), UsedMemoryBytes: h.GetUsedMemoryBytes()}
+			r.beatAt = time.Now()
+		}
+		if m != nil {
+			return m, nil
+		}
+	}
+}
+
+// join returns the request that a message completes; nil if more pieces follow.
+func (r *requests) join(m *workpb.SessionRequest) (*workpb.SessionRequest, error) {
+	switch {
+	case r.joined == nil && len(m.GetPiece()) == 0:
+		return m, nil
+	case len(m.GetPiece()) == 0:
+		return nil, rpc.Errorf(api.Invalid, "the worker sent a request between the pieces of another one")
+	case len(r.joined)+len(m.GetPiece()) > protocol.MaxMessageBytes:
+		return nil, rpc.Errorf(api.Full, "the worker sent a request of more than %d bytes", protocol.MaxMessageBytes)
+	}
+	if r.joined = append(r.joined, m.GetPiece()...); !m.GetLastPiece() {
+		return nil, nil
+	}
+	whole := &workpb.SessionRequest{}
+	if err := proto.Unmarshal(r.joined, whole); err != nil {
+		return nil, rpc.Errorf(api.Internal, "decode the pieces of a worker's request: %v", err)
+	}
+	r.joined = nil
+	return whole, nil
+}

@@ -1,0 +1,38 @@
+package origin
+
+import (
+	"io"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestOnlyALinkThatMakesAStreamWaitIsWorthCompression(t *testing.T) {
+	const size = 8 * streamStartBytes
+	for _, c := range []struct {
+		sentBefore int64
+		wait       time.Duration
+		compressed bool
+	}{{0, 0, true}, {runStartBytes, time.Second, true}, {runStartBytes, 0, false}} {
+		synctest.Test(t, func(t *testing.T) {
+			var ofRun atomic.Int64
+			var sent []byte
+			ofRun.Store(c.sentBefore)
+			p := newPacker(&ofRun, func(data []byte) error {
+				<-time.After(c.wait)
+				sent = append(sent, data...)
+				return nil
+			})
+			for range size / chunkBytes {
+				_, err := p.Write([]byte(content[:chunkBytes]))
+				must(t, err)
+			}
+			must(t, p.Close())
+			n, err := io.Copy(io.Discard, unpack(t.Context(), sent, func() ([]byte, error) { return nil, io.EOF }))
+			if n != size || err != nil || len(sent) < size/4 != c.compressed {
+				t.Errorf("%+v: %d bytes are sent, and %d arrive: %v", c, len(sent), n, err)
+			}
+		})
+	}
+}

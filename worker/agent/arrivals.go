@@ -1,0 +1,83 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"net"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+
+	"github.com/millrace/millrace/internal/awake"
+	"github.com/millrace/millrace/worker/session"
+)
+
+// Arrivals makes a worker's connections to its coordinators, and notes when their bytes arrive. On a full link,
+// a whole message may take longer than the worker waits for a silent coordinator. The zero value is ready.
+type Arrivals struct{ any lastArrival }
+
+// lastArrival is the time at which data last arrived, or was acknowledged; nil before that.
+type lastArrival = atomic.Pointer[time.Time]
+
+// NewClient is grpc.NewClient, for Config.Dial.
+func (a *Arrivals) NewClient(target string, creds credentials.TransportCredentials, options ...grpc.DialOption) (_ Conn, err error) {
+	c := &watchedClient{any: &a.any}
+	c.ClientConn, err = grpc.NewClient(target, append([]grpc.DialOption{grpc.WithTransportCredentials(watchedCreds{creds, c})}, options...)...)
+	return c, err
+}
+
+// watchedClient is a Conn from Arrivals.
+type watchedClient struct {
+	*grpc.ClientConn
+	own lastArrival
+	any *lastArrival
+}
+
+// watchedCreds watch the bytes below TLS. A dialer could do that too, but would turn off gRPC's proxies.
+type watchedCreds struct {
+	credentials.TransportCredentials
+	client *watchedClient
+}
+
+func (c watchedCreds) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	return c.TransportCredentials.ClientHandshake(ctx, authority, &watchedConn{Conn: raw, client: c.client})
+}
+
+// dataBytes is how much must cross a connection, in either direction, before a read counts as an arrival. gRPC
+// answers pings even in a coordinator that is stuck.
+const dataBytes = 4 << 10
+
+type watchedConn struct {
+	net.Conn
+	client  *watchedClient
+	crossed atomic.Int64 // bytes since the last arrival
+}
+
+func (c *watchedConn) Write(p []byte) (int, error) {
+	c.crossed.Add(int64(len(p)))
+	return c.Conn.Write(p)
+}
+
+func (c *watchedConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if n > 0 && c.crossed.Add(int64(n)) >= dataBytes {
+		c.crossed.Store(0)
+		now := awake.Now()
+		c.client.own.Store(&now)
+		c.client.any.Store(&now)
+	}
+	return n, err
+}
+
+// tick tells the machine when bytes have last arrived, and that time has passed.
+func (a *Agent) tick() {
+	at := func(last *lastArrival) session.Time {
+		return session.Time(cmp.Or(last.Load(), &a.started).Sub(a.started))
+	}
+	if l := a.link; l != nil && l.client != nil {
+		a.step(session.Heard{Session: l.number, At: at(&l.client.own), AnyAt: at(l.client.any)})
+	}
+	a.step(session.Ticked{})
+}

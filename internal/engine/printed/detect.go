@@ -6,6 +6,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/reader"
@@ -62,8 +63,9 @@ func layoutOf(step *workpb.Printed, sample reader.Sample) layout {
 
 var (
 	objectStart = regexp.MustCompile(`^\s*(\[\s*)?\{\s*["}]|^\s*\[\s*\]`)
-	columnName  = regexp.MustCompile(`^ *[\pL_%#][\pL\pN_ .%#@/()\[\]-]{0,63}$`)
-	oneWord     = regexp.MustCompile(`^[\pL_][\pL\pN_]*$`)
+	// Compiling these two would add 3 ms to the start of every command.
+	columnName = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^ *[\pL_%#][\pL\pN_ .%#@/()\[\]-]{0,63}$`) })
+	oneWord    = sync.OnceValue(func() *regexp.Regexp { return regexp.MustCompile(`^[\pL_][\pL\pN_]*$`) })
 )
 
 // isJSON reports whether a sample has only JSON objects, or arrays of them.
@@ -123,14 +125,14 @@ func areNames(fields []string) bool {
 		fields = fields[1:]
 	}
 	return !slices.ContainsFunc(fields, func(f string) bool {
-		return !columnName.MatchString(f) || reader.MeansNull(f) || slices.Contains([]string{"nan", "inf"}, sqlname.Fold(f))
+		return !columnName().MatchString(f) || reader.MeansNull(f) || slices.Contains([]string{"nan", "inf"}, sqlname.Fold(f))
 	})
 }
 
 // mayBeTable rules out prose, and lists of words.
 func mayBeTable(names []string, rows [][]string) bool {
 	if len(names) == 1 {
-		return oneWord.MatchString(names[0]) && !slices.ContainsFunc(rows, func(row []string) bool { return !hasNumber(row) })
+		return oneWord().MatchString(names[0]) && !slices.ContainsFunc(rows, func(row []string) bool { return !hasNumber(row) })
 	}
 	return !slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, " ") })
 }
@@ -180,7 +182,7 @@ func (h *headers) settle(step *workpb.Printed, l layout) reader.Dialect {
 
 // inDoubt returns the header that only the agreement of the runs supports, if it has several names.
 func (h *headers) inDoubt() string {
-	if !h.hasRows || h.proven[h.common] || oneWord.MatchString(h.common) {
+	if !h.hasRows || h.proven[h.common] || oneWord().MatchString(h.common) {
 		return ""
 	}
 	return h.common

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 )
 
 // maxHosts limits a list of hosts. Each has an ssh process on this machine.
@@ -26,7 +27,10 @@ type Host struct {
 }
 
 // hostSyntax admits nothing that ssh takes for an option, or that the shell of a ProxyCommand interprets.
-var hostSyntax = regexp.MustCompile(`^(?:([1-9]\d{0,3})/)?((?:\w[\w.@-]{0,254}@)?(?:\w[\w.+-]{0,254}(?::\d{1,5})?|[[:xdigit:]]{0,4}(?::[[:xdigit:]]{0,4}){2,7}))$`)
+// It is slow to compile.
+var hostSyntax = sync.OnceValue(func() *regexp.Regexp {
+	return regexp.MustCompile(`^(?:([1-9]\d{0,3})/)?((?:\w[\w.@-]{0,254}@)?(?:\w[\w.+-]{0,254}(?::\d{1,5})?|[[:xdigit:]]{0,4}(?::[[:xdigit:]]{0,4}){2,7}))$`)
+})
 
 // hostComment matches a comment in a file of hosts.
 var hostComment = regexp.MustCompile(`(^|\s)#.*`)
@@ -44,7 +48,7 @@ func ParseHosts(lists ...string) ([]Host, error) {
 	}
 	var hosts []Host
 	for _, word := range words {
-		parts := hostSyntax.FindStringSubmatch(word)
+		parts := hostSyntax().FindStringSubmatch(word)
 		switch {
 		case strings.HasPrefix(word, "-"):
 			return nil, fmt.Errorf("the host %.80q begins with -: put options for ssh into ~/.ssh/config", word)

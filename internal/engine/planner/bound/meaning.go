@@ -2,9 +2,11 @@ package bound
 
 import (
 	"crypto/sha256"
+	"encoding/hex"
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 )
 
 // meaning is a digest of how a column, or the rows of an operator, are computed. It ignores names, and
@@ -12,8 +14,23 @@ import (
 // tables in the same places and call no volatile function.
 type meaning string
 
+// digest returns the meaning of a list. Each part has its length before it, so different lists have different texts.
 func digest(parts ...any) meaning {
-	return meaning(fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%#v", parts))))
+	text := make([]byte, 0, 512)
+	for _, part := range parts {
+		var s string
+		switch part := part.(type) {
+		case meaning:
+			s = string(part)
+		case string:
+			s = part
+		default:
+			text, s = append(text, '#'), fmt.Sprintf("%#v", part)
+		}
+		text = append(append(strconv.AppendInt(text, int64(len(s)), 10), ':'), s...)
+	}
+	sum := sha256.Sum256(text)
+	return meaning(hex.EncodeToString(sum[:]))
 }
 
 // meanings computes the meanings in one plan, each once.

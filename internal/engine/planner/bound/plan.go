@@ -132,7 +132,14 @@ func decode(document string) (object, error) {
 }
 
 // QuoteInfinity makes valid JSON of DuckDB's, which may have a number like 1e400.
-var QuoteInfinity = strings.NewReplacer(`"value":Infinity`, `"value":"Infinity"`, `"value":-Infinity`, `"value":"-Infinity"`, `"value":NaN`, `"value":"NaN"`).Replace
+func QuoteInfinity(document string) string {
+	if !strings.Contains(document, "Infinity") && !strings.Contains(document, "NaN") { // far quicker than a Replacer
+		return document
+	}
+	return quoteInfinity(document)
+}
+
+var quoteInfinity = strings.NewReplacer(`"value":Infinity`, `"value":"Infinity"`, `"value":-Infinity`, `"value":"-Infinity"`, `"value":NaN`, `"value":"NaN"`).Replace
 
 // The names of the operators of a SELECT.
 const (

@@ -195,6 +195,9 @@ type deriver struct {
 	windowed bool
 	// relations are the tables of a query that is being spread, by the lower-case names that it has for them.
 	relations map[string]*Relation
+
+	printed recent[string]      // see printOver
+	plans   recent[*bound.Plan] // by their queries
 }
 
 // Derive splits a user's query over input or batch into stages. It returns a *Refusal for a query that

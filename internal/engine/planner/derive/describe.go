@@ -45,7 +45,7 @@ func (d *deriver) checkTyped(ctx context.Context, subquery node, columns []*work
 
 // overNoRows returns a query's text with empty tables in place of its data.
 func (d *deriver) overNoRows(ctx context.Context, root node, over []*workpb.Column) (string, error) {
-	return printOver(ctx, d.q, root, func(_ int, table node) string {
+	return d.printOver(ctx, root, func(_ int, table node) string {
 		if r := d.relations[tableName(table)]; r != nil {
 			return "(" + emptyTable(r.Columns) + ")"
 		} else if isData(table) {
@@ -58,18 +58,30 @@ func (d *deriver) overNoRows(ctx context.Context, root node, over []*workpb.Colu
 // printOver returns a query's text with other SQL in place of its tables, which keep their aliases. StandIn
 // gets a copy of each table with its index in tablesBelow, and returns "" to keep it. The SQL is pasted into
 // the text, because it is often larger than the query, and trees are slow to parse and print.
-func printOver(ctx context.Context, q Querier, root node, standIn func(i int, table node) string) (string, error) {
+func (d *deriver) printOver(ctx context.Context, root node, standIn func(i int, table node) string) (string, error) {
 	root = copyOf(root)
-	var pairs []string
-	for i, table := range tablesBelow(root) {
-		if sql := standIn(i, table); sql != "" {
-			marker := newMarker()
-			table["alias"], table["table_name"] = alias(table), marker
-			pairs = append(pairs, marker, sql)
+	var tables []node
+	for n := range objects(root) {
+		if delete(n, "query_location"); isTable(n) {
+			tables = append(tables, n)
 		}
 	}
-	printed, err := printOne(ctx, q, root)
-	return strings.NewReplacer(pairs...).Replace(printed), err
+	standIns := make([]string, len(tables))
+	for i, table := range tables {
+		standIns[i] = standIn(i, table)
+	}
+	return d.printed.get(encode(node{"query": root, "tables": standIns}), func() (string, error) {
+		var pairs []string
+		for i, table := range tables {
+			if standIns[i] != "" {
+				marker := newMarker()
+				table["alias"], table["table_name"] = alias(table), marker
+				pairs = append(pairs, marker, standIns[i])
+			}
+		}
+		printed, err := printOne(ctx, d.q, root)
+		return strings.NewReplacer(pairs...).Replace(printed), err
+	})
 }
 
 // describeText is describe for a query's text.

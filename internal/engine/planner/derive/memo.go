@@ -46,3 +46,25 @@ func (m *Memo) Derive(ctx context.Context, q Querier, query string, table Table)
 	m.known[string(key)] = d
 	return d, nil
 }
+
+// maxRecent is how many values a recent holds. Beyond that it forgets them all.
+const maxRecent = 32
+
+// recent remembers the latest results of a pure function. The steps that spread a query each ask about the
+// same few trees, which are slow to print and to bind. Its zero value is ready.
+type recent[V any] map[string]V
+
+// get returns the value of a key, and computes it if necessary. It remembers no result that has an error.
+func (r *recent[V]) get(key string, compute func() (V, error)) (V, error) {
+	if value, known := (*r)[key]; known {
+		return value, nil
+	}
+	value, err := compute()
+	if err == nil {
+		if *r == nil || len(*r) == maxRecent {
+			*r = recent[V]{}
+		}
+		(*r)[key] = value
+	}
+	return value, err
+}

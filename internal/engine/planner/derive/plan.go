@@ -24,9 +24,9 @@ func because(err error) error {
 
 // boundPlan returns the bound plan of a query, in which the tables have the numbers of tablesBelow. The error
 // is an unsplittable if the query doesn't bind. It is one too if the plan is only partly understood, and then
-// comes with the plan.
+// comes with the plan. Callers share the plan.
 func (d *deriver) boundPlan(ctx context.Context, query node) (*bound.Plan, error) {
-	printed, err := printOver(ctx, d.q, query, func(i int, table node) string {
+	printed, err := d.printOver(ctx, query, func(i int, table node) string {
 		if r := d.relations[tableName(table)]; r != nil {
 			return standIn(i, table, r.Columns)
 		} else if isData(table) {
@@ -37,12 +37,14 @@ func (d *deriver) boundPlan(ctx context.Context, query node) (*bound.Plan, error
 	if err != nil {
 		return nil, err
 	}
-	rows, err := d.q.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), skip_null := true)", printed)
-	if err != nil {
-		return nil, refusal(err)
-	}
-	plan, err := bound.Read(rows[0][0], len(tablesBelow(query)))
-	return plan, cmp.Or(because(err), checkArguments(query))
+	return d.plans.get(printed, func() (*bound.Plan, error) {
+		rows, err := d.q.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), skip_null := true)", printed)
+		if err != nil {
+			return nil, refusal(err)
+		}
+		plan, err := bound.Read(rows[0][0], len(tablesBelow(query)))
+		return plan, cmp.Or(because(err), checkArguments(query))
+	})
 }
 
 // standIn returns the SQL that stands for a table in a bound plan, and gives the table its columns' names.

@@ -143,7 +143,7 @@ func (d *deriver) nest(ctx context.Context, outer, inner string) (string, error)
 	if err != nil {
 		return "", err
 	}
-	return printOver(ctx, d.q, root, func(_ int, table node) string {
+	return d.printOver(ctx, root, func(_ int, table node) string {
 		if isData(table) {
 			return "(" + inner + ")"
 		}

@@ -13,7 +13,8 @@ func walk(v any, visit func(n node) bool) {
 		if !visit(v) {
 			return
 		}
-		for _, k := range childKeys(v) {
+		var room [8]string // on the stack
+		for _, k := range childKeys(v, room[:0]...) {
 			walk(v[k], visit)
 		}
 	case []any:
@@ -23,8 +24,8 @@ func walk(v any, visit func(n node) bool) {
 	}
 }
 
-// childKeys returns the sorted keys under which an object may hold other objects.
-func childKeys(n node) (keys []string) {
+// childKeys returns the sorted keys under which an object may hold other objects. It appends them to an empty list.
+func childKeys(n node, keys ...string) []string {
 	for k, v := range n {
 		_, isObject := v.(node)
 		if l, _ := v.([]any); isObject || len(l) > 0 {

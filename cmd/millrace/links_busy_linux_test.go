@@ -78,10 +78,11 @@ func TestPoolEightBusyLinksSort(t *testing.T) {
 	s := newLinkSite(t, 8, "10mbit")
 	const rows = 480_000
 	s.share("rows.csv", hashRows(rows, unquoted))
+	s.succeeds("run", "FROM input", "/srv/rows.csv", "--batches", "16", "--output-format", "parquet", "-o", "/srv/rows/")
 	up := s.up()
 	var log string
 	received, sent := s.traffic("head", func() {
-		_, log = s.succeeds("submit", "--wait", "SELECT * FROM input ORDER BY v", "/srv/rows.csv", "-o", "/srv/sorted/")
+		_, log = s.succeeds("submit", "--wait", "SELECT * FROM input ORDER BY v", "/srv/rows/", "-o", "/srv/sorted/")
 	})
 	t.Logf("head has received %d bytes, and sent %d: %s", received, sent, log)
 	s.noWorkerDied(up, log)

@@ -169,10 +169,12 @@ func (c *client) start(ctx context.Context, p *process, w worker) error {
 		defer c.copies.Release(1)
 		word, err = ask(strings.NewReader("\n"))
 	}
-	if encoding, ok := strings.CutPrefix(word, "send "); ok {
+	var encoding string
+	var has int64
+	if n, _ := fmt.Sscanf(word, "send %s %d", &encoding, &has); n == 2 && 0 <= has && has < c.program.bytes {
 		c.report(Status{Host: p.host, State: Copying})
 		var content io.Reader
-		if content, err = c.program.content(encoding == "gzip"); err == nil {
+		if content, err = c.program.content(has, encoding == "gzip"); err == nil {
 			word, err = ask(content)
 		}
 	}

@@ -76,24 +76,24 @@ func (p *paced) count(written int) {
 
 // sendPing sends a ping behind all written bytes.
 func (p *paced) sendPing() {
-	behind, began := p.written, time.Now()
+	behind, inTransit, began := p.written, p.written-p.arrived, time.Now()
 	p.pinged = behind
 	go func() {
 		_, _ = p.ping() // if the session has ended, the next write fails
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		gained := max(behind-p.arrived, 0)
-		p.resize(gained, time.Since(began))
+		p.resize(max(inTransit, p.written-p.arrived), gained, time.Since(began))
 		p.arrived += gained
 		p.changed.Broadcast()
 	}()
 }
 
-// resize adapts the window to a round trip that has confirmed some bytes. A window that is in use doubles
-// with each round trip, until the queue in front of the link is too long.
-func (p *paced) resize(gained int64, took time.Duration) {
+// resize adapts the window to a round trip, with the most bytes in transit during it and those that it has confirmed.
+// A window that is in use doubles with each round trip, until the queue in front of the link is too long.
+func (p *paced) resize(inTransit, gained int64, took time.Duration) {
 	p.fastest = min(p.fastest, took)
-	switch allowed, inTransit := p.fastest+maxQueueing, p.written-p.arrived; {
+	switch allowed := p.fastest + maxQueueing; {
 	case took > allowed:
 		p.window = max(min(p.window, inTransit*int64(allowed)/int64(took)), minWindow)
 	case inTransit >= p.window/2:

@@ -26,6 +26,7 @@ func (l *slowLink) backlog() time.Duration {
 }
 
 func (l *slowLink) Write(b []byte) (int, error) {
+	synctest.Wait() // an earlier ping goes first
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.freeAt = time.Now().Add(max(time.Until(l.freeAt), 0) + time.Duration(len(b))*time.Second/time.Duration(l.rate))
@@ -61,7 +62,7 @@ func TestPacedDataFillsTheLinkAndNoBuffer(t *testing.T) {
 	}{
 		{20_000, time.Millisecond, 19_000},
 		{62_500, time.Millisecond, 60_000},
-		{62_500, 600 * time.Millisecond, 50_000},
+		{62_500, 600 * time.Millisecond, 56_000},
 		{1_250_000, 30 * time.Millisecond, 1_200_000},
 		{125_000_000, 30 * time.Millisecond, 30_000_000}, // maxWindow is the limit
 	} {

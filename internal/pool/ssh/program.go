@@ -31,7 +31,7 @@ type program struct {
 	system string // as `uname -sm` prints it
 
 	mu      sync.Mutex
-	gzipped weak.Pointer[bytes.Reader] // the hosts that receive the program at the same time share it
+	gzipped weak.Pointer[bytes.Reader] // the hosts that receive the whole program at the same time share it
 }
 
 // systems has the output of `uname -sm` for each of Go's platforms.
@@ -104,11 +104,11 @@ func (p *program) hash(length int64) (string, error) {
 	return fmt.Sprintf("%x", h.Sum(nil)), err
 }
 
-// content returns a line with a size, and then the program in so many bytes.
-func (p *program) content(gzipped bool) (io.Reader, error) {
-	content := io.NewSectionReader(p.file, 0, p.bytes)
+// content returns a line with a size, and then the program from an offset on, in so many bytes.
+func (p *program) content(from int64, gzipped bool) (io.Reader, error) {
+	content := io.NewSectionReader(p.file, from, p.bytes-from)
 	if gzipped {
-		packed, err := p.compress()
+		packed, err := p.compress(from)
 		if err != nil {
 			return nil, fmt.Errorf("compress this program: %w", err)
 		}
@@ -120,21 +120,21 @@ func (p *program) content(gzipped bool) (io.Reader, error) {
 // memberBytes is the part of the program that one core compresses at a time. A gzip file may have many members.
 const memberBytes = 4 << 20
 
-// compress returns the program as a gzip file.
-func (p *program) compress() (*bytes.Reader, error) {
+// compress returns the program from an offset on as a gzip file.
+func (p *program) compress(from int64) (*bytes.Reader, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if packed := p.gzipped.Value(); packed != nil {
+	if packed := p.gzipped.Value(); packed != nil && from == 0 {
 		return packed, nil
 	}
-	members := make([][]byte, p.bytes/memberBytes+1)
+	members := make([][]byte, (p.bytes-from)/memberBytes+1)
 	var cores errgroup.Group
 	cores.SetLimit(runtime.GOMAXPROCS(0))
 	for i := range members {
 		cores.Go(func() error {
 			var member bytes.Buffer
 			w := gzip.NewWriter(&member)
-			_, err := io.Copy(w, io.NewSectionReader(p.file, int64(i)*memberBytes, memberBytes))
+			_, err := io.Copy(w, io.NewSectionReader(p.file, from+int64(i)*memberBytes, memberBytes))
 			err = errors.Join(err, w.Close())
 			members[i] = member.Bytes()
 			return err
@@ -144,7 +144,9 @@ func (p *program) compress() (*bytes.Reader, error) {
 		return nil, err
 	}
 	packed := bytes.NewReader(slices.Concat(members...))
-	p.gzipped = weak.Make(packed)
+	if from == 0 {
+		p.gzipped = weak.Make(packed)
+	}
 	return packed, nil
 }
 

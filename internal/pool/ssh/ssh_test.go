@@ -2,6 +2,7 @@ package ssh
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -212,6 +213,26 @@ func TestProgramIsSentCompressedIfTheHostHasGzip(t *testing.T) {
 		if sent.Size() < h.program.bytes/10 != compressed {
 			t.Errorf("after %q, %d bytes are sent for a program of %d", login, sent.Size(), h.program.bytes)
 		}
+	}
+}
+
+func TestAnInterruptedCopyContinues(t *testing.T) {
+	// The first login loses its input after 300 kB. The second counts its input.
+	h := newLocalHost(t, `cd; rm -f in; mkfifo in; exec 3<&0
+		if [ -e once ]; then tee sent; else : >once; dd bs=1 count=300000; fi <&3 >in 2>/dev/null & exec <in 3<&-`)
+	path, noise := os.Getenv("HOME")+"/program", make([]byte, 400_000)
+	rand.Read(noise)
+	text, err := os.ReadFile(path)
+	check(t, err, os.WriteFile(path, append(text, noise...), 0o755))
+	h.program, err = openProgram(path)
+	check(t, err)
+	h.fails(t, "a", "")
+	h.holds(t, "part."+h.program.sum)
+	h.fails(t, "a", oddArgument)
+	h.holds(t, h.program.sum)
+	sent, err := os.Stat(os.Getenv("HOME") + "/sent")
+	if check(t, err, h.program.file.Close()); sent.Size() > h.program.bytes/2 {
+		t.Errorf("%d of %d bytes are sent the second time", sent.Size(), h.program.bytes)
 	}
 }
 

@@ -12,19 +12,25 @@ make_private() {
 		fail "can't make $1 a private folder; $elsewhere"
 }
 
+# A short job may end before a slow copy does. The next run continues that copy, unless it has filled the disk.
+put_aside() {
+	[ -s "$part" ] && [ $(wc -c <"$part") -lt "$size" ] && head -c 1048576 /dev/zero >"$part.room" && mv -f "$part" "part.$sum"
+} 2>/dev/null
+
 install() (
 	umask 077
 	cd "$folder" && part=$(mktemp part.XXXXXXXX) || fail "can't write to $folder; $elsewhere"
-	trap 'rm -f "$part"' EXIT
+	trap 'put_aside; rm -f "$part" "$part.room"' EXIT
 	trap 'exit 1' HUP INT PIPE TERM
 	# The three versions that were started last stay, and so does all that was used in the last day.
 	for old in $(ls -t | grep '^[0-9a-f]\{64\}$' | tail -n +4) part.*; do
 		find "$old" -prune -mtime +0 -exec rm -rf {} +
 	done 2>/dev/null
 	if command -v gzip >/dev/null; then encoding=gzip unpack='gzip -d'; else encoding=plain unpack=cat; fi
-	say "send $encoding"
+	mv -f "part.$sum" "$part" 2>/dev/null
+	say "send $encoding $(($(wc -c <"$part")))"
 	read -r bytes || exit
-	head -c "$bytes" | $unpack >"$part" || fail "no room for the program in $folder; $elsewhere"
+	head -c "$bytes" | $unpack >>"$part" || fail "no room for the program in $folder; $elsewhere"
 	found=$(checksum <"$part") || fail "it needs sha256sum or shasum to check the program"
 	[ "${found%% *}" = "$sum" ] || fail "the copy of the program has the wrong checksum"
 	# A host that shares this folder may have been faster. Its worker would crash if its file were replaced.

@@ -15,10 +15,10 @@ import (
 
 // The host speaks first, in lines that begin with marker. Other lines come from the login shell's files.
 //
-//	missing     start.sh lacks the program. An empty line answers when it is this host's turn.
-//	send gzip   A line with a size answers, and then the compressed program, which has that size.
-//	send plain  The same without compression, for a host without gzip.
-//	worker      The worker runs. Its token answers, which may be empty.
+//	missing       start.sh lacks the program. An empty line answers when it is this host's turn.
+//	send gzip N   The host has the first N bytes. A line with a size answers, and then the compressed rest.
+//	send plain N  The same without compression, for a host without gzip.
+//	worker        The worker runs. Its token answers, which may be empty.
 //
 // From then on the streams carry a yamux session. The worker opens a stream for each connection.
 const marker = "millrace-ssh: "

@@ -16,6 +16,7 @@ import (
 //	object                        created by              deleted
 //	jobs/N/stage-S/… output       a worker, or pack       when its last reader is done, or the job ends
 //	  of the last stage           a worker, or pack       when the job is forgotten; with --keep 0, once read
+//	  that a worker holds         that worker, if asked   with its stage's other outputs
 //	  of a stream                 a worker, or pack       when the next checkpoint is durable
 //	jobs/N/stage-1000/… letters   a worker, or pack       when they are dropped, or the job is forgotten
 //	jobs/N/upload/…               UploadFile              when the job ends and keeps nothing, or is forgotten

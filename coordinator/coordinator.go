@@ -115,7 +115,7 @@ func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	workpb.RegisterWorkerServiceServer(services, c.WorkerService())
 	workpb.RegisterRelayServiceServer(services, &relayService{c: c})
 	services.RegisterService(&flight.Desc, &flightService{c: c})
-	remote.Register(services, c.config.Store, c.permitObject)
+	remote.Register(services, c.config.Store, c.permitObject, c.checkReader)
 	healthpb.RegisterHealthServer(services, c.health)
 	reflection.Register(publicServices{services})
 	return services

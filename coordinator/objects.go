@@ -37,6 +37,22 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 	return rpc.Errorf(api.Forbidden, "%s needs a lease with a valid seal to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
 }
 
+// checkReader authorizes a worker's read of an output from its holder, as permitObject would a read from the store.
+func (c *Coordinator) checkReader(ctx context.Context, r *workpb.CheckReaderRequest) error {
+	lease := r.GetLease()
+	if err := c.config.Bans.Check(identity.Peer{Name: r.GetCertificate(), Token: r.GetToken()}); err != nil {
+		return err
+	}
+	if !(sealer{c.config.LeaseKeys, r.GetCertificate(), lease.GetWorker()}).valid(lease) {
+		return rpc.Errorf(api.Forbidden, "a worker needs a lease with a valid seal to read %s", r.GetName())
+	}
+	l, err := c.leading(ctx)
+	if err != nil {
+		return err
+	}
+	return l.permitLease(ctx, lease, remote.Read, r.GetName())
+}
+
 // permitLease runs leaseCovers in the owner, and checks whose bookmark the object is part of.
 func (l *leader) permitLease(ctx context.Context, lease *workpb.LeaseProof, op remote.Op, object string) error {
 	err := l.authorize(ctx, func() error { return l.leaseCovers(lease, op, object) })

@@ -210,6 +210,9 @@ func (r *reading) find() (found, error) {
 	if sj.MayReplan() || sj.MayRestart() && !sj.Settings.Rereads { // the last stage or the header's types may still change
 		return found{}, nil
 	}
+	if sj.MayLoseResult() {
+		return found{}, nil
+	}
 	if err := r.open(sj); err != nil {
 		return found{}, err
 	}

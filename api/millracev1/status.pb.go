@@ -48,8 +48,8 @@ const (
 	// On this worker, a file or folder is missing or differs from the plan. Another worker is tried,
 	// which costs no retry. The job fails when no worker is left.
 	OutcomeClass_OUTCOME_CLASS_INPUT_GONE OutcomeClass = 8
-	// Returned before it started, during a drain, or after the worker repaired its temporary folder.
-	// It costs no retry.
+	// Returned before it started, during a drain, after the worker repaired its temporary folder, or
+	// because it can't fetch its input from another worker. It costs no retry.
 	OutcomeClass_OUTCOME_CLASS_RETURNED OutcomeClass = 9
 	// Revoked by the coordinator. It costs no retry.
 	OutcomeClass_OUTCOME_CLASS_CANCELLED OutcomeClass = 10

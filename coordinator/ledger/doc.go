@@ -99,6 +99,8 @@
 //   - May a batch without retries have run under an earlier leader? settleStarts in norerun.go.
 //   - Can a failed job continue, and from where? resumable in jobs.go, reopen in state/reopen.go.
 //   - May a job start again with wider types? MayRestart in state/restart.go.
+//   - May an output stay on its worker? MayHold in state/holders.go.
+//   - When is such an output lost? holdersUnreachable in holders.go.
 //   - Is a worker dead, or quarantined? Dead in workers/worker.go, Fail in workers/worker.go.
 //   - Does this outcome count? WhyObsolete in state/ranges.go.
 //   - How are facts and snapshots stored? Encode in state/codec.go, Snapshot in state/snapshot.go.

@@ -174,6 +174,12 @@ type (
 		Session  plan.SessionID
 		Outcomes []*workpb.Outcome
 	}
+	// HandedOver: a worker holds no more outputs of a job.
+	HandedOver struct {
+		Worker  plan.WorkerID
+		Session plan.SessionID
+		Job     plan.JobID
+	}
 	// WorkerDraining: a worker wants no more leases.
 	WorkerDraining struct {
 		Worker  plan.WorkerID

@@ -34,6 +34,8 @@ func (l *Ledger) stageBlocked(k *work) why.Reason {
 		return why.Reason{Kind: why.Earlier}
 	case j.Paused:
 		return why.Reason{Kind: why.Paused}
+	case j.awaitedHolder() != nil:
+		return why.Reason{Kind: why.Holder, Name: string(j.awaitedHolder().worker)}
 	case k.full() || j.leases >= l.coresFor(k):
 		return why.Reason{Kind: why.Limit, N: k.countedLeases()}
 	case l.now < due && k.scans():
@@ -215,7 +217,7 @@ func (l *Ledger) readable(k *work) plan.Position {
 	if k.job.Unordered(k.stage) {
 		most *= unorderedLead
 	}
-	hasReader := g.Apart && !k.plan.GetFeeds()
+	hasReader := g.Apart && !k.plan.GetFeeds() && !k.job.HasHolders() // see MayLoseResult
 	if !hasReader || g.Bytes < l.cfg.UnreadBytes && len(g.Done.List)-g.Done.After(read) < most {
 		return k.enoughAt()
 	}

@@ -50,6 +50,8 @@ type job struct {
 	cutOff   why.CutOff
 	failing  *failing // may be nil
 
+	handOvers []*handOver // of the holders that a reader could not reach
+
 	arriving   plan.Time // when its client last uploaded
 	runnableAt plan.Time // when a worker last ran it, or could have
 

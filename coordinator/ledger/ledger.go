@@ -251,6 +251,8 @@ func (l *Ledger) handle(e Event) {
 		l.permitsAsked(e)
 	case OutcomesReported:
 		l.outcomesReported(e)
+	case HandedOver:
+		l.handedOver(e)
 	case WorkerDraining:
 		l.workerDraining(e)
 	case ClockRead:

@@ -66,6 +66,13 @@ type (
 		Step    uint32
 		Calls   int
 	}
+	// HandOver asks a worker to move the outputs that it holds for a job to the store. It answers
+	// with [HandedOver].
+	HandOver struct {
+		Worker  plan.WorkerID
+		Session plan.SessionID
+		Job     plan.JobID
+	}
 	// DrainWorker asks a worker to finish its running leases within a time, and leave.
 	DrainWorker struct {
 		Worker  plan.WorkerID
@@ -127,6 +134,11 @@ type (
 	}
 	// DropObjects deletes single objects.
 	DropObjects struct{ Objects []string }
+	// DropHeld deletes objects on their holder. If the order is lost, they stay until their job ends.
+	DropHeld struct {
+		Worker  plan.WorkerID
+		Objects []string
+	}
 	// StageEnded announces that a job has left a stage with warm processes. Workers end them.
 	StageEnded struct {
 		Job   plan.JobID

@@ -52,6 +52,9 @@ func (l *Ledger) outcome(w *workers.Worker, o *workpb.Outcome) {
 	refused := ""
 	if plan.Succeeded(o.Class) {
 		refused = cmp.Or(l.whyStale(fence, o.Kind, r), x.whyNotOf(o))
+		if refused == "" && o.Output.GetHolder() != nil && !l.jobs[r.Job].MayHold(r.Stage) {
+			refused = "its output must be in the store"
+		}
 		if early := o.Stop != nil || o.ReleasedFrom > 0; refused == "" && early && !l.workOf(r).mayStop() {
 			l.refuseStop(x, w, o)
 			return
@@ -91,12 +94,14 @@ func (l *Ledger) batchFailed(x *lease, o *workpb.Outcome) {
 	elapsed := o.Elapsed.AsDuration()
 	handedBack := o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled
 	switch {
+	case handedBack && len(o.UnreachableHolders) > 0:
+		l.holdersUnreachable(x, o)
 	case handedBack && elapsed > 0:
 		l.end(x, stopped, "")
 	case handedBack || x.readopted:
 		l.end(x, returned, "")
 	case asksForWiderTypes(o) && x.restartsJob():
-		l.restart(x, o)
+		l.restart(x, o, &facts.JobRestarted{Cause: &pb.Failure{Widenings: o.Failure.Widenings}})
 	default:
 		l.end(x, reported, "")
 		l.fail(x, attemptError{class: o.Class, failure: o.Failure, reason: reasonOf(o.Failure), fence: x.fence, callRetries: o.CallRetries}, x.slotTime(elapsed))

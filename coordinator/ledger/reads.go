@@ -173,6 +173,7 @@ func (l *Ledger) dropReleased(j *job) {
 			l.dropOutputs(r.Outputs, 0, endOfInput)
 		default:
 			l.promise(DropStage{j.ID, r.Stage})
+			l.dropHeld(r.Outputs, 0, endOfInput)
 		}
 	}
 }

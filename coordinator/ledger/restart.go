@@ -1,7 +1,6 @@
 package ledger
 
 import (
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -21,19 +20,19 @@ func (x *lease) restartsJob() bool {
 	return !x.duplicate && x.task.mayRestart() && !x.task.unneeded()
 }
 
-// restart starts a job again with the wider column types that an attempt asks for.
-func (l *Ledger) restart(x *lease, o *workpb.Outcome) {
+// restart ends an attempt, and starts its job again. The fact has only the cause.
+func (l *Ledger) restart(x *lease, o *workpb.Outcome, f *facts.JobRestarted) {
 	j := x.task.work.job
 	l.end(x, reported, "")
 	j.time.Refused += x.slotTime(o.Elapsed.AsDuration())
-	l.cancelAll(j, "the job starts again with wider types")
+	l.cancelAll(j, "the job starts again")
 	for _, g := range j.Stages {
 		l.dropOutputs(g.Done.List, 0, endOfInput) // by name: the new run uses the same store folders
 	}
 	l.dropOutputs(j.Letters.Done.List, 0, endOfInput)
-	cause := &pb.Failure{Widenings: o.Failure.Widenings}
-	l.record(&facts.JobRestarted{Job: uint64(j.ID), Cause: cause, Time: l.takeSlotTime(j), Numbered: j.batches})
-	j.lettersPacked, j.sent = 0, 0
+	f.Job, f.Time, f.Numbered = uint64(j.ID), l.takeSlotTime(j), j.batches
+	l.record(f)
+	j.lettersPacked, j.sent, j.handOvers = 0, 0, nil
 	j.chronicle.Restart()
 	l.openStages(j, j.works...)
 	l.newWork = true

@@ -129,8 +129,9 @@ func (l *Ledger) dropOutputs(list []state.Span, from, to plan.Position) {
 		}
 	}
 	if len(objects) > 0 {
-		l.promise(DropObjects{objects})
+		l.promise(DropObjects{objects}) // a holder may have moved its objects there
 	}
+	l.dropHeld(list, from, to)
 }
 
 // resultSent resumes a job that waits for its reader.

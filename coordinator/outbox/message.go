@@ -12,6 +12,9 @@ import (
 // count returns the number of items in a message.
 func count(m *workpb.SessionResponse) int {
 	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs) + len(m.StoppedJobs) + len(m.Permits) + len(m.EndedStages)
+	if n += len(m.HandOver); len(m.DropHeld) > 0 { // a stage may have more outputs than a queue has room
+		n++
+	}
 	if m.Attached != nil || m.Heartbeat != 0 || m.Drain || m.Warning+m.StoreProbe != "" {
 		n++
 	}
@@ -44,6 +47,8 @@ func join(m, later *workpb.SessionResponse) {
 	m.Revokes = append(m.Revokes, later.Revokes...)
 	m.Permits = append(m.Permits, later.Permits...)
 	m.EndedStages = append(m.EndedStages, later.EndedStages...)
+	m.HandOver = append(m.HandOver, later.HandOver...)
+	m.DropHeld = append(m.DropHeld, later.DropHeld...)
 	m.StoppedJobs = append(m.StoppedJobs, later.StoppedJobs...)
 	m.EndedJobs = append(m.EndedJobs, later.EndedJobs...)
 }
@@ -64,12 +69,14 @@ func split(m *workpb.SessionResponse, room int) (first *workpb.SessionResponse) 
 	first.StoreProbe, m.StoreProbe = m.StoreProbe, ""
 	first.Permits, m.Permits = m.Permits, nil
 	first.EndedStages, m.EndedStages = m.EndedStages, nil
+	first.HandOver, m.HandOver = m.HandOver, nil
 	first.Acks, m.Acks = cut(&room, m.Acks, ackSize)
 	first.StoppedJobs, m.StoppedJobs = cut(&room, m.StoppedJobs, jobSize) // before the grants of a retry
 	first.Jobs, m.Jobs = cut(&room, m.Jobs, contextSize)
 	first.Grants, m.Grants = cut(&room, m.Grants, leaseSize)
 	first.Revokes, m.Revokes = cut(&room, m.Revokes, revokeSize)
 	first.EndedJobs, m.EndedJobs = cut(&room, m.EndedJobs, jobSize)
+	first.DropHeld, m.DropHeld = cut(&room, m.DropHeld, func(object string) int { return len(object) })
 	return first
 }
 

@@ -157,6 +157,9 @@ func notes(v why.Job) []*pb.Note {
 	if v.RestartedBy != nil {
 		parts = append([]*pb.Note{protocol.RestartNote(v.RestartedBy.Widenings)}, parts...) // the planner's notes may widen further
 	}
+	if v.LostHolder != "" {
+		parts = append(parts, note.LostHolder.New("worker", v.LostHolder))
+	}
 	for _, u := range v.Unable[:min(len(v.Unable), maxUnable)] {
 		parts = append(parts, note.Scheduling.New("detail", fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason)))
 	}

@@ -8,6 +8,7 @@ package wire
 import (
 	"fmt"
 	"maps"
+	"net/netip"
 	"slices"
 	"time"
 
@@ -30,7 +31,7 @@ func Attached(a *workpb.Attach) ledger.WorkerAttached {
 		held.Kind = known(held.Kind)
 	}
 	for _, o := range a.GetOutcomes() {
-		checkOutcome(o)
+		checkOutcome(o, plan.WorkerID(a.GetWorker()))
 	}
 	crash, timeLeft := a.GetCrash(), a.GetTimeLeft().AsDuration()
 	if a.GetTimeLeft() != nil {
@@ -86,10 +87,13 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *workpb.SessionReque
 		events = append(events, ledger.WorkerDraining{Worker: worker, Session: session})
 	}
 	for _, o := range r.GetOutcomes() {
-		checkOutcome(o)
+		checkOutcome(o, worker)
 	}
 	if len(r.GetOutcomes()) > 0 {
 		events = append(events, ledger.OutcomesReported{Worker: worker, Session: session, Outcomes: r.GetOutcomes()})
+	}
+	for _, job := range r.GetHandedOver()[:min(len(r.GetHandedOver()), maxCredit)] {
+		events = append(events, ledger.HandedOver{Worker: worker, Session: session, Job: plan.JobID(job)})
 	}
 	if c := r.GetCredit(); c != nil {
 		events = append(events, ledger.CreditGranted{
@@ -107,7 +111,7 @@ const maxNameBytes = 500
 
 // checkOutcome brings an outcome within the limits, and drops the unknown fields of the parts that
 // the ledger keeps, except in a plan. An invalid plan or output turns a success into a failure.
-func checkOutcome(o *workpb.Outcome) {
+func checkOutcome(o *workpb.Outcome, worker plan.WorkerID) {
 	o.Kind, o.Failure = known(o.Kind), protocol.ClipFailure(o.Failure)
 	switch known(o.Class) {
 	case plan.ClassUnspecified, plan.ClassExpired, plan.ClassCrashed: // from a newer worker, or only for the ledger to decide
@@ -143,8 +147,12 @@ func checkOutcome(o *workpb.Outcome) {
 		return
 	}
 	var err error
+	holder := o.Output.GetHolder()
 	if o.Output, err = checkedOutput(o.Output, o.Range, o.Fence); err == nil && o.Letters != nil {
 		o.Letters, err = checkedOutput(o.Letters, output.Letters(o.Range), o.Fence)
+	}
+	if err == nil && holder != nil && o.Output.GetObject() != "" {
+		o.Output.Holder, err = checkedHolder(holder, worker)
 	}
 	if err == nil && o.Stop != nil {
 		err = checkStop(o)
@@ -233,6 +241,15 @@ func checkedOutput(m *workpb.Output, r *pb.Range, f *workpb.Fence) (_ *workpb.Ou
 		Object: object, ObjectBytes: max(m.ObjectBytes, 0), Data: data, SeekPoints: points, IndexBytes: max(m.IndexBytes, 0),
 	}
 	return m, nil
+}
+
+// checkedHolder returns the holder of an output that a worker reports.
+func checkedHolder(m *workpb.Holder, worker plan.WorkerID) (*workpb.Holder, error) {
+	address, err := netip.ParseAddrPort(protocol.Clip(m.GetAddress(), maxNameBytes))
+	if err != nil {
+		return nil, fmt.Errorf("the address at which the worker holds its output: %w", err)
+	}
+	return &workpb.Holder{Worker: string(worker), Address: address.String()}, nil
 }
 
 // checkPlan rejects a plan with another lease's file list, or with an enum value that this version

@@ -184,11 +184,12 @@ func checkUntil(flags *pflag.FlagSet, spec *pb.JobSpec) error {
 // runOptions are the flags that are specific to `millrace run`.
 type runOptions struct {
 	runner.Local
-	gpuDevices string
-	dryRun     bool
-	web        bool
-	hosts      string
-	hostsFlag  *pflag.Flag
+	gpuDevices   string
+	dryRun       bool
+	web          bool
+	hosts        string
+	hostsFlag    *pflag.Flag
+	exchangePort string
 }
 
 func addRunFlags(cmd *cobra.Command) *runOptions {
@@ -209,6 +210,7 @@ func addMachineFlags(cmd *cobra.Command) *runOptions {
 	addGPUFlag(f, &o.gpuDevices)
 	f.StringVar(&o.hosts, "ssh", "", "run the batches on these `hosts`, such as node1,ada@node2; 4/node1 runs four at once there")
 	o.hostsFlag = f.Lookup("ssh")
+	addExchangeFlag(f, &o.exchangePort)
 	f.StringArrayVar(&o.Files, "upload-file", nil, "with --ssh, also send this `file` or folder for the program or function, such as a model (repeatable)")
 	return o
 }
@@ -295,7 +297,7 @@ func (a *app) run(ctx context.Context, job *newJob, o *runOptions) (err error) {
 	if mayContinue := o.Key != "" || job.Spec.GetIncremental() || o.Retries != nil; o.IfChanged != "" && !mayContinue {
 		return usage("--if-changed needs an earlier run to compare with: add --key NAME, or leave it out")
 	}
-	o.Resources = &recordpb.Resources{Slots: int32(o.Slots), MemoryBytes: o.MemoryBytes, Hosts: o.hosts, GpuDevices: o.gpuDevices, Files: o.Files}
+	o.Resources = &recordpb.Resources{Slots: int32(o.Slots), MemoryBytes: o.MemoryBytes, Hosts: o.hosts, GpuDevices: o.gpuDevices, ExchangePort: o.exchangePort, Files: o.Files}
 	o.OutputFile, o.FilledTimeZone, o.Definitions = job.report.file, job.LocalTimeZone, runner.DefinitionsIn(job.Files...)
 	job.report.onHosts, job.report.store = len(o.Hosts) > 0, location.Redacted(o.Store)
 	job.report.overwrite = job.report.overwrite || o.MayReplace(ctx)

@@ -73,7 +73,7 @@ func submitGroups() []flagGroup {
 	}
 	for _, group := range runGroups {
 		group.flags = slices.DeleteFunc(slices.Clone(group.flags), func(name string) bool {
-			return slices.Contains([]string{"slots", "ssh", "upload-file", "dry-run", "web", reportFlag, "gpu-devices", "max-memory", "keep", "store", "key"}, name)
+			return slices.Contains([]string{"slots", "ssh", "upload-file", "exchange-port", "dry-run", "web", reportFlag, "gpu-devices", "max-memory", "keep", "store", "key"}, name)
 		})
 		groups = append(groups, group)
 	}

@@ -63,7 +63,7 @@ var workerGroups = []flagGroup{
 	{"Give jobs access", []string{"data-root", "allow-command", "owner", "only-for", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox"}},
 	{"Limit resources", []string{"slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir"}},
 	{"Leave", []string{"idle-exit", "until", "drain-within"}},
-	{"Addresses", []string{"gossip", "advertise", "gossip-profile"}},
+	{"Addresses", []string{"gossip", "advertise", "gossip-profile", "exchange-port"}},
 	{"Security", securityFlags},
 	{"Monitoring", monitoringFlags},
 	{"Other flags", []string{"help"}},
@@ -115,6 +115,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.Pairs(&c.PythonEnvs, "python-env", "name=path", "let jobs run Python functions in this virtual environment or interpreter", checkPythonEnv)
 	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", box.Sandboxes...)
 	f.Text(&c.Gossip, "gossip", "host:port", "port 7403; a free one if that is taken, or on loopback", "the address for gossip")
+	addExchangeFlag(f, &c.ExchangePort)
 	addNetworkFlags(f, networkSettings{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
 	f.Secret(&c.Token, "token", "token", "join with this token or token file instead of a certificate and keys")
 	addMonitoringFlags(f, &c.Watch)
@@ -122,6 +123,10 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.Deadline(&c.Until, "until", "exit by this time (RFC 3339, or from now: 4h), and take no batch that won't fit")
 	f.Duration(&c.DrainWithin, "drain-within", "", 0, "how long a drain waits for running batches")
 	return c
+}
+
+func addExchangeFlag(f settings.Flags, port *string) {
+	f.Text(port, "exchange-port", "port", "any free one", "the port at which workers fetch each other's parts of a large join, group or sort; none forbids it")
 }
 
 func addGPUFlag(f settings.Flags, list *string) {

@@ -33,7 +33,7 @@ var runGroups = []flagGroup{
 	{"Inspect the job", []string{"explain", "dry-run", "web", reportFlag, "stats", "events", "quiet", "name", "help"}},
 	{"Run a program (--command)", []string{"each-line", "tag", "shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
 	{"Call a Python function (--python)", []string{"python-arg", "threads", "python-batches", "size", "python-format", "python-interpreter"}},
-	{"Use other machines", []string{"ssh", "upload-file"}},
+	{"Use other machines", []string{"ssh", "upload-file", "exchange-port"}},
 	{"Follow a stream", []string{"follow", "since", "until", "results", "late", "keep-late", "latency", "idle", "on-gap"}},
 	{"Tune resources and batch sizes (automatic by default)", []string{"slots", "cpus", "gpus", "gpu-devices", "rate", "max-memory", "concurrency",
 		"batches", "batch-records", "batch-bytes", "batch-files", "partitions", "speculate", "delay"}},

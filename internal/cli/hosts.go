@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/worker/agent"
+	"github.com/millrace/millrace/worker/holder"
 	"github.com/millrace/millrace/worker/server"
 )
 
@@ -23,6 +24,9 @@ const hostLabel = "millrace-run"
 
 // useHosts applies --ssh. The flags for resources then describe each host. A dry run needs no hosts.
 func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
+	if err := holder.CheckPort(o.exchangePort); err != nil {
+		return usage("%w", err)
+	}
 	if o.hosts == "" || o.dryRun {
 		return nil
 	}
@@ -39,6 +43,9 @@ func (o *runOptions) useHosts(spec *pb.JobSpec) (err error) {
 	}
 	if o.MemoryBytes > 0 {
 		o.HostArgs = append(o.HostArgs, fmt.Sprint("--max-memory=", max(o.MemoryBytes, minWorkerMemory)))
+	}
+	if o.exchangePort != "" {
+		o.HostArgs = append(o.HostArgs, "--exchange-port="+o.exchangePort)
 	}
 	if o.gpuDevices != "" {
 		o.HostArgs = append(o.HostArgs, "--gpu-devices="+o.gpuDevices)
@@ -72,7 +79,7 @@ func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) err
 	}
 	err = runner.RunHost(ctx, agent.Config{
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes, GPUs: gpus, Dial: dial,
-		Version: c.Version, Functions: c.Functions, Supervisor: c.Supervisor, Logger: c.Logger,
+		Version: c.Version, Functions: c.Functions, Supervisor: c.Supervisor, Logger: c.Logger, Exchange: holder.Network{Listen: c.ExchangeAddress()},
 	})
 	if ctx.Err() != nil { // an error makes the origin give up this worker's batches at once
 		return failed(errors.New("its worker was stopped"))

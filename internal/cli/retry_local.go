@@ -31,7 +31,7 @@ func (a *app) retryLocal(ctx context.Context, rec *record.Record, changes *pb.Re
 	if !o.hostsFlag.Changed { // an empty value brings the job back to this machine
 		o.hosts = had.GetHosts()
 	}
-	o.gpuDevices = cmp.Or(o.gpuDevices, had.GetGpuDevices())
+	o.gpuDevices, o.exchangePort = cmp.Or(o.gpuDevices, had.GetGpuDevices()), cmp.Or(o.exchangePort, had.GetExchangePort())
 	o.Files = slices.Concat(had.GetFiles(), o.Files)
 
 	if err := report.restore(rec); err != nil {

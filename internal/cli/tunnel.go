@@ -30,7 +30,7 @@ func (a *app) openTunnel(ctx context.Context, c *server.Config) (context.Context
 	if err != nil {
 		return ctx, workerTunnel{}, fmt.Errorf("connect through ssh: %w", err)
 	}
-	c.Tunneled, c.Token = true, tunnel.Token
+	c.Tunneled, c.Token, c.TunnelHost = true, tunnel.Token, ssh.LocalHost()
 	c.Join, c.TLS, c.Watch = nil, identity.Files{}, telemetry.Addresses{} // the host's config file may be for another cluster
 	ctx, drain := context.WithCancelCause(ctx)
 	stopNow, stop := context.WithCancelCause(a.stopNow)

@@ -34,7 +34,7 @@ var poolName = regexp.MustCompile(`^[a-z]([a-z0-9-]{0,28}[a-z0-9])?$`)
 var (
 	upPoolFlags   = []string{"min", "max", "idle-exit", "name"}
 	upWorkerFlags = []string{"data-root", "allow-command", "owner", "only-for", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox",
-		"label", "zone", "slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir", "drain-within"}
+		"label", "zone", "slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir", "drain-within", "exchange-port"}
 	upCoordinatorFlags = []string{"listen", "advertise", "store", "keep-for", "quota", "metrics"}
 
 	upFlagsInBrief = []commonFlag{

@@ -2351,7 +2351,8 @@ func (x *Revision) GetRetries() uint32 {
 	return 0
 }
 
-// JobRestarted: a job starts again with wider column types. Its plan and outputs are discarded.
+// JobRestarted: a job starts again, with wider column types or after the loss of a holder. Its plan and
+// outputs are discarded.
 type JobRestarted struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Job   uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
@@ -2360,7 +2361,9 @@ type JobRestarted struct {
 	// The job's slot time since it was last logged.
 	Time *millracev1.SlotTime `protobuf:"bytes,3,opt,name=time" json:"time,omitempty"`
 	// The highest batch number so far. The new run continues after it.
-	Numbered      uint32 `protobuf:"varint,4,opt,name=numbered" json:"numbered,omitempty"`
+	Numbered uint32 `protobuf:"varint,4,opt,name=numbered" json:"numbered,omitempty"`
+	// In place of `cause`: the worker whose outputs are lost.
+	LostHolder    string `protobuf:"bytes,330,opt,name=lost_holder,json=lostHolder" json:"lost_holder,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2421,6 +2424,13 @@ func (x *JobRestarted) GetNumbered() uint32 {
 		return x.Numbered
 	}
 	return 0
+}
+
+func (x *JobRestarted) GetLostHolder() string {
+	if x != nil {
+		return x.LostHolder
+	}
+	return ""
 }
 
 // JobDropped: a failed or cancelled job has lost its progress, because another job of its bookmark was planned.
@@ -2919,12 +2929,14 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\x04spec\x18\x02 \x01(\fR\x04spec\x12\x18\n" +
 	"\auploads\x18\x03 \x01(\fR\auploads\x12\x1c\n" +
 	"\tuploading\x18\x04 \x01(\bR\tuploading\x12\x1f\n" +
-	"\aretries\x18\x05 \x01(\rB\x05\xaa\x01\x02\b\x01R\aretries\"\x93\x01\n" +
+	"\aretries\x18\x05 \x01(\rB\x05\xaa\x01\x02\b\x01R\aretries\"\xb5\x01\n" +
 	"\fJobRestarted\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12*\n" +
 	"\x05cause\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\x05cause\x12)\n" +
 	"\x04time\x18\x03 \x01(\v2\x15.millrace.v1.SlotTimeR\x04time\x12\x1a\n" +
-	"\bnumbered\x18\x04 \x01(\rR\bnumbered\"\x1e\n" +
+	"\bnumbered\x18\x04 \x01(\rR\bnumbered\x12 \n" +
+	"\vlost_holder\x18\xca\x02 \x01(\tR\n" +
+	"lostHolder\"\x1e\n" +
 	"\n" +
 	"JobDropped\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\"\"\n" +

@@ -390,6 +390,7 @@ type Job struct {
 	Again          int64               `protobuf:"varint,27,opt,name=again" json:"again,omitempty"`
 	Replanned      int64               `protobuf:"varint,28,opt,name=replanned" json:"replanned,omitempty"`
 	RestartedBy    *millracev1.Failure `protobuf:"bytes,29,opt,name=restarted_by,json=restartedBy" json:"restarted_by,omitempty"`
+	LostHolder     string              `protobuf:"bytes,330,opt,name=lost_holder,json=lostHolder" json:"lost_holder,omitempty"`
 	Resumable      bool                `protobuf:"varint,30,opt,name=resumable" json:"resumable,omitempty"`
 	Numbered       uint32              `protobuf:"varint,31,opt,name=numbered" json:"numbered,omitempty"`
 	EarlierRetries int64               `protobuf:"varint,32,opt,name=earlier_retries,json=earlierRetries" json:"earlier_retries,omitempty"`
@@ -653,6 +654,13 @@ func (x *Job) GetRestartedBy() *millracev1.Failure {
 	return nil
 }
 
+func (x *Job) GetLostHolder() string {
+	if x != nil {
+		return x.LostHolder
+	}
+	return ""
+}
+
 func (x *Job) GetResumable() bool {
 	if x != nil {
 		return x.Resumable
@@ -890,6 +898,7 @@ type Stage struct {
 	Width          int64                  `protobuf:"varint,1,opt,name=width" json:"width,omitempty"`
 	Weight         int64                  `protobuf:"varint,2,opt,name=weight" json:"weight,omitempty"`
 	Dropped        bool                   `protobuf:"varint,3,opt,name=dropped" json:"dropped,omitempty"`
+	Held           bool                   `protobuf:"varint,330,opt,name=held" json:"held,omitempty"`
 	HandedOut      int64                  `protobuf:"varint,4,opt,name=handed_out,json=handedOut" json:"handed_out,omitempty"`
 	Done           *DoneRanges            `protobuf:"bytes,5,opt,name=done" json:"done,omitempty"`
 	Apart          bool                   `protobuf:"varint,6,opt,name=apart" json:"apart,omitempty"`
@@ -962,6 +971,13 @@ func (x *Stage) GetWeight() int64 {
 func (x *Stage) GetDropped() bool {
 	if x != nil {
 		return x.Dropped
+	}
+	return false
+}
+
+func (x *Stage) GetHeld() bool {
+	if x != nil {
+		return x.Held
 	}
 	return false
 }
@@ -1317,7 +1333,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\bcomplete\x18\b \x01(\bR\bcomplete\"E\n" +
 	"\tCertified\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xbb\v\n" +
+	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xdd\v\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x127\n" +
@@ -1351,7 +1367,9 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\breopened\x18\x1a \x01(\x03R\breopened\x12\x14\n" +
 	"\x05again\x18\x1b \x01(\x03R\x05again\x12\x1c\n" +
 	"\treplanned\x18\x1c \x01(\x03R\treplanned\x127\n" +
-	"\frestarted_by\x18\x1d \x01(\v2\x14.millrace.v1.FailureR\vrestartedBy\x12\x1c\n" +
+	"\frestarted_by\x18\x1d \x01(\v2\x14.millrace.v1.FailureR\vrestartedBy\x12 \n" +
+	"\vlost_holder\x18\xca\x02 \x01(\tR\n" +
+	"lostHolder\x12\x1c\n" +
 	"\tresumable\x18\x1e \x01(\bR\tresumable\x12\x1a\n" +
 	"\bnumbered\x18\x1f \x01(\rR\bnumbered\x12'\n" +
 	"\x0fearlier_retries\x18  \x01(\x03R\x0eearlierRetries\x12\x16\n" +
@@ -1375,11 +1393,12 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\x06breaks\x18\x06 \x03(\v2\x14.millrace.v1.FailureR\x06breaks\x12\x14\n" +
 	"\x05ended\x18\a \x01(\x03R\x05ended\x12\x16\n" +
 	"\x06rested\x18\b \x01(\x03R\x06rested\x121\n" +
-	"\x06pauses\x18\t \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\"\xc2\x06\n" +
+	"\x06pauses\x18\t \x01(\v2\x19.millrace.facts.v1.PausesR\x06pauses\"\xd7\x06\n" +
 	"\x05Stage\x12\x14\n" +
 	"\x05width\x18\x01 \x01(\x03R\x05width\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x03R\x06weight\x12\x18\n" +
-	"\adropped\x18\x03 \x01(\bR\adropped\x12\x1d\n" +
+	"\adropped\x18\x03 \x01(\bR\adropped\x12\x13\n" +
+	"\x04held\x18\xca\x02 \x01(\bR\x04held\x12\x1d\n" +
 	"\n" +
 	"handed_out\x18\x04 \x01(\x03R\thandedOut\x121\n" +
 	"\x04done\x18\x05 \x01(\v2\x1d.millrace.facts.v1.DoneRangesR\x04done\x12\x14\n" +

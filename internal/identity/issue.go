@@ -49,21 +49,27 @@ func MakeCA(dir string, validity time.Duration) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		return err
-	}
-	c, err := template("millrace CA "+rand.Text()[:8], validity)
-	if err != nil {
-		return err
-	}
-	c.IsCA, c.BasicConstraintsValid, c.MaxPathLenZero = true, true, true
-	c.KeyUsage = x509.KeyUsageCertSign
-	der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
+	der, key, err := newCA(validity)
 	if err != nil {
 		return err
 	}
 	return writePair(filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKey), der, key)
+}
+
+// newCA returns the certificate, in DER, and the key of a new authority.
+func newCA(validity time.Duration) ([]byte, *ecdsa.PrivateKey, error) {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return nil, nil, err
+	}
+	c, err := template("millrace CA "+rand.Text()[:8], validity)
+	if err != nil {
+		return nil, nil, err
+	}
+	c.IsCA, c.BasicConstraintsValid, c.MaxPathLenZero = true, true, true
+	c.KeyUsage = x509.KeyUsageCertSign
+	der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
+	return der, key, err
 }
 
 // Issue creates name.crt and name.key in dir, signed by the CA in dir. It never overwrites a

@@ -65,6 +65,8 @@ var (
 		"guessed $type for the column $column, which has nanoseconds ($1 changes that)", choose(set("source.types", "")))
 	Restarted = row("restarted", Warning,
 		"started again: $reasons; $1 avoids the second run", both(set("source.types", "$types"), timeFormat))
+	LostHolder = row("lost_holder", Notice,
+		"started again, because worker $worker was lost with its part of an exchange; this run keeps its exchanges in the store")
 )
 
 // The remedies for an output that doesn't fit a bookmark. $sink is files or postgres.

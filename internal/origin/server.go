@@ -26,6 +26,7 @@ import (
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/identity"
 	originpb "github.com/millrace/millrace/internal/originv1"
 	"github.com/millrace/millrace/internal/pool/ssh"
 	"github.com/millrace/millrace/internal/protocol"
@@ -64,8 +65,9 @@ type Server struct {
 	grpc        *grpc.Server
 	workers     *ssh.Workers
 	serving     sync.WaitGroup
-	searches    *semaphore.Weighted // calls of FindRecord
-	sent        atomic.Int64        // see packer
+	searches    *semaphore.Weighted                 // calls of FindRecord
+	sent        atomic.Int64                        // see packer
+	authority   func() (*identity.Throwaway, error) // for the hosts' exchanges in this run
 
 	mu    sync.Mutex // guards the changing fields of hosts
 	hosts []*host
@@ -99,14 +101,16 @@ func Start(config Config, c *coordinator.Coordinator, objects store.Store) (_ *S
 }
 
 func newServer(config Config, c *coordinator.Coordinator, objects store.Store) *Server {
-	s := &Server{config: config, coordinator: c, searches: semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0)))}
+	s := &Server{
+		config: config, coordinator: c, searches: semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0))), authority: sync.OnceValues(identity.NewThrowaway),
+	}
 	for i, h := range config.Hosts {
 		s.hosts = append(s.hosts, &host{Host: h, worker: h.ShortName(i)})
 	}
 	s.grpc = grpc.NewServer(grpc.MaxRecvMsgSize(protocol.MaxMessageBytes), grpc.MaxConcurrentStreams(maxCalls), grpc.WaitForHandlers(true))
 	originpb.RegisterOriginServiceServer(s.grpc, s)
 	workpb.RegisterWorkerServiceServer(s.grpc, c.HostService(s.checkRequest))
-	remote.Register(s.grpc, objects, c.PermitHost)
+	remote.Register(s.grpc, objects, s.permit, s.checkReader)
 	return s
 }
 
@@ -191,7 +195,33 @@ func (s *Server) checkRequest(ctx context.Context, request *workpb.SessionReques
 func (s *Server) GetSetup(ctx context.Context, _ *originpb.GetSetupRequest) (*originpb.GetSetupResponse, error) {
 	setup := proto.CloneOf(s.config.Setup)
 	setup.AddSlots = setup.AddSlots && s.caller(ctx).Slots == 0
-	return setup, nil
+	if !protocol.Restartable(setup.GetSpec()) {
+		return setup, nil
+	}
+	authority, err := s.authority()
+	if err == nil {
+		setup.Keys, err = authority.IssueWorker(s.caller(ctx).worker)
+	}
+	return setup, err
+}
+
+// errOthersLease refuses a lease that a host has learned as a holder. A host's seal doesn't depend on its certificate.
+var errOthersLease = rpc.Errorf(api.Forbidden, "a host may use only its own leases")
+
+// permit authorizes a host's call of the store.
+func (s *Server) permit(ctx context.Context, op remote.Op, object string, lease *workpb.LeaseProof) error {
+	if lease != nil && lease.GetWorker() != s.caller(ctx).worker {
+		return errOthersLease
+	}
+	return s.coordinator.PermitHost(ctx, op, object, lease)
+}
+
+// checkReader authorizes a host's read from another host.
+func (s *Server) checkReader(ctx context.Context, r *workpb.CheckReaderRequest) error {
+	if r.GetLease().GetWorker() != r.GetCertificate() {
+		return errOthersLease
+	}
+	return s.coordinator.PermitHost(ctx, remote.Read, r.GetName(), r.GetLease())
 }
 
 // Tell implements OriginService.

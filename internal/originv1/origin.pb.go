@@ -158,7 +158,10 @@ type GetSetupResponse struct {
 	// The folders on the user's machine in which Python finds modules among those files.
 	PythonPath []string `protobuf:"bytes,5,rep,name=python_path,json=pythonPath,proto3" json:"python_path,omitempty"`
 	// The user keeps a continued job's batches although its input has changed.
-	ReadsEdited   bool `protobuf:"varint,6,opt,name=reads_edited,json=readsEdited,proto3" json:"reads_edited,omitempty"`
+	ReadsEdited bool `protobuf:"varint,6,opt,name=reads_edited,json=readsEdited,proto3" json:"reads_edited,omitempty"`
+	// The host's key and certificate for exchanges with the other hosts, by file name; empty if the job
+	// has no use for them.
+	Keys          map[string][]byte `protobuf:"bytes,330,rep,name=keys,proto3" json:"keys,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -233,6 +236,13 @@ func (x *GetSetupResponse) GetReadsEdited() bool {
 		return x.ReadsEdited
 	}
 	return false
+}
+
+func (x *GetSetupResponse) GetKeys() map[string][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
 }
 
 // StatFileRequest names a file.
@@ -1047,7 +1057,7 @@ const file_millrace_origin_v1_origin_proto_rawDesc = "" +
 	"executable\x18\x04 \x01(\bR\n" +
 	"executable\x12\x13\n" +
 	"\x04ends\x18\x82\x01 \x01(\x06R\x04ends\"\x11\n" +
-	"\x0fGetSetupRequest\"\xee\x01\n" +
+	"\x0fGetSetupRequest\"\xec\x02\n" +
 	"\x10GetSetupResponse\x12(\n" +
 	"\x04spec\x18\x01 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12\x1b\n" +
 	"\tadd_slots\x18\x02 \x01(\bR\baddSlots\x12\x19\n" +
@@ -1055,7 +1065,11 @@ const file_millrace_origin_v1_origin_proto_rawDesc = "" +
 	"\bprograms\x18\x04 \x03(\v2\x18.millrace.origin.v1.FileR\bprograms\x12\x1f\n" +
 	"\vpython_path\x18\x05 \x03(\tR\n" +
 	"pythonPath\x12!\n" +
-	"\freads_edited\x18\x06 \x01(\bR\vreadsEdited\"%\n" +
+	"\freads_edited\x18\x06 \x01(\bR\vreadsEdited\x12C\n" +
+	"\x04keys\x18\xca\x02 \x03(\v2..millrace.origin.v1.GetSetupResponse.KeysEntryR\x04keys\x1a7\n" +
+	"\tKeysEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"%\n" +
 	"\x0fStatFileRequest\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\"@\n" +
 	"\x10StatFileResponse\x12,\n" +
@@ -1123,7 +1137,7 @@ func file_millrace_origin_v1_origin_proto_rawDescGZIP() []byte {
 	return file_millrace_origin_v1_origin_proto_rawDescData
 }
 
-var file_millrace_origin_v1_origin_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_millrace_origin_v1_origin_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_millrace_origin_v1_origin_proto_goTypes = []any{
 	(*File)(nil),                  // 0: millrace.origin.v1.File
 	(*GetSetupRequest)(nil),       // 1: millrace.origin.v1.GetSetupRequest
@@ -1143,40 +1157,42 @@ var file_millrace_origin_v1_origin_proto_goTypes = []any{
 	(*PublishOutputResponse)(nil), // 15: millrace.origin.v1.PublishOutputResponse
 	(*TellRequest)(nil),           // 16: millrace.origin.v1.TellRequest
 	(*TellResponse)(nil),          // 17: millrace.origin.v1.TellResponse
-	(*millracev1.JobSpec)(nil),    // 18: millrace.v1.JobSpec
-	(*millracev1.LogEntry)(nil),   // 19: millrace.v1.LogEntry
+	nil,                           // 18: millrace.origin.v1.GetSetupResponse.KeysEntry
+	(*millracev1.JobSpec)(nil),    // 19: millrace.v1.JobSpec
+	(*millracev1.LogEntry)(nil),   // 20: millrace.v1.LogEntry
 }
 var file_millrace_origin_v1_origin_proto_depIdxs = []int32{
-	18, // 0: millrace.origin.v1.GetSetupResponse.spec:type_name -> millrace.v1.JobSpec
+	19, // 0: millrace.origin.v1.GetSetupResponse.spec:type_name -> millrace.v1.JobSpec
 	0,  // 1: millrace.origin.v1.GetSetupResponse.programs:type_name -> millrace.origin.v1.File
-	0,  // 2: millrace.origin.v1.StatFileResponse.file:type_name -> millrace.origin.v1.File
-	0,  // 3: millrace.origin.v1.ReadFileRequest.file:type_name -> millrace.origin.v1.File
-	0,  // 4: millrace.origin.v1.FindRecordRequest.file:type_name -> millrace.origin.v1.File
-	9,  // 5: millrace.origin.v1.StageFileRequest.file:type_name -> millrace.origin.v1.Staged
-	9,  // 6: millrace.origin.v1.ClaimOutputRequest.staging:type_name -> millrace.origin.v1.Staged
-	9,  // 7: millrace.origin.v1.PublishOutputRequest.file:type_name -> millrace.origin.v1.Staged
-	19, // 8: millrace.origin.v1.TellRequest.output:type_name -> millrace.v1.LogEntry
-	1,  // 9: millrace.origin.v1.OriginService.GetSetup:input_type -> millrace.origin.v1.GetSetupRequest
-	3,  // 10: millrace.origin.v1.OriginService.StatFile:input_type -> millrace.origin.v1.StatFileRequest
-	5,  // 11: millrace.origin.v1.OriginService.ReadFile:input_type -> millrace.origin.v1.ReadFileRequest
-	7,  // 12: millrace.origin.v1.OriginService.FindRecord:input_type -> millrace.origin.v1.FindRecordRequest
-	10, // 13: millrace.origin.v1.OriginService.StageFile:input_type -> millrace.origin.v1.StageFileRequest
-	12, // 14: millrace.origin.v1.OriginService.ClaimOutput:input_type -> millrace.origin.v1.ClaimOutputRequest
-	14, // 15: millrace.origin.v1.OriginService.PublishOutput:input_type -> millrace.origin.v1.PublishOutputRequest
-	16, // 16: millrace.origin.v1.OriginService.Tell:input_type -> millrace.origin.v1.TellRequest
-	2,  // 17: millrace.origin.v1.OriginService.GetSetup:output_type -> millrace.origin.v1.GetSetupResponse
-	4,  // 18: millrace.origin.v1.OriginService.StatFile:output_type -> millrace.origin.v1.StatFileResponse
-	6,  // 19: millrace.origin.v1.OriginService.ReadFile:output_type -> millrace.origin.v1.ReadFileResponse
-	8,  // 20: millrace.origin.v1.OriginService.FindRecord:output_type -> millrace.origin.v1.FindRecordResponse
-	11, // 21: millrace.origin.v1.OriginService.StageFile:output_type -> millrace.origin.v1.StageFileResponse
-	13, // 22: millrace.origin.v1.OriginService.ClaimOutput:output_type -> millrace.origin.v1.ClaimOutputResponse
-	15, // 23: millrace.origin.v1.OriginService.PublishOutput:output_type -> millrace.origin.v1.PublishOutputResponse
-	17, // 24: millrace.origin.v1.OriginService.Tell:output_type -> millrace.origin.v1.TellResponse
-	17, // [17:25] is the sub-list for method output_type
-	9,  // [9:17] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	18, // 2: millrace.origin.v1.GetSetupResponse.keys:type_name -> millrace.origin.v1.GetSetupResponse.KeysEntry
+	0,  // 3: millrace.origin.v1.StatFileResponse.file:type_name -> millrace.origin.v1.File
+	0,  // 4: millrace.origin.v1.ReadFileRequest.file:type_name -> millrace.origin.v1.File
+	0,  // 5: millrace.origin.v1.FindRecordRequest.file:type_name -> millrace.origin.v1.File
+	9,  // 6: millrace.origin.v1.StageFileRequest.file:type_name -> millrace.origin.v1.Staged
+	9,  // 7: millrace.origin.v1.ClaimOutputRequest.staging:type_name -> millrace.origin.v1.Staged
+	9,  // 8: millrace.origin.v1.PublishOutputRequest.file:type_name -> millrace.origin.v1.Staged
+	20, // 9: millrace.origin.v1.TellRequest.output:type_name -> millrace.v1.LogEntry
+	1,  // 10: millrace.origin.v1.OriginService.GetSetup:input_type -> millrace.origin.v1.GetSetupRequest
+	3,  // 11: millrace.origin.v1.OriginService.StatFile:input_type -> millrace.origin.v1.StatFileRequest
+	5,  // 12: millrace.origin.v1.OriginService.ReadFile:input_type -> millrace.origin.v1.ReadFileRequest
+	7,  // 13: millrace.origin.v1.OriginService.FindRecord:input_type -> millrace.origin.v1.FindRecordRequest
+	10, // 14: millrace.origin.v1.OriginService.StageFile:input_type -> millrace.origin.v1.StageFileRequest
+	12, // 15: millrace.origin.v1.OriginService.ClaimOutput:input_type -> millrace.origin.v1.ClaimOutputRequest
+	14, // 16: millrace.origin.v1.OriginService.PublishOutput:input_type -> millrace.origin.v1.PublishOutputRequest
+	16, // 17: millrace.origin.v1.OriginService.Tell:input_type -> millrace.origin.v1.TellRequest
+	2,  // 18: millrace.origin.v1.OriginService.GetSetup:output_type -> millrace.origin.v1.GetSetupResponse
+	4,  // 19: millrace.origin.v1.OriginService.StatFile:output_type -> millrace.origin.v1.StatFileResponse
+	6,  // 20: millrace.origin.v1.OriginService.ReadFile:output_type -> millrace.origin.v1.ReadFileResponse
+	8,  // 21: millrace.origin.v1.OriginService.FindRecord:output_type -> millrace.origin.v1.FindRecordResponse
+	11, // 22: millrace.origin.v1.OriginService.StageFile:output_type -> millrace.origin.v1.StageFileResponse
+	13, // 23: millrace.origin.v1.OriginService.ClaimOutput:output_type -> millrace.origin.v1.ClaimOutputResponse
+	15, // 24: millrace.origin.v1.OriginService.PublishOutput:output_type -> millrace.origin.v1.PublishOutputResponse
+	17, // 25: millrace.origin.v1.OriginService.Tell:output_type -> millrace.origin.v1.TellResponse
+	18, // [18:26] is the sub-list for method output_type
+	10, // [10:18] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_millrace_origin_v1_origin_proto_init() }
@@ -1190,7 +1206,7 @@ func file_millrace_origin_v1_origin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_origin_v1_origin_proto_rawDesc), len(file_millrace_origin_v1_origin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

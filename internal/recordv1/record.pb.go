@@ -328,7 +328,9 @@ type Resources struct {
 	// --gpu-devices.
 	GpuDevices string `protobuf:"bytes,4,opt,name=gpu_devices,json=gpuDevices" json:"gpu_devices,omitempty"`
 	// --upload-file.
-	Files         []string `protobuf:"bytes,5,rep,name=files" json:"files,omitempty"`
+	Files []string `protobuf:"bytes,5,rep,name=files" json:"files,omitempty"`
+	// --exchange-port.
+	ExchangePort  string `protobuf:"bytes,330,opt,name=exchange_port,json=exchangePort" json:"exchange_port,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -396,6 +398,13 @@ func (x *Resources) GetFiles() []string {
 		return x.Files
 	}
 	return nil
+}
+
+func (x *Resources) GetExchangePort() string {
+	if x != nil {
+		return x.ExchangePort
+	}
+	return ""
 }
 
 // Output is a file that the client writes, or its standard output.
@@ -587,14 +596,15 @@ const file_millrace_record_v1_record_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a:\n" +
 	"\fModulesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x91\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb7\x01\n" +
 	"\tResources\x12\x14\n" +
 	"\x05slots\x18\x01 \x01(\x05R\x05slots\x12!\n" +
 	"\fmemory_bytes\x18\x02 \x01(\x03R\vmemoryBytes\x12\x14\n" +
 	"\x05hosts\x18\x03 \x01(\tR\x05hosts\x12\x1f\n" +
 	"\vgpu_devices\x18\x04 \x01(\tR\n" +
 	"gpuDevices\x12\x14\n" +
-	"\x05files\x18\x05 \x03(\tR\x05files\"\xd0\x01\n" +
+	"\x05files\x18\x05 \x03(\tR\x05files\x12$\n" +
+	"\rexchange_port\x18\xca\x02 \x01(\tR\fexchangePort\"\xd0\x01\n" +
 	"\x06Output\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x1a\n" +
 	"\breplaces\x18\x02 \x01(\tR\breplaces\x12\x16\n" +

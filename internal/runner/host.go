@@ -13,9 +13,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/origin"
 	"github.com/millrace/millrace/worker/agent"
+	"github.com/millrace/millrace/worker/holder"
 )
 
 // RunHost runs the batches of another machine's Run until ctx ends. The config has the worker's name, resources and
@@ -40,12 +42,27 @@ func RunHost(ctx context.Context, config agent.Config) error {
 		if err := enterWorkDir(ctx, client); err != nil {
 			return fmt.Errorf("copy the program's files: %w", err)
 		}
+		if config.Exchange, err = hostExchange(config.Exchange.Listen, client.Setup.GetKeys()); err != nil {
+			return err
+		}
 		worker, err := agent.New(hostConfig(ctx, config, client))
 		if err != nil {
 			return err
 		}
 		return errors.Join(worker.Run(ctx), client.KeepWritten())
 	})
+}
+
+// hostExchange lets the hosts of one run reach each other, with the keys that the origin has sent.
+func hostExchange(listen string, keys identity.Content) (holder.Network, error) {
+	if len(keys) == 0 {
+		return holder.Network{}, nil
+	}
+	_, keeper, err := identity.OwnInMemory(keys, nil)
+	if err != nil {
+		return holder.Network{}, fmt.Errorf("read the keys for exchanges: %w", err)
+	}
+	return holder.Secured(listen, keeper), nil
 }
 
 // enterWorkDir makes programs find their files and their time zone as they would on the origin.

@@ -164,7 +164,10 @@ type SessionRequest struct {
 	LastPiece bool `protobuf:"varint,7,opt,name=last_piece,json=lastPiece,proto3" json:"last_piece,omitempty"`
 	// The calls that wait for their job's rate. An entry replaces the job's unanswered one, and is
 	// ignored unless the worker has a lease of the job.
-	Permits       []*Permits `protobuf:"bytes,8,rep,name=permits,proto3" json:"permits,omitempty"`
+	Permits []*Permits `protobuf:"bytes,8,rep,name=permits,proto3" json:"permits,omitempty"`
+	// Answers to SessionResponse.hand_over. Each output that the worker has held for these jobs is now in
+	// the store, or lost.
+	HandedOver    []uint64 `protobuf:"varint,330,rep,packed,name=handed_over,json=handedOver,proto3" json:"handed_over,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -251,6 +254,13 @@ func (x *SessionRequest) GetLastPiece() bool {
 func (x *SessionRequest) GetPermits() []*Permits {
 	if x != nil {
 		return x.Permits
+	}
+	return nil
+}
+
+func (x *SessionRequest) GetHandedOver() []uint64 {
+	if x != nil {
+		return x.HandedOver
 	}
 	return nil
 }
@@ -1190,9 +1200,12 @@ type Outcome struct {
 	// The part of `elapsed` in which a network link held the attempt up; absent if none did.
 	LinkWait *LinkWait `protobuf:"bytes,310,opt,name=link_wait,json=linkWait,proto3" json:"link_wait,omitempty"`
 	// As in Progress.
-	ReleasedFrom  int64 `protobuf:"varint,240,opt,name=released_from,json=releasedFrom,proto3" json:"released_from,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ReleasedFrom int64 `protobuf:"varint,240,opt,name=released_from,json=releasedFrom,proto3" json:"released_from,omitempty"`
+	// With the class RETURNED: the holders from which the attempt can't read. An output of the first
+	// one is not in the store either.
+	UnreachableHolders []string `protobuf:"bytes,330,rep,name=unreachable_holders,json=unreachableHolders,proto3" json:"unreachable_holders,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Outcome) Reset() {
@@ -1407,6 +1420,13 @@ func (x *Outcome) GetReleasedFrom() int64 {
 	return 0
 }
 
+func (x *Outcome) GetUnreachableHolders() []string {
+	if x != nil {
+		return x.UnreachableHolders
+	}
+	return nil
+}
+
 // Stop says where a batch of calls ended, because its time was over or a call failed. The output
 // and the counters cover only the positions before `at`. Later positions are leased again.
 type Stop struct {
@@ -1569,7 +1589,10 @@ type Output struct {
 	// The places inside the object at which a reader can start, ascending; at most 64.
 	SeekPoints []*SeekPoint `protobuf:"bytes,8,rep,name=seek_points,json=seekPoints,proto3" json:"seek_points,omitempty"`
 	// The bytes at the end of a keyed object that hold its index. Readers check it against the object.
-	IndexBytes    int64 `protobuf:"varint,300,opt,name=index_bytes,json=indexBytes,proto3" json:"index_bytes,omitempty"`
+	IndexBytes int64 `protobuf:"varint,300,opt,name=index_bytes,json=indexBytes,proto3" json:"index_bytes,omitempty"`
+	// The worker that keeps the object on its own disk; absent if the object was written to the store.
+	// A holder may have moved the object to the store since.
+	Holder        *Holder `protobuf:"bytes,330,opt,name=holder,proto3" json:"holder,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1667,6 +1690,68 @@ func (x *Output) GetIndexBytes() int64 {
 	return 0
 }
 
+func (x *Output) GetHolder() *Holder {
+	if x != nil {
+		return x.Holder
+	}
+	return nil
+}
+
+// Holder is a worker that serves its outputs with StoreService.ReadObject.
+type Holder struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The worker's name. The coordinator sets it.
+	Worker string `protobuf:"bytes,1,opt,name=worker,proto3" json:"worker,omitempty"`
+	// Its port for other workers, as IP:PORT.
+	Address       string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Holder) Reset() {
+	*x = Holder{}
+	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Holder) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Holder) ProtoMessage() {}
+
+func (x *Holder) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Holder.ProtoReflect.Descriptor instead.
+func (*Holder) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *Holder) GetWorker() string {
+	if x != nil {
+		return x.Worker
+	}
+	return ""
+}
+
+func (x *Holder) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
 // SeekPoint is the start of an Arrow stream inside an output.
 type SeekPoint struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1680,7 +1765,7 @@ type SeekPoint struct {
 
 func (x *SeekPoint) Reset() {
 	*x = SeekPoint{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1692,7 +1777,7 @@ func (x *SeekPoint) String() string {
 func (*SeekPoint) ProtoMessage() {}
 
 func (x *SeekPoint) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1705,7 +1790,7 @@ func (x *SeekPoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekPoint.ProtoReflect.Descriptor instead.
 func (*SeekPoint) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SeekPoint) GetRecords() int64 {
@@ -1755,14 +1840,18 @@ type SessionResponse struct {
 	// Stages that are done, without positions. The worker ends their processes.
 	EndedStages []*millracev1.Range `protobuf:"bytes,13,rep,name=ended_stages,json=endedStages,proto3" json:"ended_stages,omitempty"`
 	// Attached.store_probe, if the coordinator has created the probe only after the attach.
-	StoreProbe    string `protobuf:"bytes,300,opt,name=store_probe,json=storeProbe,proto3" json:"store_probe,omitempty"`
+	StoreProbe string `protobuf:"bytes,300,opt,name=store_probe,json=storeProbe,proto3" json:"store_probe,omitempty"`
+	// Jobs whose outputs the worker must move to the store, because another worker can't reach it.
+	HandOver []uint64 `protobuf:"varint,330,rep,packed,name=hand_over,json=handOver,proto3" json:"hand_over,omitempty"`
+	// Objects that the worker holds, and can delete.
+	DropHeld      []string `protobuf:"bytes,331,rep,name=drop_held,json=dropHeld,proto3" json:"drop_held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1774,7 +1863,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1787,7 +1876,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SessionResponse) GetAttached() *Attached {
@@ -1888,6 +1977,20 @@ func (x *SessionResponse) GetStoreProbe() string {
 	return ""
 }
 
+func (x *SessionResponse) GetHandOver() []uint64 {
+	if x != nil {
+		return x.HandOver
+	}
+	return nil
+}
+
+func (x *SessionResponse) GetDropHeld() []string {
+	if x != nil {
+		return x.DropHeld
+	}
+	return nil
+}
+
 // Attached answers an attach.
 type Attached struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1920,7 +2023,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1932,7 +2035,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1945,7 +2048,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Attached) GetTerm() uint64 {
@@ -2087,7 +2190,7 @@ type JobContext struct {
 
 func (x *JobContext) Reset() {
 	*x = JobContext{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2099,7 +2202,7 @@ func (x *JobContext) String() string {
 func (*JobContext) ProtoMessage() {}
 
 func (x *JobContext) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2112,7 +2215,7 @@ func (x *JobContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobContext.ProtoReflect.Descriptor instead.
 func (*JobContext) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *JobContext) GetDigest() string {
@@ -2291,7 +2394,7 @@ type Commit struct {
 
 func (x *Commit) Reset() {
 	*x = Commit{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2303,7 +2406,7 @@ func (x *Commit) String() string {
 func (*Commit) ProtoMessage() {}
 
 func (x *Commit) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2316,7 +2419,7 @@ func (x *Commit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Commit.ProtoReflect.Descriptor instead.
 func (*Commit) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Commit) GetRetry() uint32 {
@@ -2356,7 +2459,7 @@ type Overflow struct {
 
 func (x *Overflow) Reset() {
 	*x = Overflow{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2368,7 +2471,7 @@ func (x *Overflow) String() string {
 func (*Overflow) ProtoMessage() {}
 
 func (x *Overflow) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2381,7 +2484,7 @@ func (x *Overflow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Overflow.ProtoReflect.Descriptor instead.
 func (*Overflow) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Overflow) GetObject() string {
@@ -2467,14 +2570,16 @@ type Lease struct {
 	// The batch may stop instead of pausing before a retry: see Stop.postponed.
 	MayPostpone bool `protobuf:"varint,241,opt,name=may_postpone,json=mayPostpone,proto3" json:"may_postpone,omitempty"`
 	// The batch is one record, and its first call is the retry with this number; otherwise 0.
-	FirstRetry    uint32 `protobuf:"varint,242,opt,name=first_retry,json=firstRetry,proto3" json:"first_retry,omitempty"`
+	FirstRetry uint32 `protobuf:"varint,242,opt,name=first_retry,json=firstRetry,proto3" json:"first_retry,omitempty"`
+	// The output is keyed, and the job can start again if it is lost. So the worker may be its holder.
+	MayHold       bool `protobuf:"varint,330,opt,name=may_hold,json=mayHold,proto3" json:"may_hold,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2486,7 +2591,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2499,7 +2604,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -2698,6 +2803,13 @@ func (x *Lease) GetFirstRetry() uint32 {
 	return 0
 }
 
+func (x *Lease) GetMayHold() bool {
+	if x != nil {
+		return x.MayHold
+	}
+	return false
+}
+
 // Outputs is a list of outputs, in source order.
 type Outputs struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2709,7 +2821,7 @@ type Outputs struct {
 
 func (x *Outputs) Reset() {
 	*x = Outputs{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2721,7 +2833,7 @@ func (x *Outputs) String() string {
 func (*Outputs) ProtoMessage() {}
 
 func (x *Outputs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2734,7 +2846,7 @@ func (x *Outputs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
 func (*Outputs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Outputs) GetOutputs() []*Output {
@@ -2761,7 +2873,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2773,7 +2885,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2786,7 +2898,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -2831,7 +2943,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2843,7 +2955,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2856,7 +2968,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -2888,7 +3000,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2900,7 +3012,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_session_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_session_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2913,7 +3025,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_session_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -2941,7 +3053,7 @@ var File_millrace_work_v1_session_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\n" +
-	"\x1emillrace/work/v1/session.proto\x12\x10millrace.work.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\"\xe6\x02\n" +
+	"\x1emillrace/work/v1/session.proto\x12\x10millrace.work.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x15millrace/v1/job.proto\x1a\x1dmillrace/v1/job_service.proto\x1a\x18millrace/v1/status.proto\x1a\x1bmillrace/work/v1/plan.proto\"\x88\x03\n" +
 	"\x0eSessionRequest\x120\n" +
 	"\x06attach\x18\x01 \x01(\v2\x18.millrace.work.v1.AttachR\x06attach\x120\n" +
 	"\x06credit\x18\x02 \x01(\v2\x18.millrace.work.v1.CreditR\x06credit\x125\n" +
@@ -2951,7 +3063,9 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x05piece\x18\x06 \x01(\fR\x05piece\x12\x1d\n" +
 	"\n" +
 	"last_piece\x18\a \x01(\bR\tlastPiece\x123\n" +
-	"\apermits\x18\b \x03(\v2\x19.millrace.work.v1.PermitsR\apermits\"F\n" +
+	"\apermits\x18\b \x03(\v2\x19.millrace.work.v1.PermitsR\apermits\x12 \n" +
+	"\vhanded_over\x18\xca\x02 \x03(\x04R\n" +
+	"handedOver\"F\n" +
 	"\aPermits\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05calls\x18\x02 \x01(\rR\x05calls\x12\x13\n" +
@@ -3034,7 +3148,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\"e\n" +
 	"\bLinkWait\x12-\n" +
 	"\x04time\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x04time\x12*\n" +
-	"\x04link\x18\x02 \x01(\x0e2\x16.millrace.work.v1.LinkR\x04link\"\xf5\b\n" +
+	"\x04link\x18\x02 \x01(\x0e2\x16.millrace.work.v1.LinkR\x04link\"\xa7\t\n" +
 	"\aOutcome\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3064,7 +3178,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\fcall_retries\x18\x19 \x01(\rR\vcallRetries\x12\x1c\n" +
 	"\trecovered\x18\x1a \x01(\rR\trecovered\x128\n" +
 	"\tlink_wait\x18\xb6\x02 \x01(\v2\x1a.millrace.work.v1.LinkWaitR\blinkWait\x12$\n" +
-	"\rreleased_from\x18\xf0\x01 \x01(\x03R\freleasedFrom\"\xcb\x01\n" +
+	"\rreleased_from\x18\xf0\x01 \x01(\x03R\freleasedFrom\x120\n" +
+	"\x13unreachable_holders\x18\xca\x02 \x03(\tR\x12unreachableHolders\"\xcb\x01\n" +
 	"\x04Stop\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12.\n" +
 	"\afailure\x18\x02 \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x1b\n" +
@@ -3073,7 +3188,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\tpostponed\x18\xf0\x01 \x01(\v2 .millrace.work.v1.PostponedRetryR\tpostponed\"Y\n" +
 	"\x0ePostponedRetry\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12/\n" +
-	"\x05pause\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05pause\"\xaf\x02\n" +
+	"\x05pause\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05pause\"\xe2\x02\n" +
 	"\x06Output\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.millrace.work.v1.OutputKindR\x04kind\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x18\n" +
@@ -3085,10 +3200,14 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\vseek_points\x18\b \x03(\v2\x1b.millrace.work.v1.SeekPointR\n" +
 	"seekPoints\x12 \n" +
 	"\vindex_bytes\x18\xac\x02 \x01(\x03R\n" +
-	"indexBytes\"=\n" +
+	"indexBytes\x121\n" +
+	"\x06holder\x18\xca\x02 \x01(\v2\x18.millrace.work.v1.HolderR\x06holder\":\n" +
+	"\x06Holder\x12\x16\n" +
+	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\"=\n" +
 	"\tSeekPoint\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\x03R\arecords\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x03R\x06offset\"\xee\x04\n" +
+	"\x06offset\x18\x02 \x01(\x03R\x06offset\"\xaa\x05\n" +
 	"\x0fSessionResponse\x126\n" +
 	"\battached\x18\x01 \x01(\v2\x1a.millrace.work.v1.AttachedR\battached\x120\n" +
 	"\x04jobs\x18\x02 \x03(\v2\x1c.millrace.work.v1.JobContextR\x04jobs\x12/\n" +
@@ -3106,7 +3225,9 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\apermits\x18\f \x03(\v2\x19.millrace.work.v1.PermitsR\apermits\x125\n" +
 	"\fended_stages\x18\r \x03(\v2\x12.millrace.v1.RangeR\vendedStages\x12 \n" +
 	"\vstore_probe\x18\xac\x02 \x01(\tR\n" +
-	"storeProbe\"\xf4\x02\n" +
+	"storeProbe\x12\x1c\n" +
+	"\thand_over\x18\xca\x02 \x03(\x04R\bhandOver\x12\x1c\n" +
+	"\tdrop_held\x18\xcb\x02 \x03(\tR\bdropHeld\"\xf4\x02\n" +
 	"\bAttached\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12/\n" +
 	"\x05lease\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x127\n" +
@@ -3153,7 +3274,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\bOverflow\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\x87\b\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xa3\b\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3189,7 +3310,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"mayRelease\x12\"\n" +
 	"\fmay_postpone\x18\xf1\x01 \x01(\bR\vmayPostpone\x12 \n" +
 	"\vfirst_retry\x18\xf2\x01 \x01(\rR\n" +
-	"firstRetry\"=\n" +
+	"firstRetry\x12\x1a\n" +
+	"\bmay_hold\x18\xca\x02 \x01(\bR\amayHold\"=\n" +
 	"\aOutputs\x122\n" +
 	"\aoutputs\x18\x01 \x03(\v2\x18.millrace.work.v1.OutputR\aoutputs\"{\n" +
 	"\x05Split\x12\x1a\n" +
@@ -3235,7 +3357,7 @@ func file_millrace_work_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_millrace_work_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_millrace_work_v1_session_proto_goTypes = []any{
 	(Link)(0),                         // 0: millrace.work.v1.Link
 	(Repair)(0),                       // 1: millrace.work.v1.Repair
@@ -3253,36 +3375,37 @@ var file_millrace_work_v1_session_proto_goTypes = []any{
 	(*Stop)(nil),                      // 13: millrace.work.v1.Stop
 	(*PostponedRetry)(nil),            // 14: millrace.work.v1.PostponedRetry
 	(*Output)(nil),                    // 15: millrace.work.v1.Output
-	(*SeekPoint)(nil),                 // 16: millrace.work.v1.SeekPoint
-	(*SessionResponse)(nil),           // 17: millrace.work.v1.SessionResponse
-	(*Attached)(nil),                  // 18: millrace.work.v1.Attached
-	(*JobContext)(nil),                // 19: millrace.work.v1.JobContext
-	(*Commit)(nil),                    // 20: millrace.work.v1.Commit
-	(*Overflow)(nil),                  // 21: millrace.work.v1.Overflow
-	(*Lease)(nil),                     // 22: millrace.work.v1.Lease
-	(*Outputs)(nil),                   // 23: millrace.work.v1.Outputs
-	(*Split)(nil),                     // 24: millrace.work.v1.Split
-	(*OutcomeAck)(nil),                // 25: millrace.work.v1.OutcomeAck
-	(*Revoke)(nil),                    // 26: millrace.work.v1.Revoke
-	nil,                               // 27: millrace.work.v1.Attach.LabelsEntry
-	(*durationpb.Duration)(nil),       // 28: google.protobuf.Duration
-	(millracev1.LeaseKind)(0),         // 29: millrace.v1.LeaseKind
-	(*millracev1.Range)(nil),          // 30: millrace.v1.Range
-	(*millracev1.StreamStatus)(nil),   // 31: millrace.v1.StreamStatus
-	(*millracev1.Item)(nil),           // 32: millrace.v1.Item
-	(*millracev1.RunningProgram)(nil), // 33: millrace.v1.RunningProgram
-	(millracev1.OutcomeClass)(0),      // 34: millrace.v1.OutcomeClass
-	(*millracev1.Counters)(nil),       // 35: millrace.v1.Counters
-	(*millracev1.Failure)(nil),        // 36: millrace.v1.Failure
-	(*Plan)(nil),                      // 37: millrace.work.v1.Plan
-	(OutputKind)(0),                   // 38: millrace.work.v1.OutputKind
-	(*millracev1.JobSpec)(nil),        // 39: millrace.v1.JobSpec
-	(*StagePlan)(nil),                 // 40: millrace.work.v1.StagePlan
-	(*millracev1.Upload)(nil),         // 41: millrace.v1.Upload
-	(*millracev1.Widening)(nil),       // 42: millrace.v1.Widening
-	(*FileList)(nil),                  // 43: millrace.work.v1.FileList
-	(*millracev1.StepLimits)(nil),     // 44: millrace.v1.StepLimits
-	(*Fragment)(nil),                  // 45: millrace.work.v1.Fragment
+	(*Holder)(nil),                    // 16: millrace.work.v1.Holder
+	(*SeekPoint)(nil),                 // 17: millrace.work.v1.SeekPoint
+	(*SessionResponse)(nil),           // 18: millrace.work.v1.SessionResponse
+	(*Attached)(nil),                  // 19: millrace.work.v1.Attached
+	(*JobContext)(nil),                // 20: millrace.work.v1.JobContext
+	(*Commit)(nil),                    // 21: millrace.work.v1.Commit
+	(*Overflow)(nil),                  // 22: millrace.work.v1.Overflow
+	(*Lease)(nil),                     // 23: millrace.work.v1.Lease
+	(*Outputs)(nil),                   // 24: millrace.work.v1.Outputs
+	(*Split)(nil),                     // 25: millrace.work.v1.Split
+	(*OutcomeAck)(nil),                // 26: millrace.work.v1.OutcomeAck
+	(*Revoke)(nil),                    // 27: millrace.work.v1.Revoke
+	nil,                               // 28: millrace.work.v1.Attach.LabelsEntry
+	(*durationpb.Duration)(nil),       // 29: google.protobuf.Duration
+	(millracev1.LeaseKind)(0),         // 30: millrace.v1.LeaseKind
+	(*millracev1.Range)(nil),          // 31: millrace.v1.Range
+	(*millracev1.StreamStatus)(nil),   // 32: millrace.v1.StreamStatus
+	(*millracev1.Item)(nil),           // 33: millrace.v1.Item
+	(*millracev1.RunningProgram)(nil), // 34: millrace.v1.RunningProgram
+	(millracev1.OutcomeClass)(0),      // 35: millrace.v1.OutcomeClass
+	(*millracev1.Counters)(nil),       // 36: millrace.v1.Counters
+	(*millracev1.Failure)(nil),        // 37: millrace.v1.Failure
+	(*Plan)(nil),                      // 38: millrace.work.v1.Plan
+	(OutputKind)(0),                   // 39: millrace.work.v1.OutputKind
+	(*millracev1.JobSpec)(nil),        // 40: millrace.v1.JobSpec
+	(*StagePlan)(nil),                 // 41: millrace.work.v1.StagePlan
+	(*millracev1.Upload)(nil),         // 42: millrace.v1.Upload
+	(*millracev1.Widening)(nil),       // 43: millrace.v1.Widening
+	(*FileList)(nil),                  // 44: millrace.work.v1.FileList
+	(*millracev1.StepLimits)(nil),     // 45: millrace.v1.StepLimits
+	(*Fragment)(nil),                  // 46: millrace.work.v1.Fragment
 }
 var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	4,  // 0: millrace.work.v1.SessionRequest.attach:type_name -> millrace.work.v1.Attach
@@ -3290,90 +3413,91 @@ var file_millrace_work_v1_session_proto_depIdxs = []int32{
 	12, // 2: millrace.work.v1.SessionRequest.outcomes:type_name -> millrace.work.v1.Outcome
 	9,  // 3: millrace.work.v1.SessionRequest.heartbeat:type_name -> millrace.work.v1.Heartbeat
 	3,  // 4: millrace.work.v1.SessionRequest.permits:type_name -> millrace.work.v1.Permits
-	27, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
+	28, // 5: millrace.work.v1.Attach.labels:type_name -> millrace.work.v1.Attach.LabelsEntry
 	7,  // 6: millrace.work.v1.Attach.leases:type_name -> millrace.work.v1.HeldLease
 	12, // 7: millrace.work.v1.Attach.outcomes:type_name -> millrace.work.v1.Outcome
 	5,  // 8: millrace.work.v1.Attach.crash:type_name -> millrace.work.v1.Crash
-	28, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
+	29, // 9: millrace.work.v1.Attach.time_left:type_name -> google.protobuf.Duration
 	6,  // 10: millrace.work.v1.HeldLease.fence:type_name -> millrace.work.v1.Fence
-	29, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
-	30, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
-	28, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	30, // 11: millrace.work.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
+	31, // 12: millrace.work.v1.HeldLease.range:type_name -> millrace.v1.Range
+	29, // 13: millrace.work.v1.Credit.ahead:type_name -> google.protobuf.Duration
 	10, // 14: millrace.work.v1.Heartbeat.progress:type_name -> millrace.work.v1.Progress
 	6,  // 15: millrace.work.v1.Progress.fence:type_name -> millrace.work.v1.Fence
-	31, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
-	32, // 17: millrace.work.v1.Progress.call:type_name -> millrace.v1.Item
-	33, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
+	32, // 16: millrace.work.v1.Progress.stream:type_name -> millrace.v1.StreamStatus
+	33, // 17: millrace.work.v1.Progress.call:type_name -> millrace.v1.Item
+	34, // 18: millrace.work.v1.Progress.programs:type_name -> millrace.v1.RunningProgram
 	11, // 19: millrace.work.v1.Progress.link_wait:type_name -> millrace.work.v1.LinkWait
-	28, // 20: millrace.work.v1.LinkWait.time:type_name -> google.protobuf.Duration
+	29, // 20: millrace.work.v1.LinkWait.time:type_name -> google.protobuf.Duration
 	0,  // 21: millrace.work.v1.LinkWait.link:type_name -> millrace.work.v1.Link
 	6,  // 22: millrace.work.v1.Outcome.fence:type_name -> millrace.work.v1.Fence
-	29, // 23: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
-	30, // 24: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
-	34, // 25: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
+	30, // 23: millrace.work.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
+	31, // 24: millrace.work.v1.Outcome.range:type_name -> millrace.v1.Range
+	35, // 25: millrace.work.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
 	15, // 26: millrace.work.v1.Outcome.output:type_name -> millrace.work.v1.Output
-	35, // 27: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
-	36, // 28: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	28, // 29: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	37, // 30: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
+	36, // 27: millrace.work.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	37, // 28: millrace.work.v1.Outcome.failure:type_name -> millrace.v1.Failure
+	29, // 29: millrace.work.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	38, // 30: millrace.work.v1.Outcome.plan:type_name -> millrace.work.v1.Plan
 	15, // 31: millrace.work.v1.Outcome.letters:type_name -> millrace.work.v1.Output
 	13, // 32: millrace.work.v1.Outcome.stop:type_name -> millrace.work.v1.Stop
-	28, // 33: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
-	28, // 34: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
-	28, // 35: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
-	28, // 36: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
-	28, // 37: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
-	32, // 38: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
+	29, // 33: millrace.work.v1.Outcome.seeking:type_name -> google.protobuf.Duration
+	29, // 34: millrace.work.v1.Outcome.loading:type_name -> google.protobuf.Duration
+	29, // 35: millrace.work.v1.Outcome.step_times:type_name -> google.protobuf.Duration
+	29, // 36: millrace.work.v1.Outcome.rate_wait:type_name -> google.protobuf.Duration
+	29, // 37: millrace.work.v1.Outcome.retry_time:type_name -> google.protobuf.Duration
+	33, // 38: millrace.work.v1.Outcome.calls:type_name -> millrace.v1.Item
 	11, // 39: millrace.work.v1.Outcome.link_wait:type_name -> millrace.work.v1.LinkWait
-	36, // 40: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
-	32, // 41: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
+	37, // 40: millrace.work.v1.Stop.failure:type_name -> millrace.v1.Failure
+	33, // 41: millrace.work.v1.Stop.call:type_name -> millrace.v1.Item
 	14, // 42: millrace.work.v1.Stop.postponed:type_name -> millrace.work.v1.PostponedRetry
-	28, // 43: millrace.work.v1.PostponedRetry.pause:type_name -> google.protobuf.Duration
-	38, // 44: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
-	16, // 45: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
-	18, // 46: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
-	19, // 47: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
-	22, // 48: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
-	25, // 49: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
-	26, // 50: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
-	28, // 51: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	3,  // 52: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
-	30, // 53: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
-	28, // 54: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
-	28, // 55: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	6,  // 56: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
-	6,  // 57: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
-	39, // 58: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	40, // 59: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
-	37, // 60: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
-	41, // 61: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	42, // 62: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	43, // 63: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
-	21, // 64: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
-	1,  // 65: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
-	20, // 66: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
-	44, // 67: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
-	6,  // 68: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
-	29, // 69: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	30, // 70: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
-	24, // 71: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
-	15, // 72: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
-	28, // 73: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	36, // 74: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
-	23, // 75: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
-	21, // 76: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
-	28, // 77: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
-	15, // 78: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
-	45, // 79: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
-	6,  // 80: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
-	6,  // 81: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
-	2,  // 82: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
-	17, // 83: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
-	83, // [83:84] is the sub-list for method output_type
-	82, // [82:83] is the sub-list for method input_type
-	82, // [82:82] is the sub-list for extension type_name
-	82, // [82:82] is the sub-list for extension extendee
-	0,  // [0:82] is the sub-list for field type_name
+	29, // 43: millrace.work.v1.PostponedRetry.pause:type_name -> google.protobuf.Duration
+	39, // 44: millrace.work.v1.Output.kind:type_name -> millrace.work.v1.OutputKind
+	17, // 45: millrace.work.v1.Output.seek_points:type_name -> millrace.work.v1.SeekPoint
+	16, // 46: millrace.work.v1.Output.holder:type_name -> millrace.work.v1.Holder
+	19, // 47: millrace.work.v1.SessionResponse.attached:type_name -> millrace.work.v1.Attached
+	20, // 48: millrace.work.v1.SessionResponse.jobs:type_name -> millrace.work.v1.JobContext
+	23, // 49: millrace.work.v1.SessionResponse.grants:type_name -> millrace.work.v1.Lease
+	26, // 50: millrace.work.v1.SessionResponse.acks:type_name -> millrace.work.v1.OutcomeAck
+	27, // 51: millrace.work.v1.SessionResponse.revokes:type_name -> millrace.work.v1.Revoke
+	29, // 52: millrace.work.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	3,  // 53: millrace.work.v1.SessionResponse.permits:type_name -> millrace.work.v1.Permits
+	31, // 54: millrace.work.v1.SessionResponse.ended_stages:type_name -> millrace.v1.Range
+	29, // 55: millrace.work.v1.Attached.lease:type_name -> google.protobuf.Duration
+	29, // 56: millrace.work.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	6,  // 57: millrace.work.v1.Attached.keep:type_name -> millrace.work.v1.Fence
+	6,  // 58: millrace.work.v1.Attached.drop:type_name -> millrace.work.v1.Fence
+	40, // 59: millrace.work.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	41, // 60: millrace.work.v1.JobContext.stage:type_name -> millrace.work.v1.StagePlan
+	38, // 61: millrace.work.v1.JobContext.plan:type_name -> millrace.work.v1.Plan
+	42, // 62: millrace.work.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	43, // 63: millrace.work.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	44, // 64: millrace.work.v1.JobContext.file_list:type_name -> millrace.work.v1.FileList
+	22, // 65: millrace.work.v1.JobContext.overflow:type_name -> millrace.work.v1.Overflow
+	1,  // 66: millrace.work.v1.JobContext.repair:type_name -> millrace.work.v1.Repair
+	21, // 67: millrace.work.v1.JobContext.commits:type_name -> millrace.work.v1.Commit
+	45, // 68: millrace.work.v1.JobContext.planned_step_limits:type_name -> millrace.v1.StepLimits
+	6,  // 69: millrace.work.v1.Lease.fence:type_name -> millrace.work.v1.Fence
+	30, // 70: millrace.work.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	31, // 71: millrace.work.v1.Lease.range:type_name -> millrace.v1.Range
+	25, // 72: millrace.work.v1.Lease.splits:type_name -> millrace.work.v1.Split
+	15, // 73: millrace.work.v1.Lease.inputs:type_name -> millrace.work.v1.Output
+	29, // 74: millrace.work.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	37, // 75: millrace.work.v1.Lease.failure:type_name -> millrace.v1.Failure
+	24, // 76: millrace.work.v1.Lease.tables:type_name -> millrace.work.v1.Outputs
+	22, // 77: millrace.work.v1.Lease.overflow:type_name -> millrace.work.v1.Overflow
+	29, // 78: millrace.work.v1.Lease.call_for:type_name -> google.protobuf.Duration
+	15, // 79: millrace.work.v1.Outputs.outputs:type_name -> millrace.work.v1.Output
+	46, // 80: millrace.work.v1.Split.source:type_name -> millrace.work.v1.Fragment
+	6,  // 81: millrace.work.v1.OutcomeAck.fence:type_name -> millrace.work.v1.Fence
+	6,  // 82: millrace.work.v1.Revoke.fence:type_name -> millrace.work.v1.Fence
+	2,  // 83: millrace.work.v1.WorkerService.Session:input_type -> millrace.work.v1.SessionRequest
+	18, // 84: millrace.work.v1.WorkerService.Session:output_type -> millrace.work.v1.SessionResponse
+	84, // [84:85] is the sub-list for method output_type
+	83, // [83:84] is the sub-list for method input_type
+	83, // [83:83] is the sub-list for extension type_name
+	83, // [83:83] is the sub-list for extension extendee
+	0,  // [0:83] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_session_proto_init() }
@@ -3388,7 +3512,7 @@ func file_millrace_work_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_session_proto_rawDesc), len(file_millrace_work_v1_session_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   26,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -530,6 +530,116 @@ func (x *ListObjectsResponse) GetMore() bool {
 	return false
 }
 
+// CheckReaderRequest describes a call of ReadObject that a Holder has received.
+type CheckReaderRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The object's name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The reader's lease.
+	Lease *LeaseProof `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"`
+	// The name in the reader's certificate; empty without TLS.
+	Certificate string `protobuf:"bytes,3,opt,name=certificate,proto3" json:"certificate,omitempty"`
+	// The name of the token with which the reader has joined, if any.
+	Token         string `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckReaderRequest) Reset() {
+	*x = CheckReaderRequest{}
+	mi := &file_millrace_work_v1_store_service_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckReaderRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckReaderRequest) ProtoMessage() {}
+
+func (x *CheckReaderRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_store_service_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckReaderRequest.ProtoReflect.Descriptor instead.
+func (*CheckReaderRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_store_service_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *CheckReaderRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *CheckReaderRequest) GetLease() *LeaseProof {
+	if x != nil {
+		return x.Lease
+	}
+	return nil
+}
+
+func (x *CheckReaderRequest) GetCertificate() string {
+	if x != nil {
+		return x.Certificate
+	}
+	return ""
+}
+
+func (x *CheckReaderRequest) GetToken() string {
+	if x != nil {
+		return x.Token
+	}
+	return ""
+}
+
+// CheckReaderResponse allows the reader to read all outputs of the object's job.
+type CheckReaderResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckReaderResponse) Reset() {
+	*x = CheckReaderResponse{}
+	mi := &file_millrace_work_v1_store_service_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckReaderResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckReaderResponse) ProtoMessage() {}
+
+func (x *CheckReaderResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_store_service_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckReaderResponse.ProtoReflect.Descriptor instead.
+func (*CheckReaderResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_store_service_proto_rawDescGZIP(), []int{10}
+}
+
 var File_millrace_work_v1_store_service_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_store_service_proto_rawDesc = "" +
@@ -564,13 +674,20 @@ const file_millrace_work_v1_store_service_proto_rawDesc = "" +
 	"\x05lease\x18\x03 \x01(\v2\x1c.millrace.work.v1.LeaseProofR\x05lease\"?\n" +
 	"\x13ListObjectsResponse\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more2\x85\x03\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"\x94\x01\n" +
+	"\x12CheckReaderRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x122\n" +
+	"\x05lease\x18\x02 \x01(\v2\x1c.millrace.work.v1.LeaseProofR\x05lease\x12 \n" +
+	"\vcertificate\x18\x03 \x01(\tR\vcertificate\x12\x14\n" +
+	"\x05token\x18\x04 \x01(\tR\x05token\"\x15\n" +
+	"\x13CheckReaderResponse2\xe1\x03\n" +
 	"\fStoreService\x12_\n" +
 	"\fCreateObject\x12%.millrace.work.v1.CreateObjectRequest\x1a&.millrace.work.v1.CreateObjectResponse(\x01\x12Y\n" +
 	"\n" +
 	"ReadObject\x12#.millrace.work.v1.ReadObjectRequest\x1a$.millrace.work.v1.ReadObjectResponse0\x01\x12]\n" +
 	"\fDeleteObject\x12%.millrace.work.v1.DeleteObjectRequest\x1a&.millrace.work.v1.DeleteObjectResponse\x12Z\n" +
-	"\vListObjects\x12$.millrace.work.v1.ListObjectsRequest\x1a%.millrace.work.v1.ListObjectsResponseB5Z3github.com/millrace/millrace/internal/workv1;workv1b\x06proto3"
+	"\vListObjects\x12$.millrace.work.v1.ListObjectsRequest\x1a%.millrace.work.v1.ListObjectsResponse\x12Z\n" +
+	"\vCheckReader\x12$.millrace.work.v1.CheckReaderRequest\x1a%.millrace.work.v1.CheckReaderResponseB5Z3github.com/millrace/millrace/internal/workv1;workv1b\x06proto3"
 
 var (
 	file_millrace_work_v1_store_service_proto_rawDescOnce sync.Once
@@ -584,7 +701,7 @@ func file_millrace_work_v1_store_service_proto_rawDescGZIP() []byte {
 	return file_millrace_work_v1_store_service_proto_rawDescData
 }
 
-var file_millrace_work_v1_store_service_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_millrace_work_v1_store_service_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_millrace_work_v1_store_service_proto_goTypes = []any{
 	(*LeaseProof)(nil),           // 0: millrace.work.v1.LeaseProof
 	(*CreateObjectRequest)(nil),  // 1: millrace.work.v1.CreateObjectRequest
@@ -595,31 +712,36 @@ var file_millrace_work_v1_store_service_proto_goTypes = []any{
 	(*DeleteObjectResponse)(nil), // 6: millrace.work.v1.DeleteObjectResponse
 	(*ListObjectsRequest)(nil),   // 7: millrace.work.v1.ListObjectsRequest
 	(*ListObjectsResponse)(nil),  // 8: millrace.work.v1.ListObjectsResponse
-	(*Fence)(nil),                // 9: millrace.work.v1.Fence
-	(millracev1.LeaseKind)(0),    // 10: millrace.v1.LeaseKind
-	(*millracev1.Range)(nil),     // 11: millrace.v1.Range
+	(*CheckReaderRequest)(nil),   // 9: millrace.work.v1.CheckReaderRequest
+	(*CheckReaderResponse)(nil),  // 10: millrace.work.v1.CheckReaderResponse
+	(*Fence)(nil),                // 11: millrace.work.v1.Fence
+	(millracev1.LeaseKind)(0),    // 12: millrace.v1.LeaseKind
+	(*millracev1.Range)(nil),     // 13: millrace.v1.Range
 }
 var file_millrace_work_v1_store_service_proto_depIdxs = []int32{
-	9,  // 0: millrace.work.v1.LeaseProof.fence:type_name -> millrace.work.v1.Fence
-	10, // 1: millrace.work.v1.LeaseProof.kind:type_name -> millrace.v1.LeaseKind
-	11, // 2: millrace.work.v1.LeaseProof.range:type_name -> millrace.v1.Range
+	11, // 0: millrace.work.v1.LeaseProof.fence:type_name -> millrace.work.v1.Fence
+	12, // 1: millrace.work.v1.LeaseProof.kind:type_name -> millrace.v1.LeaseKind
+	13, // 2: millrace.work.v1.LeaseProof.range:type_name -> millrace.v1.Range
 	0,  // 3: millrace.work.v1.CreateObjectRequest.lease:type_name -> millrace.work.v1.LeaseProof
 	0,  // 4: millrace.work.v1.ReadObjectRequest.lease:type_name -> millrace.work.v1.LeaseProof
 	0,  // 5: millrace.work.v1.DeleteObjectRequest.lease:type_name -> millrace.work.v1.LeaseProof
 	0,  // 6: millrace.work.v1.ListObjectsRequest.lease:type_name -> millrace.work.v1.LeaseProof
-	1,  // 7: millrace.work.v1.StoreService.CreateObject:input_type -> millrace.work.v1.CreateObjectRequest
-	3,  // 8: millrace.work.v1.StoreService.ReadObject:input_type -> millrace.work.v1.ReadObjectRequest
-	5,  // 9: millrace.work.v1.StoreService.DeleteObject:input_type -> millrace.work.v1.DeleteObjectRequest
-	7,  // 10: millrace.work.v1.StoreService.ListObjects:input_type -> millrace.work.v1.ListObjectsRequest
-	2,  // 11: millrace.work.v1.StoreService.CreateObject:output_type -> millrace.work.v1.CreateObjectResponse
-	4,  // 12: millrace.work.v1.StoreService.ReadObject:output_type -> millrace.work.v1.ReadObjectResponse
-	6,  // 13: millrace.work.v1.StoreService.DeleteObject:output_type -> millrace.work.v1.DeleteObjectResponse
-	8,  // 14: millrace.work.v1.StoreService.ListObjects:output_type -> millrace.work.v1.ListObjectsResponse
-	11, // [11:15] is the sub-list for method output_type
-	7,  // [7:11] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	0,  // 7: millrace.work.v1.CheckReaderRequest.lease:type_name -> millrace.work.v1.LeaseProof
+	1,  // 8: millrace.work.v1.StoreService.CreateObject:input_type -> millrace.work.v1.CreateObjectRequest
+	3,  // 9: millrace.work.v1.StoreService.ReadObject:input_type -> millrace.work.v1.ReadObjectRequest
+	5,  // 10: millrace.work.v1.StoreService.DeleteObject:input_type -> millrace.work.v1.DeleteObjectRequest
+	7,  // 11: millrace.work.v1.StoreService.ListObjects:input_type -> millrace.work.v1.ListObjectsRequest
+	9,  // 12: millrace.work.v1.StoreService.CheckReader:input_type -> millrace.work.v1.CheckReaderRequest
+	2,  // 13: millrace.work.v1.StoreService.CreateObject:output_type -> millrace.work.v1.CreateObjectResponse
+	4,  // 14: millrace.work.v1.StoreService.ReadObject:output_type -> millrace.work.v1.ReadObjectResponse
+	6,  // 15: millrace.work.v1.StoreService.DeleteObject:output_type -> millrace.work.v1.DeleteObjectResponse
+	8,  // 16: millrace.work.v1.StoreService.ListObjects:output_type -> millrace.work.v1.ListObjectsResponse
+	10, // 17: millrace.work.v1.StoreService.CheckReader:output_type -> millrace.work.v1.CheckReaderResponse
+	13, // [13:18] is the sub-list for method output_type
+	8,  // [8:13] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_store_service_proto_init() }
@@ -635,7 +757,7 @@ func file_millrace_work_v1_store_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_store_service_proto_rawDesc), len(file_millrace_work_v1_store_service_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   9,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

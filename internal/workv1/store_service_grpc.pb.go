@@ -25,6 +25,7 @@ const (
 	StoreService_ReadObject_FullMethodName   = "/millrace.work.v1.StoreService/ReadObject"
 	StoreService_DeleteObject_FullMethodName = "/millrace.work.v1.StoreService/DeleteObject"
 	StoreService_ListObjects_FullMethodName  = "/millrace.work.v1.StoreService/ListObjects"
+	StoreService_CheckReader_FullMethodName  = "/millrace.work.v1.StoreService/CheckReader"
 )
 
 // StoreServiceClient is the client API for StoreService service.
@@ -33,7 +34,7 @@ const (
 //
 // StoreService gives workers access to the coordinator's store, on a separate connection. It serves
 // only the objects of jobs and bookmarks, and uploads are read-only. With TLS, a worker reaches only the objects
-// that its LeaseProof covers.
+// that its LeaseProof covers. A Holder serves ReadObject too, for its own outputs.
 type StoreServiceClient interface {
 	// CreateObject creates an object atomically. ALREADY_EXISTS: the name is taken.
 	CreateObject(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[CreateObjectRequest, CreateObjectResponse], error)
@@ -43,6 +44,8 @@ type StoreServiceClient interface {
 	DeleteObject(ctx context.Context, in *DeleteObjectRequest, opts ...grpc.CallOption) (*DeleteObjectResponse, error)
 	// ListObjects lists the objects of one bookmark, by name.
 	ListObjects(ctx context.Context, in *ListObjectsRequest, opts ...grpc.CallOption) (*ListObjectsResponse, error)
+	// CheckReader tells a Holder whether another worker may read an object. PERMISSION_DENIED: it may not.
+	CheckReader(ctx context.Context, in *CheckReaderRequest, opts ...grpc.CallOption) (*CheckReaderResponse, error)
 }
 
 type storeServiceClient struct {
@@ -105,13 +108,23 @@ func (c *storeServiceClient) ListObjects(ctx context.Context, in *ListObjectsReq
 	return out, nil
 }
 
+func (c *storeServiceClient) CheckReader(ctx context.Context, in *CheckReaderRequest, opts ...grpc.CallOption) (*CheckReaderResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CheckReaderResponse)
+	err := c.cc.Invoke(ctx, StoreService_CheckReader_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // StoreServiceServer is the server API for StoreService service.
 // All implementations must embed UnimplementedStoreServiceServer
 // for forward compatibility.
 //
 // StoreService gives workers access to the coordinator's store, on a separate connection. It serves
 // only the objects of jobs and bookmarks, and uploads are read-only. With TLS, a worker reaches only the objects
-// that its LeaseProof covers.
+// that its LeaseProof covers. A Holder serves ReadObject too, for its own outputs.
 type StoreServiceServer interface {
 	// CreateObject creates an object atomically. ALREADY_EXISTS: the name is taken.
 	CreateObject(grpc.ClientStreamingServer[CreateObjectRequest, CreateObjectResponse]) error
@@ -121,6 +134,8 @@ type StoreServiceServer interface {
 	DeleteObject(context.Context, *DeleteObjectRequest) (*DeleteObjectResponse, error)
 	// ListObjects lists the objects of one bookmark, by name.
 	ListObjects(context.Context, *ListObjectsRequest) (*ListObjectsResponse, error)
+	// CheckReader tells a Holder whether another worker may read an object. PERMISSION_DENIED: it may not.
+	CheckReader(context.Context, *CheckReaderRequest) (*CheckReaderResponse, error)
 	mustEmbedUnimplementedStoreServiceServer()
 }
 
@@ -142,6 +157,9 @@ func (UnimplementedStoreServiceServer) DeleteObject(context.Context, *DeleteObje
 }
 func (UnimplementedStoreServiceServer) ListObjects(context.Context, *ListObjectsRequest) (*ListObjectsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListObjects not implemented")
+}
+func (UnimplementedStoreServiceServer) CheckReader(context.Context, *CheckReaderRequest) (*CheckReaderResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CheckReader not implemented")
 }
 func (UnimplementedStoreServiceServer) mustEmbedUnimplementedStoreServiceServer() {}
 func (UnimplementedStoreServiceServer) testEmbeddedByValue()                      {}
@@ -218,6 +236,24 @@ func _StoreService_ListObjects_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _StoreService_CheckReader_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CheckReaderRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(StoreServiceServer).CheckReader(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: StoreService_CheckReader_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(StoreServiceServer).CheckReader(ctx, req.(*CheckReaderRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // StoreService_ServiceDesc is the grpc.ServiceDesc for StoreService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -232,6 +268,10 @@ var StoreService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListObjects",
 			Handler:    _StoreService_ListObjects_Handler,
+		},
+		{
+			MethodName: "CheckReader",
+			Handler:    _StoreService_CheckReader_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -29,6 +29,8 @@ type access struct {
 	direct  atomic.Pointer[store.Store] // nil while calls go through the coordinator
 	remote  *remote.Client
 	distant atomic.Bool // the coordinator is on another machine, or its store is a bucket
+	// indirect means that calls go through the coordinator, and not only until the first search for the store ends.
+	indirect atomic.Bool
 
 	// The agent's mutex guards these.
 	conn       Conn                   // for remote and the relay; the session has another, so that heartbeats never wait for data
@@ -72,7 +74,9 @@ func (a *Agent) useProbe(r *workpb.Attached, probe string) {
 	s.probe = probe
 	s.direct.Store(nil)
 	s.stopSearch()
-	if a.config.OpenStore != nil && probe != "" && !r.GetStorePrivate() {
+	if a.config.OpenStore == nil || r.GetStorePrivate() {
+		s.indirect.Store(true)
+	} else if probe != "" {
 		var search context.Context
 		search, s.stopSearch = context.WithCancel(a.ctx)
 		go a.findStore(search, r.GetStore(), s.probe, s.opened[r.GetStore()])
@@ -111,6 +115,7 @@ func (a *Agent) findStore(search context.Context, address, probe string, opened 
 		if err == nil {
 			break
 		}
+		a.access.indirect.Store(true)
 		a.log.Log(a.ctx, level, "outputs go through the coordinator", "store", address, "reason", err)
 		select {
 		case <-time.After(time.Minute):
@@ -121,6 +126,7 @@ func (a *Agent) findStore(search context.Context, address, probe string, opened 
 	a.post(func() {
 		if a.access.probe == probe {
 			a.access.direct.Store(&opened)
+			a.access.indirect.Store(false)
 		}
 	})
 }

@@ -26,6 +26,7 @@ import (
 	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/attempt"
+	"github.com/millrace/millrace/worker/holder"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -52,6 +53,7 @@ type Agent struct {
 	temp    *temp.Folder
 	access  *access // nil if the configuration has the store
 	store   store.Store
+	holder  *holder.Holder
 	runner  *attempt.Runner
 	engine  *sql.Engine
 	derived derive.Memo // recently planned queries
@@ -120,6 +122,7 @@ func New(config Config) (*Agent, error) {
 	if err := a.openSandbox(); err != nil {
 		return nil, errors.Join(err, folder.Close())
 	}
+	a.holder = a.newHolder()
 	a.makeRunner()
 	a.runner.Permit = a.permit
 	return a, nil
@@ -158,6 +161,7 @@ func (a *Agent) Run(parent context.Context) error {
 	a.ctx, a.leave = context.WithCancel(parent)
 	a.wake = time.AfterFunc(0, func() { a.post(a.tick) })
 	defer a.wake.Stop()
+	a.workers.Go(a.handOverAtDrain)
 	for _, do := range a.early {
 		do()
 	}
@@ -176,6 +180,7 @@ func (a *Agent) close() error {
 	close(a.slots)
 	a.workers.Wait()
 	a.cleanUpAtExit()
+	a.holder.Close()
 	return errors.Join(a.runner.Close(), a.engine.Close(), a.access.Close(), a.temp.Close())
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/supervisor"
+	"github.com/millrace/millrace/worker/holder"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -109,6 +110,8 @@ type Config struct {
 	Store store.Store
 	// OpenStore opens a store by its address. If it is nil, store access goes through the coordinator.
 	OpenStore func(ctx context.Context, address string) (store.Store, error)
+	// Exchange says how the worker exchanges outputs with other workers.
+	Exchange holder.Network
 	// Logger gets a line for each state change. Default: slog.Default.
 	Logger *slog.Logger
 }

@@ -154,7 +154,7 @@ func (l *link) take() *workpb.SessionRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	next := l.unsent
-	if next.Attach == nil && next.Credit == nil && next.Heartbeat == nil && !next.Drain && len(next.Outcomes)+len(next.Permits) == 0 {
+	if next.Attach == nil && next.Credit == nil && next.Heartbeat == nil && !next.Drain && len(next.Outcomes)+len(next.Permits)+len(next.HandedOver) == 0 {
 		return nil
 	}
 	l.unsent = &workpb.SessionRequest{}
@@ -208,6 +208,7 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *workpb.SessionRespo
 	}
 	a.step(session.Received{Session: l.number, Response: a.decode(r)})
 	a.receivePermits(r)
+	a.receiveHolding(l, r)
 	for _, ended := range r.GetEndedStages() {
 		a.workers.Go(func() { a.runner.EndStage(ended.GetJob(), ended.GetStage()) })
 	}

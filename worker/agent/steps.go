@@ -45,7 +45,7 @@ func (a *Agent) makeRunner() {
 	a.runner = attempt.NewRunner(attempt.Config{
 		Worker: c.Name, Slots: c.Cores, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp, MaxCopyBytes: maxCopyBytes,
 		Roots: c.Roots, Network: c.Network, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
-		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited,
+		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited, Holder: a.holder,
 	})
 	if !c.SingleUser { // the plans of `run` are the user's own
 		a.runner.Verify = a.verify

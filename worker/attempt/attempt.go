@@ -44,6 +44,7 @@ import (
 	"github.com/millrace/millrace/internal/store/remote"
 	"github.com/millrace/millrace/internal/telemetry"
 	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/worker/holder"
 )
 
 // Causes of a cancelled attempt, given to the context that it runs in. A *processor.Failure is a cause
@@ -70,6 +71,8 @@ type Config struct {
 	MemoryBytes int64
 	// Store holds the outputs that are too large for an outcome.
 	Store store.Store
+	// Holder keeps and fetches the outputs that stay on workers. It may be nil.
+	Holder *holder.Holder
 	// Temp is the folder for temporary files.
 	Temp *temp.Folder
 	// MaxCopyBytes limits each copy of input in that folder; no limit if 0.
@@ -128,6 +131,9 @@ func (r *Runner) EndJob(number uint64, contexts ...*workpb.JobContext) error {
 	r.stored.Forget(number)
 	r.values.Delete(number)
 	r.Logs.End(number)
+	if r.Holder != nil {
+		r.Holder.EndJob(number)
+	}
 	err = errors.Join(err, r.Uploads.End(number))
 	if r.Roots.Origin() != nil { // the origin decides whether a later run needs the files
 		return err
@@ -160,6 +166,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	if err == nil && r.ReadsEdited {
 		lease, err = r.withEdits(ctx, lease, job)
 	}
+	ctx = r.withHolders(ctx, lease)
 	files := r.Uploads.Of(ctx, job)
 	defer files.Close()
 	if err == nil {
@@ -174,6 +181,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	if d := damage.Load(); d != nil { // no retry can help, and neither the worker nor a record is at fault
 		err = processor.Fatal("%v; %s", d, store.DamageAdvice)
 	}
+	err = reportHolders(ctx, outcome, err)
 	outcome.LinkWait, outcome.Elapsed = live.linkWait(), durationpb.New(time.Since(started))
 	if waited := live.rateWait.Load(); waited > 0 {
 		outcome.RateWait = durationpb.New(time.Duration(waited))
@@ -182,7 +190,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 		if job.GetStage() != nil {
 			err = sink.ExplainByBookmark(ctx, r.Store, job.GetPlan().GetBookmark(), err)
 		}
-		exchange.Drop(ctx, r.Store, outcome.GetOutput())
+		exchange.Drop(ctx, r.outputs(ctx), outcome.GetOutput())
 		exchange.Drop(ctx, r.Store, outcome.GetLetters())
 		outcome.Output, outcome.Letters, outcome.Counters, outcome.Plan, outcome.Cuts, outcome.Last = nil, nil, nil, nil, nil, false
 		outcome.Stop = nil
@@ -439,7 +447,7 @@ type stagedFiles interface {
 
 func (r *Runner) output(ctx context.Context, name string, lease *workpb.Lease, job *workpb.JobContext) (writer, error) {
 	if kind := job.GetStage().GetOutput(); kind != workpb.OutputKind_OUTPUT_KIND_FILES {
-		w := exchange.Create(ctx, r.Store, name, kind)
+		w := exchange.Create(ctx, r.outputs(ctx), name, kind)
 		w.IsResult, w.IsQueued = job.GetStage().GetExports(), job.GetStage().GetFeeds()
 		return w, nil
 	}

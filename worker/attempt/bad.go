@@ -101,7 +101,7 @@ func (r *Runner) records(ctx context.Context, lease *workpb.Lease, job *workpb.J
 		return valueRecords(values), err
 	}
 	if overRecords(job) {
-		return storedRecords{r.ownRecords(lease)}, nil
+		return storedRecords{r.ownRecords(ctx, lease)}, nil
 	}
 	if filePerInput(job) || failedOnFile(lease, job) {
 		return r.reader(job, files).OfFiles(), nil

@@ -16,7 +16,7 @@ func (r *Runner) merge(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	if job.GetStage().GetOutput() != workpb.OutputKind_OUTPUT_KIND_KEYED {
 		return r.process(ctx, lease, job, files, live, outcome)
 	}
-	outcome.Output, err = exchange.Merge(ctx, r.Store, output.Name(lease.GetRange(), lease.GetFence()), lease.GetInputs(), live.read)
+	outcome.Output, err = exchange.Merge(ctx, r.outputs(ctx), output.Name(lease.GetRange(), lease.GetFence()), lease.GetInputs(), live.read)
 	outcome.Counters = &pb.Counters{RecordsOut: outcome.GetOutput().GetRecords(), BytesOut: outcome.GetOutput().GetBytes()}
 	return cmp.Or(err, ctx.Err())
 }

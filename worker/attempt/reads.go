@@ -15,7 +15,7 @@ func (r *Runner) reads(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	stage, tables := job.GetStage(), lease.GetTables()
 	reads := stage.GetReads()
 	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_MERGE || len(reads) == 0 {
-		return []processor.Read{exchange.Whole(r.Store, lease.GetInputs())}, nil
+		return []processor.Read{exchange.Whole(r.outputs(ctx), lease.GetInputs())}, nil
 	}
 	share := exchange.Share{From: lease.GetRange().GetFrom(), To: lease.GetRange().GetTo(), Partitions: int64(stage.GetPartitions())}
 	if stage.GetInput() == workpb.StageInput_STAGE_INPUT_COLLECT {
@@ -32,10 +32,10 @@ func (r *Runner) reads(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 		}
 		inputs[i] = exchange.Input{Read: read, Outputs: outputs}
 	}
-	opened, err := from.Open(ctx, r.Store, share, inputs...)
+	opened, err := from.Open(ctx, r.outputs(ctx), share, inputs...)
 	for i := range opened {
 		if opened[i].Table == "" && overRecords(job) {
-			opened[i] = r.ownRecords(lease)
+			opened[i] = r.ownRecords(ctx, lease)
 		}
 	}
 	return opened, err
@@ -47,9 +47,9 @@ func overRecords(job *workpb.JobContext) bool {
 }
 
 // ownRecords returns the records of a lease in a stage over records.
-func (r *Runner) ownRecords(lease *workpb.Lease) processor.Read {
+func (r *Runner) ownRecords(ctx context.Context, lease *workpb.Lease) processor.Read {
 	first := lease.GetInputsFrom()
-	return exchange.Slice(r.Store, lease.GetInputs(), lease.GetRange().GetFrom()-first, lease.GetRange().GetTo()-first)
+	return exchange.Slice(r.outputs(ctx), lease.GetInputs(), lease.GetRange().GetFrom()-first, lease.GetRange().GetTo()-first)
 }
 
 // onlyBatch reports whether a lease is certain to be its stage's only batch.

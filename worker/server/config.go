@@ -37,6 +37,9 @@ type Config struct {
 	// Advertise is the address that other members use, as HOST or HOST:PORT. Default: the local
 	// address that reaches Join.
 	Advertise string
+	// ExchangePort is the port at which other workers fetch outputs, or holder.NoPort. Default: any free one.
+	// Its host is that of Gossip, or TunnelHost.
+	ExchangePort string
 	// GossipKeyFile holds the cluster's gossip keys. Without it, gossip is unencrypted.
 	GossipKeyFile string
 	// GossipProfile is lan, wan or local; chosen from the address when empty.
@@ -110,6 +113,8 @@ type Config struct {
 	// Tunneled means that Tunnel makes all connections to coordinators. The worker has no gossip and no Ports.
 	Tunneled bool
 	Tunnel   func(ctx context.Context, address string) (net.Conn, error) `json:"-"`
+	// TunnelHost is the IP address at which the tunnel has reached this machine; empty if it is unknown.
+	TunnelHost string
 	// Ports are the open gossip ports. Reserve sets them.
 	Ports *gossip.Ports `json:"-"`
 	// Supervisor restarts this process after a crash; nil if there is none.

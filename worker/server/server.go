@@ -1,6 +1,7 @@
 // Package server is the worker process: it joins gossip, finds the leader through it or a token, and
 // runs the worker's agent. It decides addresses, credentials and shutdown, but not which batches run. The
-// worker dials the coordinator; it needs inbound access only for gossip and health checks.
+// worker dials the coordinator; it needs inbound access only for gossip, health checks and
+// direct exchanges.
 //
 // This package is not part of the public API, and makes no compatibility promise.
 package server
@@ -139,7 +140,7 @@ func (s *Server) makeAgent() (err error) {
 		Labels: c.Labels, Zone: c.Zone, Version: c.Version, Incarnation: s.incarnation, Network: s.network,
 		Roots: s.roots, AllowCommands: c.AllowCommands, Owner: c.Owner, Programs: &programs, Functions: c.Functions, DrainWithin: c.DrainWithin,
 		Dial: s.dial, OpenStore: c.OpenStore, Logger: c.Logger, Supervisor: c.Supervisor, GPUs: gpus, PythonEnvs: c.PythonEnvs,
-		IdleExit: c.IdleExit, Until: c.Until, OnlyFor: c.OnlyFor,
+		IdleExit: c.IdleExit, Until: c.Until, OnlyFor: c.OnlyFor, Exchange: s.exchange(),
 	})
 	return err
 }

@@ -54,13 +54,14 @@ func (m *Machine) expireDrain() {
 	}
 }
 
-// hasDrained reports whether the worker can exit: all outcomes are acknowledged, and the
+// hasDrained reports whether the worker can exit: all outcomes are acknowledged, it holds no output, and the
 // coordinator, if connected, has seen the drain. LeaveAfter past the deadline, the worker exits
 // regardless.
 func (m *Machine) hasDrained() bool {
 	d, l := &m.drain, &m.link
 	known := l.phase < attaching || l.phase == attached && l.answered >= d.beat
-	return d.on && (len(m.leases.held) == 0 && known || m.now >= d.deadline.Add(LeaveAfter))
+	empty := len(m.leases.held) == 0 && !m.holding
+	return d.on && (empty && known || m.now >= d.deadline.Add(LeaveAfter))
 }
 
 func (m *Machine) nextOfDrain() Time {

@@ -66,6 +66,10 @@ type DrainAsked struct {
 // Progressed reports progress that the coordinator should learn before the next heartbeat is due.
 type Progressed struct{}
 
+// Holding reports whether the worker keeps outputs for other workers. It is then not idle, and a drain
+// waits for it.
+type Holding struct{ Outputs bool }
+
 // Ticked reports that time has passed. It is the first event, and the answer to each WakeAt.
 type Ticked struct{}
 
@@ -77,6 +81,7 @@ func (Heard) event()      {}
 func (Finished) event()   {}
 func (DrainAsked) event() {}
 func (Progressed) event() {}
+func (Holding) event()    {}
 func (Ticked) event()     {}
 
 // Effect is an order for the shell: one of the types below, by value. The shell executes effects in

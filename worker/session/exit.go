@@ -39,7 +39,7 @@ func (m *Machine) noteWork() {
 
 // idleExit returns when and why Config.IdleExit ends the worker, if nothing changes.
 func (m *Machine) idleExit() (Time, Reason) {
-	limit, holds := m.config.IdleExit, len(m.leases.held) > 0
+	limit, holds := m.config.IdleExit, len(m.leases.held) > 0 || m.holding
 	patience := outcomePatience * min(limit, time.Duration(never)/outcomePatience)
 	switch {
 	case limit == 0, m.drain.on, holds && m.Attached():

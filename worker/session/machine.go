@@ -11,7 +11,8 @@ type Machine struct {
 	link   link
 	drain  drain
 
-	idleSince Time // when a lease last ran, or else the first attach, or else 0
+	idleSince Time // when a lease last ran or an output was last held, or else the first attach, or else 0
+	holding   bool // see Holding
 
 	message   Message // this step's message to the coordinator
 	effects   []Effect
@@ -84,6 +85,8 @@ func (m *Machine) take(e Event) {
 		m.startDrain(e.Within)
 	case Progressed:
 		m.link.nextBeat = min(m.link.nextBeat, m.now.Add(progressWithin))
+	case Holding:
+		m.holding, m.idleSince = e.Outputs, m.now
 	case Ticked:
 		m.woken = false // if the tick came early, announce repeats the WakeAt
 	}

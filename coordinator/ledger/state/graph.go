@@ -229,8 +229,9 @@ func (j *Job) release(current int) {
 	j.markNextRounds(read)
 	retry := j.Retriable() || j.maySetAside()
 	for n := 1; n < min(current, len(j.Stages)-1); n++ {
-		needed := read[n] || retry && j.continues(n)
-		if g := j.Stages[n]; !g.Dropped && !needed && !j.AwaitsClient(n) {
+		g := j.Stages[n]
+		needed := read[n] || retry && j.continues(n) && !g.Held
+		if !g.Dropped && !needed && !j.AwaitsClient(n) {
 			j.released = append(j.released, Release{n, g.Done.List})
 			g.dropOutputs()
 			g.Dropped = true

@@ -234,13 +234,19 @@ func (j *Job) advance(at plan.Time) {
 // insert adds a done range, and joins it with its neighbours if possible.
 func (g *Stage) insert(from, to plan.Position, out *workpb.Output) {
 	i := g.Done.Put(from, to, out)
-	g.Bytes += out.GetBytes()
+	g.count(out)
 	for n := i; n < len(g.Done.List) && g.Done.List[n].From == g.Front; n++ {
 		g.Records += g.Done.List[n].Value.GetRecords()
 		g.Front = g.Done.List[n].To
 	}
 	g.join(i)
 	g.join(i - 1)
+}
+
+// count adds a new output to the stage's totals.
+func (g *Stage) count(out *workpb.Output) {
+	g.Bytes += out.GetBytes()
+	g.Held = g.Held || out.GetHolder() != nil
 }
 
 // FullPile is the size in bytes at which a pile of inline outputs stops growing and is packed.
@@ -296,7 +302,7 @@ func (g *Stage) cutOff() {
 
 // dropOutputs forgets a stage's outputs and its queue. Its ranges stay done.
 func (g *Stage) dropOutputs() {
-	g.Queue = cut.Spans[*workpb.Output]{}
+	g.Queue, g.Held = cut.Spans[*workpb.Output]{}, false
 	if g.Bytes == 0 && len(g.Done.List) <= 1 {
 		return
 	}
@@ -323,7 +329,7 @@ func (g *Stage) merged(r plan.Range, out *workpb.Output) error {
 	}
 	g.Done.Remove(i, j+1)
 	g.Done.Put(r.From, r.To, out)
-	g.Bytes += out.GetBytes()
+	g.count(out)
 	g.Merges++
 	return nil
 }

@@ -105,9 +105,10 @@ func (j *Job) SourceBatches() (n int64) {
 }
 
 // HasProgress reports whether an ended job has finished batches that a retry keeps. Otherwise a retry plans it again.
+// Holders delete their outputs when the job ends.
 func (j *Job) HasProgress() bool {
 	noRunSucceeded := j.failedBy(note.NoRunSucceeded) && j.Stages[1].Done.Size == j.Stages[1].Aside.Size
-	return j.SourceBatches() > 0 && !noRunSucceeded
+	return j.SourceBatches() > 0 && !noRunSucceeded && !j.HasHolders()
 }
 
 // Sending reports whether the job's result is complete, and only its send is unfinished.
@@ -150,10 +151,9 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 		return nil
 	}
 	if !hasProgress && j.Before == nil {
-		if j.Retriable() {
-			j.undoSetAside(false) // to drop the dead letters
-		}
-		if !interrupted { // then no worker has cleaned up, and the same staging area serves again
+		j.Skips, j.Breaks, j.Gone = nil, nil, cut.Set{}
+		j.Gone.Add(0, j.Letters.Width) // the new run reports its bad records again
+		if !interrupted {              // then no worker has cleaned up, and the same staging area serves again
 			j.Replanned++
 		}
 		j.setPlan(nil)

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"cmp"
 	"fmt"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -26,7 +27,8 @@ func (j *Job) MayRestart() bool {
 // ID, so the key, the uploads, the watchers and the readers stay with it. Leases from before basis
 // are void.
 func (j *Job) restart(f *facts.JobRestarted, basis uint64) error {
-	if !j.MayRestart() || f.Cause == nil {
+	widens, hasLost := f.Cause != nil && j.MayRestart(), f.LostHolder != "" && j.HasHolders()
+	if widens == hasLost {
 		return fmt.Errorf("job %d starts again, and may not", j.ID)
 	}
 	spent := j.Time
@@ -36,7 +38,8 @@ func (j *Job) restart(f *facts.JobRestarted, basis uint64) error {
 		ID: j.ID, Key: j.Key, Settings: j.Settings, Spec: j.Spec, Uploads: j.Uploads, Paused: j.Paused,
 		Submitted: j.Submitted, Reopened: j.Reopened, Rested: j.Rested, Pauses: j.Pauses, Replanned: j.Replanned,
 		Retries: j.Retries, EarlierRetries: j.Retries, Repeats: j.Repeats, Time: spent, Reading: j.Reading, LastRead: j.LastRead,
-		RestartedBy: f.Cause, Numbered: f.Numbered, Basis: basis, SupersededBy: j.SupersededBy,
+		RestartedBy: cmp.Or(f.Cause, j.RestartedBy), LostHolder: cmp.Or(f.LostHolder, j.LostHolder),
+		Numbered: f.Numbered, Basis: basis, SupersededBy: j.SupersededBy,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}
 	return nil

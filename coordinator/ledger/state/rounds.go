@@ -96,5 +96,5 @@ func (j *Job) firstVarying() int {
 
 // Rewrites reports whether a stage may run again, and write new objects to its folder in the store.
 func (j *Job) Rewrites(stage int) bool {
-	return j.MayRestart() || plan.IterationOf(j.Plan, stage) != nil
+	return j.MayRestart() || j.usesHolders() || j.HasHolders() || plan.IterationOf(j.Plan, stage) != nil
 }

@@ -103,6 +103,7 @@ type Job struct {
 	Again       int         // how often it was retried after it was done
 	Replanned   int         // how often it was retried before any batch had finished
 	RestartedBy *pb.Failure // has the wider column types of its restart; nil without a restart
+	LostHolder  string      // the worker whose outputs were lost, so that the job has started again; may be empty
 	Resumable   bool        // it failed or was cancelled, and has kept what a retry needs
 	Numbered    uint32      // the highest batch number when it failed, was cancelled or started again
 	// EarlierRetries is Retries at the last retry.
@@ -161,6 +162,8 @@ type Stage struct {
 	Weight int64
 	// Dropped: the outputs were deleted after their last reader.
 	Dropped bool
+	// Held: some of its outputs were written to the disks of workers.
+	Held bool
 	// HandedOut is the position up to which any leader may have granted leases.
 	HandedOut plan.Position
 	// Done holds the finished ranges with their outputs. Neighbours with no or small outputs are
@@ -407,7 +410,8 @@ func (j *Job) Objects() iter.Seq[*workpb.Output] {
 			}
 			for _, x := range g.Done.List {
 				consumed := i == j.ResultStage() && x.To <= j.Read
-				if x.Value.GetObject() != "" && !consumed && !yield(x.Value) {
+				isStored := x.Value.GetObject() != "" && x.Value.Holder == nil
+				if isStored && !consumed && !yield(x.Value) {
 					return
 				}
 			}

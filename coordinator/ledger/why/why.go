@@ -32,6 +32,7 @@ const (
 	Later                 // the named stage waits for this one: N of M positions are done
 	Reader                // the job waits for its result to be read
 	Packing               // the stage's input is being written to the store
+	Holder                // the named worker moves its outputs to the store
 	Failing               // a stage has failed, and the others finish their batches
 	NoWorkers             // no worker is attached
 	NoHosts               // no host of --ssh is attached
@@ -142,6 +143,8 @@ func (r Reason) String() string {
 		return "a step has failed, and the other steps finish their calls"
 	case Packing:
 		return "its input is being written to the store"
+	case Holder:
+		return fmt.Sprintf("other workers can't reach worker %s, so the job waits until that has moved its outputs to the store", r.Name)
 	case Pool:
 		return r.Name
 	case NoHosts:

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/netip"
 	"os"
 	"syscall"
 	"time"
@@ -18,6 +19,16 @@ const tunnelVariable = "MILLRACE_OVER_SSH"
 
 // HasTunnel reports whether this package has started this process, and OpenTunnel has not been called yet.
 func HasTunnel() bool { return os.Getenv(tunnelVariable) != "" }
+
+// LocalHost returns the IP address at which ssh has reached this machine, or "" if sshd doesn't say.
+func LocalHost() string {
+	var client, port, server string
+	_, _ = fmt.Sscan(os.Getenv("SSH_CONNECTION"), &client, &port, &server) // the address is checked below
+	if _, err := netip.ParseAddr(server); err != nil {
+		return ""
+	}
+	return server
+}
 
 // When its tunnel ends, a worker gives its programs ProgramGrace from SIGTERM to SIGKILL. Its supervisor kills
 // all that remains after KillAfter.

@@ -235,6 +235,14 @@ func (c *Client) Delete(ctx context.Context, name string) error {
 	}))
 }
 
+// CheckReader asks the coordinator whether a worker may read an output from this one.
+func (c *Client) CheckReader(ctx context.Context, r *workpb.CheckReaderRequest) error {
+	return c.retry(ctx, func(client workpb.StoreServiceClient) error {
+		_, err := client.CheckReader(ctx, r, grpc.WaitForReady(true))
+		return err
+	})
+}
+
 // Close does nothing: the caller of Use owns the connection.
 func (c *Client) Close() error { return nil }
 

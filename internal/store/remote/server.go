@@ -45,15 +45,40 @@ const (
 // is nil if the caller sent none.
 type Permit func(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error
 
+// CheckReader returns an error if a worker may not read an output from its holder.
+type CheckReader func(context.Context, *workpb.CheckReaderRequest) error
+
+// ReadFunc is the type of store.Store's Read.
+type ReadFunc func(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error)
+
 // Register serves the objects of jobs on a gRPC server.
-func Register(server grpc.ServiceRegistrar, objects store.Store, permit Permit) {
-	workpb.RegisterStoreServiceServer(server, &service{store: objects, permit: permit})
+func Register(server grpc.ServiceRegistrar, objects store.Store, permit Permit, checkReader CheckReader) {
+	workpb.RegisterStoreServiceServer(server, &service{readService{read: objects.Read, permit: permit}, objects, checkReader})
+}
+
+// RegisterReads serves only ReadObject, as a holder does.
+func RegisterReads(server grpc.ServiceRegistrar, read ReadFunc, permit Permit) {
+	workpb.RegisterStoreServiceServer(server, &readService{read: read, permit: permit})
+}
+
+type readService struct {
+	workpb.UnimplementedStoreServiceServer
+	read   ReadFunc
+	permit Permit
 }
 
 type service struct {
-	workpb.UnimplementedStoreServiceServer
-	store  store.Store
-	permit Permit
+	readService
+	store       store.Store
+	checkReader CheckReader
+}
+
+// CheckReader answers a holder.
+func (s *service) CheckReader(ctx context.Context, r *workpb.CheckReaderRequest) (*workpb.CheckReaderResponse, error) {
+	if len(r.GetName()) > maxNameBytes || output.JobOf(r.GetName()) == 0 {
+		return nil, rpc.Errorf(api.Forbidden, "%s is not the name of an output", protocol.Clip(r.GetName(), maxNameBytes))
+	}
+	return &workpb.CheckReaderResponse{}, s.checkReader(ctx, r)
 }
 
 // CreateObject creates an object from the stream's data.
@@ -93,7 +118,7 @@ func (c *incoming) Read(into []byte) (int, error) {
 }
 
 // ReadObject streams a range of an object.
-func (s *service) ReadObject(r *workpb.ReadObjectRequest, stream grpc.ServerStreamingServer[workpb.ReadObjectResponse]) error {
+func (s *readService) ReadObject(r *workpb.ReadObjectRequest, stream grpc.ServerStreamingServer[workpb.ReadObjectResponse]) error {
 	if err := s.check(stream.Context(), Read, r.GetName(), r.GetLease()); err != nil {
 		return err
 	}
@@ -104,7 +129,7 @@ func (s *service) ReadObject(r *workpb.ReadObjectRequest, stream grpc.ServerStre
 	if r.GetOffset() < 0 || r.Length != nil && length < 0 {
 		return rpc.Errorf(api.Invalid, "read %d bytes of %s from %d: neither can be negative", length, r.GetName(), r.GetOffset())
 	}
-	object, err := s.store.Read(stream.Context(), r.GetName(), r.GetOffset(), length)
+	object, err := s.read(stream.Context(), r.GetName(), r.GetOffset(), length)
 	if err != nil {
 		return rpcError(err)
 	}
@@ -158,7 +183,7 @@ func isBookmark(folder string) bool {
 }
 
 // check authorizes a call. It rejects all access to the log, and changes to uploads.
-func (s *service) check(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error {
+func (s *readService) check(ctx context.Context, op Op, name string, lease *workpb.LeaseProof) error {
 	isServed := strings.HasPrefix(name, output.Root) || isBookmark(path.Dir(name))
 	if len(name) > maxNameBytes || !isServed || !fs.ValidPath(name) {
 		return rpc.Errorf(api.Forbidden, "%s is not the name of an output: workers can access only the objects of jobs and bookmarks", protocol.Clip(name, maxNameBytes))

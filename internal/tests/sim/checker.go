@@ -57,7 +57,8 @@ type jobModel struct {
 	before     []stageModel // the stages before a retry of dead letters
 	suspended  *jobModel    // the job when a retry of dead letters failed, if the next one continues it
 	planBefore *workpb.Plan
-	restarted  bool
+	restarted  bool // for wider types
+	lostHolder bool
 	crashes    int       // that have counted against it
 	expires    plan.Time // the end of its keep time
 	removed    bool      // its client has asked to remove it
@@ -95,6 +96,7 @@ type stageModel struct {
 	width     plan.Position
 	done      []doneRange
 	input     []uint64 // a hash of each record, if the stage is over records
+	held      bool     // some outputs were written to workers
 	growing   bool     // more records may come
 	rounds    uint32   // that the stage has ended
 	earlier   int      // how many ranges were done before the job's last retry
@@ -214,7 +216,7 @@ func (b *checker) checkFact(f state.Fact) {
 	case *facts.RangeCrashed:
 		b.checkCrash(id, f)
 	case *facts.JobRestarted:
-		b.checkRestart(id)
+		b.checkRestart(id, f)
 	case *facts.JobEnded:
 		j := b.jobs[id]
 		j.overlong = j.inputCount() > b.w.params.ledger.MaxOutputs
@@ -278,6 +280,7 @@ func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 		b.fail("%v is done, but its files can't be cut there", r)
 	}
 	b.checkRepeated(j, f)
+	b.checkHeld(j, f)
 	t, pieces := &j.stages[r.Stage-1], b.piecesOf(f.Output)
 	if f.Kind == plan.KindMerge {
 		if plan.Keyed(j.plan.Stages[r.Stage-1]) {

@@ -165,7 +165,7 @@ func (c *client) poll() {
 func (c *client) read(leader *coordinator, j *state.Job) {
 	over, from, to := j.Phase.Over(), c.readTo, c.readTo
 	var list []piece
-	if g := j.Result(); g != nil && (j.Phase == state.PhaseDone || j.Settings.Once) {
+	if g := j.Result(); g != nil && (j.Phase == state.PhaseDone || j.Settings.Once) && !j.MayLoseResult() {
 		for _, x := range g.Done.List {
 			if x.From > to {
 				break

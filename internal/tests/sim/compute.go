@@ -84,7 +84,9 @@ func (k *worker) compute(a *attempt) *workpb.Outcome {
 	if d.needs != "" && !slices.Contains(k.processors, d.needs) {
 		return failure(plan.ClassUnable, "there is no "+d.needs)
 	}
-	switch {
+	switch missed := k.missedHolders(a); {
+	case missed != nil:
+		return &workpb.Outcome{Class: plan.ClassReturned, UnreachableHolders: missed}
 	case a.Kind == plan.KindExecute:
 		return k.execute()
 	case (a.Kind == plan.KindHalve || a.Kind == plan.KindSetAside) && k.w.fails(0.2):
@@ -308,7 +310,7 @@ func (k *worker) output(a *attempt, o *workpb.Outcome, list []piece) {
 	if sorted || len(data) > maxInline || k.w.chance(k.w.params.large) {
 		out.Object = output.Name(a.Lease.Range, a.Lease.Fence)
 		out.ObjectBytes = int64(len(data))
-		k.w.store.outputs[out.Object] = data
+		k.save(a, out, data)
 	} else {
 		out.Data = data
 	}

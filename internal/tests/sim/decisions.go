@@ -107,12 +107,16 @@ func jobOf(f state.Fact) plan.JobID {
 
 // checkRestart checks that a job starts again only once, and only if its client has no rows. All of
 // its work is forgotten here, so an old output that counts later is a fault.
-func (b *checker) checkRestart(id plan.JobID) {
+func (b *checker) checkRestart(id plan.JobID, f *facts.JobRestarted) {
 	j := b.jobs[id]
-	if j.restarted || j.def.misfit == 0 || j.before != nil || j.streamed(1+slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })) || b.w.clients[j.def.number].readTo > 0 {
+	hasRows := j.streamed(1+slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })) || b.w.clients[j.def.number].readTo > 0
+	switch mayWiden := j.def.misfit > 0 && !j.restarted && j.before == nil; {
+	case f.LostHolder != "":
+		b.checkLoss(id, f)
+	case !mayWiden || hasRows:
 		b.fail("job %d restarts, but is not allowed to", id)
 	}
-	j.restarted, j.stages = true, nil
+	j.restarted, j.stages = j.restarted || f.LostHolder == "", nil
 	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.durable.Facts })
 }
 

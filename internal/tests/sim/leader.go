@@ -138,6 +138,12 @@ func (l *leader) Do(o ledger.Order) {
 		l.send(o.Worker, o.Session, session.Response{Heartbeat: o.Sequence})
 	case ledger.Acknowledge:
 		l.send(o.Worker, o.Session, session.Response{Acks: []session.Ack{{Fence: fence(o.Fence), Refused: o.Refused != ""}}})
+	case ledger.HandOver:
+		l.handOver(o)
+	case ledger.DropHeld:
+		if to := l.links[o.Worker]; to != nil {
+			to.reach(func() { to.worker.dropHeld(o.Objects...) })
+		}
 	case ledger.DrainWorker:
 		l.send(o.Worker, o.Session, session.Response{Drain: true, DrainWithin: max(o.Within, 1)})
 	default:
@@ -165,6 +171,9 @@ func (l *leader) doInStore(o ledger.Order) {
 			delete(s.outputs, name)
 		}
 	case ledger.JobEnded:
+		for _, k := range l.w.workers {
+			k.dropHeld(k.filesOf(o.Job)...)
+		}
 		if o.Drop {
 			s.drop(output.BatchPrefix(uint64(o.Job)))
 		}

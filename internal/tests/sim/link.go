@@ -51,10 +51,13 @@ func (l *link) arrival(last *moment) time.Duration {
 }
 
 // deliver sends an event to the worker.
-func (l *link) deliver(e session.Event) {
+func (l *link) deliver(e session.Event) { l.reach(func() { l.worker.step(e) }) }
+
+// reach runs a function in the worker after a delay.
+func (l *link) reach(do func()) {
 	l.w.after(l.arrival(&l.down), func() {
 		if !l.broken {
-			l.worker.run(l.life, func() { l.worker.step(e) })
+			l.worker.run(l.life, do)
 		}
 	})
 }

@@ -27,6 +27,8 @@ const (
 	Incremental Setup = "incremental"
 	// Pipelines is a cluster whose jobs have stages that feed each other.
 	Pipelines Setup = "pipelines"
+	// Holders is a cluster whose workers keep their keyed outputs.
+	Holders Setup = "holders"
 )
 
 // makeLocal turns a cluster into the processes of `run`, and configures the ledger as package embedded does.

@@ -33,6 +33,8 @@ func Run(seed uint64, setup Setup, tracer func(string)) (o Outcome) {
 		w.makeIncremental()
 	case Pipelines:
 		w.makePipelines()
+	case Holders:
+		w.makeHolders()
 	case Local, SSH:
 		w.makeLocal(setup)
 	}
@@ -58,6 +60,7 @@ func Run(seed uint64, setup Setup, tracer func(string)) (o Outcome) {
 func emptyWorld(seed uint64) *world {
 	w := &world{seen: map[string]int{}, lists: map[string][]*workpb.Fragment{}, Rand: rand.New(rand.NewPCG(seed, 0x6d696c6c72616365))}
 	w.store = &store{w: w, log: map[string][]byte{}, outputs: map[string][]byte{}}
+	w.held = map[string][]byte{}
 	w.checker = newChecker(w)
 	return w
 }

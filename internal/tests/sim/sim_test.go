@@ -14,7 +14,7 @@ import (
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
 	seedCount = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 300 in make long")
-	onlySetup = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental or pipelines")
+	onlySetup = flag.String("setup", "", "run every seed in this setup only: cluster, run, ssh, incremental, pipelines or holders")
 	onlyFirst = flag.Bool("first", false, "stop at the first fault")
 )
 
@@ -35,13 +35,13 @@ func setupsOf(seed uint64) []Setup {
 	case seed%7 >= 5:
 		return []Setup{Cluster, Pipelines}
 	}
-	return []Setup{Cluster}
+	return []Setup{Cluster, Holders}
 }
 
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.
 func TestSeeds(t *testing.T) {
-	if !slices.Contains([]Setup{"", Cluster, Local, SSH, Incremental, Pipelines}, Setup(*onlySetup)) {
-		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental or pipelines", *onlySetup)
+	if !slices.Contains([]Setup{"", Cluster, Local, SSH, Incremental, Pipelines, Holders}, Setup(*onlySetup)) {
+		t.Fatalf("-setup=%s: want cluster, run, ssh, incremental, pipelines or holders", *onlySetup)
 	}
 	seeds := cmp.Or(*seedCount, longtest.Size(40, 300))
 	var tracer func(string)

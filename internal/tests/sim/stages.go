@@ -131,7 +131,7 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 	case j.sending() && !lacksRuns: // some of its result may be sent
 		b.w.note("continued send")
 		return
-	case noRunSucceeded && j.plan.Stages[0].Runs != nil, len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }): // it is planned again
+	case j.needsHeld(), noRunSucceeded && j.plan.Stages[0].Runs != nil, len(j.scanned()) == 0 && !slices.ContainsFunc(j.stages, func(t stageModel) bool { return t.wasUndone }): // it is planned again
 		j.stages = nil
 		return
 	case !slices.ContainsFunc(j.stages, stageModel.hasAside):
@@ -147,6 +147,9 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 	for i, s := range j.plan.Stages {
 		if s.Replans {
 			break
+		}
+		if old[i].held { // its outputs are gone
+			continue
 		}
 		if isFed(j.plan, i+1) || overRecords(j.plan, i+1) && !old[0].hasAside() { // its input stays, so its other calls are not repeated
 			b.w.note("retry over records")

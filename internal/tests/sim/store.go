@@ -127,5 +127,8 @@ func (s *store) read(o *workpb.Output) ([]piece, bool) {
 		return decodePieces(o.GetData()), true
 	}
 	b, exists := s.outputs[o.Object]
+	if o.Holder != nil { // see missedHolders
+		b, exists = s.w.held[o.Object]
+	}
 	return decodePieces(b), exists
 }

@@ -20,6 +20,7 @@ import (
 // worker is a simulated machine. Each of its processes runs the real session on simulated data.
 type worker struct {
 	process
+	holding
 	id           plan.WorkerID
 	index        int
 	slots        int
@@ -76,8 +77,15 @@ func (k *worker) start() {
 	}
 	k.machine = session.New(session.Config{Session: session.Number(k.incarnation), Slots: k.slots, Drain: 5 * time.Second, Until: k.drawUntil()})
 	k.link, k.attempts, k.released = nil, nil, map[plan.Fence]int64{}
+	k.files, k.handedOver = map[string]bool{}, map[plan.JobID]bool{}
 	k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
 	k.step(session.Ticked{})
+}
+
+// end ends the process, whose files are lost.
+func (k *worker) end() {
+	k.w.lostFiles = k.w.lostFiles || len(k.files) > 0
+	k.process.end()
 }
 
 // crash ends the process. Its supervisor starts another within a second.
@@ -121,11 +129,14 @@ func (k *worker) step(e session.Event) {
 	if r, is := e.(session.Received); is {
 		k.w.checker.checkResponse(k, r.Response)
 	}
-	life := k.life
+	life, wasDraining := k.life, k.machine.Draining()
 	for _, effect := range k.machine.Step(k.clock(), k.w.Uint64(), e) {
 		if k.alive && k.life == life {
 			k.do(effect)
 		}
+	}
+	if len(k.files) > 0 && k.machine.Draining() && !wasDraining {
+		k.upload(0, func() {})
 	}
 }
 
@@ -154,6 +165,7 @@ func (k *worker) do(e session.Effect) {
 	case session.Discard:
 		if o, is := e.Outcome.Result.(*workpb.Outcome); is {
 			delete(k.w.store.outputs, o.Output.GetObject())
+			k.dropHeld(o.Output.GetObject())
 		}
 	case session.Leave:
 		k.stop(pb.GossipOpinion_GOSSIP_OPINION_LEFT)

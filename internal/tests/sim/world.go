@@ -31,6 +31,8 @@ type world struct {
 	clients      []*client
 	checker      *checker
 	lists        map[string][]*workpb.Fragment // the content of file lists, by object
+	held         map[string][]byte             // the content of all outputs that were written to workers, by object
+	lostFiles    bool                          // a process has ended with such outputs
 }
 
 // scheduled is a scheduled function.

@@ -1,0 +1,111 @@
+package ledger
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Only a reader finds out that an output is lost. It tries the output's holder, and then the store. If both fail,
+// the job waits while the holder hands its outputs over to the store, or turns out to be gone. An output that
+// is still missing after that is lost, and the job starts again. None of this is logged but the restart: under a
+// new leader, the reader just fails once more.
+
+// handOver is the request that a holder moves a job's outputs to the store.
+type handOver struct {
+	worker  plan.WorkerID
+	session plan.SessionID // that has got the order; 0 for none
+	over    bool           // the holder has answered, or is gone
+	lease   uint64         // the number of the last lease before that
+}
+
+// handOverOf returns the request to a holder, or nil.
+func (j *job) handOverOf(worker plan.WorkerID) *handOver {
+	return j.findHandOver(func(h *handOver) bool { return h.worker == worker })
+}
+
+// awaitedHolder returns a request that the job waits for, or nil.
+func (j *job) awaitedHolder() *handOver {
+	return j.findHandOver(func(h *handOver) bool { return !h.over })
+}
+
+func (j *job) findHandOver(match func(*handOver) bool) *handOver {
+	if i := slices.IndexFunc(j.handOvers, match); i >= 0 {
+		return j.handOvers[i]
+	}
+	return nil
+}
+
+// holdersUnreachable handles an attempt that has missed an output. No worker is blamed, and no retry is spent.
+func (l *Ledger) holdersUnreachable(x *lease, o *workpb.Outcome) {
+	j, missed := x.task.work.job, plan.WorkerID(o.UnreachableHolders[0])
+	holders := j.Holders()
+	if h := j.handOverOf(missed); holders[missed] && h != nil && l.cameAfter(x, h) {
+		l.restart(x, o, &facts.JobRestarted{LostHolder: string(missed)})
+		return
+	}
+	wasWaiting := j.awaitedHolder() != nil // then its timer runs
+	for _, name := range o.UnreachableHolders {
+		if worker := plan.WorkerID(name); holders[worker] && j.handOverOf(worker) == nil {
+			j.handOvers = append(j.handOvers, &handOver{worker: worker})
+		}
+	}
+	l.end(x, stopped, "")
+	if !wasWaiting {
+		l.askHolders(j)
+	}
+}
+
+// cameAfter reports whether a lease was granted after the end of a hand-over.
+func (l *Ledger) cameAfter(x *lease, h *handOver) bool {
+	return h.over && x.fence.Term == l.term && x.fence.Lease > h.lease
+}
+
+// askHolders sends the requests that a job waits for, and gives up the holders that are dead, or silent for as
+// long as a lease lasts. It runs again until the wait is over, because an order is lost with its session.
+func (l *Ledger) askHolders(j *job) {
+	for _, h := range j.handOvers {
+		switch w := l.fleet.Get(h.worker); {
+		case h.over:
+		case w == nil || w.Dead(l.now) || l.now >= max(w.Heard, w.AwaySince, l.resumedAt).Add(l.cfg.Fleet.Lease):
+			l.endHandOver(j, h)
+		case w.Attached && w.Session != h.session:
+			h.session = w.Session
+			l.order(HandOver{w.Worker, w.Session, j.ID})
+		}
+	}
+	if j.awaitedHolder() != nil {
+		l.scheduleJob(j, l.now.Add(l.cfg.Fleet.Heartbeat), l.askHolders)
+	}
+}
+
+func (l *Ledger) handedOver(e HandedOver) {
+	if j := l.jobs[e.Job]; j != nil {
+		if h := j.handOverOf(e.Worker); h != nil && !h.over && h.session == e.Session {
+			l.endHandOver(j, h)
+		}
+	}
+}
+
+func (l *Ledger) endHandOver(j *job, h *handOver) {
+	h.over, h.lease = true, l.lastLease
+	l.requeue(j)
+	l.notifyJob(j.ID)
+}
+
+// dropHeld deletes the outputs between two positions on their holders, once this step's facts are durable.
+func (l *Ledger) dropHeld(list []state.Span, from, to plan.Position) {
+	held := map[string][]string{}
+	for i := 0; i < len(list) && list[i].To <= to; i++ {
+		if o := list[i].Value; o.GetHolder() != nil && list[i].From >= from {
+			held[o.Holder.Worker] = append(held[o.Holder.Worker], o.Object)
+		}
+	}
+	for _, worker := range slices.Sorted(maps.Keys(held)) {
+		l.promise(DropHeld{plan.WorkerID(worker), held[worker]})
+	}
+}

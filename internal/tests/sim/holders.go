@@ -1,0 +1,156 @@
+package sim
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/store/output"
+	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/worker/session"
+)
+
+// This file has the outputs that stay on workers, and the checker's rules for them.
+
+// holding is a worker's part in direct exchanges.
+type holding struct {
+	holds      bool // it keeps the outputs that it may keep
+	portClosed bool // other workers can't reach it
+	files      map[string]bool
+	handedOver map[plan.JobID]bool
+}
+
+// makeHolders replaces the jobs by queries with exchanges, and lets most workers keep their outputs.
+func (w *world) makeHolders() {
+	w.params.large = max(w.params.large, 0.5)
+	for n, c := range w.clients {
+		for !c.def.settings.Restartable || !slices.ContainsFunc(c.def.plan.Stages, plan.Keyed) {
+			c.def = w.drawJob(n)
+		}
+	}
+	for _, k := range w.workers {
+		k.holds, k.portClosed = w.chance(0.8), w.chance(0.25)
+	}
+}
+
+// address is where a worker serves its outputs.
+func (k *worker) address() string { return fmt.Sprintf("10.0.0.%d:1", k.index) }
+
+// save writes an attempt's object to the worker's disk or to the store.
+func (k *worker) save(a *attempt, out *workpb.Output, data []byte) {
+	if stays := k.holds && !k.machine.Draining() && !k.handedOver[a.Range.Job]; !a.MayHold || !stays {
+		k.w.store.outputs[out.Object] = data
+		return
+	}
+	out.Holder, k.w.held[out.Object] = &workpb.Holder{Address: k.address()}, data
+	if k.files[out.Object] = true; len(k.files) == 1 {
+		k.step(session.Holding{Outputs: true})
+	}
+}
+
+// dropHeld deletes files. The session learns of it a moment later, as in the agent.
+func (k *worker) dropHeld(objects ...string) {
+	had := len(k.files)
+	for _, object := range objects {
+		delete(k.files, object)
+	}
+	if had > len(k.files) {
+		k.later(0, func() { k.step(session.Holding{Outputs: len(k.files) > 0}) })
+	}
+}
+
+// filesOf returns the worker's files of a job, or of all jobs if the ID is 0.
+func (k *worker) filesOf(job plan.JobID) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(k.files)), func(object string) bool {
+		return job != 0 && plan.JobID(output.JobOf(object)) != job
+	})
+}
+
+// upload moves the files of a job to the store after a delay.
+func (k *worker) upload(job plan.JobID, then func()) {
+	k.later(k.w.between(0, 500*time.Millisecond), func() {
+		files := k.filesOf(job)
+		for _, object := range files {
+			k.w.store.outputs[object] = k.w.held[object]
+		}
+		k.dropHeld(files...)
+		then()
+	})
+}
+
+// handOver sends that order to a worker, and its answer back.
+func (l *leader) handOver(o ledger.HandOver) {
+	to := l.links[o.Worker]
+	if to == nil || to.session != session.Number(o.Session) {
+		return
+	}
+	to.reach(func() {
+		to.worker.handedOver[o.Job] = true
+		to.worker.upload(o.Job, func() { to.send(func() { l.step(ledger.HandedOver(o)) }) })
+	})
+}
+
+// serves reports whether a worker can read an output from its holder.
+func (k *worker) serves(o *workpb.Output, reader *worker) bool {
+	reachable := k == reader || !k.portClosed && !k.frozen
+	return k.alive && reachable && k.address() == o.Holder.Address && k.files[o.Object]
+}
+
+// missedHolders returns Outcome.unreachable_holders.
+func (k *worker) missedHolders(a *attempt) (missed []string) {
+	inputs := a.Inputs
+	for _, table := range a.Tables {
+		inputs = slices.Concat(inputs, table.Outputs)
+	}
+	for _, o := range inputs {
+		if o.Holder == nil || k.w.store.outputs[o.Object] != nil || slices.Contains(missed, o.Holder.Worker) {
+			continue
+		}
+		if !slices.ContainsFunc(k.w.workers, func(h *worker) bool { return h.serves(o, k) }) {
+			missed = append(missed, o.Holder.Worker)
+		}
+	}
+	return missed
+}
+
+// checkLoss checks that a job starts again only once for a lost output, and only if its client has no rows. A
+// closed port or a drain loses nothing.
+func (b *checker) checkLoss(id plan.JobID, f *facts.JobRestarted) {
+	j := b.jobs[id]
+	b.w.note("lost holder")
+	if j.lostHolder || j.before != nil || b.w.clients[j.def.number].readTo > 0 {
+		b.fail("job %d restarts for the loss of %s, but is not allowed to", id, f.LostHolder)
+	}
+	if b.w.params.faultless && !b.w.lostFiles {
+		b.fail("job %d restarts, but %s has lost nothing", id, f.LostHolder)
+	}
+	j.lostHolder = true
+}
+
+// checkHeld follows a finished range whose output may be on a worker.
+func (b *checker) checkHeld(j *jobModel, f *facts.RangeDone) {
+	if f.Output.GetHolder() == nil {
+		return
+	}
+	b.w.note("held output")
+	if j.lostHolder || j.before != nil || !j.def.settings.Restartable {
+		b.fail("%v is held, but its job can't start again", plan.RangeOf(f.Range))
+	}
+	j.stages[f.Range.Stage-1].held = true
+}
+
+// needsHeld reports whether a stage that is not complete comes after one with held outputs, and reads them.
+func (j *jobModel) needsHeld() bool {
+	first := slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })
+	for n := first; n >= 0 && n < len(j.stages); n++ {
+		isHeld := func(stage uint32) bool { return j.stages[stage-1].held }
+		if j.stages[n].held || slices.ContainsFunc(readsOf(j.plan, n+1), func(r *workpb.Read) bool { return slices.ContainsFunc(r.Stages, isHeld) }) {
+			return true
+		}
+	}
+	return false
+}

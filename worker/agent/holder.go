@@ -1,0 +1,57 @@
+package agent
+
+import (
+	"context"
+	"time"
+
+	workpb "github.com/millrace/millrace/internal/workv1"
+	"github.com/millrace/millrace/worker/holder"
+	"github.com/millrace/millrace/worker/session"
+)
+
+// handOverBefore is how long before Config.Until the worker moves its outputs to the store. The drain at
+// that time would be too short for it.
+const handOverBefore = time.Minute
+
+func (a *Agent) newHolder() *holder.Holder {
+	return holder.New(holder.Config{
+		Network: a.config.Exchange, Worker: a.config.Name, Store: a.store, Logger: a.log,
+		Folder: a.temp.Path(), MaxBytes: a.config.TempBytes,
+		Wanted: func() bool { return a.access != nil && a.access.indirect.Load() },
+		CheckReader: func(ctx context.Context, r *workpb.CheckReaderRequest) error {
+			return a.access.remote.CheckReader(ctx, r) // only a worker with access has a port
+		},
+		Changed: func() { a.post(func() { a.step(session.Holding{Outputs: a.holder.Holds()}) }) },
+	})
+}
+
+// handOverAtDrain waits until the worker is about to leave, and moves its outputs to the store.
+func (a *Agent) handOverAtDrain() {
+	var ending <-chan time.Time
+	if until := a.config.Until; !until.IsZero() {
+		ending = time.After(time.Until(until) - handOverBefore)
+	}
+	select {
+	case <-a.draining.Done():
+	case <-ending:
+	case <-a.ctx.Done():
+		return
+	}
+	a.holder.Leave(a.ctx)
+}
+
+// receiveHolding carries out the coordinator's orders about held outputs. A disk may be slow, and must not block
+// the session.
+func (a *Agent) receiveHolding(l *link, r *workpb.SessionResponse) {
+	if objects := r.GetDropHeld(); len(objects) > 0 {
+		a.workers.Go(func() { a.holder.Drop(objects...) })
+	}
+	for _, job := range r.GetHandOver() {
+		a.workers.Go(func() {
+			a.holder.HandOver(a.ctx, job)
+			a.post(func() {
+				l.queue(func(request *workpb.SessionRequest) { request.HandedOver = append(request.HandedOver, job) })
+			})
+		})
+	}
+}

@@ -1,0 +1,325 @@
+// Package holder keeps a worker's keyed outputs on its own disk, serves them to the workers that read them, and
+// fetches those of other workers. It decides when an output goes to the store instead. The coordinator decides
+// which outputs may stay, who may read them, and what follows a loss.
+//
+// This package is not part of the public API, and makes no compatibility promise.
+package holder
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"maps"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/store/remote"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+const (
+	// unreachableFor is how long a worker that another could not reach writes its outputs to the store.
+	unreachableFor = 10 * time.Minute
+	// uploads is how many outputs are moved to the store at once.
+	uploads = 4
+)
+
+// Config configures a Holder.
+type Config struct {
+	Network
+	// Worker is the worker's name.
+	Worker string
+	// Store is the cluster's store.
+	Store store.Store
+	// Folder gets the outputs, which may have MaxBytes together.
+	Folder   string
+	MaxBytes int64
+	// Wanted reports whether holding saves traffic, because the store is behind the coordinator.
+	Wanted func() bool
+	// CheckReader asks the coordinator.
+	CheckReader remote.CheckReader
+	// Changed is called when the answer of Holds may have changed.
+	Changed func()
+	Logger  *slog.Logger
+}
+
+// Holder is a worker's side of the exchanges between workers. It is safe for concurrent use.
+type Holder struct {
+	config Config
+
+	mu        sync.Mutex
+	files     map[string]*file // by the object's name, including those that are being written
+	bytes     int64            // of the files
+	port      *port            // nil while there is no file
+	jobs      map[uint64]*job
+	leaving   bool
+	holdAgain time.Time // after the worker could not be reached, or could not open its port
+}
+
+// file is an output on the worker's disk.
+type file struct {
+	object string
+	lease  *workpb.LeaseProof // of its attempt; it allows the upload
+	path   string
+	bytes  int64
+	whole  bool
+	moved  sync.Once
+}
+
+// job is the state that ends with a job.
+type job struct {
+	handedOver bool                 // its outputs go to the store
+	peers      map[string]*peer     // by address
+	readers    map[string]time.Time // when the coordinator allowed each reader's lease
+}
+
+// New returns a holder without outputs. It has no port yet.
+func New(config Config) *Holder {
+	return &Holder{config: config, files: map[string]*file{}, jobs: map[uint64]*job{}}
+}
+
+// job returns a job's state. The caller holds the mutex.
+func (h *Holder) job(number uint64) *job {
+	if h.jobs[number] == nil {
+		h.jobs[number] = &job{peers: map[string]*peer{}, readers: map[string]time.Time{}}
+	}
+	return h.jobs[number]
+}
+
+// Holds reports whether any output is on the worker's disk.
+func (h *Holder) Holds() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return len(h.files) > 0
+}
+
+// mayKeep reports whether an object may stay. The caller holds the mutex.
+func (h *Holder) mayKeep(object string) bool {
+	return !h.leaving && !h.job(output.JobOf(object)).handedOver
+}
+
+// create writes an output to the disk, and returns the address at which it is served. If the output can't stay,
+// it goes to the store, and the address is empty.
+func (h *Holder) create(ctx context.Context, object string, content io.Reader) (address string, err error) {
+	f, disk, address := h.add(object, remote.LeaseOf(ctx))
+	if f == nil {
+		return "", h.config.Store.Create(ctx, object, content)
+	}
+	h.config.Changed()
+	defer disk.Close()
+	written, unwritten, err := h.fill(f, disk, content)
+	if err == nil && unwritten == nil && h.keep(f) {
+		return address, nil
+	}
+	defer h.Drop(object)
+	if err != nil {
+		return "", err
+	}
+	parts := []io.Reader{io.NewSectionReader(disk, 0, written)}
+	if unwritten != nil {
+		parts = append(parts, unwritten)
+	}
+	return "", h.config.Store.Create(ctx, object, io.MultiReader(parts...))
+}
+
+// add begins a file, and opens the port. It returns nil if the output must go to the store.
+func (h *Holder) add(object string, lease *workpb.LeaseProof) (_ *file, disk *os.File, address string) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.config.Listen == "" || time.Now().Before(h.holdAgain) || !h.mayKeep(object) {
+		return nil, nil, ""
+	}
+	disk, err := os.CreateTemp(h.config.Folder, "held-")
+	if err != nil { // the attempt reports a broken folder, if it needs one
+		return nil, nil, ""
+	}
+	if h.port == nil {
+		if h.port, err = h.openPort(); err != nil {
+			h.config.Logger.Warn("exchanges go through the coordinator, because the port for other workers can't be opened: check --exchange-port",
+				"error", errors.Join(err, disk.Close(), os.Remove(disk.Name())))
+			h.holdAgain = time.Now().Add(unreachableFor)
+			return nil, nil, ""
+		}
+	}
+	h.files[object] = &file{object: object, lease: lease, path: disk.Name()}
+	return h.files[object], disk, h.port.address
+}
+
+// fill copies content to a file. If the disk has no room, it also returns the rest of the content.
+func (h *Holder) fill(f *file, disk io.Writer, content io.Reader) (written int64, unwritten io.Reader, _ error) {
+	buffer := make([]byte, output.FlushBytes)
+	for {
+		n, err := content.Read(buffer)
+		if err != nil && err != io.EOF {
+			return written, nil, err
+		}
+		fits := h.reserve(f, n)
+		if fits {
+			_, full := disk.Write(buffer[:n])
+			fits = full == nil
+		}
+		if !fits {
+			return written, io.MultiReader(bytes.NewReader(buffer[:n]), content), nil
+		}
+		if written += int64(n); err == io.EOF {
+			return written, nil, nil
+		}
+	}
+}
+
+// reserve counts more bytes of a file, and reports whether they are within the limit.
+func (h *Holder) reserve(f *file, n int) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	f.bytes, h.bytes = f.bytes+int64(n), h.bytes+int64(n)
+	return h.bytes <= h.config.MaxBytes
+}
+
+// keep lets readers have a file, unless a hand-over has begun while it was written.
+func (h *Holder) keep(f *file) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	f.whole = h.mayKeep(f.object)
+	return f.whole
+}
+
+// open reads a range of an output on the disk, like store.Store's Read.
+func (h *Holder) open(_ context.Context, object string, offset, length int64) (io.ReadCloser, error) {
+	h.mu.Lock()
+	f := h.files[object]
+	whole := f != nil && f.whole
+	h.mu.Unlock()
+	if !whole {
+		return nil, store.ErrMissing
+	}
+	disk, err := os.Open(f.path)
+	if err != nil {
+		return nil, errors.Join(store.ErrMissing, err)
+	}
+	if length < 0 {
+		length = f.bytes
+	}
+	return struct {
+		io.Reader
+		io.Closer
+	}{io.NewSectionReader(disk, offset, length), disk}, nil
+}
+
+// Drop deletes outputs from the disk. It ignores other objects. The port closes with the last output.
+func (h *Holder) Drop(objects ...string) {
+	var paths []string
+	h.mu.Lock()
+	for _, object := range objects {
+		if f := h.files[object]; f != nil {
+			delete(h.files, object)
+			paths, h.bytes = append(paths, f.path), h.bytes-f.bytes
+		}
+	}
+	if len(h.files) == 0 && h.port != nil {
+		h.port.close()
+		h.port = nil
+	}
+	h.mu.Unlock()
+	for _, path := range paths {
+		_ = os.Remove(path) // the folder is removed with the worker
+	}
+	if len(paths) > 0 {
+		h.config.Changed()
+	}
+}
+
+// wholeFiles returns the finished files of a job, or of all jobs if the number is 0. The caller holds the mutex.
+func (h *Holder) wholeFiles(job uint64) (list []*file) {
+	for object, f := range h.files {
+		if f.whole && (job == 0 || output.JobOf(object) == job) {
+			list = append(list, f)
+		}
+	}
+	return list
+}
+
+// HandOver moves a job's outputs to the store, because another worker can't reach this one. The job's later
+// outputs go there too, and for a while those of other jobs. An output that can't be moved is lost.
+func (h *Holder) HandOver(ctx context.Context, job uint64) {
+	h.mu.Lock()
+	h.job(job).handedOver = true
+	files := h.wholeFiles(job)
+	if len(files) > 0 { // otherwise they were lost with the worker's previous process
+		h.holdAgain = time.Now().Add(unreachableFor)
+	}
+	h.mu.Unlock()
+	h.move(ctx, files)
+}
+
+// Leave moves all outputs to the store, and sends all later ones there.
+func (h *Holder) Leave(ctx context.Context) {
+	h.mu.Lock()
+	h.leaving = true
+	files := h.wholeFiles(0)
+	h.mu.Unlock()
+	h.move(ctx, files)
+}
+
+// move uploads files. Each is served until the store has it.
+func (h *Holder) move(ctx context.Context, files []*file) {
+	var group errgroup.Group
+	group.SetLimit(uploads)
+	for _, f := range files {
+		group.Go(func() error {
+			f.moved.Do(func() {
+				if err := h.upload(ctx, f); err != nil && ctx.Err() == nil {
+					h.config.Logger.Warn("an output can't be moved to the store, so its job may start again", "object", f.object, "error", err)
+				}
+				h.Drop(f.object)
+			})
+			return nil
+		})
+	}
+	_ = group.Wait() // no function returns an error
+}
+
+func (h *Holder) upload(ctx context.Context, f *file) error {
+	content, err := h.open(ctx, f.object, 0, -1)
+	if err != nil { // it was dropped meanwhile, or its reader will report the loss
+		return nil
+	}
+	defer content.Close()
+	return h.config.Store.Create(remote.WithLease(ctx, f.lease), f.object, content)
+}
+
+// EndJob deletes a job's outputs, and closes its connections. No attempt of the job may be running.
+func (h *Holder) EndJob(number uint64) {
+	h.mu.Lock()
+	j := h.jobs[number]
+	delete(h.jobs, number)
+	var objects []string
+	for _, f := range h.wholeFiles(number) {
+		objects = append(objects, f.object)
+	}
+	h.mu.Unlock()
+	if j == nil {
+		return
+	}
+	h.Drop(objects...)
+	for _, p := range j.peers {
+		p.close()
+	}
+}
+
+// Close ends all jobs.
+func (h *Holder) Close() {
+	h.mu.Lock()
+	jobs := slices.Collect(maps.Keys(h.jobs))
+	h.mu.Unlock()
+	for _, number := range jobs {
+		h.EndJob(number)
+	}
+}

@@ -1,0 +1,175 @@
+package holder
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"sync/atomic"
+
+	"github.com/millrace/millrace/internal/store"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// Outputs is the store for the inputs and the output of one attempt. It reads from their holders, and may keep
+// the attempt's own output.
+type Outputs struct {
+	store.Store
+	holder  *Holder
+	job     uint64
+	keeps   bool
+	inputs  map[string]*workpb.Holder // by the object's name
+	peers   map[string]*peer          // by the holder's address
+	missed  atomic.Pointer[workpb.Holder]
+	address string // at which the attempt's output is served; empty if that is in the store
+}
+
+// For returns the store for a lease, and begins to connect to the holders of its inputs. It returns nil if the
+// attempt needs only the cluster's store.
+func (h *Holder) For(lease *workpb.Lease) *Outputs {
+	keeps, inputs := lease.GetMayHold() && h.config.Wanted(), heldInputs(lease)
+	if !keeps && len(inputs) == 0 {
+		return nil
+	}
+	o := &Outputs{Store: h.config.Store, holder: h, job: lease.GetRange().GetJob(), keeps: keeps, inputs: inputs, peers: map[string]*peer{}}
+	for _, from := range inputs {
+		if from.GetWorker() != h.config.Worker && o.peers[from.GetAddress()] == nil {
+			o.peers[from.GetAddress()] = h.peer(o.job, from.GetAddress())
+		}
+	}
+	return o
+}
+
+// heldInputs returns the holder of each of a lease's objects that has one.
+func heldInputs(lease *workpb.Lease) (held map[string]*workpb.Holder) {
+	note := func(outputs []*workpb.Output) {
+		for _, o := range outputs {
+			if o.GetHolder() != nil && held == nil {
+				held = map[string]*workpb.Holder{}
+			}
+			if o.GetHolder() != nil {
+				held[o.GetObject()] = o.GetHolder()
+			}
+		}
+	}
+	note(lease.GetInputs())
+	for _, table := range lease.GetTables() {
+		note(table.GetOutputs())
+	}
+	return held
+}
+
+// CrossesNetwork reports whether the attempt's output is worth compressing.
+func (o *Outputs) CrossesNetwork() bool {
+	return store.CrossesNetwork(o.Store) || o.keeps && o.holder.config.isDistant()
+}
+
+// Create writes the attempt's output.
+func (o *Outputs) Create(ctx context.Context, name string, content io.Reader) (err error) {
+	if !o.keeps {
+		return o.Store.Create(ctx, name, content)
+	}
+	o.address, err = o.holder.create(ctx, name, content)
+	return err
+}
+
+// Delete removes the attempt's output.
+func (o *Outputs) Delete(ctx context.Context, name string) error {
+	o.holder.Drop(name)
+	return o.Store.Delete(ctx, name) // it may have been moved there
+}
+
+// Mark names this worker as the holder of the attempt's finished output, if it is.
+func (o *Outputs) Mark(finished *workpb.Output) {
+	if o.address != "" && finished.GetObject() != "" {
+		finished.Holder = &workpb.Holder{Address: o.address}
+	}
+}
+
+// Read reads from an object's holder. If that fails, the read continues in the store.
+func (o *Outputs) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	from := o.inputs[name]
+	if from == nil {
+		return o.Store.Read(ctx, name, offset, length)
+	}
+	r := &reader{outputs: o, ctx: ctx, object: name, offset: offset, left: length}
+	open := o.holder.open
+	if from.GetWorker() != o.holder.config.Worker {
+		open = o.peers[from.GetAddress()].open
+	}
+	var err error
+	if r.from, err = open(ctx, name, offset, length); err != nil {
+		err = r.turnToStore(err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+// reader reads an object that has a holder.
+type reader struct {
+	outputs      *Outputs
+	ctx          context.Context
+	object       string
+	offset, left int64 // the next byte, and the bytes still wanted (negative: all)
+	from         io.ReadCloser
+	inStore      bool
+}
+
+func (r *reader) Read(into []byte) (int, error) {
+	n, err := r.from.Read(into)
+	if r.offset += int64(n); r.left >= 0 {
+		r.left -= int64(n)
+	}
+	if err == nil || err == io.EOF || r.inStore {
+		return n, err
+	}
+	if err := r.turnToStore(err); err != nil || n > 0 {
+		return n, err
+	}
+	return r.Read(into)
+}
+
+// turnToStore continues in the store, after an error of the holder.
+func (r *reader) turnToStore(cause error) error {
+	if err := r.ctx.Err(); err != nil {
+		return err
+	}
+	stored, err := r.outputs.Store.Read(r.ctx, r.object, r.offset, r.left)
+	if errors.Is(err, store.ErrMissing) { // which callers would take for damage
+		from := r.outputs.inputs[r.object]
+		if r.outputs.missed.CompareAndSwap(nil, from) {
+			r.outputs.holder.config.Logger.Info("an output can't be fetched", "holder", from.GetWorker(), "address", from.GetAddress(), "error", cause)
+		}
+		return fmt.Errorf("fetch %s from worker %s: %v", r.object, from.GetWorker(), cause)
+	}
+	if err != nil {
+		return err
+	}
+	if r.from != nil {
+		r.from.Close()
+	}
+	r.from, r.inStore = stored, true
+	return nil
+}
+
+func (r *reader) Close() error { return r.from.Close() }
+
+// Unreachable returns Outcome.unreachable_holders, or nil if no output was missing. A read's error may pass
+// through DuckDB, which rewords it. The list has all holders that have failed, so that the job waits only once.
+func (o *Outputs) Unreachable(ctx context.Context) []string {
+	missed := o.missed.Load()
+	if missed == nil {
+		return nil
+	}
+	others := map[string]bool{}
+	for _, from := range o.inputs {
+		if p := o.peers[from.GetAddress()]; p != nil && from.GetWorker() != missed.GetWorker() && p.unreachable(ctx) {
+			others[from.GetWorker()] = true
+		}
+	}
+	return slices.AppendSeq([]string{missed.GetWorker()}, maps.Keys(others))
+}

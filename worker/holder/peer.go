@@ -1,0 +1,125 @@
+package holder
+
+import (
+	"context"
+	"errors"
+	"io"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/status"
+
+	"github.com/millrace/millrace/internal/store/remote"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+const (
+	// connectWithin is how long a firewall that drops packets holds up a job.
+	connectWithin = 5 * time.Second
+	// A holder from which no byte has arrived for pingAfter gets a ping. If none arrives for another
+	// pingAnswer, it is taken for frozen.
+	pingAfter, pingAnswer = 10 * time.Second, 10 * time.Second
+)
+
+// peer is a job's connection to another holder.
+type peer struct {
+	conn   *grpc.ClientConn // nil if this worker can't connect to any
+	failed atomic.Bool      // the job's later reads go to the store
+}
+
+// peer returns a job's connection to an address, which begins to connect if it is new.
+func (h *Holder) peer(job uint64, address string) *peer {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	peers := h.job(job).peers
+	if peers[address] != nil {
+		return peers[address]
+	}
+	p := &peer{}
+	if peers[address] = p; h.config.Client != nil {
+		p.conn, _ = grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(h.config.Client), // after an error, it is nil
+			grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
+			grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectWithin}),
+			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: pingAnswer}))
+	}
+	if p.failed.Store(p.conn == nil); p.conn != nil {
+		p.conn.Connect()
+	}
+	return p
+}
+
+func (p *peer) close() {
+	if p.conn != nil {
+		p.conn.Close()
+	}
+}
+
+// unreachable waits for the end of an attempt to connect, and reports whether the holder has failed.
+func (p *peer) unreachable(ctx context.Context) bool {
+	if p.failed.Load() {
+		return true
+	}
+	p.conn.WaitForStateChange(ctx, connectivity.Connecting)
+	return p.conn.GetState() == connectivity.TransientFailure
+}
+
+var errFailedBefore = errors.New("an earlier read has failed")
+
+// open reads a range of an output, like store.Store's Read. It doesn't retry.
+func (p *peer) open(ctx context.Context, object string, offset, length int64) (io.ReadCloser, error) {
+	if p.failed.Load() {
+		return nil, errFailedBefore
+	}
+	request := &workpb.ReadObjectRequest{Name: object, Offset: offset, Lease: remote.LeaseOf(ctx)}
+	if length >= 0 {
+		request.Length = &length
+	}
+	d := &download{peer: p}
+	d.ctx, d.cancel = context.WithCancel(ctx)
+	var err error
+	if d.stream, err = workpb.NewStoreServiceClient(p.conn).ReadObject(d.ctx, request); err != nil {
+		defer d.Close()
+		return nil, d.check(err)
+	}
+	return d, nil
+}
+
+// download is an open call of ReadObject.
+type download struct {
+	peer   *peer
+	ctx    context.Context
+	cancel context.CancelFunc
+	stream grpc.ServerStreamingClient[workpb.ReadObjectResponse]
+	rest   []byte
+}
+
+func (d *download) Read(into []byte) (int, error) {
+	for len(d.rest) == 0 {
+		chunk, err := d.stream.Recv()
+		if err != nil {
+			return 0, d.check(err)
+		}
+		d.rest = chunk.GetData()
+	}
+	n := copy(into, d.rest)
+	d.rest = d.rest[n:]
+	return n, nil
+}
+
+// check remembers a holder that can't be reached, so that later reads don't wait for it again.
+func (d *download) check(err error) error {
+	if status.Code(err) == codes.Unavailable && d.ctx.Err() == nil {
+		d.peer.failed.Store(true)
+	}
+	return err
+}
+
+func (d *download) Close() error {
+	d.cancel()
+	return nil
+}

@@ -1,0 +1,43 @@
+package server
+
+import (
+	"net/netip"
+
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/worker/holder"
+)
+
+// ExchangeAddress returns holder.Network.Listen.
+func (c Config) ExchangeAddress() string {
+	switch {
+	case !c.Tunneled:
+		return holder.Address(gossip.HostOf(c.Gossip), c.ExchangePort)
+	case c.TunnelHost == "":
+		return ""
+	}
+	return holder.Address(c.TunnelHost, c.ExchangePort)
+}
+
+// exchange says how the worker exchanges outputs with others. Without TLS or Insecure, it does so only on loopback,
+// with processes of its own user.
+func (s *Server) exchange() holder.Network {
+	n := holder.Network{Listen: s.config.ExchangeAddress()}
+	switch {
+	case s.keeper != nil:
+		n = holder.Secured(n.Listen, s.keeper)
+	case s.config.Insecure:
+		n.Server, n.Client = insecure.NewCredentials(), insecure.NewCredentials()
+	case !identity.IsLocal(n.Listen):
+		n.Listen = ""
+		fallthrough
+	default:
+		n.Server, n.Client = identity.SameUser(), identity.SameUser()
+	}
+	if advertised, err := netip.ParseAddrPort(s.GossipAddr()); err == nil {
+		n.Advertise = advertised.Addr()
+	}
+	return n
+}

@@ -34,7 +34,7 @@ type job struct {
 	trace       jobTrace
 	watchers    watchers
 	subscribers map[*subscriber]struct{}
-	holders     []*session // the sessions that may have the job in known
+	sessions     []*session // the sessions that may have the job in known
 	decoded
 }
 
@@ -214,7 +214,7 @@ func (l *leader) stageEnded(e ledger.StageEnded) {
 	if j == nil {
 		return
 	}
-	for _, s := range j.holders {
+	for _, s := range j.sessions {
 		if out := l.to(s.worker, s.number); out != nil {
 			out.EndedStages = append(out.EndedStages, &pb.Range{Job: uint64(e.Job), Stage: uint32(e.Stage)})
 		}
@@ -259,10 +259,10 @@ func (l *leader) hold(s *session, id plan.JobID, grant lastGrant) lastGrant {
 		return before
 	}
 	j := l.job(id)
-	if len(j.holders) == cap(j.holders) { // a long job outlives many sessions
-		j.holders = slices.DeleteFunc(j.holders, func(s *session) bool { return l.sessions[s.worker] != s })
+	if len(j.sessions) == cap(j.sessions) { // a long job outlives many sessions
+		j.sessions = slices.DeleteFunc(j.sessions, func(s *session) bool { return l.sessions[s.worker] != s })
 	}
-	j.holders = append(j.holders, s)
+	j.sessions = append(j.sessions, s)
 	return before
 }
 
@@ -272,11 +272,11 @@ func (l *leader) releaseAll(id plan.JobID) {
 	if j == nil {
 		return
 	}
-	for _, s := range j.holders {
+	for _, s := range j.sessions {
 		l.release(s, id)
 	}
 	if !keepsFiles(l.ledger.State().Job(id)) {
-		j.holders = nil
+		j.sessions = nil
 	}
 }
 

@@ -87,6 +87,28 @@ func TestOnlyTheHolderOfALeaseReportsIt(t *testing.T) {
 	})
 }
 
+func TestAHolderServesOnlyTheJobOfALease(t *testing.T) {
+	inWorld(t, Config{LeaseKeys: keysOf("key")}, func(w *world) {
+		w.submit("")
+		f := w.attachHolding("w1")
+		f.credit(1)
+		lease := f.grant()
+		w.submit("")
+		check := func(job uint64, worker, certificate string) error {
+			return w.c.checkReader(w.ctx, &workpb.CheckReaderRequest{
+				Name: output.StagePrefix(job, 1) + "x", Certificate: certificate,
+				Lease: &workpb.LeaseProof{Worker: worker, Fence: lease.Fence, Kind: lease.Kind, Range: lease.Range},
+			})
+		}
+		w.must(check(1, "w1", ""))
+		w.wantError("another job", check(2, "w1", ""), api.Forbidden)
+		w.wantError("another worker", check(1, "w2", ""), api.Forbidden)
+		w.wantError("another certificate", check(1, "w1", "thief"), api.Forbidden)
+		w.c.config.Bans.Set([]string{""})
+		w.wantError("a banned certificate", check(1, "w1", ""), api.Forbidden)
+	})
+}
+
 func TestALeaseWithARetiredKeyRunsAgain(t *testing.T) {
 	var key atomic.Value
 	key.Store("old")

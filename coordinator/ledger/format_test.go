@@ -50,6 +50,10 @@ func (h *harness) format(o ledger.Order) string {
 		return fmt.Sprintf("pack %d bytes of stage %d [%d,%d) of job %d", len(o.Data), o.Range.Stage, o.Range.From, o.Range.To, o.Range.Job)
 	case ledger.DropStage:
 		return fmt.Sprintf("drop the outputs of stage %d of job %d", o.Stage, o.Job)
+	case ledger.HandOver:
+		return fmt.Sprintf("ask %s to hand over the outputs of job %d", o.Worker, o.Job)
+	case ledger.DropHeld:
+		return fmt.Sprintf("drop %v on %s", o.Objects, o.Worker)
 	case ledger.DropObjects:
 		return fmt.Sprintf("drop %v", o.Objects)
 	case ledger.JobEnded:
@@ -99,6 +103,9 @@ func (h *harness) formatGrant(o ledger.Grant) string {
 		s += ", may skip any"
 	} else if x.MaySkip > 0 {
 		s += fmt.Sprintf(", may skip %d", x.MaySkip)
+	}
+	if x.MayHold {
+		s += ", may hold"
 	}
 	if x.MayRestart {
 		s += ", may restart"
@@ -173,6 +180,9 @@ func (h *harness) describe(id plan.JobID) string {
 	}
 	if v.Stats.Status != "" {
 		s += ", status " + v.Stats.Status
+	}
+	if v.LostHolder != "" {
+		s += ", started again without " + v.LostHolder
 	}
 	if v.RestartedBy != nil {
 		s += fmt.Sprintf(", started again with %s", v.RestartedBy.Widenings[0].Wider)

@@ -379,6 +379,8 @@ func (h *harness) workerEvent(a args) ledger.Event {
 		return ledger.Gossiped{Worker: w, Incarnation: uint64(a.num("inc")), Opinion: opinions[a.positional[1]]}
 	case "drain":
 		return ledger.WorkerDraining{Worker: w, Session: s}
+	case "handed-over":
+		return ledger.HandedOver{Worker: w, Session: s, Job: plan.JobID(a.num("job"))}
 	case "report": // several outcomes in one message, each as VERB:LEASE
 		e := ledger.OutcomesReported{Worker: w, Session: s}
 		for _, word := range a.positional[1:] {
@@ -500,8 +502,11 @@ func (h *harness) outcome(a args, lease string) *workpb.Outcome {
 		} else {
 			o.Output.Data = []byte(value)
 		}
-		o.Counters.BytesOut = o.Output.Bytes
+		if o.Counters.BytesOut = o.Output.Bytes; a.has("held") {
+			o.Output.Holder = &workpb.Holder{Worker: a.positional[0]}
+		}
 	}
+	o.UnreachableHolders = a.list("unreachable")
 	if a.verb == "plan" || a.named["stages"] != "" {
 		o.Plan, o.Counters = makePlan(a), nil
 	}

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
+	"github.com/millrace/millrace/internal/linkwait"
 	"github.com/millrace/millrace/internal/store/remote"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -81,12 +82,13 @@ func (p *peer) open(ctx context.Context, object string, offset, length int64) (i
 	}
 	d := &download{peer: p}
 	d.ctx, d.cancel = context.WithCancel(ctx)
+	defer linkwait.On(ctx, linkwait.Worker)()
 	var err error
 	if d.stream, err = workpb.NewStoreServiceClient(p.conn).ReadObject(d.ctx, request); err != nil {
 		defer d.Close()
 		return nil, d.check(err)
 	}
-	return d, nil
+	return linkwait.Reader(ctx, linkwait.Worker, d), nil
 }
 
 // download is an open call of ReadObject.

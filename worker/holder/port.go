@@ -89,6 +89,7 @@ func (h *Holder) openPort() (*port, error) {
 			grpc.MaxConcurrentStreams(maxReads), grpc.MaxRecvMsgSize(maxRequestBytes),
 			grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: pingAfter / 2})),
 	}
+	h.config.Logger.Info("the port for other workers is open", "address", p.address)
 	remote.RegisterReads(p.server, h.open, h.permit)
 	go p.server.Serve(limited) //nolint:errcheck // readers report a port that has failed
 	return p, nil

@@ -1,0 +1,180 @@
+//go:build unix
+
+package main_test
+
+import (
+	"crypto/md5"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+const sortedFiles, sortedRows = 12, 4_000
+
+// sortedPart returns the lines of one file of a sort's input.
+func sortedPart(file int) (lines []string) {
+	for id := file * sortedRows; id < (file+1)*sortedRows; id++ {
+		lines = append(lines, fmt.Sprintf("v%x,%d\n", md5.Sum(fmt.Append(nil, id)), id))
+	}
+	return lines
+}
+
+// heldSort is a sort on three workers with TLS, whose store is private. Its input is on a web server, which
+// keeps back the last file while the test does harm.
+type heldSort struct {
+	*cluster
+	id     string
+	holder string // a worker that has outputs
+	goOn   chan struct{}
+}
+
+func startHeldSort(t *testing.T, workerFlags map[string][]string, flags ...string) *heldSort {
+	w := parallel(t, nil)
+	w.want(outcome{status: w.run("certs", "pki").status}, 0, "")
+	s := &heldSort{cluster: w.newCluster(0, certificate("coordinator")...), goOn: make(chan struct{})}
+	s.hideStore()
+	w.env = append(w.env, "MILLRACE_TLS_CA="+w.path("pki/ca.crt"), "MILLRACE_TLS_CERT="+w.path("pki/operator.crt"), "MILLRACE_TLS_KEY="+w.path("pki/operator.key"))
+	web := httptest.NewServer(http.HandlerFunc(s.serve))
+	t.Cleanup(web.Close)
+	for _, name := range []string{"w1", "w2", "w3"} {
+		s.startProgram(millrace, name, slices.Concat(certificate("worker"), []string{"--data-root", web.URL, "--data-root", w.dir}, workerFlags[name])...).sick = true
+		s.attached(name)
+	}
+	args := append([]string{"--batch-files", "1", "--partitions", "6", "FROM input ORDER BY v"}, flags...)
+	for file := range sortedFiles {
+		args = append(args, fmt.Sprintf("%s/%02d.csv", web.URL, file))
+	}
+	s.id = s.begin(args...)
+	s.eventually("all but the last file are read", func() bool { return s.job(s.id).GetStats().GetBatchesDone() >= sortedFiles-1 })
+	for name := range s.members {
+		if len(s.held(name)) > len(s.held(s.holder)) {
+			s.holder = name
+		}
+	}
+	return s
+}
+
+func (s *heldSort) serve(w http.ResponseWriter, r *http.Request) {
+	var file int
+	fmt.Sscanf(r.URL.Path, "/%d.csv", &file)
+	if file == sortedFiles-1 && len(s.held("*")) > 0 { // the planner has read it by then
+		select {
+		case <-s.goOn:
+		case <-r.Context().Done():
+		}
+	}
+	w.Header().Set("ETag", `"1"`)
+	http.ServeContent(w, r, "", time.Unix(1e9, 0), strings.NewReader("v,id\n"+strings.Join(sortedPart(file), "")))
+}
+
+// held returns the files of a worker's outputs.
+func (s *heldSort) held(worker string) []string {
+	files, _ := filepath.Glob(s.path("temp-" + worker + "/*/held-*"))
+	return files
+}
+
+func (s *heldSort) signalAll(signal syscall.Signal) {
+	for name := range s.members {
+		s.signalWorker(name, signal)
+	}
+}
+
+// finishes lets the job end, and checks its answer, and whether it has started again.
+func (s *heldSort) finishes(restarts bool) {
+	s.Helper()
+	close(s.goOn)
+	s.ends(s.id, "done")
+	var want []string
+	for file := range sortedFiles {
+		want = append(want, sortedPart(file)...)
+	}
+	slices.Sort(want)
+	if got := s.run("result", s.id); got.stdout != "v,id\n"+strings.Join(want, "") {
+		s.Errorf("the result has %d lines, and is not the sorted input: %s", strings.Count(got.stdout, "\n"), got.stderr)
+	}
+	if notes := s.job(s.id).GetNotes(); (note.LostHolder.In(notes) != nil) != restarts {
+		s.Errorf("the job has the notes %v\n%s", notes, s.logs())
+	}
+}
+
+func TestHoldersServeOnlyLeases(t *testing.T) {
+	s := startHeldSort(t, map[string][]string{"w3": {"--exchange-port", "none"}})
+	if len(s.held("w3")) > 0 || strings.Contains(s.members["w3"].log.String(), "port for other workers") {
+		t.Errorf("a worker without a port holds outputs")
+	}
+	address := regexp.MustCompile(`workers is open.* address=(\S+)`).FindStringSubmatch(s.members[s.holder].log.String())[1]
+	read := func(role string) error {
+		keys, err := identity.Open(identity.Files{CA: s.path("pki/ca.crt"), Cert: s.path("pki/" + role + ".crt"), Key: s.path("pki/" + role + ".key")})
+		if err != nil {
+			t.Fatal(err)
+		}
+		conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(keys.ClientCredentials(identity.Worker)))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+		forged := &workpb.LeaseProof{Worker: "w3", Fence: &workpb.Fence{Term: 1, Lease: 2}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Range: &pb.Range{Job: 1, Stage: 2, To: 1}}
+		stream, err := workpb.NewStoreServiceClient(conn).ReadObject(t.Context(), &workpb.ReadObjectRequest{Name: "jobs/1/stage-1/x", Lease: forged})
+		if err == nil {
+			_, err = stream.Recv()
+		}
+		return err
+	}
+	for _, role := range []string{"worker", "client"} {
+		if err := read(role); status.Code(err) != codes.PermissionDenied {
+			t.Errorf("a %s without a lease gets %v", role, err)
+		}
+	}
+	s.finishes(false)
+	s.eventually("the outputs are deleted, and the port is closed", func() bool {
+		return len(s.held("*")) == 0 && status.Code(read("worker")) == codes.Unavailable
+	})
+}
+
+func TestHoldersSurvive(t *testing.T) {
+	for name, fault := range map[string]struct {
+		restarts bool
+		do       func(*heldSort)
+	}{
+		"killed": {true, func(s *heldSort) { s.members[s.holder].kill() }},
+		"frozen": {true, func(s *heldSort) { s.signalWorker(s.holder, syscall.SIGSTOP) }},
+		"drained": {false, func(s *heldSort) {
+			s.run("drain", s.holder)
+			s.eventually("its outputs are in the store", func() bool { return len(s.held(s.holder)) == 0 })
+		}},
+		"new leader": {false, func(s *heldSort) {
+			s.signalAll(syscall.SIGSTOP) // until the new leader's store is hidden
+			s.coordinator.kill()
+			s.coordinator = s.startCoordinator(s.server(), s.gossip())
+			s.hideStore()
+			s.signalAll(syscall.SIGCONT)
+		}},
+		"cancelled and retried": {false, func(s *heldSort) {
+			s.run("cancel", s.id)
+			s.eventually("the outputs are deleted", func() bool { return len(s.held("*")) == 0 })
+			s.run("retry", s.id)
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := startHeldSort(t, nil)
+			fault.do(s)
+			s.finishes(fault.restarts)
+		})
+	}
+}

@@ -163,7 +163,7 @@ func (l *leader) Do(order ledger.Order) {
 			out.Permits = append(out.Permits, &workpb.Permits{Job: uint64(e.Job), Step: e.Step, Calls: uint32(e.Calls)})
 		}
 	case ledger.HandOver:
-		l.logger.Warn("other workers can't reach a worker, which is asked to move its outputs to the store: check its --exchange-port and the firewalls",
+		l.logger.Warn("one worker can't reach another, which is asked to move its outputs to the store: check --exchange-port and the firewalls",
 			"worker", string(e.Worker), "job", l.names.name(e.Job))
 		if out := l.to(e.Worker, e.Session); out != nil {
 			out.HandOver = append(out.HandOver, uint64(e.Job))

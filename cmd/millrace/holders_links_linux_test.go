@@ -1,6 +1,7 @@
 package main_test
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -9,9 +10,9 @@ import (
 )
 
 const (
-	// makeRows writes 480,000 rows into 16 files, and sumRows gives a checksum that depends on their order.
+	// makeRows writes 480,000 rows into 16 files, and sumRows gives a checksum that depends on an order.
 	makeRows = "SELECT range AS id, md5(range::VARCHAR) AS v FROM range(480000)"
-	sumRows  = "SELECT count(*), md5(string_agg(v, '')) FROM input"
+	sumRows  = "SELECT count(*), sum(hash(id, v, place)) FROM (SELECT *, row_number() OVER (%s) AS place FROM input)"
 	sortRows = "FROM input ORDER BY v"
 )
 
@@ -32,9 +33,9 @@ func (s *linkSite) sorts(command ...string) (log string, received, sent map[stri
 		in, out := s.hosts.Bytes(host)
 		received[host], sent[host] = in-received[host], out-sent[host]
 	}
-	got, _ := s.succeeds("run", "--batches", "1", sumRows, "/srv/out")
-	want, _ := s.succeeds("run", "--batches", "1", "SELECT count(*), md5(string_agg(v, '' ORDER BY v)) FROM input", "/srv/in")
-	if strings.Split(got, "\n")[1] != strings.Split(want, "\n")[1] {
+	got, _ := s.succeeds("run", "--batches", "1", fmt.Sprintf(sumRows, ""), "/srv/out")
+	want, _ := s.succeeds("run", "--batches", "1", fmt.Sprintf(sumRows, "ORDER BY v"), "/srv/in")
+	if got != want {
 		s.Errorf("got %q, want %q\n%s", got, want, log)
 	}
 	s.Logf("received %v, sent %v\n%s", received, sent, log)
@@ -43,7 +44,7 @@ func (s *linkSite) sorts(command ...string) (log string, received, sent map[stri
 
 // closePorts lets only ssh reach a node.
 func (s *linkSite) closePorts(node string) {
-	const rules = "add table inet f; add chain inet f in { type filter hook input priority 0; }; add rule inet f in iif eth0 tcp dport != 22 tcp flags syn drop"
+	const rules = "add table inet f; add chain inet f in { type filter hook input priority 0; }; add rule inet f in iif eth0 tcp dport != 22 tcp flags syn / syn,ack drop"
 	if out, err := s.hosts.RootCommand(node, "nft", rules).CombinedOutput(); err != nil {
 		s.Fatalf("nft: %v\n%s", err, out)
 	}

@@ -168,7 +168,8 @@ func TestHoldersSurvive(t *testing.T) {
 		"cancelled and retried": {false, func(s *heldSort) {
 			s.run("cancel", s.id)
 			s.eventually("the outputs are deleted", func() bool { return len(s.held("*")) == 0 })
-			s.run("retry", s.id)
+			s.spawn(millrace, "retry", s.id) // it waits for the result
+			s.eventually("the job runs again", func() bool { return len(s.held("*")) > 0 })
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
+	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/linkwait"
 	"github.com/millrace/millrace/internal/store/remote"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -29,8 +30,9 @@ const (
 
 // peer is a job's connection to another holder.
 type peer struct {
-	conn   *grpc.ClientConn // nil if this worker can't connect to any
-	failed atomic.Bool      // the job's later reads go to the store
+	conn    *grpc.ClientConn // nil if this worker can't connect to any
+	isLocal bool
+	failed  atomic.Bool // the job's later reads go to the store
 }
 
 // peer returns a job's connection to an address, which begins to connect if it is new.
@@ -41,7 +43,7 @@ func (h *Holder) peer(job uint64, address string) *peer {
 	if peers[address] != nil {
 		return peers[address]
 	}
-	p := &peer{}
+	p := &peer{isLocal: identity.IsLocal(address)}
 	if peers[address] = p; h.config.Client != nil {
 		p.conn, _ = grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(h.config.Client), // after an error, it is nil
 			grpc.WithNoProxy(), grpc.WithDisableServiceConfig(),
@@ -79,6 +81,9 @@ func (p *peer) open(ctx context.Context, object string, offset, length int64) (i
 	request := &workpb.ReadObjectRequest{Name: object, Offset: offset, Lease: remote.LeaseOf(ctx)}
 	if length >= 0 {
 		request.Length = &length
+	}
+	if p.isLocal {
+		ctx = linkwait.With(ctx, new(linkwait.Meter)) // no link holds the attempt up
 	}
 	d := &download{peer: p}
 	d.ctx, d.cancel = context.WithCancel(ctx)

@@ -144,7 +144,7 @@ func (r Reason) String() string {
 	case Packing:
 		return "its input is being written to the store"
 	case Holder:
-		return fmt.Sprintf("other workers can't reach worker %s, so the job waits until that has moved its outputs to the store", r.Name)
+		return fmt.Sprintf("another worker can't reach worker %s, which must first move its outputs to the store", r.Name)
 	case Pool:
 		return r.Name
 	case NoHosts:

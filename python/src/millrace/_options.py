@@ -87,6 +87,7 @@ class Options(TypedDict, total=False):
 
     upload: bool
     upload_file: str | Sequence[str]
+    exchange_port: int | str
     python_interpreter: str
     python_env: str
     label: Mapping[str, str]

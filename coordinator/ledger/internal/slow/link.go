@@ -14,7 +14,7 @@ const linkKind = "link"
 // links has the name and the remedy of each link.
 var links = [...]struct{ name, advice string }{
 	workpb.Link_LINK_COORDINATOR: {"the link to the coordinator, which carries their outputs and uploaded files",
-		"Give the coordinator a bucket as --store that the workers can reach, or open the port between workers for SQL's exchanges. " +
+		"Give the coordinator a bucket as --store that the workers can reach, or let workers of SQL jobs reach each other at --exchange-port. " +
 			"Put large input in a bucket or on a shared disk, instead of uploading it."},
 	workpb.Link_LINK_STORE: {"the link to the store",
 		"Use a --store that is nearer to the workers, or has more bandwidth. Filter or aggregate earlier, so that less data goes there."},

@@ -117,17 +117,17 @@ func TestCoordinatorLinksNoDataPlane(t *testing.T) {
 var mayImport = map[string][]string{
 	"cmd":               {"internal/cli", "worker"},
 	"examples":          {"cmd", "worker", "api"},
-	"internal/cli":      append([]string{"internal/runner", "internal/record", "internal/recordv1", "internal/view", "internal/web", "internal/mask", "internal/embedded", "internal/placeholder", "internal/pool"}, processes...),
+	"internal/cli":      append([]string{"internal/runner", "internal/holder", "internal/record", "internal/recordv1", "internal/view", "internal/web", "internal/mask", "internal/embedded", "internal/placeholder", "internal/pool"}, processes...),
 	"internal/web":      {"internal/view", "internal/runner/output", "internal/mask", "internal/identity", "api"},
 	"internal/pool":     {"internal/private", "api"},
 	"internal/view":     {"api"},
-	"internal/runner":   append([]string{"internal/record", "internal/recordv1", "internal/mask", "internal/embedded", "internal/view", "internal/origin", "internal/originv1", "internal/pool/ssh"}, processes...),
+	"internal/runner":   append([]string{"internal/holder", "internal/record", "internal/recordv1", "internal/mask", "internal/embedded", "internal/view", "internal/origin", "internal/originv1", "internal/pool/ssh"}, processes...),
 	"internal/record":   append([]string{"internal/recordv1", "internal/embedded"}, processes...),
 	"internal/embedded": append([]string{"internal/joblog", "internal/origin", "internal/pool/ssh"}, processes...),
 	"internal/origin":   append([]string{"internal/originv1", "internal/pool/ssh"}, processes...),
 
 	"coordinator":     append([]string{"internal/factsv1", "internal/protolist", "internal/mask"}, base...),
-	"worker":          append([]string{"internal/engine", "internal/joblog"}, base...),
+	"worker":          append([]string{"internal/engine", "internal/joblog", "internal/holder"}, base...),
 	"internal/engine": {"internal/awake", "internal/linkwait", "internal/store", "internal/bookmark", "internal/bookmarkv1", "internal/private", "internal/bucket", "internal/location", "internal/sqlname", "internal/sqlsecret", "internal/mask", "internal/placeholder", "internal/needs", "api"},
 	// The contract of steps is the bottom of the engine, and the text reader can be used alone.
 	"internal/engine/processor": {"internal/needs", "internal/placeholder", "api"},
@@ -136,6 +136,7 @@ var mayImport = map[string][]string{
 	"internal/bookmark":    {"internal/bookmarkv1", "internal/store", "api"},
 	"internal/bookmarkv1":  {"api"},
 	"internal/relay":       {"api"},
+	"internal/holder":      {"api", "internal/workv1", "internal/connlimit", "internal/identity", "internal/linkwait", "internal/store"},
 	"internal/joblog":      {"internal/store", "api"},
 	"internal/store":       {"internal/bucket", "internal/linkwait", "internal/location", "internal/private", "api"},
 	"internal/bucket":      {"internal/linkwait", "internal/location"},

@@ -71,7 +71,7 @@ func TestPlanOfNewerWorkerIsFatal(t *testing.T) {
 }
 
 func checked(o *workpb.Outcome) *workpb.Outcome {
-	checkOutcome(o)
+	checkOutcome(o, "w")
 	return o
 }
 
@@ -274,7 +274,7 @@ func TestStopMustLieInsideItsBatch(t *testing.T) {
 	} {
 		for _, kind := range []plan.Kind{plan.KindProcess, plan.KindSetAside} {
 			o := &workpb.Outcome{Kind: kind, Class: plan.ClassDone, Range: &pb.Range{Job: 1, Stage: 1, From: 10, To: 20}, Stop: stop}
-			if checkOutcome(o); plan.Succeeded(o.Class) != (valid && kind == plan.KindProcess) {
+			if checkOutcome(o, "w"); plan.Succeeded(o.Class) != (valid && kind == plan.KindProcess) {
 				t.Errorf("%v with the stop %v has the class %v", kind, stop, o.Class)
 			}
 		}
@@ -283,7 +283,7 @@ func TestStopMustLieInsideItsBatch(t *testing.T) {
 
 func TestLoadingAndSeekingArePartsOfElapsed(t *testing.T) {
 	o := &workpb.Outcome{Elapsed: durationpb.New(time.Second), Loading: durationpb.New(-time.Hour), Seeking: durationpb.New(time.Hour)}
-	if checkOutcome(o); o.Loading.AsDuration() != 0 || o.Seeking.AsDuration() != time.Second {
+	if checkOutcome(o, "w"); o.Loading.AsDuration() != 0 || o.Seeking.AsDuration() != time.Second {
 		t.Errorf("got %v, want no loading and a second of seeking", o)
 	}
 }

@@ -11,11 +11,11 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/jobflags"
 	"github.com/millrace/millrace/internal/engine/processors/command/gpu"
+	"github.com/millrace/millrace/internal/holder"
 	"github.com/millrace/millrace/internal/pool/ssh"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/runner"
 	"github.com/millrace/millrace/worker/agent"
-	"github.com/millrace/millrace/worker/holder"
 	"github.com/millrace/millrace/worker/server"
 )
 

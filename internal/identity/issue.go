@@ -49,15 +49,15 @@ func MakeCA(dir string, validity time.Duration) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	der, key, err := newCA(validity)
+	der, key, err := newAuthority(validity)
 	if err != nil {
 		return err
 	}
 	return writePair(filepath.Join(dir, mtls.CAFile), filepath.Join(dir, caKey), der, key)
 }
 
-// newCA returns the certificate, in DER, and the key of a new authority.
-func newCA(validity time.Duration) ([]byte, *ecdsa.PrivateKey, error) {
+// newAuthority returns the certificate, in DER, and the key of a new authority.
+func newAuthority(validity time.Duration) ([]byte, *ecdsa.PrivateKey, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, nil, err

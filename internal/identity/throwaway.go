@@ -17,7 +17,7 @@ type Throwaway struct{ issuer }
 
 // NewThrowaway makes an authority.
 func NewThrowaway() (*Throwaway, error) {
-	der, key, err := newCA(throwawayValidity)
+	der, key, err := newAuthority(throwawayValidity)
 	if err != nil {
 		return nil, err
 	}

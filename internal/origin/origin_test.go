@@ -26,6 +26,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	originpb "github.com/millrace/millrace/internal/originv1"
 	"github.com/millrace/millrace/internal/pool/ssh"
+	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -52,7 +53,7 @@ func connect(t *testing.T) (c *Client, conn *grpc.ClientConn, dir string) {
 	go coord.Run(t.Context()) //nolint:errcheck // it ends with the test
 	s := newServer(Config{
 		Hosts: []ssh.Host{{Name: "bufconn"}}, Setup: &originpb.GetSetupResponse{WorkDir: dir}, Inputs: func() []*source.Scope { return []*source.Scope{scope} },
-	}, coord, nil)
+	}, coord, store.NewMemory())
 	listener := bufconn.Listen(1 << 20)
 	go s.grpc.Serve(listener) //nolint:errcheck // it ends with the test
 	conn, err = grpc.NewClient("passthrough:///origin", grpc.WithTransportCredentials(insecure.NewCredentials()),

@@ -13,11 +13,11 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/holder"
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/origin"
 	"github.com/millrace/millrace/worker/agent"
-	"github.com/millrace/millrace/worker/holder"
 )
 
 // RunHost runs the batches of another machine's Run until ctx ends. The config has the worker's name, resources and

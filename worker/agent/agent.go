@@ -23,10 +23,10 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/holder"
 	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
 	"github.com/millrace/millrace/worker/attempt"
-	"github.com/millrace/millrace/worker/holder"
 	"github.com/millrace/millrace/worker/session"
 )
 

@@ -16,9 +16,9 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command/box"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/holder"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/supervisor"
-	"github.com/millrace/millrace/worker/holder"
 	"github.com/millrace/millrace/worker/session"
 )
 

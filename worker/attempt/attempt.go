@@ -33,6 +33,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/holder"
 	"github.com/millrace/millrace/internal/joblog"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/linkwait"
@@ -44,7 +45,6 @@ import (
 	"github.com/millrace/millrace/internal/store/remote"
 	"github.com/millrace/millrace/internal/telemetry"
 	workpb "github.com/millrace/millrace/internal/workv1"
-	"github.com/millrace/millrace/worker/holder"
 )
 
 // Causes of a cancelled attempt, given to the context that it runs in. A *processor.Failure is a cause

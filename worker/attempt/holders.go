@@ -5,9 +5,9 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/holder"
 	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
-	"github.com/millrace/millrace/worker/holder"
 )
 
 type outputsKey struct{}

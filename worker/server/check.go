@@ -10,9 +10,9 @@ import (
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/millrace/millrace/internal/holder"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/worker/agent"
-	"github.com/millrace/millrace/worker/holder"
 	"github.com/millrace/millrace/worker/session"
 )
 

@@ -6,8 +6,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/holder"
 	"github.com/millrace/millrace/internal/identity"
-	"github.com/millrace/millrace/worker/holder"
 )
 
 // ExchangeAddress returns holder.Network.Listen.

@@ -1,8 +1,6 @@
 // Package holder keeps a worker's keyed outputs on its own disk, serves them to the workers that read them, and
 // fetches those of other workers. It decides when an output goes to the store instead. The coordinator decides
 // which outputs may stay, who may read them, and what follows a loss.
-//
-// This package is not part of the public API, and makes no compatibility promise.
 package holder
 
 import (

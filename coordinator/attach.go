@@ -106,6 +106,8 @@ func checkCapacity(a *workpb.Attach) error {
 		return fmt.Errorf("its memory is %d bytes", a.GetMemoryBytes())
 	case len(a.GetVersion()) > maxVersion:
 		return fmt.Errorf("its version has %d bytes; at most %d are allowed", len(a.GetVersion()), maxVersion)
+	case len(a.GetHost()) > protocol.MaxHostBytes || strings.ContainsFunc(a.GetHost(), badNameRune): // a pool passes it to its launcher
+		return fmt.Errorf("its host must have at most %d bytes, without slashes and spaces", protocol.MaxHostBytes)
 	case len(a.GetZone()) > maxName:
 		return fmt.Errorf("its zone has %d bytes; at most %d are allowed", len(a.GetZone()), maxName)
 	case len(a.GetJobs()) > maxJobsReported:

@@ -40,6 +40,7 @@ func TestAttachHasLimits(t *testing.T) {
 		"an empty label":        func(a *workpb.Attach) { a.Labels = map[string]string{"": "x"} },
 		"too many roots":        func(a *workpb.Attach) { a.DataRoots = many(65) },
 		"a long root":           func(a *workpb.Attach) { a.DataRoots = []string{"/" + strings.Repeat("r", 4096)} },
+		"a path as its host":    func(a *workpb.Attach) { a.Host = "/etc/hosts" },
 		"a long zone":           func(a *workpb.Attach) { a.Zone = strings.Repeat("z", 64) },
 		"a long version":        func(a *workpb.Attach) { a.Version = strings.Repeat("v", 201) },
 		"too many processors":   func(a *workpb.Attach) { a.Processors = many(1_001) },

@@ -92,7 +92,7 @@ func (k *workerInfo) withDisk(reason string, now plan.Time) string {
 	if !k.diskFull(now) {
 		return reason
 	}
-	return strings.TrimSuffix(fmt.Sprintf("a disk was full %v ago (see its log); %s", now.Sub(k.fullAt).Round(time.Second), reason), "; ")
+	return strings.TrimSuffix(fmt.Sprintf("its disk was full %v ago (see its log); %s", now.Sub(k.fullAt).Round(time.Second), reason), "; ")
 }
 
 // noteFullDisk records a full disk that a worker reports with its outcomes.

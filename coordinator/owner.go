@@ -192,7 +192,7 @@ func (o *owner) handleNews(n consensus.News) error {
 		}
 	case consensus.Stalled:
 		o.logger.Error("the store fails: no new batches or jobs start until it recovers", "error", n.Err)
-		o.stall(rpc.Errorf(api.Unavailable, "the coordinator's store fails: %v; try again later", n.Err))
+		o.stall(stalledBy(n.Err))
 	case consensus.Resumed:
 		o.logger.Info("the store works again")
 		o.stall(nil)

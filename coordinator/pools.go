@@ -40,6 +40,9 @@ func clippedPool(p *pb.Pool) *pb.Pool {
 		Name: p.Name, Launcher: protocol.Clip(p.Launcher, maxName), Min: p.Min, Max: p.Max, Pending: p.Pending,
 		Reason: strings.Join(strings.Fields(protocol.Clip(p.Reason, maxPoolReason)), " "),
 	}
+	for _, host := range p.UsableHosts[:min(len(p.UsableHosts), protocol.MaxUsableHosts)] {
+		clipped.UsableHosts = append(clipped.UsableHosts, protocol.Clip(host, protocol.MaxHostBytes))
+	}
 	if k := p.Kind; k != nil {
 		clipped.Kind = &pb.WorkerKind{Labels: k.Labels, Slots: k.Slots, Gpus: k.Gpus}
 	}

@@ -21,3 +21,11 @@ func (c *Coordinator) reserveSpace(bytes int) (fits bool, release func()) {
 	fits = c.reserved.Add(int64(bytes)) <= store.Spare(c.config.Store)
 	return fits, func() { c.reserved.Add(-int64(bytes)) }
 }
+
+// stalledBy returns the error for calls while the log can't be written.
+func stalledBy(err error) error {
+	if full, ok := errors.AsType[store.FullError](err); ok {
+		return rpc.Errorf(api.Unavailable, "the store's disk is full (--store), so the coordinator can't write its log, and all jobs wait for room: %v", full)
+	}
+	return rpc.Errorf(api.Unavailable, "the coordinator's store fails: %v; try again later", err)
+}

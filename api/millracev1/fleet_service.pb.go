@@ -555,7 +555,12 @@ type Pool struct {
 	// The number of its attached workers. The coordinator sets it.
 	Attached uint32 `protobuf:"varint,8,opt,name=attached,proto3" json:"attached,omitempty"`
 	// The number of workers that it should have, from min to max. The coordinator sets it.
-	Wanted        uint32 `protobuf:"varint,9,opt,name=wanted,proto3" json:"wanted,omitempty"`
+	Wanted uint32 `protobuf:"varint,9,opt,name=wanted,proto3" json:"wanted,omitempty"`
+	// Up to two hosts on which it can have a worker now. An empty name stands for any host that a cluster
+	// manager chooses. A batch that has failed on one host waits for another only if there is one here.
+	UsableHosts []string `protobuf:"bytes,320,rep,name=usable_hosts,json=usableHosts,proto3" json:"usable_hosts,omitempty"`
+	// The hosts that it avoids, the latest last; at most 100. The coordinator sets them.
+	BadHosts      []*BadHost `protobuf:"bytes,321,rep,name=bad_hosts,json=badHosts,proto3" json:"bad_hosts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -653,6 +658,75 @@ func (x *Pool) GetWanted() uint32 {
 	return 0
 }
 
+func (x *Pool) GetUsableHosts() []string {
+	if x != nil {
+		return x.UsableHosts
+	}
+	return nil
+}
+
+func (x *Pool) GetBadHosts() []*BadHost {
+	if x != nil {
+		return x.BadHosts
+	}
+	return nil
+}
+
+// BadHost is a host of a pool that has had an error which no other host has had.
+type BadHost struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The host's name, as in its workers' --host.
+	Host string `protobuf:"bytes,1,opt,name=host,proto3" json:"host,omitempty"`
+	// The kind of error. It quotes no job, because all users see it.
+	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BadHost) Reset() {
+	*x = BadHost{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BadHost) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BadHost) ProtoMessage() {}
+
+func (x *BadHost) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BadHost.ProtoReflect.Descriptor instead.
+func (*BadHost) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *BadHost) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
+}
+
+func (x *BadHost) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
 // ReportPoolRequest has a pool's state.
 type ReportPoolRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -666,7 +740,7 @@ type ReportPoolRequest struct {
 
 func (x *ReportPoolRequest) Reset() {
 	*x = ReportPoolRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -678,7 +752,7 @@ func (x *ReportPoolRequest) String() string {
 func (*ReportPoolRequest) ProtoMessage() {}
 
 func (x *ReportPoolRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -691,7 +765,7 @@ func (x *ReportPoolRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportPoolRequest.ProtoReflect.Descriptor instead.
 func (*ReportPoolRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ReportPoolRequest) GetPool() *Pool {
@@ -714,14 +788,19 @@ type ReportPoolResponse struct {
 	// See Pool.wanted. It includes the pool's workers that can get no batches, such as cordoned ones.
 	Wanted uint32 `protobuf:"varint,1,opt,name=wanted,proto3" json:"wanted,omitempty"`
 	// The names of the pool's attached workers.
-	Workers       []string `protobuf:"bytes,2,rep,name=workers,proto3" json:"workers,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Workers []string `protobuf:"bytes,2,rep,name=workers,proto3" json:"workers,omitempty"`
+	// The names in Pool.bad_hosts. New workers should start elsewhere.
+	BadHosts []string `protobuf:"bytes,320,rep,name=bad_hosts,json=badHosts,proto3" json:"bad_hosts,omitempty"`
+	// An idle worker that the pool should drain, because its limit leaves no room for a worker on another
+	// host. It is usually empty.
+	WorkerToReplace string `protobuf:"bytes,321,opt,name=worker_to_replace,json=workerToReplace,proto3" json:"worker_to_replace,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ReportPoolResponse) Reset() {
 	*x = ReportPoolResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -733,7 +812,7 @@ func (x *ReportPoolResponse) String() string {
 func (*ReportPoolResponse) ProtoMessage() {}
 
 func (x *ReportPoolResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -746,7 +825,7 @@ func (x *ReportPoolResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportPoolResponse.ProtoReflect.Descriptor instead.
 func (*ReportPoolResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ReportPoolResponse) GetWanted() uint32 {
@@ -763,6 +842,20 @@ func (x *ReportPoolResponse) GetWorkers() []string {
 	return nil
 }
 
+func (x *ReportPoolResponse) GetBadHosts() []string {
+	if x != nil {
+		return x.BadHosts
+	}
+	return nil
+}
+
+func (x *ReportPoolResponse) GetWorkerToReplace() string {
+	if x != nil {
+		return x.WorkerToReplace
+	}
+	return ""
+}
+
 // ListWorkersRequest asks for all workers.
 type ListWorkersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -776,7 +869,7 @@ type ListWorkersRequest struct {
 
 func (x *ListWorkersRequest) Reset() {
 	*x = ListWorkersRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -788,7 +881,7 @@ func (x *ListWorkersRequest) String() string {
 func (*ListWorkersRequest) ProtoMessage() {}
 
 func (x *ListWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -801,7 +894,7 @@ func (x *ListWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWorkersRequest.ProtoReflect.Descriptor instead.
 func (*ListWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ListWorkersRequest) GetAllowStale() bool {
@@ -835,7 +928,7 @@ type ListWorkersResponse struct {
 
 func (x *ListWorkersResponse) Reset() {
 	*x = ListWorkersResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -847,7 +940,7 @@ func (x *ListWorkersResponse) String() string {
 func (*ListWorkersResponse) ProtoMessage() {}
 
 func (x *ListWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[6]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -860,7 +953,7 @@ func (x *ListWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWorkersResponse.ProtoReflect.Descriptor instead.
 func (*ListWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListWorkersResponse) GetWorkers() []*Worker {
@@ -905,7 +998,7 @@ type WorkerSelector struct {
 
 func (x *WorkerSelector) Reset() {
 	*x = WorkerSelector{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -917,7 +1010,7 @@ func (x *WorkerSelector) String() string {
 func (*WorkerSelector) ProtoMessage() {}
 
 func (x *WorkerSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[7]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -930,7 +1023,7 @@ func (x *WorkerSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkerSelector.ProtoReflect.Descriptor instead.
 func (*WorkerSelector) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *WorkerSelector) GetNames() []string {
@@ -960,7 +1053,7 @@ type DrainWorkersRequest struct {
 
 func (x *DrainWorkersRequest) Reset() {
 	*x = DrainWorkersRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -972,7 +1065,7 @@ func (x *DrainWorkersRequest) String() string {
 func (*DrainWorkersRequest) ProtoMessage() {}
 
 func (x *DrainWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[8]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -985,7 +1078,7 @@ func (x *DrainWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainWorkersRequest.ProtoReflect.Descriptor instead.
 func (*DrainWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DrainWorkersRequest) GetWorkers() *WorkerSelector {
@@ -1013,7 +1106,7 @@ type DrainWorkersResponse struct {
 
 func (x *DrainWorkersResponse) Reset() {
 	*x = DrainWorkersResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1025,7 +1118,7 @@ func (x *DrainWorkersResponse) String() string {
 func (*DrainWorkersResponse) ProtoMessage() {}
 
 func (x *DrainWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[9]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1038,7 +1131,7 @@ func (x *DrainWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainWorkersResponse.ProtoReflect.Descriptor instead.
 func (*DrainWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DrainWorkersResponse) GetWorkers() []*Worker {
@@ -1059,7 +1152,7 @@ type CordonWorkersRequest struct {
 
 func (x *CordonWorkersRequest) Reset() {
 	*x = CordonWorkersRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1071,7 +1164,7 @@ func (x *CordonWorkersRequest) String() string {
 func (*CordonWorkersRequest) ProtoMessage() {}
 
 func (x *CordonWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[10]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1084,7 +1177,7 @@ func (x *CordonWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonWorkersRequest.ProtoReflect.Descriptor instead.
 func (*CordonWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CordonWorkersRequest) GetWorkers() *WorkerSelector {
@@ -1105,7 +1198,7 @@ type CordonWorkersResponse struct {
 
 func (x *CordonWorkersResponse) Reset() {
 	*x = CordonWorkersResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1117,7 +1210,7 @@ func (x *CordonWorkersResponse) String() string {
 func (*CordonWorkersResponse) ProtoMessage() {}
 
 func (x *CordonWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[11]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1130,7 +1223,7 @@ func (x *CordonWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CordonWorkersResponse.ProtoReflect.Descriptor instead.
 func (*CordonWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CordonWorkersResponse) GetWorkers() []*Worker {
@@ -1151,7 +1244,7 @@ type UncordonWorkersRequest struct {
 
 func (x *UncordonWorkersRequest) Reset() {
 	*x = UncordonWorkersRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1163,7 +1256,7 @@ func (x *UncordonWorkersRequest) String() string {
 func (*UncordonWorkersRequest) ProtoMessage() {}
 
 func (x *UncordonWorkersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1176,7 +1269,7 @@ func (x *UncordonWorkersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UncordonWorkersRequest.ProtoReflect.Descriptor instead.
 func (*UncordonWorkersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *UncordonWorkersRequest) GetWorkers() *WorkerSelector {
@@ -1197,7 +1290,7 @@ type UncordonWorkersResponse struct {
 
 func (x *UncordonWorkersResponse) Reset() {
 	*x = UncordonWorkersResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1209,7 +1302,7 @@ func (x *UncordonWorkersResponse) String() string {
 func (*UncordonWorkersResponse) ProtoMessage() {}
 
 func (x *UncordonWorkersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1222,7 +1315,7 @@ func (x *UncordonWorkersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UncordonWorkersResponse.ProtoReflect.Descriptor instead.
 func (*UncordonWorkersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *UncordonWorkersResponse) GetWorkers() []*Worker {
@@ -1246,7 +1339,7 @@ type DrainCoordinatorRequest struct {
 
 func (x *DrainCoordinatorRequest) Reset() {
 	*x = DrainCoordinatorRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1258,7 +1351,7 @@ func (x *DrainCoordinatorRequest) String() string {
 func (*DrainCoordinatorRequest) ProtoMessage() {}
 
 func (x *DrainCoordinatorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1271,7 +1364,7 @@ func (x *DrainCoordinatorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainCoordinatorRequest.ProtoReflect.Descriptor instead.
 func (*DrainCoordinatorRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DrainCoordinatorRequest) GetAddress() string {
@@ -1301,7 +1394,7 @@ type DrainCoordinatorResponse struct {
 
 func (x *DrainCoordinatorResponse) Reset() {
 	*x = DrainCoordinatorResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1313,7 +1406,7 @@ func (x *DrainCoordinatorResponse) String() string {
 func (*DrainCoordinatorResponse) ProtoMessage() {}
 
 func (x *DrainCoordinatorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1326,7 +1419,7 @@ func (x *DrainCoordinatorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainCoordinatorResponse.ProtoReflect.Descriptor instead.
 func (*DrainCoordinatorResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DrainCoordinatorResponse) GetEnds() string {
@@ -1354,7 +1447,7 @@ type DescribeCoordinatorRequest struct {
 
 func (x *DescribeCoordinatorRequest) Reset() {
 	*x = DescribeCoordinatorRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1366,7 +1459,7 @@ func (x *DescribeCoordinatorRequest) String() string {
 func (*DescribeCoordinatorRequest) ProtoMessage() {}
 
 func (x *DescribeCoordinatorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1379,7 +1472,7 @@ func (x *DescribeCoordinatorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeCoordinatorRequest.ProtoReflect.Descriptor instead.
 func (*DescribeCoordinatorRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DescribeCoordinatorRequest) GetLeader() bool {
@@ -1412,7 +1505,7 @@ type DescribeCoordinatorResponse struct {
 
 func (x *DescribeCoordinatorResponse) Reset() {
 	*x = DescribeCoordinatorResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1424,7 +1517,7 @@ func (x *DescribeCoordinatorResponse) String() string {
 func (*DescribeCoordinatorResponse) ProtoMessage() {}
 
 func (x *DescribeCoordinatorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1437,7 +1530,7 @@ func (x *DescribeCoordinatorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeCoordinatorResponse.ProtoReflect.Descriptor instead.
 func (*DescribeCoordinatorResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DescribeCoordinatorResponse) GetLeads() bool {
@@ -1503,7 +1596,7 @@ type BanRequest struct {
 
 func (x *BanRequest) Reset() {
 	*x = BanRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1515,7 +1608,7 @@ func (x *BanRequest) String() string {
 func (*BanRequest) ProtoMessage() {}
 
 func (x *BanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[18]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1528,7 +1621,7 @@ func (x *BanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BanRequest.ProtoReflect.Descriptor instead.
 func (*BanRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *BanRequest) GetName() string {
@@ -1556,7 +1649,7 @@ type BanResponse struct {
 
 func (x *BanResponse) Reset() {
 	*x = BanResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1568,7 +1661,7 @@ func (x *BanResponse) String() string {
 func (*BanResponse) ProtoMessage() {}
 
 func (x *BanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[19]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1581,7 +1674,7 @@ func (x *BanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BanResponse.ProtoReflect.Descriptor instead.
 func (*BanResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *BanResponse) GetClosed() uint32 {
@@ -1600,7 +1693,7 @@ type ListBansRequest struct {
 
 func (x *ListBansRequest) Reset() {
 	*x = ListBansRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1612,7 +1705,7 @@ func (x *ListBansRequest) String() string {
 func (*ListBansRequest) ProtoMessage() {}
 
 func (x *ListBansRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[20]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1625,7 +1718,7 @@ func (x *ListBansRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBansRequest.ProtoReflect.Descriptor instead.
 func (*ListBansRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{21}
 }
 
 // ListBansResponse answers ListBans.
@@ -1639,7 +1732,7 @@ type ListBansResponse struct {
 
 func (x *ListBansResponse) Reset() {
 	*x = ListBansResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1651,7 +1744,7 @@ func (x *ListBansResponse) String() string {
 func (*ListBansResponse) ProtoMessage() {}
 
 func (x *ListBansResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[21]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1664,7 +1757,7 @@ func (x *ListBansResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBansResponse.ProtoReflect.Descriptor instead.
 func (*ListBansResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListBansResponse) GetNames() []string {
@@ -1720,7 +1813,7 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\a\n" +
-	"\x05_gpus\"\xed\x01\n" +
+	"\x05_gpus\"\xc5\x02\n" +
 	"\x04Pool\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\blauncher\x18\x02 \x01(\tR\blauncher\x12+\n" +
@@ -1730,13 +1823,20 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\apending\x18\x06 \x01(\rR\apending\x12\x16\n" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
 	"\battached\x18\b \x01(\rR\battached\x12\x16\n" +
-	"\x06wanted\x18\t \x01(\rR\x06wanted\"N\n" +
+	"\x06wanted\x18\t \x01(\rR\x06wanted\x12\"\n" +
+	"\fusable_hosts\x18\xc0\x02 \x03(\tR\vusableHosts\x122\n" +
+	"\tbad_hosts\x18\xc1\x02 \x03(\v2\x14.millrace.v1.BadHostR\bbadHosts\"5\n" +
+	"\aBadHost\x12\x12\n" +
+	"\x04host\x18\x01 \x01(\tR\x04host\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"N\n" +
 	"\x11ReportPoolRequest\x12%\n" +
 	"\x04pool\x18\x01 \x01(\v2\x11.millrace.v1.PoolR\x04pool\x12\x12\n" +
-	"\x04ends\x18\x02 \x01(\bR\x04ends\"F\n" +
+	"\x04ends\x18\x02 \x01(\bR\x04ends\"\x91\x01\n" +
 	"\x12ReportPoolResponse\x12\x16\n" +
 	"\x06wanted\x18\x01 \x01(\rR\x06wanted\x12\x18\n" +
-	"\aworkers\x18\x02 \x03(\tR\aworkers\"b\n" +
+	"\aworkers\x18\x02 \x03(\tR\aworkers\x12\x1c\n" +
+	"\tbad_hosts\x18\xc0\x02 \x03(\tR\bbadHosts\x12+\n" +
+	"\x11worker_to_replace\x18\xc1\x02 \x01(\tR\x0fworkerToReplace\"b\n" +
 	"\x12ListWorkersRequest\x12\x1f\n" +
 	"\vallow_stale\x18\x01 \x01(\bR\n" +
 	"allowStale\x12+\n" +
@@ -1835,7 +1935,7 @@ func file_millrace_v1_fleet_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_fleet_service_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_millrace_v1_fleet_service_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_millrace_v1_fleet_service_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_millrace_v1_fleet_service_proto_goTypes = []any{
 	(WorkerState)(0),                    // 0: millrace.v1.WorkerState
 	(SessionOpinion)(0),                 // 1: millrace.v1.SessionOpinion
@@ -1843,76 +1943,78 @@ var file_millrace_v1_fleet_service_proto_goTypes = []any{
 	(*Worker)(nil),                      // 3: millrace.v1.Worker
 	(*WorkerKind)(nil),                  // 4: millrace.v1.WorkerKind
 	(*Pool)(nil),                        // 5: millrace.v1.Pool
-	(*ReportPoolRequest)(nil),           // 6: millrace.v1.ReportPoolRequest
-	(*ReportPoolResponse)(nil),          // 7: millrace.v1.ReportPoolResponse
-	(*ListWorkersRequest)(nil),          // 8: millrace.v1.ListWorkersRequest
-	(*ListWorkersResponse)(nil),         // 9: millrace.v1.ListWorkersResponse
-	(*WorkerSelector)(nil),              // 10: millrace.v1.WorkerSelector
-	(*DrainWorkersRequest)(nil),         // 11: millrace.v1.DrainWorkersRequest
-	(*DrainWorkersResponse)(nil),        // 12: millrace.v1.DrainWorkersResponse
-	(*CordonWorkersRequest)(nil),        // 13: millrace.v1.CordonWorkersRequest
-	(*CordonWorkersResponse)(nil),       // 14: millrace.v1.CordonWorkersResponse
-	(*UncordonWorkersRequest)(nil),      // 15: millrace.v1.UncordonWorkersRequest
-	(*UncordonWorkersResponse)(nil),     // 16: millrace.v1.UncordonWorkersResponse
-	(*DrainCoordinatorRequest)(nil),     // 17: millrace.v1.DrainCoordinatorRequest
-	(*DrainCoordinatorResponse)(nil),    // 18: millrace.v1.DrainCoordinatorResponse
-	(*DescribeCoordinatorRequest)(nil),  // 19: millrace.v1.DescribeCoordinatorRequest
-	(*DescribeCoordinatorResponse)(nil), // 20: millrace.v1.DescribeCoordinatorResponse
-	(*BanRequest)(nil),                  // 21: millrace.v1.BanRequest
-	(*BanResponse)(nil),                 // 22: millrace.v1.BanResponse
-	(*ListBansRequest)(nil),             // 23: millrace.v1.ListBansRequest
-	(*ListBansResponse)(nil),            // 24: millrace.v1.ListBansResponse
-	nil,                                 // 25: millrace.v1.Worker.LabelsEntry
-	nil,                                 // 26: millrace.v1.WorkerKind.LabelsEntry
-	nil,                                 // 27: millrace.v1.WorkerSelector.LabelsEntry
-	(*timestamppb.Timestamp)(nil),       // 28: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),         // 29: google.protobuf.Duration
+	(*BadHost)(nil),                     // 6: millrace.v1.BadHost
+	(*ReportPoolRequest)(nil),           // 7: millrace.v1.ReportPoolRequest
+	(*ReportPoolResponse)(nil),          // 8: millrace.v1.ReportPoolResponse
+	(*ListWorkersRequest)(nil),          // 9: millrace.v1.ListWorkersRequest
+	(*ListWorkersResponse)(nil),         // 10: millrace.v1.ListWorkersResponse
+	(*WorkerSelector)(nil),              // 11: millrace.v1.WorkerSelector
+	(*DrainWorkersRequest)(nil),         // 12: millrace.v1.DrainWorkersRequest
+	(*DrainWorkersResponse)(nil),        // 13: millrace.v1.DrainWorkersResponse
+	(*CordonWorkersRequest)(nil),        // 14: millrace.v1.CordonWorkersRequest
+	(*CordonWorkersResponse)(nil),       // 15: millrace.v1.CordonWorkersResponse
+	(*UncordonWorkersRequest)(nil),      // 16: millrace.v1.UncordonWorkersRequest
+	(*UncordonWorkersResponse)(nil),     // 17: millrace.v1.UncordonWorkersResponse
+	(*DrainCoordinatorRequest)(nil),     // 18: millrace.v1.DrainCoordinatorRequest
+	(*DrainCoordinatorResponse)(nil),    // 19: millrace.v1.DrainCoordinatorResponse
+	(*DescribeCoordinatorRequest)(nil),  // 20: millrace.v1.DescribeCoordinatorRequest
+	(*DescribeCoordinatorResponse)(nil), // 21: millrace.v1.DescribeCoordinatorResponse
+	(*BanRequest)(nil),                  // 22: millrace.v1.BanRequest
+	(*BanResponse)(nil),                 // 23: millrace.v1.BanResponse
+	(*ListBansRequest)(nil),             // 24: millrace.v1.ListBansRequest
+	(*ListBansResponse)(nil),            // 25: millrace.v1.ListBansResponse
+	nil,                                 // 26: millrace.v1.Worker.LabelsEntry
+	nil,                                 // 27: millrace.v1.WorkerKind.LabelsEntry
+	nil,                                 // 28: millrace.v1.WorkerSelector.LabelsEntry
+	(*timestamppb.Timestamp)(nil),       // 29: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),         // 30: google.protobuf.Duration
 }
 var file_millrace_v1_fleet_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Worker.state:type_name -> millrace.v1.WorkerState
 	1,  // 1: millrace.v1.Worker.session_opinion:type_name -> millrace.v1.SessionOpinion
 	2,  // 2: millrace.v1.Worker.gossip_opinion:type_name -> millrace.v1.GossipOpinion
-	25, // 3: millrace.v1.Worker.labels:type_name -> millrace.v1.Worker.LabelsEntry
-	28, // 4: millrace.v1.Worker.attached:type_name -> google.protobuf.Timestamp
-	28, // 5: millrace.v1.Worker.heard:type_name -> google.protobuf.Timestamp
-	28, // 6: millrace.v1.Worker.until:type_name -> google.protobuf.Timestamp
-	26, // 7: millrace.v1.WorkerKind.labels:type_name -> millrace.v1.WorkerKind.LabelsEntry
+	26, // 3: millrace.v1.Worker.labels:type_name -> millrace.v1.Worker.LabelsEntry
+	29, // 4: millrace.v1.Worker.attached:type_name -> google.protobuf.Timestamp
+	29, // 5: millrace.v1.Worker.heard:type_name -> google.protobuf.Timestamp
+	29, // 6: millrace.v1.Worker.until:type_name -> google.protobuf.Timestamp
+	27, // 7: millrace.v1.WorkerKind.labels:type_name -> millrace.v1.WorkerKind.LabelsEntry
 	4,  // 8: millrace.v1.Pool.kind:type_name -> millrace.v1.WorkerKind
-	5,  // 9: millrace.v1.ReportPoolRequest.pool:type_name -> millrace.v1.Pool
-	4,  // 10: millrace.v1.ListWorkersRequest.kind:type_name -> millrace.v1.WorkerKind
-	3,  // 11: millrace.v1.ListWorkersResponse.workers:type_name -> millrace.v1.Worker
-	5,  // 12: millrace.v1.ListWorkersResponse.pools:type_name -> millrace.v1.Pool
-	27, // 13: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
-	10, // 14: millrace.v1.DrainWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	29, // 15: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
-	3,  // 16: millrace.v1.DrainWorkersResponse.workers:type_name -> millrace.v1.Worker
-	10, // 17: millrace.v1.CordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	3,  // 18: millrace.v1.CordonWorkersResponse.workers:type_name -> millrace.v1.Worker
-	10, // 19: millrace.v1.UncordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	3,  // 20: millrace.v1.UncordonWorkersResponse.workers:type_name -> millrace.v1.Worker
-	8,  // 21: millrace.v1.FleetService.ListWorkers:input_type -> millrace.v1.ListWorkersRequest
-	6,  // 22: millrace.v1.FleetService.ReportPool:input_type -> millrace.v1.ReportPoolRequest
-	11, // 23: millrace.v1.FleetService.DrainWorkers:input_type -> millrace.v1.DrainWorkersRequest
-	13, // 24: millrace.v1.FleetService.CordonWorkers:input_type -> millrace.v1.CordonWorkersRequest
-	15, // 25: millrace.v1.FleetService.UncordonWorkers:input_type -> millrace.v1.UncordonWorkersRequest
-	17, // 26: millrace.v1.FleetService.DrainCoordinator:input_type -> millrace.v1.DrainCoordinatorRequest
-	19, // 27: millrace.v1.FleetService.DescribeCoordinator:input_type -> millrace.v1.DescribeCoordinatorRequest
-	21, // 28: millrace.v1.FleetService.Ban:input_type -> millrace.v1.BanRequest
-	23, // 29: millrace.v1.FleetService.ListBans:input_type -> millrace.v1.ListBansRequest
-	9,  // 30: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
-	7,  // 31: millrace.v1.FleetService.ReportPool:output_type -> millrace.v1.ReportPoolResponse
-	12, // 32: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
-	14, // 33: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
-	16, // 34: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
-	18, // 35: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
-	20, // 36: millrace.v1.FleetService.DescribeCoordinator:output_type -> millrace.v1.DescribeCoordinatorResponse
-	22, // 37: millrace.v1.FleetService.Ban:output_type -> millrace.v1.BanResponse
-	24, // 38: millrace.v1.FleetService.ListBans:output_type -> millrace.v1.ListBansResponse
-	30, // [30:39] is the sub-list for method output_type
-	21, // [21:30] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	6,  // 9: millrace.v1.Pool.bad_hosts:type_name -> millrace.v1.BadHost
+	5,  // 10: millrace.v1.ReportPoolRequest.pool:type_name -> millrace.v1.Pool
+	4,  // 11: millrace.v1.ListWorkersRequest.kind:type_name -> millrace.v1.WorkerKind
+	3,  // 12: millrace.v1.ListWorkersResponse.workers:type_name -> millrace.v1.Worker
+	5,  // 13: millrace.v1.ListWorkersResponse.pools:type_name -> millrace.v1.Pool
+	28, // 14: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
+	11, // 15: millrace.v1.DrainWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	30, // 16: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
+	3,  // 17: millrace.v1.DrainWorkersResponse.workers:type_name -> millrace.v1.Worker
+	11, // 18: millrace.v1.CordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	3,  // 19: millrace.v1.CordonWorkersResponse.workers:type_name -> millrace.v1.Worker
+	11, // 20: millrace.v1.UncordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
+	3,  // 21: millrace.v1.UncordonWorkersResponse.workers:type_name -> millrace.v1.Worker
+	9,  // 22: millrace.v1.FleetService.ListWorkers:input_type -> millrace.v1.ListWorkersRequest
+	7,  // 23: millrace.v1.FleetService.ReportPool:input_type -> millrace.v1.ReportPoolRequest
+	12, // 24: millrace.v1.FleetService.DrainWorkers:input_type -> millrace.v1.DrainWorkersRequest
+	14, // 25: millrace.v1.FleetService.CordonWorkers:input_type -> millrace.v1.CordonWorkersRequest
+	16, // 26: millrace.v1.FleetService.UncordonWorkers:input_type -> millrace.v1.UncordonWorkersRequest
+	18, // 27: millrace.v1.FleetService.DrainCoordinator:input_type -> millrace.v1.DrainCoordinatorRequest
+	20, // 28: millrace.v1.FleetService.DescribeCoordinator:input_type -> millrace.v1.DescribeCoordinatorRequest
+	22, // 29: millrace.v1.FleetService.Ban:input_type -> millrace.v1.BanRequest
+	24, // 30: millrace.v1.FleetService.ListBans:input_type -> millrace.v1.ListBansRequest
+	10, // 31: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
+	8,  // 32: millrace.v1.FleetService.ReportPool:output_type -> millrace.v1.ReportPoolResponse
+	13, // 33: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
+	15, // 34: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
+	17, // 35: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
+	19, // 36: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
+	21, // 37: millrace.v1.FleetService.DescribeCoordinator:output_type -> millrace.v1.DescribeCoordinatorResponse
+	23, // 38: millrace.v1.FleetService.Ban:output_type -> millrace.v1.BanResponse
+	25, // 39: millrace.v1.FleetService.ListBans:output_type -> millrace.v1.ListBansResponse
+	31, // [31:40] is the sub-list for method output_type
+	22, // [22:31] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_fleet_service_proto_init() }
@@ -1927,7 +2029,7 @@ func file_millrace_v1_fleet_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_fleet_service_proto_rawDesc), len(file_millrace_v1_fleet_service_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   25,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -53,7 +53,8 @@ const (
 	OutcomeClass_OUTCOME_CLASS_RETURNED OutcomeClass = 9
 	// Revoked by the coordinator. It costs no retry.
 	OutcomeClass_OUTCOME_CLASS_CANCELLED OutcomeClass = 10
-	// This worker's disk is full. It costs no retry while there is another worker to try.
+	// A disk is full. The failure's note says which: worker_disk_full, store_full or output_full. It
+	// costs no retry. A cluster's job waits up to ten minutes for room.
 	OutcomeClass_OUTCOME_CLASS_NO_ROOM OutcomeClass = 11
 	// This worker can't run this stage of this job: a program is missing or not allowed, or the
 	// output folder is not the planned one. The worker is excluded from the stage until it restarts.

@@ -2,6 +2,7 @@ package main_test
 
 import (
 	"fmt"
+	"io"
 	"os"
 	"strings"
 	"syscall"
@@ -54,7 +55,7 @@ func TestFullOutputFolder(t *testing.T) {
 			w.write("b.csv", "k,v\n"+strings.Repeat("x,1\n", 600_000))
 			w.small("disk", diskBytes)
 			got := w.run(append([]string{"run", "--keep", "0", "--output", "disk/out", "--retries", "1", "a.csv", "b.csv"}, args...)...)
-			w.fails(got, "no space left on device", "disk/")
+			w.fails(got, "no space left on device", "disk/", "the output's disk is full")
 		})
 	}
 }
@@ -125,4 +126,56 @@ func TestFullStore(t *testing.T) {
 		}
 	}
 	c.eventually("there is room again", func() bool { return c.submit(append([]string{"-q"}, much...)...).status == 0 })
+}
+
+// A disk is filled while a job runs. The job names it, waits, and ends when there is room again.
+func TestAJobWaitsForRoom(t *testing.T) {
+	for name, test := range map[string]struct {
+		disk string
+		left int64 // bytes that stay free
+		args []string
+		says string
+	}{
+		"store":  {"store", 256 << 10, nil, "minutes more: the store's disk is full"},
+		"log":    {"store", 0, nil, "can't write its log, and all jobs wait for room"},
+		"output": {"out", 0, []string{"--output", "out/o/"}, "the output's disk is full"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := parallel(t, map[string]string{"a.txt": "x\n"})
+			disk := w.path(test.disk)
+			if err := os.Mkdir(disk, 0o755); err != nil {
+				t.Fatal(err)
+			}
+			if err := syscall.Mount("tmpfs", disk, "tmpfs", 0, fmt.Sprintf("mode=700,size=%d", 32<<20)); err != nil {
+				t.Skipf("SKIPPED: a small file system can't be mounted: %v", err)
+			}
+			t.Cleanup(func() { syscall.Unmount(disk, syscall.MNT_DETACH) })
+			c := w.newCluster(1)
+			c.coordinator.sick = true
+			held := fmt.Sprintf("touch %q; until [ -e %q ]; do sleep 0.05; done; seq 200000", w.path("began"), w.path("go"))
+			job := c.spawn(millrace, append([]string{"submit", "--wait", "--shell", "--command", held, "a.txt"}, test.args...)...)
+			go io.Copy(io.Discard, job.out)
+			c.eventually("the program runs", func() bool { _, err := os.Stat(w.path("began")); return err == nil })
+
+			fill := disk + "/fill"
+			if os.WriteFile(fill, make([]byte, 33<<20), 0o600) == nil {
+				t.Fatal("the disk is not full")
+			}
+			if info, err := os.Stat(fill); err != nil || os.Truncate(fill, info.Size()-test.left) != nil {
+				t.Fatal("the file can't be shortened", err)
+			}
+			w.write("go", "")
+			if name == "log" { // the log fails only when it gets an entry
+				c.start("w2")
+			}
+			c.waitForLog(job, test.says)
+			if err := os.Remove(fill); err != nil {
+				t.Fatal(err)
+			}
+			c.exits(job, 0)
+			if reason := c.worker("w1").GetReason(); reason != "" {
+				t.Errorf("the worker is blamed: %s", reason)
+			}
+		})
+	}
 }

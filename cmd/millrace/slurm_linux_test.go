@@ -270,3 +270,15 @@ func TestPoolSlurmCancelledWorkers(t *testing.T) {
 		t.Errorf("after %d runs, the pool says:\n%s", runs, log)
 	}
 }
+
+// Slurm would place each worker on n1, which has room for two.
+func TestPoolSlurmAvoidsABrokenNode(t *testing.T) {
+	s := fullSlurm(t)
+	s.up(upForSteps + "--allow-env SLURMD_NODENAME -- --exclude=n2")
+	got := s.sh(`millrace submit --wait --retries 1 --shell --command '[ $SLURMD_NODENAME != n1 ] && echo {} $SLURMD_NODENAME' ::: a`)
+	if got != "a n3" && got != "a n4" {
+		t.Errorf("got %q, want a run on n3 or n4", got)
+	}
+	s.shows("millrace workers", "pool slurm avoids n1")
+	s.shows("millrace workers", "\n"+got[2:]+"-")
+}

@@ -101,7 +101,7 @@ func (l *Ledger) split(t *task, at []int64) {
 		n := l.addTask(k, from, plan.Position(to))
 		n.spent, n.inherited, n.firstFailure, n.lastErr = t.spent, t.spent, t.firstFailure, t.lastErr
 		n.partOf = t.ancestor()
-		n.slots, n.isolated = t.slots, t.isolated
+		n.slots, n.isolated, n.doubt = t.slots, t.isolated, t.doubt
 		for _, x := range t.excluded {
 			if x.class != plan.ClassNoRoom { // a part may fit where the whole did not
 				l.excludeFromTask(n, x)

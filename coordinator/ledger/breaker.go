@@ -85,7 +85,7 @@ func (l *Ledger) updateBreaker(t *task, failure *pb.Failure) {
 		b.wait, b.reason = l.cfg.BackoffMin, t.lastErr.reason
 	case l.now < b.until: // the attempt started before the breaker opened
 		return
-	case b.tried >= trialsWithoutSuccess && k.noSuccess():
+	case b.tried >= trialsWithoutSuccess && k.noSuccess() && !k.doubt.isOpen():
 		l.failJobAs(t, note.NoBatchSucceeded.New("detail", ", and all failed with the same error"))
 		return
 	case b.wait >= l.cfg.BreakerMax && k.free.Size == 0: // the last batches may have bad data

@@ -172,6 +172,7 @@ func (l *Ledger) batchStopped(x *lease, w *workers.Worker, o *workpb.Outcome) {
 			fence: plan.FenceOf(o.Fence), worker: w.Worker, attempt: failed.tries, callRetries: callRetries,
 		}
 		if p := o.Stop.Postponed; failed.hasRetry(p) {
+			l.doubtHost(failed, w, e.class)
 			l.postpone(failed, e, p)
 		} else {
 			l.callFailed(failed, w, e)
@@ -193,9 +194,10 @@ func (l *Ledger) callFailed(t *task, w *workers.Worker, e attemptError) {
 	if t.noteFailedCall(e); !t.failedAsRun(e) && !t.runsOnce() {
 		l.blameWorker(w, t) // a second worker's failure excuses the first
 	}
+	l.doubtHost(t, w, plan.ClassRetryable)
 	if !t.ran {
 		l.exclude(t, w, e)
-		t.ran = !l.hasCandidate(t, false)
+		t.ran = !l.hasCandidate(t, false) && !(t.doubt.isOpen() && l.isLastChance(t))
 	}
 	l.remember(t, e)
 	t.lastErr = e

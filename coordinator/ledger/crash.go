@@ -30,7 +30,9 @@ func (l *Ledger) isolate(x *lease, took time.Duration) {
 	t.work.meter.Failed(took / time.Duration(max(x.slots, 1)))
 	l.record(&facts.RangeCrashed{Kind: t.kind, Range: t.rangeOf().Proto(), Alone: x.alone})
 	t.isolated, t.lost = true, 0
-	t.crashes++
+	if t.crashes++; x.alone {
+		l.doubtHost(t, x.worker, plan.ClassCrashed)
+	}
 	if !x.alone || j.Crashes < maxCrashes {
 		l.makeReady(t)
 		return

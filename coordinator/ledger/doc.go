@@ -89,6 +89,9 @@
 //   - Which decisions ignore the time on a network link? ownTime in link.go.
 //   - How long may an attempt take? timeout in timeout.go.
 //   - Does a failure cost a retry, or exclude the worker? failures in failures.go.
+//   - When does a batch wait for another host? doubtHost, awaitedDoubt in doubts.go.
+//   - Which hosts does a pool avoid? list in badhosts.go.
+//   - How long does a job wait for a full disk? awaitRoom in disks.go.
 //   - Is a failed batch retried, halved or set aside? decide in failures.go, giveUp in bad.go.
 //   - Which batches run alone after a crash, and when does the job fail? isolate in crash.go.
 //   - May a batch run twice? runsOnce in norerun.go, speculates in race.go.

@@ -32,7 +32,7 @@ type fallback uint8
 
 const (
 	tryAgain fallback = iota // the exclusions are lifted
-	spend                    // the exclusions are lifted, and an attempt is spent
+	waitRoom                 // the exclusions are lifted, and the batch waits for room
 	failJob                  // the job fails
 )
 
@@ -48,22 +48,23 @@ var failures = map[plan.Class]struct {
 	fallback fallback // what happens if all workers are excluded
 	blames   bool     // it counts toward the worker's quarantine
 	reason   why.Kind // how Explain describes the exclusion
+	ofHost   string   // the reason for a bad host; "" if the failure needs no second opinion
 }{
 	plan.ClassUnspecified:  {},
-	plan.ClassRetryable:    {spends: true, halves: true, outage: true, excludes: fromBatch, blames: true, reason: why.Failed},
+	plan.ClassRetryable:    {spends: true, halves: true, outage: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "a batch failed there"},
 	plan.ClassFatal:        {ends: true},
-	plan.ClassKilledMemory: {spends: true, halves: true, blames: true, reason: why.Failed},
-	plan.ClassKilledTime:   {spends: true, halves: true, excludes: fromBatch, blames: true, reason: why.Failed},
-	plan.ClassKilledSignal: {spends: true, halves: true, outage: true, excludes: fromBatch, blames: true, reason: why.Failed},
-	plan.ClassInputGone:    {excludes: fromInput, fallback: failJob, reason: why.NoInput},
+	plan.ClassKilledMemory: {spends: true, halves: true, blames: true, reason: why.Failed, ofHost: "a batch ran out of memory there"},
+	plan.ClassKilledTime:   {spends: true, halves: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "a batch ran out of time there"},
+	plan.ClassKilledSignal: {spends: true, halves: true, outage: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "a program was killed by a signal there"},
+	plan.ClassInputGone:    {excludes: fromInput, fallback: failJob, reason: why.NoInput, ofHost: "a job's file or folder was missing, different or unreadable there"},
 	plan.ClassReturned:     {},
 	plan.ClassCancelled:    {},
-	plan.ClassNoRoom:       {excludes: fromBatch, fallback: spend, reason: why.Full},
-	plan.ClassUnable:       {excludes: fromStage, fallback: failJob, reason: why.Unable},
+	plan.ClassNoRoom:       {excludes: fromBatch, fallback: waitRoom, reason: why.Full, ofHost: "its disk was full"},
+	plan.ClassUnable:       {excludes: fromStage, fallback: failJob, reason: why.Unable, ofHost: "it lacked a job's program, output folder or permission"},
 	plan.ClassBadData:      {spends: true, certain: true, halves: true, outage: true},
-	plan.ClassExpired:      {spends: true, free: true, excludes: fromBatch, reason: why.Failed},
-	plan.ClassCrashed:      {}, // see isolate
-	plan.ClassUnavailable:  {spends: true, excludes: fromBatch, blames: true, reason: why.Failed},
+	plan.ClassExpired:      {spends: true, free: true, excludes: fromBatch, reason: why.Failed, ofHost: "its workers died or stopped responding"},
+	plan.ClassCrashed:      {ofHost: "a worker crashed there"}, // see isolate
+	plan.ClassUnavailable:  {spends: true, excludes: fromBatch, blames: true, reason: why.Failed, ofHost: "it could not reach a bucket or a server"},
 }
 
 // attemptError describes a failed attempt.
@@ -106,14 +107,21 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 		l.blameWorker(x.worker, t)
 	}
 	l.remember(t, e)
-	l.exclude(t, x.worker, e)
+	spends := row.spends && (!row.free || t.lost > l.cfg.MaxLost)
+	if !isOfSharedDisk(e.failure) {
+		l.exclude(t, x.worker, e)
+		if spends || !row.free {
+			l.doubtHost(t, x.worker, e.class)
+		}
+	}
 	counted, kind := row.outage && !isRun && t.countsForBreaker(), t.kind
 	if counted {
 		l.updateBreaker(t, e.failure)
 	}
 	switch {
+	case e.class == plan.ClassNoRoom: // it is not logged, because the log may be on that disk
+		l.decide(t, e.class, false)
 	case !counted || k.breaker.until == 0:
-		spends := row.spends && (!row.free || t.lost > l.cfg.MaxLost)
 		l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: spends, CallRetries: e.callRetries})
 		l.decide(t, e.class, spends)
 	case t.phase == taskUndecided: // an outage costs no attempt; the breaker may have failed the job
@@ -155,8 +163,10 @@ func (l *Ledger) remember(t *task, e attemptError) {
 		t.lost, t.isolated = 0, false
 	}
 	switch {
-	case l.endsJob(e.class):
+	case row.ends:
 		t.lastErr = e
+	case e.class == plan.ClassNoRoom: // it says nothing about the batch, so an earlier error stays
+		t.noRoom = l.withWorker(e)
 	case plan.SearchesBadRecord(t.kind): // the search is about the failure of processing, so that one stays
 		if plan.Replaces(t.lastErr.class, row.spends) {
 			t.lastErr = e
@@ -167,20 +177,20 @@ func (l *Ledger) remember(t *task, e attemptError) {
 	default:
 		t.lastErr = e
 	}
-	t.firstFailure = cmp.Or(t.firstFailure, l.now)
-}
-
-// endsJob reports whether one failure of a class fails its job.
-func (l *Ledger) endsJob(class plan.Class) bool {
-	oneDisk := l.cfg.LoneWorker && l.cfg.Planner == ""
-	return failures[class].ends || class == plan.ClassNoRoom && oneDisk
+	if e.class != plan.ClassNoRoom {
+		t.firstFailure, t.noRoom = cmp.Or(t.firstFailure, l.now), attemptError{}
+	}
 }
 
 // decide chooses whether a failed batch ends its job, is halved, or is retried.
 func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 	switch row := failures[class]; {
-	case l.endsJob(class):
+	case row.ends:
 		l.failJobBy(t, FailedForGood)
+	case class == plan.ClassNoRoom && t.usedUp():
+		l.failForRoom(t, noSecondAttempt)
+	case class == plan.ClassNoRoom && isOfSharedDisk(t.noRoom.failure):
+		l.awaitRoom(t)
 	case spends && t.work.job.overBudget():
 		l.failJobAs(t, note.BatchFailed.New("reason", spentReason(t)+overBudget))
 	case class == plan.ClassUnavailable && (t.usedUp() || l.exhausted(t)): // no record is at fault
@@ -263,7 +273,7 @@ func (l *Ledger) recallWaiting(w *workers.Worker, reason string) {
 // exclude excludes a worker from the batch or the stage that it has failed.
 func (l *Ledger) exclude(t *task, w *workers.Worker, e attemptError) {
 	row := failures[e.class]
-	x := exclusion{worker: w.Worker, pool: l.poolOf(w), incarnation: w.Incarnation, until: plan.Never, fence: e.fence, class: e.class, reason: e.reason,
+	x := exclusion{worker: w.Worker, pool: l.poolOf(w), incarnation: w.Incarnation, until: plan.Never, class: e.class, reason: e.reason,
 		causes: e.failure.GetNotes()}
 	switch row.excludes {
 	case fromBatch:
@@ -325,6 +335,7 @@ func (l *Ledger) failJobBy(t *task, reason string, causes ...*pb.Note) {
 	if first := l.firstCause(t); first != nil {
 		fault.Class, fault.Detail, fault.Attempt = first.Class, first.Detail, 1
 	}
+	fault.Detail = t.blameLoneHost(fault.Detail)
 	l.failAt(t, fault)
 }
 
@@ -336,9 +347,9 @@ func (l *Ledger) firstCause(t *task) *state.Failure {
 	switch last := t.lastErr.class; {
 	case x == nil || x.Value.Detail == nil:
 		return nil
-	case l.endsJob(last) || last == plan.ClassCrashed || t.indivisible: // the last error is final, or names the bad record
+	case failures[last].ends || last == plan.ClassCrashed || t.indivisible: // the last error is final, or names the bad record
 		return nil
-	case last == plan.ClassUnavailable: // without the outage, the job might have gone on
+	case last == plan.ClassUnavailable, last == plan.ClassNoRoom: // without the outage, the job might have gone on
 		return nil
 	case inReason(last) || inReason(x.Value.Class):
 		return nil
@@ -409,6 +420,9 @@ func (l *Ledger) checkAllExcluded() {
 }
 
 func (l *Ledger) checkStageExcluded(k *work) {
+	uncut := &task{work: k, kind: k.kind()}
+	l.checkDoubt(k.doubt, uncut)
+	l.checkDoubt(k.job.doubt, uncut)
 	for i := 0; i < len(k.tasks.List); i++ { // the list is emptied if the job ends
 		l.checkExcluded(k.tasks.List[i].Value)
 	}
@@ -418,19 +432,19 @@ func (l *Ledger) checkStageExcluded(k *work) {
 // of its exclusions decides what happens.
 func (l *Ledger) checkExcluded(t *task) {
 	k := t.work
-	if !t.pending() || len(t.excluded)+len(k.excluded) == 0 {
+	if !t.pending() {
 		return
 	}
-	left, class, fence := failJob, plan.ClassUnable, plan.Fence{}
+	if l.checkDoubt(t.doubt, t); len(t.excluded)+len(k.excluded) == 0 {
+		return
+	}
+	left, class := failJob, plan.ClassUnable
 	for _, x := range slices.Concat(t.excluded, k.excluded) {
 		if row := failures[x.class]; row.fallback < left || row.fallback == left && x.class == plan.ClassInputGone {
 			left, class = row.fallback, x.class
 		}
-		if failures[x.class].fallback == left {
-			fence = x.fence // the latest attempt, which its worker may report again
-		}
 	}
-	if l.hasCandidate(t, left != tryAgain) {
+	if l.hasCandidate(t, left != tryAgain) || left != tryAgain && l.awaitedDoubt(t) != nil {
 		return
 	}
 	if left == failJob {
@@ -443,14 +457,8 @@ func (l *Ledger) checkExcluded(t *task) {
 	}
 	t.excluded = slices.DeleteFunc(t.excluded, func(x exclusion) bool { return failures[x.class].fallback == left })
 	l.newWork = true
-	if left == spend {
-		l.logFailure(t, &facts.RangeFailed{Fence: fence.Proto(), Class: class, Spends: true})
-		if l.exhausted(t) {
-			t.lastErr = attemptError{class: class}
-			l.failJobBy(t, "there is no room for a batch on any worker's disk")
-			return
-		}
-		l.backOff(t)
+	if left == waitRoom && t.noRoom.class == plan.ClassNoRoom {
+		l.awaitRoom(t)
 	}
 	l.checkExcluded(t) // the lifted exclusions may be those of workers that have left
 }

@@ -44,7 +44,7 @@ func (l *Ledger) stageBlocked(k *work) why.Reason {
 	if l.breakerBlocks(k) {
 		return why.Reason{Kind: why.Alike, Name: k.breaker.reason, N: len(k.breaker.failed.List), For: max(k.breaker.until.Sub(l.now), 0)}
 	}
-	return why.Reason{}
+	return l.awaitsRoom(k)
 }
 
 // full reports whether the user is at the slot quota.
@@ -129,6 +129,9 @@ func (l *Ledger) canRun(t *task, w *workers.Worker) why.Reason {
 	} else if x != nil && (!plan.SearchesBadRecord(t.kind) || failures[x.class].excludes != fromBatch) {
 		return why.Reason{Kind: failures[x.class].reason}
 	}
+	if d := l.awaitedDoubt(t); d != nil && d.host == w.Host {
+		return why.Reason{Kind: why.Doubted, Name: w.Host}
+	}
 	return why.Reason{}
 }
 
@@ -139,7 +142,6 @@ type exclusion struct {
 	// An exclusion ends at until. If that is Never, it ends with this incarnation of the worker.
 	incarnation uint64
 	until       plan.Time
-	fence       plan.Fence // of the failed attempt
 	class       plan.Class // of the failure
 	reason      string
 	causes      []*pb.Note

@@ -311,6 +311,7 @@ func (l *Ledger) describe(x *lease) *workpb.Lease {
 		Timeout: plan.Limit(l.timeout(t)), Slots: uint32(x.slots), Gpus: uint64(x.gpus), MayRestart: t.mayRestart(),
 		CallFor: plan.Limit(x.callFor), Guest: x.guest(), LastCall: t.lastCall, MaySkipRuns: t.maySkipRuns(),
 		MayRelease: x.mayRelease(), MayPostpone: t.mayPostpone(), FirstRetry: t.firstRetry, MayHold: j.MayHold(k.stage),
+		PostponesLast: l.postponesLast(t, x.worker),
 	}
 	if bad, may := uint64(j.badRecords()), k.maxBad(nil); bad < may {
 		d.MaySkip = may - bad

@@ -49,6 +49,8 @@ type job struct {
 	rates    []rate // one for each of limits
 	cutOff   why.CutOff
 	failing  *failing // may be nil
+	hosts    map[stageOnHost]*hostRecord
+	doubt    *doubt // about the host on which it failed before its retry; may be nil
 
 	handOvers []*handOver // of the holders that a reader could not reach
 
@@ -104,6 +106,9 @@ type work struct {
 	failedRun     *facts.Fault // describes the first failed run that this leader has seen; may be nil
 	anchors       []*lease     // the next one to get a guest first
 	breaker       breaker
+	fullDisk      fullDisk
+	doubt         *doubt     // about a host that fails all its batches; may be nil
+	hasGoodHost   bool       // a batch has succeeded under this leader, and not only by skipping its runs
 	suspects      bool       // a task may be a suspect
 	recent        [2]success // of two different workers, the latest first
 	status        string     // of a stream, as last reported by any of its leases
@@ -159,7 +164,8 @@ type lease struct {
 
 // startJob makes a job live: a new one, a retried one, or one that a new leader finds.
 func (l *Ledger) startJob(sj *state.Job) *job {
-	j := &job{Job: sj, weight: 1000, idle: l.idle}
+	j := &job{Job: sj, weight: 1000, idle: l.idle, hosts: map[stageOnHost]*hostRecord{}}
+	j.doubt = l.doubtOfRetry(j)
 	if w := sj.Settings.Weight; w > 0 {
 		j.weight = max(int64(w*1000), 1)
 	}
@@ -400,6 +406,7 @@ func (l *Ledger) closeJob(j *job) {
 	for _, k := range j.works {
 		l.keepFindings(k)
 	}
+	l.listLoneHost(j)
 	l.cancelAll(j, "the job has ended")
 	delete(l.jobs, j.ID)
 	l.keepChronicle(j)

@@ -281,11 +281,14 @@ func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *workpb.Outco
 	}
 	l.fleet.Succeed(w)
 	l.acquitPool(k, w)
+	if allFailed := l.skippedRuns(k, w, o); !allFailed {
+		l.trustHost(k, x, w)
+	}
 	if k.recent[0].worker != w {
 		k.recent[1] = k.recent[0]
 	}
 	k.recent[0] = success{w, l.now}
-	k.breaker = breaker{}
+	k.breaker, k.fullDisk = breaker{}, fullDisk{}
 }
 
 // whyFatal returns why a successful outcome fails its job, or "" if it doesn't.

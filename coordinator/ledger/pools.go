@@ -40,7 +40,9 @@ type pool struct {
 	life       time.Duration     // the longest Life of its workers
 	since      plan.Time         // the time of its first report
 	expires    plan.Time
-	shortSince plan.Time // since when it lacks workers, and none has attached; Never if it lacks none
+	shortSince plan.Time  // since when it lacks workers, and none has attached; Never if it lacks none
+	bad        []*badHost // the latest last
+	toReplace  string     // see ReportPoolResponse.worker_to_replace
 }
 
 func (l *Ledger) newPool(report *pb.Pool, labels map[string]string) *pool {
@@ -67,10 +69,12 @@ func (l *Ledger) poolNamed(name string) *pool {
 // poolOf returns a worker's pool, or nil.
 func (l *Ledger) poolOf(w *workers.Worker) *pool { return l.poolNamed(w.Labels[protocol.PoolLabel]) }
 
-// Pools returns the last report of each pool, sorted by name.
+// Pools returns the last report of each pool with its bad hosts, sorted by name.
 func (l *Ledger) Pools() (list []*pb.Pool) {
 	for _, p := range l.pools {
-		list = append(list, p.Pool)
+		report := plan.Copy(p.Pool)
+		report.BadHosts = l.badHosts(p)
+		list = append(list, report)
 	}
 	slices.SortFunc(list, func(a, b *pb.Pool) int { return cmp.Compare(a.Name, b.Name) })
 	return list
@@ -78,10 +82,15 @@ func (l *Ledger) Pools() (list []*pb.Pool) {
 
 // PoolAnswer returns the answer to a pool's last report. It is empty for an unknown pool.
 func (l *Ledger) PoolAnswer(name string) *pb.ReportPoolResponse {
-	if p := l.poolNamed(name); p != nil {
-		return &pb.ReportPoolResponse{Wanted: p.Wanted, Workers: p.workers}
+	p := l.poolNamed(name)
+	if p == nil {
+		return &pb.ReportPoolResponse{}
 	}
-	return &pb.ReportPoolResponse{}
+	answer := &pb.ReportPoolResponse{Wanted: p.Wanted, Workers: p.workers, WorkerToReplace: p.toReplace}
+	for _, bad := range l.badHosts(p) {
+		answer.BadHosts = append(answer.BadHosts, bad.Host)
+	}
+	return answer
 }
 
 // poolReported keeps a pool's report, and counts the workers that the pool should have.
@@ -103,7 +112,9 @@ func (l *Ledger) poolReported(e PoolReported) AnswerCode {
 	l.listPoolWorkers()
 	l.checkAllExcluded()
 
-	_, wanted := l.place(l.pools, p, l.now).count(own)
+	placed := l.place(l.pools, p, l.now)
+	_, wanted := placed.count(own)
+	p.toReplace = placed.toReplace[p]
 	p.Attached, p.Wanted = uint32(len(p.workers)), min(max(uint32(wanted), p.Min), p.Max)
 	if p.shortSince = min(p.shortSince, l.now); p.Attached >= p.Wanted {
 		p.shortSince = plan.Never
@@ -187,17 +198,20 @@ func (l *Ledger) newWorker(p *pool, k *work) *workers.Worker {
 }
 
 // poolUnfit returns why a pool's new workers could not run a batch, or why.Nothing. One worker's failure
-// doesn't count while another of the pool runs the stage.
+// doesn't count while another of the pool runs the stage, or while the pool may bring a second opinion.
 func (l *Ledger) poolUnfit(p *pool, t *task) why.Reason {
 	runsThere := func(x *lease) bool { return x.started && l.poolOf(x.worker) == p }
-	if x := t.exclusionOf(p); x != nil && !slices.ContainsFunc(l.leasesOf(t.work.job), runsThere) {
+	if x := l.exclusionOf(p, t); x != nil && !slices.ContainsFunc(l.leasesOf(t.work.job), runsThere) {
 		return why.Reason{Kind: why.Unable, Name: cmp.Or(x.reason, "one has failed")}
 	}
 	return l.canFinish(t, l.newWorker(p, t.work))
 }
 
 // exclusionOf returns the exclusion of a pool's worker that lacks the batch's program or input, or nil.
-func (t *task) exclusionOf(p *pool) *exclusion {
+func (l *Ledger) exclusionOf(p *pool, t *task) *exclusion {
+	if d := l.awaitedDoubt(t); d != nil && p.offersOther(d.host) {
+		return nil
+	}
 	for _, x := range slices.Concat(t.work.excluded, t.excluded) {
 		if x.pool == p && plan.OfWorker(x.class) {
 			return &x
@@ -219,7 +233,7 @@ func (l *Ledger) acquitPool(k *work, w *workers.Worker) {
 // fitPool returns the first pool that has not failed a batch, and whose new workers could run it; or nil.
 func (l *Ledger) fitPool(t *task) *pool {
 	for _, p := range l.pools {
-		if t.exclusionOf(p) == nil && l.poolUnfit(p, t).Kind == why.Nothing {
+		if l.exclusionOf(p, t) == nil && l.poolUnfit(p, t).Kind == why.Nothing {
 			return p
 		}
 	}

@@ -29,7 +29,7 @@ func (l *Ledger) waitOf(k *work) slow.Wait {
 	case j.queue != nil && j.leases == 0:
 		return slow.Slot
 	case j.queue != nil, j.Paused, j.Phase.Over(), k.role == roleStream:
-	case k.breaker.until > 0:
+	case k.breaker.until > 0, k.fullDisk.tryAt > 0:
 		return slow.Backoff
 	case !k.hasUnleased() && len(k.tasks.List) > k.leasedTasks():
 		return slow.Backoff

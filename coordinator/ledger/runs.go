@@ -41,6 +41,7 @@ func (l *Ledger) lastRunFailed(t *task, w *workers.Worker, e attemptError) {
 		l.callFailed(t, w, e)
 	} else {
 		l.totals.countFailure(e.class)
+		l.doubtHost(t, w, plan.ClassRetryable)
 		t.lastErr = e
 		l.failJobBy(t, FailedForGood)
 	}
@@ -50,6 +51,7 @@ func (l *Ledger) lastRunFailed(t *task, w *workers.Worker, e attemptError) {
 // giveUpRun sets the item of a failed run aside.
 func (l *Ledger) giveUpRun(t *task) {
 	k := t.work
+	t.lastErr.failure = t.blameLoneHost(t.lastErr.failure)
 	if k.failedRun == nil || int64(t.from) < k.failedRun.Range.From {
 		k.failedRun = &facts.Fault{Class: t.lastErr.class, Detail: t.lastErr.failure}
 		t.describeIn(k.failedRun)

@@ -176,8 +176,21 @@ func (h *harness) run(line string) []string {
 		h.output = append(h.output, fmt.Sprintf("%d slots, %d workers", slots, count))
 	case "pool":
 		p := &pb.Pool{Name: a.positional[0], Kind: kindOf(a), Min: uint32(a.num("min")), Max: uint32(a.num("max")), Pending: uint32(a.num("pending")), Reason: a.named["why"]}
+		for _, host := range a.list("hosts") {
+			p.UsableHosts = append(p.UsableHosts, strings.TrimPrefix(host, "*"))
+		}
 		h.step(ledger.PoolReported{Pool: p, Ends: a.has("ends")})
-		h.output[len(h.output)-1] = fmt.Sprintf("%d wanted", h.l.PoolAnswer(p.Name).Wanted) // in place of the bare answer
+		h.output = slices.DeleteFunc(h.output, func(line string) bool { return strings.HasPrefix(line, "answer:") })
+		answer := h.l.PoolAnswer(p.Name)
+		h.output = append(h.output, fmt.Sprintf("%d wanted", answer.Wanted))
+		if answer.WorkerToReplace != "" {
+			h.output = append(h.output, "replace "+answer.WorkerToReplace)
+		}
+		for _, reported := range h.l.Pools() {
+			for _, bad := range reported.BadHosts {
+				h.output = append(h.output, "avoid "+bad.Host+": "+bad.Reason)
+			}
+		}
 	case "progress":
 		v, _ := h.l.Job(h.job(a), h.at)
 		h.output = append(h.output, fmt.Sprintf("%d of %d positions, %d %ss", v.Stats.Done, v.Stats.Total, v.Stats.Items.Done, v.Stats.Items.Unit))
@@ -446,7 +459,7 @@ func (h *harness) attached(a args) ledger.Event {
 	e := ledger.WorkerAttached{Hello: workers.Hello{
 		Worker: w, Session: session, Incarnation: uint64(a.num("inc")), Slots: int(max(a.num("slots"), 1)),
 		Labels: labels(a.list("labels")), Processors: a.list("processors"), GPUs: int(a.num("gpus")),
-		Supervisor: uint64(a.num("supervisor")), TimeLeft: a.time("left"),
+		Supervisor: uint64(a.num("supervisor")), TimeLeft: a.time("left"), Host: a.named["host"],
 		Crash: workers.Crash{Count: uint32(a.num("crashes")), Reason: "was killed by SIGSEGV", Deliberate: a.named["fatal"] != ""},
 	}}
 	for _, state := range []string{"runs", "waits"} {
@@ -491,6 +504,9 @@ func (h *harness) outcome(a args, lease string) *workpb.Outcome {
 	}
 	if why, wider := a.named["why"], a.named["wider"]; why+wider != "" {
 		o.Failure = &pb.Failure{Message: why, FailedRun: a.has("run")}
+		if kind := a.named["note"]; kind != "" {
+			o.Failure.Notes = []*pb.Note{{Kind: kind}}
+		}
 		if wider != "" {
 			o.Failure.Widenings = []*pb.Widening{{Wider: wider}}
 		}

@@ -24,6 +24,7 @@ type task struct {
 	slots    slotRule
 	isolated bool // it may crash workers, so it runs alone
 	excluded exclusions
+	doubt    *doubt // about the host of its first failure; its parts share it. It may be nil
 	history
 	bisection
 }
@@ -38,6 +39,9 @@ type history struct {
 	firstFailure plan.Time // of the task or of its original batch; 0 before
 	lastCall     bool      // the task is one record whose calls have used up their retries
 	ran          bool      // the task has started, and may not start again
+
+	noRoom    attemptError // the last failure, if that was a full disk
+	fullSince plan.Time    // when it first waited for room; 0 before
 
 	firstRetry  uint32 // see Lease.first_retry
 	retryLogged uint64 // the number of facts with the one that postponed this retry

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
 // This file says how many leases a job wants at once. placement.go turns them into workers.
@@ -93,7 +94,7 @@ func (l *Ledger) leasesWanted(k *work, a activity, most int, at plan.Time) int {
 		return len(a.running)
 	case k.role == roleStream:
 		return min(1+l.executorsWanted(k), most)
-	case k.plan == nil || k.breaker.until > 0:
+	case k.plan == nil || k.breaker.until > 0 || l.awaitsRoom(k).Kind != why.Nothing:
 		return max(a.long, 1)
 	}
 	useful := min(l.leasesForWork(k, a, at), k.leasesForRate(a), float64(most))

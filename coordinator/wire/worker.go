@@ -47,6 +47,7 @@ func Attached(a *workpb.Attach) ledger.WorkerAttached {
 		Memory:      a.GetMemoryBytes(),
 		Labels:      a.GetLabels(),
 		Processors:  a.GetProcessors(),
+		Host:        a.GetHost(),
 		Zone:        a.GetZone(),
 		TimeLeft:    timeLeft,
 		Supervisor:  a.GetSupervisor(),

@@ -59,7 +59,7 @@ const workerExample = `  # Join a coordinator on this machine
   millrace worker --label disk=ssd --data-root /data`
 
 var workerGroups = []flagGroup{
-	{"Join a cluster", []string{"join", "token", "name", "label", "zone"}},
+	{"Join a cluster", []string{"join", "token", "name", "host", "label", "zone"}},
 	{"Give jobs access", []string{"data-root", "allow-command", "owner", "only-for", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox"}},
 	{"Limit resources", []string{"slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir"}},
 	{"Leave", []string{"idle-exit", "until", "drain-within"}},
@@ -96,7 +96,8 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
 	f.List(&c.Join, "join", "host:port", "from --token, or "+defaultGossip, "the gossip address of any cluster member; host names are resolved again periodically")
-	f.Text(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name; cordons apply to this name")
+	f.Text(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name, in which {host} stands for --host; cordons apply to this name")
+	f.Text(&c.Host, "host", "name", "the host name", "the machine's name, by which a pool tells its hosts apart")
 	f.Pairs(&c.Labels, "label", "name=value", "add a label that jobs can require", checkLabel)
 	f.Text(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")
 	f.Count(&c.Slots, "slots", "all cores", 1, "run this many batches at once")

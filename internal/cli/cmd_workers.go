@@ -70,6 +70,9 @@ func (a *app) printPools(pools []*pb.Pool) error {
 		if p.GetReason() != "" {
 			err = cmp.Or(err, a.print("%s\n", view.Plain("pool "+p.GetName()+" waits: "+p.GetReason())))
 		}
+		for _, bad := range p.GetBadHosts() {
+			err = cmp.Or(err, a.print("%s\n", view.Plain("pool "+p.GetName()+" avoids "+bad.GetHost()+": "+bad.GetReason())))
+		}
 	}
 	return err
 }

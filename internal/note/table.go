@@ -331,6 +331,9 @@ var (
 			"window, such as time_bucket(INTERVAL '1 minute', ts), and there can be no LIMIT; a DISTINCT before them needs a stage of its own")
 	PartlySent = row("partly_sent", Error,
 		"$reason; $sent of $all records were sent: continue this job to send the rest, because a new job sends all records again")
+	WorkerDiskFull    = row("worker_disk_full", Error, "the worker's disk is full (--temp-dir or TMPDIR): $reason")
+	StoreFull         = row("store_full", Error, "the store's disk is full (--store): $reason")
+	OutputFull        = row("output_full", Error, "the output's disk is full: $reason")
 	OutputUnreachable = row("output_unreachable", Error, "$reason")
 	OutputExists      = row("output_exists", Error,
 		"$file already exists: choose another name ($1), or add $2, which deletes the old file",

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 // This file has all of the pool's decisions. It does no I/O, and the time is an argument.
@@ -44,7 +46,11 @@ type state struct {
 	sites    []*site
 	members  []*member // oldest first
 	wanted   int
-	attached map[string]bool
+	attached map[string]string // the workers' names, by their letters
+
+	bad []string // the hosts to avoid, the latest last
+	// unavoidable is a bad host that the cluster manager has chosen although it should not; or "".
+	unavoidable string
 
 	listedAt, changedAt, outageAt time.Time
 	neededAt                      time.Time // when there last was no surplus
@@ -76,7 +82,8 @@ type member struct {
 // start is the order to start a worker.
 type start struct {
 	site   *site
-	forMin bool // the worker is one of the pool's minimum
+	forMin bool     // the worker is one of the pool's minimum
+	avoid  []string // see Worker.Avoid
 }
 
 func newState(c Config) *state {
@@ -93,20 +100,65 @@ func newState(c Config) *state {
 
 // answered records the coordinator's answer.
 func (s *state) answered(now time.Time, wanted int, workers []string) {
-	attached := make(map[string]bool, len(workers))
+	attached := make(map[string]string, len(workers))
 	for _, name := range workers {
-		attached[name] = true
+		attached[letters(name)] = name
 	}
 	for _, m := range s.members {
-		if attached[m.Worker] {
+		if name := attached[letters(m.Worker)]; name != "" {
+			s.placed(m, name)
 			s.seen(now, m)
-		} else if s.attached[m.Worker] || m.State == Pending && wanted < s.wanted {
+		} else if s.isAttached(m) || m.State == Pending && wanted < s.wanted {
 			s.changedAt = now // the allocation may have ended, or may have to be cancelled
 		}
 	}
 	s.wanted, s.attached = wanted, attached
 	if s.supply(now) <= wanted {
 		s.neededAt = now
+	}
+}
+
+// letters returns the end of a name, which a worker shares with its allocation.
+func letters(name string) string { return name[strings.LastIndexByte(name, '-')+1:] }
+
+// namePattern returns the --name for the worker of an allocation.
+func namePattern(allocation string) string {
+	return protocol.HostPlaceholder + "-" + letters(allocation)
+}
+
+func (s *state) isAttached(m *member) bool { return s.attached[letters(m.Worker)] != "" }
+
+// avoid records the hosts that the coordinator holds to be bad.
+func (s *state) avoid(hosts []string) {
+	if s.bad = hosts; !slices.Contains(hosts, s.unavoidable) {
+		s.unavoidable = ""
+	}
+}
+
+// placed learns from a new worker's name whether the cluster manager has avoided the latest bad host.
+func (s *state) placed(m *member, name string) {
+	if !m.firstSeen.IsZero() || len(m.avoid) == 0 {
+		return
+	}
+	if s.unavoidable = m.avoid[len(m.avoid)-1]; name != protocol.WorkerName(namePattern(m.Worker), s.unavoidable) {
+		s.unavoidable = ""
+	}
+}
+
+// usableHosts returns Pool.usable_hosts.
+func (s *state) usableHosts(now time.Time) (hosts []string) {
+	for _, t := range s.sites {
+		if !t.isPaused(now) && len(hosts) < protocol.MaxUsableHosts {
+			hosts = append(hosts, cmp.Or(t.host, s.unavoidable))
+		}
+	}
+	return hosts
+}
+
+// excuse records that a worker's end will be no failed start.
+func (s *state) excuse(worker string) {
+	for _, m := range s.members {
+		m.onTrial = m.onTrial && letters(m.Worker) != letters(worker)
 	}
 }
 
@@ -161,7 +213,7 @@ func (s *state) listed(now time.Time, list []Allocation) {
 	s.members = slices.DeleteFunc(s.members, func(m *member) bool { return m.State == Ended })
 	for _, a := range list {
 		if _, ok := unknown[a.Worker]; ok && a.State < Ending {
-			s.members = append(s.members, &member{Allocation: a, start: start{s.siteOfAdopted(), s.lacksMin()}})
+			s.members = append(s.members, &member{Allocation: a, start: start{site: s.siteOfAdopted(), forMin: s.lacksMin()}})
 			delete(unknown, a.Worker)
 		}
 	}
@@ -213,25 +265,31 @@ func (s *state) cancelled(a Allocation) {
 	s.members = slices.DeleteFunc(s.members, func(m *member) bool { return m.Worker == a.Worker })
 }
 
-// nextStart decides whether to start one more worker. It prefers the site that has failed least.
+// nextStart decides whether to start one more worker. It prefers a host that is not bad, or was so longest
+// ago, and then the site that has failed least.
 func (s *state) nextStart(now time.Time) (_ start, ok bool) {
-	all := len(s.attached) + s.count(func(m *member) bool { return !s.attached[m.Worker] })
+	all := len(s.attached) + s.count(func(m *member) bool { return !s.isAttached(m) })
 	if s.supply(now) >= s.wanted || all >= s.max {
 		return start{}, false
 	}
+	isBetter := func(a, b *site) bool {
+		return cmp.Or(cmp.Compare(slices.Index(s.bad, a.host), slices.Index(s.bad, b.host)), cmp.Compare(a.pause, b.pause)) < 0
+	}
 	var best *site
 	for _, t := range s.sites {
-		if (best == nil || t.pause < best.pause) && s.isOpen(now, t) {
+		if (best == nil || isBetter(t, best)) && s.isOpen(now, t) {
 			best = t
 		}
 	}
-	return start{best, s.lacksMin()}, best != nil
+	return start{best, s.lacksMin(), s.bad}, best != nil
 }
+
+func (t *site) isPaused(now time.Time) bool { return now.Sub(t.failedAt) < t.pause }
 
 // isOpen reports whether a site can take one more worker.
 func (s *state) isOpen(now time.Time, t *site) bool {
 	switch {
-	case now.Sub(t.failedAt) < t.pause:
+	case t.isPaused(now):
 		return false
 	case t.host != "":
 		return s.count(func(m *member) bool { return m.site == t }) == 0
@@ -250,7 +308,7 @@ func (s *state) surplus(now time.Time) (cancel []Allocation) {
 	}
 	extra := s.supply(now) - s.wanted
 	for _, m := range slices.Backward(s.members) {
-		canCancel := m.State == Pending && m.ID != "" && !s.attached[m.Worker]
+		canCancel := m.State == Pending && m.ID != "" && !s.isAttached(m)
 		if canCancel && len(cancel) < extra {
 			cancel = append(cancel, m.Allocation)
 		}
@@ -262,7 +320,7 @@ func (s *state) surplus(now time.Time) (cancel []Allocation) {
 func (s *state) supply(now time.Time) int {
 	return len(s.attached) + s.count(func(m *member) bool {
 		switch {
-		case s.attached[m.Worker]:
+		case s.isAttached(m):
 			return false
 		case !m.lastSeen.IsZero():
 			return now.Sub(m.lastSeen) < lostAfter
@@ -273,7 +331,7 @@ func (s *state) supply(now time.Time) int {
 
 // pending counts the workers that have not attached yet.
 func (s *state) pending() int {
-	return s.count(func(m *member) bool { return m.firstSeen.IsZero() && !s.attached[m.Worker] })
+	return s.count(func(m *member) bool { return m.firstSeen.IsZero() && !s.isAttached(m) })
 }
 
 func (s *state) lacksMin() bool { return s.count(func(m *member) bool { return m.forMin }) < s.min }

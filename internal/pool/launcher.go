@@ -1,6 +1,6 @@
 // Package pool keeps as many workers running as a coordinator wants. It decides when a worker is started
-// or cancelled, and how long to pause after a failed start. It never stops a worker that runs: an idle one
-// leaves by itself. A Launcher knows where the machines come from.
+// or cancelled, and how long to pause after a failed start. An idle worker leaves by itself, unless it must
+// make room for one on another host. A Launcher knows where the machines come from.
 package pool
 
 import "context"
@@ -25,19 +25,23 @@ type TokenPlace interface {
 
 // Worker is a worker to start.
 type Worker struct {
-	// Name is the pool's ID, a hyphen and random letters. It is a valid DNS label.
+	// Name names the allocation: the pool's ID, a hyphen and random letters. It is a valid DNS label. The worker
+	// calls itself by its host and the same letters.
 	Name string
-	// Args follow `millrace worker`. They include the name, and hold no secret. The launcher adds --token.
+	// Args follow `millrace worker`. They include the name, and hold no secret. The launcher adds --token,
+	// and --host if it knows the machine by another name than the machine does.
 	Args []string
 	// Host is the one of Config.Hosts that gets the worker. It is empty if the cluster manager chooses.
 	Host string
+	// Avoid lists bad hosts, the latest last. The cluster manager should choose another, if it has one.
+	Avoid []string
 }
 
 // Allocation is a cluster manager's job for one worker.
 type Allocation struct {
 	// ID is the cluster manager's name for it.
 	ID string
-	// Worker is the worker's name.
+	// Worker is the Name of its Worker.
 	Worker string
 	State  State
 	// Reason says why a pending allocation waits. For an ended one, it is the worker's last line. It may be empty.

@@ -107,6 +107,10 @@ func (p *Pool) step(ctx context.Context) string {
 		return "the pool waits for the coordinator: " + publishable(err.Error())
 	}
 	s.answered(time.Now(), int(answer.GetWanted()), answer.GetWorkers())
+	s.avoid(answer.GetBadHosts())
+	if name := answer.GetWorkerToReplace(); name != "" {
+		p.replace(ctx, name)
+	}
 	if !time.Now().Before(p.retryAt) {
 		p.trouble = ""
 		if err := p.act(ctx); err != nil {
@@ -114,6 +118,15 @@ func (p *Pool) step(ctx context.Context) string {
 		}
 	}
 	return strings.TrimSuffix(fmt.Sprintf("workers: %d wanted, %d attached, %d pending: %s", s.wanted, len(s.attached), s.pending(), p.reason()), ": ")
+}
+
+// replace drains an idle worker, to make room for one on another host.
+func (p *Pool) replace(ctx context.Context, worker string) {
+	const within = 30 * time.Second // it may have got a batch by now
+	ctx, cancel := context.WithTimeout(ctx, clusterTimeout)
+	defer cancel()
+	p.state.excuse(worker)
+	_ = p.cluster.Drain(ctx, worker, within) // the next answer names it again
 }
 
 // act cancels and starts workers. It starts none without a valid token and a recent list.
@@ -153,8 +166,8 @@ func (p *Pool) start(ctx context.Context, order start) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), launcherTimeout)
 	defer cancel()
 	name := p.config.ID + "-" + strings.ToLower(rand.Text()[:6])
-	args := append([]string{"--name=" + name, "--idle-exit=" + p.config.idleExit(order.forMin).String()}, p.config.Args...)
-	err := p.launcher.Start(ctx, Worker{Name: name, Args: args, Host: order.site.host})
+	args := append([]string{"--name=" + namePattern(name), "--idle-exit=" + p.config.idleExit(order.forMin).String()}, p.config.Args...)
+	err := p.launcher.Start(ctx, Worker{Name: name, Args: args, Host: order.site.host, Avoid: order.avoid})
 	if now := time.Now(); err != nil {
 		order.site.failed(now, now, err.Error())
 	} else {
@@ -207,7 +220,7 @@ func (p *Pool) report(ctx context.Context, ends bool) (*pb.ReportPoolResponse, e
 	c := &p.config
 	return p.cluster.Report(ctx, &pb.ReportPoolRequest{Ends: ends, Pool: &pb.Pool{
 		Name: c.Name, Launcher: c.Launcher, Kind: c.Kind, Min: uint32(c.Min), Max: uint32(c.Max),
-		Pending: uint32(p.state.pending()), Reason: p.reason(),
+		Pending: uint32(p.state.pending()), Reason: p.reason(), UsableHosts: p.state.usableHosts(time.Now()),
 	}})
 }
 

@@ -40,11 +40,13 @@ func (w *fakeWorker) past(d time.Duration) bool { return time.Since(w.began) >= 
 // except while time passes.
 type world struct {
 	*testing.T
-	mu     sync.Mutex
-	pool   *Pool
-	stop   func()
-	wanted int
-	fates  map[string]fate // of new workers, by host
+	mu       sync.Mutex
+	pool     *Pool
+	stop     func()
+	wanted   int
+	bad      []string
+	placedOn string          // if set, workers attach under the name that they have on this host
+	fates    map[string]fate // of new workers, by host
 
 	reportErr, listErr, tokenErr error
 	omitsEnded                   bool
@@ -111,10 +113,14 @@ func (w *world) shows(text string) {
 func (w *world) Report(_ context.Context, r *pb.ReportPoolRequest) (*pb.ReportPoolResponse, error) {
 	defer w.lock()()
 	w.last = r
-	answer := &pb.ReportPoolResponse{Wanted: uint32(w.wanted)}
+	answer := &pb.ReportPoolResponse{Wanted: uint32(w.wanted), BadHosts: w.bad}
 	for _, f := range w.workers {
 		if f.past(f.attaches) && !f.past(f.ends) {
-			answer.Workers = append(answer.Workers, f.Name)
+			name := f.Name
+			if w.placedOn != "" {
+				name = strings.Replace(strings.TrimPrefix(f.Args[0], "--name="), "{host}", w.placedOn, 1)
+			}
+			answer.Workers = append(answer.Workers, name)
 		}
 	}
 	return answer, w.reportErr
@@ -355,4 +361,35 @@ func TestARevokedWorkerIsNoFailedStart(t *testing.T) {
 		w.after(15*time.Second, 10+maxRevoked)
 		w.shows("failed to start")
 	})
+}
+
+func TestABadHostGetsAWorkerLast(t *testing.T) {
+	simulate(t, Config{Max: 3, Hosts: []string{"a", "b", "c"}}, func(w *world) {
+		w.fates = map[string]fate{"a": healthy, "b": healthy, "c": healthy}
+		w.wanted, w.bad = 3, []string{"b", "a"}
+		w.after(time.Minute, 3)
+		w.equal("hosts", []string{w.workers[0].Host, w.workers[1].Host, w.workers[2].Host}, []string{"c", "b", "a"})
+	})
+}
+
+func TestAHostThatFailsToStartIsNoSecondHost(t *testing.T) {
+	simulate(t, Config{Max: 2, Hosts: []string{"a", "b"}}, func(w *world) {
+		w.fates = map[string]fate{"a": healthy, "b": broken}
+		w.after(time.Second, 0)
+		w.equal("usable hosts", w.last.GetPool().GetUsableHosts(), []string{"a", "b"})
+		w.wanted = 2
+		w.after(6*time.Second, 2)
+		w.equal("usable hosts", w.last.GetPool().GetUsableHosts(), []string{"a"})
+	})
+}
+
+func TestAClusterManagerMayHaveNoOtherHost(t *testing.T) {
+	for placedOn, usable := range map[string]string{"a": "a", "a-2": ""} {
+		simulate(t, Config{Max: 2}, func(w *world) {
+			w.wanted, w.bad, w.placedOn = 1, []string{"a"}, placedOn
+			w.after(time.Minute, 1)
+			w.equal("avoided", w.workers[0].Avoid, w.bad)
+			w.equal("usable hosts", w.last.GetPool().GetUsableHosts(), []string{usable})
+		})
+	}
 }

@@ -4,6 +4,7 @@ package protocol
 
 import (
 	"cmp"
+	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -22,6 +23,22 @@ const MaxInlineFiles = 1_000
 
 // PoolLabel is the label whose value is the name of a worker's pool.
 const PoolLabel = "pool"
+
+const (
+	// MaxHostBytes limits the name of a worker's host. An ssh host may include a user and a port.
+	MaxHostBytes = 520
+	// MaxUsableHosts limits Pool.usable_hosts. One of two hosts differs from any given one.
+	MaxUsableHosts = 2
+	// HostPlaceholder stands for the host in a worker's --name.
+	HostPlaceholder = "{host}"
+)
+
+// WorkerName replaces the placeholder in a worker's name by as much of the host as fits into a name.
+func WorkerName(pattern, host string) string {
+	const maxNameBytes = 63
+	room := max(maxNameBytes-len(pattern)+len(HostPlaceholder), 0)
+	return strings.Replace(pattern, HostPlaceholder, strings.ToValidUTF8(host[:min(len(host), room)], ""), 1)
+}
 
 const (
 	// MaxMessageBytes limits an answer of a coordinator, and a request that is sent in pieces. The

@@ -215,14 +215,17 @@ func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 // watch emits a job's progress until the job ends.
 func (r *run) watch(calls context.Context, id string) error {
 	var idleSince atomic.Pointer[time.Time] // when the job became idle; nil while a batch runs
+	var heardAt atomic.Pointer[time.Time]   // when the last state arrived
 	idleSince.Store(new(time.Now()))
+	heardAt.Store(new(time.Now()))
 	if r.WantWaiting {
-		defer background(calls, func(ctx context.Context) { r.explainWaits(ctx, id, &idleSince) })()
+		defer background(calls, func(ctx context.Context) { r.explainWaits(ctx, id, &idleSince, &heardAt) })()
 	}
 	for job, err := range r.client.Watch(calls, id) {
 		if err != nil {
 			return cmp.Or(context.Cause(calls), err)
 		}
+		heardAt.Store(new(time.Now()))
 		if job.GetStats().GetBatchesRunning() > 0 {
 			idleSince.Store(nil)
 		} else {
@@ -239,9 +242,12 @@ func (r *run) watch(calls context.Context, id string) error {
 // waits. It is also the time between two such requests.
 const explainInterval = time.Second
 
+// silenceToExplain is how long a running job may be without news before the runner asks too.
+const silenceToExplain = 5 * time.Second
+
 // explainWaits asks the coordinator periodically why an idle job waits. It emits an event whenever the
-// reasons change.
-func (r *run) explainWaits(ctx context.Context, id string, idleSince *atomic.Pointer[time.Time]) {
+// reasons change. A coordinator whose store fails, as on a full disk, sends no states, and gives that as its error.
+func (r *run) explainWaits(ctx context.Context, id string, idleSince, heardAt *atomic.Pointer[time.Time]) {
 	var emitted []string
 	for ticks := time.Tick(explainInterval); ; {
 		select {
@@ -250,8 +256,14 @@ func (r *run) explainWaits(ctx context.Context, id string, idleSince *atomic.Poi
 		case <-ticks:
 		}
 		var reasons []string
-		if since := idleSince.Load(); since != nil && time.Since(*since) >= explainInterval {
-			reasons, _ = rpc.Waiting(ctx, r.client, id) // r.watch reports connection errors
+		since := idleSince.Load()
+		if isIdle := since != nil && time.Since(*since) >= explainInterval; isIdle || time.Since(*heardAt.Load()) >= silenceToExplain {
+			switch waiting, err := rpc.Waiting(ctx, r.client, id); { // r.watch reports other errors
+			case err != nil && api.CodeOf(err) == api.Unavailable && api.AsError(err).Answered:
+				reasons = []string{api.AsError(err).Message}
+			case isIdle:
+				reasons = waiting
+			}
 		}
 		if !slices.Equal(reasons, emitted) {
 			emitted = reasons

@@ -9,7 +9,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"syscall"
 
 	"google.golang.org/protobuf/proto"
@@ -31,7 +30,6 @@ import (
 	"github.com/millrace/millrace/internal/record"
 	recordpb "github.com/millrace/millrace/internal/recordv1"
 	"github.com/millrace/millrace/internal/runner/output"
-	"github.com/millrace/millrace/internal/store"
 )
 
 const (
@@ -290,7 +288,7 @@ func (c *recording) end(ctx context.Context, e record.Ending) error {
 	case e.Stored == nil || job == nil: // the record is like that of a killed run
 		return nil
 	}
-	if c.local.Store == "" && fillsRecord(job) {
+	if c.local.Store == "" && note.StoreFull.Caused(job.GetFailure()) {
 		c.notef("the state folder has no room for this job's batches: run it with --store FOLDER on a larger disk, or with --keep 0")
 	}
 	lacksRecords := job.GetRetriable() || e.Stored.Consumed() && recordsSetAside(job) > 0
@@ -312,12 +310,6 @@ func (c *recording) end(ctx context.Context, e record.Ending) error {
 		c.hintf("this run can't be retried, because %s", h.Obstacle)
 	}
 	return err
-}
-
-// fillsRecord reports whether a job has failed because the disk of its record is full.
-func fillsRecord(job *pb.Job) bool {
-	_, cause, _ := strings.Cut(job.GetFailure().GetMessage(), store.RunsPrefix+job.GetId())
-	return strings.Contains(cause, syscall.ENOSPC.Error()) || strings.Contains(cause, syscall.EDQUOT.Error())
 }
 
 func (r *run) sendsAtEnd() bool {

@@ -113,7 +113,7 @@ func (f *Folder) Create(ctx context.Context, name string, content io.Reader) err
 		return fmt.Errorf("create %w", err)
 	}
 	if _, err := f.create(ctx, name, content); err != nil {
-		return fmt.Errorf("create %s: %w", name, err)
+		return fmt.Errorf("create %s: %w", name, f.asFull(err))
 	}
 	return nil
 }

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"math"
@@ -76,8 +77,31 @@ func (g *guarded) Read(p []byte) (int, error) {
 	}
 	spare := g.folder.freeAbove(floor) - int64(n)
 	if spare < 0 {
-		return 0, fmt.Errorf("the remaining space is reserved for the log: %w", syscall.ENOSPC)
+		return 0, errReserved
 	}
 	g.checkAt = g.read + min(recheckBytes, spare/recheckDivisor)
 	return n, err
 }
+
+// FullError is the error of Create if the store's disk or its quota is full. Its text names no object, so it
+// stays the same while a job waits.
+type FullError struct{ Reason string }
+
+// Error returns the reason.
+func (e FullError) Error() string { return e.Reason }
+
+// Unwrap returns ENOSPC.
+func (e FullError) Unwrap() error { return syscall.ENOSPC }
+
+// asFull returns an error of the folder as a FullError if it comes from a full disk, and otherwise unchanged.
+func (f *Folder) asFull(err error) error {
+	if !errors.Is(err, syscall.ENOSPC) && !errors.Is(err, syscall.EDQUOT) {
+		return err
+	}
+	if errno, ok := errors.AsType[syscall.Errno](err); ok && !errors.Is(err, errReserved) {
+		err = errno // without the temporary file's name
+	}
+	return FullError{fmt.Sprintf("writing in %s: %v", f.root.Name(), err)}
+}
+
+var errReserved = fmt.Errorf("the remaining space is reserved for the log: %w", syscall.ENOSPC)

@@ -376,7 +376,9 @@ type Attach struct {
 	// no end. The worker gets no batch that usually takes longer than what remains.
 	TimeLeft *durationpb.Duration `protobuf:"bytes,19,opt,name=time_left,json=timeLeft,proto3" json:"time_left,omitempty"`
 	// The slots that have a core. A worker of `run` adds more for its job's concurrency.
-	Cores         uint32 `protobuf:"varint,210,opt,name=cores,proto3" json:"cores,omitempty"`
+	Cores uint32 `protobuf:"varint,210,opt,name=cores,proto3" json:"cores,omitempty"`
+	// The name of the worker's machine, as its pool knows it; at most 520 bytes.
+	Host          string `protobuf:"bytes,320,opt,name=host,proto3" json:"host,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -549,6 +551,13 @@ func (x *Attach) GetCores() uint32 {
 		return x.Cores
 	}
 	return 0
+}
+
+func (x *Attach) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
 }
 
 // Crash describes how a worker's previous process ended.
@@ -1172,7 +1181,7 @@ type Outcome struct {
 	// In a serial stage: the input has ended, and this batch is the last. After a RepeatStep: this
 	// round is the last.
 	Last bool `protobuf:"varint,12,opt,name=last,proto3" json:"last,omitempty"`
-	// The attempt failed, probably because a disk is full. For operators only: the
+	// The attempt failed, probably because the worker's own disk is full. For operators only: the
 	// class decides what happens to the batch.
 	DiskFull bool `protobuf:"varint,15,opt,name=disk_full,json=diskFull,proto3" json:"disk_full,omitempty"`
 	// Set if a successful batch of calls ended early.
@@ -2569,6 +2578,9 @@ type Lease struct {
 	MayRelease bool `protobuf:"varint,240,opt,name=may_release,json=mayRelease,proto3" json:"may_release,omitempty"`
 	// The batch may stop instead of pausing before a retry: see Stop.postponed.
 	MayPostpone bool `protobuf:"varint,241,opt,name=may_postpone,json=mayPostpone,proto3" json:"may_postpone,omitempty"`
+	// With may_postpone: a record's last retry is postponed even if its pause is short, because another
+	// host may have to make it.
+	PostponesLast bool `protobuf:"varint,320,opt,name=postpones_last,json=postponesLast,proto3" json:"postpones_last,omitempty"`
 	// The batch is one record, and its first call is the retry with this number; otherwise 0.
 	FirstRetry uint32 `protobuf:"varint,242,opt,name=first_retry,json=firstRetry,proto3" json:"first_retry,omitempty"`
 	// The output is keyed, and the job can start again if it is lost. So the worker may be its holder.
@@ -2792,6 +2804,13 @@ func (x *Lease) GetMayRelease() bool {
 func (x *Lease) GetMayPostpone() bool {
 	if x != nil {
 		return x.MayPostpone
+	}
+	return false
+}
+
+func (x *Lease) GetPostponesLast() bool {
+	if x != nil {
+		return x.PostponesLast
 	}
 	return false
 }
@@ -3069,7 +3088,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\aPermits\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05calls\x18\x02 \x01(\rR\x05calls\x12\x13\n" +
-	"\x04step\x18\xd2\x01 \x01(\rR\x04step\"\xf9\x05\n" +
+	"\x04step\x18\xd2\x01 \x01(\rR\x04step\"\x8e\x06\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +
@@ -3096,7 +3115,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x05crash\x18\x11 \x01(\v2\x17.millrace.work.v1.CrashR\x05crash\x12\x12\n" +
 	"\x04gpus\x18\x12 \x01(\rR\x04gpus\x126\n" +
 	"\ttime_left\x18\x13 \x01(\v2\x19.google.protobuf.DurationR\btimeLeft\x12\x15\n" +
-	"\x05cores\x18\xd2\x01 \x01(\rR\x05cores\x1a9\n" +
+	"\x05cores\x18\xd2\x01 \x01(\rR\x05cores\x12\x13\n" +
+	"\x04host\x18\xc0\x02 \x01(\tR\x04host\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"U\n" +
@@ -3274,7 +3294,7 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\bOverflow\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
-	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xa3\b\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xcb\b\n" +
 	"\x05Lease\x12-\n" +
 	"\x05fence\x18\x01 \x01(\v2\x17.millrace.work.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -3308,7 +3328,8 @@ const file_millrace_work_v1_session_proto_rawDesc = "" +
 	"\x04gpus\x18\x1e \x01(\x04R\x04gpus\x12 \n" +
 	"\vmay_release\x18\xf0\x01 \x01(\bR\n" +
 	"mayRelease\x12\"\n" +
-	"\fmay_postpone\x18\xf1\x01 \x01(\bR\vmayPostpone\x12 \n" +
+	"\fmay_postpone\x18\xf1\x01 \x01(\bR\vmayPostpone\x12&\n" +
+	"\x0epostpones_last\x18\xc0\x02 \x01(\bR\rpostponesLast\x12 \n" +
 	"\vfirst_retry\x18\xf2\x01 \x01(\rR\n" +
 	"firstRetry\x12\x1a\n" +
 	"\bmay_hold\x18\xca\x02 \x01(\bR\amayHold\"=\n" +

@@ -49,6 +49,8 @@ type Config struct {
 	TempBytes int64
 	// Labels are matched against the labels that jobs require.
 	Labels map[string]string
+	// Host is the name of the worker's machine.
+	Host string
 	// Zone is the worker's location, for display.
 	Zone string
 	// Version is the version of the binary.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -21,7 +22,7 @@ type failureLog struct {
 	fullLogged time.Time // when a full disk was last logged
 }
 
-// noteFailure remembers a failed outcome. If a disk is full, it logs that and marks the outcome.
+// noteFailure remembers a failed outcome. If the worker's disk is full, it logs that and marks the outcome.
 func (a *Agent) noteFailure(o *workpb.Outcome) {
 	switch o.GetClass() {
 	case pb.OutcomeClass_OUTCOME_CLASS_DONE, pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS,
@@ -31,14 +32,18 @@ func (a *Agent) noteFailure(o *workpb.Outcome) {
 	if a.config.SingleUser { // `run` prints the failure
 		return
 	}
-	o.DiskFull = o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM || mentionsFullDisk(o.GetFailure()) || a.temp.Full()
+	if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM {
+		o.DiskFull = !note.StoreFull.Caused(o.GetFailure()) && !note.OutputFull.Caused(o.GetFailure())
+	} else {
+		o.DiskFull = mentionsFullDisk(o.GetFailure()) || a.temp.Full()
+	}
 	t := &a.failures
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.last = protocol.Clip(o.GetFailure().GetMessage(), maxLoggedFailure)
 	if o.DiskFull && time.Since(t.fullLogged) >= repeatAfter {
 		t.fullLogged = time.Now()
-		a.log.Warn("a batch failed on a full disk: check --temp-dir, the output folder and the store", "temp", a.temp.Path(), "error", t.last)
+		a.log.Warn("a batch failed on a full disk: check --temp-dir", "temp", a.temp.Path(), "error", t.last)
 	}
 }
 

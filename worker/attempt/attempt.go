@@ -13,6 +13,7 @@ import (
 	"path"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -37,6 +38,7 @@ import (
 	"github.com/millrace/millrace/internal/joblog"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/linkwait"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/filelist"
@@ -544,14 +546,28 @@ func (r *Runner) classify(ctx context.Context, err error, lease *workpb.Lease, j
 	case classified:
 		return failure.Class, failure.Detail
 	case temp.IsFull(err):
-		if at, ok := errors.AsType[*fs.PathError](err); ok {
-			err = fmt.Errorf("writing in %s: %w", filepath.Dir(at.Path), at.Err)
-		}
-		return pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, &pb.Failure{Message: fmt.Sprintf("worker %s found a disk full: %v", r.Worker, err), ExitStatus: -1}
+		full := processor.FailWith(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, r.fullDisk(err, job))
+		return full.Class, full.Detail
 	}
 	message := err.Error()
 	if name := job.GetStage().GetName(); name != "" {
 		message = "stage " + name + ": " + message
 	}
 	return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, &pb.Failure{Message: message, ExitStatus: -1}
+}
+
+// fullDisk returns the note that names the disk which an error has found full. DuckDB's errors have their
+// path only as text.
+func (r *Runner) fullDisk(err error, job *workpb.JobContext) *pb.Note {
+	if full, ok := errors.AsType[store.FullError](err); ok {
+		return note.StoreFull.New("reason", full.Reason)
+	}
+	kind := note.WorkerDiskFull
+	if job.GetSpec().GetSink().GetFiles() != nil && !strings.Contains(err.Error(), r.Temp.Path()) {
+		kind = note.OutputFull
+	}
+	if at, ok := errors.AsType[*fs.PathError](err); ok {
+		err = fmt.Errorf("writing in %s: %w", filepath.Dir(at.Path), at.Err)
+	}
+	return kind.New("reason", err.Error())
 }

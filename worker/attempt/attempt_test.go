@@ -25,6 +25,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/engine/temp"
 	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/tests/storetest"
@@ -315,8 +316,9 @@ func TestEveryFailureHasItsClass(t *testing.T) {
 		"fatal":    {processor.Fatal("wrong"), nil, pb.OutcomeClass_OUTCOME_CLASS_FATAL, "wrong"},
 		"wrapped":  {fmt.Errorf("x: %w", processor.InputGone("no file")), nil, pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE, "no file"},
 		"memory":   {processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "too much"), nil, pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "too much"},
-		"disk":     {fmt.Errorf("x: %w", full), nil, pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "worker w found a disk full: writing in /data/out"},
-		"quota":    {syscall.EDQUOT, nil, pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "worker w found a disk full"},
+		"disk":     {fmt.Errorf("x: %w", full), nil, pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "the worker's disk is full (--temp-dir or TMPDIR): writing in /data/out"},
+		"quota":    {syscall.EDQUOT, nil, pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "the worker's disk is full"},
+		"store":    {fmt.Errorf("x: %w", store.FullError{Reason: "y"}), nil, pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "the store's disk is full"},
 		"revoked":  {errors.New("stopped"), ErrRevoked, pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, ""},
 		"drained":  {errors.New("stopped"), ErrDrained, pb.OutcomeClass_OUTCOME_CLASS_RETURNED, ""},
 		"too long": {errors.New("stopped"), ErrTimeout, pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME, "longer than the 3s"},
@@ -467,6 +469,25 @@ func TestDamagedInputIsFatal(t *testing.T) {
 		o := b.run(job(step), reads(pb.LeaseKind_LEASE_KIND_PROCESS, large), func(l *workpb.Lease) { l.MaySkip = 5 })
 		if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_FATAL || o.GetLetters() != nil || !strings.Contains(o.GetFailure().GetMessage(), large.GetObject()) {
 			t.Errorf("%v: the outcome is %v", step, o)
+		}
+	}
+}
+
+func TestAFullDiskIsNamed(t *testing.T) {
+	r := newBench(t).Runner
+	toFolder := &workpb.JobContext{Spec: &pb.JobSpec{Sink: &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}}}
+	in := func(folder string) error { return &os.PathError{Op: "write", Path: folder + "/x", Err: syscall.ENOSPC} }
+	for _, test := range []struct {
+		kind *note.Kind
+		err  error
+	}{
+		{note.WorkerDiskFull, in(r.Temp.Path())},
+		{note.WorkerDiskFull, fmt.Errorf("%w (could not write %s/spilled)", syscall.ENOSPC, r.Temp.Path())},
+		{note.StoreFull, fmt.Errorf("create x: %w", store.FullError{Reason: "y"})},
+		{note.OutputFull, in("/out")},
+	} {
+		if _, failure := r.classify(t.Context(), test.err, nil, toFolder); !test.kind.Caused(failure) {
+			t.Errorf("%v: got %v, want %s", test.err, failure, test.kind.Name)
 		}
 	}
 }

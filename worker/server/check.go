@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/internal/holder"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -44,6 +45,8 @@ func (c Config) check() error {
 	_, _, ok := splitAddress(c.Gossip)
 	require(ok || c.Gossip == "", "gossip on %q: it must be HOST:PORT, an IPv6 address in brackets, the port up to 65535 (--gossip)", c.Gossip)
 	faults = append(faults, c.checkName(), holder.CheckPort(c.ExchangePort))
+	require(len(c.Host) <= protocol.MaxHostBytes && utf8.ValidString(c.Host) && !strings.ContainsFunc(c.Host, forbiddenInName),
+		"the host %.80q: it has at most %d bytes, in UTF-8, without slashes or spaces (--host)", c.Host, protocol.MaxHostBytes)
 	require(c.Owner == "" || c.hasTLS(), "--owner needs --token or a certificate: without TLS, every caller can claim that name")
 	require(len(c.OnlyFor) == 0 || c.hasTLS(), "--only-for needs --token or a certificate: without TLS, every caller can claim those names")
 

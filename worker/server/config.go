@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/supervisor"
 	"github.com/millrace/millrace/internal/telemetry"
@@ -91,6 +92,8 @@ type Config struct {
 	PythonEnvs map[string]string
 	// Labels are matched against the labels that jobs require.
 	Labels map[string]string
+	// Host is the machine's name. It replaces protocol.HostPlaceholder in Name. The default is the host name.
+	Host string
 	// Zone is the worker's location, such as a rack, for display.
 	Zone string
 	// Version is the version of the binary.
@@ -121,6 +124,13 @@ type Config struct {
 	Supervisor *supervisor.Child `json:"-"`
 
 	spareGossip string // replaces the default of Gossip if another worker has that port
+}
+
+// withHost fills in the host, also in the name.
+func (c Config) withHost() Config {
+	c.Host = cmp.Or(c.Host, hostName())
+	c.Name = protocol.WorkerName(c.Name, c.Host)
+	return c
 }
 
 // withDefaults fills in all defaults except addresses.

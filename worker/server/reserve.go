@@ -21,7 +21,7 @@ type Reservation struct {
 // Reserve completes a configuration, and takes the things that it names. An error with the code
 // api.Invalid lists all errors in the configuration.
 func Reserve(ctx context.Context, config Config) (*Reservation, error) {
-	config, lock, err := config.enrol()
+	config, lock, err := config.withHost().enrol()
 	config = config.withDefaults()
 	if err == nil {
 		err = config.check()

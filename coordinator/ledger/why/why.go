@@ -26,6 +26,7 @@ const (
 	Quota                 // the user is at the quota of N slots
 	Delay                 // its data is not old enough
 	Alike                 // N batches failed with the named error, and the breaker is open
+	NoRoom                // the named disk is full, and the job fails after For, unless that is 0
 	Backoff               // N batches wait for a retry
 	Suspect               // N batches have no attempt left, and wait for the outcome of others
 	Leased                // all remaining batches are in N leases
@@ -47,6 +48,7 @@ const (
 	Suspected      // its session or gossip suggests that it is dead
 	Quarantined    // it failed batches while other workers succeeded
 	Failed         // it has failed the batch
+	Doubted        // only its host, which is named, has seen an error
 	NoInput        // it can't find the batch's input
 	Full           // its disk is full
 	Unable         // it can't run the stage, for the named reason
@@ -72,6 +74,7 @@ var workerPhrases = [Kinds][2]string{
 	Suspected:      {"is suspected to be dead", "are suspected to be dead"},
 	Quarantined:    {"is in quarantine: it failed batches that succeeded elsewhere", "are in quarantine: they failed batches that succeeded elsewhere"},
 	Failed:         {"has already failed the batch", "have already failed the batch"},
+	Doubted:        {"is on %s, and the job waits for another host, because only that one has seen its error", "are on %s, and the job waits for another host, because only that one has seen its error"},
 	NoInput:        {"does not find the batch's input", "do not find the batch's input"},
 	Full:           {"has a full disk", "have full disks"},
 	Unable:         {"can't run it: %s", "can't run it: %s"},
@@ -128,6 +131,11 @@ func (r Reason) String() string {
 			again = fmt.Sprintf("retrying one in %v", Shown(r.For))
 		}
 		return fmt.Sprintf("%s failed with the same error, and none has succeeded since; %s: %s", Count(r.N, "batch has", "batches have"), again, r.Name)
+	case NoRoom:
+		if r.For == 0 {
+			return "the job waits for room: " + r.Name
+		}
+		return fmt.Sprintf("the job waits for room, for up to %s more: %s", Count(int((r.For+time.Minute-1)/time.Minute), "minute", "minutes"), r.Name)
 	case Suspect:
 		return fmt.Sprintf("%s no retries left; the other batches will show whether the data is at fault", Count(r.N, "batch has", "batches have"))
 	case Leased:

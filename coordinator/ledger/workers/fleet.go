@@ -70,6 +70,8 @@ type Hello struct {
 	Labels      map[string]string
 	// Processors are what it can run. "command:*" matches every program.
 	Processors []string
+	// Host is the name of its machine.
+	Host string
 	// Zone is its location, for display.
 	Zone string
 	// Supervisor identifies the process that restarts it after a crash; 0 if there is none.

@@ -158,7 +158,8 @@ func (d *Disk) reserve(e *excerpt, size int64) error {
 	if !fits() {
 		failure := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, "no room to fetch %d bytes of %s: %d of %d bytes are in use; "+
 			"select fewer columns, or raise the workers' --temp-bytes", size, e.object.url, d.bytes, d.MaxBytes)
-		if size > d.MaxBytes {
+		if size > d.MaxBytes { // waiting would not help
+			failure.Class = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
 			return failure
 		}
 		return crowdedError{failure, size}

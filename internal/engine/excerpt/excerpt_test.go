@@ -129,7 +129,7 @@ func TestBatchesWithoutRoom(t *testing.T) {
 		}
 		fetch(slices.Concat(a, b), pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM).Close()
 		fetch(slices.Concat(a, b, a), pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY).Close()
-		fetch(slices.Concat(a, a, huge), pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM).Close()
+		fetch(slices.Concat(a, a, huge), pb.OutcomeClass_OUTCOME_CLASS_UNABLE).Close()
 		other := fetch(a, 0)
 		fetch(b, pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM).Close()
 		go func() { synctest.Wait(); other.Close() }()

@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"io/fs"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -279,7 +280,7 @@ func failure(err error) error {
 		return err
 	case problem.Elsewhere() && !isUnservedURL(problem):
 		return processor.InputGone("%v", problem).WithKind(note.InputNotFound)
-	case problem.Elsewhere():
+	case problem.Elsewhere(), errors.Is(problem, fs.ErrPermission):
 		return processor.InputGone("%v", problem)
 	default:
 		return processor.Fatal("%v", problem)

@@ -39,6 +39,8 @@ type CallRules struct {
 	FirstRetry int
 	// MayPostpone means that a batch that may stop can leave a retry to a later batch.
 	MayPostpone bool
+	// PostponesLast means that the last retry is postponed even if its pause is short.
+	PostponesLast bool
 	// Timeout limits each call; 0 for no limit.
 	Timeout time.Duration
 	// MayStop means that the batch can end before any record of the step.

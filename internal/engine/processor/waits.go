@@ -72,7 +72,8 @@ func (c *Calls) Postpone(retry int, at Mark, failure *Failure) bool {
 		return false
 	}
 	pause := c.pause(retry)
-	if pause < max(shortestPostponed, 2*c.seeking()) || !c.stop(at, failure) {
+	forOtherHost := c.Rules().PostponesLast && retry == c.Rules().Retries
+	if isShort := pause < max(shortestPostponed, 2*c.seeking()); isShort && !forOtherHost || !c.stop(at, failure) {
 		return false
 	}
 	c.locked(func() {

@@ -75,21 +75,25 @@ func (f *Folder) Check(ctx context.Context) error {
 	return nil
 }
 
-// unusable describes an error of the folder. Another worker may retry if the folder is outside this
-// worker's roots.
+// unusable describes an error of the folder. Another worker may retry, because it may have other roots,
+// mounts or permissions.
 func (f *Folder) unusable(what string, err error) error {
 	var outside *roots.Outside
 	switch {
 	case errors.As(err, &outside) && filepath.IsAbs(f.path):
 		outside.Path = f.path
 		return processor.InputGone("the output folder: %v", outside).WithKind(note.OutputUnreachable)
-	case errors.Is(err, syscall.ENOSPC):
+	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
 		return fmt.Errorf("the output folder: %w", err)
 	}
 	if at, is := errors.AsType[*fs.PathError](err); is {
 		err = at.Err
 	}
-	return processor.Fatal("the output folder %s %s: %v", f.path, what, err).WithKind(note.OutputUnreachable)
+	fail := processor.InputGone
+	if outside != nil { // no worker accepts a relative path
+		fail = processor.Fatal
+	}
+	return fail("the output folder %s %s: %v", f.path, what, err).WithKind(note.OutputUnreachable)
 }
 
 // CheckInputs fails if overwriting the folder would remove an input file.

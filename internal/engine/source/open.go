@@ -42,7 +42,7 @@ func openError(f *workpb.Fragment, err error) error {
 	case errors.Is(err, fs.ErrNotExist):
 		return gone(f, "is no longer there")
 	case errors.Is(err, fs.ErrPermission):
-		return processor.Fatal("%v", unreadable(f.GetPath(), err))
+		return processor.InputGone("%v", unreadable(f.GetPath(), err))
 	}
 	return err
 }

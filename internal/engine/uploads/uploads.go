@@ -142,6 +142,9 @@ func (u *Uploads) pin(j *job, path string, size int64, program bool) (*copied, e
 		}
 		u.drop(c)
 	}
+	if size > u.most { // waiting would not help
+		return nil, processor.Unable("no room to copy an uploaded file of %d bytes, because the limit is %d: raise the workers' --temp-bytes", size, u.most)
+	}
 	if u.bytes+size > u.most {
 		return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM,
 			"no room to copy an uploaded file of %d bytes: %d of %d bytes are in use (--temp-bytes)", size, u.bytes, u.most)

@@ -72,6 +72,29 @@ func (t podTemplate) setArgs(args []string) error {
 	return fmt.Errorf("the PodTemplate %s needs a container with the name %s", t.Metadata.Name, workerContainer)
 }
 
+// avoid makes the scheduler prefer other nodes. It is no requirement, so that a cluster of one node goes on.
+func (t podTemplate) avoid(nodes []string) {
+	if len(nodes) == 0 {
+		return
+	}
+	var fields []object
+	for _, node := range nodes { // a field takes one value
+		fields = append(fields, object{"key": "metadata.name", "operator": "NotIn", "values": []string{node}})
+	}
+	const preferred = "preferredDuringSchedulingIgnoredDuringExecution"
+	affinity := child(child(t.Template.Spec, "affinity"), "nodeAffinity")
+	terms, _ := affinity[preferred].([]any)
+	affinity[preferred] = append(terms, object{"weight": 100, "preference": object{"matchFields": fields}})
+}
+
+// child returns a field that is an object, and creates it if necessary.
+func child(parent object, name string) object {
+	if _, ok := parent[name].(object); !ok {
+		parent[name] = object{}
+	}
+	return parent[name].(object)
+}
+
 // literal escapes a container's arguments, in which Kubernetes would expand $(VARIABLE).
 func literal(args []string) []string {
 	escaped := make([]string, len(args))
@@ -90,6 +113,7 @@ func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
 	if err := t.setArgs(append([]string{"worker", "--token", TokenFile}, w.Args...)); err != nil {
 		return err
 	}
+	t.avoid(w.Avoid)
 	return l.api.call(ctx, http.MethodPost, "jobs", object{
 		"apiVersion": "batch/v1", "kind": "Job",
 		"metadata": object{

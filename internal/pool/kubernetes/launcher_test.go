@@ -45,12 +45,13 @@ func newFake() (*Launcher, *fakeAPI) {
 
 func TestJobFollowsTheTemplate(t *testing.T) {
 	l, api := newFake()
-	if err := l.Start(t.Context(), pool.Worker{Name: "w", Args: []string{"--zone=$(HOME)"}}); err != nil {
+	if err := l.Start(t.Context(), pool.Worker{Name: "w", Args: []string{"--zone=$(HOME)"}, Avoid: []string{"n1"}}); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []string{
 		"POST /apis/batch/v1/namespaces/n/jobs", `"backoffLimit":0`, `"uid":"u"`, `"priorityClassName":"low"`,
 		`{"name":"proxy"},{"args":["worker","--token","/run/millrace/token","--zone=$$(HOME)"]`,
+		`"nodeAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"preference":{"matchFields":[{"key":"metadata.name","operator":"NotIn","values":["n1"]}]}`,
 	} {
 		if !strings.Contains(api.changes, want) {
 			t.Errorf("%s is missing from %s", want, api.changes)

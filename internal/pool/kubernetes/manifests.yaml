@@ -72,6 +72,7 @@ template:
         env:
           - {name: HOME, value: /var/lib/millrace}
           - {name: MILLRACE_METRICS, value: ":7402"}
+          - {name: MILLRACE_HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
         {{- if .EnvFrom}}
         envFrom: {{template "secrets" .}}
         {{- end}}

@@ -34,13 +34,13 @@ func New(script, id, folder string) (*Launcher, error) {
 
 // Start calls `SCRIPT start NAME COMMAND…`.
 func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
-	_, err := l.call(ctx, slices.Concat([]string{"start", w.Name, l.program, "worker", "--token=" + string(l.TokenFile)}, w.Args)...)
+	_, err := l.call(ctx, w.Avoid, slices.Concat([]string{"start", w.Name, l.program, "worker", "--token=" + string(l.TokenFile)}, w.Args)...)
 	return err
 }
 
 // List calls `SCRIPT list`.
 func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
-	text, err := l.call(ctx, "list")
+	text, err := l.call(ctx, nil, "list")
 	if err != nil {
 		return nil, err
 	}
@@ -49,7 +49,7 @@ func (l *Launcher) List(ctx context.Context) ([]pool.Allocation, error) {
 
 // Cancel calls `SCRIPT cancel ID`.
 func (l *Launcher) Cancel(ctx context.Context, a pool.Allocation) error {
-	_, err := l.call(ctx, "cancel", a.ID)
+	_, err := l.call(ctx, nil, "cancel", a.ID)
 	return err
 }
 
@@ -78,8 +78,8 @@ func parseList(text, id string) (list []pool.Allocation, err error) {
 }
 
 // call runs the script, and returns its output. An error has the last line of its standard error.
-func (l *Launcher) call(ctx context.Context, args ...string) (string, error) {
-	env := append(os.Environ(), "POOL_ID="+l.id, "POOL_FOLDER="+l.folder, "POOL_TOKEN_FILE="+string(l.TokenFile))
+func (l *Launcher) call(ctx context.Context, avoid []string, args ...string) (string, error) {
+	env := append(os.Environ(), "POOL_ID="+l.id, "POOL_FOLDER="+l.folder, "POOL_TOKEN_FILE="+string(l.TokenFile), "POOL_BAD_HOSTS="+strings.Join(avoid, " "))
 	text, message, err := pool.Call(ctx, env, l.script, args...)
 	if err == nil || errors.Is(err, exec.ErrWaitDelay) && args[0] == "start" {
 		return text, nil

@@ -2,6 +2,7 @@ package slurm
 
 import (
 	"fmt"
+	"os"
 	"regexp"
 	"slices"
 	"strings"
@@ -57,6 +58,27 @@ func checkOptions(options []string) error {
 		}
 	}
 	return nil
+}
+
+// excluding returns the options with a last --exclude, which has the nodes and those that the user excludes.
+func excluding(options, nodes []string) []string {
+	if len(nodes) == 0 {
+		return options
+	}
+	own := os.Getenv("SBATCH_EXCLUDE")
+	for i, arg := range options {
+		parts := optionForm.FindStringSubmatch(arg)
+		if parts == nil || parts[2] != "x" && parts[1] != "--exclude" && parts[1] != "--exclud" {
+			continue
+		}
+		if own = parts[3]; own == "" && i+1 < len(options) {
+			own = options[i+1]
+		}
+	}
+	if strings.Contains(own, "/") { // a file of names can't be joined with others
+		return options
+	}
+	return append(slices.Clip(options), "--exclude="+strings.TrimPrefix(own+","+strings.Join(nodes, ","), ","))
 }
 
 var (

@@ -68,10 +68,19 @@ func Check(ctx context.Context, options []string, logger *slog.Logger) error {
 	return nil
 }
 
-// Start submits a job that runs the worker.
+// Start submits a job that runs the worker. Slurm refuses a job that excludes all suitable nodes, so it then
+// excludes only the latest bad node, and then none.
 func (l *Launcher) Start(ctx context.Context, w pool.Worker) error {
-	return sbatch(ctx, l.options, "--job-name="+w.Name, "--wrap="+l.script(w))
+	for avoid := w.Avoid; ; avoid = avoid[max(len(avoid)-1, 1):] {
+		err := sbatch(ctx, excluding(l.options, avoid), "--job-name="+w.Name, "--wrap="+l.script(w))
+		if err == nil || len(avoid) == 0 || !nodeRefusal.MatchString(err.Error()) {
+			return err
+		}
+	}
 }
+
+// nodeRefusal matches the refusals of sbatch that are about nodes. After others, such as a timeout, the job may exist.
+var nodeRefusal = regexp.MustCompile(`(?i)node|processors requested|specification`)
 
 //go:embed worker.sh
 var workerScript string

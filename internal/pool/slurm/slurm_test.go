@@ -150,3 +150,15 @@ func TestLogsAreBounded(t *testing.T) {
 		t.Errorf("the running workers' logs end with %q and %.10q", quiet, loud)
 	}
 }
+
+func TestBadNodesJoinTheExcludedOnes(t *testing.T) {
+	t.Setenv("SBATCH_EXCLUDE", "")
+	for options, last := range map[string]string{
+		"-c2": "--exclude=a,b", "--exclusive": "--exclude=a,b", "-x n[1-3]": "--exclude=n[1-3],a,b", "-xn1 -c2": "--exclude=n1,a,b",
+		"--exclude=n1 --exclude n2": "--exclude=n2,a,b", "--exclude=./file": "--exclude=./file",
+	} {
+		if got := excluding(strings.Fields(options), []string{"a", "b"}); got[len(got)-1] != last {
+			t.Errorf("%s becomes %q, which should end with %s", options, got, last)
+		}
+	}
+}

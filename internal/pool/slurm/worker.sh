@@ -13,6 +13,7 @@ given() { [ "${flags#*" --$1="}" != "$flags" ]; }
 # Without the variable, the node's GPUs belong to other jobs.
 gpus=${CUDA_VISIBLE_DEVICES#NoDevFiles}
 given gpu-devices || set -- --gpu-devices="${gpus:-none}" "$@"
+[ -z "$SLURMD_NODENAME" ] || set -- --host="$SLURMD_NODENAME" "$@"
 given slots || set -- --slots="$SLURM_CPUS_ON_NODE" "$@"
 
 # Slurm counts in MiB, and 0 is the whole node. Batches get 70 %, as in any worker.

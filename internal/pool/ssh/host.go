@@ -77,7 +77,7 @@ func (h Host) destination() []string {
 
 // ShortName returns a unique name for the host with this index in its list.
 func (h Host) ShortName(index int) string {
-	const maxBytes = 58 // a worker's name or zone has at most 63
+	const maxBytes = 58 // a worker's name has at most 63
 	if len(h.Name) <= maxBytes {
 		return h.Name
 	}

@@ -96,11 +96,7 @@ func (l *Launcher) Start(_ context.Context, w pool.Worker) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.allocations = append(l.allocations, a)
-	// The pool's names are random, so the zone shows the host. A --zone in w.Args overrides it.
-	args := w.Args
-	if !slices.ContainsFunc(args, isFlag("zone")) {
-		args = append([]string{"--zone=" + l.client.Hosts[host].ShortName(host)}, args...)
-	}
+	args := append([]string{"--host=" + w.Host}, w.Args...)
 	spec := worker{args: args, token: l.token, serve: l.forward, ready: func() { l.set(a, pool.Running, nil) }}
 	l.runs.Go(func() {
 		defer cancel()

@@ -256,6 +256,8 @@ func storeError(op, name string, err error) error {
 		err = store.ErrExists
 	case codes.NotFound:
 		err = store.ErrMissing
+	case codes.OutOfRange:
+		err = store.FullError{Reason: status.Convert(err).Message()}
 	case codes.PermissionDenied:
 		err = fmt.Errorf("%w: %w", fs.ErrPermission, err)
 	}

@@ -196,11 +196,13 @@ func (s *readService) check(ctx context.Context, op Op, name string, lease *work
 
 // rpcError converts an error of package store to a gRPC status. See storeError.
 func rpcError(err error) error {
-	switch {
+	switch full, isFull := errors.AsType[store.FullError](err); {
 	case err == nil:
 		return nil
 	case errors.Is(err, store.ErrExists):
 		return status.Error(codes.AlreadyExists, err.Error())
+	case isFull: // ResourceExhausted would mean a limit on calls
+		return status.Error(codes.OutOfRange, full.Reason)
 	case errors.Is(err, store.ErrMissing):
 		return status.Error(codes.NotFound, err.Error())
 	}

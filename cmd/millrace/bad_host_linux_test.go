@@ -1,0 +1,98 @@
+package main_test
+
+import (
+	"os"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/millrace/millrace/internal/tests/sshhosts"
+)
+
+// brokenSite is a pool of three ssh hosts. The first lacks the data, and fails the program of onGoodHost.
+type brokenSite struct {
+	*cluster
+	hosts *sshhosts.Linked
+}
+
+const onGoodHost = `[ $(uname -n) != n1 ] && `
+
+func newBrokenSite(t *testing.T) *brokenSite {
+	s := &brokenSite{&cluster{world: parallel(t, nil), members: map[string]*process{}}, sshhosts.StartLinked(t, millrace, 3, "none")}
+	s.hosts.Write("n1", "data/unmounted", "")
+	for _, host := range []string{"head", "n2", "n3"} {
+		s.hosts.Write(host, "data/a.csv", "v\n1\n2\n")
+		s.hosts.Write(host, "data/b.csv", "v\n4\n")
+	}
+	return s
+}
+
+// withNewPool calls a function while a pool runs that has no worker, and knows nothing about its hosts.
+func (s *brokenSite) withNewPool(use func(), flags ...string) {
+	s.Helper()
+	cmd := s.hosts.Command("head", append(strings.Fields("millrace up ssh n1 n2 n3 --data-root data --sandbox off --slots 1"), flags...)...)
+	up := s.spawn(cmd.Path, cmd.Args[1:]...)
+	s.members["up"] = up
+	s.waitForLog(up, "0 wanted")
+	use()
+	s.hosts.Signal("head", "up ssh", syscall.SIGINT)
+	s.exits(up, 0)
+}
+
+func (s *brokenSite) onHead(args ...string) outcome {
+	return s.finish(s.hosts.Command("head", append([]string{"millrace"}, args...)...))
+}
+
+func (s *brokenSite) prints(got outcome, stdout string) {
+	s.Helper()
+	if got.status != 0 || got.stdout != stdout {
+		s.Fatalf("got %+v, want %q\n%s", got, stdout, s.logs())
+	}
+}
+
+// make pools runs each job five times.
+func TestPoolSSHAsksASecondHost(t *testing.T) {
+	needSQL(t)
+	s := newBrokenSite(t)
+	program := func(command string, input ...string) []string {
+		return append([]string{"--retries", "1", "--shell", "--command", onGoodHost + command}, input...)
+	}
+	jobs := []struct {
+		args   []string
+		stdout string
+	}{
+		{[]string{"SELECT sum(v) AS s FROM input", "data/*.csv"}, "s\n7\n"},
+		{program("echo {}", ":::", "a", "b", "c", "d", "e", "f"), "a\nb\nc\nd\ne\nf\n"},
+		{program("tail -n 1", "--upload", "data/a.csv", "data/b.csv"), "2\n4\n"},
+		{program("tail -n 1 {}", "data/*.csv"), "2\n4\n"},
+	}
+	n := 2
+	if os.Getenv("POOL_TESTS") == "full" {
+		n = 5 * len(jobs)
+	}
+	for i := range n {
+		s.withNewPool(func() {
+			job := jobs[i%len(jobs)]
+			s.prints(s.onHead(append([]string{"submit", "--wait"}, job.args...)...), job.stdout)
+			if got := s.onHead("workers").stdout; !strings.Contains(got, "\nn2-") || !strings.Contains(got, "pool ssh avoids n1: ") {
+				t.Errorf("want a worker on n2, and n1 as a bad host:\n%s", got)
+			}
+		}, []string{"--max=3", "--max=3", "--max=1"}[i%3])
+	}
+}
+
+func TestPoolSSHRetryGoesElsewhere(t *testing.T) {
+	s := newBrokenSite(t)
+	s.withNewPool(func() {
+		got := s.onHead("submit", "--wait", "--shell", "--command", "echo {} >>/srv/ran; "+onGoodHost+"echo {}", ":::", "a")
+		id := regexp.MustCompile(`millrace retry (\S+)`).FindStringSubmatch(got.stderr)
+		if got.status != 1 || id == nil || !strings.Contains(got.stderr, "(on host n1)") {
+			t.Fatalf("want a failure that names n1: %+v", got)
+		}
+		if ran, _ := os.ReadFile(s.hosts.Shared() + "/ran"); string(ran) != "a\n" {
+			t.Errorf("a run without retries was repeated: %q", ran)
+		}
+		s.prints(s.onHead("retry", id[1]), "a\n")
+	}, "--idle-exit=1h")
+}

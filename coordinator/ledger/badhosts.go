@@ -1,0 +1,86 @@
+package ledger
+
+import (
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// A pool starts its workers on bad hosts last. Workers that run there already still get other jobs' batches,
+// because a host that is bad for one job may be good for another.
+
+const (
+	// badFor is how long a pool remembers a bad host after its last failure.
+	badFor = 10 * time.Minute
+	// maxBadHosts limits the bad hosts of a pool, and maxJobsOfHost the jobs that are remembered with each.
+	maxBadHosts, maxJobsOfHost = 100, 100
+)
+
+// badHost is a host that has had an error which no other host has had.
+type badHost struct {
+	host, reason string
+	until        plan.Time
+	doubts       int          // that are not refuted
+	jobs         []plan.JobID // whose retries go elsewhere
+}
+
+// list makes the host of an open doubt the latest bad host of its pool.
+func (l *Ledger) list(d *doubt, reason string) {
+	if !d.isOpen() {
+		return
+	}
+	d.unlist()
+	p, bad := d.pool, &badHost{host: d.host}
+	p.bad = slices.DeleteFunc(p.bad, func(b *badHost) bool { return !l.isBad(b) })
+	if i := slices.IndexFunc(p.bad, func(b *badHost) bool { return b.host == d.host }); i >= 0 {
+		bad = p.bad[i]
+	}
+	bad.reason, bad.until, bad.doubts = reason, l.now.Add(badFor), bad.doubts+1
+	p.bad = without(p.bad, bad)
+	p.bad, d.listed = append(p.bad[max(len(p.bad)+1-maxBadHosts, 0):], bad), bad
+}
+
+// unlist stops counting a doubt, which may be nil, against its host.
+func (d *doubt) unlist() {
+	if d != nil && d.listed != nil {
+		d.listed.doubts--
+		d.listed = nil
+	}
+}
+
+// badHosts returns Pool.bad_hosts.
+func (l *Ledger) badHosts(p *pool) (list []*pb.BadHost) {
+	for _, b := range p.bad {
+		if l.isBad(b) {
+			list = append(list, &pb.BadHost{Host: b.host, Reason: b.reason})
+		}
+	}
+	return list
+}
+
+func (l *Ledger) isBad(b *badHost) bool { return b.doubts > 0 && l.now < b.until }
+
+// offersOther reports whether the pool can have a worker on another host.
+func (p *pool) offersOther(host string) bool {
+	return slices.ContainsFunc(p.UsableHosts, func(h string) bool { return h != host })
+}
+
+// workerToReplace returns an idle worker of a full pool, if all its workers are on a host that a batch is kept from.
+// Otherwise it returns "".
+func (l *Ledger) workerToReplace(p *pool, t *task) string {
+	d, idle := l.awaitedDoubt(t), ""
+	if d == nil || !p.offersOther(d.host) {
+		return ""
+	}
+	for _, name := range p.workers {
+		switch w := l.fleet.Get(plan.WorkerID(name)); {
+		case w == nil || w.Draining || w.Host != d.host:
+			return ""
+		case w.Leases == 0:
+			idle = name
+		}
+	}
+	return idle
+}

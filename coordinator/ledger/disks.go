@@ -1,0 +1,88 @@
+package ledger
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/internal/note"
+)
+
+// A full disk is neither a batch's fault nor a host's, unless it is the worker's own. So it costs no attempt.
+// The stage pauses, and tries one batch at a time until one finds room.
+
+const (
+	// roomWait is how long a batch waits for room before its job fails. A stream has no such limit.
+	roomWait = 10 * time.Minute
+	// The pause between two tries is a quarter of the wait so far, within these bounds.
+	shortestRoomPause, longestRoomPause = time.Second, 30 * time.Second
+)
+
+// fullDisk is the pause of a stage that has found no room. It is zero if there is none.
+type fullDisk struct {
+	reason  string
+	tryAt   plan.Time
+	failsAt plan.Time // Never for a stream
+}
+
+// isOfSharedDisk reports whether a failure is a full disk that all workers write to.
+func isOfSharedDisk(f *pb.Failure) bool { return note.StoreFull.Caused(f) || note.OutputFull.Caused(f) }
+
+// withWorker adds the worker's name to the error of its own full disk, unless there is no other worker.
+func (l *Ledger) withWorker(e attemptError) attemptError {
+	if oneDisk := l.cfg.LoneWorker && l.cfg.Planner == ""; oneDisk || e.failure == nil || isOfSharedDisk(e.failure) {
+		return e
+	}
+	e.failure = plan.Copy(e.failure)
+	e.failure.Message = string(e.worker) + ": " + e.failure.Message
+	e.reason = reasonOf(e.failure)
+	return e
+}
+
+// awaitRoom pauses a batch and its stage, or fails the job. The user of `run` is there to act, so it fails at once.
+func (l *Ledger) awaitRoom(t *task) {
+	k := t.work
+	t.fullSince = cmp.Or(t.fullSince, l.now)
+	failsAt := t.fullSince.Add(roomWait)
+	if k.endless() {
+		failsAt = plan.Never
+	}
+	switch {
+	case l.cfg.LoneWorker:
+		l.failForRoom(t, FailedForGood)
+	case l.now >= failsAt:
+		l.failForRoom(t, fmt.Sprintf("the job has waited %d minutes for room", int(roomWait.Minutes())))
+	default:
+		pause := min(max(l.now.Sub(t.fullSince)/4, shortestRoomPause), longestRoomPause, failsAt.Sub(l.now))
+		k.fullDisk = fullDisk{reason: t.noRoom.reason, tryAt: l.now.Add(pause), failsAt: failsAt}
+		l.delay(t, pause)
+		l.scheduleJob(k.job, k.fullDisk.tryAt, l.jobDue)
+		l.scheduleJob(k.job, k.fullDisk.tryAt.Add(l.cfg.Stuck), l.jobDue)
+	}
+}
+
+// failForRoom fails a job with the error that names the full disk.
+func (l *Ledger) failForRoom(t *task, reason string) {
+	if !t.unneeded() {
+		t.lastErr = t.noRoom
+	}
+	l.failJobBy(t, reason)
+}
+
+// awaitsRoom returns why a stage waits for room, or why.Nothing. The other batches wait while one is tried,
+// but only for a limited time, because that batch may be long.
+func (l *Ledger) awaitsRoom(k *work) why.Reason {
+	f := &k.fullDisk
+	isTrying := k.leasedTasks() > 0 && l.now < f.tryAt.Add(l.cfg.Stuck)
+	if f.tryAt == 0 || l.now >= f.tryAt && !isTrying {
+		return why.Reason{}
+	}
+	r := why.Reason{Kind: why.NoRoom, Name: f.reason}
+	if f.failsAt != plan.Never {
+		r.For = max(f.failsAt.Sub(l.now), time.Second)
+	}
+	return r
+}

@@ -34,7 +34,7 @@ type job struct {
 	trace       jobTrace
 	watchers    watchers
 	subscribers map[*subscriber]struct{}
-	sessions     []*session // the sessions that may have the job in known
+	sessions    []*session // the sessions that may have the job in known
 	decoded
 }
 

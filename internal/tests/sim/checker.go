@@ -37,6 +37,7 @@ type checker struct {
 	workers   map[plan.WorkerID]bool      // that have joined, and are not forgotten
 	jobs      map[plan.JobID]*jobModel
 	runs      map[plan.JobID][]*run
+	misses    map[plan.JobID]int // the attempts that could not reach a holder
 	ran       map[plan.Fence]bool
 	grants    map[plan.Fence]grant
 	gpus      map[plan.Fence]uint64
@@ -89,6 +90,8 @@ type run struct {
 	hangs bool                   // its range has a record that hangs
 	began moment
 	ended moment // 0 until its outcome is known
+
+	missedHolder bool // it could not fetch its input
 }
 
 // stageModel holds the done ranges of a stage, sorted by position.
@@ -113,7 +116,7 @@ type doneRange struct {
 
 func newChecker(w *world) *checker {
 	return &checker{
-		w: w, durable: state.New(), snapshots: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*jobModel{}, runs: map[plan.JobID][]*run{},
+		w: w, durable: state.New(), snapshots: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*jobModel{}, runs: map[plan.JobID][]*run{}, misses: map[plan.JobID]int{},
 		ran: map[plan.Fence]bool{}, reports: map[session.Fence]*workpb.Outcome{}, inputs: map[uint64][][]piece{},
 		grants: map[plan.Fence]grant{}, gpus: map[plan.Fence]uint64{}, preempted: map[plan.Fence]bool{}, workers: map[plan.WorkerID]bool{},
 	}

@@ -191,6 +191,9 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 		if c.readTo != from || c.over || c.pending || c.retries != retries {
 			return // another poll has read it
 		}
+		if model := c.w.checker.jobs[c.id]; !over && model != nil && model.needsHeld() {
+			c.w.checker.fail("a client gets rows of job %d, which still needs its holders", c.id)
+		}
 		c.readTo, c.result = to, append(c.result, list...)
 		if over {
 			c.w.checker.checkResult(c)

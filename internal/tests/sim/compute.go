@@ -84,8 +84,10 @@ func (k *worker) compute(a *attempt) *workpb.Outcome {
 	if d.needs != "" && !slices.Contains(k.processors, d.needs) {
 		return failure(plan.ClassUnable, "there is no "+d.needs)
 	}
+	k.w.harmHolder(a)
 	switch missed := k.missedHolders(a); {
 	case missed != nil:
+		k.w.checker.misses[a.Range.Job]++
 		return &workpb.Outcome{Class: plan.ClassReturned, UnreachableHolders: missed}
 	case a.Kind == plan.KindExecute:
 		return k.execute()

@@ -277,7 +277,10 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
 	lastCall := a.LastCall && !a.hasRuns()
-	needless := func(r *run) bool { return again(r) && !b.preempted[r.fence] && !lastCall && !b.isDueRetry(a, r) }
+	needless := func(r *run) bool {
+		isExcused := b.preempted[r.fence] || r.missedHolder || lastCall
+		return again(r) && !isExcused && !b.isDueRetry(a, r)
+	}
 	once := b.w.params.steady && !b.w.params.onlyOutages && a.def.steady() || a.calls() != nil && b.callsOnce(a.def)
 	if once && a.Kind != plan.KindSetAside && slices.ContainsFunc(b.validRuns(job), needless) {
 		b.fail("%v runs twice", a.Range)

@@ -42,8 +42,8 @@ func (w *world) begin() {
 			k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
 		}
 	})
-	w.repeat(l.freezes, w.freezeWorker)
-	w.repeat(l.drains, w.drainWorker)
+	w.repeat(l.freezes, func() { w.freezeWorker(one(w, w.workers)) })
+	w.repeat(l.drains, func() { w.drainWorker(one(w, w.separateWorkers())) })
 	w.repeat(l.leaderCrashes, w.killLeader)
 	w.repeat(l.leaderFreezes, w.freezeLeader)
 	w.repeat(l.falseGossip, w.spreadFalseGossip)
@@ -117,8 +117,7 @@ func (w *world) names() (list []plan.WorkerID) {
 	return list
 }
 
-func (w *world) freezeWorker() {
-	k := one(w, w.workers)
+func (w *world) freezeWorker(k *worker) {
 	if !k.alive || k.frozen {
 		return
 	}
@@ -133,8 +132,8 @@ func (w *world) freezeWorker() {
 	})
 }
 
-func (w *world) drainWorker() {
-	k, within := one(w, w.separateWorkers()), w.between(0, 10*time.Second)
+func (w *world) drainWorker(k *worker) {
+	within := w.between(0, 10*time.Second)
 	if w.chance(0.5) {
 		if c := w.leader(); c != nil {
 			c.step(ledger.WorkersDrained{Workers: []plan.WorkerID{k.id}, Within: within})

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	facts "github.com/millrace/millrace/internal/factsv1"
@@ -26,15 +27,38 @@ type holding struct {
 
 // makeHolders replaces the jobs by queries with exchanges, and lets most workers keep their outputs.
 func (w *world) makeHolders() {
-	w.params.large = max(w.params.large, 0.5)
+	w.params.large = 1
+	w.params.ledger.LoneBytes = 0
 	for n, c := range w.clients {
-		for !c.def.settings.Restartable || !slices.ContainsFunc(c.def.plan.Stages, plan.Keyed) {
+		for !c.def.settings.Restartable || !slices.ContainsFunc(c.def.plan.Stages, plan.Keyed) || len(c.def.flaws) > 0 {
 			c.def = w.drawJob(n)
 		}
+		c.def.settings.Once = c.def.settings.Once || w.chance(0.5)
 	}
 	for _, k := range w.workers {
 		k.holds, k.portClosed = w.chance(0.8), w.chance(0.25)
 	}
+}
+
+// harmHolder may hit the holder of an attempt's input, or the leader. Faults at random times rarely meet an exchange.
+func (w *world) harmHolder(a *attempt) {
+	if len(a.Inputs) == 0 || a.Inputs[0].Holder == nil || w.params.faultless || w.params.steady || !w.fails(0.2) {
+		return
+	}
+	k := w.workers[slices.IndexFunc(w.workers, func(k *worker) bool { return k.address() == a.Inputs[0].Holder.Address })]
+	w.after(w.between(0, 100*time.Millisecond), func() {
+		switch fault := w.pick(0, 4); {
+		case !w.faulty || !k.alive:
+		case fault == 0:
+			w.freezeWorker(k)
+		case fault == 1:
+			w.drainWorker(k)
+		case fault == 2:
+			w.killLeader()
+		default:
+			k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
+		}
+	})
 }
 
 // address is where a worker serves its outputs.
@@ -127,6 +151,9 @@ func (b *checker) checkLoss(id plan.JobID, f *facts.JobRestarted) {
 	}
 	if b.w.params.faultless && !b.w.lostFiles {
 		b.fail("job %d restarts, but %s has lost nothing", id, f.LostHolder)
+	}
+	if b.misses[id] < 2 {
+		b.fail("job %d restarts before %s could hand its outputs over", id, f.LostHolder)
 	}
 	j.lostHolder = true
 }

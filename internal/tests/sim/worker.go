@@ -289,7 +289,7 @@ func (k *worker) finish(a *attempt, o *workpb.Outcome) {
 	o.Fence, o.Kind, o.Range, o.ReleasedFrom = a.Lease.Fence, a.Kind, a.Lease.Range, k.released[a.Fence]
 	k.w.checker.reports[fence(a.Fence)], a.run.read, a.run.ended = o, a.read(k.w.now), k.w.now
 	if a.run.class == plan.ClassExpired { // the leader may have timed it out already
-		a.run.class = o.Class
+		a.run.class, a.run.missedHolder = o.Class, o.UnreachableHolders != nil
 	}
 	if failing(o.Class) && o.Stop == nil { // it counts against the whole range, wherever it would have stopped
 		a.run.To = plan.Position(plan.Kept(o.Range, o.ReleasedFrom).To)

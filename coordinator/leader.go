@@ -163,8 +163,8 @@ func (l *leader) Do(order ledger.Order) {
 			out.Permits = append(out.Permits, &workpb.Permits{Job: uint64(e.Job), Step: e.Step, Calls: uint32(e.Calls)})
 		}
 	case ledger.HandOver:
-		l.logger.Warn("one worker can't reach another, which is asked to move its outputs to the store: check --exchange-port and the firewalls",
-			"worker", string(e.Worker), "job", l.names.name(e.Job))
+		l.logger.Warn("a reader can't fetch outputs from another worker, which moves them to the store: check --exchange-port and the firewalls of both",
+			"reader", string(e.Reader), "worker", string(e.Worker), "job", l.names.name(e.Job))
 		if out := l.to(e.Worker, e.Session); out != nil {
 			out.HandOver = append(out.HandOver, uint64(e.Job))
 		}

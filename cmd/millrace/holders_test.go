@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -154,6 +155,11 @@ func TestHoldersSurvive(t *testing.T) {
 	}{
 		"killed": {true, func(s *heldSort) { s.members[s.holder].kill() }},
 		"frozen": {true, func(s *heldSort) { s.signalWorker(s.holder, syscall.SIGSTOP) }},
+		"damaged": {true, func(s *heldSort) {
+			if err := os.Truncate(s.held(s.holder)[0], 1000); err != nil {
+				s.Fatal(err)
+			}
+		}},
 		"drained": {false, func(s *heldSort) {
 			s.run("drain", s.holder)
 			s.eventually("its outputs are in the store", func() bool { return len(s.held(s.holder)) == 0 })
@@ -168,6 +174,9 @@ func TestHoldersSurvive(t *testing.T) {
 		"cancelled and retried": {false, func(s *heldSort) {
 			s.run("cancel", s.id)
 			s.eventually("the outputs are deleted", func() bool { return len(s.held("*")) == 0 })
+			if notes := s.job(s.id).GetNotes(); note.RetryStartsOver.In(notes) == nil {
+				s.Errorf("the cancelled job has the notes %v", notes)
+			}
 			s.spawn(millrace, "retry", s.id) // it waits for the result
 			s.eventually("the job runs again", func() bool { return len(s.held("*")) > 0 })
 		}},

@@ -200,7 +200,11 @@ func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
 		return AnswerFull
 	default:
 		l.memory.add(j, -1)
+		stages := j.Stages
 		l.record(&facts.JobReopened{At: int64(l.now), Job: uint64(e.Job), Revision: e.Revision, DiscardFailedRetry: e.DiscardFailedRetry})
+		if j.Phase == state.PhasePlanning {
+			l.dropStages(stages)
+		}
 		l.memory.add(j, 1)
 		l.countEnded(j, -1)
 		delete(l.findings, j.ID)

@@ -18,6 +18,7 @@ import (
 // handOver is the request that a holder moves a job's outputs to the store.
 type handOver struct {
 	worker  plan.WorkerID
+	reader  plan.WorkerID  // that has missed an output
 	session plan.SessionID // that has got the order; 0 for none
 	over    bool           // the holder has answered, or is gone
 	lease   uint64         // the number of the last lease before that
@@ -51,7 +52,7 @@ func (l *Ledger) holdersUnreachable(x *lease, o *workpb.Outcome) {
 	wasWaiting := j.awaitedHolder() != nil // then its timer runs
 	for _, name := range o.UnreachableHolders {
 		if worker := plan.WorkerID(name); holders[worker] && j.handOverOf(worker) == nil {
-			j.handOvers = append(j.handOvers, &handOver{worker: worker})
+			j.handOvers = append(j.handOvers, &handOver{worker: worker, reader: x.worker.Worker})
 		}
 	}
 	l.end(x, stopped, "")
@@ -75,7 +76,7 @@ func (l *Ledger) askHolders(j *job) {
 			l.endHandOver(j, h)
 		case w.Attached && w.Session != h.session:
 			h.session = w.Session
-			l.order(HandOver{w.Worker, w.Session, j.ID})
+			l.order(HandOver{w.Worker, w.Session, j.ID, h.reader})
 		}
 	}
 	if j.awaitedHolder() != nil {

@@ -72,6 +72,8 @@ type (
 		Worker  plan.WorkerID
 		Session plan.SessionID
 		Job     plan.JobID
+		// Reader is the worker that could not fetch an output.
+		Reader plan.WorkerID
 	}
 	// DrainWorker asks a worker to finish its running leases within a time, and leave.
 	DrainWorker struct {

@@ -70,7 +70,7 @@ func (l *Ledger) meterSlots(k *work) { k.meter.Slots = min(l.slotsFor(k), l.core
 // measured describes a lease for the meter.
 func (x *lease) measured(to plan.Position, records int64, took plan.Duration) slow.Batch {
 	b := slow.Batch{Number: x.task.number, Worker: x.worker.Worker, From: x.task.from, To: to, Slots: x.slots, Records: records, Took: took}
-	b.Input = cmp.Or(x.report.GetInput(), x.attempt.Input())
+	b.Input, b.OnLink = cmp.Or(x.report.GetInput(), x.attempt.Input()), linkTime(x.link.wait)
 	for _, call := range x.report.GetCalls() {
 		if call.Time.AsDuration() > took/2 {
 			b.SlowRecord = cmp.Or(call.Name, call.File)
@@ -92,7 +92,9 @@ func (l *Ledger) withStage(earlier slow.Findings, k *work, at plan.Time) slow.Fi
 			continue
 		}
 		m.RunningTime += max(x.link.at.Sub(x.began), 0)
-		m.RunningOnLinks.Add(x.link.wait)
+		if m.RunningOnLinks.Add(x.link.wait); x.link.wait != nil {
+			m.HeldUp = append(m.HeldUp, x.measured(x.task.to, 0, 0))
+		}
 		if own := at.Sub(x.began) - x.heldUp(at); own > m.Oldest.Took {
 			m.Oldest = x.measured(x.task.to, x.read.GetRecords(), own)
 			m.Oldest.Running, m.Oldest.SlowRecord = !j.Phase.Over(), x.slowRecord

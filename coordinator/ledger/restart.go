@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	facts "github.com/millrace/millrace/internal/factsv1"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -26,9 +27,7 @@ func (l *Ledger) restart(x *lease, o *workpb.Outcome, f *facts.JobRestarted) {
 	l.end(x, reported, "")
 	j.time.Refused += x.slotTime(o.Elapsed.AsDuration())
 	l.cancelAll(j, "the job starts again")
-	for _, g := range j.Stages {
-		l.dropOutputs(g.Done.List, 0, endOfInput) // by name: the new run uses the same store folders
-	}
+	l.dropStages(j.Stages)
 	l.dropOutputs(j.Letters.Done.List, 0, endOfInput)
 	f.Job, f.Time, f.Numbered = uint64(j.ID), l.takeSlotTime(j), j.batches
 	l.record(f)
@@ -37,4 +36,12 @@ func (l *Ledger) restart(x *lease, o *workpb.Outcome, f *facts.JobRestarted) {
 	l.openStages(j, j.works...)
 	l.newWork = true
 	l.requeue(j)
+}
+
+// dropStages deletes the outputs of a job that starts again. It goes by name, because the new run uses the same
+// folders in the store.
+func (l *Ledger) dropStages(stages []*state.Stage) {
+	for _, g := range stages {
+		l.dropOutputs(g.Done.List, 0, endOfInput)
+	}
 }

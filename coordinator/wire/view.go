@@ -187,6 +187,8 @@ func retryNotes(j *state.Job) []*pb.Note {
 		return []*pb.Note{note.RetryCannotAdd.New()}
 	case !j.CanReopen():
 		return nil
+	case j.HasHolders():
+		return []*pb.Note{note.RetryStartsOver.New()}
 	}
 	stage, _ := j.RedoneCalls()
 	if stage == 0 && j.RetryAppends() {

@@ -90,7 +90,7 @@ func retryHintsIn(job *pb.Job, spec *pb.JobSpec, store string) []*pb.Note {
 // retryHint gives the command that retries a job.
 func retryHint(job *pb.Job, store string) *pb.Note {
 	kind := note.RetryRun
-	if note.RetryRepeats.In(job.GetNotes()) != nil {
+	if note.RetryRepeats.In(job.GetNotes()) != nil || note.RetryStartsOver.In(job.GetNotes()) != nil {
 		kind = note.RetryInFull
 	}
 	return kind.New("job", job.GetId(), "store", store)

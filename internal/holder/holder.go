@@ -24,8 +24,8 @@ import (
 )
 
 const (
-	// unreachableFor is how long a worker that another could not reach writes its outputs to the store.
-	unreachableFor = 10 * time.Minute
+	// pauseFor is how long a worker writes its outputs to the store, after it could not be reached or had no room.
+	pauseFor = 10 * time.Minute
 	// uploads is how many outputs are moved to the store at once.
 	uploads = 4
 )
@@ -37,9 +37,12 @@ type Config struct {
 	Worker string
 	// Store is the cluster's store.
 	Store store.Store
-	// Folder gets the outputs, which may have MaxBytes together.
+	// Folder gets the outputs, which may have MaxBytes together. They also leave as many bytes free as they take,
+	// because their readers need room to sort.
 	Folder   string
 	MaxBytes int64
+	// Free returns the free bytes of the folder's disk.
+	Free func() int64
 	// Wanted reports whether holding saves traffic, because the store is behind the coordinator.
 	Wanted func() bool
 	// CheckReader asks the coordinator.
@@ -59,7 +62,7 @@ type Holder struct {
 	port      *port            // nil while there is no file
 	jobs      map[uint64]*job
 	leaving   bool
-	holdAgain time.Time // after the worker could not be reached, or could not open its port
+	holdAgain time.Time // see pauseFor
 }
 
 // file is an output on the worker's disk.
@@ -69,7 +72,7 @@ type file struct {
 	path   string
 	bytes  int64
 	whole  bool
-	moved  sync.Once
+	moving sync.Mutex
 }
 
 // job is the state that ends with a job.
@@ -143,7 +146,7 @@ func (h *Holder) add(object string, lease *workpb.LeaseProof) (_ *file, disk *os
 		if h.port, err = h.openPort(); err != nil {
 			h.config.Logger.Warn("exchanges go through the coordinator, because the port for other workers can't be opened: check --exchange-port",
 				"error", errors.Join(err, disk.Close(), os.Remove(disk.Name())))
-			h.holdAgain = time.Now().Add(unreachableFor)
+			h.holdAgain = time.Now().Add(pauseFor)
 			return nil, nil, ""
 		}
 	}
@@ -175,10 +178,11 @@ func (h *Holder) fill(f *file, disk io.Writer, content io.Reader) (written int64
 
 // reserve counts more bytes of a file, and reports whether they are within the limit.
 func (h *Holder) reserve(f *file, n int) bool {
+	most := min(h.config.MaxBytes, h.config.Free())
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	f.bytes, h.bytes = f.bytes+int64(n), h.bytes+int64(n)
-	return h.bytes <= h.config.MaxBytes
+	return h.bytes <= most
 }
 
 // keep lets readers have a file, unless a hand-over has begun while it was written.
@@ -245,16 +249,28 @@ func (h *Holder) wholeFiles(job uint64) (list []*file) {
 }
 
 // HandOver moves a job's outputs to the store, because another worker can't reach this one. The job's later
-// outputs go there too, and for a while those of other jobs. An output that can't be moved is lost.
+// outputs go there too, and for a while those of other jobs.
 func (h *Holder) HandOver(ctx context.Context, job uint64) {
 	h.mu.Lock()
 	h.job(job).handedOver = true
 	files := h.wholeFiles(job)
 	if len(files) > 0 { // otherwise they were lost with the worker's previous process
-		h.holdAgain = time.Now().Add(unreachableFor)
+		h.holdAgain = time.Now().Add(pauseFor)
 	}
 	h.mu.Unlock()
 	h.move(ctx, files)
+}
+
+// MakeRoom moves all outputs to the store, because the disk is full. For a while, later ones go there too. It reports
+// whether there were any.
+func (h *Holder) MakeRoom(ctx context.Context) bool {
+	h.mu.Lock()
+	files := h.wholeFiles(0)
+	if len(files) > 0 {
+		h.holdAgain = time.Now().Add(pauseFor)
+	}
+	h.mu.Unlock()
+	return h.move(ctx, files) && len(files) > 0
 }
 
 // Leave moves all outputs to the store, and sends all later ones there.
@@ -266,22 +282,24 @@ func (h *Holder) Leave(ctx context.Context) {
 	h.move(ctx, files)
 }
 
-// move uploads files. Each is served until the store has it.
-func (h *Holder) move(ctx context.Context, files []*file) {
+// move uploads files, and reports whether all have left the disk. Each is served until the store has it.
+func (h *Holder) move(ctx context.Context, files []*file) bool {
 	var group errgroup.Group
 	group.SetLimit(uploads)
 	for _, f := range files {
 		group.Go(func() error {
-			f.moved.Do(func() {
-				if err := h.upload(ctx, f); err != nil && ctx.Err() == nil {
-					h.config.Logger.Warn("an output can't be moved to the store, so its job may start again", "object", f.object, "error", err)
-				}
+			f.moving.Lock()
+			defer f.moving.Unlock()
+			err := h.upload(ctx, f)
+			if err == nil {
 				h.Drop(f.object)
-			})
-			return nil
+			} else if ctx.Err() == nil {
+				h.config.Logger.Warn("an output can't be moved to the store, so its job may start again", "object", f.object, "error", err)
+			}
+			return err
 		})
 	}
-	_ = group.Wait() // no function returns an error
+	return group.Wait() == nil
 }
 
 func (h *Holder) upload(ctx context.Context, f *file) error {

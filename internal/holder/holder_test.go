@@ -11,6 +11,7 @@ import (
 	"slices"
 	"testing"
 	"testing/iotest"
+	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/identity"
@@ -51,7 +52,7 @@ func (s site) worker(name string, maxBytes int) *Holder {
 	keys.LogTo(slog.New(slog.DiscardHandler))
 	h := New(Config{
 		Network: Secured("127.0.0.1:0", keys), Worker: name, Store: s.store, Folder: s.TempDir(), MaxBytes: int64(maxBytes),
-		Wanted: func() bool { return true }, Changed: func() {}, Logger: slog.New(slog.DiscardHandler),
+		Free: func() int64 { return 1 << 40 }, Wanted: func() bool { return true }, Changed: func() {}, Logger: slog.New(slog.DiscardHandler),
 		CheckReader: func(_ context.Context, r *workpb.CheckReaderRequest) error {
 			if r.Certificate != "reader" {
 				return errors.New("no lease")
@@ -161,4 +162,42 @@ func TestAllUnreachableHoldersAreReportedAtOnce(t *testing.T) {
 	if later := s.write(writers[0], "jobs/2/stage-1/a"); later.Holder != nil {
 		t.Error("a worker that can't be reached holds the output of the next job")
 	}
+}
+
+func TestAHolderWithoutACoordinatorStallsNoReader(t *testing.T) {
+	defer func(usual time.Duration) { askWithin = usual }(askWithin)
+	askWithin = time.Millisecond
+	s := newSite(t)
+	writer := s.worker("writer", len(content))
+	writer.config.CheckReader = func(ctx context.Context, _ *workpb.CheckReaderRequest) error {
+		<-ctx.Done()
+		return ctx.Err()
+	}
+	outputs := reading(s.worker("reader", 0), s.write(writer, object))
+	if _, err := store.ReadAll(t.Context(), outputs, object, 0, 1); err == nil || outputs.Unreachable(t.Context()) == nil {
+		t.Errorf("got the error %v, and no unreachable holder", err)
+	}
+}
+
+// fullStore refuses all objects.
+type fullStore struct{ store.Store }
+
+func (fullStore) Create(context.Context, string, io.Reader) error { return errors.New("full") }
+
+func TestOutputsLeaveRoomOnTheDisk(t *testing.T) {
+	s := newSite(t)
+	writer := s.worker("writer", 9*len(content))
+	writer.config.Free = func() int64 { return int64(len(content)) }
+	written := s.write(writer, object)
+	if second := s.write(writer, object+"b"); written.Holder == nil || second.Holder != nil {
+		t.Fatalf("got %v and %v, want only the first on the disk", written, second)
+	}
+	if writer.config.Store = (fullStore{s.store}); writer.MakeRoom(t.Context()) {
+		t.Error("a full store has taken the output")
+	}
+	s.wantContent(reading(s.worker("reader", 0), written))
+	if writer.config.Store = s.store; !writer.MakeRoom(t.Context()) || s.write(writer, object+"c").Holder != nil || writer.Holds() {
+		t.Error("an output is on the disk")
+	}
+	s.wantContent(s.store)
 }

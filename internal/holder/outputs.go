@@ -158,6 +158,13 @@ func (r *reader) turnToStore(cause error) error {
 
 func (r *reader) Close() error { return r.from.Close() }
 
+// NoteDamage counts a damaged object as missing, if it was written to a worker. The store is not at fault then.
+func (o *Outputs) NoteDamage(object string) {
+	if from := o.inputs[object]; from != nil && o.missed.CompareAndSwap(nil, from) {
+		o.holder.config.Logger.Warn("an output is damaged: check its holder's disk", "holder", from.GetWorker(), "object", object)
+	}
+}
+
 // Unreachable returns Outcome.unreachable_holders, or nil if no output was missing. A read's error may pass
 // through DuckDB, which rewords it. The list has all holders that have failed, so that the job waits only once.
 func (o *Outputs) Unreachable(ctx context.Context) []string {

@@ -10,10 +10,12 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/keepalive"
 	grpcpeer "google.golang.org/grpc/peer"
 	"google.golang.org/grpc/stats"
+	"google.golang.org/grpc/status"
 
 	"github.com/millrace/millrace/internal/connlimit"
 	"github.com/millrace/millrace/internal/identity"
@@ -69,6 +71,10 @@ const (
 	allowedFor = time.Minute
 )
 
+// askWithin limits the wait for that answer, and allows for a new leader. Without a limit, a holder that has lost
+// its coordinator would stall its readers for ever, because it still answers their pings. Tests shorten it.
+var askWithin = 20 * time.Second
+
 // port serves the outputs to other workers.
 type port struct {
 	address  string
@@ -116,7 +122,12 @@ func (h *Holder) permit(ctx context.Context, _ remote.Op, object string, lease *
 	if isAllowed {
 		return nil
 	}
+	ctx, cancel := context.WithTimeout(ctx, askWithin)
+	defer cancel()
 	err := h.config.CheckReader(ctx, &workpb.CheckReaderRequest{Name: object, Lease: lease, Certificate: caller.Name, Token: caller.Token})
+	if err != nil && ctx.Err() != nil {
+		return status.Error(codes.Unavailable, "the holder can't reach the coordinator")
+	}
 	if err == nil && j != nil {
 		h.mu.Lock()
 		defer h.mu.Unlock()

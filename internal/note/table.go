@@ -442,9 +442,10 @@ var (
 		remedy{command: run("retry", "$job").command, settings: option("store", "$store").settings})
 	RetryInFull = row("retry_in_full", Hint, "to complete the result: $1",
 		remedy{command: run("retry", "$job").command, settings: option("store", "$store").settings})
-	RetryRepeats   = row("retry_repeats", Notice, "a retry runs the later steps again in full, because their input changes")
-	RetryAppends   = row("retry_appends", Notice, "a retry repeats no finished call, so the records that it recovers come after the others")
-	RetryCannotAdd = row("retry_cannot_add", Notice, "a retry can't add what this incremental job lacks, as when two of its steps have had failures: "+
+	RetryRepeats    = row("retry_repeats", Notice, "a retry runs the later steps again in full, because their input changes")
+	RetryStartsOver = row("retry_starts_over", Notice, "a retry starts from the beginning, because the job's exchanges were on the workers' own disks")
+	RetryAppends    = row("retry_appends", Notice, "a retry repeats no finished call, so the records that it recovers come after the others")
+	RetryCannotAdd  = row("retry_cannot_add", Notice, "a retry can't add what this incremental job lacks, as when two of its steps have had failures: "+
 		"repeat its command with another $1, or once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
 	EditedInput = row("edited_input", Hint,
 		"if you have corrected the input, and each record is still at its place: $1",

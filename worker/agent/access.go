@@ -30,7 +30,8 @@ type access struct {
 	remote  *remote.Client
 	distant atomic.Bool // the coordinator is on another machine, or its store is a bucket
 	// indirect means that calls go through the coordinator, and not only until the first search for the store ends.
-	indirect atomic.Bool
+	indirect      atomic.Bool
+	toCoordinator linkwait.Link // on a host of run --ssh, that is the origin's
 
 	// The agent's mutex guards these.
 	conn       Conn                   // for remote and the relay; the session has another, so that heartbeats never wait for data
@@ -39,8 +40,12 @@ type access struct {
 	stopSearch context.CancelFunc     // ends the retries of findStore
 }
 
-func newAccess(temp string) *access {
-	return &access{remote: remote.New(temp), opened: map[string]store.Store{}, stopSearch: func() {}}
+func newAccess(temp string, hasOrigin bool) *access {
+	s := &access{remote: remote.New(temp), toCoordinator: linkwait.Coordinator, opened: map[string]store.Store{}, stopSearch: func() {}}
+	if hasOrigin {
+		s.toCoordinator = linkwait.Origin
+	}
+	return s
 }
 
 // connectStore connects to the store of a coordinator that has accepted the worker. All calls go through the
@@ -193,7 +198,7 @@ func (s *access) link() linkwait.Link {
 	if s.direct.Load() != nil {
 		return linkwait.Store
 	}
-	return linkwait.Coordinator
+	return s.toCoordinator
 }
 
 // Create makes an object.

@@ -116,7 +116,7 @@ func New(config Config) (*Agent, error) {
 	a.draining, a.noteDraining = context.WithCancel(context.Background())
 	a.signalled, a.noteSignal = context.WithCancel(context.Background())
 	if a.store == nil {
-		a.access = newAccess(folder.Path())
+		a.access = newAccess(folder.Path(), config.Roots.Origin() != nil)
 		a.store = a.access
 	}
 	if err := a.openSandbox(); err != nil {

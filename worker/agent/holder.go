@@ -16,7 +16,7 @@ const handOverBefore = time.Minute
 func (a *Agent) newHolder() *holder.Holder {
 	return holder.New(holder.Config{
 		Network: a.config.Exchange, Worker: a.config.Name, Store: a.store, Logger: a.log,
-		Folder: a.temp.Path(), MaxBytes: a.config.TempBytes,
+		Folder: a.temp.Path(), MaxBytes: a.config.TempBytes, Free: a.temp.Free,
 		Wanted: func() bool { return a.access != nil && a.access.indirect.Load() },
 		CheckReader: func(ctx context.Context, r *workpb.CheckReaderRequest) error {
 			return a.access.remote.CheckReader(ctx, r) // only a worker with access has a port

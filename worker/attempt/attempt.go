@@ -183,7 +183,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 	if d := damage.Load(); d != nil { // no retry can help, and neither the worker nor a record is at fault
 		err = processor.Fatal("%v; %s", d, store.DamageAdvice)
 	}
-	err = reportHolders(ctx, outcome, err)
+	err = reportHolders(ctx, outcome, damage.Load(), err)
 	outcome.LinkWait, outcome.Elapsed = live.linkWait(), durationpb.New(time.Since(started))
 	if waited := live.rateWait.Load(); waited > 0 {
 		outcome.RateWait = durationpb.New(time.Duration(waited))
@@ -199,6 +199,7 @@ func (r *Runner) Run(ctx context.Context, lease *workpb.Lease, job *workpb.JobCo
 		class, failure := r.classify(ctx, r.checkTemp(ctx, err, generation), lease, job)
 		files.Name(failure)
 		outcome.Class, outcome.Failure = class, protocol.ClipFailure(withInput(failure, err, lease))
+		r.makeRoom(ctx, outcome)
 		return outcome
 	}
 	if stop := outcome.GetStop(); stop.GetFailure() != nil {

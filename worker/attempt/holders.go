@@ -6,6 +6,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/holder"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -31,11 +32,14 @@ func (r *Runner) outputs(ctx context.Context) store.Store {
 }
 
 // reportHolders adds the holder of its output to an outcome, or the holders that the attempt has missed. It returns
-// the attempt's error.
-func reportHolders(ctx context.Context, outcome *workpb.Outcome, err error) error {
+// the attempt's error. The damage may be nil.
+func reportHolders(ctx context.Context, outcome *workpb.Outcome, damage *store.Damage, err error) error {
 	held, ok := ctx.Value(outputsKey{}).(*holder.Outputs)
 	if !ok {
 		return err
+	}
+	if damage != nil {
+		held.NoteDamage(damage.Object)
 	}
 	if missed := held.Unreachable(ctx); missed != nil && ctx.Err() == nil {
 		outcome.UnreachableHolders = missed
@@ -45,4 +49,15 @@ func reportHolders(ctx context.Context, outcome *workpb.Outcome, err error) erro
 		held.Mark(outcome.GetOutput())
 	}
 	return err
+}
+
+// makeRoom empties the holder after an attempt has found the worker's disk full. An attempt of a job with holders is
+// then returned, because it is SQL, and may fit now.
+func (r *Runner) makeRoom(ctx context.Context, failed *workpb.Outcome) {
+	if r.Holder == nil || !note.WorkerDiskFull.Caused(failed.Failure) {
+		return
+	}
+	if r.Holder.MakeRoom(ctx) && ctx.Value(outputsKey{}) != nil {
+		failed.Class, failed.Failure = pb.OutcomeClass_OUTCOME_CLASS_RETURNED, &pb.Failure{Message: "the worker has moved its outputs to the store, to make room"}
+	}
 }

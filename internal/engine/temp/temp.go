@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"math"
 	"os"
 	"path/filepath"
 	"strings"
@@ -156,6 +157,15 @@ func IsFull(err error) bool {
 func (f *Folder) Full() bool {
 	var s syscall.Statfs_t
 	return syscall.Statfs(f.path, &s) == nil && (s.Blocks > 0 && s.Bavail == 0 || s.Files > 0 && s.Ffree == 0)
+}
+
+// Free returns the bytes that the folder's file system can still take, or math.MaxInt64 if that is unknown.
+func (f *Folder) Free() int64 {
+	var s syscall.Statfs_t
+	if syscall.Statfs(f.path, &s) != nil || s.Blocks == 0 {
+		return math.MaxInt64
+	}
+	return int64(s.Bavail) * int64(s.Bsize) //nolint:unconvert // the field types differ between systems
 }
 
 // Generation returns how often the folder was created. An attempt reads it at its start, for Recover.

@@ -114,7 +114,9 @@ func (l *leader) handOver(o ledger.HandOver) {
 	}
 	to.reach(func() {
 		to.worker.handedOver[o.Job] = true
-		to.worker.upload(o.Job, func() { to.send(func() { l.step(ledger.HandedOver(o)) }) })
+		to.worker.upload(o.Job, func() {
+			to.send(func() { l.step(ledger.HandedOver{Worker: o.Worker, Session: o.Session, Job: o.Job}) })
+		})
 	})
 }
 

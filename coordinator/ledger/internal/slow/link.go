@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/millrace/millrace/coordinator/ledger/plan"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -14,8 +15,8 @@ const linkKind = "link"
 // links has the name and the remedy of each link.
 var links = [...]struct{ name, advice string }{
 	workpb.Link_LINK_COORDINATOR: {"the link to the coordinator, which carries their outputs and uploaded files",
-		"Give the coordinator a bucket as --store that the workers can reach, or let workers of SQL jobs reach each other at --exchange-port. " +
-			"Put large input in a bucket or on a shared disk, instead of uploading it."},
+		"Give the coordinator a bucket as --store that the workers can reach, and put large input there instead of uploading it. " +
+			"SQL's exchanges use this link only if a worker is lost, has no room, or can't be reached at its --exchange-port."},
 	workpb.Link_LINK_STORE: {"the link to the store",
 		"Use a --store that is nearer to the workers, or has more bandwidth. Filter or aggregate earlier, so that less data goes there."},
 	workpb.Link_LINK_ORIGIN: {"the link to the machine that runs --ssh, which has the job's files",
@@ -50,6 +51,34 @@ func slowLink(e *evidence) finding {
 	if waited <= limitShare {
 		return finding{}
 	}
+	if worker, speed := e.narrowLink(); worker != "" {
+		return finding{scale(e.active, waited), fmt.Sprintf("The network is the limit: the link to worker %s took %.0f times as long as the others for the same work.", worker, 1/speed),
+			"Check that machine's network, or leave it out."}
+	}
 	worst := links[slices.Index(times[:], slices.Max(times[:]))]
 	return finding{scale(e.active, waited), fmt.Sprintf("The network is the limit: batches waited %s of their time, mostly for %s.", percent(waited), worst.name), worst.advice}
+}
+
+// A worker's own link is the limit if it has narrowShare of all time on links, and under narrowSpeed of the others' speed.
+const narrowShare, narrowSpeed = 0.5, 0.2
+
+// narrowLink returns such a worker and its relative speed, or "". A link that all workers share holds them up alike.
+func (e *evidence) narrowLink() (plan.WorkerID, float64) {
+	if !plan.HasRecords(e.stage) { // partitions differ in size
+		return "", 0
+	}
+	each, all := map[plan.WorkerID]total{}, total{}
+	for id, w := range e.workers {
+		each[id], all = w.onLink, all.plus(w.onLink)
+	}
+	for _, b := range e.HeldUp {
+		each[b.Worker], all = each[b.Worker].plus(b.linkTotal()), all.plus(b.linkTotal())
+	}
+	for id, own := range each { // only one can have more than half
+		rest := all.minus(own)
+		if share(own.took, all.took) > narrowShare && rest.took > 0 && own.speed() < narrowSpeed*rest.speed() {
+			return id, own.speed() / rest.speed()
+		}
+	}
+	return "", 0
 }

@@ -34,6 +34,8 @@ type Moment struct {
 	// RunningTime and RunningOnLinks are sums over the running batches, up to their latest reports.
 	RunningTime    time.Duration
 	RunningOnLinks LinkTimes
+	// HeldUp lists the running batches that have waited for a link.
+	HeldUp []Batch
 }
 
 // finding is a sign that a job shows. The zero value means that it doesn't.

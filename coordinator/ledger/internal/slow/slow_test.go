@@ -86,6 +86,20 @@ func TestALinkIsBlamedInPlaceOfAWorker(t *testing.T) {
 	}
 }
 
+func TestANarrowLinkIsToldFromASharedOne(t *testing.T) {
+	for onB, want := range map[time.Duration]string{3 * time.Second: "the link to the store", 30 * time.Second: "the link to worker b took 15 times"} {
+		s := Stage{Plan: &workpb.Plan{Stages: []*workpb.StagePlan{{}}}, Number: 1, Slots: 2}
+		s.Enter(0, Nothing, 2)
+		for _, b := range []Batch{{Worker: "a", To: 1, OnLink: 2 * time.Second}, {Worker: "b", To: 1, OnLink: onB}} {
+			s.Reported(&workpb.Outcome{Elapsed: durationpb.New(b.OnLink), LinkWait: &workpb.LinkWait{Time: durationpb.New(b.OnLink), Link: workpb.Link_LINK_STORE}})
+			s.Done(b)
+		}
+		if got := (Findings{}).With(s, Moment{Now: plan.Time(onB)}).Reasons(onB); len(got) != 1 || !strings.Contains(got[0].Finding, want) {
+			t.Errorf("got %v, want %q", got, want)
+		}
+	}
+}
+
 func TestALinkHidesCheaperAdviceOfOtherStages(t *testing.T) {
 	var all Findings
 	for i, kind := range []string{"skew", "no_slot", "slow_worker", "link", "retries"} {

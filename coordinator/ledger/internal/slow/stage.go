@@ -53,6 +53,7 @@ type Batch struct {
 	Slots    int
 	Records  int64
 	Took     time.Duration // without the time on a link
+	OnLink   time.Duration
 	Running  bool
 	// Input is the name that its worker has reported, if any.
 	Input string
@@ -68,6 +69,8 @@ type total struct {
 
 func (b Batch) total() total { return total{1, int64(b.To - b.From), b.Records, b.Took} }
 
+func (b Batch) linkTotal() total { return total{1, int64(b.To - b.From), b.Records, b.OnLink} }
+
 func (t total) plus(u total) total {
 	return total{t.batches + u.batches, t.positions + u.positions, t.records + u.records, t.took + u.took}
 }
@@ -82,7 +85,10 @@ func (t total) speed() float64 { return float64(t.positions) / max(t.took, 1).Se
 func (t total) meanTime() time.Duration { return t.took / time.Duration(max(t.batches, 1)) }
 
 // workerTotal keeps a worker's longest batch apart, so that one slow record doesn't make a slow worker.
-type workerTotal struct{ longest, usual total }
+type workerTotal struct {
+	longest, usual total
+	onLink         total // all batches, with only their time on a link
+}
 
 // Enter notes the stage's wait and its number of running batches from now on.
 func (s *Stage) Enter(now plan.Time, wait Wait, running int) {
@@ -126,6 +132,7 @@ func (s *Stage) Done(b Batch) {
 		w = &workerTotal{}
 		s.workers[b.Worker] = w
 	}
+	w.onLink = w.onLink.plus(b.linkTotal())
 	if t.took > w.longest.took {
 		t, w.longest = w.longest, t
 	}

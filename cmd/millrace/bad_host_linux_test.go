@@ -2,6 +2,7 @@ package main_test
 
 import (
 	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"syscall"
@@ -10,7 +11,8 @@ import (
 	"github.com/millrace/millrace/internal/tests/sshhosts"
 )
 
-// brokenSite is a pool of three ssh hosts. The first lacks the data, and fails the program of onGoodHost.
+// brokenSite is a pool of three ssh hosts. The first lacks the data in a subfolder of its root, and fails
+// the program of onGoodHost.
 type brokenSite struct {
 	*cluster
 	hosts *sshhosts.Linked
@@ -20,10 +22,10 @@ const onGoodHost = `[ $(uname -n) != n1 ] && `
 
 func newBrokenSite(t *testing.T) *brokenSite {
 	s := &brokenSite{&cluster{world: parallel(t, nil), members: map[string]*process{}}, sshhosts.StartLinked(t, millrace, 3, "none")}
-	s.hosts.Write("n1", "data/unmounted", "")
+	s.hosts.Write("n1", "data/in/unmounted", "")
 	for _, host := range []string{"head", "n2", "n3"} {
-		s.hosts.Write(host, "data/a.csv", "v\n1\n2\n")
-		s.hosts.Write(host, "data/b.csv", "v\n4\n")
+		s.hosts.Write(host, "data/in/a.csv", "v\n1\n2\n")
+		s.hosts.Write(host, "data/in/b.csv", "v\n4\n")
 	}
 	return s
 }
@@ -62,10 +64,10 @@ func TestPoolSSHAsksASecondHost(t *testing.T) {
 		args   []string
 		stdout string
 	}{
-		{[]string{"SELECT sum(v) AS s FROM input", "data/*.csv"}, "s\n7\n"},
+		{[]string{"SELECT sum(v) AS s FROM input", "data/in/*.csv"}, "s\n7\n"},
 		{program("echo {}", ":::", "a", "b", "c", "d", "e", "f"), "a\nb\nc\nd\ne\nf\n"},
-		{program("tail -n 1", "--upload", "data/a.csv", "data/b.csv"), "2\n4\n"},
-		{program("tail -n 1 {}", "data/*.csv"), "2\n4\n"},
+		{program("tail -n 1", "--upload", "data/in/a.csv", "data/in/b.csv"), "2\n4\n"},
+		{program("tail -n 1 {}", "data/in/*.csv"), "2\n4\n"},
 	}
 	n := 2
 	if os.Getenv("POOL_TESTS") == "full" {
@@ -95,4 +97,23 @@ func TestPoolSSHRetryGoesElsewhere(t *testing.T) {
 		}
 		s.prints(s.onHead("retry", id[1]), "a\n")
 	}, "--idle-exit=1h")
+}
+
+// Only n1 lacks the shared disk. It has a folder of its own there, with the same names.
+func TestPoolSSHRefusesAHostWithoutTheDisk(t *testing.T) {
+	s := newBrokenSite(t)
+	const unmount = "mkdir -m 777 /srv/out && mount -t tmpfs -o mode=777 none /srv && mkdir -m 777 /srv/out"
+	if out, err := s.hosts.RootCommand("n1", "sh", "-c", unmount).CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	s.withNewPool(func() {
+		s.waitForLog(s.members["up"], "n1 can't be used: /srv on n1 is not the folder that this machine and n")
+		s.prints(s.onHead("submit", "--wait", "--shell", "--command", "echo {} >/srv/out/ran", ":::", "a"), "")
+	}, "--data-root", "/srv")
+	if ran, _ := os.ReadFile(s.hosts.Shared() + "/out/ran"); string(ran) != "a\n" {
+		t.Errorf("the shared disk has %q", ran)
+	}
+	if left, _ := filepath.Glob(s.hosts.Shared() + "/.millrace-check*"); len(left) > 0 {
+		t.Errorf("left behind: %v", left)
+	}
 }

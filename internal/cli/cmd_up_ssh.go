@@ -47,7 +47,7 @@ Keys and jump hosts come from ~/.ssh/config.`,
 // openSSHLauncher returns a launcher with at least one host that works.
 func (a *app) openSSHLauncher(ctx context.Context, hosts []ssh.Host, o *upOptions, site poolSite) (*ssh.Launcher, error) {
 	report := func(s ssh.Status) { fmt.Fprintln(a.stderr, time.Now().Format(time.TimeOnly), s) }
-	launcher, err := ssh.NewLauncher(ssh.Config{Hosts: hosts, Report: report, Logger: site.logger}, site.conn.dialLeader)
+	launcher, err := ssh.NewLauncher(ssh.Config{Hosts: hosts, DataRoots: o.worker.DataRoots, Report: report, Logger: site.logger}, site.conn.dialLeader)
 	if err != nil {
 		return nil, failed(err)
 	}
@@ -55,6 +55,7 @@ func (a *app) openSSHLauncher(ctx context.Context, hosts []ssh.Host, o *upOption
 		launcher.Close()
 		return nil, a.stopError(ctx, err)
 	}
+	o.hosts = launcher.Hosts()
 	return launcher, nil
 }
 

@@ -42,6 +42,7 @@ type client struct {
 	program *program
 	logins  *rate.Limiter
 	copies  *semaphore.Weighted
+	roots   *roots
 
 	mu       sync.Mutex
 	reported map[Host]string // the last status
@@ -59,7 +60,7 @@ type worker struct {
 
 func newClient(config Config) (*client, error) {
 	c := &client{
-		Config: config, reported: map[Host]string{},
+		Config: config, reported: map[Host]string{}, roots: newRoots(config),
 		logins: rate.NewLimiter(rate.Every(loginEvery), loginBurst), copies: semaphore.NewWeighted(maxCopies),
 	}
 	var err error
@@ -106,7 +107,7 @@ func (c *client) run(ctx context.Context, host Host, w worker) (lived time.Durat
 		return lived, ctx.Err()
 	case errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, yamux.ErrKeepAliveTimeout):
 		err = errors.New("it doesn't answer")
-	case errors.Is(err, errNoise), errors.Is(err, errFlood):
+	case errors.Is(err, errNoise), errors.Is(err, errFlood), errors.Is(err, errOtherFolder):
 	case exit == nil && state == Lost:
 		return lived, nil
 	default:
@@ -160,6 +161,12 @@ func (c *client) start(ctx context.Context, p *process, w worker) error {
 			}
 		}
 		return "", errors.Join(lines.Err(), io.EOF)
+	}
+	err := c.roots.check(ctx, p.host, func(setup, word string) (string, error) {
+		return ask(strings.NewReader(fmt.Sprintf("{\n%s\nprintf '\\n%%s%%s\\n' %s %s\n}\n", setup, quote(marker), word)))
+	})
+	if err != nil {
+		return err
 	}
 	word, err := ask(strings.NewReader(c.program.script(c.commandLine(ctx, p.host, w))))
 	if word == "missing" {

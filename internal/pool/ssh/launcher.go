@@ -54,6 +54,7 @@ func (l *Launcher) Check(ctx context.Context, args []string) error {
 			ctx, cancel := context.WithCancel(l.alive)
 			defer cancel()
 			errs[i] = l.run(ctx, i, worker{args: args, ready: func() { stop(); cancel() }, serve: func(context.Context, net.Conn) {}})
+			l.client.roots.answered(hosts[i], nil)
 			if ctx.Err() == nil {
 				failed <- struct{}{}
 			}
@@ -67,6 +68,22 @@ func (l *Launcher) Check(ctx context.Context, args []string) error {
 		}
 	}
 	return noHostError(hosts, errs)
+}
+
+// Hosts returns the hosts' names. Those whose data roots Check has found to differ come last.
+func (l *Launcher) Hosts() []string {
+	r := l.client.roots
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	var first, last []string
+	for _, host := range l.client.Hosts {
+		if r.doubted[host.Name] {
+			last = append(last, host.Name)
+		} else {
+			first = append(first, host.Name)
+		}
+	}
+	return append(first, last...)
 }
 
 // run runs a worker on the host with this index.

@@ -17,6 +17,8 @@ type Config struct {
 	// Args follow `millrace worker` on each host. Other users of the host can see them. The worker is named
 	// after its host, and Host.Slots overrides --slots.
 	Args []string
+	// DataRoots are the workers' data roots, which the hosts must agree about.
+	DataRoots []string
 	// Report is called when a host's state or error changes, one call at a time. It may be nil.
 	Report func(Status)
 	// Logger gets the workers' logs.

@@ -67,16 +67,32 @@ func (p *pool) offersOther(host string) bool {
 	return slices.ContainsFunc(p.UsableHosts, func(h string) bool { return h != host })
 }
 
-// workerToReplace returns an idle worker of a full pool, if all its workers are on a host that a batch is kept from.
-// Otherwise it returns "".
-func (l *Ledger) workerToReplace(p *pool, t *task) string {
-	d, idle := l.awaitedDoubt(t), ""
+// detour is what a pool must do to bring a worker for a batch that is kept from a host.
+type detour struct {
+	host      string // to avoid
+	toReplace string // see ReportPoolResponse.worker_to_replace
+}
+
+// detourFor returns a pool's detour for a batch. It is zero if the batch needs none.
+func (l *Ledger) detourFor(p *pool, t *task) detour {
+	d := l.awaitedDoubt(t)
 	if d == nil || !p.offersOther(d.host) {
+		return detour{}
+	}
+	if idle := l.workerToReplace(p, d.host); idle != "" || d.pool == p {
+		return detour{d.host, idle}
+	}
+	return detour{}
+}
+
+// workerToReplace returns an idle worker of a full pool whose workers are all on one host. Otherwise it returns "".
+func (l *Ledger) workerToReplace(p *pool, host string) (idle string) {
+	if len(p.workers) < int(p.Max) {
 		return ""
 	}
 	for _, name := range p.workers {
 		switch w := l.fleet.Get(plan.WorkerID(name)); {
-		case w == nil || w.Draining || w.Host != d.host:
+		case w == nil || w.Draining || w.Host != host:
 			return ""
 		case w.Leases == 0:
 			idle = name

@@ -3,11 +3,13 @@ package ledger
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/internal/note"
 )
 
@@ -40,6 +42,12 @@ func (l *Ledger) withWorker(e attemptError) attemptError {
 	e.failure.Message = string(e.worker) + ": " + e.failure.Message
 	e.reason = reasonOf(e.failure)
 	return e
+}
+
+// foundFull reports whether the batch has found a worker's disk full since it last waited for room. That outlasts
+// the exclusion. Otherwise a batch that is slow to fill a disk would move between two full ones for ever.
+func (t *task) foundFull(w *workers.Worker) bool {
+	return slices.ContainsFunc(t.excluded, func(x exclusion) bool { return x.worker == w.Worker && x.class == plan.ClassNoRoom })
 }
 
 // awaitRoom pauses a batch and its stage, or fails the job. The user of `run` is there to act, so it fails at once.

@@ -39,6 +39,13 @@ const (
 
 func (d *doubt) isOpen() bool { return d != nil && d.state == doubtOpen }
 
+// endBy shortens the wait of a doubt, which may be nil.
+func (d *doubt) endBy(at plan.Time) {
+	if d != nil {
+		d.until = min(d.until, at)
+	}
+}
+
 // refute records that a second host has failed.
 func (d *doubt) refute() {
 	d.state = doubtRefuted
@@ -100,6 +107,10 @@ func (l *Ledger) doubtHost(t *task, w *workers.Worker, class plan.Class) {
 	l.list(t.doubt, row.ofHost)
 	if row.excludes == fromStage || row.excludes != fromNothing && l.failsAll(record) {
 		l.doubtStage(k, w, row.ofHost)
+	}
+	if row.fallback == waitRoom { // the disk may have room again long before another host comes
+		t.doubt.endBy(l.now.Add(roomWait))
+		k.doubt.endBy(l.now.Add(roomWait))
 	}
 }
 
@@ -168,7 +179,7 @@ func (l *Ledger) trustHost(k *work, x *lease, w *workers.Worker) {
 		d.refute()
 		l.newWork = true
 	default: // the job gets on, and the host may have met only bad records
-		d.until = min(d.until, l.now.Add(stallAfter))
+		d.endBy(l.now.Add(stallAfter))
 	}
 }
 
@@ -182,10 +193,16 @@ func (l *Ledger) checkDoubt(d *doubt, t *task) {
 	}
 }
 
-// hasOtherHost reports whether a pool or an attached worker could run a batch on another host.
+// hasOtherHost reports whether a pool or an attached worker could run a batch on another host. A pool that has a
+// worker there is judged by its workers, because it may have no room or host for a further one.
 func (l *Ledger) hasOtherHost(t *task, host string) bool {
+	staysElsewhere := func(name string) bool {
+		w := l.fleet.Get(plan.WorkerID(name))
+		return w != nil && w.Attached && !w.Draining && w.Host != host
+	}
 	inPool := func(p *pool) bool {
-		return p.offersOther(host) && l.canFinish(t, l.newWorker(p, t.work)).Kind == why.Nothing
+		mayBringOne := p.offersOther(host) && !slices.ContainsFunc(p.workers, staysElsewhere)
+		return mayBringOne && l.canFinish(t, l.newWorker(p, t.work)).Kind == why.Nothing
 	}
 	return slices.ContainsFunc(l.pools, inPool) || l.fleet.Some(func(w *workers.Worker) bool {
 		takesWork := w.Attached && !w.Draining && !w.Cordoned
@@ -214,7 +231,7 @@ func (l *Ledger) isLastChance(t *task) bool {
 	switch record := k.job.hosts[stageOnHost{k.stage, t.doubt.host}]; {
 	case t.hasUnfitWorker():
 		return true
-	case t.isolated && k.job.Crashes+1 >= maxCrashes:
+	case t.isolated && k.job.Crashes+1 >= maxCrashes, t.lost >= l.allowanceOf(t).losses:
 		return true
 	case t.ofRecords() && k.job.allowsBad() && record.succeeded: // the job expects bad records, and the host works
 		return false

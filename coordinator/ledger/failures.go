@@ -91,7 +91,11 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 	if l.jobs[k.job.ID] != k.job || x.duplicate {
 		return
 	}
-	k.meter.Failed(took / time.Duration(max(x.slots, 1)))
+	if each := took / time.Duration(max(x.slots, 1)); e.class == plan.ClassNoRoom {
+		k.meter.FoundNoRoom(each, reasonOf(e.failure))
+	} else {
+		k.meter.Failed(each)
+	}
 	e.worker, e.attempt = x.worker.Worker, t.tries
 	isRun := t.kind == plan.KindProcess && t.failedAsRun(e)
 	if isRun && !t.repeatsRun(e.class) {
@@ -110,7 +114,7 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 	spends := row.spends && (!row.free || t.lost > l.cfg.MaxLost)
 	if !isOfSharedDisk(e.failure) {
 		l.exclude(t, x.worker, e)
-		if spends || !row.free {
+		if spends || !row.free || t.lost >= isolateAfter { // a single loss is usual
 			l.doubtHost(t, x.worker, e.class)
 		}
 	}
@@ -159,7 +163,7 @@ func (l *Ledger) remember(t *task, e attemptError) {
 	if row.free {
 		t.lost++
 		t.isolated = t.isolated || t.lost >= isolateAfter
-	} else { // the worker has survived
+	} else if e.class != plan.ClassNoRoom { // the worker has survived the whole batch
 		t.lost, t.isolated = 0, false
 	}
 	switch {
@@ -178,7 +182,10 @@ func (l *Ledger) remember(t *task, e attemptError) {
 		t.lastErr = e
 	}
 	if e.class != plan.ClassNoRoom {
-		t.firstFailure, t.noRoom = cmp.Or(t.firstFailure, l.now), attemptError{}
+		t.firstFailure = cmp.Or(t.firstFailure, l.now)
+	}
+	if e.class != plan.ClassNoRoom && !plan.OfWorker(e.class) {
+		t.noRoom = attemptError{}
 	}
 }
 
@@ -464,12 +471,12 @@ func (l *Ledger) checkExcluded(t *task) {
 }
 
 // hasCandidate reports whether any worker could run the batch. Detached workers count if away is
-// set.
+// set. Workers with a full disk don't.
 func (l *Ledger) hasCandidate(t *task, away bool) bool {
 	return l.fleet.Some(func(w *workers.Worker) bool {
 		startingHost := l.cfg.Planner != "" && !t.work.group.plans && w.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
 		reachable := w.Attached || away && (w.Expected || startingHost)
-		if !reachable || w.Draining || w.Cordoned {
+		if !reachable || w.Draining || w.Cordoned || t.foundFull(w) {
 			return false
 		}
 		return w.Session == 0 || l.canRun(t, w).Kind == why.Nothing // its processors are unknown until it attaches

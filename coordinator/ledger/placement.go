@@ -23,13 +23,13 @@ const (
 // placement is a dry run that gives each wanted lease a worker: the one that runs it, an attached one with
 // room, or a new one from a pool. So workers that can do the same work share one demand.
 type placement struct {
-	l         *Ledger
-	attached  map[*workers.Worker]*bin
-	open      map[*group][]*bin // the ready workers of each group that may still have room
-	growths   []growth          // in the order in which pools are asked
-	slots     map[*user]int     // placed so far
-	refusals  int
-	toReplace map[*pool]string // see workerToReplace
+	l        *Ledger
+	attached map[*workers.Worker]*bin
+	open     map[*group][]*bin // the ready workers of each group that may still have room
+	growths  []growth          // in the order in which pools are asked
+	slots    map[*user]int     // placed so far
+	refusals int
+	detours  map[*pool]detour
 }
 
 // bin is the use of one worker in a placement.
@@ -55,7 +55,7 @@ func (l *Ledger) Wanted(kind *pb.WorkerKind, at plan.Time) (slots, count int) {
 
 // place places the leases of all jobs. It passes over the stalled pools, except the one that asks.
 func (l *Ledger) place(pools []*pool, asking *pool, at plan.Time) *placement {
-	m := &placement{l: l, attached: map[*workers.Worker]*bin{}, open: map[*group][]*bin{}, slots: map[*user]int{}, toReplace: map[*pool]string{}}
+	m := &placement{l: l, attached: map[*workers.Worker]*bin{}, open: map[*group][]*bin{}, slots: map[*user]int{}, detours: map[*pool]detour{}}
 	for w := range l.loads {
 		if w.Attached {
 			m.attached[w] = &bin{worker: w}
@@ -147,8 +147,8 @@ func (m *placement) grow(g *growth, t *task, n int) int {
 	if m.l.poolUnfit(g.pool, t).Kind != why.Nothing {
 		return n
 	}
-	if p := g.pool; len(p.workers) >= int(p.Max) && m.toReplace[p] == "" {
-		m.toReplace[p] = m.l.workerToReplace(p, t)
+	if d := m.l.detourFor(g.pool, t); d.host != "" && m.detours[g.pool].toReplace == "" {
+		m.detours[g.pool] = d
 	}
 	w := m.l.newWorker(g.pool, k)
 	for {

@@ -42,7 +42,7 @@ type pool struct {
 	expires    plan.Time
 	shortSince plan.Time  // since when it lacks workers, and none has attached; Never if it lacks none
 	bad        []*badHost // the latest last
-	toReplace  string     // see ReportPoolResponse.worker_to_replace
+	detour     detour     // as of its last report
 }
 
 func (l *Ledger) newPool(report *pb.Pool, labels map[string]string) *pool {
@@ -86,9 +86,12 @@ func (l *Ledger) PoolAnswer(name string) *pb.ReportPoolResponse {
 	if p == nil {
 		return &pb.ReportPoolResponse{}
 	}
-	answer := &pb.ReportPoolResponse{Wanted: p.Wanted, Workers: p.workers, WorkerToReplace: p.toReplace}
+	answer := &pb.ReportPoolResponse{Wanted: p.Wanted, Workers: p.workers, WorkerToReplace: p.detour.toReplace}
 	for _, bad := range l.badHosts(p) {
 		answer.BadHosts = append(answer.BadHosts, bad.Host)
+	}
+	if host := p.detour.host; host != "" { // a pool avoids the last host most, and a batch may wait for longer than badFor
+		answer.BadHosts = append(without(answer.BadHosts, host), host)
 	}
 	return answer
 }
@@ -114,7 +117,7 @@ func (l *Ledger) poolReported(e PoolReported) AnswerCode {
 
 	placed := l.place(l.pools, p, l.now)
 	_, wanted := placed.count(own)
-	p.toReplace = placed.toReplace[p]
+	p.detour = placed.detours[p]
 	p.Attached, p.Wanted = uint32(len(p.workers)), min(max(uint32(wanted), p.Min), p.Max)
 	if p.shortSince = min(p.shortSince, l.now); p.Attached >= p.Wanted {
 		p.shortSince = plan.Never

@@ -27,9 +27,14 @@ func (k *work) startMeter() {
 func (l *Ledger) waitOf(k *work) slow.Wait {
 	switch j := k.job; {
 	case j.queue != nil && j.leases == 0:
+		if len(k.ready) > 0 && k.ready[0].noRoom.class == plan.ClassNoRoom { // it waits for another disk
+			return slow.Room
+		}
 		return slow.Slot
 	case j.queue != nil, j.Paused, j.Phase.Over(), k.role == roleStream:
-	case k.breaker.until > 0, k.fullDisk.tryAt > 0:
+	case l.awaitsRoom(k).Kind != why.Nothing:
+		return slow.Room
+	case k.breaker.until > 0:
 		return slow.Backoff
 	case !k.hasUnleased() && len(k.tasks.List) > k.leasedTasks():
 		return slow.Backoff

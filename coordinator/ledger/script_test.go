@@ -186,10 +186,14 @@ func (h *harness) run(line string) []string {
 		if answer.WorkerToReplace != "" {
 			h.output = append(h.output, "replace "+answer.WorkerToReplace)
 		}
+		reasons := map[string]string{}
 		for _, reported := range h.l.Pools() {
 			for _, bad := range reported.BadHosts {
-				h.output = append(h.output, "avoid "+bad.Host+": "+bad.Reason)
+				reasons[bad.Host] = bad.Reason
 			}
+		}
+		for _, host := range answer.BadHosts {
+			h.output = append(h.output, "avoid "+host+": "+cmp.Or(reasons[host], "a batch waits for another host"))
 		}
 	case "progress":
 		v, _ := h.l.Job(h.job(a), h.at)

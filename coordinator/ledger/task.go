@@ -40,7 +40,7 @@ type history struct {
 	lastCall     bool      // the task is one record whose calls have used up their retries
 	ran          bool      // the task has started, and may not start again
 
-	noRoom    attemptError // the last failure, if that was a full disk
+	noRoom    attemptError // the last failure of a worker that could start it, if that was a full disk
 	fullSince plan.Time    // when it first waited for room; 0 before
 
 	firstRetry  uint32 // see Lease.first_retry

@@ -23,6 +23,7 @@ var signs = []struct {
 	unless    []string // earlier kinds that explain this one
 }{
 	{linkKind, finite, slowLink, nil},
+	{"full_disk", finite, fullDisk, nil},
 	{"no_slot", finite, noSlot, []string{linkKind}},
 	{"rate", anyStage, rateLimit, nil},
 	{"retries", anyStage, retries, []string{linkKind}},
@@ -62,6 +63,15 @@ const (
 	// watermarkGap is how far one partition's event time may be behind another's.
 	watermarkGap = time.Minute
 )
+
+func fullDisk(e *evidence) finding {
+	cost := e.wallTime(e.withoutRoom) + e.lost[Room]
+	if share(cost, e.active+e.lost[Room]) <= retryShare {
+		return finding{}
+	}
+	return finding{cost, fmt.Sprintf("The job waited %v for room: %s.", why.Shown(cost), quote(e.fullDisk)),
+		"Make room on that disk, or use a larger one."}
+}
 
 func noSlot(e *evidence) finding {
 	if share(e.lost[Slot], e.lost[Slot]+e.active) <= idleShare {

@@ -56,7 +56,7 @@ type summary struct {
 // Brief reports whether the stage is too young to show a sign.
 func (s Stage) Brief(now plan.Time) bool {
 	s.Enter(now, Nothing, 0)
-	return s.active+s.lost[Slot]+s.lost[Reader]+s.lost[Backoff] < briefStage
+	return s.active+s.lost[Slot]+s.lost[Reader]+s.lost[Backoff]+s.lost[Room] < briefStage
 }
 
 // With returns the findings together with those of a further stage.

@@ -19,6 +19,7 @@ const (
 	Limit               // it is at its concurrency limit, and slots are free
 	Reader              // too much of its result is unread
 	Backoff             // failed batches wait for their retry
+	Room                // a disk is full
 	Tail                // all remaining batches are running
 	waits
 )
@@ -43,6 +44,9 @@ type Stage struct {
 
 	busy, rateWait, retrying time.Duration // sums over attempts; busy includes the others
 	onLinks                  LinkTimes     // a part of busy too
+
+	withoutRoom time.Duration // of the attempts that found a disk full; a part of busy too
+	fullDisk    string        // the error of the last one
 }
 
 // Batch is a running or a successful attempt.
@@ -96,7 +100,7 @@ func (s *Stage) Enter(now plan.Time, wait Wait, running int) {
 	if s.running > 0 {
 		s.active += passed
 	}
-	if s.wait == Tail || s.wait == Backoff { // only the idle slots lose time
+	if s.wait == Tail || s.wait == Backoff || s.wait == Room { // only the idle slots lose time
 		passed = scale(passed, 1-float64(s.running)/float64(max(s.Slots, s.running, 1)))
 	}
 	s.lost[s.wait] += passed
@@ -115,6 +119,13 @@ func (s *Stage) Reported(o *workpb.Outcome) {
 func (s *Stage) Failed(took time.Duration) {
 	s.busy += took
 	s.retrying += took
+}
+
+// FoundNoRoom adds the time and the error of an attempt that has found a disk full.
+func (s *Stage) FoundNoRoom(took time.Duration, reason string) {
+	s.busy += took
+	s.withoutRoom += took
+	s.fullDisk = reason
 }
 
 // Done adds a successful batch.

@@ -97,9 +97,10 @@ func retries(e *evidence) finding {
 		return finding{}
 	}
 	text := fmt.Sprintf("Failures and retries took %s of the time", percent(part))
-	if e.Failures > 0 {
-		text += fmt.Sprintf("; the most frequent error (%s): %s", why.Count(int(e.Failures), "time", "times"), quote(e.Error))
+	if e.Failures == 0 {
+		return finding{cost, text + ".", "`millrace logs` shows what happened to the attempts and their workers."}
 	}
+	text += fmt.Sprintf("; the most frequent error (%s): %s", why.Count(int(e.Failures), "time", "times"), quote(e.Error))
 	return finding{cost, text + ".", "Fix the error's cause; if a service is overloaded, lower -j or set --rate."}
 }
 

@@ -201,3 +201,30 @@ func TestRunSSHGuideAsWritten(t *testing.T) {
 	w.env = append(w.env, "TMPDIR="+w.temp)
 	w.followGuide(readGuide(t, guides+"ssh.md"))
 }
+
+// Host a fails every run at once. Host b logs in only after that has begun.
+func TestRunSSHAsksASecondHost(t *testing.T) {
+	t.Parallel()
+	const values = 30
+	for _, retries := range []int{0, 2} {
+		t.Run(fmt.Sprint(retries, " retries"), func(t *testing.T) {
+			w := withStandIns(t, map[string]string{"../hosts/b/login": `until [ -s "$HOSTS/ran" ]; do sleep 0.1; done`})
+			got := w.runScript("--ssh 1/a,1/b", fmt.Sprintf(
+				`run --retries %d --shell --command 'echo {} >>"$HOSTS/ran"; [ $HOST = b ] && echo {}' ::: $(seq %d)`, retries, values))
+			lost := values - len(strings.Fields(got.stdout))
+			if retries > 0 && (lost > 0 || got.status != 0) {
+				t.Errorf("want every run to succeed: %+v", got)
+			}
+			if retries == 0 && (lost > values/3 || !strings.Contains(got.stderr, "(on host a)")) {
+				t.Errorf("want few failed runs, which name their host: %+v", got)
+			}
+			ran, _ := os.ReadFile(w.path("../hosts/ran"))
+			times := map[string]int{}
+			for _, value := range strings.Fields(string(ran)) {
+				if times[value]++; times[value] > retries+1 {
+					t.Errorf("%s ran %d times", value, times[value])
+				}
+			}
+		})
+	}
+}

@@ -6,6 +6,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // A pool starts its workers on bad hosts last. Workers that run there already still get other jobs' batches,
@@ -26,9 +27,9 @@ type badHost struct {
 	jobs         []plan.JobID // whose retries go elsewhere
 }
 
-// list makes the host of an open doubt the latest bad host of its pool.
+// list makes the host of an open doubt the latest bad host of its pool, if it has one.
 func (l *Ledger) list(d *doubt, reason string) {
-	if !d.isOpen() {
+	if !d.isOpen() || d.pool == nil {
 		return
 	}
 	d.unlist()
@@ -61,6 +62,35 @@ func (l *Ledger) badHosts(p *pool) (list []*pb.BadHost) {
 }
 
 func (l *Ledger) isBad(b *badHost) bool { return b.doubts > 0 && l.now < b.until }
+
+// isOneOfSeveral reports whether a worker's host may have others beside it: in its pool, or among the workers.
+func (l *Ledger) isOneOfSeveral(w *workers.Worker) bool {
+	isElsewhere := func(other *workers.Worker) bool {
+		return other.Attached && other.Host != "" && other.Host != w.Host || l.isNewHost(other)
+	}
+	return w.Host != "" && (l.poolOf(w) != nil || l.fleet.Some(isElsewhere))
+}
+
+// isNewHost reports whether a worker is that of a host of `run --ssh`, and has yet to attach for the first time.
+func (l *Ledger) isNewHost(w *workers.Worker) bool {
+	return l.cfg.Planner != "" && w.Session == 0 && w.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
+}
+
+// watchDoubts checks a job's doubts regularly from now on, as the reports of a pool would.
+func (l *Ledger) watchDoubts(j *job) {
+	const every = 5 * time.Second
+	if j.watched {
+		return
+	}
+	j.watched = true
+	l.scheduleJob(j, l.now.Add(every), func(j *job) {
+		j.watched = false
+		l.watchDoubts(j)
+		for _, k := range j.works {
+			l.checkStageExcluded(k)
+		}
+	})
+}
 
 // offersOther reports whether the pool can have a worker on another host.
 func (p *pool) offersOther(host string) bool {

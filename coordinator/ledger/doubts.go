@@ -11,8 +11,8 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// An error that only one host of a pool has seen may be that host's fault. So the work is kept from that host
-// until a second one has tried it, and the pool starts a worker for that. A doubt never adds an attempt: it only
+// An error that only one host has seen may be that host's fault. So the work is kept from that host
+// until a second one has tried it, and a pool starts a worker for that. A doubt never adds an attempt: it only
 // chooses where the remaining ones run. A doubt belongs to
 //
 //   - a batch, from its first failure;
@@ -22,7 +22,7 @@ import (
 // doubt is the suspicion that a host is the cause of a failure.
 type doubt struct {
 	host  string
-	pool  *pool
+	pool  *pool // may be nil
 	state doubtState
 	// Any attempt waits for another host until briefly. The last one waits until until.
 	briefly, until plan.Time
@@ -58,7 +58,7 @@ type stageOnHost struct {
 	host  string
 }
 
-// hostRecord is what a pool's host has done in a stage.
+// hostRecord is what a host has done in a stage.
 type hostRecord struct {
 	pool       *pool
 	succeeded  bool
@@ -66,10 +66,10 @@ type hostRecord struct {
 	unrepeated bool // a failure here was final, and no other host has seen it
 }
 
-// recordOf returns the record of a worker's host in a stage. It returns nil if the worker has no pool or host.
+// recordOf returns the record of a worker's host in a stage. It returns nil if the host is the only one.
 func (l *Ledger) recordOf(k *work, w *workers.Worker) *hostRecord {
 	p, key, j := l.poolOf(w), stageOnHost{k.stage, w.Host}, k.job
-	if p == nil || w.Host == "" {
+	if j.hosts[key] == nil && !l.isOneOfSeveral(w) {
 		return nil
 	}
 	if j.hosts[key] == nil {
@@ -151,7 +151,9 @@ func (l *Ledger) skippedRuns(k *work, w *workers.Worker, o *workpb.Outcome) (all
 func (l *Ledger) newDoubt(t *task, w *workers.Worker) *doubt {
 	d := &doubt{host: w.Host, pool: l.poolOf(w), briefly: l.now.Add(stallAfter), until: l.now.Add(l.cfg.WaitForWorker)}
 	l.excluding[t.work.job.ID] = true
-	l.checkDoubt(d, t)
+	if l.checkDoubt(d, t); d.isOpen() && d.pool == nil {
+		l.watchDoubts(t.work.job)
+	}
 	return d
 }
 
@@ -206,7 +208,7 @@ func (l *Ledger) hasOtherHost(t *task, host string) bool {
 	}
 	return slices.ContainsFunc(l.pools, inPool) || l.fleet.Some(func(w *workers.Worker) bool {
 		takesWork := w.Attached && !w.Draining && !w.Cordoned
-		return takesWork && w.Host != host && l.canRun(t, w).Kind == why.Nothing
+		return takesWork && w.Host != host && l.canRun(t, w).Kind == why.Nothing || l.isNewHost(w)
 	})
 }
 
@@ -250,7 +252,7 @@ func (t *task) hasUnfitWorker() bool {
 // postponesLast returns Lease.postpones_last. A function needs no such retry: it gets a last call elsewhere.
 func (l *Ledger) postponesLast(t *task, w *workers.Worker) bool {
 	mayDoubt := t.doubt == nil || t.doubt.isOpen()
-	return t.work.plan.GetRuns() != nil && mayDoubt && l.poolOf(w) != nil && l.hasOtherHost(t, w.Host)
+	return t.work.plan.GetRuns() != nil && mayDoubt && l.isOneOfSeveral(w) && l.hasOtherHost(t, w.Host)
 }
 
 // blameLoneHost is called with a batch's final error, which may be nil. If only one host has seen the error, it
@@ -300,7 +302,7 @@ func (l *Ledger) listLoneHost(j *job) {
 			lone = &doubt{host: key.host, pool: record.pool}
 		}
 	}
-	if lone != nil && lone.pool.offersOther(lone.host) {
+	if lone != nil && lone.pool != nil && lone.pool.offersOther(lone.host) {
 		l.list(lone, "a batch failed there, and no other host has tried it")
 		lone.listed.jobs = append(lone.listed.jobs[max(len(lone.listed.jobs)+1-maxJobsOfHost, 0):], j.ID)
 	}

@@ -51,6 +51,7 @@ type job struct {
 	failing  *failing // may be nil
 	hosts    map[stageOnHost]*hostRecord
 	doubt    *doubt // about the host on which it failed before its retry; may be nil
+	watched  bool   // see watchDoubts
 
 	handOvers []*handOver // of the holders that a reader could not reach
 

@@ -97,7 +97,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.SortFlags = false
 	f.List(&c.Join, "join", "host:port", "from --token, or "+defaultGossip, "the gossip address of any cluster member; host names are resolved again periodically")
 	f.Text(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name, in which {host} stands for --host; cordons apply to this name")
-	f.Text(&c.Host, "host", "name", "the host name", "the machine's name, by which a pool tells its hosts apart")
+	f.Text(&c.Host, "host", "name", "the host name", "the machine's name, by which hosts are told apart")
 	f.Pairs(&c.Labels, "label", "name=value", "add a label that jobs can require", checkLabel)
 	f.Text(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")
 	f.Count(&c.Slots, "slots", "all cores", 1, "run this many batches at once")

@@ -78,7 +78,7 @@ func (a *app) runHost(ctx context.Context, c server.Config, s childSettings) err
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(protocol.MaxMessageBytes)))
 	}
 	err = runner.RunHost(ctx, agent.Config{
-		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes, GPUs: gpus, Dial: dial,
+		Name: c.Name, Host: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes, GPUs: gpus, Dial: dial,
 		Version: c.Version, Functions: c.Functions, Supervisor: c.Supervisor, Logger: c.Logger, Exchange: holder.Network{Listen: c.ExchangeAddress()},
 	})
 	if ctx.Err() != nil { // an error makes the origin give up this worker's batches at once

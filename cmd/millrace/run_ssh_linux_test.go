@@ -228,3 +228,19 @@ func TestRunSSHAsksASecondHost(t *testing.T) {
 		})
 	}
 }
+
+// Host a has no room for the input. Host b logs in only after the user has heard of that.
+func TestRunSSHNamesAFullHost(t *testing.T) {
+	w := withStandIns(t, map[string]string{"in": strings.Repeat("x", 2<<20), "../hosts/b/login": `cat "$HOSTS/go"`, "../hosts/a/login": `
+		export XDG_CONFIG_HOME=$HOSTS/a
+		exec unshare --map-root-user --mount sh -c 'mount -t tmpfs -o size=1m none "$HOSTS/a/small" && TMPDIR=$HOSTS/a/small exec sh'`,
+		"../hosts/a/small/empty": "", "../hosts/a/large/empty": "",
+	})
+	w.fifo("../hosts/go")
+	const job = ` --shell --command 'test -s {} && echo $HOST' in`
+	w.done(w.runScript("", `{ run --ssh a,b`+job+` 2>&1 >&3 | while read -r line; do
+		case $line in *"a: the host's disk is full"*) : >"$HOSTS/go"; esac; done; } 3>&1`), "b\n")
+	w.fails(w.runScript("--ssh a", "run"+job), "a: the host's disk is full", "set temp-dir in")
+	w.write("../hosts/a/millrace/config.yaml", "temp-dir: "+w.path("../hosts/a/large"))
+	w.done(w.runScript("--ssh a", "run"+job), "a\n")
+}

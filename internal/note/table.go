@@ -332,6 +332,7 @@ var (
 	PartlySent = row("partly_sent", Error,
 		"$reason; $sent of $all records were sent: continue this job to send the rest, because a new job sends all records again")
 	WorkerDiskFull    = row("worker_disk_full", Error, "the worker's disk is full (--temp-dir or TMPDIR): $reason")
+	HostDiskFull      = row("host_disk_full", Error, "the host's disk is full (make room, or set temp-dir in ~/.config/millrace/config.yaml there): $reason")
 	StoreFull         = row("store_full", Error, "the store's disk is full (--store): $reason")
 	OutputFull        = row("output_full", Error, "the output's disk is full: $reason")
 	OutputUnreachable = row("output_unreachable", Error, "$reason")

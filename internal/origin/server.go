@@ -27,6 +27,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/note"
 	originpb "github.com/millrace/millrace/internal/originv1"
 	"github.com/millrace/millrace/internal/pool/ssh"
 	"github.com/millrace/millrace/internal/protocol"
@@ -81,6 +82,7 @@ type host struct {
 	incarnation uint64 // of the worker that has attached last; 0 before the first
 	fault       error  // why it was last seen failing
 	unable      bool   // the user knows that it can't run the job
+	full        bool   // the user knows that its disk was full
 }
 
 // Start starts the hosts' workers in the background, for a running coordinator. The caller must call Close.
@@ -171,7 +173,7 @@ func (s *Server) changed(status ssh.Status) {
 	}
 }
 
-// checkRequest keeps a host to its own name, and tells the user if it can't run the job.
+// checkRequest keeps a host to its own name, and tells the user if it can't run the job, or its disk is full.
 func (s *Server) checkRequest(ctx context.Context, request *workpb.SessionRequest) error {
 	h := s.caller(ctx)
 	s.mu.Lock()
@@ -186,6 +188,10 @@ func (s *Server) checkRequest(ctx context.Context, request *workpb.SessionReques
 		if o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_UNABLE && !h.unable {
 			h.unable = true
 			s.config.Notef("%s can't run the job: %s", h.Name, o.GetFailure().GetMessage())
+		}
+		if note.HostDiskFull.Caused(o.GetFailure()) && !h.full && len(s.hosts) > 1 { // the only host's error ends the job
+			h.full = true
+			s.config.Notef("%s: %s", h.Name, o.GetFailure().GetMessage())
 		}
 	}
 	return nil

@@ -564,6 +564,9 @@ func (r *Runner) fullDisk(err error, job *workpb.JobContext) *pb.Note {
 		return note.StoreFull.New("reason", full.Reason)
 	}
 	kind := note.WorkerDiskFull
+	if r.Roots.Origin() != nil { // no flag or variable of `run` reaches a host
+		kind = note.HostDiskFull
+	}
 	if job.GetSpec().GetSink().GetFiles() != nil && !strings.Contains(err.Error(), r.Temp.Path()) {
 		kind = note.OutputFull
 	}

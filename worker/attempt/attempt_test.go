@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/target"
 	"github.com/millrace/millrace/internal/engine/temp"
@@ -489,5 +490,9 @@ func TestAFullDiskIsNamed(t *testing.T) {
 		if _, failure := r.classify(t.Context(), test.err, nil, toFolder); !test.kind.Caused(failure) {
 			t.Errorf("%v: got %v, want %s", test.err, failure, test.kind.Name)
 		}
+	}
+	r.Roots = roots.OfHost(struct{ roots.Origin }{})
+	if _, failure := r.classify(t.Context(), in(r.Temp.Path()), nil, toFolder); !note.HostDiskFull.Caused(failure) {
+		t.Errorf("on a host: got %v", failure)
 	}
 }

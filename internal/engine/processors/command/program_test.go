@@ -125,7 +125,7 @@ func TestProgramsThatCantBeRun(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, want := range map[string]string{
-		"no-such-program-here": "PATH", "/no/such/file": "does not exist", t.TempDir(): "can't be run", plain: "#! line",
+		"no-such-program-here": "PATH", "/no/such/file": "or install it", t.TempDir(): "can't be run", plain: "#! line",
 	} {
 		_, err := run(t, step(t, nil, name), texts("a\n"))
 		if f := failure(t, err, unable); !strings.Contains(f.GetMessage(), want) {

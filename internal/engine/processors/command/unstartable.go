@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"syscall"
@@ -29,6 +30,8 @@ func lookUp(argv []string) (string, error) {
 		return "", processor.Unable("%q is not a program: set variables with --env, or add --shell", name)
 	case errors.Is(err, exec.ErrNotFound):
 		return "", processor.Unable("the program %q is not on the PATH of the worker: install it there, or give its path, such as ./%[1]s", name)
+	case errors.Is(err, fs.ErrNotExist) && filepath.IsAbs(name):
+		return "", processor.Unable("the program %q does not exist: check the path, or install it on the worker's machine", name)
 	case errors.Is(err, fs.ErrNotExist):
 		return "", processor.Unable("the program %q does not exist: check the path; on a cluster, give an absolute path or use submit --upload", name)
 	case errors.Is(err, fs.ErrPermission):

@@ -54,7 +54,7 @@ func reportHolders(ctx context.Context, outcome *workpb.Outcome, damage *store.D
 // makeRoom empties the holder after an attempt has found the worker's disk full. An attempt of a job with holders is
 // then returned, because it is SQL, and may fit now.
 func (r *Runner) makeRoom(ctx context.Context, failed *workpb.Outcome) {
-	if r.Holder == nil || !note.WorkerDiskFull.Caused(failed.Failure) {
+	if isOwnDisk := note.WorkerDiskFull.Caused(failed.Failure) || note.HostDiskFull.Caused(failed.Failure); r.Holder == nil || !isOwnDisk {
 		return
 	}
 	if r.Holder.MakeRoom(ctx) && ctx.Value(outputsKey{}) != nil {

@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -132,17 +133,26 @@ func checkSelector(selector *pb.WorkerSelector) error {
 	return nil
 }
 
-// selected returns the workers that match a selector, sorted by name.
+// selected returns the workers that match a selector, sorted by name. A name that no worker has stands for
+// the workers on that host.
 func selected(selector *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerID, error) {
 	named := make(map[plan.WorkerID]bool)
 	for _, name := range selector.GetNames() {
 		named[plan.WorkerID(name)] = true
 	}
+	hosts := maps.Clone(named)
+	for _, v := range workers {
+		delete(hosts, v.Worker.Worker)
+	}
+	delete(hosts, "") // the host of an absent worker is unknown
 	var ids []plan.WorkerID
 	for _, v := range workers {
-		if named[v.Worker.Worker] || carries(v.Labels, selector.GetLabels()) {
+		if host := plan.WorkerID(v.Host); named[v.Worker.Worker] || hosts[host] || carries(v.Labels, selector.GetLabels()) {
 			ids = append(ids, v.Worker.Worker)
 			delete(named, v.Worker.Worker)
+			if hosts[host] {
+				delete(named, host)
+			}
 		}
 	}
 	for _, name := range selector.GetNames() {

@@ -204,12 +204,15 @@ func TestSelectorMatchesNamesAndLabels(t *testing.T) {
 		return why.Worker{Worker: &workers.Worker{Hello: workers.Hello{Worker: plan.WorkerID(name), Labels: labels}}}
 	}
 	workers := []why.Worker{worker("alpha", map[string]string{"a": "1", "b": "2"}), worker("alpine", map[string]string{"a": "1"}), worker("beta", nil)}
+	workers[0].Host, workers[1].Host, workers[2].Host = "n1", "n1", "alpha"
 	for _, c := range []struct {
 		selector *pb.WorkerSelector
 		want     string
 	}{
 		{named("beta"), "beta"},
 		{named("beta", "alpha", "beta"), "alpha beta"},
+		{named("n1"), "alpha alpine"},
+		{named("alpha"), "alpha"}, // a worker's name comes before a host's
 		{labelled("a", "1"), "alpha alpine"},
 		{&pb.WorkerSelector{Labels: map[string]string{"a": "1", "b": "2"}}, "alpha"},
 		{&pb.WorkerSelector{Names: []string{"beta"}, Labels: map[string]string{"b": "2"}}, "alpha beta"},

@@ -988,7 +988,7 @@ func (x *ListWorkersResponse) GetPools() []*Pool {
 // selector selects none.
 type WorkerSelector struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Worker names. An unknown name is an error.
+	// Worker names. A name that no worker has selects the workers on that host; without any, it is an error.
 	Names []string `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
 	// Labels that must all match.
 	Labels        map[string]string `protobuf:"bytes,2,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`

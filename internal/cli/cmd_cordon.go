@@ -12,7 +12,7 @@ func (a *app) cordonCommand() *cobra.Command {
 	cmd, _ := a.selectorCommand("cordon", "Stop giving new batches to workers",
 		`Stop giving new batches to workers until you uncordon them. Running batches
 finish, and their outputs stay readable. A cordon applies to the worker's name,
-so it survives a restart.`,
+so it survives a restart. A host's name selects the workers that it has now.`,
 		"  millrace cordon rack7-3\n  millrace cordon --label rack=7",
 		func(ctx context.Context, conn *connection, selector *pb.WorkerSelector) (workersResponse, error) {
 			workers, err := conn.Cordon(ctx, selector)

@@ -16,7 +16,7 @@ func (a *app) drainCommand() *cobra.Command {
 	cmd, o := a.selectorCommand("drain", "Let workers finish their batches and exit",
 		`Drain workers: they take no new batches, finish the running ones, and exit.
 Batches that are still running after --within restart on other workers. The
-command lists the selected workers.
+command lists the selected workers. A host's name selects all its workers.
 
 With --coordinator, the leader stops instead. It refuses unless a standby has
 read its whole log from the same store.`,

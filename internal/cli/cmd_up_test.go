@@ -53,7 +53,7 @@ func TestUpRunsOnlyItsOwnersPrograms(t *testing.T) {
 	w.want(guest.run("", "submit", "--wait", "--quiet", "--function=upper", "data/a"), 0, "A\n")
 
 	server := "--server=" + up.facts["server"]
-	w.want(w.run("", "up", "script", "true"), 2, "", "already up")
+	w.want(w.run("", "up", "script", "true", "--name", "script", "--keep-for=1h"), 2, "", "already up", "millrace up script true --name script-2 --server ")
 	w.want(w.run("", "up", "script", "true", server), 2, "", "already has a pool")
 	w.want(guest.run("", "up", "script", "true", server), 2, "", "only an operator")
 	second := w.upLocal(server, "--name=second", "--data-root=data")

@@ -4,12 +4,14 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/view"
 )
 
@@ -93,16 +95,22 @@ type workersResponse interface {
 // workerAction applies an operation, such as drain or cordon, to the workers that match a selector.
 type workerAction func(context.Context, *connection, *pb.WorkerSelector) (workersResponse, error)
 
-// selectorCommand builds a command that selects workers by name or label, applies an action to
-// them, and lists them.
+// mayBeReplaced reports whether a worker belongs to a pool, and is about to leave it.
+func mayBeReplaced(w *pb.Worker) bool {
+	leaves := w.GetState() == pb.WorkerState_WORKER_STATE_DRAINING || w.GetState() == pb.WorkerState_WORKER_STATE_CORDONED
+	return leaves && w.GetLabels()[protocol.PoolLabel] != ""
+}
+
+// selectorCommand builds a command that selects workers by name, host or label, applies an action
+// to them, and lists them.
 func (a *app) selectorCommand(use, short, long, example string, action workerAction) (*cobra.Command, *clientOptions) {
-	cmd := &cobra.Command{Use: use + " [NAME…] [--label name=value]", Short: short, Long: long, Example: example}
+	cmd := &cobra.Command{Use: use + " [NAME|HOST…] [--label name=value]", Short: short, Long: long, Example: example}
 	o := addClientFlags(cmd)
 	labels := cmd.Flags().StringToStringP("label", "l", nil, "also select workers with this label, `name=value` (repeatable; all must match)")
 	cmd.Flag("label").DefValue = ""
 	cmd.RunE = func(cmd *cobra.Command, names []string) error {
 		if len(names) == 0 && len(*labels) == 0 {
-			return usage("which workers? Give their names, or select them with --label")
+			return usage("which workers? Give their names or hosts, or select them with --label")
 		}
 		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
 			changed, err := action(cmd.Context(), conn, &pb.WorkerSelector{Names: names, Labels: *labels})
@@ -111,6 +119,9 @@ func (a *app) selectorCommand(use, short, long, example string, action workerAct
 			}
 			if len(changed.GetWorkers()) == 0 {
 				return failed(fmt.Errorf("no worker has the label %s", view.Labels(*labels)))
+			}
+			if slices.ContainsFunc(changed.GetWorkers(), mayBeReplaced) {
+				defer fmt.Fprintln(a.stderr, "The pool may start another worker there. To keep a host out, restart millrace up ssh without it, or exclude it in your cluster manager.")
 			}
 			return a.printWorkers(changed)
 		})

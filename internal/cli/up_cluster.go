@@ -19,7 +19,7 @@ import (
 // withOwnCluster runs a coordinator for as long as the given function runs. The coordinator outlasts
 // ctx, because draining workers still report to it.
 func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Logger, run func(context.Context, upCluster) error) error {
-	folder, unlock, err := lockCluster(o.name)
+	folder, unlock, err := lockCluster(o.name, a.typed)
 	if err != nil {
 		return err
 	}

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"syscall"
 	"time"
 
@@ -43,8 +45,9 @@ const (
 )
 
 // lockCluster creates and locks a cluster's folder. It uses a POSIX lock, which others can test without
-// taking it. This process must not call isUp, because closing the file again would drop the lock.
-func lockCluster(name string) (_ clusterFolder, unlock func(clusterEnd), err error) {
+// taking it. This process must not call isUp, because closing the file again would drop the lock. An
+// error repeats the typed arguments.
+func lockCluster(name string, typed []string) (_ clusterFolder, unlock func(clusterEnd), err error) {
 	path, err := store.MakeStateFolder(upName, name)
 	if err != nil {
 		return "", nil, usage("there is no folder for the cluster's keys and jobs: %w; set XDG_STATE_HOME", err)
@@ -59,7 +62,8 @@ func lockCluster(name string) (_ clusterFolder, unlock func(clusterEnd), err err
 	if errors.Is(err, syscall.EAGAIN) || errors.Is(err, syscall.EACCES) {
 		lock.Close()
 		at, _ := folder.addresses()
-		return "", nil, usage("your cluster %s is already up on %s\nFor a second cluster, add --name NAME. For a second pool, also add --server %s", name, at.Machine, at.Advertised)
+		return "", nil, usage("your cluster %s is already up on %s\nA second pool needs both --name and --server:\n  %s\nFor a second cluster, add only --name.",
+			name, at.Machine, secondPoolCommand(typed, name+"-2", at.Advertised))
 	}
 	return folder, func(end clusterEnd) {
 		if end == clusterStopped || end == clusterNotStarted && !hadCrashed {
@@ -67,6 +71,30 @@ func lockCluster(name string) (_ clusterFolder, unlock func(clusterEnd), err err
 		}
 		lock.Close()
 	}, nil
+}
+
+// secondPoolCommand turns the typed arguments of `up` into a command that adds a pool to a cluster.
+func secondPoolCommand(typed []string, name, server string) string {
+	end := slices.Index(typed, "--")
+	if end < 0 {
+		end = len(typed)
+	}
+	words := []string{"millrace"}
+	for i := 0; i < end; i++ {
+		flag, _, hasValue := strings.Cut(typed[i], "=")
+		if flag, ok := strings.CutPrefix(flag, "--"); !ok || flag != "name" && !slices.Contains(upCoordinatorFlags, flag) {
+			words = append(words, typed[i])
+		} else if !hasValue {
+			i++
+		}
+	}
+	words = slices.Concat(words, []string{"--name", name, "--server", server}, typed[end:])
+	for i, word := range words {
+		if word == "" || strings.ContainsAny(word, " \t\n'\"\\$`*?[]{}()<>|&;#~!") {
+			words[i] = shellQuoted(word)
+		}
+	}
+	return strings.Join(words, " ")
 }
 
 // isOwn reports whether the cluster runs or has crashed.

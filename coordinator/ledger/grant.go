@@ -195,6 +195,7 @@ func (l *Ledger) grantSlots(t *task, w *workers.Worker, slots int) {
 	x.gpus = gpus
 	l.takeProcess(x)
 	g := Grant{Worker: w.Worker, Session: w.Session, Lease: l.describe(x)}
+	g.Lease.PostponesLast = l.postponesLast(x.task, w)
 	if k.commits() { // it can't be undone
 		g.After = k.basis // its effects are visible outside
 	}
@@ -311,7 +312,6 @@ func (l *Ledger) describe(x *lease) *workpb.Lease {
 		Timeout: plan.Limit(l.timeout(t)), Slots: uint32(x.slots), Gpus: uint64(x.gpus), MayRestart: t.mayRestart(),
 		CallFor: plan.Limit(x.callFor), Guest: x.guest(), LastCall: t.lastCall, MaySkipRuns: t.maySkipRuns(),
 		MayRelease: x.mayRelease(), MayPostpone: t.mayPostpone(), FirstRetry: t.firstRetry, MayHold: j.MayHold(k.stage),
-		PostponesLast: l.postponesLast(t, x.worker),
 	}
 	if bad, may := uint64(j.badRecords()), k.maxBad(nil); bad < may {
 		d.MaySkip = may - bad

@@ -59,7 +59,7 @@ func (a *app) addCompletions(cmd *cobra.Command) {
 		source = jobIDs("", jobFilters[cmd.Name()])
 	case cmd.Name() == "unban":
 		source = ofCluster(bannedNames)
-	case name == "NAME":
+	case name == "NAME", name == "NAME|HOST":
 		source = ofCluster(workerNames)
 	}
 	repeats, takesFiles := strings.Contains(first, "…"), strings.Contains(arguments, "file")

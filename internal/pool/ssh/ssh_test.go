@@ -146,6 +146,7 @@ func newLocalHost(t *testing.T, login string) *localHost {
 	t.Cleanup(func() { p.file.Close() })
 	h := &localHost{folder: home + "/.cache/millrace/bin", client: &client{
 		ssh: home + "/ssh", program: p, reported: map[Host]string{}, logins: rate.NewLimiter(rate.Inf, 0), copies: semaphore.NewWeighted(maxCopies),
+		roots: newRoots(Config{}),
 	}}
 	h.Config = Config{Args: []string{oddArgument}, Logger: slog.New(slog.DiscardHandler), Report: func(s Status) {
 		if s.State == Copying {

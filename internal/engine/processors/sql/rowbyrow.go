@@ -68,17 +68,23 @@ func (r *run) overBatch(ctx context.Context, batch arrow.RecordBatch, out *resto
 	defer settled.Release()
 	quiet := *r.a
 	quiet.Read = func(int64, int64) {}
+	var guessed []string
 	for try, tries := 0, 1; try < tries; {
-		tries = 1
-		guessed := 0
-		complete := r.withNulls(settled, func() arrow.DataType { // each column's type is one digit of try
-			if guessed++; guessed > maxGuessed {
+		before := guessed
+		tries, guessed = 1, nil
+		complete := r.withNulls(settled, func(name string) arrow.DataType { // each column's type is one digit of try
+			if guessed = append(guessed, name); len(guessed) > maxGuessed {
 				return nullTypes[0]
 			}
 			digit := try / tries % len(nullTypes)
 			tries *= len(nullTypes)
 			return nullTypes[digit]
 		})
+		if try > 0 && !slices.Equal(guessed, before) { // a column was missing, or another batch has shown its type
+			complete.Release()
+			try = 0
+			continue
+		}
 		part := processor.Part{Records: func(context.Context) processor.Records {
 			return func(yield func(arrow.RecordBatch, error) bool) { yield(complete, nil) }
 		}}
@@ -164,7 +170,7 @@ func missingColumn(err error) string {
 
 // withNulls adds the columns that earlier record batches have shown the query to need. Columns without values get
 // the type of earlier values, or else the next one from guess.
-func (r *run) withNulls(batch arrow.RecordBatch, guess func() arrow.DataType) arrow.RecordBatch {
+func (r *run) withNulls(batch arrow.RecordBatch, guess func(name string) arrow.DataType) arrow.RecordBatch {
 	fields, columns, rows := batch.Schema().Fields(), slices.Clone(batch.Columns()), int(batch.NumRows())
 	var missing []string
 	for _, name := range r.q.missing.Range {
@@ -189,7 +195,7 @@ func (r *run) withNulls(batch arrow.RecordBatch, guess func() arrow.DataType) ar
 			if latest, ok := r.q.latest.Load(name); ok {
 				like = latest.(arrow.Field)
 			} else {
-				like.Type = guess()
+				like.Type = guess(name)
 			}
 			like.Name, like.Nullable = fields[i].Name, true
 			fields[i], columns[i] = like, array.MakeArrayOfNull(memory.DefaultAllocator, like.Type, rows)

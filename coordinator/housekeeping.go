@@ -34,8 +34,8 @@ const (
 const probes = "probe/"
 
 // createProbe creates an object by which a worker recognizes the store when it opens it directly.
-// It deletes this coordinator's earlier probes. After a failure it goes on trying in the background,
-// and workers use the coordinator meanwhile.
+// It deletes this coordinator's earlier probes. A failed write is retried in the background.
+// Until it succeeds, workers reach the store through the coordinator.
 func (c *Coordinator) createProbe(ctx context.Context) {
 	if c.config.StoreURL == "" {
 		return

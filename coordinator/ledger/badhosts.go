@@ -66,7 +66,8 @@ func (l *Ledger) isBad(b *badHost) bool { return b.doubts > 0 && l.now < b.until
 // isOneOfSeveral reports whether a worker's host may have others beside it: in its pool, or among the workers.
 func (l *Ledger) isOneOfSeveral(w *workers.Worker) bool {
 	isElsewhere := func(other *workers.Worker) bool {
-		return other.Attached && other.Host != "" && other.Host != w.Host || l.isNewHost(other)
+		hasOtherHost := other.Host != "" && other.Host != w.Host
+		return other.Attached && hasOtherHost || l.isNewHost(other)
 	}
 	return w.Host != "" && (l.poolOf(w) != nil || l.fleet.Some(isElsewhere))
 }
@@ -97,7 +98,7 @@ func (p *pool) offersOther(host string) bool {
 	return slices.ContainsFunc(p.UsableHosts, func(h string) bool { return h != host })
 }
 
-// detour is what a pool must do to bring a worker for a batch that is kept from a host.
+// detour tells a pool how to start a worker elsewhere, because a batch must avoid a host.
 type detour struct {
 	host      string // to avoid
 	toReplace string // see ReportPoolResponse.worker_to_replace

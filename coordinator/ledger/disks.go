@@ -44,8 +44,8 @@ func (l *Ledger) withWorker(e attemptError) attemptError {
 	return e
 }
 
-// foundFull reports whether the batch has found a worker's disk full since it last waited for room. That outlasts
-// the exclusion. Otherwise a batch that is slow to fill a disk would move between two full ones for ever.
+// foundFull reports whether the batch has found a worker's disk full since it last waited for room. An expired
+// exclusion still counts. Otherwise a slow batch could alternate between two full workers, and never begin to wait.
 func (t *task) foundFull(w *workers.Worker) bool {
 	return slices.ContainsFunc(t.excluded, func(x exclusion) bool { return x.worker == w.Worker && x.class == plan.ClassNoRoom })
 }

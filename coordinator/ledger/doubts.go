@@ -58,7 +58,7 @@ type stageOnHost struct {
 	host  string
 }
 
-// hostRecord is what a host has done in a stage.
+// hostRecord holds a host's successes and failures in one stage.
 type hostRecord struct {
 	pool       *pool
 	succeeded  bool
@@ -208,7 +208,8 @@ func (l *Ledger) hasOtherHost(t *task, host string) bool {
 	}
 	return slices.ContainsFunc(l.pools, inPool) || l.fleet.Some(func(w *workers.Worker) bool {
 		takesWork := w.Attached && !w.Draining && !w.Cordoned
-		return takesWork && w.Host != host && l.canRun(t, w).Kind == why.Nothing || l.isNewHost(w)
+		runsItElsewhere := takesWork && w.Host != host && l.canRun(t, w).Kind == why.Nothing
+		return runsItElsewhere || l.isNewHost(w)
 	})
 }
 
@@ -251,8 +252,8 @@ func (t *task) hasUnfitWorker() bool {
 
 // postponesLast returns Lease.postpones_last. A function needs no such retry: it gets a last call elsewhere.
 func (l *Ledger) postponesLast(t *task, w *workers.Worker) bool {
-	mayDoubt := t.doubt == nil || t.doubt.isOpen()
-	return t.work.plan.GetRuns() != nil && mayDoubt && l.isOneOfSeveral(w) && l.hasOtherHost(t, w.Host)
+	mayDoubtRun := t.work.plan.GetRuns() != nil && (t.doubt == nil || t.doubt.isOpen())
+	return mayDoubtRun && l.isOneOfSeveral(w) && l.hasOtherHost(t, w.Host)
 }
 
 // blameLoneHost is called with a batch's final error, which may be nil. If only one host has seen the error, it

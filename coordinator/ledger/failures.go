@@ -476,7 +476,8 @@ func (l *Ledger) hasCandidate(t *task, away bool) bool {
 	return l.fleet.Some(func(w *workers.Worker) bool {
 		startingHost := l.cfg.Planner != "" && !t.work.group.plans && w.State() == pb.WorkerState_WORKER_STATE_UNATTACHED
 		reachable := w.Attached || away && (w.Expected || startingHost)
-		if !reachable || w.Draining || w.Cordoned || t.foundFull(w) {
+		takesWork := reachable && !w.Draining && !w.Cordoned
+		if !takesWork || t.foundFull(w) {
 			return false
 		}
 		return w.Session == 0 || l.canRun(t, w).Kind == why.Nothing // its processors are unknown until it attaches

@@ -57,7 +57,7 @@ type Holder struct {
 	config Config
 
 	mu        sync.Mutex
-	files     map[string]*file // by the object's name, including those that are being written
+	files     map[string]*file // by the object's name, including unfinished files
 	bytes     int64            // of the files
 	port      *port            // nil while there is no file
 	jobs      map[uint64]*job

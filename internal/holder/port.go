@@ -71,8 +71,8 @@ const (
 	allowedFor = time.Minute
 )
 
-// askWithin limits the wait for that answer, and allows for a new leader. Without a limit, a holder that has lost
-// its coordinator would stall its readers for ever, because it still answers their pings. Tests shorten it.
+// askWithin limits the wait for that answer, and allows for a new leader. Readers have no limit of their own
+// while the holder answers their pings. Tests shorten it.
 var askWithin = 20 * time.Second
 
 // port serves the outputs to other workers.

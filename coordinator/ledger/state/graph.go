@@ -230,7 +230,8 @@ func (j *Job) release(current int) {
 	retry := j.Retriable() || j.maySetAside()
 	for n := 1; n < min(current, len(j.Stages)-1); n++ {
 		g := j.Stages[n]
-		needed := read[n] || retry && j.continues(n) && !g.Held
+		keptForRetry := retry && j.continues(n) && !g.Held
+		needed := read[n] || keptForRetry
 		if !g.Dropped && !needed && !j.AwaitsClient(n) {
 			j.released = append(j.released, Release{n, g.Done.List})
 			g.dropOutputs()

@@ -72,7 +72,7 @@ func (t podTemplate) setArgs(args []string) error {
 	return fmt.Errorf("the PodTemplate %s needs a container with the name %s", t.Metadata.Name, workerContainer)
 }
 
-// avoid makes the scheduler prefer other nodes. It is no requirement, so that a cluster of one node goes on.
+// avoid makes the scheduler prefer other nodes. A strict rule would block a cluster with only one node.
 func (t podTemplate) avoid(nodes []string) {
 	if len(nodes) == 0 {
 		return

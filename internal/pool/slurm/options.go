@@ -60,7 +60,7 @@ func checkOptions(options []string) error {
 	return nil
 }
 
-// excluding returns the options with a last --exclude, which has the nodes and those that the user excludes.
+// excluding appends an --exclude for the nodes. It repeats the user's excluded nodes, because only the last one counts.
 func excluding(options, nodes []string) []string {
 	if len(nodes) == 0 {
 		return options

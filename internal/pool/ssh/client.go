@@ -191,7 +191,7 @@ func (c *client) start(ctx context.Context, p *process, w worker) error {
 	return writeToken(timedWriter{p.to}, w.token)
 }
 
-// timedWriter allows stepWithin for each piece of a write, so that a slow copy goes on and a stalled one fails.
+// timedWriter gives each piece of a write its own deadline. So a stalled copy fails, but a slow one does not.
 type timedWriter struct{ to *os.File }
 
 func (w timedWriter) Write(b []byte) (n int, _ error) {

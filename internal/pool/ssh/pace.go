@@ -89,7 +89,7 @@ func (p *paced) sendPing() {
 	}()
 }
 
-// resize adapts the window to a round trip, with the most bytes in transit during it and those that it has confirmed.
+// resize adapts the window after a round trip. It takes the peak of the bytes in transit, and the bytes confirmed.
 // A window that is in use doubles with each round trip, until the queue in front of the link is too long.
 func (p *paced) resize(inTransit, gained int64, took time.Duration) {
 	p.fastest = min(p.fastest, took)

@@ -104,7 +104,7 @@ func (p *program) hash(length int64) (string, error) {
 	return fmt.Sprintf("%x", h.Sum(nil)), err
 }
 
-// content returns a line with a size, and then the program from an offset on, in so many bytes.
+// content returns the rest of the program after an offset. A first line gives the number of bytes that follow.
 func (p *program) content(from int64, gzipped bool) (io.Reader, error) {
 	content := io.NewSectionReader(p.file, from, p.bytes-from)
 	if gzipped {

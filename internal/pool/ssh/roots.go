@@ -20,7 +20,7 @@ import (
 const (
 	// othersWithin is how long the first host that answers waits for the others.
 	othersWithin = 5 * time.Second
-	// maxSigns limits the names that a host looks for, and maxNames those that it lists.
+	// A host looks for at most maxSigns names in a data root, and lists at most maxNames.
 	maxSigns, maxNames = 20, 1000
 )
 

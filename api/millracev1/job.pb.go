@@ -1301,13 +1301,21 @@ type Kafka struct {
 	Topics []string `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
 	// A consumer group that gets the job's offsets, for monitoring.
 	Group string `protobuf:"bytes,3,opt,name=group,proto3" json:"group,omitempty"`
-	// Connect with TLS.
-	Tls bool `protobuf:"varint,4,opt,name=tls,proto3" json:"tls,omitempty"`
-	// The SASL user. The password comes from MILLRACE_KAFKA_PASSWORD, or on a worker from
-	// `--allow-connect`.
+	// Connect with TLS. Default: only if the broker has a certificate or a CA, or if a login goes to
+	// another machine.
+	Tls *bool `protobuf:"varint,4,opt,name=tls,proto3,oneof" json:"tls,omitempty"`
+	// The SASL user, or OAuth's client ID. The password comes from MILLRACE_KAFKA_PASSWORD, or on a
+	// worker from `--allow-connect`.
 	User string `protobuf:"bytes,5,opt,name=user,proto3" json:"user,omitempty"`
-	// PLAIN (the default), SCRAM-SHA-256 or SCRAM-SHA-512.
+	// PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER. Default: PLAIN, or OAUTHBEARER with `token_url`.
 	Mechanism string `protobuf:"bytes,6,opt,name=mechanism,proto3" json:"mechanism,omitempty"`
+	// The OAuth endpoint that gives a token for the client ID and its secret. The secret comes from
+	// MILLRACE_OAUTH_PASSWORD, or on a worker from `--allow-connect`.
+	TokenUrl string `protobuf:"bytes,440,opt,name=token_url,json=tokenUrl,proto3" json:"token_url,omitempty"`
+	// The scopes of the OAuth token, separated by spaces.
+	Scope string `protobuf:"bytes,441,opt,name=scope,proto3" json:"scope,omitempty"`
+	// SASL extensions that the broker gets with the OAuth token, as NAME=VALUE.
+	Extensions []string `protobuf:"bytes,442,rep,name=extensions,proto3" json:"extensions,omitempty"`
 	// The column that becomes the message key.
 	Key string `protobuf:"bytes,7,opt,name=key,proto3" json:"key,omitempty"`
 	// Read only these partitions of each topic. Default: all.
@@ -1368,8 +1376,8 @@ func (x *Kafka) GetGroup() string {
 }
 
 func (x *Kafka) GetTls() bool {
-	if x != nil {
-		return x.Tls
+	if x != nil && x.Tls != nil {
+		return *x.Tls
 	}
 	return false
 }
@@ -1386,6 +1394,27 @@ func (x *Kafka) GetMechanism() string {
 		return x.Mechanism
 	}
 	return ""
+}
+
+func (x *Kafka) GetTokenUrl() string {
+	if x != nil {
+		return x.TokenUrl
+	}
+	return ""
+}
+
+func (x *Kafka) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+func (x *Kafka) GetExtensions() []string {
+	if x != nil {
+		return x.Extensions
+	}
+	return nil
 }
 
 func (x *Kafka) GetKey() string {
@@ -2526,7 +2555,10 @@ type PostgresSink struct {
 	// A row replaces an earlier row with the same values in these columns.
 	Key []string `protobuf:"bytes,3,rep,name=key,proto3" json:"key,omitempty"`
 	// What happens to the table's rows: append or overwrite. A stream always appends.
-	IfExists      IfExists `protobuf:"varint,4,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
+	IfExists IfExists `protobuf:"varint,4,opt,name=if_exists,json=ifExists,proto3,enum=millrace.v1.IfExists" json:"if_exists,omitempty"`
+	// A BOOLEAN column of the result. A row in which it is true deletes the table's row with its
+	// `key`. The column is not stored. Also as `?delete=COLUMN` in the URL.
+	Delete        string `protobuf:"bytes,440,opt,name=delete,proto3" json:"delete,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2587,6 +2619,13 @@ func (x *PostgresSink) GetIfExists() IfExists {
 		return x.IfExists
 	}
 	return IfExists_IF_EXISTS_UNSPECIFIED
+}
+
+func (x *PostgresSink) GetDelete() string {
+	if x != nil {
+		return x.Delete
+	}
+	return ""
 }
 
 // Result files in a folder.
@@ -3127,19 +3166,25 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x11_max_record_bytesB\x14\n" +
 	"\x12_hive_partitioning\")\n" +
 	"\tValueList\x12\x1c\n" +
-	"\x06values\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x01R\x06values\"\x85\x02\n" +
+	"\x06values\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x01R\x06values\"\xfa\x02\n" +
 	"\x05Kafka\x12\x1e\n" +
 	"\abrokers\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x06R\abrokers\x12\x1c\n" +
 	"\x06topics\x18\x02 \x03(\tB\x04\xc8\xf3\x18\x06R\x06topics\x12 \n" +
 	"\x05group\x18\x03 \x01(\tB\n" +
-	"\xc8\xf3\x18\x05\xd2\xf3\x18\x02\x022R\x05group\x12\x16\n" +
-	"\x03tls\x18\x04 \x01(\bB\x04\xc8\xf3\x18\x06R\x03tls\x12\x18\n" +
+	"\xc8\xf3\x18\x05\xd2\xf3\x18\x02\x022R\x05group\x12\x1b\n" +
+	"\x03tls\x18\x04 \x01(\bB\x04\xc8\xf3\x18\x06H\x00R\x03tls\x88\x01\x01\x12\x18\n" +
 	"\x04user\x18\x05 \x01(\tB\x04\xc8\xf3\x18\x06R\x04user\x12\"\n" +
-	"\tmechanism\x18\x06 \x01(\tB\x04\xc8\xf3\x18\x06R\tmechanism\x12\x1b\n" +
+	"\tmechanism\x18\x06 \x01(\tB\x04\xc8\xf3\x18\x06R\tmechanism\x12\"\n" +
+	"\ttoken_url\x18\xb8\x03 \x01(\tB\x04\xc8\xf3\x18\x06R\btokenUrl\x12\x1b\n" +
+	"\x05scope\x18\xb9\x03 \x01(\tB\x04\xc8\xf3\x18\x06R\x05scope\x12%\n" +
+	"\n" +
+	"extensions\x18\xba\x03 \x03(\tB\x04\xc8\xf3\x18\x06R\n" +
+	"extensions\x12\x1b\n" +
 	"\x03key\x18\a \x01(\tB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x013R\x03key\x12)\n" +
 	"\n" +
 	"partitions\x18\b \x03(\rB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\n" +
-	"partitions\">\n" +
+	"partitionsB\x06\n" +
+	"\x04_tls\">\n" +
 	"\fIntegerRange\x12\x18\n" +
 	"\x04from\x18\x01 \x01(\x03B\x04\xc8\xf3\x18\x01R\x04from\x12\x14\n" +
 	"\x02to\x18\x02 \x01(\x03B\x04\xc8\xf3\x18\x01R\x02to\"\xa8\x06\n" +
@@ -3268,12 +3313,13 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03url\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x03url\x12\x16\n" +
 	"\x03key\x18\x02 \x03(\tB\x04\xc8\xf3\x18\x03R\x03key\x128\n" +
 	"\x04hold\x18\x03 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x04hold\x12<\n" +
-	"\x06repeat\x18\x04 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x06repeat\"\x94\x01\n" +
+	"\x06repeat\x18\x04 \x01(\v2\x19.google.protobuf.DurationB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x01\x02R\x06repeat\"\xb3\x01\n" +
 	"\fPostgresSink\x12\x16\n" +
 	"\x03url\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x03url\x12\x1a\n" +
 	"\x05table\x18\x02 \x01(\tB\x04\xc8\xf3\x18\x03R\x05table\x12\x16\n" +
 	"\x03key\x18\x03 \x03(\tB\x04\xc8\xf3\x18\x03R\x03key\x128\n" +
-	"\tif_exists\x18\x04 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\"\xb1\x03\n" +
+	"\tif_exists\x18\x04 \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\x12\x1d\n" +
+	"\x06delete\x18\xb8\x03 \x01(\tB\x04\xc8\xf3\x18\x03R\x06delete\"\xb1\x03\n" +
 	"\bFileSink\x12\x1c\n" +
 	"\x06folder\x18\x01 \x01(\tB\x04\xc8\xf3\x18\x03R\x06folder\x128\n" +
 	"\tif_exists\x18\a \x01(\x0e2\x15.millrace.v1.IfExistsB\x04\xc8\xf3\x18\x03R\bifExists\x12!\n" +
@@ -3504,6 +3550,7 @@ func file_millrace_v1_job_proto_init() {
 		(*Since_Age)(nil),
 	}
 	file_millrace_v1_job_proto_msgTypes[3].OneofWrappers = []any{}
+	file_millrace_v1_job_proto_msgTypes[5].OneofWrappers = []any{}
 	file_millrace_v1_job_proto_msgTypes[7].OneofWrappers = []any{}
 	file_millrace_v1_job_proto_msgTypes[8].OneofWrappers = []any{
 		(*Stage_Sql)(nil),

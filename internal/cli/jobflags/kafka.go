@@ -89,7 +89,8 @@ func setKafkaParameter(k *pb.Kafka, name, value string) (err error) {
 	case "mechanism":
 		k.Mechanism = value
 	case "tls":
-		if k.Tls, err = strconv.ParseBool(value); err != nil {
+		k.Tls = new(false)
+		if *k.Tls, err = strconv.ParseBool(value); err != nil {
 			return errors.New("in a Kafka URL, write tls=true or tls=false")
 		}
 	case "partitions":

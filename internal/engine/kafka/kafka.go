@@ -8,7 +8,6 @@ import (
 	"crypto/tls"
 	"fmt"
 	"net"
-	"os"
 	"strconv"
 	"strings"
 	"time"
@@ -23,9 +22,6 @@ import (
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 )
-
-// passwordVariable holds the password in a process that runs its own user's job.
-const passwordVariable = "MILLRACE_KAFKA_PASSWORD"
 
 // patience is how long brokers have to answer.
 const patience = 10 * time.Second
@@ -90,10 +86,11 @@ func (c cluster) probe(ctx context.Context, options []kgo.Opt) error {
 }
 
 func (c cluster) check(address string) error {
-	if c.rules != nil && c.spec.GetUser() != "" && c.rules.Password(address) == "" {
-		return processor.Unable("this worker has no password for the broker %s: its operator can give one with --allow-connect %[1]s=VARIABLE", address)
+	access, err := c.rules.Access(network.Kafka, address)
+	if err == nil && c.spec.GetUser() != "" {
+		_, err = access.Password(c.spec.GetTls())
 	}
-	return c.rules.Check(address)
+	return err
 }
 
 func (c cluster) dial(ctx context.Context, protocol, address string) (net.Conn, error) {
@@ -111,10 +108,15 @@ func (c cluster) Name() string { return cmp.Or(strings.ToUpper(c.spec.GetMechani
 
 // Authenticate logs in to one broker with that broker's password.
 func (c cluster) Authenticate(ctx context.Context, address string) (sasl.Session, []byte, error) {
-	if c.rules == nil {
-		return c.mechanism(os.Getenv(passwordVariable)).Authenticate(ctx, address)
+	access, err := c.rules.Access(network.Kafka, address)
+	if err != nil {
+		return nil, nil, err
 	}
-	return c.mechanism(c.rules.Password(address)).Authenticate(ctx, address)
+	password, err := access.Password(c.spec.GetTls())
+	if err != nil {
+		return nil, nil, err
+	}
+	return c.mechanism(password).Authenticate(ctx, address)
 }
 
 // mechanism returns nil if the job names an unknown mechanism.

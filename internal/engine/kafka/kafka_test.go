@@ -13,6 +13,7 @@ import (
 )
 
 func TestBrokersMustBeAllowed(t *testing.T) {
+	const passwordVariable = "MILLRACE_KAFKA_PASSWORD"
 	t.Setenv(passwordVariable, "secret")
 	brokers, err := kfake.NewCluster(kfake.NumBrokers(2), kfake.EnableSASL(), kfake.Superuser("PLAIN", "me", "secret"))
 	if err != nil {

@@ -1,11 +1,14 @@
-// Package network decides which addresses a worker connects to for a job, and which
-// password belongs to each. It covers Kafka, PostgreSQL and webhooks. It doesn't restrict
-// the connections that a job's own programs make.
+// Package network decides which addresses a worker connects to for a job, and which password and
+// certificate belong to each. It covers Kafka, PostgreSQL and HTTP servers. It doesn't restrict the
+// connections that a job's own programs make.
 package network
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"net"
+	"net/url"
 	"os"
 	"strconv"
 	"strings"
@@ -19,29 +22,85 @@ const anyAddress = "*"
 // Rules are the addresses that the operator allows. A nil *Rules allows every address: it is
 // for a process that runs its own user's job.
 type Rules struct {
-	passwords map[string]string // by allowed address; empty for no password
+	allowed map[string]Access // by address
 }
 
-// Parse reads entries of the form ADDRESS or ADDRESS=VARIABLE. An address is HOST:PORT, the
-// path of a Unix socket, or *. The environment variable holds the address's password.
+// Service is a kind of server. In a process that runs its own user's job, it selects the
+// environment variables MILLRACE_<service>_PASSWORD, _CERT, _KEY and _CA.
+type Service string
+
+// The services.
+const (
+	Kafka    Service = "KAFKA"
+	OAuth    Service = "OAUTH"
+	Postgres Service = "POSTGRES"
+	Registry Service = "REGISTRY"
+	Webhook  Service = "WEBHOOK"
+)
+
+// Parse reads entries of the form ADDRESS[=VARIABLE][?PARAMETERS]. An address is HOST:PORT, the path of a
+// Unix socket, or *. The environment variable holds the address's password. Entries for one address add up.
 func Parse(entries []string) (*Rules, error) {
-	r := &Rules{passwords: map[string]string{}}
+	r := &Rules{allowed: map[string]Access{}}
 	for _, entry := range entries {
-		address, variable, hasPassword := strings.Cut(entry, "=")
-		password := os.Getenv(variable)
-		switch {
-		case address != anyAddress && !isSocket(address) && !isHostPort(address):
-			return nil, fmt.Errorf("--allow-connect %s: write HOST:PORT, the path of a Unix socket, or *", address)
-		case hasPassword && address == anyAddress:
-			return nil, fmt.Errorf("--allow-connect %s: a password belongs to one address: write HOST:PORT=VARIABLE", address)
-		case hasPassword && password == "": // The text after = may be a password, so don't print it.
-			return nil, fmt.Errorf("--allow-connect %s: the text after = must name an environment variable that holds the password", address)
+		rule, parameters, _ := strings.Cut(entry, "?")
+		address, _, _ := strings.Cut(rule, "=")
+		if err := r.add(address, rule, parameters); err != nil {
+			return nil, fmt.Errorf("--allow-connect %s: %w", address, err) // the rest may be a password
 		}
-		if r.passwords[address] == "" {
-			r.passwords[address] = password
+	}
+	for address, a := range r.allowed {
+		if err := r.complete(a); err != nil {
+			return nil, fmt.Errorf("--allow-connect %s: %w", address, err)
 		}
 	}
 	return r, nil
+}
+
+func (r *Rules) add(address, rule, parameters string) error {
+	_, variable, hasPassword := strings.Cut(rule, "=")
+	password := os.Getenv(variable)
+	switch {
+	case address != anyAddress && !isSocket(address) && !isHostPort(address):
+		return errors.New("write HOST:PORT, the path of a Unix socket, or *")
+	case address == anyAddress && (hasPassword || parameters != ""):
+		return errors.New("a password or a certificate belongs to one address: write HOST:PORT in place of *")
+	case hasPassword && password == "":
+		return errors.New("the text after = must name an environment variable that holds the password")
+	}
+	a := r.allowed[address]
+	a.address, a.password = address, cmp.Or(a.password, password)
+	fields := map[string]*string{"cert": &a.cert, "key": &a.key, "ca": &a.ca, "token_url": &a.tokenURL}
+	for parameter := range strings.SplitSeq(parameters, "&") {
+		switch name, value, _ := strings.Cut(parameter, "="); {
+		case parameter == "tls=false":
+			a.cleartext = true
+		case fields[name] != nil && value != "":
+			*fields[name] = value
+		case parameter != "":
+			return errors.New("after ?, write cert=FILE, key=FILE, ca=FILE, token_url=URL or tls=false, with & between them")
+		}
+	}
+	r.allowed[address] = a
+	return nil
+}
+
+// complete checks an address's files, and reserves the password of its token endpoint.
+func (r *Rules) complete(a Access) error {
+	if _, err := a.TLS(); err != nil || a.tokenURL == "" {
+		return err
+	}
+	to, err := url.Parse(a.tokenURL)
+	if err != nil || to.Hostname() == "" {
+		return errors.New("write token_url=https://host/path")
+	}
+	endpoint := r.allowed[AddressOf(to)]
+	if endpoint.password == "" {
+		return fmt.Errorf("its token_url needs the client's secret: add --allow-connect %s=VARIABLE", AddressOf(to))
+	}
+	endpoint.givesTokens = true
+	r.allowed[endpoint.address] = endpoint
+	return nil
 }
 
 func isSocket(address string) bool { return strings.HasPrefix(address, "/") }
@@ -52,19 +111,28 @@ func isHostPort(address string) bool {
 	return err == nil && badPort == nil && number > 0 && host != "" && !strings.ContainsAny(host, "*/@")
 }
 
-// Check returns an error unless the address is allowed. Addresses are compared byte by byte,
-// before any name is resolved: a client may control what its own names resolve to.
-func (r *Rules) Check(address string) error {
+// Access returns what belongs to an address, or an error unless the address is allowed. Addresses are compared
+// byte by byte, before any name is resolved: a client may control what its own names resolve to.
+func (r *Rules) Access(service Service, address string) (Access, error) {
 	if r == nil {
-		return nil
+		return ownAccess(service, address), nil
 	}
-	_, named := r.passwords[address]
-	_, all := r.passwords[anyAddress]
-	if named || all && !isSocket(address) {
-		return nil
+	a, named := r.allowed[address]
+	if _, all := r.allowed[anyAddress]; !named && (!all || isSocket(address)) {
+		return Access{}, processor.Unable("this worker may not connect to %s: its operator can allow that with --allow-connect %[1]s", address)
 	}
-	return processor.Unable("this worker may not connect to %s: its operator can allow that with --allow-connect %[1]s", address)
+	if a.givesTokens && service != OAuth { // With the secret, a job could ask for a token in another way.
+		a = Access{ca: a.ca}
+	}
+	a.address = address
+	return a, nil
 }
 
-// Password returns the password that the operator gave for an address, or "".
-func (r *Rules) Password(address string) string { return r.passwords[address] }
+// ownAccess reads a service's environment variables.
+func ownAccess(service Service, address string) Access {
+	prefix := "MILLRACE_" + string(service) + "_"
+	return Access{
+		address: address, variables: prefix, cleartext: true,
+		password: os.Getenv(prefix + "PASSWORD"), cert: os.Getenv(prefix + "CERT"), key: os.Getenv(prefix + "KEY"), ca: os.Getenv(prefix + "CA"),
+	}
+}

@@ -26,8 +26,8 @@ func TestRules(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := r.Check(c.address); (err == nil) != c.allowed || r.Password(c.address) != c.password {
-			t.Errorf("%+v: %v, password %q", c, err, r.Password(c.address))
+		if a, err := r.Access(Postgres, c.address); (err == nil) != c.allowed || a.password != c.password {
+			t.Errorf("%+v: %v, password %q", c, err, a.password)
 		}
 	}
 	for _, entry := range []string{"db", "db:0", ":1", "*:1", "*=SECRET", "db:1=", "db:1=hunter2"} {

@@ -51,17 +51,17 @@ func configOf(rules *network.Rules, text string) (*pgx.ConnConfig, error) {
 // checkHosts checks every host that the driver may try, and returns their common password.
 func checkHosts(rules *network.Rules, config *pgx.ConnConfig) (password string, err error) {
 	_, first := pgconn.NetworkAddress(config.Host, config.Port)
-	if err := rules.Check(first); err != nil {
-		return "", err
-	}
-	for _, fallback := range config.Fallbacks {
-		_, address := pgconn.NetworkAddress(fallback.Host, fallback.Port)
-		if err := rules.Check(address); err != nil {
+	for i, host := range append([]*pgconn.FallbackConfig{{Host: config.Host, Port: config.Port}}, config.Fallbacks...) {
+		_, address := pgconn.NetworkAddress(host.Host, host.Port)
+		access, err := rules.Access(network.Postgres, address)
+		if err != nil {
 			return "", err
 		}
-		if rules.Password(address) != rules.Password(first) {
+		own, _ := access.Password(true)
+		if i > 0 && own != password {
 			return "", processor.Unable("sink.postgres.url names %s and %s, which have different passwords on this worker (--allow-connect)", first, address)
 		}
+		password = own
 	}
-	return rules.Password(first), nil
+	return password, nil
 }

@@ -3,7 +3,6 @@ package webhook
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
@@ -12,7 +11,6 @@ import (
 	"io"
 	"log/slog"
 	"maps"
-	"net"
 	"net/http"
 	"net/url"
 	"slices"
@@ -43,7 +41,7 @@ type Webhook struct {
 	alerts map[string]*alert
 	now    time.Time // of the last window
 	failed time.Time // of the last failed request; zero if there is none
-	client http.Client
+	client *network.Client
 	sink.Rejects
 }
 
@@ -85,8 +83,9 @@ func (w *Webhook) Fence(ctx context.Context) ([]byte, error) {
 	if w.alerts == nil {
 		w.alerts = map[string]*alert{}
 	}
-	w.client.Timeout = sendWithin
-	w.client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse } // a redirect could lead to any address
+	if w.client == nil {
+		w.client = w.Network.Client(network.Webhook, sendWithin)
+	}
 	return w.Last(ctx)
 }
 
@@ -102,12 +101,8 @@ func (w *Webhook) address() (*url.URL, string, error) {
 	if err != nil {
 		return nil, "", processor.Fatal("sink.webhook.url can't be read: write https://host/path")
 	}
-	port := "443"
-	if to.Scheme == "http" {
-		port = "80"
-	}
-	address := net.JoinHostPort(to.Hostname(), cmp.Or(to.Port(), port))
-	return to, address, w.Network.Check(address)
+	_, err = w.Network.Access(network.Webhook, network.AddressOf(to))
+	return to, network.AddressOf(to), err
 }
 
 // Remember returns the current alerts.
@@ -241,9 +236,6 @@ func (w *Webhook) post(ctx context.Context, r request, identity string) error {
 	post.Header.Set("Content-Type", "application/json")
 	post.Header.Set("Idempotency-Key", fmt.Sprintf("%x", sha256.Sum256([]byte(w.Job+" "+identity)))[:32])
 	answer, err := w.client.Do(post)
-	if of, is := errors.AsType[*url.Error](err); is {
-		return of.Err // the address may be a secret
-	}
 	if err != nil {
 		return err
 	}
@@ -292,6 +284,8 @@ func (w *Webhook) rows(r *sink.Results) (map[string]json.RawMessage, error) {
 
 // Close closes the idle connections.
 func (w *Webhook) Close() error {
-	w.client.CloseIdleConnections()
+	if w.client != nil {
+		w.client.CloseIdleConnections()
+	}
 	return nil
 }

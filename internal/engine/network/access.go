@@ -1,0 +1,124 @@
+package network
+
+import (
+	"cmp"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"os"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Access holds what belongs to one allowed address.
+type Access struct {
+	address       string
+	password      string
+	cert, key, ca string // PEM files
+	tokenURL      string // the only endpoint whose tokens this address gets
+	givesTokens   bool   // some address's tokenURL is here
+	cleartext     bool   // the owner of the secrets lets jobs send them without TLS
+	variables     string // the prefix of the environment variables that set the fields; empty on a worker
+}
+
+// HasPassword reports whether the address has a password.
+func (a Access) HasPassword() bool { return a.password != "" }
+
+// HasCertificates reports whether the address has a client certificate or a CA.
+func (a Access) HasCertificates() bool { return a.cert != "" || a.ca != "" }
+
+// IsLocal reports whether connections to the address stay on this machine.
+func (a Access) IsLocal() bool {
+	host, _, _ := net.SplitHostPort(a.address)
+	return isSocket(a.address) || host == "localhost" || net.ParseIP(host).IsLoopback()
+}
+
+// Password returns the address's password, for a connection with or without TLS.
+func (a Access) Password(withTLS bool) (string, error) {
+	if a.password == "" {
+		return "", processor.Unable("there is no password for %s: %s", a.address, a.PasswordRemedy())
+	}
+	if err := a.checkEncrypted(withTLS); err != nil {
+		return "", err
+	}
+	return a.password, nil
+}
+
+// CheckToken returns an error unless the address may get tokens from this URL. The whole URL counts, because
+// other paths on its host may belong to other tenants.
+func (a Access) CheckToken(url string, withTLS bool) error {
+	if a.variables == "" && url != a.tokenURL {
+		return processor.Unable("this worker sends no tokens from that token_url to %s: its operator can allow that with --allow-connect '%[1]s?token_url=%s'", a.address, url)
+	}
+	return a.checkEncrypted(withTLS)
+}
+
+func (a Access) checkEncrypted(withTLS bool) error {
+	if withTLS || a.cleartext || a.IsLocal() {
+		return nil
+	}
+	return processor.Unable("this worker logs in to %s only with TLS: use TLS in the job, or its operator can add --allow-connect '%[1]s?tls=false'", a.address)
+}
+
+// PasswordRemedy says how to give the address its password.
+func (a Access) PasswordRemedy() string {
+	if a.variables != "" {
+		return "set " + a.variables + "PASSWORD"
+	}
+	return "the worker needs --allow-connect " + a.address + "=VARIABLE"
+}
+
+// FilesRemedy says how to give the address some of the files cert, key and ca.
+func (a Access) FilesRemedy(names ...string) string {
+	if a.variables != "" {
+		return "set " + a.variables + strings.ToUpper(strings.Join(names, " and "+a.variables))
+	}
+	return fmt.Sprintf("the worker needs --allow-connect '%s?%s=FILE'", a.address, strings.Join(names, "=FILE&"))
+}
+
+// TLS returns the settings for one connection. It reads the files each time, so renewed certificates need no restart.
+func (a Access) TLS() (*tls.Config, error) {
+	config := &tls.Config{MinVersion: tls.VersionTLS12}
+	config.ServerName, _, _ = net.SplitHostPort(a.address)
+	if a.ca != "" {
+		text, err := os.ReadFile(a.ca)
+		if err != nil {
+			return nil, processor.Unable("read the CA of %s: %v", a.address, err)
+		}
+		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(text) {
+			return nil, processor.Unable("the CA of %s: %s has no certificate in PEM format: convert it with openssl or keytool", a.address, a.ca)
+		}
+	}
+	if a.cert != "" || a.key != "" {
+		pair, err := tls.LoadX509KeyPair(a.cert, cmp.Or(a.key, a.cert))
+		if err != nil {
+			return nil, processor.Unable("read the client certificate for %s: %v: give it and its key in PEM format, without a passphrase", a.address, err)
+		}
+		// Offer it even if the server lists other issuers, so that the server says what is wrong.
+		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
+	}
+	return config, nil
+}
+
+// Explain adds the remedy to an error of TLS. It returns other errors unchanged.
+func (a Access) Explain(err error) error {
+	_, unknownCA := errors.AsType[x509.UnknownAuthorityError](err)
+	_, otherName := errors.AsType[x509.HostnameError](err)
+	_, notTLS := errors.AsType[tls.RecordHeaderError](err)
+	alert, _ := errors.AsType[*net.OpError](err)
+	switch {
+	case unknownCA:
+		return processor.Unable("the certificate of %s is from an unknown CA: %s", a.address, a.FilesRemedy("ca"))
+	case otherName:
+		return processor.Unable("connect to %s: %v: use a name that is in the certificate", a.address, err)
+	case notTLS, errors.Is(err, http.ErrSchemeMismatch):
+		return processor.Unable("%s answers without TLS: check the port", a.address)
+	case alert != nil && alert.Op == "remote error" && strings.Contains(alert.Err.Error(), "certificate"):
+		return processor.Unable("%s needs a valid client certificate from a CA that it trusts (%v): %s", a.address, alert.Err, a.FilesRemedy("cert", "key"))
+	}
+	return err
+}

@@ -246,7 +246,8 @@ type Event_ProgramOutput struct {
 
 type Event_DeadLetter struct {
 	// A record that the job set aside. These events come after the job has ended, because a restart
-	// can change them. Until then, `progress` has their count and the first 20.
+	// can change them. Until then, `progress` has their count and the first 20. A stream's events come
+	// with each checkpoint.
 	DeadLetter *DeadLetter `protobuf:"bytes,7,opt,name=dead_letter,json=deadLetter,proto3,oneof"`
 }
 

@@ -127,7 +127,8 @@ type Job struct {
 	User string `protobuf:"bytes,11,opt,name=user,proto3" json:"user,omitempty"`
 	// The result is kept, and can be read repeatedly.
 	Kept bool `protobuf:"varint,12,opt,name=kept,proto3" json:"kept,omitempty"`
-	// When the ended job and its result are deleted; absent while its bookmark keeps it.
+	// When the ended job and its result are deleted. It is absent while its bookmark keeps it, and for a failed
+	// stream that RetryJob can continue.
 	Expires *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=expires,proto3" json:"expires,omitempty"`
 	// The size of the kept result.
 	ResultBytes int64 `protobuf:"varint,14,opt,name=result_bytes,json=resultBytes,proto3" json:"result_bytes,omitempty"`
@@ -3069,7 +3070,9 @@ type ReadDeadLettersRequest struct {
 	// were retried or dropped since.
 	Version *uint64 `protobuf:"fixed64,2,opt,name=version,proto3,oneof" json:"version,omitempty"`
 	// See GetJobRequest.allow_stale. Such a read is for display, so the job's secrets are masked.
-	AllowStale    bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
+	AllowStale bool `protobuf:"varint,3,opt,name=allow_stale,json=allowStale,proto3" json:"allow_stale,omitempty"`
+	// To read only new letters: `next` of the last page that the reader has.
+	From          int64 `protobuf:"varint,410,opt,name=from,proto3" json:"from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3125,13 +3128,22 @@ func (x *ReadDeadLettersRequest) GetAllowStale() bool {
 	return false
 }
 
+func (x *ReadDeadLettersRequest) GetFrom() int64 {
+	if x != nil {
+		return x.From
+	}
+	return 0
+}
+
 // ReadDeadLettersResponse is a page of a job's dead letters.
 type ReadDeadLettersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The records.
 	Letters []*DeadLetter `protobuf:"bytes,1,rep,name=letters,proto3" json:"letters,omitempty"`
 	// Identifies the list of letters. It stays the same while letters are only added.
-	Version       uint64 `protobuf:"fixed64,2,opt,name=version,proto3" json:"version,omitempty"`
+	Version uint64 `protobuf:"fixed64,2,opt,name=version,proto3" json:"version,omitempty"`
+	// The position after the page's last letter, for ReadDeadLettersRequest.from.
+	Next          int64 `protobuf:"varint,410,opt,name=next,proto3" json:"next,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3176,6 +3188,13 @@ func (x *ReadDeadLettersResponse) GetLetters() []*DeadLetter {
 func (x *ReadDeadLettersResponse) GetVersion() uint64 {
 	if x != nil {
 		return x.Version
+	}
+	return 0
+}
+
+func (x *ReadDeadLettersResponse) GetNext() int64 {
+	if x != nil {
+		return x.Next
 	}
 	return 0
 }
@@ -4208,17 +4227,19 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04more\x18\x02 \x01(\bR\x04more\"'\n" +
 	"\x15RemoveBookmarkRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x18\n" +
-	"\x16RemoveBookmarkResponse\"t\n" +
+	"\x16RemoveBookmarkResponse\"\x89\x01\n" +
 	"\x16ReadDeadLettersRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
 	"\aversion\x18\x02 \x01(\x06H\x00R\aversion\x88\x01\x01\x12\x1f\n" +
 	"\vallow_stale\x18\x03 \x01(\bR\n" +
-	"allowStaleB\n" +
+	"allowStale\x12\x13\n" +
+	"\x04from\x18\x9a\x03 \x01(\x03R\x04fromB\n" +
 	"\n" +
-	"\b_version\"f\n" +
+	"\b_version\"{\n" +
 	"\x17ReadDeadLettersResponse\x121\n" +
 	"\aletters\x18\x01 \x03(\v2\x17.millrace.v1.DeadLetterR\aletters\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x06R\aversion\"(\n" +
+	"\aversion\x18\x02 \x01(\x06R\aversion\x12\x13\n" +
+	"\x04next\x18\x9a\x03 \x01(\x03R\x04next\"(\n" +
 	"\x16DropDeadLettersRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x19\n" +
 	"\x17DropDeadLettersResponse\"\x93\x04\n" +

@@ -101,7 +101,7 @@ type JobServiceClient interface {
 	// DropDeadLetters deletes a job's dead letters.
 	DropDeadLetters(ctx context.Context, in *DropDeadLettersRequest, opts ...grpc.CallOption) (*DropDeadLettersResponse, error)
 	// RetryJob continues a job that has ended. Finished batches stay finished; failed,
-	// set-aside and unfinished ones run. If the retry of a PARTIAL job fails, the job is FAILED,
+	// set-aside and unfinished ones run. A stream continues from its checkpoint. If the retry of a PARTIAL job fails, the job is FAILED,
 	// and keeps its earlier result. FAILED_PRECONDITION: the job is not retriable, or a later job has
 	// written its output. PERMISSION_DENIED: only the job's owner may change variables, code and labels.
 	RetryJob(ctx context.Context, in *RetryJobRequest, opts ...grpc.CallOption) (*RetryJobResponse, error)
@@ -418,7 +418,7 @@ type JobServiceServer interface {
 	// DropDeadLetters deletes a job's dead letters.
 	DropDeadLetters(context.Context, *DropDeadLettersRequest) (*DropDeadLettersResponse, error)
 	// RetryJob continues a job that has ended. Finished batches stay finished; failed,
-	// set-aside and unfinished ones run. If the retry of a PARTIAL job fails, the job is FAILED,
+	// set-aside and unfinished ones run. A stream continues from its checkpoint. If the retry of a PARTIAL job fails, the job is FAILED,
 	// and keeps its earlier result. FAILED_PRECONDITION: the job is not retriable, or a later job has
 	// written its output. PERMISSION_DENIED: only the job's owner may change variables, code and labels.
 	RetryJob(context.Context, *RetryJobRequest) (*RetryJobResponse, error)

@@ -1294,7 +1294,12 @@ type StreamStatus struct {
 	// The slots that run its steps now, with the keeper's.
 	Executors uint32 `protobuf:"varint,13,opt,name=executors,proto3" json:"executors,omitempty"`
 	// The part that limits the stream's speed.
-	Limit         StreamLimit `protobuf:"varint,14,opt,name=limit,proto3,enum=millrace.v1.StreamLimit" json:"limit,omitempty"`
+	Limit StreamLimit `protobuf:"varint,14,opt,name=limit,proto3,enum=millrace.v1.StreamLimit" json:"limit,omitempty"`
+	// The records that were set aside. Unlike Counters.records_skipped, it doesn't wait for a checkpoint.
+	BadRecords int64 `protobuf:"varint,410,opt,name=bad_records,json=badRecords,proto3" json:"bad_records,omitempty"`
+	// The keeper's latest notes about lost records, fields and state, the oldest first; at most 20. Clients
+	// find them in Job.notes, and not here.
+	Notes         []*Note `protobuf:"bytes,411,rep,name=notes,proto3" json:"notes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1425,6 +1430,20 @@ func (x *StreamStatus) GetLimit() StreamLimit {
 		return x.Limit
 	}
 	return StreamLimit_STREAM_LIMIT_UNSPECIFIED
+}
+
+func (x *StreamStatus) GetBadRecords() int64 {
+	if x != nil {
+		return x.BadRecords
+	}
+	return 0
+}
+
+func (x *StreamStatus) GetNotes() []*Note {
+	if x != nil {
+		return x.Notes
+	}
+	return nil
 }
 
 // StreamPartition is the progress in one followed file or Kafka partition.
@@ -1654,7 +1673,7 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\rR\x05stage\x12\x12\n" +
 	"\x04from\x18\x03 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x04 \x01(\x03R\x02to\"\xa8\x05\n" +
+	"\x02to\x18\x04 \x01(\x03R\x02to\"\xf4\x05\n" +
 	"\fStreamStatus\x12+\n" +
 	"\x03lag\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x03lag\x121\n" +
 	"\x06target\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06target\x128\n" +
@@ -1677,7 +1696,10 @@ const file_millrace_v1_status_proto_rawDesc = "" +
 	"\awindows\x18\v \x03(\v2\x19.millrace.v1.ClosedWindowR\awindows\x12!\n" +
 	"\fwanted_slots\x18\f \x01(\rR\vwantedSlots\x12\x1c\n" +
 	"\texecutors\x18\r \x01(\rR\texecutors\x12.\n" +
-	"\x05limit\x18\x0e \x01(\x0e2\x18.millrace.v1.StreamLimitR\x05limit\"\x8e\x01\n" +
+	"\x05limit\x18\x0e \x01(\x0e2\x18.millrace.v1.StreamLimitR\x05limit\x12 \n" +
+	"\vbad_records\x18\x9a\x03 \x01(\x03R\n" +
+	"badRecords\x12(\n" +
+	"\x05notes\x18\x9b\x03 \x03(\v2\x11.millrace.v1.NoteR\x05notes\"\x8e\x01\n" +
 	"\x0fStreamPartition\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\abacklog\x18\x02 \x01(\x03R\abacklog\x129\n" +
@@ -1785,14 +1807,15 @@ var file_millrace_v1_status_proto_depIdxs = []int32{
 	14, // 16: millrace.v1.StreamStatus.partitions:type_name -> millrace.v1.StreamPartition
 	15, // 17: millrace.v1.StreamStatus.windows:type_name -> millrace.v1.ClosedWindow
 	3,  // 18: millrace.v1.StreamStatus.limit:type_name -> millrace.v1.StreamLimit
-	19, // 19: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
-	19, // 20: millrace.v1.ClosedWindow.start:type_name -> google.protobuf.Timestamp
-	19, // 21: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
-	22, // [22:22] is the sub-list for method output_type
-	22, // [22:22] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	17, // 19: millrace.v1.StreamStatus.notes:type_name -> millrace.v1.Note
+	19, // 20: millrace.v1.StreamPartition.event_time:type_name -> google.protobuf.Timestamp
+	19, // 21: millrace.v1.ClosedWindow.start:type_name -> google.protobuf.Timestamp
+	19, // 22: millrace.v1.ClosedWindow.closed:type_name -> google.protobuf.Timestamp
+	23, // [23:23] is the sub-list for method output_type
+	23, // [23:23] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_status_proto_init() }

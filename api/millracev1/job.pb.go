@@ -1319,7 +1319,11 @@ type Kafka struct {
 	// The column that becomes the message key.
 	Key string `protobuf:"bytes,7,opt,name=key,proto3" json:"key,omitempty"`
 	// Read only these partitions of each topic. Default: all.
-	Partitions    []uint32 `protobuf:"varint,8,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
+	Partitions []uint32 `protobuf:"varint,8,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
+	// The URL of a schema registry, as in `https://user@registry:8081`. Input is then Avro, Protobuf
+	// or JSON with the registry's schemas, and output is Avro. The user's password comes from
+	// MILLRACE_REGISTRY_PASSWORD, or on a worker from `--allow-connect`.
+	Registry      string `protobuf:"bytes,430,opt,name=registry,proto3" json:"registry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1429,6 +1433,13 @@ func (x *Kafka) GetPartitions() []uint32 {
 		return x.Partitions
 	}
 	return nil
+}
+
+func (x *Kafka) GetRegistry() string {
+	if x != nil {
+		return x.Registry
+	}
+	return ""
 }
 
 // A half-open range of integers.
@@ -3166,7 +3177,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x11_max_record_bytesB\x14\n" +
 	"\x12_hive_partitioning\")\n" +
 	"\tValueList\x12\x1c\n" +
-	"\x06values\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x01R\x06values\"\xfa\x02\n" +
+	"\x06values\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x01R\x06values\"\x9d\x03\n" +
 	"\x05Kafka\x12\x1e\n" +
 	"\abrokers\x18\x01 \x03(\tB\x04\xc8\xf3\x18\x06R\abrokers\x12\x1c\n" +
 	"\x06topics\x18\x02 \x03(\tB\x04\xc8\xf3\x18\x06R\x06topics\x12 \n" +
@@ -3183,7 +3194,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03key\x18\a \x01(\tB\t\xc8\xf3\x18\x03\xd2\xf3\x18\x013R\x03key\x12)\n" +
 	"\n" +
 	"partitions\x18\b \x03(\rB\t\xc8\xf3\x18\x01\xd2\xf3\x18\x012R\n" +
-	"partitionsB\x06\n" +
+	"partitions\x12!\n" +
+	"\bregistry\x18\xae\x03 \x01(\tB\x04\xc8\xf3\x18\x06R\bregistryB\x06\n" +
 	"\x04_tls\">\n" +
 	"\fIntegerRange\x12\x18\n" +
 	"\x04from\x18\x01 \x01(\x03B\x04\xc8\xf3\x18\x01R\x04from\x12\x14\n" +

@@ -151,6 +151,7 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.Kafka.user":                    {0, MaxKeyBytes, 0},
 		"millrace.v1.Kafka.mechanism":               {0, MaxKeyBytes, 0},
 		"millrace.v1.Kafka.key":                     {0, MaxKeyBytes, 0},
+		"millrace.v1.Kafka.registry":                {0, MaxPathBytes, 0},
 		"millrace.v1.PostgresSink.url":              {1, MaxPathBytes, 0},
 		"millrace.v1.PostgresSink.table":            {0, MaxKeyBytes, 0},
 		"millrace.v1.PostgresSink.key":              {0, MaxOutputColumns, MaxKeyBytes},

@@ -2481,16 +2481,17 @@ func (x *ParquetOptions) GetRowGroupSize() uint32 {
 }
 
 // A webhook gets a JSON request when an alert starts or ends. An alert lasts while consecutive
-// windows have a row with its key. A job that ends sends one request for each row.
+// windows have a row with its key. Without windows, or with `results: changes`, it gets one request
+// for each row. So it does in a job that ends.
 type Webhook struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// An http:// or https:// address.
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
 	// The columns that identify an alert. Default: all rows are one alert.
 	Key []string `protobuf:"bytes,2,rep,name=key,proto3" json:"key,omitempty"`
-	// Send an alert only after it has lasted this long.
+	// Send an alert only after it has lasted this long. It needs windows.
 	Hold *durationpb.Duration `protobuf:"bytes,3,opt,name=hold,proto3" json:"hold,omitempty"`
-	// Resend an active alert at this interval.
+	// Resend an active alert at this interval. It needs windows.
 	Repeat        *durationpb.Duration `protobuf:"bytes,4,opt,name=repeat,proto3" json:"repeat,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

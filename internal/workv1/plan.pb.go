@@ -3147,7 +3147,9 @@ type StreamStep struct {
 	// If set, the keeper drops repeated rows.
 	Distinct *Distinct `protobuf:"bytes,12,opt,name=distinct,proto3" json:"distinct,omitempty"`
 	// The columns that folders give. Their types must also fit the folders that appear later.
-	Folders       []*Column `protobuf:"bytes,60,rep,name=folders,proto3" json:"folders,omitempty"`
+	Folders []*Column `protobuf:"bytes,60,rep,name=folders,proto3" json:"folders,omitempty"`
+	// If set, the watermark also follows records that a step of `rows` drops.
+	Probe         *TimeProbe `protobuf:"bytes,420,opt,name=probe,proto3" json:"probe,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3266,6 +3268,68 @@ func (x *StreamStep) GetFolders() []*Column {
 	return nil
 }
 
+func (x *StreamStep) GetProbe() *TimeProbe {
+	if x != nil {
+		return x.Probe
+	}
+	return nil
+}
+
+// TimeProbe reads the records' time before the steps that may drop records.
+type TimeProbe struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of steps of `StreamStep.rows` before it. It gets the same input as the next one.
+	After uint32 `protobuf:"varint,1,opt,name=after,proto3" json:"after,omitempty"`
+	// The query for each record's time, in microseconds since 1970.
+	Step          *Step `protobuf:"bytes,2,opt,name=step,proto3" json:"step,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TimeProbe) Reset() {
+	*x = TimeProbe{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TimeProbe) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TimeProbe) ProtoMessage() {}
+
+func (x *TimeProbe) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TimeProbe.ProtoReflect.Descriptor instead.
+func (*TimeProbe) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *TimeProbe) GetAfter() uint32 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
+func (x *TimeProbe) GetStep() *Step {
+	if x != nil {
+		return x.Step
+	}
+	return nil
+}
+
 // Distinct passes only the first row of each key. The rows of `StreamStep.rows` then have two more
 // columns, before those of a window: the key, as bytes, and the time at which its window starts, or NULL.
 type Distinct struct {
@@ -3278,7 +3342,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3290,7 +3354,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3303,7 +3367,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Distinct) GetRows() []*Step {
@@ -3330,7 +3394,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3342,7 +3406,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3355,7 +3419,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Window) GetStart() string {
@@ -3398,7 +3462,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3410,7 +3474,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3423,7 +3487,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -3453,7 +3517,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3465,7 +3529,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3478,7 +3542,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -3531,7 +3595,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3543,7 +3607,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3556,7 +3620,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -3633,7 +3697,7 @@ type BookmarkDraft struct {
 
 func (x *BookmarkDraft) Reset() {
 	*x = BookmarkDraft{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3645,7 +3709,7 @@ func (x *BookmarkDraft) String() string {
 func (*BookmarkDraft) ProtoMessage() {}
 
 func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3658,7 +3722,7 @@ func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkDraft.ProtoReflect.Descriptor instead.
 func (*BookmarkDraft) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *BookmarkDraft) GetMarker() *BookmarkMarker {
@@ -3833,7 +3897,7 @@ type BookmarkMarker struct {
 
 func (x *BookmarkMarker) Reset() {
 	*x = BookmarkMarker{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3845,7 +3909,7 @@ func (x *BookmarkMarker) String() string {
 func (*BookmarkMarker) ProtoMessage() {}
 
 func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3858,7 +3922,7 @@ func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkMarker.ProtoReflect.Descriptor instead.
 func (*BookmarkMarker) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *BookmarkMarker) GetId() string {
@@ -3904,7 +3968,7 @@ type BookmarkChange struct {
 
 func (x *BookmarkChange) Reset() {
 	*x = BookmarkChange{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3916,7 +3980,7 @@ func (x *BookmarkChange) String() string {
 func (*BookmarkChange) ProtoMessage() {}
 
 func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3929,7 +3993,7 @@ func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkChange.ProtoReflect.Descriptor instead.
 func (*BookmarkChange) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *BookmarkChange) GetPart() string {
@@ -3968,7 +4032,7 @@ type BookmarkObject struct {
 
 func (x *BookmarkObject) Reset() {
 	*x = BookmarkObject{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3980,7 +4044,7 @@ func (x *BookmarkObject) String() string {
 func (*BookmarkObject) ProtoMessage() {}
 
 func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3993,7 +4057,7 @@ func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkObject.ProtoReflect.Descriptor instead.
 func (*BookmarkObject) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *BookmarkObject) GetName() string {
@@ -4057,7 +4121,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4069,7 +4133,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4082,7 +4146,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -4198,7 +4262,7 @@ type Selection struct {
 
 func (x *Selection) Reset() {
 	*x = Selection{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4210,7 +4274,7 @@ func (x *Selection) String() string {
 func (*Selection) ProtoMessage() {}
 
 func (x *Selection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4223,7 +4287,7 @@ func (x *Selection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Selection.ProtoReflect.Descriptor instead.
 func (*Selection) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Selection) GetTable() string {
@@ -4266,7 +4330,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4278,7 +4342,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4291,7 +4355,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Condition) GetOperator() string {
@@ -4343,7 +4407,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4355,7 +4419,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4368,7 +4432,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Table) GetName() string {
@@ -4444,7 +4508,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4456,7 +4520,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4469,7 +4533,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -4562,7 +4626,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4574,7 +4638,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4587,7 +4651,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -4627,7 +4691,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4639,7 +4703,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4652,7 +4716,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -4712,7 +4776,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4724,7 +4788,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4737,7 +4801,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *UniteStep) GetPrinted() *Printed {
@@ -4782,7 +4846,7 @@ type Printed struct {
 
 func (x *Printed) Reset() {
 	*x = Printed{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4794,7 +4858,7 @@ func (x *Printed) String() string {
 func (*Printed) ProtoMessage() {}
 
 func (x *Printed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4807,7 +4871,7 @@ func (x *Printed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Printed.ProtoReflect.Descriptor instead.
 func (*Printed) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Printed) GetFrom() millracev1.Format {
@@ -4868,7 +4932,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4880,7 +4944,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4893,7 +4957,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -4929,7 +4993,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4941,7 +5005,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4954,7 +5018,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -4989,7 +5053,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5001,7 +5065,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5014,7 +5078,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -5092,7 +5156,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5104,7 +5168,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5117,7 +5181,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -5383,7 +5447,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05round\x18\x05 \x01(\rR\x05round\x12\x1d\n" +
 	"\n" +
 	"max_rounds\x18\x06 \x01(\rR\tmaxRounds\x12\x14\n" +
-	"\x05until\x18\a \x01(\bR\x05until\"\xe2\x04\n" +
+	"\x05until\x18\a \x01(\bR\x05until\"\x96\x05\n" +
 	"\n" +
 	"StreamStep\x12*\n" +
 	"\x04rows\x18\x01 \x03(\v2\x16.millrace.work.v1.StepR\x04rows\x120\n" +
@@ -5398,12 +5462,16 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\x05since\x18\n" +
 	" \x01(\x03H\x00R\x05since\x88\x01\x01\x126\n" +
 	"\bdistinct\x18\f \x01(\v2\x1a.millrace.work.v1.DistinctR\bdistinct\x122\n" +
-	"\afolders\x18< \x03(\v2\x18.millrace.work.v1.ColumnR\afolders\x1a8\n" +
+	"\afolders\x18< \x03(\v2\x18.millrace.work.v1.ColumnR\afolders\x122\n" +
+	"\x05probe\x18\xa4\x03 \x01(\v2\x1b.millrace.work.v1.TimeProbeR\x05probe\x1a8\n" +
 	"\n" +
 	"StartEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01B\b\n" +
-	"\x06_since\"6\n" +
+	"\x06_since\"M\n" +
+	"\tTimeProbe\x12\x14\n" +
+	"\x05after\x18\x01 \x01(\rR\x05after\x12*\n" +
+	"\x04step\x18\x02 \x01(\v2\x16.millrace.work.v1.StepR\x04step\"6\n" +
 	"\bDistinct\x12*\n" +
 	"\x04rows\x18\x01 \x03(\v2\x16.millrace.work.v1.StepR\x04rows\"\x88\x01\n" +
 	"\x06Window\x12\x14\n" +
@@ -5648,7 +5716,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -5683,67 +5751,68 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*ReplanStep)(nil),                // 30: millrace.work.v1.ReplanStep
 	(*RepeatStep)(nil),                // 31: millrace.work.v1.RepeatStep
 	(*StreamStep)(nil),                // 32: millrace.work.v1.StreamStep
-	(*Distinct)(nil),                  // 33: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 34: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 35: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 36: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 37: millrace.work.v1.CommitList
-	(*BookmarkDraft)(nil),             // 38: millrace.work.v1.BookmarkDraft
-	(*BookmarkMarker)(nil),            // 39: millrace.work.v1.BookmarkMarker
-	(*BookmarkChange)(nil),            // 40: millrace.work.v1.BookmarkChange
-	(*BookmarkObject)(nil),            // 41: millrace.work.v1.BookmarkObject
-	(*SqlStep)(nil),                   // 42: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 43: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 44: millrace.work.v1.Condition
-	(*Table)(nil),                     // 45: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 46: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 47: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 48: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 49: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 50: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 51: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 52: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 53: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 54: millrace.work.v1.ExistingFiles
-	nil,                               // 55: millrace.work.v1.Form.PartsEntry
-	nil,                               // 56: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 57: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 58: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 59: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 60: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 61: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 62: millrace.v1.Note
-	(*millracev1.FileSink)(nil),       // 63: millrace.v1.FileSink
-	(millracev1.Compression)(0),       // 64: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 65: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 66: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 67: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 68: millrace.v1.ParquetOptions
+	(*TimeProbe)(nil),                 // 33: millrace.work.v1.TimeProbe
+	(*Distinct)(nil),                  // 34: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 35: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 36: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 37: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 38: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 39: millrace.work.v1.BookmarkDraft
+	(*BookmarkMarker)(nil),            // 40: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 41: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 42: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 43: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 44: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 45: millrace.work.v1.Condition
+	(*Table)(nil),                     // 46: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 47: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 48: millrace.work.v1.FunctionStep
+	(*PythonStep)(nil),                // 49: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 50: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 51: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 52: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 53: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 54: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 55: millrace.work.v1.ExistingFiles
+	nil,                               // 56: millrace.work.v1.Form.PartsEntry
+	nil,                               // 57: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 58: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 59: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 60: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 61: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 62: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 63: millrace.v1.Note
+	(*millracev1.FileSink)(nil),       // 64: millrace.v1.FileSink
+	(millracev1.Compression)(0),       // 65: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 66: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 67: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 68: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 69: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	15,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
 	17,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	60,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	61,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	61,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	62,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
 	12,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
 	12,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	60,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	62,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	38,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	61,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	63,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	39,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
 	11,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	63,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
+	64,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
 	10,  // 11: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	45,  // 12: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	46,  // 12: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
 	21,  // 13: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
 	17,  // 14: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
 	11,  // 15: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
 	16,  // 16: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
-	53,  // 17: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	54,  // 17: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
 	0,   // 18: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
 	13,  // 19: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
-	55,  // 20: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
+	56,  // 20: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
 	0,   // 21: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	64,  // 22: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	65,  // 22: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
 	16,  // 23: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
 	14,  // 24: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
 	24,  // 25: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
@@ -5751,88 +5820,90 @@ var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	23,  // 27: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
 	24,  // 28: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
 	3,   // 29: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	60,  // 30: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	61,  // 30: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
 	18,  // 31: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
 	22,  // 32: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
 	21,  // 33: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
 	19,  // 34: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
 	20,  // 35: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
-	45,  // 36: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
-	45,  // 37: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	46,  // 36: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
+	46,  // 37: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
 	1,   // 38: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
 	4,   // 39: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
-	42,  // 40: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	46,  // 41: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	47,  // 42: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	53,  // 43: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	48,  // 44: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	35,  // 45: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	43,  // 40: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	47,  // 41: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	48,  // 42: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	54,  // 43: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	49,  // 44: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	36,  // 45: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
 	32,  // 46: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	49,  // 47: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	51,  // 48: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	52,  // 49: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	50,  // 47: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	52,  // 48: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	53,  // 49: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
 	30,  // 50: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
 	31,  // 51: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
 	27,  // 52: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
 	25,  // 53: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
 	26,  // 54: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
 	28,  // 55: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
-	45,  // 56: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	46,  // 56: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
 	29,  // 57: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	41,  // 58: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	56,  // 59: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	42,  // 58: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	57,  // 59: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
 	24,  // 60: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
 	24,  // 61: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
 	24,  // 62: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
 	24,  // 63: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
 	12,  // 64: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	34,  // 65: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	57,  // 66: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	33,  // 67: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	35,  // 65: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	58,  // 66: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	34,  // 67: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
 	12,  // 68: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	24,  // 69: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,   // 70: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,   // 71: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	36,  // 72: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	40,  // 73: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	39,  // 74: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	39,  // 75: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	58,  // 76: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	40,  // 77: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	59,  // 78: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	41,  // 79: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	12,  // 80: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	12,  // 81: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	45,  // 82: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	43,  // 83: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	44,  // 84: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	44,  // 85: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	12,  // 86: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	65,  // 87: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	9,   // 88: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	12,  // 89: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	7,   // 90: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
-	66,  // 91: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	8,   // 92: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	67,  // 93: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	12,  // 94: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	50,  // 95: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	60,  // 96: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	60,  // 97: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	12,  // 98: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	12,  // 99: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	60,  // 100: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	68,  // 101: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	54,  // 102: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	12,  // 103: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	12,  // 104: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	13,  // 105: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
-	41,  // 106: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	107, // [107:107] is the sub-list for method output_type
-	107, // [107:107] is the sub-list for method input_type
-	107, // [107:107] is the sub-list for extension type_name
-	107, // [107:107] is the sub-list for extension extendee
-	0,   // [0:107] is the sub-list for field type_name
+	33,  // 69: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
+	24,  // 70: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
+	24,  // 71: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,   // 72: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,   // 73: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	37,  // 74: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	41,  // 75: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	40,  // 76: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	40,  // 77: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	59,  // 78: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	41,  // 79: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	60,  // 80: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	42,  // 81: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	12,  // 82: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	12,  // 83: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	46,  // 84: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	44,  // 85: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	45,  // 86: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	45,  // 87: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	12,  // 88: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	66,  // 89: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	9,   // 90: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	12,  // 91: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	7,   // 92: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
+	67,  // 93: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	8,   // 94: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	68,  // 95: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	12,  // 96: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	51,  // 97: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	61,  // 98: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	61,  // 99: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	12,  // 100: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	12,  // 101: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	61,  // 102: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	69,  // 103: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	55,  // 104: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	12,  // 105: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	12,  // 106: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	13,  // 107: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
+	42,  // 108: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	109, // [109:109] is the sub-list for method output_type
+	109, // [109:109] is the sub-list for method input_type
+	109, // [109:109] is the sub-list for extension type_name
+	109, // [109:109] is the sub-list for extension extendee
+	0,   // [0:109] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -5866,7 +5937,7 @@ func file_millrace_work_v1_plan_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   51,
+			NumMessages:   52,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

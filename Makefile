@@ -8,7 +8,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release image test long race sim combos sequences routines attacks tpc rounds buckets pools streams large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
+.PHONY: help build release image test long race sim combos sequences routines attacks tpc rounds buckets pools streams alerts large upgrade fuzz lint proto generate nocgo macos python pythons notebook wheel pictures bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -71,6 +71,11 @@ pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (se
 
 streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams that use many workers.
 	LONG_TESTS=1 go test ./cmd/millrace -v -run '^TestStreamsOnManyWorkers' -all-stream-faults -timeout 0
+
+PROMETHEUS = $(HOME)/.cache/millrace/prometheus
+alerts: ## Let a real Prometheus fire the alerts of streams, jobs, pools, workers and the store. It needs root.
+	[ -d $(PROMETHEUS) ] || micromamba create --quiet -y -p $(PROMETHEUS) -c conda-forge prometheus
+	go test ./internal/cli -v -run TestPrometheusFiresTheAlerts -prometheus $(PROMETHEUS)/bin/prometheus -timeout 0
 
 large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.
 	go test ./internal/tests/combos -run TestLarge -large=100

@@ -230,7 +230,8 @@ func (l *leader) jobEnded(e ledger.JobEnded) {
 	if err != nil {
 		return // it was forgotten at once
 	}
-	l.logger.Info("job ended", "job", view.GetId(), "state", shown(view.GetState()),
+	l.logger.Info("job ended", "job", view.GetId(), "user", view.GetUser(), "state", shown(view.GetState()),
+		"slot_time", view.GetStats().GetSlotTime().GetUseful().AsDuration().Round(time.Millisecond),
 		"batches", view.GetStats().GetBatchesDone(), "retries", view.GetStats().GetRetries(),
 		"elapsed", view.GetStats().GetElapsed().AsDuration().Round(time.Millisecond), "failure", view.GetFailure().GetMessage())
 	if j := l.jobs[e.Job]; j != nil {

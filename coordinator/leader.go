@@ -55,6 +55,7 @@ type leader struct {
 	dirty    []*session // the sessions with unsent orders
 	fleet    workerTable
 	history  usageHistory
+	crashes  int64                    // of the workers' processes, in this term
 	refusals connlimit.LogLimit       // a refused worker keeps retrying
 	members  map[string]gossip.Member // shared with the owner
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -15,6 +16,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // metricsWithin is how long a scrape waits for the owner.
@@ -34,6 +36,9 @@ func (f Metrics) Collect(to chan<- prometheus.Metric) {
 	if err != nil {
 		to <- prometheus.NewInvalidMetric(prometheus.NewInvalidDesc(err), err)
 	}
+	if free := store.Spare(f.Coordinator.config.Store); free < math.MaxInt64 { // the owner never waits for a disk
+		all.add("store_free_bytes", "Bytes that jobs can still write to the store. A bucket has no such limit.", float64(max(free, 0)))
+	}
 	for _, m := range all {
 		to <- m
 	}
@@ -45,7 +50,7 @@ var errBusy = errors.New("the coordinator is too busy to report its metrics")
 type scrape []prometheus.Metric
 
 // add adds a metric. Label is empty, or a label's name and value. A metric whose name ends in _total
-// is a counter, and starts at 0 when this coordinator becomes the leader.
+// is a counter. Those of a stream start with its job, and the others when this coordinator becomes the leader.
 func (s *scrape) add(name, help string, value float64, label ...string) {
 	kind := prometheus.GaugeValue
 	if strings.HasSuffix(name, "_total") {
@@ -62,6 +67,9 @@ func (o *owner) metrics() (s scrape) {
 	if l := o.leader; l != nil {
 		s.addFleet(l)
 		s.addJobs(l.ledger.Figures(l.now))
+		for _, stream := range l.ledger.Streams(l.now) {
+			s.addStream(l.names.name(stream.Job), stream)
+		}
 	}
 	return s
 }
@@ -82,6 +90,18 @@ func (s *scrape) addFleet(l *leader) {
 	s.add("slots", "Slots of all attached workers.", float64(slots))
 	s.add("slots_used", "Slots in use.", float64(used))
 	s.add("workers_wanted", "Workers that the jobs could use now.", float64(wanted))
+	s.add("worker_crashes_total", "Crashes of the workers' processes.", float64(l.crashes))
+	for _, p := range l.ledger.Pools() {
+		s.add("pool_failing", "Whether a pool lacks workers, and fails to start them.", oneIf(p.Failing && p.Attached < p.Wanted), "pool", p.Name)
+	}
+}
+
+// addStream labels a stream's metrics with its ID alone, because its name and its owner are not for monitors.
+func (s *scrape) addStream(id string, f ledger.StreamFigures) {
+	s.add("stream_failed", "Whether a stream has failed, and no later job has replaced it.", oneIf(f.Failed), "id", id)
+	s.add("stream_lag_seconds", "How far a stream's results are behind its input.", f.Lag.Seconds(), "id", id)
+	s.add("stream_late_records_total", "Records that came after their window had closed.", float64(f.Late), "id", id)
+	s.add("stream_dead_letters_total", "Records that a stream has set aside.", float64(f.SetAside), "id", id)
 }
 
 func (s *scrape) addJobs(f ledger.Figures) {

@@ -187,6 +187,7 @@ func (l *leader) writeSession(ctx context.Context, s *session, stream sessionStr
 // attach begins a session.
 func (l *leader) attach(s *session, e ledger.WorkerAttached) {
 	if v, known := l.ledger.Worker(s.worker, l.now); known && v.ReplacedBy(e.Hello) {
+		l.crashes += int64(e.Crash.Count - v.Crash.Count)
 		l.logger.Warn("worker crashed, and was restarted", "worker", string(s.worker), "reason", e.Crash.Reason, "crashes", e.Crash.Count)
 	}
 	l.arriving = s

@@ -560,7 +560,10 @@ type Pool struct {
 	// manager chooses. A batch that has failed on one host waits for another only if there is one here.
 	UsableHosts []string `protobuf:"bytes,320,rep,name=usable_hosts,json=usableHosts,proto3" json:"usable_hosts,omitempty"`
 	// The hosts that it avoids, the latest last; at most 100. The coordinator sets them.
-	BadHosts      []*BadHost `protobuf:"bytes,321,rep,name=bad_hosts,json=badHosts,proto3" json:"bad_hosts,omitempty"`
+	BadHosts []*BadHost `protobuf:"bytes,321,rep,name=bad_hosts,json=badHosts,proto3" json:"bad_hosts,omitempty"`
+	// Its latest attempt to start a worker has failed, or the worker doesn't reach the coordinator. Waiting in a
+	// queue is no failure.
+	Failing       bool `protobuf:"varint,450,opt,name=failing,proto3" json:"failing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -670,6 +673,13 @@ func (x *Pool) GetBadHosts() []*BadHost {
 		return x.BadHosts
 	}
 	return nil
+}
+
+func (x *Pool) GetFailing() bool {
+	if x != nil {
+		return x.Failing
+	}
+	return false
 }
 
 // BadHost is a host of a pool that has had an error which no other host has had.
@@ -1813,7 +1823,7 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\a\n" +
-	"\x05_gpus\"\xc5\x02\n" +
+	"\x05_gpus\"\xe0\x02\n" +
 	"\x04Pool\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\blauncher\x18\x02 \x01(\tR\blauncher\x12+\n" +
@@ -1825,7 +1835,8 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\battached\x18\b \x01(\rR\battached\x12\x16\n" +
 	"\x06wanted\x18\t \x01(\rR\x06wanted\x12\"\n" +
 	"\fusable_hosts\x18\xc0\x02 \x03(\tR\vusableHosts\x122\n" +
-	"\tbad_hosts\x18\xc1\x02 \x03(\v2\x14.millrace.v1.BadHostR\bbadHosts\"5\n" +
+	"\tbad_hosts\x18\xc1\x02 \x03(\v2\x14.millrace.v1.BadHostR\bbadHosts\x12\x19\n" +
+	"\afailing\x18\xc2\x03 \x01(\bR\afailing\"5\n" +
 	"\aBadHost\x12\x12\n" +
 	"\x04host\x18\x01 \x01(\tR\x04host\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\"N\n" +

@@ -1267,7 +1267,7 @@ func (x *Range) GetTo() int64 {
 // StreamStatus is the state of a running stream.
 type StreamStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// How far the results are behind the input.
+	// How far the results are behind the input. It also grows while the source can't be reached, or the sink hangs.
 	Lag *durationpb.Duration `protobuf:"bytes,1,opt,name=lag,proto3" json:"lag,omitempty"`
 	// The latency target.
 	Target *durationpb.Duration `protobuf:"bytes,2,opt,name=target,proto3" json:"target,omitempty"`

@@ -1,12 +1,14 @@
 package ledger
 
 import (
+	"cmp"
 	"maps"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/why"
 	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
@@ -67,6 +69,54 @@ func (l *Ledger) Figures(at plan.Time) Figures {
 		}
 	}
 	return f
+}
+
+// StreamFigures are the metrics of one stream. Its counts grow at each checkpoint.
+type StreamFigures struct {
+	Job    plan.JobID
+	Failed bool
+	// Lag is how far the results are behind the input; 0 if the stream is paused or has failed.
+	Lag plan.Duration
+	// Late and SetAside count records.
+	Late, SetAside int64
+}
+
+// Streams returns the metrics of the streams that are live, or have failed and are not replaced yet.
+func (l *Ledger) Streams(at plan.Time) (list []StreamFigures) {
+	latest := map[uint64]plan.JobID{} // by the first job of each chain of replacements
+	for _, j := range l.state.Jobs {
+		if first := j.Settings.Writer; first != 0 {
+			latest[first] = max(latest[first], j.ID)
+		}
+	}
+	for _, j := range l.state.Jobs {
+		isReplaced := latest[cmp.Or(j.Settings.Writer, uint64(j.ID))] > j.ID
+		failed := j.Phase == state.PhaseFailed && !isReplaced
+		if !j.Settings.Stream || j.Phase.Over() && !failed {
+			continue
+		}
+		sum := why.StatsOf(j, at).Counters
+		f := StreamFigures{Job: j.ID, Failed: failed, Late: sum.GetCustom()["late"], SetAside: sum.GetRecordsSkipped()}
+		if live := l.jobs[j.ID]; live != nil && !failed && !j.Paused {
+			f.Lag = live.lag(at)
+		}
+		list = append(list, f)
+	}
+	return list
+}
+
+// lag returns the lag that a stream's keeper has reported. It grows by itself while the stream has no keeper, or
+// while its keepers fail, because no report then tells the truth.
+func (j *job) lag(at plan.Time) plan.Duration {
+	k := j.oldest()
+	lag := k.stream.GetLag().AsDuration()
+	if j.queue != nil && j.leases == 0 {
+		lag += at.Sub(j.waitingSince)
+	}
+	if tasks := k.tasks.List; len(tasks) > 0 && tasks[0].Value.firstFailure > 0 {
+		lag = max(lag, at.Sub(tasks[0].Value.firstFailure))
+	}
+	return lag
 }
 
 // count adds a fact to the totals.

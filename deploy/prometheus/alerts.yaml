@@ -26,6 +26,78 @@ groups:
             itself. The coordinator's log has the error: a full disk, a share that is gone,
             rights to a bucket that have ended.
 
+      - alert: MillraceStoreFills
+        expr: millrace_store_free_bytes < 1e9 or predict_linear(millrace_store_free_bytes[6h], 12 * 3600) < 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The store of {{ $labels.instance }} is nearly full, or fills within 12 hours
+          description: >-
+            When it is full, jobs wait and new ones are refused. Remove ended jobs with `millrace rm`,
+            lower --keep-for, or free space on the store's disk.
+
+      - alert: MillraceJobsFailed
+        expr: increase(millrace_jobs_ended_total{state="failed"}[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A job has failed in the last hour
+          description: >-
+            `millrace list` shows the failed jobs and their owners, and `millrace get ID` says why.
+            `millrace retry ID` continues a job until it expires (--keep-for).
+
+      - alert: MillraceStreamFailed
+        expr: millrace_stream_failed == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The stream {{ $labels.id }} has failed
+          description: >-
+            `millrace get {{ $labels.id }}` says why. It keeps its checkpoint, and `millrace retry {{ $labels.id }}`
+            continues it, as long as its source still has the records. `millrace rm` gives it up.
+
+      - alert: MillraceStreamLags
+        expr: millrace_stream_lag_seconds > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The stream {{ $labels.id }} is {{ $value | humanizeDuration }} behind
+          description: >-
+            `millrace get {{ $labels.id }}` names the limit: too few slots, a called service that is down,
+            or a source or sink that can't be reached. A stream that reads old records lags until it has
+            caught up.
+
+      # The next two compare with 0 while a stream is younger than 15 minutes, because increase() would miss
+      # the records before the first scrape.
+      - alert: MillraceStreamHasLateRecords
+        expr: >-
+          max by (id) (millrace_stream_late_records_total)
+          > (max by (id) (millrace_stream_late_records_total offset 15m) or max by (id) (millrace_stream_late_records_total) * 0)
+        labels: {severity: warning}
+        annotations:
+          summary: Records have come too late for the windows of the stream {{ $labels.id }}
+          description: >-
+            They are missing from its results. `millrace get {{ $labels.id }}` counts them. Raise --late with
+            `millrace update`, or set them aside with --keep-late.
+
+      - alert: MillraceStreamHasDeadLetters
+        expr: >-
+          max by (id) (millrace_stream_dead_letters_total)
+          > (max by (id) (millrace_stream_dead_letters_total offset 15m) or max by (id) (millrace_stream_dead_letters_total) * 0)
+        labels: {severity: warning}
+        annotations:
+          summary: The stream {{ $labels.id }} has set records aside
+          description: >-
+            They are missing from its results. `millrace dead list {{ $labels.id }}` shows them with their errors.
+
+      - alert: MillracePoolCannotStartWorkers
+        expr: millrace_pool_failing == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The pool {{ $labels.pool }} fails to start the workers that jobs want
+          description: >-
+            `millrace workers` shows the last error of each host or of the cluster manager. The pool tries
+            again by itself, with pauses of up to 10 minutes.
+
       - alert: MillraceWorkWaits
         expr: millrace_longest_wait_seconds > 300 and millrace_slots_used < clamp_min(millrace_slots, 1)
         for: 5m
@@ -55,7 +127,7 @@ groups:
           summary: Jobs keep crashing the processes of workers
           description: >-
             The workers restart them, but each crash interrupts other batches. `millrace list` shows
-            the failed jobs and their owners, and the workers' logs have the causes.
+            the failed jobs and their owners, and the coordinator's log has the causes.
 
       - alert: MillraceBatchesFail
         expr: sum without (outcome) (rate(millrace_batch_failures_total[15m])) > rate(millrace_batches_done_total[15m])

@@ -96,6 +96,7 @@ type upCluster struct {
 	owner    string       // the user who started the cluster with `up`; empty for any other cluster
 	renew    func() error // renews the certificate of conn if that is due
 	greeting string       // printed when the pool starts
+	metrics  string       // the address of its coordinator's metrics, if `up` serves them
 }
 
 // withExistingCluster connects to the cluster of --server, and checks that it can take the pool.
@@ -172,7 +173,7 @@ func (a *app) runPool(ctx context.Context, o *upOptions, c upCluster, open openL
 // greet prints the pool's settings and the next steps.
 func (a *app) greet(o *upOptions, c upCluster, site poolSite) error {
 	if a.json {
-		return a.printStartupValues([]startupValue{{"server", c.conn.server}, {"pool", o.name}, {"id", site.id}, {"folder", site.folder}})
+		return a.printStartupValues([]startupValue{{"server", c.conn.server}, {"pool", o.name}, {"id", site.id}, {"folder", site.folder}, {"metrics", c.metrics}})
 	}
 	var programs []string
 	if o.worker.Owner != "" {

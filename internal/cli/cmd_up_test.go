@@ -76,6 +76,28 @@ func TestUpRunsOnlyItsOwnersPrograms(t *testing.T) {
 	}
 }
 
+// clusterFolder returns the state folder of the process that upLocal has started.
+func (p *process) clusterFolder() clusterFolder {
+	return clusterFolder(filepath.Join(p.facts["folder"], "..", "..", upName, "script"))
+}
+
+func TestUpKeepsAnAuditLogAndItsLimits(t *testing.T) {
+	longtest.Skip(t)
+	w := newWorld(t, map[string]string{"data/a": "a\n"})
+	up := w.upLocal(anyLoopbackPort, "--data-root=data", "--allow-command=sleep", "--max-batch-time=1s")
+	w.want(w.asGuest("a-guest", "client").run("", "submit", "--wait", "--quiet", "--retries=0", "--command=sleep 1000", "data/a"), 1, "", "--max-batch-time")
+	up.signal(syscall.SIGINT)
+	if got := up.wait(); strings.Contains(got.stderr, "audit") {
+		t.Errorf("the terminal has audit lines: %s", got.stderr)
+	}
+	log, err := os.ReadFile(up.clusterFolder().path(clusterLogFile))
+	for _, want := range []string{"msg=audit who=a-guest call=SubmitJob", "user=a-guest state=failed slot_time="} {
+		if err != nil || !strings.Contains(string(log), want) {
+			t.Errorf("the log lacks %q: %v\n%s", want, err, log)
+		}
+	}
+}
+
 func (w *world) commandLines() string {
 	return w.output(w.finish(exec.Command("ps", "-A", "-ww", "-o", "args=")))
 }

@@ -74,7 +74,7 @@ func decodeFile(t *testing.T, path string, decode func([]byte, any) error, into 
 
 // The parts of a PromQL query. Without its other words, every name in a query is a selector.
 var (
-	otherWords   = regexp.MustCompile(`\b(sum )?(by|without) \([^)]*\)|\w+\(|\b(and|or|unless)\b|\[\w+\]`)
+	otherWords   = regexp.MustCompile(`\b(sum |max )?(by|without) \([^)]*\)|\w+\(|\b(and|or|unless)\b|\[\w+\]|offset \w+`)
 	selector     = regexp.MustCompile(`\b([a-zA-Z_]\w*)(\{[^}]*\})?`)
 	labelMatcher = regexp.MustCompile(`(\w+)\s*([=!][=~]?)\s*"([^"]*)"`)
 )

@@ -4,6 +4,8 @@ import (
 	"io"
 	"log/slog"
 
+	"gopkg.in/natefinch/lumberjack.v2"
+
 	"github.com/millrace/millrace/internal/bucket"
 	"github.com/millrace/millrace/internal/telemetry"
 )
@@ -52,8 +54,20 @@ func (a *app) processLogger() (_ *slog.Logger, flush func()) {
 	return logger, queue.Close
 }
 
-func (a *app) logHandler(to io.Writer) slog.Handler {
-	options := &slog.HandlerOptions{Level: a.level}
+// A log file is renamed and compressed at logFileMegabytes. The oldest go when there are more than oldLogFiles.
+const logFileMegabytes, oldLogFiles = 64, 20
+
+// alsoLogTo returns a logger that also appends to a file. The file gets the audit lines, whatever --log says.
+func (a *app) alsoLogTo(path string, logger *slog.Logger) (_ *slog.Logger, flush func()) {
+	file := &lumberjack.Logger{Filename: path, MaxSize: logFileMegabytes, MaxBackups: oldLogFiles, Compress: true}
+	queue := telemetry.NewLogQueue(file, func(to io.Writer) slog.Handler { return a.logHandlerAt(slog.LevelInfo, to) })
+	return queue.LoggerWith(logger.Handler()), queue.Close
+}
+
+func (a *app) logHandler(to io.Writer) slog.Handler { return a.logHandlerAt(a.level, to) }
+
+func (a *app) logHandlerAt(level slog.Level, to io.Writer) slog.Handler {
+	options := &slog.HandlerOptions{Level: level}
 	if a.logFormat == "json" {
 		return slog.NewJSONHandler(to, options)
 	}

@@ -24,6 +24,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/identity"
 	"github.com/millrace/millrace/internal/mtls"
+	"github.com/millrace/millrace/internal/pool"
 )
 
 // metrics are a process's Prometheus metrics, by name.
@@ -140,6 +141,20 @@ func TestMetrics(t *testing.T) {
 	now = c.coordinator.scrape(tlsConfig)
 	if ended, failed := now.value(t, "millrace_jobs_ended_total", "failed"), now.value(t, "millrace_batch_failures_total", "retryable"); ended != 1 || failed < 1 {
 		t.Errorf("after a failed job: %v jobs, %v attempts", ended, failed)
+	}
+	c.write("stream.json", `{"n":1}`+"\n")
+	stream := c.submit("--follow", "--sql", "FROM input", "stream.json", "-o", "out/")
+	client, err := dial(c.coordinator.facts["listen"], identity.Files{Cert: os.Getenv("MILLRACE_TLS_CERT"), Key: os.Getenv("MILLRACE_TLS_KEY"), CA: os.Getenv("MILLRACE_TLS_CA")})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer client.Close()
+	if _, err := (pool.Remote{Client: client}).Report(t.Context(), &pb.ReportPoolRequest{Pool: &pb.Pool{Name: "p", Min: 1, Max: 1, Failing: true}}); err != nil {
+		t.Fatal(err)
+	}
+	now = c.coordinator.scrape(tlsConfig)
+	if now.value(t, "millrace_stream_failed", stream) != 0 || now.value(t, "millrace_pool_failing", "p") != 1 {
+		t.Errorf("with a healthy stream and a failing pool: %v", now)
 	}
 	maps.Copy(now, worker)
 	checkDeployed(t, now)

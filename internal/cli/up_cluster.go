@@ -28,6 +28,8 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 	if err := folder.makeKeys(o.owner()); err != nil {
 		return failed(fmt.Errorf("make the keys in %s: %w", folder.keys(), err))
 	}
+	logger, flush := a.alsoLogTo(folder.path(clusterLogFile), logger)
+	defer flush()
 	s, at, err := newOwnCoordinator(o, folder, logger)
 	if err != nil {
 		return startError(ctx, err)
@@ -48,7 +50,8 @@ func (a *app) withOwnCluster(ctx context.Context, o *upOptions, logger *slog.Log
 		served <- abandonAfter(serving, coordinatorStopTimeout, func() error { return s.Run(serving) })
 	}()
 	err = run(ctx, upCluster{
-		conn: &connection{Client: client, server: at.Local, tls: folder.operator()}, user: o.owner(), owner: o.owner(), greeting: ownGreeting(o, folder, at),
+		conn: &connection{Client: client, server: at.Local, tls: folder.operator()}, user: o.owner(), owner: o.owner(),
+		greeting: ownGreeting(o, folder, at), metrics: s.Watched().MetricsAddr(),
 		renew: func() error { return identity.RenewOwn(folder.operator(), identity.AuthorityIn(folder.keys()).Key) },
 	})
 	client.Close()
@@ -72,7 +75,7 @@ func ownGreeting(o *upOptions, folder clusterFolder, at clusterAddresses) string
 	} else if !loginTime().IsZero() {
 		text += "Your earlier login is kept. It applies with --server, and when you have stopped this command.\n"
 	}
-	return text + fmt.Sprintf("  state     %s\n", folder)
+	return text + fmt.Sprintf("  state     %s\n  audit     %s\n", folder, folder.path(clusterLogFile))
 }
 
 // newOwnCoordinator makes the coordinator of `up`, on the first ports that are free.

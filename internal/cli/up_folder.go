@@ -26,6 +26,7 @@ type clusterFolder string
 const (
 	clusterLockFile    = "lock"
 	clusterAddressFile = "addresses.json"
+	clusterLogFile     = "coordinator.log"
 )
 
 func (f clusterFolder) path(name string) string { return filepath.Join(string(f), name) }

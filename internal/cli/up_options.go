@@ -35,7 +35,8 @@ var (
 	upPoolFlags   = []string{"min", "max", "idle-exit", "name"}
 	upWorkerFlags = []string{"data-root", "allow-command", "owner", "only-for", "allow-connect", "allow-env", "allow-read", "python-env", "sandbox",
 		"label", "zone", "slots", "gpu-devices", "max-memory", "temp-dir", "temp-bytes", "cache-dir", "drain-within", "exchange-port"}
-	upCoordinatorFlags = []string{"listen", "advertise", "store", "keep-for", "quota", "metrics"}
+	upCoordinatorFlags = []string{"listen", "advertise", "store", "keep-for", "keep-jobs", "max-jobs", "max-upload", "quota", "max-batch-time",
+		"access", "wait-for-worker", "metrics"}
 
 	upFlagsInBrief = []commonFlag{
 		{"max", "the most workers at once"},

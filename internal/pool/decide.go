@@ -345,12 +345,17 @@ func (s *state) count(matches func(*member) bool) (n int) {
 	return n
 }
 
-// reason says why workers don't start: the oldest reason of the queue, a silent worker, and each site's failure.
+// reason says why workers don't start: the oldest reason of the queue, and the failures.
 func (s *state) reason(now time.Time) string {
 	var reasons []string
 	if i := slices.IndexFunc(s.members, func(m *member) bool { return m.State == Pending && m.Reason != "" }); i >= 0 {
 		reasons = append(reasons, s.members[i].Reason)
 	}
+	return strings.Join(append(reasons, s.failures(now)...), "; ")
+}
+
+// failures describes a worker that stays silent, and the failed start of each site.
+func (s *state) failures(now time.Time) (reasons []string) {
 	isSilent := func(m *member) bool { return m.firstSeen.IsZero() && now.Sub(cmp.Or(m.runningAt, now)) >= lostAfter }
 	if i := slices.IndexFunc(s.members, isSilent); i >= 0 {
 		reasons = append(reasons, s.members[i].Worker+" runs, but has not reached the coordinator: check --advertise and the firewall")
@@ -360,5 +365,5 @@ func (s *state) reason(now time.Time) string {
 			reasons = append(reasons, fmt.Sprintf("%s failed to start (pause %s): %s", cmp.Or(t.host, "a worker"), t.pause, t.failure))
 		}
 	}
-	return strings.Join(reasons, "; ")
+	return reasons
 }

@@ -221,6 +221,7 @@ func (p *Pool) report(ctx context.Context, ends bool) (*pb.ReportPoolResponse, e
 	return p.cluster.Report(ctx, &pb.ReportPoolRequest{Ends: ends, Pool: &pb.Pool{
 		Name: c.Name, Launcher: c.Launcher, Kind: c.Kind, Min: uint32(c.Min), Max: uint32(c.Max),
 		Pending: uint32(p.state.pending()), Reason: p.reason(), UsableHosts: p.state.usableHosts(time.Now()),
+		Failing: p.trouble != "" || len(p.state.failures(time.Now())) > 0,
 	}})
 }
 

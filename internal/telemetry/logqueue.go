@@ -55,6 +55,11 @@ func NewLogQueue(to io.Writer, format func(io.Writer) slog.Handler) *LogQueue {
 // Logger returns a logger that never blocks.
 func (q *LogQueue) Logger() *slog.Logger { return slog.New(q.handler) }
 
+// LoggerWith is Logger, and also passes each line to another handler, which must not block.
+func (q *LogQueue) LoggerWith(other slog.Handler) *slog.Logger {
+	return slog.New(queueHandler{slog.NewMultiHandler(q.handler.Handler, other), slog.NewMultiHandler(q.handler.audit, other), q})
+}
+
 // Close writes the queued lines, unless the writer is blocked. Later lines are lost.
 func (q *LogQueue) Close() {
 	q.mu.Lock()

@@ -89,11 +89,3 @@ func (a *Agent) addCrash(attach *workpb.Attach) *workpb.Attach {
 	}
 	return attach
 }
-
-// crashes returns the number of crashes under the worker's supervisor.
-func (a *Agent) crashes() float64 {
-	if s := a.config.Supervisor; s != nil && s.Crash != nil {
-		return float64(s.Crash.Count)
-	}
-	return 0
-}

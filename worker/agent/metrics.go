@@ -49,7 +49,6 @@ func (a *Agent) Metrics() []prometheus.Collector {
 	}
 	return []prometheus.Collector{
 		a.totals.times, a.totals.read, a.totals.written,
-		prometheus.NewCounterFunc(prometheus.CounterOpts{Name: "millrace_worker_crashes_total", Help: "How often its process crashed, and was restarted."}, a.crashes),
 		gauge("slots", "Batches that the worker can run at once.", func() int64 { return int64(a.config.Slots) }),
 		gauge("slots_used", "Batches that it runs.", a.busy.Load),
 		gauge("memory_limit_bytes", "The memory that its batches may use together.", func() int64 { return a.config.MemoryBytes }),

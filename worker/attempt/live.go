@@ -7,6 +7,10 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -46,6 +50,8 @@ type Live struct {
 
 	excused int64 // of nbad: see Lease.may_skip_runs
 
+	streamAt time.Time // when stream was set
+
 	programs map[int]*pb.RunningProgram // by process ID
 }
 
@@ -61,7 +67,7 @@ func (l *Live) Progress(fence *workpb.Fence) *workpb.Progress {
 	}
 	return &workpb.Progress{
 		Fence: fence, Records: records, Bytes: bytes, ShareDone: l.gauge.Load().share(records, bytes),
-		Status: l.status, SlowRecord: slow, Stream: l.stream, Input: l.input, Call: l.calls.Load().Running(),
+		Status: l.status, SlowRecord: slow, Stream: l.streamStatus(), Input: l.input, Call: l.calls.Load().Running(),
 		Programs: protocol.ClipPrograms(programs), ReleasedFrom: l.ReleasedFrom(), LinkWait: l.linkWait(),
 	}
 }
@@ -117,11 +123,25 @@ func (l *Live) setInput(name string) {
 func (l *Live) setStream(status *pb.StreamStatus) {
 	l.mu.Lock()
 	grows := status.GetWantedSlots() > max(l.stream.GetWantedSlots(), 1)
-	l.stream = status
+	l.stream, l.streamAt = status, time.Now()
 	l.mu.Unlock()
 	if grows && l.WantsSlots != nil {
 		l.WantsSlots()
 	}
+}
+
+// keeperStuck is the age of a stream's status at which its keeper counts as blocked, as by a sink that hangs.
+const keeperStuck = 5 * time.Second
+
+// streamStatus returns the keeper's last status, or nil. The time for which the keeper is blocked adds to the lag.
+func (l *Live) streamStatus() *pb.StreamStatus {
+	age := time.Since(l.streamAt)
+	if l.stream == nil || age < keeperStuck {
+		return l.stream
+	}
+	status := proto.CloneOf(l.stream)
+	status.Lag = durationpb.New(status.GetLag().AsDuration() + age)
+	return status
 }
 
 func (l *Live) note(n *pb.Note) {

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/protocol"
 )
 
@@ -60,6 +61,9 @@ func (l *lease) report(oldest, now time.Time) {
 		Partitions: l.partitions(), Windows: slices.Clone(l.recent.windows),
 	}
 	lag := max(now.Sub(cmp.Or(oldest, now))-l.delay, 0)
+	if silent := now.Sub(l.buffer.Heard()); oldest.IsZero() && silent > sources.Outage { // records may wait in the source
+		lag = silent
+	}
 	if e := l.recent.epochs; e.count > 0 {
 		n := time.Duration(e.count)
 		s.EpochRecords, s.EpochTime, s.EpochDelay = float32(e.records)/float32(e.count), durationpb.New(e.took/n), durationpb.New(e.apart/n)

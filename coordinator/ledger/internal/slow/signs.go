@@ -286,7 +286,7 @@ func lagAdvice(s *pb.StreamStatus) string {
 	case pb.StreamLimit_STREAM_LIMIT_SINK:
 		return "The sink is the limit. Make it faster, or write fewer results."
 	}
-	return "If that doesn't shrink, check how old the records are when they arrive, and how long one takes."
+	return "If that doesn't shrink, check that the source and the sink can be reached, how old the records are when they arrive, and how long one takes."
 }
 
 func heldWatermark(e *evidence) finding {

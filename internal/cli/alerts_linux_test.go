@@ -1,0 +1,197 @@
+package cli
+
+import (
+	"encoding/json"
+	"flag"
+	"fmt"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+var prometheusProgram = flag.String("prometheus", "", "the Prometheus server for TestPrometheusFiresTheAlerts")
+
+// prometheusServer is a real Prometheus with the deployed rules, whose pending times are shortened.
+type prometheusServer struct {
+	*world
+	address string
+}
+
+// startPrometheus scrapes the coordinator of `up`, with the keys that the guide to monitoring makes.
+func (w *world) startPrometheus(up *process) prometheusServer {
+	rules, err := os.ReadFile(alertsFile)
+	if err != nil {
+		w.Fatal(err)
+	}
+	w.write("rules.yaml", regexp.MustCompile(`for: \d+[mh]`).ReplaceAllString(string(rules), "for: 2s"))
+	keys := up.clusterFolder().keys()
+	w.output(w.run("", "certs", keys, "--name", "prometheus", "--role", "monitor"))
+	w.write("prometheus.yaml", fmt.Sprintf(`
+global: {scrape_interval: 1s, evaluation_interval: 1s}
+rule_files: [rules.yaml]
+scrape_configs:
+  - job_name: millrace-coordinator
+    scheme: https
+    tls_config: {ca_file: %[1]s/ca.crt, cert_file: %[1]s/prometheus.crt, key_file: %[1]s/prometheus.key, server_name: coordinator}
+    static_configs: [{targets: [%q]}]
+`, keys, up.facts["metrics"]))
+	free, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		w.Fatal(err)
+	}
+	free.Close()
+	server := exec.CommandContext(w.Context(), *prometheusProgram, "--config.file=prometheus.yaml", "--log.level=warn",
+		"--storage.tsdb.path="+w.TempDir(), "--web.listen-address="+free.Addr().String())
+	server.Dir, server.Stderr = w.dir, os.Stderr
+	if err := server.Start(); err != nil {
+		w.Fatal(err)
+	}
+	w.Cleanup(func() { _ = server.Wait() }) // the context has killed it
+	return prometheusServer{w, free.Addr().String()}
+}
+
+// firing returns the firing alerts, sorted. Each is its name, followed by its stream or pool.
+func (p prometheusServer) firing() (alerts []string, err error) {
+	answer, err := http.Get("http://" + p.address + "/api/v1/query?query=" + `ALERTS{alertstate="firing"}%20or%20millrace_leads`)
+	if err != nil {
+		return nil, err
+	}
+	defer answer.Body.Close()
+	var body struct {
+		Data struct {
+			Result []struct{ Metric map[string]string }
+		}
+	}
+	if err := json.NewDecoder(answer.Body).Decode(&body); err != nil || len(body.Data.Result) == 0 {
+		return nil, fmt.Errorf("nothing was scraped yet: %v", err)
+	}
+	for _, r := range body.Data.Result {
+		if name := r.Metric["alertname"]; name != "" {
+			alerts = append(alerts, strings.TrimSpace(strings.TrimPrefix(name, "Millrace")+" "+r.Metric["id"]+r.Metric["pool"]))
+		}
+	}
+	slices.Sort(alerts)
+	return alerts, nil
+}
+
+// await waits until exactly these alerts fire, apart from those that the test's failures also cause.
+func (p prometheusServer) await(want ...string) {
+	p.Helper()
+	slices.Sort(want)
+	isSideEffect := func(alert string) bool { return alert == "BatchesFail" }
+	poll, late := time.Tick(time.Second), time.After(patience)
+	for {
+		got, err := p.firing()
+		if err == nil && slices.Equal(slices.DeleteFunc(got, isSideEffect), want) {
+			p.Logf("firing: %q", want)
+			return
+		}
+		select {
+		case <-poll:
+		case <-late:
+			p.Fatalf("%q fire, and not %q (%v)", got, want, err)
+		}
+	}
+}
+
+// Each cause fires its own alert, for its own stream or pool, and a healthy stream fires none.
+func TestPrometheusFiresTheAlerts(t *testing.T) {
+	if *prometheusProgram == "" {
+		t.Skip("SKIPPED: make alerts runs this test")
+	}
+	const first = `{"ts":"2026-01-01 10:00:00","n":1}` + "\n" + `{"ts":"2026-01-01 11:00:00","n":1}` + "\n"
+	w := newWorld(t, map[string]string{"data/healthy.json": first, "data/lossy.json": first, "data/strict.json": first, "data/slow.json": first})
+	disk := t.TempDir()
+	if err := syscall.Mount("tmpfs", disk, "tmpfs", 0, "size=8g"); err != nil {
+		t.Fatalf("the store's small disk needs root: %v", err)
+	}
+	t.Cleanup(func() { _ = syscall.Unmount(disk, syscall.MNT_DETACH) })
+	up := w.upLocal(anyLoopbackPort, "--data-root=data", "--slots=4", "--drain-within=1s", "--store="+disk+"/store", "--metrics=127.0.0.1:0")
+	prometheus := w.startPrometheus(up)
+	follow := func(name string, args ...string) string {
+		return strings.TrimSpace(w.output(w.run("", append([]string{"submit", "--follow", "data/" + name + ".json", "-o", "data/" + name + "/"}, args...)...)))
+	}
+	add := func(name, line string) {
+		file, err := os.OpenFile(filepath.Join(w.dir, "data", name+".json"), os.O_APPEND|os.O_WRONLY, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer file.Close()
+		fmt.Fprintln(file, line)
+	}
+	const windows = "--sql=SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, sum(n) FROM input GROUP BY ALL"
+	follow("healthy", windows)
+	lossy, strict := follow("lossy", windows), follow("strict", windows, "--max-bad=0")
+	for _, id := range []string{lossy, strict} {
+		for job := (&pb.Job{}); job.GetStats().GetCounters().GetRecordsIn() == 0; {
+			w.decode(w.output(w.run("", "get", "--json", id)), job)
+		}
+	}
+	prometheus.await()
+
+	add("lossy", `{"ts":"2026-01-01 09:00:00","n":1}`)
+	fire := []string{"StreamHasLateRecords " + lossy}
+	prometheus.await(fire...)
+	add("lossy", "broken")
+	fire = append(fire, "StreamHasDeadLetters "+lossy)
+	prometheus.await(fire...)
+	add("strict", "broken")
+	fire = append(fire, "JobsFailed")
+	prometheus.await(append(fire, "StreamFailed "+strict)...)
+	w.output(w.run("", "rm", strict))
+	prometheus.await(fire...)
+
+	slow := follow("slow", "--shell", "--command=sleep 1000; cat")
+	prometheus.await(append(fire, "StreamLags "+slow)...)
+	w.run("", "cancel", slow)
+	prometheus.await(fire...)
+
+	w.crashWorker(up, 11)
+	fire = append(fire, "WorkersCrash")
+	prometheus.await(fire...)
+
+	w.write("refuse", "#!/bin/sh\n[ $1 != start ] || { echo no such queue >&2; exit 1; }\n")
+	if err := os.Chmod(filepath.Join(w.dir, "refuse"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	w.serve("up", "script", "./refuse", "--server="+up.facts["server"], "--name=broken", "--min=1")
+	fire = append(fire, "PoolCannotStartWorkers broken")
+	prometheus.await(fire...)
+
+	if err := syscall.Mount("", disk, "", syscall.MS_REMOUNT, "size=500m"); err != nil {
+		t.Fatal(err)
+	}
+	prometheus.await(append(fire, "StoreFills")...)
+}
+
+// crashWorker kills the process of a pool's one worker, each time when the coordinator knows of the last crash.
+func (w *world) crashWorker(up *process, times uint32) {
+	files, _ := filepath.Glob(up.facts["folder"] + "/*.pid")
+	var supervisor int
+	if text, err := os.ReadFile(files[0]); err != nil {
+		w.Fatal(err)
+	} else if _, err := fmt.Sscan(string(text), &supervisor); err != nil {
+		w.Fatal(err)
+	}
+	for done := range times {
+		children, err := longtest.Children(supervisor)
+		if err != nil || len(children) != 1 {
+			w.Fatalf("the supervisor has the children %v: %v", children, err)
+		}
+		_ = syscall.Kill(children[0], syscall.SIGKILL)
+		for list := (&pb.ListWorkersResponse{}); len(list.Workers) == 0 || list.Workers[0].Crashes <= done; {
+			w.decode(w.output(w.run("", "workers", "--json")), list)
+		}
+	}
+}

@@ -88,7 +88,7 @@ func (p prometheusServer) firing() (alerts []string, err error) {
 // await waits until exactly these alerts fire, apart from those that the test's failures also cause.
 func (p prometheusServer) await(want ...string) {
 	p.Helper()
-	slices.Sort(want)
+	want = slices.Sorted(slices.Values(want))
 	isSideEffect := func(alert string) bool { return alert == "BatchesFail" }
 	poll, late := time.Tick(time.Second), time.After(patience)
 	for {
@@ -111,13 +111,17 @@ func TestPrometheusFiresTheAlerts(t *testing.T) {
 		t.Skip("SKIPPED: make alerts runs this test")
 	}
 	const first = `{"ts":"2026-01-01 10:00:00","n":1}` + "\n" + `{"ts":"2026-01-01 11:00:00","n":1}` + "\n"
-	w := newWorld(t, map[string]string{"data/healthy.json": first, "data/lossy.json": first, "data/strict.json": first, "data/slow.json": first})
+	w := newWorld(t, map[string]string{"data/healthy.json": first, "data/late.json": first, "data/lossy.json": first,
+		"data/strict.json": first, "data/slow.json": first, "refuse": "#!/bin/sh\n[ $1 != start ] || { echo no such queue >&2; exit 1; }\n"})
+	if err := os.Chmod(filepath.Join(w.dir, "refuse"), 0o700); err != nil {
+		t.Fatal(err)
+	}
 	disk := t.TempDir()
 	if err := syscall.Mount("tmpfs", disk, "tmpfs", 0, "size=8g"); err != nil {
 		t.Fatalf("the store's small disk needs root: %v", err)
 	}
 	t.Cleanup(func() { _ = syscall.Unmount(disk, syscall.MNT_DETACH) })
-	up := w.upLocal(anyLoopbackPort, "--data-root=data", "--slots=4", "--drain-within=1s", "--store="+disk+"/store", "--metrics=127.0.0.1:0")
+	up := w.upLocal(anyLoopbackPort, "--data-root=data", "--min=1", "--slots=6", "--store="+disk+"/store", "--metrics=127.0.0.1:0")
 	prometheus := w.startPrometheus(up)
 	follow := func(name string, args ...string) string {
 		return strings.TrimSpace(w.output(w.run("", append([]string{"submit", "--follow", "data/" + name + ".json", "-o", "data/" + name + "/"}, args...)...)))
@@ -130,53 +134,45 @@ func TestPrometheusFiresTheAlerts(t *testing.T) {
 		defer file.Close()
 		fmt.Fprintln(file, line)
 	}
+	prometheus.await()
+	w.crashWorker(up, 11)
+	prometheus.await("WorkersCrash")
+
 	const windows = "--sql=SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, sum(n) FROM input GROUP BY ALL"
-	follow("healthy", windows)
-	lossy, strict := follow("lossy", windows), follow("strict", windows, "--max-bad=0")
-	for _, id := range []string{lossy, strict} {
+	healthy, late, lossy, strict := follow("healthy", windows), follow("late", windows), follow("lossy", windows), follow("strict", windows, "--max-bad=0")
+	for _, id := range []string{healthy, late, lossy, strict} {
 		for job := (&pb.Job{}); job.GetStats().GetCounters().GetRecordsIn() == 0; {
 			w.decode(w.output(w.run("", "get", "--json", id)), job)
 		}
 	}
-	prometheus.await()
-
-	add("lossy", `{"ts":"2026-01-01 09:00:00","n":1}`)
-	fire := []string{"StreamHasLateRecords " + lossy}
-	prometheus.await(fire...)
-	add("lossy", "broken")
-	fire = append(fire, "StreamHasDeadLetters "+lossy)
-	prometheus.await(fire...)
-	add("strict", "broken")
-	fire = append(fire, "JobsFailed")
-	prometheus.await(append(fire, "StreamFailed "+strict)...)
-	w.output(w.run("", "rm", strict))
-	prometheus.await(fire...)
+	prometheus.await("WorkersCrash")
 
 	slow := follow("slow", "--shell", "--command=sleep 1000; cat")
-	prometheus.await(append(fire, "StreamLags "+slow)...)
+	add("late", `{"ts":"2026-01-01 09:00:00","n":1}`)
+	add("lossy", "broken")
+	add("strict", "broken")
+	refusing := w.serve("up", "script", "./refuse", "--server="+up.facts["server"], "--name=broken", "--min=1")
+	resize(t, disk, "500m")
+	lasting := []string{"WorkersCrash", "JobsFailed", "StreamHasLateRecords " + late, "StreamHasDeadLetters " + lossy}
+	prometheus.await(append(lasting, "StreamFailed "+strict, "StreamLags "+slow, "PoolCannotStartWorkers broken", "StoreFills")...)
+
+	w.output(w.run("", "rm", strict))
 	w.run("", "cancel", slow)
-	prometheus.await(fire...)
+	refusing.signal(syscall.SIGINT)
+	refusing.wait()
+	resize(t, disk, "64g")
+	prometheus.await(lasting...)
+}
 
-	w.crashWorker(up, 11)
-	fire = append(fire, "WorkersCrash")
-	prometheus.await(fire...)
-
-	w.write("refuse", "#!/bin/sh\n[ $1 != start ] || { echo no such queue >&2; exit 1; }\n")
-	if err := os.Chmod(filepath.Join(w.dir, "refuse"), 0o700); err != nil {
+func resize(t *testing.T, disk, size string) {
+	if err := syscall.Mount("", disk, "", syscall.MS_REMOUNT, "size="+size); err != nil {
 		t.Fatal(err)
 	}
-	w.serve("up", "script", "./refuse", "--server="+up.facts["server"], "--name=broken", "--min=1")
-	fire = append(fire, "PoolCannotStartWorkers broken")
-	prometheus.await(fire...)
-
-	if err := syscall.Mount("", disk, "", syscall.MS_REMOUNT, "size=500m"); err != nil {
-		t.Fatal(err)
-	}
-	prometheus.await(append(fire, "StoreFills")...)
 }
 
 // crashWorker kills the process of a pool's one worker, each time when the coordinator knows of the last crash.
 func (w *world) crashWorker(up *process, times uint32) {
+	w.output(w.run("", "submit", "--wait", "--quiet", "--command=cat", "data/healthy.json")) // the worker has started
 	files, _ := filepath.Glob(up.facts["folder"] + "/*.pid")
 	var supervisor int
 	if text, err := os.ReadFile(files[0]); err != nil {

@@ -67,10 +67,10 @@ func TestUpRunsOnlyItsOwnersPrograms(t *testing.T) {
 	w.checkTokensArePrivate()
 	for _, p := range []*process{second, up} {
 		p.signal(syscall.SIGINT)
-		if got := p.wait(); got.status != 0 || strings.Contains(got.stderr, identity.TokenPrefix) {
+		if got := p.wait(); got.status != 0 || strings.Contains(got.stderr, identity.TokenPrefix) || strings.Contains(got.stderr, "failed to start") {
 			t.Errorf("%+v", got)
 		}
-		if strings.Contains(w.commandLines(), "--name="+p.facts["id"]) {
+		if strings.Contains(w.commandLines(), "--token="+p.facts["folder"]) {
 			t.Errorf("a worker of %s is left", p.facts["id"])
 		}
 	}

@@ -69,8 +69,9 @@ buckets: ## Test buckets at full size: 100,000 objects, and a fault at every req
 pools: ## Test pools on real sshd hosts, Slurm and Kubernetes. It needs root (see scripts/hosts).
 	LONG_TESTS=1 POOL_TESTS=full go test -v -run '^TestPool' -parallel 6 -timeout 0 ./cmd/millrace
 
-streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams that use many workers.
+streams: ## Kill and freeze workers, leaders, Kafka and PostgreSQL under streams; stop a called service.
 	LONG_TESTS=1 go test ./cmd/millrace -v -run '^TestStreamsOnManyWorkers' -all-stream-faults -timeout 0
+	LONG_TESTS=1 go test ./cmd/millrace -v -run '^TestStreamsOutlastAnOutage' -outage 5m -timeout 0
 
 PROMETHEUS = $(HOME)/.cache/millrace/prometheus
 alerts: ## Let a real Prometheus fire the alerts of streams, jobs, pools, workers and the store. It needs root.

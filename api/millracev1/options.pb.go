@@ -142,6 +142,8 @@ const (
 	Scope_SCOPE_OUTPUT_FILES Scope = 41
 	// A result in a Kafka topic.
 	Scope_SCOPE_OUTPUT_KAFKA Scope = 42
+	// Any output of a stream.
+	Scope_SCOPE_OUTPUT_OF_STREAM Scope = 400
 	// The field is under the job's `source`.
 	Scope_SCOPE_UNDER_SOURCE Scope = 50
 	// The field is under the job's `sink`.
@@ -173,6 +175,7 @@ var (
 		40:  "SCOPE_OUTPUT_CLIENT",
 		41:  "SCOPE_OUTPUT_FILES",
 		42:  "SCOPE_OUTPUT_KAFKA",
+		400: "SCOPE_OUTPUT_OF_STREAM",
 		50:  "SCOPE_UNDER_SOURCE",
 		51:  "SCOPE_UNDER_SINK",
 	}
@@ -199,6 +202,7 @@ var (
 		"SCOPE_OUTPUT_CLIENT":       40,
 		"SCOPE_OUTPUT_FILES":        41,
 		"SCOPE_OUTPUT_KAFKA":        42,
+		"SCOPE_OUTPUT_OF_STREAM":    400,
 		"SCOPE_UNDER_SOURCE":        50,
 		"SCOPE_UNDER_SINK":          51,
 	}
@@ -276,7 +280,7 @@ const file_millrace_v1_options_proto_rawDesc = "" +
 	"\x13OPTION_CLASS_OUTPUT\x10\x03\x12\x16\n" +
 	"\x12OPTION_CLASS_LIMIT\x10\x04\x12\x16\n" +
 	"\x12OPTION_CLASS_LABEL\x10\x05\x12\x1a\n" +
-	"\x16OPTION_CLASS_INHERITED\x10\x06*\xbf\x04\n" +
+	"\x16OPTION_CLASS_INHERITED\x10\x06*\xdc\x04\n" +
 	"\x05Scope\x12\x15\n" +
 	"\x11SCOPE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10SCOPE_JOB_FINITE\x10\x01\x12\x15\n" +
@@ -300,7 +304,8 @@ const file_millrace_v1_options_proto_rawDesc = "" +
 	"\x11SCOPE_FORMAT_JSON\x10 \x12\x17\n" +
 	"\x13SCOPE_OUTPUT_CLIENT\x10(\x12\x16\n" +
 	"\x12SCOPE_OUTPUT_FILES\x10)\x12\x16\n" +
-	"\x12SCOPE_OUTPUT_KAFKA\x10*\x12\x16\n" +
+	"\x12SCOPE_OUTPUT_KAFKA\x10*\x12\x1b\n" +
+	"\x16SCOPE_OUTPUT_OF_STREAM\x10\x90\x03\x12\x16\n" +
 	"\x12SCOPE_UNDER_SOURCE\x102\x12\x14\n" +
 	"\x10SCOPE_UNDER_SINK\x103:\\\n" +
 	"\foption_class\x12\x1d.google.protobuf.FieldOptions\x18\xb9\x8e\x03 \x01(\x0e2\x18.millrace.v1.OptionClassR\voptionClass:R\n" +

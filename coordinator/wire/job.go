@@ -29,7 +29,7 @@ func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.Jo
 	}
 	settings.Once = r.KeepFor != nil && settings.KeepFor == nil
 	settings.Rereads, settings.ReplacesFile = r.GetRereads(), r.GetReplacesFile()
-	settings.Unordered = r.GetSpec().GetSink().GetUnordered()
+	settings.Unordered = r.GetSpec().GetSink().GetUnordered() && jobspec.GoesToClient(r.GetSpec().GetSink())
 	if settings.Unordered && !settings.Once {
 		settings.Once, settings.RetainBytes = true, retainedUnordered
 	}

@@ -90,6 +90,8 @@
 //   - How long is an epoch? adjust in stream/pace/pace.go.
 //   - How large is a slice? Size in stream/pace/slices.go.
 //   - How many slots does a stream want? Learn in stream/pace/slots.go.
+//   - Is a stream's failed call an outage or a bad record? judge in stream/queue/outage.go, endHopelessWait in
+//     stream/outage.go.
 //   - What does a stream replay? catchUp in stream/replay.go.
 //   - When does a stream take a changed table? tablesReady in stream/tables.go.
 //   - How does a slice reach another slot? employ in stream/remote.go, and serve in stream/serve.go.

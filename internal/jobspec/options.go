@@ -116,9 +116,10 @@ var scopes = map[pb.Scope]struct {
 	pb.Scope_SCOPE_FORMAT_CSV:   {"CSV", func(s site) bool { return s.mayBe(pb.Format_FORMAT_CSV) }},
 	pb.Scope_SCOPE_FORMAT_JSON:  {"JSON", func(s site) bool { return s.mayBe(pb.Format_FORMAT_JSON) }},
 
-	pb.Scope_SCOPE_OUTPUT_CLIENT: {"results for the client", func(s site) bool { return GoesToClient(s.spec.GetSink()) }},
-	pb.Scope_SCOPE_OUTPUT_FILES:  {"output files", func(s site) bool { return s.spec.GetSink().GetFiles() != nil }},
-	pb.Scope_SCOPE_OUTPUT_KAFKA:  {"output topics", func(s site) bool { return s.spec.GetSink().GetKafka() != nil }},
+	pb.Scope_SCOPE_OUTPUT_CLIENT:    {"results for the client", func(s site) bool { return GoesToClient(s.spec.GetSink()) }},
+	pb.Scope_SCOPE_OUTPUT_FILES:     {"output files", func(s site) bool { return s.spec.GetSink().GetFiles() != nil }},
+	pb.Scope_SCOPE_OUTPUT_KAFKA:     {"output topics", func(s site) bool { return s.spec.GetSink().GetKafka() != nil }},
+	pb.Scope_SCOPE_OUTPUT_OF_STREAM: {"streams", site.isStream},
 
 	pb.Scope_SCOPE_UNDER_SOURCE: {"the job's source", func(s site) bool { return s.under == "source" }},
 	pb.Scope_SCOPE_UNDER_SINK:   {"the job's sink", func(s site) bool { return s.under == "sink" }},

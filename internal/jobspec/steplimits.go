@@ -111,6 +111,11 @@ func TimesItsCalls(step *workpb.Step) bool {
 	return step.GetPython() != nil || step.GetCommand().GetEach()
 }
 
+// TakesBatches reports whether each call of a step's program or Python function gets many records.
+func TakesBatches(step *workpb.Step) bool {
+	return step.GetCommand() != nil && !step.GetCommand().GetEach() || step.GetPython().GetOptions().GetBatches()
+}
+
 // SameRetries reports whether two steps have the same retries, or both have none set.
 func SameRetries(a, b *pb.StepLimits) bool {
 	return (a.Retries == nil) == (b.Retries == nil) && a.GetRetries() == b.GetRetries()

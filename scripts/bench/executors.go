@@ -26,6 +26,9 @@ const slowModule = `import time
 def waits(r):
     time.sleep(0.02)
     return {"sent": r["sent"]}
+def thinks(r):
+    time.sleep(2)
+    return {"sent": r["sent"]}
 def computes(r):
     end = time.process_time() + 0.001
     while time.process_time() < end:
@@ -43,6 +46,8 @@ type trial struct {
 	// event happens after the stream has settled, when the measurement begins; it may be nil.
 	event  func(*trialRun) error
 	wanted string
+	// keptUp, if set, is the age of a result that has not waited. The trial is then measured from its start.
+	keptUp time.Duration
 }
 
 var trials = []trial{
@@ -53,6 +58,7 @@ var trials = []trial{
 	{name: "300/s, an executor is killed", function: "waits", rate: 300, event: signalExecutor(syscall.SIGKILL), wanted: "max 1,000 ms"},
 	{name: "the same, frozen, --speculate", function: "waits", flags: []string{"--speculate"}, rate: 300, event: signalExecutor(syscall.SIGSTOP), wanted: "max 1,000 ms"},
 	{name: "90/s, a job fills the fleet", function: "waits", rate: 90, event: (*trialRun).fillFleet, wanted: "gap 1,000 ms"},
+	{name: "5/s, calls of 2 s", function: "thinks", flags: []string{"-j", "24"}, rate: 5, keptUp: 3 * time.Second, wanted: "late until 10 s"},
 	{name: "1 ms of CPU, one slot", function: "computes", flags: []string{"-j", "1"}, backlog: 100_000},
 	{name: "1 ms of CPU, two slots", function: "computes", flags: []string{"-j", "2"}, backlog: 100_000, wanted: "1.7 times one slot"},
 }
@@ -134,7 +140,11 @@ func (r *trialRun) run(t trial) error {
 		status, _ := r.client("get", r.job).CombinedOutput()
 		return fmt.Errorf("no result arrived:\n%s", status)
 	}
-	t.print(began, early[0].at, measured)
+	if first := early[0].at; t.keptUp > 0 {
+		t.print(began, first, 0, append(early, measured...))
+	} else {
+		t.print(began, first, trialSettles, measured)
+	}
 	return nil
 }
 
@@ -216,14 +226,14 @@ func readArrivals(from *kgo.Client, until time.Time) (all []arrival) {
 	return all
 }
 
-func (t trial) print(began, first time.Time, measured []arrival) {
+func (t trial) print(began, first time.Time, from time.Duration, measured []arrival) {
 	var ages []int64
 	var gap, lateUntil time.Duration
-	last := began.Add(trialSettles)
+	last := began.Add(from)
 	for _, a := range measured {
 		ages, gap, last = append(ages, a.age.Milliseconds()), max(gap, a.at.Sub(last)), a.at
-		if a.age > trialTarget {
-			lateUntil = a.at.Sub(began) - trialSettles
+		if a.age > max(trialTarget, t.keptUp) {
+			lateUntil = a.at.Sub(began) - from
 		}
 	}
 	gap = max(gap, trialEnds-last.Sub(began))
@@ -232,6 +242,6 @@ func (t trial) print(began, first time.Time, measured []arrival) {
 	if t.backlog == 0 {
 		latency = fmt.Sprintf("%6d %6d %6d %12.1f", ages[n/2], ages[n*99/100], ages[n-1], lateUntil.Seconds())
 	}
-	rate := float64(n) / (trialEnds - trialSettles).Seconds()
+	rate := float64(n) / (trialEnds - from).Seconds()
 	fmt.Printf("%-30s %7.1f %9.0f %6d %33s  %s\n", t.name, first.Sub(began).Seconds(), rate, gap.Milliseconds(), latency, t.wanted)
 }

@@ -31,14 +31,11 @@ func (b *builder) checkUnordered() error {
 
 // checkUnorderedStream refuses sink.unordered unless each record's results depend on that record alone.
 func (b *builder) checkUnorderedStream(stream *workpb.StreamStep) error {
-	takesBatches := func(s *workpb.Step) bool {
-		return s.GetCommand() != nil && !s.GetCommand().GetEach() || s.GetPython().GetOptions().GetBatches()
-	}
 	switch {
 	case !b.spec.GetSink().GetUnordered():
 	case len(stream.GetKept()) > 0:
 		return processor.Fatal(cantBeUnordered, "the stream combines records", "")
-	case slices.ContainsFunc(stream.GetRows(), takesBatches):
+	case slices.ContainsFunc(stream.GetRows(), jobspec.TakesBatches):
 		return processor.Fatal(cantBeUnordered, "a step of the stream takes whole batches", "give it one record at a time, as with --each-line, or ")
 	}
 	return nil

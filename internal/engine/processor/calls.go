@@ -56,7 +56,10 @@ type CallRules struct {
 	Futile *atomic.Int64
 	// Endless means that the batch is a slice of a stream.
 	Endless bool
-	// BeforeSkip is called before a failed record is skipped. Its error ends the batch instead. It may be nil.
+	// Probes means that failures are expected, as in an outage, and need not be logged.
+	Probes bool
+	// BeforeSkip is called before a failed record is skipped. Its error ends the batch instead, and may be
+	// ErrStopped. It may be nil.
 	BeforeSkip func(Mark, *Failure) error
 }
 

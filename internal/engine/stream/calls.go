@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream/queue"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -53,6 +54,16 @@ func callsUsersCode(step *workpb.Step) bool {
 	return step.GetCommand() != nil || step.GetPython() != nil || step.GetFunction() != nil
 }
 
+// mayProbe reports whether the failed calls of some steps may be repeated until an outage is over. A probe runs
+// all of the steps, so one with `retries: 0` forbids it.
+func mayProbe(steps []*workpb.Step, spec *pb.JobSpec) bool {
+	runsOnce := func(step *workpb.Step) bool {
+		retries := jobspec.AllLimits(spec).OfStep(step).Retries
+		return callsUsersCode(step) && retries != nil && *retries == 0
+	}
+	return slices.ContainsFunc(steps, callsUsersCode) && !slices.ContainsFunc(steps, runsOnce)
+}
+
 // withCallRules returns a Deps.Make whose programs and functions follow their retries and timeout.
 func withCallRules(makeStep func(*workpb.Step) (processor.Step, error), spec *pb.JobSpec) func(*workpb.Step) (processor.Step, error) {
 	return func(planned *workpb.Step) (processor.Step, error) {
@@ -60,9 +71,9 @@ func withCallRules(makeStep func(*workpb.Step) (processor.Step, error), spec *pb
 		if err != nil || !callsUsersCode(planned) {
 			return made, err
 		}
-		each, limits := planned.GetCommand().GetEach(), jobspec.AllLimits(spec).OfStep(planned)
-		c := &callingStep{Step: made, rules: processor.CallRules{Retries: int(jobspec.CallRetries(limits.Retries, each)), Futile: new(atomic.Int64), Endless: true}}
-		c.proven.Store(each || spec.GetLimits().GetMaxBad() != nil) // see allMayFail
+		limits := jobspec.AllLimits(spec).OfStep(planned)
+		retries := int(jobspec.CallRetries(limits.Retries, planned.GetCommand().GetEach()))
+		c := &callingStep{Step: made, planned: planned, rules: processor.CallRules{Retries: retries, Futile: new(atomic.Int64), Endless: true}}
 		if timeout := limits.GetTimeout().AsDuration(); jobspec.TimesItsCalls(planned) {
 			c.rules.Timeout = timeout
 		} else {
@@ -75,57 +86,64 @@ func withCallRules(makeStep func(*workpb.Step) (processor.Step, error), spec *pb
 // callingStep is a program or a function of a stream.
 type callingStep struct {
 	processor.Step
+	planned      *workpb.Step
 	rules        processor.CallRules
 	sliceTimeout time.Duration // of a step that doesn't time its own calls; 0 for none
+}
 
-	proven atomic.Bool  // failures are the records' fault, because one record has passed
-	failed atomic.Int64 // records until then
+// number identifies the step in a queue.Steps.
+func (c *callingStep) number() int { return int(c.planned.GetJobStage() % queue.MaxSteps) }
+
+// Run runs the step over one slice, and reports to the context's watch.
+func (c *callingStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	own, rules := *a, c.rules
+	w, watched := ctx.Value(watchKey{}).(*watch)
+	if !watched {
+		w = &watch{}
+	}
+	var passed atomic.Int64 // records
+	if w.holds {
+		rules.BeforeSkip = func(at processor.Mark, f *processor.Failure) error { return w.beforeSkip(c, at, f) }
+		own.MaySkip, own.MaySkipRuns = true, true // Skip applies the job's limit
+		own.Read = func(records, bytes int64) { passed.Add(records); a.Read(records, bytes) }
+		own.Skip = func(bad *processor.BadRecord) error { passed.Add(-1); return a.Skip(bad) }
+	}
+	if w.hurries {
+		rules.Retries, rules.Probes = 0, true
+	}
+	own.Calls, own.Divisible = processor.NewCalls(rules), true
+	err := c.runTimed(ctx, &own, in, out)
+	w.ran(c, err == nil && passed.Load() > 0, own.Calls.Report().Loading)
+
+	failure, failed := errors.AsType[*processor.Failure](err)
+	isOwn := failed && ctx.Err() == nil && !errors.As(err, new(*callFailure))
+	if failsWhole := !jobspec.TimesItsCalls(c.planned); w.holds && failsWhole && isOwn && mayBeOutage(failure) {
+		return &callFailure{Failure: failure, step: c.number(), calls: own.Calls}
+	}
+	return err
 }
 
 var errSliceTimeout = errors.New("the slice ran too long")
 
-// Run runs the step over one slice.
-func (c *callingStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	own, rules := *a, c.rules
-	if !c.proven.Load() && !a.Executes { // a new executor may begin in a run of bad records
-		rules.BeforeSkip = c.refuseAllAlike(&own)
-	}
-	own.Calls, own.Divisible = processor.NewCalls(rules), true
+func (c *callingStep) runTimed(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	if c.sliceTimeout > 0 {
 		var stop context.CancelFunc
 		ctx, stop = context.WithTimeoutCause(ctx, c.sliceTimeout, errSliceTimeout)
 		defer stop()
 	}
-	err := c.Step.Run(ctx, &own, in, out)
+	err := c.Step.Run(ctx, a, in, out)
 	if err != nil && errors.Is(context.Cause(ctx), errSliceTimeout) {
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "stage %s ran longer than the %v allowed (raise --timeout)", a.Stage, c.sliceTimeout)
 	}
 	return err
 }
 
-// refuseAllAlike watches a run. Its result fails when too many records have failed before any has passed.
-func (c *callingStep) refuseAllAlike(a *processor.Attempt) func(processor.Mark, *processor.Failure) error {
-	var read, failed atomic.Int64
-	count := a.Read
-	a.Read = func(records, bytes int64) {
-		if count(records, bytes); read.Add(records) > failed.Load() {
-			c.proven.Store(true)
-		}
-	}
-	return func(at processor.Mark, failure *processor.Failure) error {
-		nonePassed := at.Index < failed.Add(1) && !c.proven.Load() // a step may count its records late
-		if nonePassed && c.failed.Add(1) > allAlike {
-			return stepFault{failure}
-		}
-		return nil
-	}
-}
-
-// checkFirstRecords fails if all of a job's first records are bad. Each slot checks that too, but resets its count
-// after each failure, so a broken function would in time set the whole input aside.
+// checkFirstRecords fails if all of a job's first records are bad, and no later call has succeeded. A broken function
+// would otherwise set the whole input aside.
 func (k *keeper) checkFirstRecords(got *answer) error {
 	failed := int64(len(got.bad))
-	k.Passed = k.Passed || got.records > failed || got.late > 0
+	laterPassed := got.failed != nil && k.crew.queue.Proven(got.failed.step)
+	k.Passed = k.Passed || got.records > failed || got.late > 0 || laterPassed
 	if k.Passed || failed == 0 || k.allMayFail() {
 		return nil
 	}
@@ -140,9 +158,3 @@ func (k *keeper) allMayFail() bool {
 	each := slices.ContainsFunc(k.plan.GetRows(), func(s *workpb.Step) bool { return s.GetCommand().GetEach() })
 	return each || !spreads(k.plan) || k.job.GetSpec().GetLimits().GetMaxBad() != nil
 }
-
-// stepFault is a failure for which no record is set aside.
-type stepFault struct{ error }
-
-// Unwrap returns the failure.
-func (f stepFault) Unwrap() error { return f.error }

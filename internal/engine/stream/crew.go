@@ -10,7 +10,9 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
 // entry is a slice or a close in the queue.
@@ -29,6 +31,13 @@ type task struct {
 	recorded *end // the close that a replay repeats
 }
 
+// part returns a task for some of the slice's records.
+func (t *task) part(pieces []sources.Piece) queue.Part[*task] {
+	s := *t.slice
+	s.pieces = pieces
+	return queue.Part[*task]{Value: &task{slice: &s, bytes: sizeOf(pieces), cut: t.cut}, Bytes: sizeOf(pieces)}
+}
+
 // crew connects a keeper's queue with its executors. It outlives leases, so a checkpoint waits for no
 // slice. Only the keeper's goroutine touches the queue; other goroutines post events.
 type crew struct {
@@ -40,6 +49,9 @@ type crew struct {
 	executors map[queue.ExecutorID]executor
 	learn     func(bytes int64, took time.Duration) // called with the first answer of each slice
 	failed    bool                                  // a slice has failed, so later ones are of no use
+	holds     bool                                  // see callMode
+	dialect   *reader.Dialect                       // of the slices
+	reason    string                                // why the latest held record has failed
 
 	lock   sync.Mutex
 	events []func()
@@ -92,7 +104,8 @@ func (c *crew) remove(id queue.ExecutorID) {
 // dispatch starts the slices that need a run, and reports whether there is room for another.
 func (c *crew) dispatch(now time.Time) (room bool) {
 	for _, order := range c.queue.Assign(now) {
-		x, s := c.executors[order.To], order.Slice.Value.slice
+		x, s := c.executors[order.To], new(*order.Slice.Value.slice)
+		s.name, s.callMode = order.Slice.Name, modeOf(c.queue, order.Slice, c.holds)
 		c.running.Go(func() {
 			got, err := x.execute(c.ctx, s)
 			if got == nil {
@@ -115,9 +128,17 @@ func (c *crew) answered(by queue.ExecutorID, name queue.Name, got *answer, err e
 		got.made.Release()
 		return
 	}
+	now := time.Now()
+	c.queue.Succeeded(entry, got.succeeded, now)
+	if err == nil && got.failed != nil && !entry.IsBad() {
+		c.holdRecord(entry, got, now)
+		return
+	}
 	entry.Value.answer, entry.Value.err = got, err
 	c.failed = c.failed || err != nil
-	c.learn(entry.Value.bytes, got.took)
+	if got.failed == nil { // the pauses before retries say nothing about the cost of a call
+		c.learn(entry.Value.bytes, got.took)
+	}
 }
 
 // slices yields the slices that are cut and not yet applied, oldest first.

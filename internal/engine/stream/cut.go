@@ -30,7 +30,7 @@ func firstSliceBytes(plan *workpb.StreamStep) int64 {
 
 // nextSlice returns how many bytes the next slice may have, and how long a record waits for it to fill.
 func (k *keeper) nextSlice(behind bool) (bytes int64, interval time.Duration) {
-	if k.unordered() {
+	if k.cutsSingly() {
 		return 1, 0
 	}
 	if spreads(k.plan) {
@@ -60,7 +60,7 @@ func (k *keeper) nextCut(now time.Time) (due time.Time, most int64) {
 // if that depends on news.
 func (l *lease) feed(now time.Time) time.Time {
 	enlarged := l.enlargedSlice()
-	for l.crew.dispatch(now) && !l.halted() {
+	for l.dispatch(now) && !l.halted() {
 		due, most := l.nextCut(now)
 		if !due.Equal(now) {
 			return due
@@ -72,9 +72,18 @@ func (l *lease) feed(now time.Time) time.Time {
 	return time.Time{}
 }
 
+// dispatch is crew.dispatch outside a replay.
+func (l *lease) dispatch(now time.Time) (room bool) {
+	_, _, ended, _ := l.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
+	due, _ := l.nextCut(now)
+	l.crew.queue.More = due.Equal(now) || ended && !due.IsZero()
+	l.endHopelessWait(ended, now)
+	return l.crew.dispatch(now)
+}
+
 // enlargedSlice returns the size of slices at which the slots take all waiting bytes; 0 if slices don't grow.
 func (k *keeper) enlargedSlice() int64 {
-	if !spreads(k.plan) || k.delay > 0 || k.unordered() {
+	if !spreads(k.plan) || k.delay > 0 || k.cutsSingly() {
 		return 0
 	}
 	size, _, _, _ := k.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
@@ -86,13 +95,10 @@ func (l *lease) cut(pieces []sources.Piece, now time.Time) bool {
 	if len(pieces) == 0 {
 		return false
 	}
-	t := &task{cut: now}
-	for _, p := range pieces {
-		t.bytes += int64(len(p.Text))
-	}
+	t := &task{cut: now, bytes: sizeOf(pieces)}
 	entry := l.crew.queue.Cut(t, t.bytes, l.usual.expect(t.bytes))
 	t.slice = &slice{
-		name: entry.Name, pieces: pieces, bound: max(entry.Bound, l.Ended), since: l.Since, snapshots: maps.Clone(l.tables.snapshots),
+		pieces: pieces, bound: max(entry.Bound, l.Ended), since: l.Since, snapshots: maps.Clone(l.tables.snapshots),
 		maySkip: l.a.MaySkip, again: l.blamesRecords(), proven: l.worked.Load(),
 	}
 	return true

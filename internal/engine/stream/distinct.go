@@ -131,7 +131,7 @@ func (l *lease) afterDistinct(rows []arrow.RecordBatch, to *sink.Results) error 
 	}
 	var made sink.Results
 	defer made.Release()
-	err := l.through(l.ctx, l.a, l.distinct, records(rows), &made)
+	err := l.afterState(l.plan.GetDistinct().GetRows(), l.distinct, records(rows), &made)
 	if err == nil {
 		to.Take(&made)
 		return nil

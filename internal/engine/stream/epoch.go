@@ -31,6 +31,14 @@ func (e *execution) consume() error {
 	if err := e.checkFolders(); err != nil {
 		return err
 	}
+	if e.holds && e.plan.GetWindow() != nil { // timed would reorder them, and a failed record must end a prefix
+		for i := range e.pieces {
+			if err := e.process(e.pieces[i : i+1]); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
 	if steps := e.plan.GetRows(); len(steps) > 0 && steps[0].GetCommand() != nil {
 		return e.processByHeader(e.pieces)
 	}
@@ -51,40 +59,77 @@ func (e *execution) processByHeader(pieces []sources.Piece) error {
 	return e.process(pieces[from:])
 }
 
-// try runs the steps over pieces. It keeps their output and counts only if they pass.
-func (e *execution) try(pieces []sources.Piece) error {
-	part := e.newExecution(e.ctx, e.a, e.slice)
+// runPart runs the steps over pieces. It keeps their output and counts only if they pass, or stop at a failed record.
+func (e *execution) runPart(pieces []sources.Piece) error {
+	w := &watch{callMode: e.callMode, locate: func(c *callingStep, at processor.Mark) (after, size int64) {
+		if c.planned != e.plan.GetRows()[0] {
+			return 0, 0
+		}
+		return e.locate(pieces, at)
+	}}
+	w.hurries = w.hurries || e.searching
+	part := e.newExecution(w.in(e.ctx), e.a, e.slice)
 	part.a.Count, part.a.Note = e.a.Count, e.a.Note
-	if err := part.run(pieces); err != nil {
+	err := part.run(pieces)
+	e.succeeded, e.loading = e.succeeded|w.succeeded, e.loading+w.loading
+	size := sizeOf(pieces)
+	if w.failed != nil && !e.last {
+		size = w.failed.after
+		part.forgetAfter(pieces, size)
+	}
+	switch stoppedAtOnce := w.failed != nil && size == 0; {
+	case stoppedAtOnce: // later steps had no input, and their failure means nothing
+		part.made.Release()
+	case err != nil:
 		part.made.Release()
 		return err
+	default:
+		e.add(part)
+		e.passed = true
+		e.worked.Store(true)
 	}
-	e.add(part)
-	e.passed = true
-	e.worked.Store(true)
+	if w.failed != nil {
+		e.failed, w.failed.after = w.failed, e.finished+w.failed.after
+	}
+	e.finished += size
 	return nil
 }
 
-// process runs the steps over pieces. It finds a record that breaks them by bisection, and sets it
-// aside.
+// process runs the steps over pieces. It finds a record that breaks them by bisection. It sets that record aside,
+// or ends the slice there if the cause may be an outage.
 func (e *execution) process(pieces []sources.Piece) error {
-	err := e.try(pieces)
-	failure, isData := breaks(err, e.again)
-	if !isData || !e.maySkip || e.ctx.Err() != nil {
-		return err
+	if e.failed != nil && !e.last {
+		return nil
 	}
-	if empty := len(pieces) == 1 && len(pieces[0].Text) == 0; empty || e.hopeless() {
+	err := e.runPart(pieces)
+	if e.last {
+		err = retryRun(e.ctx, err, func() error { return e.runPart(pieces) })
+	}
+	call, isCall := errors.AsType[*callFailure](err)
+	failure, isData := breaks(err, e.again || isCall)
+	switch empty := sizeOf(pieces) == 0; {
+	case !isData, e.ctx.Err() != nil:
+		return err
+	case isCall && empty:
+		return nil
+	case !isCall && (!e.maySkip || empty || e.hopeless()):
 		return err
 	}
 	first, second := halves(pieces, e.dialect)
 	if len(second) > 0 {
+		e.searching = e.searching || isCall && !e.last
 		if err := e.process(first); err != nil {
 			return err
 		}
 		return e.process(second)
 	}
 	record := first[0]
-	e.records, e.bytes = e.records+1, e.bytes+int64(len(record.Text))
+	if isCall {
+		if e.failed = call.record(e.finished, sizeOf(first)); !e.last {
+			return nil
+		}
+	}
+	e.records, e.bytes, e.finished = e.records+1, e.bytes+sizeOf(first), e.finished+sizeOf(first)
 	e.broken.Add(1)
 	reason, _, _ := strings.Cut(strings.TrimPrefix(failure.Error(), "Invalid Input Error: "), "\n") // without the query's text
 	return e.a.Skip(format.NewBadRecord(record.Name, record.From, bytes.TrimRight(record.Text, "\r\n"), reason))
@@ -109,7 +154,7 @@ func (e *execution) add(part *execution) {
 // that includes crashes.
 func breaks(err error, again bool) (*processor.Failure, bool) {
 	failure, is := errors.AsType[*processor.Failure](err)
-	if !is || errors.As(err, new(stepFault)) {
+	if !is {
 		return nil, false
 	}
 	switch failure.Class {
@@ -478,5 +523,5 @@ func (l *lease) endBefore(start int64, idle bool) error {
 
 // finalize turns the state of some groups into results.
 func (l *lease) finalize(groups processor.Records) error {
-	return l.through(l.ctx, l.a, l.merge, groups, &l.results)
+	return l.afterState(l.plan.GetMerge(), l.merge, groups, &l.results)
 }

@@ -14,6 +14,8 @@ const (
 	grace = time.Second
 	// longestHold limits how long answers wait for later ones, to share a commit with them.
 	longestHold = 100 * time.Millisecond
+	// haltGrace is how long running slices may take to finish when the job is to stop.
+	haltGrace = time.Second
 )
 
 // follow processes records until the lease is over or the input has ended.
@@ -30,13 +32,13 @@ func (l *lease) follow() (ended bool, err error) {
 		now, empty := time.Now(), l.crew.queue.Len() == 0
 		l.observe(now)
 		switch {
-		case empty && l.halted():
+		case l.stops(now):
 			return true, nil
 		case failure != nil:
 			return false, failure
 		case empty && ended && size == 0:
 			return true, l.finish()
-		case l.checkpointDue(now):
+		case l.checkpointDue(now) && l.stopAt.IsZero():
 			return false, nil
 		case empty && size == 0:
 			if err := l.idle(); err != nil {
@@ -47,14 +49,24 @@ func (l *lease) follow() (ended bool, err error) {
 		if l.tables.unsaved {
 			return false, nil
 		}
-		if err := l.wait(now, next, l.epochDue()); err != nil {
+		if err := l.wait(now, next, l.epochDue(), l.stopAt); err != nil {
 			return false, err
 		}
 	}
 	return true, nil
 }
 
-// halted reports whether the job is to stop. The slices that are cut still finish.
+// stops reports whether a halted job should write its last checkpoint now. The next run repeats unfinished slices.
+func (l *lease) stops(now time.Time) bool {
+	if !l.halted() {
+		return false
+	}
+	l.stopAt = cmp.Or(l.stopAt, now.Add(haltGrace))
+	q := l.crew.queue
+	return q.Len() == 0 || q.Ready() == 0 && (l.notice.status != "" || !now.Before(l.stopAt))
+}
+
+// halted reports whether the job is to stop.
 func (k *keeper) halted() bool {
 	select {
 	case <-k.halt:
@@ -80,7 +92,7 @@ func (l *lease) checkpointDue(now time.Time) bool {
 	case l.crew.queue.Len() == 0:
 		due, _ := l.nextCut(now)
 		return l.went || !due.Equal(now)
-	case l.tables.stale && l.gathers(): // the next lease must begin without results; see tablesReady
+	case l.tables.stale && l.gathers() && l.notice.status == "": // the next lease must begin without results; see tablesReady
 		return false
 	}
 	return l.went || now.Sub(l.until) >= grace
@@ -102,7 +114,7 @@ func (l *lease) wait(now time.Time, times ...time.Time) error {
 	if !l.crew.queue.Room(now) {
 		records = nil
 	}
-	if l.crew.queue.Len() > 0 || l.ahead != nil {
+	if !l.stopAt.IsZero() || l.ahead != nil {
 		halt = nil
 	}
 	select {

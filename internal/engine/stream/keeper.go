@@ -7,6 +7,7 @@ import (
 	"io"
 	"maps"
 	"math"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -20,6 +21,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/pace"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -34,6 +36,7 @@ type keeper struct {
 	slices pace.Slices
 	scaler scaler
 	usual  usualSlice
+	notice waitNotice
 
 	buffer *sources.Buffer
 	began  time.Time          // when the reading began
@@ -99,7 +102,7 @@ func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
 		pace:   pace.Pace{Ceiling: durationOr(follow.GetLatency(), DefaultLatency)},
 	}
 	k.crew, k.own = newCrew(k.learn), &ownExecutor{steps: k.stateless}
-	k.slices = pace.Slices{Target: k.pace.Ceiling, First: firstSliceBytes(plan)}
+	k.slices = pace.Slices{Target: k.pace.Ceiling, First: firstSliceBytes(plan), OneByOne: !slices.ContainsFunc(plan.GetRows(), jobspec.TakesBatches)}
 	k.crew.queue.Speculate, k.crew.queue.Lanes = job.GetSpec().GetSpeculate(), lanes(plan, job)
 	k.crew.queue.NoPrefetch = k.unordered()
 	k.crew.executors[k.crew.queue.Join(true)] = k.own
@@ -124,7 +127,7 @@ func durationOr(given *durationpb.Duration, otherwise time.Duration) time.Durati
 // read begins to read the input.
 func (k *keeper) read(input sources.Source) {
 	if spreads(k.plan) {
-		k.buffer.Dialect = k.dialect
+		k.buffer.Dialect, k.crew.dialect = k.dialect, k.dialect
 	}
 	text := sources.Text{Dialect: *k.dialect, Envelope: envelopeColumns(k.plan)}
 	if text.Header {
@@ -173,6 +176,7 @@ type lease struct {
 	dropped int64         // late records
 	results sink.Results  // not yet committed
 	saving  bool          // its checkpoint is being written
+	stopAt  time.Time     // see stops
 }
 
 // newLease returns a lease that ends soon after it has set a record aside, unless that would make

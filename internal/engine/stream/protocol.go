@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/stream/peer"
+	"github.com/millrace/millrace/internal/engine/stream/queue"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
@@ -74,6 +75,9 @@ func (r *request) fields(c *peer.Codec) {
 	peer.Bool(c, &r.maySkip)
 	peer.Bool(c, &r.again)
 	peer.Bool(c, &r.proven)
+	peer.Bool(c, &r.holds)
+	peer.Bool(c, &r.last)
+	peer.Bool(c, &r.hurries)
 }
 
 func pieceFields(c *peer.Codec, p *sources.Piece) {
@@ -132,6 +136,10 @@ func (r *reply) fields(c *peer.Codec) {
 		r.notes = protocol.ClipNotes(list.Notes, note.MaxGathered)
 	}
 	peer.Bool(c, &r.passed)
+	peer.Int(c, &r.succeeded)
+	if peer.If(c, r.failed != nil) {
+		failedRecordFields(c, peer.Made(&r.failed))
+	}
 	for _, count := range []*int64{(*int64)(&r.took), &r.records, &r.bytes, &r.late} {
 		if peer.Int(c, count); *count < 0 {
 			c.Check(peer.ErrMalformed)
@@ -151,6 +159,17 @@ func (r *reply) fields(c *peer.Codec) {
 func failsAnywhere(f *processor.Failure) bool {
 	_, is := breaks(f, true)
 	return is
+}
+
+func failedRecordFields(c *peer.Codec, f *failedRecord) {
+	peer.Int(c, &f.after)
+	peer.Int(c, &f.bytes)
+	peer.Int(c, &f.step)
+	peer.Bytes(c, &f.reason)
+	if isStep := f.step >= 0 && f.step < queue.MaxSteps; !isStep || f.after < 0 || f.bytes < 0 {
+		c.Check(peer.ErrMalformed)
+	}
+	f.reason = protocol.Clip(f.reason, protocol.MaxProgressBytes)
 }
 
 func badRecordFields(c *peer.Codec, p **processor.BadRecord) {

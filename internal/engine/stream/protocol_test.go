@@ -32,8 +32,8 @@ func sampleMessages(t testing.TB) (*request, *reply) {
 	tables := map[string]*snapshot{"t": {Rows: 1, TooLarge: true, content: []byte("c")}}
 	made := sink.Results{Records: []arrow.RecordBatch{batch.NewSlice(1, 3)}, Text: []byte("t")}
 	bad := []*processor.BadRecord{{File: "f", Offset: -1, Record: []byte("r"), Reason: "\xfe", Trace: "t"}}
-	got := answer{made, map[string]clock.Micros{"\xff": clock.Never}, bad, map[string]int64{"c": -1}, nil, true, 1, 2, 3, 4}
-	return &request{queue.Name{Number: 7}, pieces, 5, clock.Never, tables, true, true, true}, &reply{true, 7, got, processor.Fatal("no")}
+	got := answer{made, map[string]clock.Micros{"\xff": clock.Never}, bad, map[string]int64{"c": -1}, nil, true, 1, 1 << 63, &failedRecord{1, 2, 3, "down"}, 2, 3, 4}
+	return &request{queue.Name{Number: 7}, pieces, 5, clock.Never, tables, true, true, true, callMode{true, true, true}}, &reply{true, 7, got, processor.Fatal("no")}
 }
 
 func TestMessagesKeepAllFields(t *testing.T) {

@@ -86,6 +86,10 @@ func (x *remoteExecutor) execute(_ context.Context, s *slice) (*answer, error) {
 	switch r := <-replied; { // the connection ends with the keeper
 	case r == nil:
 		return nil, errLost
+	case r.failed != nil && !s.last && !r.failed.fits(s):
+		r.made.Release()
+		x.conn.Close(peer.ErrMalformed)
+		return nil, errLost
 	case r.failure != nil:
 		return &r.answer, r.failure
 	default:

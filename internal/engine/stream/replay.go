@@ -62,6 +62,8 @@ func (k *keeper) rebuilds() bool { return k.prepares() || k.old != nil }
 // feedReplay queues slices and recorded closes, while executors have room. If the source holds it up, it
 // returns the positions that it has yet to reach.
 func (l *lease) feedReplay(ends []end, now time.Time) (missing sources.Positions) {
+	l.crew.queue.More = l.replayHasMore(ends)
+	l.endHopelessWait(false, now)
 	for l.crew.dispatch(now) {
 		ends = endsAfter(ends, max(l.Epoch, l.queued.Epoch))
 		if len(ends) == 0 || l.queued.NewTables && l.queued.Epoch > l.Epoch {
@@ -81,6 +83,19 @@ func (l *lease) feedReplay(ends []end, now time.Time) (missing sources.Positions
 		l.queued = next
 	}
 	return nil
+}
+
+// replayHasMore reports whether feedReplay can cut another slice before the queue is empty.
+func (l *lease) replayHasMore(ends []end) bool {
+	if size, _, _, _ := l.buffer.Waiting(); size == 0 || l.queued.NewTables && l.queued.Epoch > l.Epoch { //nolint:errcheck // catchUp handles it
+		return false
+	}
+	for _, next := range endsAfter(ends, max(l.Epoch, l.queued.Epoch)) {
+		if more := len(l.uncut(next.Positions)) > 0; more || next.NewTables {
+			return more
+		}
+	}
+	return false
 }
 
 // uncut returns the positions that no slice has reached yet.

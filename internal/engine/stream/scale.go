@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/stream/pace"
+	"github.com/millrace/millrace/internal/engine/stream/queue"
 	"github.com/millrace/millrace/internal/jobspec"
 )
 
@@ -57,8 +58,13 @@ func (k *keeper) rescale(behind bool, now time.Time) (changed bool) {
 	}
 	arrived, backlog := k.buffer.Flow()
 	before := c.Wanted()
-	c.Learn(pace.Sample{Work: c.work, Slots: slots, Arrived: arrived - c.arrived, Backlog: backlog, Behind: behind, Cost: k.slices.Cost(behind) / float64(atOnce)})
-	if k.unordered() && behind && c.work.Slices == 0 { // records wait behind slow calls, which give no measurement
+	sample := pace.Sample{Work: c.work, Slots: slots, Arrived: arrived - c.arrived, Backlog: backlog + k.crew.queue.Unstarted(), Behind: behind}
+	waits := k.crew.queue.Outage().InARow >= queue.Several
+	if !waits { // more slots don't end an outage
+		sample.Cost, sample.Settled = k.slices.Cost(behind)/float64(atOnce), k.slices.Settled()
+	}
+	c.Learn(sample)
+	if noAnswers := behind && c.work.Slices == 0; k.unordered() && noAnswers && !waits { // records wait behind slow calls, which give no measurement
 		c.Raise(2 * slots)
 	}
 	c.work, c.sampled, c.arrived = pace.Work{}, now, arrived
@@ -77,6 +83,9 @@ func (c *scaler) applied(began, commitBegan time.Time) {
 
 // limit returns the part that limits the stream's speed.
 func (k *keeper) limit() pb.StreamLimit {
+	if k.notice.status != "" {
+		return pb.StreamLimit_STREAM_LIMIT_STEPS
+	}
 	switch k.scaler.Limit() {
 	case pace.Source:
 		return pb.StreamLimit_STREAM_LIMIT_SOURCE

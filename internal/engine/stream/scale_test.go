@@ -161,8 +161,9 @@ func TestAnOverloadedServiceGetsNoMoreCallers(t *testing.T) {
 	longtest.Skip(t)
 	synctest.Test(t, func(t *testing.T) {
 		wanted, limit := scaled(t, &stamps{after: 400}, &service{capacity: 4}, &ageSink{})
-		if want := []uint32{1, 2, 4, 8, 4}; !slices.Equal(wanted, want) || limit != pb.StreamLimit_STREAM_LIMIT_STEPS {
-			t.Errorf("the slots were %v and the limit %v, want %v and the steps", wanted, limit, want)
+		const forRate = 12 // if the service were fast enough
+		if slices.Max(wanted) > 2*forRate || wanted[len(wanted)-1] > 6 || limit != pb.StreamLimit_STREAM_LIMIT_STEPS {
+			t.Errorf("the slots were %v and the limit %v, want at most 6 at last, and the steps", wanted, limit)
 		}
 	})
 }

@@ -244,9 +244,14 @@ func TestOnlyFailedCallsAreRepeated(t *testing.T) {
 	const good = 170
 	r := &rig{planned: pythonStep(false), executors: 3, spec: &pb.JobSpec{Retries: new(uint32(2))}}
 	r.fails = func(record, call int) bool { return record >= good || record%10 == 0 && call == 1 }
-	calls := r.mustWrite(t, numbersBelow(good))
-	if calls != good+good/10+3*(rigRecords-good) || r.written+strings.Join(r.bad, "\n")+"\n" != numbersBelow(rigRecords) {
-		t.Errorf("%d calls set aside %q", calls, r.bad)
+	r.mustWrite(t, numbersBelow(good))
+	if r.written+strings.Join(r.bad, "\n")+"\n" != numbersBelow(rigRecords) {
+		t.Errorf("it set aside %q", r.bad)
+	}
+	for record := range good {
+		if calls := r.calls[record].Load(); calls > 2 || calls == 2 != (record%10 == 0) {
+			t.Errorf("record %d had %d calls", record, calls)
+		}
 	}
 }
 

@@ -32,6 +32,8 @@ type slice struct {
 	maySkip bool // the job may set bad records aside
 	again   bool // a crash is blamed on a record; see blamesRecords
 	proven  bool // a record has passed the steps, on any executor
+
+	callMode // is set in the copy for each run, like name
 }
 
 // answer is the output of the stateless steps for one slice.
@@ -42,7 +44,10 @@ type answer struct {
 	counters map[string]int64 // custom ones
 	notes    []*pb.Note
 	passed   bool          // a record has passed the steps
-	took     time.Duration // in the steps
+	took     time.Duration // in the steps, without the start of a function's process
+
+	succeeded queue.Steps   // with a successful call
+	failed    *failedRecord // at which the run has ended, or which has failed its last try; usually nil
 
 	records, bytes, late int64
 }
@@ -93,7 +98,7 @@ func (st *stateless) runSlice(ctx context.Context, a *processor.Attempt, s *slic
 	if err != nil {
 		e.made.Release()
 	}
-	e.took = time.Since(began)
+	e.took = max(time.Since(began)-e.loading, 0)
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	got := *e.answer
@@ -109,6 +114,10 @@ type execution struct {
 	ctx  context.Context
 	a    *processor.Attempt // reports to the answer
 	lock sync.Mutex         // for those reports, because the steps of a chain run concurrently
+
+	finished  int64         // bytes of the slice
+	loading   time.Duration // see watch
+	searching bool          // a call has failed, and the slice is halved to find its record
 }
 
 func (st *stateless) newExecution(ctx context.Context, a *processor.Attempt, s *slice) *execution {

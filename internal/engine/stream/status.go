@@ -22,7 +22,8 @@ var ceilings = []time.Duration{100 * time.Millisecond, time.Second, 10 * time.Se
 // observe updates the slots wanted, and reports the stream's state if they have changed or a report is due.
 func (l *lease) observe(now time.Time) {
 	waiting, since, _, _ := l.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
-	since = l.oldest(since)
+	waiting, since = waiting+l.crew.queue.Unstarted(), l.oldest(since)
+	l.tellWait(l.crew.queue.Outage(), l.crew.reason, now)
 	if changed := l.rescale(l.behind(waiting, since, now), now); !changed && now.Sub(l.statusAt) < statusEvery {
 		return
 	}
@@ -60,6 +61,8 @@ func (k *keeper) measure(now time.Time) {
 // status describes the latency, its cost, the backlog, and the fragment that holds windows open.
 func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
 	switch {
+	case k.notice.status != "":
+		return k.notice.status
 	case k.ahead != nil:
 		return "it reads records again, to rebuild its groups"
 	case k.age == 0 && k.crew.queue.Len() > 0:
@@ -72,6 +75,7 @@ func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
 	parts := []string{fmt.Sprintf("%.0f records/s, results %s old", k.rate, k.age.Round(time.Millisecond))}
 	if behind := now.Sub(since) - k.delay; waiting > 0 && behind > 2*time.Second {
 		_, backlog := k.buffer.Flow()
+		backlog += k.crew.queue.Unstarted()
 		parts = append(parts, fmt.Sprintf("%.1f MB wait, %s behind", float64(backlog)/1e6, behind.Round(time.Second)))
 	}
 	if k.scaler.Futile() {

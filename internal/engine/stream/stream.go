@@ -219,6 +219,7 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	if s.deps.DryRun {
 		k.dryRun, k.clock.Patient = true, false
 	}
+	k.crew.holds = !k.dryRun && mayProbe(s.plan.GetRows(), s.job.GetSpec())
 	k.every, k.own.tempDir = cmp.Or(s.deps.Every, checkpointEvery), s.deps.TempDir
 	defer func() {
 		if err != nil {

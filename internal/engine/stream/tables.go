@@ -245,6 +245,9 @@ func (l *lease) tablesReady(now time.Time) bool {
 	if l.saving { // a change needs a checkpoint of its own
 		return true
 	}
+	if l.crew.queue.Outage().Records > 0 { // the queue drains only after a later record has succeeded
+		return true
+	}
 	ts := l.tables
 	if ts.unused {
 		ts.unused, ts.notBefore = false, now.Add(tablesPause)

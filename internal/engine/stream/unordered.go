@@ -18,6 +18,9 @@ type early struct {
 
 func (k *keeper) unordered() bool { return k.job.GetSpec().GetSink().GetUnordered() }
 
+// cutsSingly reports whether each slice must be one record. That includes the early records of an earlier job.
+func (k *keeper) cutsSingly() bool { return k.unordered() || len(k.Early) > 0 }
+
 // wroteEarly reports whether the results of a slice are written already.
 func (k *keeper) wroteEarly(s *slice) bool {
 	return len(k.Early) > 0 && !slices.ContainsFunc(s.pieces, func(p sources.Piece) bool {

@@ -273,9 +273,9 @@ func (t *talk) pause(length time.Duration) error {
 }
 
 // logFirst logs the step's first failed call, which was for the records [from, end). A stream runs
-// for months, so it logs each one.
+// for months, so it logs each one, except for its probes.
 func (t *talk) logFirst(f *fault, b *block, from, end int) {
-	if t.attempt.Log == nil || f.kind == faultBad {
+	if t.attempt.Log == nil || f.kind == faultBad || t.attempt.Calls.Rules().Probes {
 		return
 	}
 	if t.attempt.Calls.Rules().Endless || t.mayRepeat() && !t.logged.Swap(true) { // otherwise the job fails at once

@@ -18,6 +18,11 @@ const (
 	varied = 1.5
 	// recentSlices is how many slices the model rests on.
 	recentSlices = 32
+	// mostFixed limits the fixed cost of steps that take one record at a time, in seconds. A call's time seldom
+	// depends on its record's size, so it would pass for a fixed cost.
+	mostFixed = 0.05
+	// slowFirst is the time from which the first slice tells the cost, in seconds. Starting a query takes less.
+	slowFirst = 1
 )
 
 // Slices chooses the size of slices. A slice has a fixed cost, such as the start of a program, and a cost per
@@ -27,6 +32,8 @@ type Slices struct {
 	Target time.Duration
 	// First is the size in bytes that a slice may have before anything is measured.
 	First int64
+	// OneByOne means that each call of the steps gets one record.
+	OneByOne bool
 
 	count             int
 	recent            []timing
@@ -58,7 +65,9 @@ func (s *Slices) Learn(bytes int64, took time.Duration) {
 		low, high := intercept(s.recent, mean)
 		s.fixed = max(min(s.fixed, high), low, 0) // noise alone doesn't move it
 	}
-	s.fixed = min(s.fixed, fastest)
+	if s.fixed = min(s.fixed, fastest); s.OneByOne {
+		s.fixed = min(s.fixed, mostFixed)
+	}
 	s.perByte = max((mean.seconds-s.fixed)/mean.bytes, 1e-12)
 }
 
@@ -93,7 +102,7 @@ func (s *Slices) Size(behind bool) int64 {
 		work = max(work, max(backlogSlice, commit.Seconds())-s.fixed, backlogWork*s.fixed)
 	}
 	size := min(work/s.perByte, max(growth*s.largest, float64(s.First)))
-	if behind && s.count > 1 && !s.revealing() {
+	if mayHideFixed := !s.revealing() && !(s.OneByOne && s.perByte*s.largest >= backlogSlice); behind && s.count > 1 && mayHideFixed {
 		size = max(size, 2*s.largest)
 	}
 	return int64(max(min(size, maxBytes), 1))
@@ -107,10 +116,18 @@ func (s *Slices) Enlarged(waiting int64) int64 {
 
 // Cost returns the seconds that a byte takes in a full slice; 0 until that is known.
 func (s *Slices) Cost(behind bool) float64 {
-	if s.count < 2 {
+	if s.count < 2 && !s.Settled() {
 		return 0
 	}
 	return s.perByte + s.fixed/max(float64(s.Size(behind)), s.smallest)
+}
+
+// Settled reports whether larger slices would hardly lower the Cost.
+func (s *Slices) Settled() bool {
+	if s.count < 2 {
+		return s.count == 1 && s.OneByOne && s.recent[0].seconds >= slowFirst
+	}
+	return (s.OneByOne || s.revealing()) && s.Size(false) < int64(growth*s.largest)
 }
 
 // LongestWait limits how long a record waits for its slice to fill.

@@ -16,6 +16,8 @@ const (
 	worthSending = 50e-9
 	// arrivalWindow is roughly the time over which the arrival rate is averaged.
 	arrivalWindow = 500 * time.Millisecond
+	// longestLeap is how many times its slots a stream may ask for at once. It limits the harm of one wrong measurement.
+	longestLeap = 32
 	// leastGain is how many times faster a stream must get to keep more slots.
 	leastGain = 1.1
 	// leastStep is the smallest ratio of slots whose gain stands out from noise.
@@ -68,10 +70,13 @@ type Sample struct {
 	Behind bool
 	// Cost is the steps' seconds per byte.
 	Cost float64
+	// Settled means that Cost is measured well enough to calculate the slots from it.
+	Settled bool
 }
 
-// Slots decides how many slots a stream wants. It at most doubles them in one step, and undoes a step that gains
-// nothing, as when a called service is the limit. Only Most needs to be set.
+// Slots decides how many slots a stream wants. It asks at once for those that the arriving records need, and
+// at most doubles them in one step for a backlog. It undoes a step that gains nothing, as when a called service is the
+// limit. Only Most needs to be set.
 type Slots struct {
 	// Most limits the slots.
 	Most int
@@ -93,6 +98,7 @@ type Slots struct {
 type trial struct {
 	slots int
 	work  Work
+	cost  float64 // see Sample.Cost
 }
 
 // Wanted returns the slots that the stream wants, with the keeper's.
@@ -123,8 +129,9 @@ func (c *Slots) Learn(s Sample) {
 	needed := c.needed(s)
 	if c.roughlyMeasured() {
 		c.judge(!s.Behind || float64(s.Backlog) < c.rate*shortBacklog.Seconds())
-		c.grow(needed)
+		c.grow(needed, s)
 	}
+	c.leap(needed, s)
 	c.shrink(needed, s)
 	if c.wellMeasured() {
 		c.slots, c.measured = s.Slots, Work{}
@@ -188,27 +195,51 @@ func (c *Slots) judge(keepsUp bool) {
 	allCame := float64(c.slots) >= (1-churn)*float64(c.wanted) // or noise would pass for the gain of the first few
 	switch {
 	case step <= 1: // the new slots have not come yet, and the baseline must stay fresh
-		c.trial = &trial{c.slots, c.measured}
+		c.trial.slots, c.trial.work = c.slots, c.measured
 	case step < leastStep:
-	case gain >= (1+step)/2 && allCame, gain >= leastGain && c.wellMeasured():
+	case gain >= (1+step)/2 && allCame, gain >= max(leastGain, step/2) && c.wellMeasured():
 		c.trial, c.pause = nil, 0
 	case keepsUp: // the slots may be why the stream keeps up
 		c.trial = nil
-	case c.wellMeasured():
-		c.pause = min(max(2*c.pause, firstPause), longestPause)
-		c.wanted, c.paused, c.trial = c.trial.slots, c.pause, nil
+	case !c.wellMeasured():
+	case gain >= leastGain: // only some of the slots were of use
+		c.undo(int(math.Ceil(gain * leastStep * float64(c.trial.slots))))
+	default:
+		c.undo(c.trial.slots)
 	}
 }
 
+// undo ends the trial with fewer slots, and pauses the growth.
+func (c *Slots) undo(slots int) {
+	c.pause = min(max(2*c.pause, firstPause), longestPause)
+	c.wanted, c.paused, c.trial = min(slots, c.wanted), c.pause, nil
+}
+
 // grow asks for up to twice the slots that have proved their worth.
-func (c *Slots) grow(needed int) {
+func (c *Slots) grow(needed int, s Sample) {
 	if needed <= c.Wanted() || c.Futile() {
 		return
 	}
 	if c.trial == nil {
-		c.trial = &trial{c.slots, c.measured}
+		c.trial = &trial{c.slots, c.measured, s.Cost}
 	}
 	c.wanted = max(c.wanted, min(needed, 2*c.trial.slots))
+}
+
+// leap asks for the slots that the arriving records need, and as many again for a backlog. It uses the cost from
+// before the trial, because an overloaded service gets slower with each caller.
+func (c *Slots) leap(needed int, s Sample) {
+	t := c.trial
+	if t == nil && c.measured.Slices > 0 {
+		t = &trial{c.slots, c.measured, s.Cost}
+	}
+	if t == nil || !s.Settled || c.Futile() {
+		return
+	}
+	forRate := math.Ceil(c.rate / utilization * min(s.Cost, t.cost))
+	if slots := min(needed, int(min(2*forRate, float64(longestLeap*t.slots)))); slots > max(c.Wanted(), 2*t.slots) {
+		c.wanted, c.trial = slots, t
+	}
 }
 
 // Raise asks for at least some slots, without a trial.

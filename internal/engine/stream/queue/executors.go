@@ -84,13 +84,32 @@ type Assignment[T any] struct {
 
 // Assign gives executors the slices that need a run, oldest first.
 func (q *Queue[T]) Assign(now time.Time) (orders []Assignment[T]) {
+	q.judge()
+	s := q.survey()
+	probe, at := q.nextProbe(s)
+	if noSliceCame := probe == nil && !at.IsZero() && now.Sub(at) > longestPause; noSliceCame {
+		probe = s.stalest
+	}
 	for _, e := range q.entries {
 		if e.done || slices.ContainsFunc(e.runs, func(r run) bool { return !q.straggles(r, now) }) {
+			continue
+		}
+		try := Usual
+		switch {
+		case e.due:
+			try = Last
+		case e == probe && !at.After(now):
+			try = Probe
+		case e.held, q.onlyProbes(s):
 			continue
 		}
 		x := q.choose(e, now)
 		if x == nil {
 			continue
+		}
+		if len(e.runs) == 0 { // a straggler's second run counts as the first
+			q.runs++
+			e.Try, e.run = try, q.runs
 		}
 		x.open = append(x.open, e)
 		due, inTurn := now, x.open
@@ -146,8 +165,11 @@ func (x *executor[T]) mayRepeat(e *Entry[T]) bool {
 	return len(e.runs) < 2 || x.own && !slices.ContainsFunc(e.runs, func(r run) bool { return r.own })
 }
 
-// Due returns the next time after now at which a slice becomes a straggler; zero if there is none.
+// Due returns the next time after now at which a probe is due, or a slice becomes a straggler; zero if there is none.
 func (q *Queue[T]) Due(now time.Time) (next time.Time) {
+	if _, at := q.nextProbe(q.survey()); at.After(now) {
+		next = at
+	}
 	if !q.Speculate {
 		return next
 	}

@@ -1,5 +1,6 @@
 // Package queue holds a stream's slices from their cutting until their answers are applied. It decides
-// which executor runs a slice, which answer counts, and the order of answers and of closes of windows.
+// which executor runs a slice, which answer counts, the order of answers and of closes of windows, and
+// whether a failed record is bad or waits for the end of an outage.
 // Package stream decides when to cut and to close. The current time is an argument.
 package queue
 
@@ -34,7 +35,12 @@ type Entry[T any] struct {
 	Bound clock.Micros
 	// Value belongs to the caller.
 	Value T
+	// Try is the purpose of its latest run.
+	Try Try
 
+	failure
+	run      uint64        // the number of that run
+	passed   bool          // a call has succeeded in it
 	done     bool          // it needs no answer, or has one
 	bytes    int64         // of the input and the answer
 	expected time.Duration // for one run
@@ -49,7 +55,11 @@ type Queue[T any] struct {
 	Lanes int
 	// NoPrefetch means that no slice waits at an executor, where it could be behind a slow one.
 	NoPrefetch bool
+	// More means that the caller would cut another slice if there were room.
+	More bool
 
+	probing
+	runs      uint64 // how many have started
 	last      Name
 	bound     clock.Micros
 	entries   []*Entry[T]
@@ -69,17 +79,39 @@ func (q *Queue[T]) Len() int { return len(q.entries) }
 // All returns the entries, oldest first.
 func (q *Queue[T]) All() iter.Seq[*Entry[T]] { return slices.Values(q.entries) }
 
+// Unstarted returns the bytes of the slices that wait for a run.
+func (q *Queue[T]) Unstarted() (bytes int64) {
+	for _, e := range q.entries {
+		if !e.done && len(e.runs) == 0 {
+			bytes += e.bytes
+		}
+	}
+	return bytes
+}
+
 // Bound returns the bound of the last close, or clock.Never.
 func (q *Queue[T]) Bound() clock.Micros { return q.bound }
 
 // Room reports whether another slice fits, and could go to an executor. Call Assign first.
 func (q *Queue[T]) Room(now time.Time) bool {
-	return q.bytes < MaxBytes && len(q.entries) < MaxEntries && q.choose(&Entry[T]{}, now) != nil
+	if q.bytes >= MaxBytes || q.choose(&Entry[T]{}, now) == nil {
+		return false
+	}
+	s := q.survey()
+	if len(q.entries) < MaxEntries && !q.onlyProbes(s) {
+		return true
+	}
+	probe, at := q.nextProbe(s)
+	return probe == nil && !at.IsZero() && !at.After(now)
 }
 
 // Cut adds a slice of some bytes, which is expected to run for some time.
 func (q *Queue[T]) Cut(value T, bytes int64, expected time.Duration) *Entry[T] {
-	return q.add(&Entry[T]{Value: value, bytes: bytes, expected: expected})
+	e := &Entry[T]{Value: value, bytes: bytes, expected: expected}
+	if len(q.entries) >= MaxEntries { // only a probe's slice may exceed the limit, because only a probe can end a wait
+		e.Try = Probe
+	}
+	return q.add(e)
 }
 
 // Close adds a close of the windows that start before a bound. The slices before it still count.
@@ -122,7 +154,11 @@ func (q *Queue[T]) Pop() *Entry[T] {
 		return nil
 	}
 	e := q.entries[0]
-	q.entries[0] = nil
+	if q.entries[0] = nil; e.passed {
+		q.streak = 0
+	} else if e.due {
+		q.streak = min(q.streak+1, mostStreak)
+	}
 	q.entries, q.bytes = q.entries[1:], q.bytes-e.bytes
 	return e
 }

@@ -1,0 +1,183 @@
+package stream
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream/queue"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/protocol"
+)
+
+// failedRecord is the record of a slice whose calls have all failed.
+type failedRecord struct {
+	after, bytes int64 // of the slice's text: before the record, and in it
+	step         int   // see queue.Steps
+	reason       string
+}
+
+// fits reports whether the record lies within a slice.
+func (f *failedRecord) fits(s *slice) bool {
+	_, rest := splitPieces(s.pieces, f.after)
+	return f.bytes > 0 && f.bytes <= sizeOf(rest)
+}
+
+// callFailure is the failure of a program or function, which may come from an outage.
+type callFailure struct {
+	*processor.Failure
+	step int
+	// calls is set if a whole run of the step has failed, which the step doesn't repeat itself.
+	calls *processor.Calls
+}
+
+// Unwrap returns the failure.
+func (f *callFailure) Unwrap() error { return f.Failure }
+
+func (f *callFailure) record(after, bytes int64) *failedRecord {
+	return &failedRecord{after, bytes, f.step, protocol.Clip(f.Error(), protocol.MaxProgressBytes)}
+}
+
+// callMode says what the steps do with a failed call.
+type callMode struct {
+	holds   bool // a failed record may not be set aside before its last try
+	last    bool // this is the last try
+	hurries bool // no call is repeated
+}
+
+func modeOf[T any](q *queue.Queue[T], e *queue.Entry[T], holds bool) callMode {
+	return callMode{holds: holds, last: e.Try == queue.Last, hurries: q.Hurries(e)}
+}
+
+// watch follows the calls of one run of a chain. The steps find it in their context.
+type watch struct {
+	callMode
+	// locate finds a failed record of a step in the chain's input. Its size is 0 if it can't.
+	locate func(*callingStep, processor.Mark) (after, size int64)
+
+	lock      sync.Mutex
+	succeeded queue.Steps
+	loading   time.Duration // of processes
+	failed    *failedRecord // at which the run has stopped, or which its last try has skipped
+}
+
+type watchKey struct{}
+
+func (w *watch) in(ctx context.Context) context.Context { return context.WithValue(ctx, watchKey{}, w) }
+
+// beforeSkip handles a record whose calls have all failed. If the record can be located, the run stops there and
+// keeps its results, so that no successful call is repeated.
+func (w *watch) beforeSkip(c *callingStep, at processor.Mark, failure *processor.Failure) error {
+	w.lock.Lock()
+	defer w.lock.Unlock()
+	f := &callFailure{Failure: failure, step: c.number()}
+	if w.last {
+		w.failed = f.record(0, 0)
+		return nil
+	}
+	after, size := w.locate(c, at)
+	if size == 0 {
+		return f
+	}
+	w.failed = f.record(after, size)
+	return processor.ErrStopped
+}
+
+// ran notes a step's run.
+func (w *watch) ran(c *callingStep, succeeded bool, loading time.Duration) {
+	w.lock.Lock()
+	defer w.lock.Unlock()
+	if w.loading += loading; succeeded {
+		w.succeeded |= 1 << c.number()
+	}
+}
+
+// mayBeOutage reports whether a run of a step may succeed later with the same records.
+func mayBeOutage(f *processor.Failure) bool {
+	return f.Class == pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE || f.Class == pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL
+}
+
+// retryRun repeats a run that has failed as a whole, as other steps repeat a call. It returns the last error.
+func retryRun(ctx context.Context, err error, run func() error) error {
+	first, is := errors.AsType[*callFailure](err)
+	if !is || first.calls == nil {
+		return err
+	}
+	for retry := 1; retry <= first.calls.Rules().Retries && errors.As(err, new(*callFailure)); retry++ {
+		select {
+		case <-time.After(first.calls.Pause(retry)):
+			err = run()
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	first.calls.Retried(1, err == nil)
+	return err
+}
+
+// locate returns the bytes of some pieces before a record of the first step, and in it. Both are 0 in case of doubt.
+func (e *execution) locate(pieces []sources.Piece, at processor.Mark) (after, size int64) {
+	has := hasPlace(at.File, at.Offset)
+	i := slices.IndexFunc(pieces, has)
+	if i < 0 || slices.ContainsFunc(pieces[i+1:], has) || e.job.GetSpec().GetSource().GetEncoding() != "" {
+		return 0, 0
+	}
+	p, before := pieces[i], sizeOf(pieces[:i])
+	for _, end := range p.Ends {
+		if end.Position-1 == at.Offset {
+			return before, int64(end.Bytes)
+		}
+		before += int64(end.Bytes)
+	}
+	for n := 0; p.Ends == nil && n < len(p.Text); {
+		length := e.dialect.End(p.Text[n:], true)
+		if p.From+int64(n) == at.Offset {
+			return before + int64(n), int64(length)
+		}
+		n += length
+	}
+	return 0, 0
+}
+
+// forgetAfter drops the bad records after the first n bytes of some pieces. A reader finds them ahead of the calls,
+// and will find them again.
+func (e *execution) forgetAfter(pieces []sources.Piece, n int64) {
+	_, rest := splitPieces(pieces, n)
+	found := len(e.bad)
+	e.bad = slices.DeleteFunc(e.bad, func(bad *processor.BadRecord) bool { return slices.ContainsFunc(rest, hasPlace(bad.File, bad.Offset)) })
+	e.records, e.bytes = max(e.records-int64(found-len(e.bad)), 0), n
+}
+
+func hasPlace(file string, offset int64) func(sources.Piece) bool {
+	return func(p sources.Piece) bool { return p.Name == file && p.From <= offset && offset < p.To }
+}
+
+// sizeOf returns the bytes of some pieces.
+func sizeOf(pieces []sources.Piece) (n int64) {
+	for _, p := range pieces {
+		n += int64(len(p.Text))
+	}
+	return n
+}
+
+// splitPieces cuts pieces after n bytes, which must be the end of a record. Each side is nil or has text.
+func splitPieces(pieces []sources.Piece, n int64) (head, tail []sources.Piece) {
+	if n == 0 {
+		return nil, pieces
+	}
+	for i, p := range pieces {
+		if size := int64(len(p.Text)); n >= size {
+			n -= size
+		} else if n == 0 {
+			return pieces[:i:i], pieces[i:]
+		} else {
+			first, second := p.Cut(int(n))
+			return append(pieces[:i:i], first), append([]sources.Piece{second}, pieces[i+1:]...)
+		}
+	}
+	return pieces, nil
+}

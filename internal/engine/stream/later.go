@@ -1,0 +1,177 @@
+package stream
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/stream/queue"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// laterCalls runs the programs and functions that follow groups or a DISTINCT, over the rows of one epoch. It has
+// a queue of its own, so it treats an outage as slices do. But the keeper waits meanwhile, and so only the epoch's
+// rows can be probes.
+type laterCalls struct {
+	*lease
+	links []chain.Link
+	first *workpb.Step // of the links
+	rows  []arrow.RecordBatch
+
+	queue  *queue.Queue[*rowRange]
+	reason string // see crew.reason
+}
+
+// rowRange is the rows [from, to), and the output of their run.
+type rowRange struct {
+	from, to int64
+	answer
+}
+
+// afterState runs the steps that follow the state over some rows.
+func (l *lease) afterState(steps []*workpb.Step, links []chain.Link, batches processor.Records, to *sink.Results) error {
+	if l.dryRun || !mayProbe(steps, l.job.GetSpec()) {
+		return l.through(l.ctx, l.a, links, batches, to)
+	}
+	queries := slices.IndexFunc(steps, func(s *workpb.Step) bool { return s.GetSql() == nil })
+	var rows sink.Results
+	defer rows.Release()
+	if queries > 0 {
+		if err := l.through(l.ctx, l.a, links[:queries], batches, &rows); err != nil {
+			return err
+		}
+		batches = records(nil)
+	}
+	for batch, err := range batches {
+		if err == nil {
+			err = rows.WriteRecords(batch)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	if rows.Count() == 0 {
+		return nil
+	}
+	c := &laterCalls{lease: l, links: links[queries:], first: steps[queries], rows: rows.Records, queue: queue.New[*rowRange]("")}
+	c.queue.Join(true)
+	c.queue.Cut(&rowRange{to: rows.Count()}, 0, 0)
+	defer func() {
+		for e := range c.queue.All() {
+			e.Value.made.Release()
+		}
+	}()
+	return c.finishAll(to)
+}
+
+// finishAll runs until each row has passed or is set aside.
+func (c *laterCalls) finishAll(to *sink.Results) error {
+	for {
+		for e := c.queue.Pop(); e != nil; e = c.queue.Pop() {
+			to.Take(&e.Value.made)
+			if err := c.account(&e.Value.answer); err != nil {
+				return err
+			}
+		}
+		now, o := time.Now(), c.queue.Outage()
+		if c.tellWait(o, c.reason, now); c.queue.Len() == 0 {
+			return nil
+		}
+		if c.notice.status != "" {
+			c.a.Status(c.notice.status)
+			c.report(c.notice.since, now)
+		}
+		if o.Exhausted && blocksInVain(o, now) {
+			c.queue.GiveUp()
+		}
+		if orders := c.queue.Assign(now); len(orders) > 0 {
+			if err := c.execute(orders[0]); err != nil {
+				return err
+			}
+			continue
+		}
+		select {
+		case <-time.After(c.queue.Due(now).Sub(now)):
+		case <-c.ctx.Done():
+			return context.Cause(c.ctx)
+		}
+	}
+}
+
+// execute makes one run, and reports it to the queue.
+func (c *laterCalls) execute(order queue.Assignment[*rowRange]) error {
+	e, r := order.Slice, order.Slice.Value
+	if err := c.process(r, r.from, r.to, modeOf(c.queue, e, true)); err != nil {
+		return err
+	}
+	now := time.Now()
+	c.queue.Succeeded(c.queue.Answer(order.To, e.Name, 0), r.succeeded, now)
+	if r.failed == nil || e.IsBad() {
+		return nil
+	}
+	at := r.from + r.failed.after
+	if at == r.from {
+		r.made.Release()
+	}
+	var after []queue.Part[*rowRange]
+	if at+1 < r.to {
+		after = append(after, queue.Part[*rowRange]{Value: &rowRange{from: at + 1, to: r.to}})
+	}
+	c.queue.Hold(e, at > r.from, r.failed.step, now, queue.Part[*rowRange]{Value: &rowRange{from: at, to: at + 1}}, after...)
+	c.reason = r.failed.reason
+	return nil
+}
+
+// process is execution.process for the rows [from, to) of a range. A program that fails its last try fails the lease.
+func (c *laterCalls) process(r *rowRange, from, to int64, mode callMode) error {
+	w := &watch{callMode: mode, locate: func(step *callingStep, at processor.Mark) (after, size int64) {
+		if step.planned != c.first {
+			return 0, 0
+		}
+		return at.Index, 1
+	}}
+	got, err := c.runRows(w, from, to)
+	defer got.made.Release()
+	call, isCall := errors.AsType[*callFailure](err)
+	switch r.succeeded |= w.succeeded; {
+	case err == nil:
+		r.made.Take(&got.made)
+		r.bad, r.failed = append(r.bad, got.bad...), w.failed
+	case !isCall, mode.last, c.ctx.Err() != nil:
+		return err
+	case to-from == 1:
+		r.failed = call.record(0, 1)
+	default:
+		half := (from + to) / 2
+		mode.hurries = true
+		if err := c.process(r, from, half, mode); err != nil || r.failed != nil {
+			return err
+		}
+		return c.process(r, half, to, mode)
+	}
+	if r.failed != nil {
+		r.failed.after += from - r.from
+	}
+	return nil
+}
+
+// runRows runs the steps over the rows [from, to). Only the answer gets their results and bad records.
+func (c *laterCalls) runRows(w *watch, from, to int64) (*answer, error) {
+	var rows sink.Results
+	defer rows.Release()
+	for _, batch := range c.rows {
+		if first, end := max(from, 0), min(to, batch.NumRows()); first < end {
+			rows.Records = append(rows.Records, batch.NewSlice(first, end))
+		}
+		from, to = from-batch.NumRows(), to-batch.NumRows()
+	}
+	e := c.newExecution(w.in(c.ctx), c.a, &slice{maySkip: c.a.MaySkip})
+	e.a.Count, e.a.Note = c.a.Count, c.a.Note
+	return e.answer, c.through(e.ctx, e.a, c.links, records(rows.Records), &e.made)
+}

@@ -1,0 +1,321 @@
+//go:build cgo
+
+package stream
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/tests/longtest"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// night runs a stream of numbers in virtual time. Its step calls a service that is down at times, and that
+// always refuses the poison records.
+type night struct {
+	rig
+	records  int
+	arrives  func(record int) time.Duration
+	ends     bool // the input ends after its last record
+	messages bool // the records come from a topic
+	down     [][2]time.Duration
+	poison   []int
+	callTime time.Duration // the default is 20 ms
+	length   time.Duration // until Ctrl-C
+	// kind is function, threads, program (which reads batches) or filtered (a function behind a step that drops nine
+	// in ten records).
+	kind string
+
+	began     time.Time
+	lock      sync.Mutex
+	answered  map[int]int // successful calls, by record
+	refused   int         // failed calls
+	results   []int
+	resultAt  map[int]time.Duration
+	aside     []int
+	asideAt   map[int]time.Duration
+	log, said string
+	wanted    uint32 // the most slots
+}
+
+func every(pause time.Duration) func(int) time.Duration {
+	return func(record int) time.Duration { return time.Duration(record) * pause }
+}
+
+func (n *night) Run(ctx context.Context, _ sources.Text, _ sources.Positions, to *sources.Buffer) error {
+	for i := range int64(n.records) {
+		select {
+		case <-time.After(n.arrives(int(i)) - time.Since(n.began)):
+		case <-ctx.Done():
+			return nil
+		}
+		p := sources.Piece{Fragment: "f", Name: "f", From: 6 * i, To: 6*i + 6, Text: fmt.Appendf(nil, "%05d\n", i), Came: time.Now()}
+		if n.messages {
+			p.From, p.To, p.Ends = 2*i, 2*i+2, []sources.End{{Bytes: 6, Position: 2*i + 2}}
+		}
+		if err := to.Put(ctx, p); err != nil {
+			return err
+		}
+	}
+	if !n.ends {
+		<-ctx.Done()
+	}
+	return nil
+}
+
+func (n *night) Commit(_ context.Context, results *sink.Results, _ []byte) error {
+	for line := range bytes.FieldsSeq(results.Text) {
+		record, _ := strconv.Atoi(string(line))
+		n.results, n.resultAt[record] = append(n.results, record), time.Since(n.began)
+	}
+	return nil
+}
+
+// call fails at once if the service is down when it begins. A running call survives.
+func (n *night) call(ctx context.Context, line string) error {
+	record, _ := strconv.Atoi(strings.TrimSpace(line))
+	at := time.Since(n.began)
+	isDown := slices.ContainsFunc(n.down, func(d [2]time.Duration) bool { return d[0] <= at && at < d[1] })
+	if !isDown {
+		select {
+		case <-time.After(cmp.Or(n.callTime, 20*time.Millisecond)):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	n.lock.Lock()
+	defer n.lock.Unlock()
+	if isDown || slices.Contains(n.poison, record) {
+		n.refused++
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "connection refused")
+	}
+	n.answered[record]++
+	return nil
+}
+
+// eachLine is a step that copies the lines that f accepts, and fails as a whole.
+func eachLine(f func(context.Context, string) (bool, error)) processor.StepFunc {
+	return func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		for _, part := range in.Parts {
+			from, _ := part.Open(ctx)
+			text, err := io.ReadAll(from)
+			for line := range bytes.Lines(text) {
+				a.Read(1, int64(len(line)))
+				if keep, err := f(ctx, string(line)); err != nil {
+					return err
+				} else if keep {
+					out.Write(line)
+				}
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+}
+
+func (n *night) makeStep(planned *workpb.Step) (processor.Step, error) {
+	switch {
+	case planned.GetProcessor() == nil:
+		return eachLine(func(_ context.Context, line string) (bool, error) { return strings.HasSuffix(line, "0\n"), nil }), nil
+	case planned.GetCommand() != nil:
+		return eachLine(func(ctx context.Context, line string) (bool, error) { return true, n.call(ctx, line) }), nil
+	}
+	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		functions, err := function.NewRegistry(function.Map("f", func(line string, emit func(string)) error {
+			emit(line)
+			return n.call(ctx, line)
+		}))
+		if a.StartOnly || err != nil {
+			return err
+		}
+		return function.New(&workpb.FunctionStep{Name: "f", Phase: workpb.FunctionPhase_FUNCTION_PHASE_MAP}, functions).Run(ctx, a, in, out)
+	}), nil
+}
+
+// pass runs the stream until its input ends, or until Ctrl-C. Executors come when the keeper wants them, or at
+// once if the rig has any.
+func (n *night) pass(t *testing.T, slots uint32) (err error) {
+	n.answered, n.resultAt, n.asideAt = map[int]int{}, map[int]time.Duration{}, map[int]time.Duration{}
+	steps := map[string][]*workpb.Step{
+		"function": {pythonStep(false)}, "threads": {pythonStep(true)}, "filtered": {{}, pythonStep(false)},
+		"program": {{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{}}}},
+	}[cmp.Or(n.kind, "function")]
+	synctest.Test(t, func(t *testing.T) {
+		deps, halt := n.deps(), make(chan struct{})
+		deps.Make, deps.Stop, deps.Every, n.began = n.makeStep, halt, 0, time.Now()
+		deps.Source, deps.Sink = func() (sources.Source, error) { return n, nil }, func() (sink.Sink, error) { return n, nil }
+		defer time.AfterFunc(n.length, func() { close(halt) }).Stop()
+		s := New(&workpb.StreamStep{Rows: steps}, linesJob(n.spec), deps)
+		defer s.Close()
+		var executors sync.WaitGroup
+		defer executors.Wait()
+		ctx, stop := context.WithCancel(t.Context())
+		defer stop()
+		a, ended, granted := n.attempt(false), false, uint32(1)
+		a.Stream = func(status *pb.StreamStatus) {
+			n.wanted = max(n.wanted, status.WantedSlots)
+			for ; granted < max(min(n.wanted, slots), uint32(n.executors+1)); granted++ {
+				executors.Go(func() {
+					for <-time.After(300 * time.Millisecond); s.Run(ctx, n.attempt(true), processor.Input{}, nil) == nil; {
+					}
+				})
+			}
+		}
+		a.Last, a.Status = func() { ended = true }, func(text string) { n.said += text + "\n" }
+		a.Log = func(text []byte) { n.lock.Lock(); n.log += string(text); n.lock.Unlock() }
+		a.Skip = func(bad *processor.BadRecord) error {
+			record, _ := strconv.Atoi(string(bad.Record))
+			n.aside, n.asideAt[record] = append(n.aside, record), time.Since(n.began)
+			return nil
+		}
+		for in := (processor.Input{}); err == nil && !ended; {
+			out := &sink.Results{}
+			err = s.Run(ctx, a, in, out)
+			in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(out.Text)), nil }}}
+		}
+		n.took = time.Since(n.began)
+	})
+	return err
+}
+
+// mustLoseNothing checks that each poison record is set aside, and that all others are written once and in order.
+func (n *night) mustLoseNothing(t *testing.T) {
+	t.Helper()
+	err := n.pass(t, 1)
+	var want []int
+	for record := range n.records {
+		if !slices.Contains(n.poison, record) && (n.kind != "filtered" || record%10 == 0) {
+			want = append(want, record)
+		}
+	}
+	if err != nil || !slices.Equal(n.results, want) || !slices.Equal(n.aside, n.poison) {
+		t.Fatalf("%d results of %d; set aside %v, want %v: %v\n%s", len(n.results), len(want), n.aside, n.poison, err, n.log)
+	}
+	for record, calls := range n.answered {
+		if locates := n.kind != "filtered" && n.kind != "program"; locates && calls > 1 {
+			t.Errorf("record %d had %d successful calls", record, calls)
+		}
+	}
+}
+
+func TestAnOutageOfFiveMinutes(t *testing.T) {
+	for _, kind := range []string{"function", "threads", "program", "filtered"} {
+		for _, from := range []time.Duration{0, 10 * time.Second} {
+			t.Run(fmt.Sprint(kind, " from ", from), func(t *testing.T) {
+				back := from + 5*time.Minute
+				n := &night{kind: kind, records: 340, arrives: every(time.Second), down: [][2]time.Duration{{from, back}}, poison: []int{20}, length: 6 * time.Minute}
+				if from > 0 {
+					n.executors, n.messages = 2, true
+				}
+				n.mustLoseNothing(t)
+				if after := n.asideAt[20] - back; after < 0 || after > 20*time.Second || n.refused > 400 {
+					t.Errorf("the poison record was set aside %v after the outage, and %d calls failed", after, n.refused)
+				}
+				waits, goesOn := strings.Index(n.log, "the stream waits"), strings.LastIndex(n.log, "the stream goes on")
+				if waits < 0 || goesOn < waits || !strings.Contains(n.log, "connection refused") || !strings.Contains(n.said, "it has waited for 4m") {
+					t.Errorf("the log is:\n%s", n.log)
+				}
+			})
+		}
+	}
+}
+
+func span(from, to int) (records []int) {
+	for ; from < to; from++ {
+		records = append(records, from)
+	}
+	return records
+}
+
+func TestOutagesAndPoisonAreToldApart(t *testing.T) {
+	const s, m = time.Second, time.Minute
+	for name, n := range map[string]*night{
+		"one record comes during the outage":  {records: 2, arrives: every(m), down: [][2]time.Duration{{30 * s, 5 * m}}, length: 5*m + 6*s},
+		"the input ends during the outage":    {records: 100, arrives: every(s / 10), ends: true, down: [][2]time.Duration{{5 * s, 5 * m}}, length: 6 * m},
+		"slow calls survive the start":        {kind: "threads", records: 60, arrives: every(s), callTime: 10 * s, down: [][2]time.Duration{{20 * s, m}}, length: 3 * m},
+		"the service is back for a moment":    {records: 300, arrives: every(s / 2), callTime: s / 4, down: [][2]time.Duration{{5 * s, m}, {m + 6*s, 2 * m}}, length: 4 * m},
+		"the first records are poison":        {records: 100, arrives: every(s / 10), poison: span(0, 30), length: m},
+		"500 poison records in a row":         {records: 1000, arrives: every(s / 10), poison: span(10, 510), length: 2 * m},
+		"poison within a burst":               {kind: "threads", records: 20, arrives: every(0), poison: []int{3, 4, 9, 15}, length: 10 * s},
+		"poison waits for the next record":    {records: 3, arrives: every(10 * m), poison: []int{1}, length: 20*m + 5*s},
+		"poison is the last of the input":     {records: 5, arrives: every(s), ends: true, poison: []int{4}, length: 10 * s},
+		"several are the last of the input":   {records: 9, arrives: every(s), ends: true, poison: span(4, 9), length: 11 * m},
+		"the oldest of the held ones is good": {records: 14, arrives: every(6 * s), poison: span(2, 8), down: [][2]time.Duration{{s, m}}, length: 2 * m},
+	} {
+		t.Run(name, n.mustLoseNothing)
+	}
+}
+
+func TestRandomOutages(t *testing.T) {
+	for seed := range longtest.Size[uint64](4, 16) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			r := rand.New(rand.NewPCG(seed, 1))
+			n := &night{kind: []string{"function", "threads", "program", "filtered"}[seed%4], records: 600, length: 3 * time.Minute, messages: r.IntN(2) == 0}
+			burst := 1 + r.IntN(30)
+			n.arrives, n.executors = func(record int) time.Duration { return time.Duration(record/burst*burst) * time.Second / 5 }, r.IntN(3)
+			for at := time.Duration(r.IntN(20_000)) * time.Millisecond; at < time.Minute; at += 50 * time.Second {
+				n.down = append(n.down, [2]time.Duration{at, at + time.Duration(r.IntN(30_000))*time.Millisecond})
+			}
+			for record := 0; record < 500; record += 10 {
+				if r.IntN(5) == 0 {
+					n.poison = append(n.poison, record)
+				}
+			}
+			n.mustLoseNothing(t)
+		})
+	}
+}
+
+func TestAStreamWithoutRetriesNeverProbes(t *testing.T) {
+	n := &night{records: 10, arrives: every(time.Second), down: [][2]time.Duration{{2500 * time.Millisecond, 7500 * time.Millisecond}}, length: time.Minute}
+	n.spec = &pb.JobSpec{Retries: new(uint32(0))}
+	if err := n.pass(t, 1); err != nil || !slices.Equal(n.aside, span(3, 8)) || n.refused != 5 {
+		t.Errorf("%d failed calls set aside %v: %v", n.refused, n.aside, err)
+	}
+}
+
+func TestCtrlCWaitsForNothing(t *testing.T) {
+	for name, n := range map[string]*night{
+		"a backlog of slow calls": {callTime: 40 * time.Second},
+		"an outage":               {down: [][2]time.Duration{{time.Second, time.Hour}}},
+	} {
+		n.records, n.arrives, n.length, n.executors = 1000, every(time.Second/10), time.Minute, 2
+		err := n.pass(t, 1)
+		if n.took > n.length+haltGrace || !slices.Equal(n.results, span(0, len(n.results))) || len(n.aside) > 0 || err != nil {
+			t.Errorf("%s: it ended after %v with the results %v, and set aside %v: %v", name, n.took, n.results, n.aside, err)
+		}
+	}
+}
+
+// Five records a second and calls of 2 s need ten slots.
+func TestSlowCallsGetTheirSlotsAtOnce(t *testing.T) {
+	n := &night{records: 300, arrives: every(time.Second / 5), callTime: 2 * time.Second, length: 65 * time.Second}
+	n.spec = &pb.JobSpec{Limits: &pb.Limits{Concurrency: 24}}
+	if err := n.pass(t, 24); err != nil || len(n.results) != n.records {
+		t.Fatal(errors.Join(err, fmt.Errorf("%d results", len(n.results))))
+	}
+	for record, at := range n.resultAt {
+		if age := at - n.arrives(record); at > 10*time.Second && age > 3*time.Second {
+			t.Fatalf("the result at %v was %v old; the stream wanted %d slots", at, age, n.wanted)
+		}
+	}
+}

@@ -385,7 +385,7 @@ func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.S
 		return err
 	}
 	return l.subscribe(ctx, id, l.readers, func(ctx context.Context, _ *subscriber) error {
-		return l.letters(ctx, id, r.Version, forDisplay(ctx, l, id, stream.Send))
+		return l.letters(ctx, id, r, forDisplay(ctx, l, id, stream.Send))
 	})
 }
 

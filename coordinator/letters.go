@@ -23,6 +23,7 @@ type letterReading struct {
 	l       *leader
 	id      plan.JobID
 	version *uint64       // of the letters that the client has; nil before the first
+	from    plan.Position // the start of the read
 	at      plan.Position // the end of the parts found so far
 	end     plan.Position // the end of the read
 	gone    cut.Set       // letters that were retried
@@ -39,9 +40,10 @@ type letterPart struct {
 	from plan.Position
 }
 
-// letters streams a job's dead letters. Version is nil unless the client resumes a read.
-func (l *leader) letters(ctx context.Context, id plan.JobID, version *uint64, deliver func(*pb.ReadDeadLettersResponse) error) error {
-	r := &letterReading{l: l, id: id, version: version, deliver: deliver, waiting: &pb.ReadDeadLettersResponse{}}
+// letters streams a job's dead letters.
+func (l *leader) letters(ctx context.Context, id plan.JobID, request *pb.ReadDeadLettersRequest, deliver func(*pb.ReadDeadLettersResponse) error) error {
+	from := plan.Position(max(request.GetFrom(), 0))
+	r := &letterReading{l: l, id: id, version: request.Version, from: from, at: from, deliver: deliver, waiting: &pb.ReadDeadLettersResponse{}}
 	r.buffer = l.c.newFrameBuffer(ctx)
 	defer r.buffer.close()
 	parts, err := askJob(ctx, l, id, func(sj *state.Job) ([]letterPart, error) {
@@ -100,21 +102,23 @@ func (r *letterReading) find() (parts []letterPart, err error) {
 	return parts, nil
 }
 
-// pass sends the letters of a part, except the retried ones.
+// pass sends the letters of a part, except the retried ones and those that the client has.
 func (r *letterReading) pass(ctx context.Context, p letterPart) error {
 	number := p.from
 	return r.l.c.frames(ctx, p.Output, &r.buffer, func(frame []byte) error {
 		if frame == nil {
 			return nil
 		}
-		if number++; r.gone.Overlaps(number-1, number) {
+		if number++; number <= r.from || r.gone.Overlaps(number-1, number) {
 			return nil
 		}
 		letter := &pb.DeadLetter{}
 		if err := proto.Unmarshal(frame, letter); err != nil {
 			return damaged(p.Output, err)
 		}
-		return r.add(letter, len(frame))
+		err := r.add(letter, len(frame))
+		r.waiting.Next = int64(number)
+		return err
 	})
 }
 

@@ -201,7 +201,10 @@ func skippingExisting(spec *pb.JobSpec) *pb.JobSpec {
 
 // keepsFiles says whether an ended job has uncommitted output files that a retry needs.
 func keepsFiles(sj *state.Job) bool {
-	return sj != nil && (sj.Suspended != nil || sj.Resumable && sj.HasProgress()) && wire.HasCommit(sj.Spec)
+	if sj == nil || sj.Settings.Stream {
+		return false
+	}
+	return (sj.Suspended != nil || sj.Resumable && sj.HasProgress()) && wire.HasCommit(sj.Spec)
 }
 
 // release informs a worker that a job has ended, if the worker holds data for it.
@@ -227,8 +230,12 @@ func (l *leader) nothingToRetry(sj *state.Job) error {
 		again += " with another --key"
 	}
 	switch {
-	case wire.Spec(sj.Spec).GetFollow() != nil:
-		return rpc.Errorf(api.Conflict, "job %s follows its input: millrace update %[1]s continues it", name)
+	case sj.Settings.Stream && sj.Plan == nil:
+		return rpc.Errorf(api.Conflict, "the stream %s has ended before it read anything: repeat the command that started it", name)
+	case sj.Settings.Stream && sj.Phase != state.PhaseDone && !sj.Consumed():
+		return rpc.Errorf(api.Conflict, "a later job has continued the stream %s: find that job with millrace list, and retry it if it has ended", name)
+	case sj.Settings.Stream:
+		return rpc.Errorf(api.Conflict, "the stream %s can't be retried: millrace update %[1]s, with the job's arguments, continues it", name)
 	case sj.Incremental() && sj.Phase != state.PhaseDone:
 		return rpc.Errorf(api.Conflict, "job %s can't be continued: repeat its command, which reads all input that is still new", name)
 	case sj.Incremental() && sj.Retriable() && sj.SetAsideOnlyTotals():

@@ -188,10 +188,8 @@ func TestAStreamNeverCountsItsTotalsAnew(t *testing.T) {
 	const highest = "SELECT max(n) AS n FROM input"
 	s := newStreamRuns(t)
 	s.once(syscall.SIGINT, highest)
-	for query, flag := range map[string]string{highest: "--types=n DOUBLE", highest + " WHERE n > 0": "--if-changed=keep"} {
-		s.fails(s.run(s.command(query, flag)...), "can't be continued")
-		s.wantNote(note.CarriedDiffers)
-	}
+	s.fails(s.run(s.command(highest+" WHERE n > 0", "--if-changed=keep")...), "can't be continued")
+	s.wantNote(note.CarriedDiffers)
 	s.once(syscall.SIGINT, highest)
 }
 

@@ -15,8 +15,7 @@ import (
 // streams that replace it.
 func (l *Ledger) rivalOf(s *facts.Settings) plan.JobID {
 	for j := range l.state.JobsOfBookmark(s) {
-		isReplaced := s.Writer != 0 && (uint64(j.ID) == s.Writer || j.Settings.Writer == s.Writer)
-		if !j.Phase.Over() && !isReplaced {
+		if !j.Phase.Over() && !isReplaced(j, s) {
 			return j.ID
 		}
 	}
@@ -52,11 +51,36 @@ func (l *Ledger) passOnEnd(j *job) {
 func (l *Ledger) takeOverBookmark(j *job, p *workpb.Plan) {
 	for other := range l.state.JobsOfBookmark(j.Settings) {
 		wasContinued := uint64(other.ID) == j.Settings.Earlier && j.Before == nil
-		if other.Resumable {
-			l.record(&facts.JobDropped{Job: uint64(other.ID)})
-			l.promiseEnd(other)
+		if other.Resumable && !other.Settings.Stream { // for streams, see dropContinued
+			l.drop(other)
 		} else if wasContinued && other.Phase == state.PhaseDone && other.HasBadRecords() {
 			p.LeavesInput = true // the earlier job has no client that would report them
 		}
 	}
+}
+
+// dropContinued rules out a retry of the ended streams that a stream continues, so that they can expire. It has
+// just made its first checkpoint, and no longer needs theirs.
+func (l *Ledger) dropContinued(by *job) {
+	s := by.Settings
+	for _, old := range l.state.Jobs {
+		if !old.Resumable || !old.Settings.Stream {
+			continue
+		}
+		sameBookmark := old.Settings.User == s.User && jobspec.SameBookmark(old.Settings.Identity, s.Identity)
+		if sameBookmark || isReplaced(old, s) {
+			l.drop(old)
+			l.expireAt(l.expires(old))
+		}
+	}
+}
+
+// isReplaced reports whether a stream with some settings is a replacement of a job, or of the same stream.
+func isReplaced(j *state.Job, by *facts.Settings) bool {
+	return by.Writer != 0 && (uint64(j.ID) == by.Writer || j.Settings.Writer == by.Writer)
+}
+
+func (l *Ledger) drop(j *state.Job) {
+	l.record(&facts.JobDropped{Job: uint64(j.ID)})
+	l.promiseEnd(j)
 }

@@ -268,19 +268,19 @@ func (l *Ledger) countEnded(j *state.Job, n int) {
 // prune forgets ended jobs when there are more than KeepJobs. The user with the most ended jobs
 // loses one first, so that one user can't push out another user's results. It is the job that has
 // been neither run nor read for the longest time. Jobs with open readers stay, and don't count; the
-// shell limits their number. The jobs that a user's bookmarks keep count as another user's, so that
-// the later runs don't push them out.
+// shell limits their number. A user's failed streams, and the jobs that their bookmarks keep, count as
+// another user's, so that later jobs don't push them out.
 func (l *Ledger) prune() {
 	if l.prunable <= l.cfg.KeepJobs {
 		return
 	}
 	type keeper struct {
-		user      string
-		bookmarks bool
+		user    string
+		awaited bool
 	}
 	ended, users, unread := map[keeper][]*state.Job{}, []keeper{}, 0
 	for _, j := range l.state.Jobs {
-		if user := (keeper{j.Settings.User, j.KeptByBookmark()}); j.Phase.Over() && !l.pinned(j.Settings) && !j.Reading {
+		if user := (keeper{j.Settings.User, j.KeptByBookmark() || j.AwaitsRetry()}); j.Phase.Over() && !l.pinned(j.Settings) && !j.Reading {
 			if len(ended[user]) == 0 {
 				users = append(users, user)
 			}

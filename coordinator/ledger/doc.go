@@ -109,6 +109,7 @@
 //   - How are facts and snapshots stored? Encode in state/codec.go, Snapshot in state/snapshot.go.
 //   - How long is a job's timeline kept? keepChronicle in detail.go.
 //   - When does an ended job expire? expires in readers.go.
+//   - How long is a failed stream kept? AwaitsRetry in state/reopen.go, dropContinued in bookmarks.go.
 //   - Which keys are forgotten at the limit? pruneKeys in keys.go.
 //   - Which time does a new leader start from? startTime in clock.go.
 package ledger

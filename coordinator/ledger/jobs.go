@@ -359,10 +359,10 @@ func (l *Ledger) resumable(j *job) bool {
 	switch {
 	case j.Consumed():
 		return false
-	case j.oldest().endless(): // a new job continues from its checkpoint instead
-		return false
 	case j.PlanOnly: // it has no batches
 		return false
+	case j.oldest().endless(): // a stream's plan has its start and its types
+		return j.Plan != nil
 	case j.Settings.Earlier != 0 && j.Plan == nil: // its retry would drop the progress of that job
 		return false
 	case j.Uploading && j.Reopened == 0: // only the same submission can bring the files

@@ -238,8 +238,9 @@ func (l *Ledger) rangeDone(k *work, w *workers.Worker, o *workpb.Outcome) {
 	if k.role == roleStream {
 		k.basis = l.state.Facts // the next batch depends on this one's output
 		k.withheld = 0          // so no earlier leader has a valid lease for it
-		if r.From == 0 && j.Settings.Writer != 0 {
+		if r.From == 0 {
 			l.replace(j)
+			l.dropContinued(j)
 		}
 	}
 	l.packLetters(j)
@@ -258,7 +259,7 @@ func (k *work) limited() bool { return k.plan != nil && k.plan.PrefixLimit != ni
 func (l *Ledger) replace(by *job) {
 	for _, id := range slices.Sorted(maps.Keys(l.jobs)) {
 		old := l.jobs[id]
-		if id < by.ID && (uint64(id) == by.Settings.Writer || old.Settings.Writer == by.Settings.Writer) {
+		if id < by.ID && isReplaced(old.Job, by.Settings) {
 			l.endJob(old, state.PhaseCancelled, &facts.Fault{Class: plan.ClassCancelled, Reason: "another job has taken its place"})
 		}
 	}

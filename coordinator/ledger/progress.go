@@ -8,6 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/protocol"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -87,6 +88,10 @@ func (l *Ledger) noteStream(k *work, s *pb.StreamStatus) {
 		return
 	}
 	s.LateRecords += k.durable.Sum.GetCustom()["late"]
+	s.BadRecords += k.durable.Sum.GetRecordsSkipped()
+	if len(s.Notes) > 0 && !note.Contains(k.stream.GetNotes(), s.Notes[len(s.Notes)-1]) {
+		l.notifyJob(k.job.ID)
+	}
 	if s.Checkpoint == nil {
 		s.Checkpoint = k.stream.GetCheckpoint()
 	}

@@ -48,7 +48,7 @@ func (l *Ledger) setReading(id plan.JobID, reading bool) {
 const keptEvery = time.Minute
 
 // expires returns when an ended job is forgotten, unless it is read again. While the job has a
-// reader, or its bookmark keeps it, that time moves ahead with the clock.
+// reader, its bookmark keeps it, or it is a failed stream, that time moves ahead with the clock.
 func (l *Ledger) expires(j *state.Job) plan.Time {
 	keep := l.cfg.KeepFor
 	if own := j.Settings.KeepFor.AsDuration(); own > 0 {
@@ -56,7 +56,7 @@ func (l *Ledger) expires(j *state.Job) plan.Time {
 	}
 	due, lastRead := j.Ended.Add(keep), j.LastRead
 	switch {
-	case j.KeptByBookmark():
+	case j.KeptByBookmark(), j.AwaitsRetry():
 		return max(due, l.now.Add(keptEvery))
 	case j.Reading:
 		lastRead = l.now

@@ -14,6 +14,7 @@ import (
 const (
 	maxStreamPartitions = 20
 	maxStreamWindows    = 10
+	maxStreamNotes      = 20
 	maxFigure           = 1e12
 	maxStepTime         = 365 * 24 * time.Hour
 )
@@ -29,6 +30,7 @@ func clipStream(s *pb.StreamStatus) *pb.StreamStatus {
 		LateRecords: min(max(s.LateRecords, 0), maxFigure), Checkpoint: validTime(s.Checkpoint), EpochRecords: clipFloat(s.EpochRecords, maxFigure),
 		EpochTime: clipDuration(s.EpochTime, math.MaxInt64), EpochDelay: clipDuration(s.EpochDelay, math.MaxInt64),
 		WantedSlots: s.WantedSlots, Executors: s.Executors, Limit: known(s.Limit),
+		BadRecords: min(max(s.BadRecords, 0), maxFigure), Notes: protocol.ClipNotes(s.Notes, maxStreamNotes),
 	}
 	for _, p := range s.Partitions[:min(len(s.Partitions), maxStreamPartitions)] {
 		clipped.Partitions = append(clipped.Partitions, &pb.StreamPartition{

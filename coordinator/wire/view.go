@@ -61,13 +61,17 @@ func Job(v why.Job, id string) *pb.Job {
 		j.Stats.Counters = plan.Copy(j.Stats.Counters)
 		j.Stats.Counters.Notes = nil
 	}
+	if len(j.Stats.Stream.GetNotes()) > 0 { // and so are these
+		j.Stats.Stream = plan.Copy(j.Stats.Stream)
+		j.Stats.Stream.Notes = nil
+	}
 	if v.Settings.FinishBy > 0 {
 		j.FinishBy = Timestamp(plan.Time(v.Settings.FinishBy))
 	}
 	if v.Phase.Over() {
 		j.Ended, j.Expires = Timestamp(v.Ended.Add(v.Skew)), Timestamp(v.Expires.Add(v.Skew))
 	}
-	if v.KeptByBookmark() {
+	if v.KeptByBookmark() || v.AwaitsRetry() {
 		j.Expires = nil
 	}
 	if v.Phase == state.PhaseDone && v.Result() != nil {
@@ -154,6 +158,7 @@ func ranges(v *facts.Fault) string {
 // the attempts that were cut off, and the reason for a cancellation.
 func notes(v why.Job) []*pb.Note {
 	parts := note.Add(slices.Clip(v.Plan.GetNotes()), v.Stats.Counters.GetNotes()...)
+	parts = note.Add(parts, v.Stats.Stream.GetNotes()...)
 	if v.RestartedBy != nil {
 		parts = append([]*pb.Note{protocol.RestartNote(v.RestartedBy.Widenings)}, parts...) // the planner's notes may widen further
 	}

@@ -36,7 +36,7 @@ var dialectHints = []struct{ failure, query, hint string }{
 	{needsWholeInput, `\brow_number\s*\(`,
 		"for the first row of each key, write SELECT DISTINCT ON (id) * FROM input; for the latest value, GROUP BY id with arg_max(value, ts)"},
 	{needsWholeInput, `\blag\s*\(`,
-		"to compare a record with earlier ones, use a Python class that remembers them, with -j 1"},
+		"to compare a record with earlier ones, add a window to PARTITION BY, as in time_bucket(INTERVAL '1 hour', ts), or do it in the database that gets the results"},
 	{needsWholeInput, `\blimit\b`, "to see the first rows, leave out LIMIT and add | head"},
 }
 

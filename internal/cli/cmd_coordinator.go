@@ -115,7 +115,7 @@ func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 	defaults, c := ledger.DefaultConfig(), &o.config.Coordinator
 	c.KeepFor, c.KeepJobs, c.MaxJobs, c.MaxUpload = time.Hour, defaults.KeepJobs, defaults.MaxJobs, coordinator.DefaultMaxUpload
 	c.WaitForWorker = defaults.WaitForWorker
-	f.Duration(&c.KeepFor, "keep-for", "", time.Millisecond, "how long to keep an ended job and its result, unless it was submitted with --keep")
+	f.Duration(&c.KeepFor, "keep-for", "", time.Millisecond, "how long to keep an ended job and its result, unless it was submitted with --keep or is a failed stream")
 	f.Count(&c.KeepJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
 	f.Count(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of live jobs; a user can take only as many as remain for others")
 	f.Bytes(&c.MaxMemory, "max-memory", "70% of free memory", 64<<20, "memory for requests, jobs and results; a user can take only as much as remains for others")

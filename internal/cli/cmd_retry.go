@@ -29,7 +29,8 @@ const retryName = "retry"
 const retryLong = `Continue a job that failed, was interrupted, or set records aside. Only the
 missing work runs, where the job ran, and it completes the job's own output. A
 result for standard output is printed again from its start. An incremental job
-adds only the result of its set-aside records, even after later runs.
+adds only the result of its set-aside records, even after later runs. A stream
+continues from its checkpoint.
 
 Without an ID, this takes the newest job that run or submit has started in the
 working directory. It does nothing if that job is complete or running.
@@ -43,8 +44,8 @@ succeeded there since.
 On a cluster, only the job's owner may change variables, labels or code. Edited
 code is sent, and -o FILE is written, only on the machine that submitted it.
 
-The command waits for the job. The exit status is 1 if the job fails or sets
-records aside again.`
+The command waits for the job, unless it is a stream on a cluster. The exit
+status is 1 if the job fails or sets records aside again.`
 
 const retryExample = `  # Continue the newest job of this directory
   millrace retry
@@ -60,7 +61,7 @@ const retryExample = `  # Continue the newest job of this directory
 
 // onlyLimitsChange is the advice for a job flag that `millrace retry` lacks.
 const onlyLimitsChange = "a retry can't change it, because the finished batches depend on it; " +
-	"start a new job with millrace run or millrace submit. To run only the bad records, take them from millrace dead export"
+	"start a new job with millrace run or millrace submit, or change a cluster's stream with millrace update. To run only the bad records, take them from millrace dead export"
 
 // isJobFlag reports whether a flag, named without dashes, describes a job.
 func isJobFlag(name string) bool {
@@ -178,7 +179,7 @@ func (a *app) nothingToRetry(job *pb.Job) error {
 // retryRun retries a job of `millrace run`.
 func (a *app) retryRun(ctx context.Context, found *record.Record, o *retryOptions) error {
 	switch {
-	case o.takesNewest && (found.GetComplete() || isLive(found.GetJob())):
+	case o.takesNewest && (found.GetComplete() && !found.GetJob().GetFollows() || isLive(found.GetJob())):
 		return a.nothingToRetry(found.GetJob())
 	case o.noWait:
 		return usage("job %s runs in this command's own process: leave out --no-wait", o.request.Id)
@@ -233,6 +234,7 @@ func (a *app) retryOnCluster(ctx context.Context, p *places, receipt *record.Rec
 	if receipt != nil && conn.matches(receipt, retry.Job, o.user) {
 		retry.Receipt = receipt.Header
 	}
+	retry.Wait = retry.Wait && (!retry.Job.GetFollows() || o.report.deadLetters != "") // a stream never ends
 	o.request.User = cmp.Or(o.user, retry.Receipt.GetJob().GetUser(), loginName())
 	isComplete := retry.Job.GetState() == pb.JobState_JOB_STATE_DONE && !retry.LacksOnlyOutput()
 	if o.takesNewest && (isComplete || isLive(retry.Job)) {

@@ -79,7 +79,7 @@ The input kafka://host:9092/topic is a stream too, unless you add --until now or
 kafka_time. For windows, group by
 time_bucket(size, ts), time_buckets(size, hop, ts) or session_start(gap, ts).
 DISTINCT ON (id) drops duplicates. Programs and functions use as many slots as
-they need; add -j 1 if they remember earlier records.
+they need. No checkpoint has their variables, so keep totals in a query.
 
 With --incremental, a run reads only what is new, and adds to the output. A
 bookmark in your state folder says what is done. A folder, a table or a topic

@@ -6,13 +6,13 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-const updateLong = `Replace a streaming job, to change its query or to continue after it failed or
-was cancelled. The new job reuses the old job's state if it is compatible, and
-otherwise rereads the input. Then the old job is cancelled. No record is lost or
-counted twice.
+const updateLong = `Replace a streaming job, to change its query, its types or its output. The new
+job reuses the old job's state if it is compatible, and otherwise rereads the
+input. Then the old job is cancelled. No record is lost or counted twice. To
+continue a failed stream unchanged, use millrace retry.
 
 --since 7d rereads at most seven days, and --since now rereads nothing. You can
-replace an ended job as long as it is kept (submit --keep).`
+replace an ended job as long as it is kept. A failed one doesn't expire.`
 
 const updateExample = `  # Switch to the query in job.yaml
   millrace update xk3fp-17 job.yaml

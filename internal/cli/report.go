@@ -69,7 +69,7 @@ func addOutcomeFlags(cmd *cobra.Command, o *reportOptions) {
 	f := cmd.Flags()
 	f.BoolVarP(&o.quiet, "quiet", "q", false, "hide progress and the summary")
 	f.BoolVar(&o.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
-	f.Var(reportPath(&o.deadLetters), deadLettersFlag, "write bad records and their errors to this `file`, as JSON lines")
+	f.Var(reportPath(&o.deadLetters), deadLettersFlag, "write bad records and their errors to this `file`, as JSON lines; a stream adds to it")
 }
 
 // addReportFlags adds the flags of addOutcomeFlags, and the flags that write a job's details to files.
@@ -129,7 +129,8 @@ type reporter struct {
 	out         *output.Writer // receives the job's result; nil if the command doesn't fetch the result
 	stats       *flagFile
 	deadLetters *flagFile
-	lettersErr  error // the first error from writing to deadLetters
+	lettersErr  error          // the first error from writing to deadLetters
+	oldLetters  map[uint64]int // see continueLetters
 	bar         *progressBar
 	live        liveText
 
@@ -278,7 +279,7 @@ func (r *reporter) handle(event *pb.Event) {
 		}
 	case *pb.Event_DeadLetter:
 		if r.deadLetters != nil && r.lettersErr == nil {
-			r.lettersErr = view.WriteJSONLine(r.deadLetters, e.DeadLetter)
+			r.lettersErr = r.writeLetter(e.DeadLetter)
 		}
 	case *pb.Event_End:
 		for _, warning := range note.Select(e.End.GetJob().GetNotes(), note.Warning) {
@@ -360,7 +361,7 @@ func (r *reporter) withStatus(err error) error {
 // statistics record it as the job's error.
 func (r *reporter) writeFiles(jobErr error) error {
 	ranJob := r.followedToEnd() && !r.summary.GetJob().GetBookmark().GetNothingNew()
-	if r.deadLetters != nil && ranJob && r.lettersErr == nil {
+	if r.deadLetters != nil && ranJob && r.lettersErr == nil && (r.deadLetters.created || !r.first.GetFollows()) {
 		r.lettersErr = r.deadLetters.discardOld() // empty the file if the job had no dead letters
 	}
 	if r.lettersErr != nil {

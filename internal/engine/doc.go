@@ -92,6 +92,8 @@
 //   - How many slots does a stream want? Learn in stream/pace/slots.go.
 //   - Is a stream's failed call an outage or a bad record? judge in stream/queue/outage.go, endHopelessWait in
 //     stream/outage.go.
+//   - When is a loss told? tally in stream/losses.go.
+//   - Can a stream keep its state with other types? fits in stream/retype.go.
 //   - What does a stream replay? catchUp in stream/replay.go.
 //   - When does a stream take a changed table? tablesReady in stream/tables.go.
 //   - How does a slice reach another slot? employ in stream/remote.go, and serve in stream/serve.go.

@@ -178,6 +178,22 @@ var (
 		choose(set("follow.late", "")), set("follow.keep_late", "true"))
 )
 
+// The notes of a running stream. Those with a time come when the loss happens, and then at most once a minute.
+var (
+	StreamSetAside    = row("stream_set_aside", Notice, "$time UTC: set a record aside$detail")
+	StreamSetAsideSum = row("stream_set_aside_sum", Notice, "$time UTC: set $records aside in a minute; the last$detail")
+	StreamLate        = row("stream_late", Notice,
+		"$time UTC: dropped $records that came too late; $1 keeps windows open longer, and $2 sets such records aside",
+		choose(set("follow.late", "")), set("follow.keep_late", "true"))
+	StreamInput  = row("stream_input", Notice, "$time UTC: $message")
+	UnknownField = row("unknown_field", Notice,
+		"the stream has no column for the field $field, and leaves it out; $1 reads it", set("source.types", "$column $type"))
+	UnknownFieldsSum = row("unknown_fields_sum", Notice,
+		"$time UTC: the stream still leaves out unknown fields, such as $field; $1 reads them", set("source.types", "$types"))
+	StateLost = row("state_lost", Warning,
+		"$function starts anew: values that it has kept from earlier records are not saved; keep totals in a query with GROUP BY, or in a database")
+)
+
 // The notes about topics as input.
 var (
 	MessagesGone = row("messages_gone", Error,

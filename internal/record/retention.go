@@ -198,7 +198,7 @@ func (s *Store) prune(ctx context.Context, now time.Time, left budget) bool {
 		case r.Removed && r.WorkDir == "": // only its key is left
 		case r.Removed, now.After(r.expires()), !r.HasBatches && left.others <= 0:
 			change = r.remove
-		case r.HasBatches && !r.keepsResult() && age > keepBatches:
+		case r.HasBatches && !r.keepsResult() && !r.Job.GetFollows() && age > keepBatches:
 			change = func(ctx context.Context) error {
 				return r.giveUp(ctx, "its finished batches were kept for only 7 days")
 			}
@@ -238,7 +238,7 @@ func (s *Store) idle(ctx context.Context, now time.Time) (records []*Record) {
 		if r.SizeBytes == 0 && s.isHome {
 			r.measure(ctx)
 		}
-		r.Job = &pb.Job{Id: r.id()} // the statuses of all jobs may not fit in memory, and Lock reads the header again
+		r.Job = &pb.Job{Id: r.id(), Follows: r.Job.GetFollows()} // the statuses of all jobs may not fit in memory, and Lock reads the header again
 		records = append(records, r)
 	}
 	slices.SortFunc(records, func(a, b *Record) int { return b.Updated.AsTime().Compare(a.Updated.AsTime()) })

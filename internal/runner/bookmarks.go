@@ -79,7 +79,7 @@ func (r *run) closeSummary() {
 	} else {
 		r.hintf("the earlier job can't be finished, so this run reads its input again")
 	}
-	r.summary = &pb.Summary{Local: &pb.LocalRun{Slots: r.summary.Local.Slots}}
+	r.told, r.summary = nil, &pb.Summary{Local: &pb.LocalRun{Slots: r.summary.Local.Slots}}
 }
 
 // confirmsResult reports whether this client commits the job's bookmark, once it has written the result.

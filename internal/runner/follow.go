@@ -195,21 +195,7 @@ func (r *run) report(calls context.Context, job *pb.Job) (err error) {
 	if late := job.GetStats().GetCounters().GetCustom()["late"]; late > 0 && dropsLate {
 		r.note(note.DroppedLate.New("records", view.Count(late, "late record was", "late records were")))
 	}
-	if !r.WantDeadLetters || recordsSetAside(job) == 0 || job.GetDeadLettersDropped() {
-		return nil
-	}
-	for letter, err := range r.client.DeadLetters(calls, job.GetId()) {
-		if err != nil {
-			return fmt.Errorf("read the job's bad records: %w", err)
-		}
-		letter.File = cmp.Or(r.copies[letter.GetFile()], letter.GetFile())
-		if f := letter.GetFailure(); f != nil {
-			f.Message, f.Input = r.withNames(f.Message), r.withNames(f.Input)
-			note.Rename(r.withNames, f.Notes...)
-		}
-		r.emit(&pb.Event{Kind: &pb.Event_DeadLetter{DeadLetter: letter}})
-	}
-	return nil
+	return r.emitLetters(calls, job)
 }
 
 // watch emits a job's progress until the job ends.
@@ -234,6 +220,10 @@ func (r *run) watch(calls context.Context, id string) error {
 		r.restoreNames(job)
 		r.latest.Store(job)
 		r.emit(&pb.Event{Kind: &pb.Event_Progress{Progress: job}})
+		if job.GetFollows() && !r.Explain && !api.Ended(job.GetState()) { // its end may never come
+			r.emitNotices(job)
+			r.emitLetters(calls, job) //nolint:errcheck // the next status tries again, and so does report
+		}
 	}
 	return nil
 }

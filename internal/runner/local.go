@@ -223,14 +223,19 @@ func (r *run) runOnce(ctx, calls context.Context) error {
 	if err := r.submit(ctx, "", api.ReadOnce()); err != nil {
 		return orInterrupted(ctx, err)
 	}
-	defer context.AfterFunc(ctx, func() {
+	defer r.cancelOnInterrupt(ctx, calls)()
+	return r.follow(ctx, calls)
+}
+
+// cancelOnInterrupt cancels a local job when ctx ends. A stream first gets time to end by itself.
+func (r *run) cancelOnInterrupt(ctx, calls context.Context) (stop func() bool) {
+	return context.AfterFunc(ctx, func() {
 		var delay time.Duration
 		if r.spec.GetFollow() != nil && r.hasBegun(calls) {
 			delay = streamStopTimeout
 		}
 		r.cancelAfter(ctx, calls, delay)
-	})()
-	return r.follow(ctx, calls)
+	})
 }
 
 // hasBegun reports whether a stream may have written results, and so must end with a checkpoint. Its first

@@ -221,10 +221,10 @@ func (c *recording) create(ctx context.Context) (retainBytes int64, err error) {
 	switch spare := c.store.Spare(); {
 	case c.local.Keep == 0:
 		return 0, nil
-	case h.Job.Follows:
-		h.Obstacle = "it is a stream, which the same command continues if it has a bookmark"
-	case len(c.copies) > 0:
+	case len(c.copies) > 0, c.spec.GetSource().GetStdin():
 		h.Obstacle = "its input was a pipe or standard input (next time, save the input to a file)"
+	case h.Job.Follows: // its checkpoint is stored if it fails; after a kill, its bookmark has one
+		retainBytes = maxQueryResult
 	case c.local.Store != "":
 		h.HasBatches, retainBytes = true, math.MaxInt64
 	case h.Durable, isCostly && spare > minSpareBytes:

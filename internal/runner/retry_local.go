@@ -99,6 +99,8 @@ func specToRetry(ctx context.Context, rec *record.Record) (*pb.JobSpec, error) {
 	}
 	running := rec.RunningSuccessor(ctx) // first, because it may commit at any time
 	switch later, err := rec.Successor(ctx); {
+	case rec.Job.GetFollows() && (!rec.Job.GetRetriable() || rec.Version != protocol.PlanVersion):
+		return nil, rpc.Errorf(api.Conflict, "job %s is a stream that a retry can't continue: repeat its command, which continues from its bookmark if it has one", id)
 	case note.RetryCannotAdd.In(rec.Job.GetNotes()) != nil:
 		return nil, refusal(api.Conflict, note.RetryCannotAdd.New())
 	case rec.Complete && recordsSetAside(rec.Job) > 0:
@@ -295,7 +297,7 @@ func (c *recording) goOn(ctx, calls context.Context) error {
 		c.latest.Store(retry.GetJob())
 	}
 	c.announce(retry)
-	defer context.AfterFunc(ctx, func() { c.cancelAfter(ctx, calls, 0) })()
+	defer c.cancelOnInterrupt(ctx, calls)()
 	err = c.follow(ctx, calls)
 	if c.summarizeRetry(retry); retry.GetFolder() != "" {
 		if c.summary.Output = nil; err == nil { // it would count the earlier run's files
@@ -318,6 +320,8 @@ func (c *recording) announce(retry *pb.RetryJobResponse) {
 			unit = "failed run"
 		}
 		text += ": " + view.Count(n, unit+" is", unit+"s are") + " tried again"
+	} else if retry.GetJob().GetFollows() {
+		text += " from its checkpoint"
 	} else if stats := retry.GetJob().GetStats(); stats.GetBatchesDone() > 0 {
 		text += " after " + view.Items(stats)
 	}

@@ -77,6 +77,9 @@ type run struct {
 	// unsuccessful retry. That retry was another command's, so it doesn't fail this one.
 	takesEarlierResult bool
 
+	told    []*pb.Note // the job's notices that were emitted
+	letters lettersRead
+
 	answer      *pb.SubmitJobResponse // nil until a job is submitted
 	receipt     *recordpb.Header      // nil unless this machine has submitted the job to a cluster
 	nothingToDo bool                  // the job of a repeated key is complete, and its result is in place

@@ -55,13 +55,20 @@ func isAboutWriting(n *pb.Note) bool {
 	return slices.ContainsFunc([]*note.Kind{note.ChangedOnWrite, note.MoreColumns, note.Misnamed, note.FileMissing}, func(k *note.Kind) bool { return k.Is(n) })
 }
 
-// emitNotices emits the job's other notices, unless the planner has raised the same doubt.
+// maxTold is roughly how many notices a run remembers.
+const maxTold = 200
+
+// emitNotices emits the job's other notices once, unless the planner has raised the same doubt.
 func (r *run) emitNotices(job *pb.Job) {
+	if len(r.told) > maxTold { // a stream's old notes don't return
+		r.told = slices.DeleteFunc(r.told, func(n *pb.Note) bool { return !note.Contains(job.GetNotes(), n) })
+	}
 	for _, n := range note.Select(job.GetNotes(), note.Notice) {
 		sameDoubt := func(planned *pb.Note) bool {
 			return note.DroppedNanoseconds.Is(n) && note.GuessedType.Is(planned) && planned.Values["column"] == n.Values["column"]
 		}
-		if !isAboutWriting(n) && !slices.ContainsFunc(job.GetNotes(), sameDoubt) {
+		if !isAboutWriting(n) && !slices.ContainsFunc(job.GetNotes(), sameDoubt) && !note.Contains(r.told, n) {
+			r.told = append(r.told, n)
 			r.note(n)
 		}
 	}

@@ -163,6 +163,7 @@ func Job(job *pb.Job, waitReasons []string) string {
 	}
 	line("stream", stats.GetStatus())
 	line("limit", StreamLimit(stats))
+	line("left out", streamLosses(stats.GetStream()))
 	line("slots", strings.Join(slotTimes(stats.GetSlotTime()), ", "))
 	if stats.GetBatchesDone() > 0 {
 		line("speed", fmt.Sprintf("%s records/s per batch, batches of %s, one every %s", Compact(stats.GetRecordsPerSecond()),
@@ -216,6 +217,9 @@ func batchLine(stats *pb.JobStats) string {
 // keptLine gives the expiry time and the size of a finished job's result. It returns "" if the cluster
 // keeps no result for the job.
 func keptLine(job *pb.Job) string {
+	if awaitsRetry := job.GetFollows() && job.GetRetriable() && job.GetExpires() == nil; awaitsRetry {
+		return "its checkpoint is kept until millrace retry continues it, or millrace rm removes it"
+	}
 	if !job.GetKept() || !api.HasResult(job) {
 		return ""
 	}

@@ -26,3 +26,11 @@ func StreamLimit(stats *pb.JobStats) string {
 	}
 	return text
 }
+
+// streamLosses counts the records that a running stream has left out. It is empty if there are none.
+func streamLosses(s *pb.StreamStatus) string {
+	if s.GetBadRecords() == 0 && s.GetLateRecords() == 0 {
+		return ""
+	}
+	return fmt.Sprintf("%s set aside, %s late", Grouped(s.GetBadRecords()), Grouped(s.GetLateRecords()))
+}

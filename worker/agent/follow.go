@@ -75,7 +75,7 @@ func (a *Agent) input(of *pb.JobSpec, acceptsInputs bool) (sources.Source, error
 	case s.GetKafka() != nil:
 		text := s.GetFormat() == pb.Format_FORMAT_LINES || s.GetFormat() == pb.Format_FORMAT_CSV
 		topics := &sources.Kafka{Network: a.config.Network, Of: s.GetKafka(), JSON: !text, SkipGaps: s.GetOnGap() == pb.Gap_GAP_SKIP, Ends: ends, AcceptsInputs: acceptsInputs}
-		if len(s.GetFiles()) == 0 {
+		if topics.Newest = s.GetSince() != nil; len(s.GetFiles()) == 0 {
 			return topics, nil
 		}
 		return &sources.Backfill{Past: &sources.Files{Source: s, Roots: a.config.Roots, Ends: true, AcceptsInputs: acceptsInputs}, Live: topics}, nil

@@ -57,7 +57,7 @@ func (b *batch) describe(files *uploads.Files, reads []processor.Read) {
 		Replan: func(stages []*workpb.StagePlan) { b.outcome.Plan = &workpb.Plan{Stages: stages} },
 	}
 	if cut.GetSerial() {
-		b.attempt.Stream = live.setStream
+		b.attempt.Stream, b.attempt.LogNote = live.setStream, func(n *pb.Note) { b.appendLog([]byte(n.GetText() + "\n")) }
 	}
 	b.attempt.MaySkipRuns = (b.attempt.MaySkip || lease.GetMaySkipRuns()) && !job.GetStage().GetRuns().GetOfItems()
 	if job.GetStage().GetByItem() {
@@ -89,8 +89,12 @@ func (b *batch) skip(bad *processor.BadRecord) error {
 	return b.letters.skipped(bad)
 }
 
-func (b *batch) log(text []byte) {
+func (b *batch) appendLog(text []byte) {
 	b.runner.Logs.Append(b.runner.Proof(b.lease), b.job.GetStage().GetName(), uint64(b.lease.GetBatch()), b.lease.GetAttempt(), text)
+}
+
+func (b *batch) log(text []byte) {
+	b.appendLog(text)
 	if b.runner.ProgramOutput != nil {
 		b.runner.ProgramOutput(&pb.LogEntry{
 			Time: timestamppb.Now(), Worker: b.runner.Worker, Stage: b.job.GetStage().GetName(),

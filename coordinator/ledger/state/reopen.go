@@ -64,6 +64,9 @@ func (j *Job) CanReopen() bool {
 	return !j.Incremental() || j.canAdd()
 }
 
+// AwaitsRetry reports whether the job is a failed stream that a retry can continue. Such a job doesn't expire.
+func (j *Job) AwaitsRetry() bool { return j.Settings.Stream && j.Phase == PhaseFailed && j.Resumable }
+
 // RetryNumber changes whenever a retry plans the job again.
 func (j *Job) RetryNumber() uint32 { return uint32(j.Again + j.Replanned) }
 
@@ -107,6 +110,9 @@ func (j *Job) SourceBatches() (n int64) {
 // HasProgress reports whether an ended job has finished batches that a retry keeps. Otherwise a retry plans it again.
 // Holders delete their outputs when the job ends.
 func (j *Job) HasProgress() bool {
+	if j.Settings.Stream { // it may have written results before its first checkpoint
+		return j.Plan != nil
+	}
 	noRunSucceeded := j.failedBy(note.NoRunSucceeded) && j.Stages[1].Done.Size == j.Stages[1].Aside.Size
 	return j.SourceBatches() > 0 && !noRunSucceeded && !j.HasHolders()
 }

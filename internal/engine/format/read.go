@@ -31,6 +31,7 @@ func Read(ctx context.Context, in processor.Input, r Request) processor.Records 
 			yield(nil, err)
 			return
 		}
+		r.noteNewHeaders(in)
 		decode := decodeInTurn
 		if r.Threads > 1 {
 			decode = r.decodeInParallel
@@ -61,7 +62,7 @@ func (r Request) account(ctx context.Context, in processor.Input, d decoded) err
 		skip = fatal
 	}
 	for _, bad := range d.batch.Bad {
-		record := &processor.BadRecord{File: bad.File, Offset: bad.Offset, Record: bad.Record, Reason: Reason(bad, in.Format), Cause: bad.Err}
+		record := &processor.BadRecord{File: bad.File, Offset: bad.Offset, Record: bad.Record, Reason: reasonIn(in, bad), Cause: bad.Err}
 		if in.Ignores != nil && in.Ignores(record) {
 			continue
 		}
@@ -69,6 +70,7 @@ func (r Request) account(ctx context.Context, in processor.Input, d decoded) err
 			return cmp.Or(corruption(ctx, in, bad.File), err)
 		}
 	}
+	r.noteIgnored(d.batch.Ignored...)
 	for _, c := range d.batch.DroppedNanos {
 		if r.Note != nil {
 			r.Note(note.DroppedNanoseconds.New("type", c.Type, "column", jobspec.SQLName(protocol.Clip(c.Name, notedNameBytes))))

@@ -27,7 +27,7 @@ type Request struct {
 	// filename, offset, the EnvelopeColumns, and the columns that come from folder names.
 	Columns []*workpb.Column
 	// Members are the JSON columns that are read whole: a field that their type lacks makes a
-	// record bad. The empty name stands for the record itself.
+	// record bad, or gets a note in a stream. The empty name stands for the record itself.
 	Members []string
 	// TimeZone is the zone of times without an offset; UTC if empty.
 	TimeZone string
@@ -57,10 +57,10 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 	if err != nil {
 		return o, err
 	}
-	if in.Ignores != nil {
+	if in.Ignores != nil && !in.Follows {
 		r.Members = nil
 	}
-	o = reader.Options{Dialect: *dialect, Closed: slices.Contains(r.Members, ""), Fallback: r.Fallback}
+	o = reader.Options{Dialect: *dialect, Closed: slices.Contains(r.Members, ""), NotesUnknown: in.Follows, Fallback: r.Fallback}
 	if o.Zone, err = time.LoadLocation(r.TimeZone); err != nil {
 		return o, processor.Fatal("time_zone: %v", err)
 	}

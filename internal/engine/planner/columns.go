@@ -275,7 +275,7 @@ func (p *planner) retype(ctx context.Context) error {
 		case i >= 0:
 			p.declare(p.plan.Columns[i], c.GetType())
 		case p.defaults.GetTypes() == p.spec.GetSource().GetTypes(): // the column may be another table's
-		case p.plan.GetFormat() == pb.Format_FORMAT_JSON: // records may have it later
+		case p.plan.GetFormat() == pb.Format_FORMAT_JSON, p.followsHeaders(): // records may have it later
 			p.plan.Columns = append(p.plan.Columns, c)
 		default:
 			return processor.Fatal("source.types: there is no column %s", c.GetName())

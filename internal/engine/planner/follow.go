@@ -125,6 +125,7 @@ func (p *planner) useSample(ctx context.Context, path string, rename func(string
 		note.Rename(rename, n)
 		tell(n)
 	}}
+	p.followsFiles = len(of.GetFiles()) > 0 && of.GetKafka() == nil
 	p.topics = of.GetKafka() != nil
 	p.source.AsLines = p.topics                // a topic has no header
 	if p.spec.GetLimits().GetMaxBad() == nil { // a stream has no limit by default
@@ -297,7 +298,7 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 	}
 	var err error
 	if b.flow.source {
-		if err := b.rows(ctx, d.BatchColumns); err != nil {
+		if err := b.rows(ctx, s.GetSql(), d.BatchColumns); err != nil {
 			return err
 		}
 		if d, err = b.derive(ctx, s.GetSql(), false); err != nil {
@@ -372,7 +373,7 @@ func (b *builder) addState(d *derive.Derivation) error {
 }
 
 // rows converts the source to records, with the virtual columns that a query reads.
-func (b *builder) rows(ctx context.Context, read []*workpb.Column) error {
+func (b *builder) rows(ctx context.Context, query string, read []*workpb.Column) (err error) {
 	for _, c := range b.virtual() {
 		if format.Find(read, c.GetName()) != nil && format.Find(b.columns, c.GetName()) == nil {
 			b.beside = append(b.beside, c)
@@ -381,7 +382,14 @@ func (b *builder) rows(ctx context.Context, read []*workpb.Column) error {
 	if err := b.queryable(ctx); err != nil {
 		return err
 	}
-	return b.selectAll(ctx, b.flow.columns)
+	in := b.sourceTable(b.flow.columns)
+	if err := b.selectAll(ctx, b.flow.columns); err != nil {
+		return err
+	}
+	if step := lastOf(b.open().GetSteps()).GetSql(); len(step.GetMembers()) > 0 { // only the query says which fields it would miss
+		step.Members, err = derive.Members(ctx, b.queries, query, in)
+	}
+	return err
 }
 
 // narrow drops the columns that a windowed query doesn't read, unless late records are set aside with

@@ -9,7 +9,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bookmark"
-	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/target"
@@ -79,18 +78,20 @@ func (p *planner) continueStream(ctx context.Context) error {
 	return p.asOutage(err)
 }
 
-// keepFields gives an unchanged stream the JSON fields of its earlier jobs, whose first records may be gone.
+// followsHeaders reports whether a stream reads CSV files by their headers, so that each may have other columns.
+func (p *planner) followsHeaders() bool {
+	return p.followsFiles && p.plan.GetFormat() == pb.Format_FORMAT_CSV && p.plan.GetCsv().GetHeader()
+}
+
+// keepFields gives an unchanged stream the columns of its earlier jobs, whose first records may be gone.
 func (p *planner) keepFields() {
 	mayHaveChanged := p.changedQuery || p.isUpdate() || p.ifChanged(pb.IfChanged_IF_CHANGED_KEEP)
-	hadFields := p.before.GetFormat() == pb.Format_FORMAT_JSON && len(p.before.GetColumns()) > 0
+	byName := p.before.GetFormat() == pb.Format_FORMAT_JSON || p.followsHeaders()
+	hadFields := byName && len(p.before.GetColumns()) > 0
 	if continues := p.streamHasBookmark() && !mayHaveChanged; !continues || !hadFields {
 		return
 	}
-	var columns []*workpb.Column
-	for _, had := range p.before.GetColumns() {
-		columns = append(columns, cmp.Or(format.Find(p.plan.Columns, had.GetName()), had))
-	}
-	p.plan.Columns = columns
+	p.plan.Columns = proto.CloneOf(&workpb.Plan{Columns: p.before.GetColumns()}).Columns
 }
 
 // checkStreamState refuses a continued stream that can't load its saved totals, because their input may be gone.

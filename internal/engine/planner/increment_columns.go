@@ -82,7 +82,7 @@ func (p *planner) inheritType(c, earlier *workpb.Column) {
 		if c.GetTimeFormat() == earlier.GetTimeFormat() {
 			c.OrderGuessed = c.GetOrderGuessed() && earlier.GetOrderGuessed()
 		}
-		if c.Type = unitedType(earlier.GetType(), c.GetType()); c.GetType() == "VARCHAR" {
+		if c.Type = reader.Unite(earlier.GetType(), c.GetType()); c.GetType() == "VARCHAR" {
 			c.TimeFormat, c.OrderGuessed = nil, false
 		}
 	}
@@ -142,24 +142,7 @@ func (p *planner) inheritFolderType(name, guess string) string {
 	if p.increment == nil {
 		return guess
 	}
-	return unitedType(cmp.Or(format.Find(p.increment.earlier.GetColumns(), name).GetType(), guess), guess)
-}
-
-// unitedType returns a type for the values of two guessed types; the later one if there is none. Structs get
-// the fields of both.
-func unitedType(earlier, later string) string {
-	a, b := reader.ParseNested(earlier), reader.ParseNested(later)
-	if a.Kind == "" || a.Kind != b.Kind || a.Kind == "MAP" {
-		return cmp.Or(reader.Widen(earlier, later), later)
-	}
-	for i, label := range b.Labels {
-		if at := slices.Index(a.Labels, label); at >= 0 {
-			a.Types[at] = unitedType(a.Types[at], b.Types[i])
-		} else {
-			a.Labels, a.Types = append(a.Labels, label), append(a.Types, b.Types[i])
-		}
-	}
-	return a.String()
+	return reader.Unite(cmp.Or(format.Find(p.increment.earlier.GetColumns(), name).GetType(), guess), guess)
 }
 
 // reportColumns passes the undeclared columns on to the next job, and notes those whose type has changed.

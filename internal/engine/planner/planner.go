@@ -11,6 +11,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/advice"
 	"github.com/millrace/millrace/internal/bookmark"
 	bookmarkpb "github.com/millrace/millrace/internal/bookmarkv1"
 	"github.com/millrace/millrace/internal/engine/duckdb"
@@ -141,6 +142,8 @@ func (p *planner) runOnce(ctx context.Context) (*workpb.Plan, error) {
 	err := p.make(ctx)
 	if errors.Is(err, errNothingNew) {
 		err = p.planNothing(ctx)
+	} else if err == nil && p.increment != nil && p.bookmark.Head != nil { // a stream's keeper says this itself
+		p.plan.Notes = note.Add(p.plan.Notes, advice.ForContinued(p.spec)...)
 	}
 	if err != nil {
 		return nil, cmp.Or(context.Cause(ctx), failure(sink.BookmarkFailure(p.plan.GetBookmark().GetMarker().GetId(), err)))
@@ -212,6 +215,7 @@ type planner struct {
 
 	declaredFolders []*workpb.Column   // the folders' columns in source.types
 	followedFiles   []*workpb.Fragment // a stream's files at its start; the plan has only a sample
+	followsFiles    bool               // a stream reads files, and no topic
 
 	heldBack    []*workpb.Fragment // see holdBack; nil once leaveOut has agreed
 	opensAll    bool               // nothing is held back

@@ -173,9 +173,13 @@ func (b *builder) queryable(ctx context.Context) error {
 const columnsHint = "as in --columns 'id BIGINT, name VARCHAR' (in a job file, add to the stage: columns: id BIGINT, name VARCHAR)"
 
 // checksMembers reports whether a JSON field that was not in the sample makes a record bad. A
-// stream will always meet such fields, and ignores them.
+// stream will always meet such fields, also in the headers of CSV files, and notes them.
 func (b *builder) checksMembers() bool {
-	return b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_JSON && !b.seen && b.spec.GetFollow() == nil
+	isJSON := b.plan.GetFormat() == pb.Format_FORMAT_JSON
+	if b.spec.GetFollow() != nil {
+		return b.flow.source && (isJSON || b.followsHeaders())
+	}
+	return b.flow.source && isJSON && !b.seen
 }
 
 // findReads finds what a query reads of the source's text, if that matters. In a JSON object of which it reads all

@@ -74,6 +74,8 @@ type Input struct {
 	// Ignores reports whether a record of text that can't be read is left out without a report. It is nil
 	// unless the source has ignore_errors. Unknown JSON fields are then no errors.
 	Ignores func(*BadRecord) bool
+	// Follows means that the parts are a stream's. Unknown fields then get a note, and make no record bad.
+	Follows bool
 	// MaxRecordBytes is the longest record allowed; never 0.
 	MaxRecordBytes int64
 	// Folder contains the files of Part.Path; empty if they are in the data roots.
@@ -278,6 +280,8 @@ type Attempt struct {
 	Track func(share func() float64)
 	// Stream reports the state of a stream, and keeps the message; may be nil.
 	Stream func(*pb.StreamStatus)
+	// LogNote adds a stream's note to the job's log. Unlike Log, it isn't a program's output. It may be nil.
+	LogNote func(*pb.Note)
 	// Log appends whole lines to the job's log; may be nil.
 	Log func(text []byte)
 	// Count adds to a custom counter.

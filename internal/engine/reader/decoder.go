@@ -67,6 +67,8 @@ type Options struct {
 	Fields []string
 	// Closed makes a JSON object bad if it has a field that is not in Fields.
 	Closed bool
+	// NotesUnknown keeps a record that a Closed option or column would make bad. Its fields are in Batch.Ignored.
+	NotesUnknown bool
 	// AnyValues means that JSON records are values of any kind, even if no Record column is wanted.
 	AnyValues bool
 	// Zone is the time zone of timestamps without an offset; UTC if nil. It matters where a declared
@@ -135,6 +137,8 @@ type Batch struct {
 	Bad []Bad
 	// DroppedNanos has the guessed columns that lost digits beyond microseconds, each with its time type.
 	DroppedNanos []Column
+	// Ignored has the unknown fields that the decoder's earlier batches didn't have.
+	Ignored []Ignored
 
 	offsets []int64
 	files   []fileEnd
@@ -285,6 +289,7 @@ func (d *Decoder) Take() *Batch {
 		data.Release()
 		defer columns[i].Release()
 	}
+	batch.Ignored = d.json.takeIgnored()
 	batch.RecordBatch = array.NewRecordBatch(d.schema, columns, int64(rows))
 	d.batch = Batch{offsets: arrow.Int64Traits.CastFromBytes(batch.spares.take(8 * rows)), spares: batch.spares}
 	return &batch

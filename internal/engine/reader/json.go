@@ -27,6 +27,9 @@ type jsonState struct {
 	weight int         // roughly the bytes of the batch
 	layout jsonLayout
 
+	ignored []Ignored // the unknown fields so far
+	taken   int       // how many of them are in earlier batches
+
 	// These belong to the current record.
 	misfits     Misfits
 	misfitBytes int
@@ -34,6 +37,7 @@ type jsonState struct {
 	lastWider   string
 	padding     int
 	scratch     []byte
+	undecided   bool // an unknown field has no type yet, and a layout would hide its later values
 }
 
 // prepare connects the columns to the parts of a record.
@@ -49,6 +53,7 @@ func (s *jsonState) prepare(d *Decoder) {
 	}
 	if fields != nil || s.whole == nil && !d.options.AnyValues {
 		s.fields = newJSONObject(fields, d.options.Fields, d.options.Closed && !d.options.AnyValues)
+		s.fields.notesUnknown = s.fields.closed && d.options.NotesUnknown
 	}
 }
 
@@ -82,7 +87,7 @@ func (d *Decoder) addJSON(block Block) (used int) {
 		if s.err != nil {
 			d.dropRows(rows)
 			d.reject(block, s.start, used, s.err)
-		} else if len(s.layout.pieces) == 0 && s.layout.pays() && s.fields != nil && s.whole == nil && !d.options.Documents {
+		} else if s.wantsLayout() && !d.options.Documents {
 			s.layout.learn(s.fields, text[s.start:used])
 		}
 	}
@@ -90,8 +95,15 @@ func (d *Decoder) addJSON(block Block) (used int) {
 	return used
 }
 
+// wantsLayout reports whether the current record's layout is worth learning.
+func (s *jsonState) wantsLayout() bool {
+	onlyFields := s.fields != nil && s.whole == nil
+	return len(s.layout.pieces) == 0 && s.layout.pays() && onlyFields && !s.undecided
+}
+
 // begin starts a record at a place.
 func (s *jsonState) begin(at int) {
+	s.undecided = false
 	s.start, s.depth, s.err, s.misfits, s.misfitBytes, s.padding = at, 0, nil, nil, 0, 0
 }
 

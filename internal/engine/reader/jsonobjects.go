@@ -30,7 +30,10 @@ type jsonObject struct {
 	nodes  []*jsonNode
 	named  map[string]*jsonNode // by key; nil for a field that is known but not wanted
 	closed bool
-	column *Column // nil for a record
+	parent *jsonNode // nil for a record
+
+	notesUnknown bool            // see Options.NotesUnknown
+	reported     map[string]bool // the unknown keys that were noted
 
 	steps  map[string]*jsonStep // by their text
 	cached int                  // roughly the bytes of steps
@@ -50,6 +53,7 @@ type jsonStep struct {
 	next    *jsonStep // the step that followed this one last time
 	node    *jsonNode // nil if the value is not wanted
 	inexact bool      // the key differs from the node's by case
+	unknown *string   // the key, while it is to be noted
 }
 
 func (s *jsonStep) setText(text []byte) {
@@ -96,6 +100,8 @@ func (s *jsonState) object(o *jsonObject, at, row int) int {
 			break
 		}
 		switch {
+		case step.node == nil && step.unknown != nil:
+			at = s.skipUnknown(o, step, at)
 		case step.node == nil:
 			at = s.skip(at)
 		case step.inexact:
@@ -193,8 +199,13 @@ func (o *jsonObject) match(written []byte) (*jsonStep, error) {
 			return &jsonStep{node: n, inexact: true}, nil
 		}
 	}
-	if o.closed {
-		return nil, UnknownField{string(key), o.column}
+	switch {
+	case o.notesUnknown:
+		return &jsonStep{unknown: new(string(key))}, nil
+	case o.closed && o.parent != nil:
+		return nil, UnknownField{string(key), o.parent.column}
+	case o.closed:
+		return nil, UnknownField{Key: string(key)}
 	}
 	return &jsonStep{}, nil
 }

@@ -30,7 +30,7 @@ func newJSONNode(b, root *builder, key string) *jsonNode {
 			fields[i] = newJSONNode(child, root, child.field.Name)
 		}
 		n.fields = newJSONObject(fields, nil, b.column.Closed)
-		n.fields.column = b.column
+		n.fields.parent, n.fields.notesUnknown = n, b.column.Closed && b.options.NotesUnknown
 	case kindList:
 		n.element = newJSONNode(b.children[0], root, "")
 	case kindMap:
@@ -75,7 +75,7 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 	}
 	switch {
 	case text[0] == 'n':
-	case n.column.Guessed && n.kind == kindText && (n.options.Closed || n.column.Closed || n.typ != "VARCHAR"):
+	case n.column.Guessed && n.kind == kindText && (n.isStrict() || n.typ != "VARCHAR"):
 		// As strings, numbers would compare and print differently.
 		s.misfit(n, text, "JSON")
 	case n.column.Empty && n.wider(text) != "":
@@ -86,6 +86,11 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 		s.misfit(n, text, n.wider(text))
 	}
 	return s.null(n, end)
+}
+
+// isStrict reports whether an unknown field in the record or in the node's column makes the record bad.
+func (n *jsonNode) isStrict() bool {
+	return (n.options.Closed || n.column.Closed) && !n.options.NotesUnknown
 }
 
 var stringOrNonFinite = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|NaN|-?Infinity`)

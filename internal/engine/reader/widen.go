@@ -1,6 +1,9 @@
 package reader
 
-import "slices"
+import (
+	"cmp"
+	"slices"
+)
 
 // longDecimal holds fractions beside integers that are too long for a DOUBLE.
 const longDecimal = "DECIMAL(38,18)"
@@ -41,4 +44,21 @@ func Widen(a, b string) string {
 		}
 	}
 	return x.String()
+}
+
+// Unite returns a type for the values of two guessed types; the later one if there is none. Structs get
+// the fields of both.
+func Unite(earlier, later string) string {
+	a, b := ParseNested(earlier), ParseNested(later)
+	if a.Kind == "" || a.Kind != b.Kind || a.Kind == "MAP" {
+		return cmp.Or(Widen(earlier, later), later)
+	}
+	for i, label := range b.Labels {
+		if at := slices.Index(a.Labels, label); at >= 0 {
+			a.Types[at] = Unite(a.Types[at], b.Types[i])
+		} else {
+			a.Labels, a.Types = append(a.Labels, label), append(a.Types, b.Types[i])
+		}
+	}
+	return a.String()
 }

@@ -65,7 +65,7 @@ func Earlier(ctx context.Context, s store.Store, d *bookmark.Draft, output sink.
 	}
 	plan := &workpb.Plan{}
 	canLoad = func(step *workpb.StreamStep) bool {
-		return from.head.Plan == stateDigest(step) || from.head.Spec == bookmarkedDigest(step, d.BookmarkDraft)
+		return from.head.fits(step, bookmarkedDigest(step, d.BookmarkDraft))
 	}
 	return plan, canLoad, cmp.Or(err, d.ReadObject(ctx, d.Objects(bookmarkPart)[planObject], plan))
 }

@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"slices"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -48,6 +49,8 @@ type progress struct {
 	Clock *clock.Clock `json:",omitempty"`
 	// Tables describe the snapshots that a checkpoint holds. Marks omit them.
 	Tables map[string]*snapshot `json:",omitempty"`
+	// Types are those of the columns of a checkpoint's state. Only its head has them.
+	Types []string `json:",omitempty"`
 	// PendingRows is how many of a checkpoint's first rows belong to pending groups.
 	PendingRows int64 `json:",omitempty"`
 	// Ended is a time: the windows that start before it are closed.
@@ -119,7 +122,8 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 		return nil
 	}
 	k.missing = from.head.Missing
-	fits := from.head.Plan == k.Plan || from.head.Spec == k.specDigest()
+	fits, sameTypes := from.head.fits(k.plan, k.specDigest()), slices.Equal(from.head.Types, keptTypes(k.plan))
+	from.head.Types = nil
 	restarts := k.plan.Since != nil && k.prepares() // a stream that only continues ignores --since
 	if k.first && (!fits || restarts) {             // the earlier job's state is of no use
 		k.Sink, k.old = from.head.Sink, from.head
@@ -150,7 +154,12 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 		if k.kept.rows < from.head.PendingRows {
 			add = k.kept.add
 		}
-		if err := add(ctx, []arrow.RecordBatch{batch}); err != nil {
+		if sameTypes {
+			err = add(ctx, []arrow.RecordBatch{batch})
+		} else {
+			err = k.kept.addCast(ctx, batch, add)
+		}
+		if err != nil {
 			return err
 		}
 	}
@@ -240,7 +249,9 @@ func (k *keeper) beginSave(ctx context.Context, to io.Writer) (frozen, error) {
 	k.forgetDeleted(time.Now())
 	k.Name, k.Clock, k.Missing, k.Known = rand.Text(), k.clock, k.missing, k.buffer.Known(k.Positions)
 	k.Tables = k.tables.snapshots
-	line, err := json.Marshal(&k.progress)
+	head := k.progress
+	head.Types = keptTypes(k.plan)
+	line, err := json.Marshal(&head)
 	if err != nil {
 		return nil, err
 	}

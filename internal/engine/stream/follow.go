@@ -205,9 +205,7 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 // account reports an answer's notes and custom counters, and sets its bad records aside.
 func (l *lease) account(got *answer) error {
 	for _, n := range got.notes {
-		if l.a.Note != nil {
-			l.a.Note(n)
-		}
+		l.a.Note(n)
 	}
 	for name, delta := range got.counters {
 		l.a.Count(name, delta)
@@ -233,7 +231,9 @@ func (l *lease) count(e *epoch) {
 	l.a.Read(e.records, e.bytes)
 	if e.late > 0 {
 		l.a.Count("late", e.late)
-		l.dropped += e.late
+		if l.dropped += e.late; !l.job.GetSpec().GetFollow().GetKeepLate() {
+			l.losses.dropLate(e.late, time.Now())
+		}
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -22,6 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/pace"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/store"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -61,7 +63,9 @@ type keeper struct {
 	waiting  sink.Results  // for the next checkpoint, if the sink gathers results
 
 	recent     recent
+	losses     losses
 	stallNoted bool // see noteStall
+	stateNoted bool // see noteLostState
 
 	distinct  []chain.Link // the steps after a DISTINCT
 	postponed *postponed   // by the last lease; may be nil
@@ -174,23 +178,38 @@ type lease struct {
 	went    bool          // it has applied a slice
 	work    time.Duration // of the steps, for these slices
 	dropped int64         // late records
+	aside   atomic.Int64  // records that were set aside
 	results sink.Results  // not yet committed
 	saving  bool          // its checkpoint is being written
 	stopAt  time.Time     // see stops
 }
 
-// newLease returns a lease that ends soon after it has set a record aside, unless that would make
-// an extra file.
+// newLease returns a lease that counts its losses. It ends soon after it has set a record aside. If that makes an
+// extra file, only a record that is told at once ends it.
 func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.Duration) *lease {
 	l := &lease{keeper: k, ctx: ctx, a: new(*a), started: time.Now(), until: time.Now().Add(length)}
 	l.applied = l.started
 	k.own.renew(a)
 	k.note = a.Note
 	l.a.Skip = func(bad *processor.BadRecord) error {
-		if soon := time.Now().Add(asideWithin); !k.gathers() && soon.Before(l.until) {
+		if err := a.Skip(bad); err != nil {
+			return err
+		}
+		l.aside.Add(1)
+		now := time.Now()
+		hurries := k.losses.setAside(bad, now) || !k.gathers()
+		if soon := now.Add(asideWithin); hurries && soon.Before(l.until) {
 			l.until = soon
 		}
-		return a.Skip(bad)
+		return nil
+	}
+	l.a.Note = func(n *pb.Note) {
+		if note.UnknownField.Is(n) {
+			n = k.losses.ignoreField(n, time.Now())
+		}
+		if n != nil && a.Note != nil {
+			a.Note(n)
+		}
 	}
 	if r, is := k.sink.(sink.Rejecter); is {
 		r.OnReject(l.a.Skip)
@@ -201,6 +220,7 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 // run works from one checkpoint until the next is due, and writes that.
 func (l *lease) run(from opener, out io.Writer) (ended bool, err error) {
 	defer l.results.Release()
+	defer func() { l.tell(time.Now()) }()
 	published := l.beginPublishing(from)
 	if l.a.Position == 1 || l.tables.unpublished { // no replay from an earlier checkpoint gives the next results
 		err, l.tables.unpublished = published(), false
@@ -235,6 +255,7 @@ func (l *lease) process() (ended bool, err error) {
 	if err = l.takeOver(); err != nil || l.savesFirst() {
 		return false, err
 	}
+	l.noteLostState()
 	return l.follow()
 }
 
@@ -253,10 +274,8 @@ func (l *lease) reportLost() (err error) {
 	if lost.Missed > 0 {
 		l.a.Count("missed", lost.Missed)
 	}
-	for _, note := range lost.Notes {
-		if l.a.Log != nil {
-			l.a.Log([]byte(note + "\n"))
-		}
+	for _, message := range lost.Notes {
+		l.losses.missInput(message, time.Now())
 	}
 	for _, bad := range lost.Bad {
 		l.a.Read(1, int64(len(bad.Record)))

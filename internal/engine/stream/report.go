@@ -18,6 +18,7 @@ import (
 const (
 	reportedPartitions = 20
 	reportedWindows    = 10
+	reportedNotes      = 20
 )
 
 // recent is a keeper's memory for its reports.
@@ -25,6 +26,7 @@ type recent struct {
 	epochs    epochSums          // since the last report
 	lastStart time.Time          // of an epoch
 	windows   []*pb.ClosedWindow // oldest first
+	notes     []*pb.Note         // oldest first
 }
 
 // epochSums describes consecutive epochs.
@@ -49,6 +51,28 @@ func (r *recent) addClose(start clock.Micros, rows int64) {
 	r.windows = r.windows[max(len(r.windows)-reportedWindows, 0):]
 }
 
+// tell shows the notes about losses that are due, and reports whether there are any. A dry run leaves them to its
+// summary.
+func (l *lease) tell(now time.Time) bool {
+	notes := l.losses.take(now)
+	if l.dryRun {
+		return false
+	}
+	for _, n := range notes {
+		l.show(n)
+	}
+	return len(notes) > 0
+}
+
+// show adds a note to the job's log, and to the next reports.
+func (l *lease) show(n *pb.Note) {
+	if l.a.LogNote != nil {
+		l.a.LogNote(n)
+	}
+	notes := append(l.recent.notes, n)
+	l.recent.notes = notes[max(len(notes)-reportedNotes, 0):]
+}
+
 // report tells the attempt the stream's state. Oldest is the arrival of the oldest waiting record, or zero.
 // The job's own delay is no lag.
 func (l *lease) report(oldest, now time.Time) {
@@ -57,8 +81,8 @@ func (l *lease) report(oldest, now time.Time) {
 	}
 	s := &pb.StreamStatus{
 		WantedSlots: uint32(l.scaler.Wanted()), Executors: uint32(l.crew.queue.Slots()), Limit: l.limit(),
-		Target: durationpb.New(l.pace.Ceiling), LateRecords: l.dropped,
-		Partitions: l.partitions(), Windows: slices.Clone(l.recent.windows),
+		Target: durationpb.New(l.pace.Ceiling), LateRecords: l.dropped, BadRecords: l.aside.Load(),
+		Partitions: l.partitions(), Windows: slices.Clone(l.recent.windows), Notes: slices.Clone(l.recent.notes),
 	}
 	lag := max(now.Sub(cmp.Or(oldest, now))-l.delay, 0)
 	if silent := now.Sub(l.buffer.Heard()); oldest.IsZero() && silent > sources.Outage { // records may wait in the source

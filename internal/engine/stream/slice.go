@@ -78,6 +78,7 @@ type stateless struct {
 // open makes the steps. After an error, the caller closes them.
 func (st *stateless) open(makeStep func(*workpb.Step) (processor.Step, error)) (err error) {
 	st.text = source.NewReader(st.job.GetSpec().GetSource(), st.job.GetPlan(), source.Options{}).Input(nil)
+	st.text.Follows = true
 	if st.dialect, err = format.DialectOf(st.text); err != nil {
 		return err
 	}

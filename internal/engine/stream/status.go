@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/millrace/millrace/internal/advice"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
@@ -19,12 +20,14 @@ const rateWindow = 5 * time.Second
 // ceilings are the latency targets whose cost the status shows, beside the job's own.
 var ceilings = []time.Duration{100 * time.Millisecond, time.Second, 10 * time.Second}
 
-// observe updates the slots wanted, and reports the stream's state if they have changed or a report is due.
+// observe updates the slots wanted, and reports the stream's state if they have changed, there is a new note, or a
+// report is due.
 func (l *lease) observe(now time.Time) {
 	waiting, since, _, _ := l.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
 	waiting, since = waiting+l.crew.queue.Unstarted(), l.oldest(since)
 	l.tellWait(l.crew.queue.Outage(), l.crew.reason, now)
-	if changed := l.rescale(l.behind(waiting, since, now), now); !changed && now.Sub(l.statusAt) < statusEvery {
+	told := l.tell(now)
+	if changed := l.rescale(l.behind(waiting, since, now), now); !changed && !told && now.Sub(l.statusAt) < statusEvery {
 		return
 	}
 	l.measure(now)
@@ -44,6 +47,19 @@ func (l *lease) noteStall() {
 	if l.stallNoted = !quiet.IsZero() && l.buffer.Heard().Sub(quiet) >= l.clock.Idle; l.stallNoted {
 		l.a.Log(fmt.Appendf(nil, "windows wait for more of %s, because its old records look like a replay; --idle 5s limits the wait. "+
 			"If the records are live, check their time zone\n", l.buffer.Name(fragment)))
+	}
+}
+
+// noteLostState says that functions have lost their variables, if this keeper continues the work of another.
+func (l *lease) noteLostState() {
+	if l.stateNoted {
+		return
+	}
+	if l.stateNoted = true; l.Epoch > 0 {
+		for _, n := range advice.ForContinued(l.job.GetSpec()) {
+			l.a.Note(n)
+			l.show(n)
+		}
 	}
 }
 

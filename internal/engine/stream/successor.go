@@ -36,6 +36,7 @@ func (k *keeper) specDigest() string {
 	s := k.job.GetSpec()
 	source := proto.CloneOf(s.GetSource())
 	source.Files, source.Since, source.OnGap = nil, nil, 0 // a shell may expand a pattern differently for each run
+	source.Types = ""                                      // see progress.fits
 	return layoutDigest(k.plan) + digest(&pb.JobSpec{Source: source, Stages: s.GetStages(), Tables: s.GetTables(), TableOptions: s.GetTableOptions(), TimeZone: s.GetTimeZone(), Sink: s.GetSink()})
 }
 
@@ -44,8 +45,13 @@ func bookmarkedDigest(plan *workpb.StreamStep, d *workpb.BookmarkDraft) string {
 	return layoutDigest(plan) + d.GetDefinition()[bookmark.StreamVersion]
 }
 
+// layoutDigest identifies the columns of the state, without their types.
 func layoutDigest(plan *workpb.StreamStep) string {
-	return digest(&workpb.StreamStep{Kept: plan.GetKept(), Combine: plan.GetCombine(), Changes: plan.GetChanges()})
+	layout := &workpb.StreamStep{Keys: plan.GetKeys(), Changes: plan.GetChanges()}
+	for _, c := range plan.GetKept() {
+		layout.Kept = append(layout.Kept, &workpb.Column{Name: c.GetName()})
+	}
+	return digest(layout)
 }
 
 func digest(m proto.Message) string {

@@ -60,6 +60,17 @@ func (c *content) read(from, n int64) ([]byte, error) {
 	return text[:got], err
 }
 
+// holeEnd returns the position of the first byte that is not NUL: see cutter.passHole.
+func (c *content) holeEnd() (at int64, _ error) {
+	for size := int64(1); ; size = chunkBytes {
+		text, err := c.read(at, size)
+		rest := withoutHole(text)
+		if at += int64(len(text) - len(rest)); err != nil || len(rest) > 0 || len(text) == 0 {
+			return at, err
+		}
+	}
+}
+
 func (c *content) closeUnpacked() {
 	if c.unpacked != nil {
 		c.unpacked.Close()

@@ -39,6 +39,7 @@ type cutter struct {
 	id, name string    // see Piece.Fragment
 	columns  []string  // see Piece.Columns
 	at       int64     // position of rest
+	hole     int64     // see passHole
 	rest     []byte    // the start of the next record
 	modified time.Time // of a file; zero for a pipe
 	to       *Buffer
@@ -56,6 +57,7 @@ func (c *cutter) put(ctx context.Context, records []byte, from int64) error {
 // add takes more text, and returns the whole records that there are now, and their position.
 func (c *cutter) add(more []byte) (records []byte, from int64) {
 	c.rest = append(c.rest, more...)
+	c.passHole()
 	for c.long == nil || c.pass() {
 		size := 0
 		if c.passHead(false) {
@@ -77,6 +79,17 @@ func (c *cutter) take(n int) (text []byte, from int64) {
 	}
 	return text, from
 }
+
+// passHole drops the NUL bytes at the start of a file. A writer that keeps its offset leaves them after a truncation.
+// Its next line is a record, and no header.
+func (c *cutter) passHole() {
+	if c.at == c.hole {
+		c.take(len(c.rest) - len(withoutHole(c.rest)))
+		c.hole = c.at
+	}
+}
+
+func withoutHole(start []byte) []byte { return bytes.TrimLeft(start, "\x00") }
 
 // passHead drops what precedes the first record, and reports whether that is done.
 func (c *cutter) passHead(last bool) bool {

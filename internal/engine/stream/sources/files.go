@@ -1,10 +1,12 @@
 package sources
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io/fs"
 	"maps"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -76,6 +78,11 @@ func (f *Files) Sample(ctx context.Context) ([]byte, string, error) {
 		if err != nil {
 			return nil, "", err
 		}
+		if f.Source.GetSince() != nil && f.Source.GetKafka() == nil { // the newest file is most like those to come
+			slices.SortStableFunc(list, func(a, b *workpb.Fragment) int {
+				return cmp.Compare(b.GetModifiedUnixNanos(), a.GetModifiedUnixNanos())
+			})
+		}
 		for i, fragment := range list {
 			text, err := f.start(fragment)
 			switch {
@@ -103,8 +110,12 @@ func (f *Files) start(fragment *workpb.Fragment) ([]byte, error) {
 		return nil, err
 	}
 	defer file.Close()
+	from, err := file.holeEnd()
+	if err != nil {
+		return nil, err
+	}
 	for n := int64(sampled); ; n *= 4 {
-		text, err := file.read(0, n)
+		text, err := file.read(from, n)
 		all := int64(len(text)) < n
 		switch {
 		case err != nil || f.Ends && all:

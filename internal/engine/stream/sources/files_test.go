@@ -25,6 +25,7 @@ type following struct {
 	stop   func()
 	source *Files
 	at     Positions // up to where its records were taken
+	hole   int64     // where the records of a truncated file begin
 }
 
 func follow(t *testing.T, folder string, from Positions) *following {
@@ -71,7 +72,7 @@ func (f *following) gives(want ...string) {
 		}
 		for _, p := range f.buffer.Take(1<<20, time.Now(), nil) {
 			got = append(got, strings.Fields(string(p.Text))...)
-			if f.at[p.Fragment] != p.From {
+			if isAfterHole := f.at[p.Fragment] == 0 && p.From == f.hole; f.at[p.Fragment] != p.From && !isAfterHole {
 				f.Errorf("%s goes on at %d, and had come to %d", p.Fragment, p.From, f.at[p.Fragment])
 			}
 			f.at[p.Fragment] = p.To

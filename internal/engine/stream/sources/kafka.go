@@ -46,11 +46,20 @@ type Kafka struct {
 	Ends bool
 	// AcceptsInputs allows the stream to continue with other topics.
 	AcceptsInputs bool
+	// Newest takes the sample from the end of each partition, for a stream that skips old messages.
+	Newest bool
 }
+
+// newestMessages is how many of each partition's last messages are in the sample, with Kafka.Newest.
+const newestMessages = 100
 
 // Sample waits for the first messages of the topics. It reads all partitions, also in a job that shares a topic.
 func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
-	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.ConsumeTopics(k.Of.GetTopics()...), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
+	from := kgo.NewOffset().AtStart()
+	if k.Newest {
+		from = kgo.NewOffset().AtEnd().Relative(-newestMessages)
+	}
+	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.ConsumeTopics(k.Of.GetTopics()...), kgo.ConsumeResetOffset(from),
 		kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes))
 	if err != nil {
 		return nil, "", err

@@ -124,4 +124,16 @@ func TestKafkaGap(t *testing.T) {
 	if lost := buffer.Lost(); got != "6\n7\n8\n9\n" || lost.Missed != 4 {
 		t.Errorf("%q came, and %d are missing", got, lost.Missed)
 	}
+
+	newest := strings.Repeat("new\n", newestMessages)
+	for range newestMessages {
+		client.Produce(t.Context(), &kgo.Record{Value: []byte("new")}, nil)
+	}
+	if err := client.Flush(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	topic.Newest = true
+	if sample, _, err := topic.Sample(t.Context()); err != nil || string(sample) != newest {
+		t.Errorf("the sample of the newest messages: %q, %v", sample, err)
+	}
 }

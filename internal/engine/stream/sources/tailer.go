@@ -334,7 +334,7 @@ func (t *tail) names(of *pb.Source) error {
 		return nil
 	}
 	start, err := t.file.read(0, headBytes)
-	if err != nil {
+	if err != nil || len(withoutHole(start)) < len(start) { // the header is gone
 		return err
 	}
 	_, header := t.text.Head(start, false)

@@ -35,6 +35,27 @@ func TestATruncatedFileIsReadAgainWithANote(t *testing.T) {
 	}
 }
 
+// A writer without O_APPEND goes on at its old offset, so NUL bytes precede its next line.
+func TestTheHoleOfATruncatedFileIsNoRecord(t *testing.T) {
+	for _, size := range []int{2, 2 * chunkBytes} {
+		synctest.Test(t, func(t *testing.T) {
+			f, hole := follow(t, t.TempDir(), nil), strings.Repeat("\x00", size)
+			f.write("app.log", 0, "a\n")
+			f.gives("a")
+			for _, line := range []string{"b", "c"} {
+				synctest.Wait()
+				hole += "\x00\x00"
+				f.hole = int64(len(hole))
+				f.write("app.log", os.O_TRUNC, hole+line+"\n")
+				f.gives(line)
+			}
+			f.stop()
+			f.write("app.log", os.O_APPEND, "d\n")
+			f.again().gives("d")
+		})
+	}
+}
+
 func TestAFileGrowsUnderBackpressure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, text := follow(t, t.TempDir(), nil), strings.Repeat("1234567\n", chunkBytes/8)

@@ -1,0 +1,176 @@
+package main_test
+
+import (
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/millrace/millrace/internal/note"
+)
+
+// advisedTypes returns the values of --types that a text advises, joined for one flag.
+func advisedTypes(text string) string {
+	var types []string
+	for _, found := range regexp.MustCompile(`--types '([^']*)'`).FindAllStringSubmatch(text, -1) {
+		types = append(types, found[1])
+	}
+	return strings.Join(types, ", ")
+}
+
+// Each unknown field that a query would have read is told, and the advised types give the result of a job that ends.
+func TestAStreamAdvisesTypesForUnknownFields(t *testing.T) {
+	needSQL(t)
+	const first = `{"id":1,"u":{"a":1},"l":[{"x":1}]}` + "\n"
+	const later = `{"id":2,"new one":null}` + "\n" + `{"id":3,"new one":1.5,"u":{"a":2,"b":"2026-01-01"},"l":[{"x":1,"y":true}]}` + "\n"
+	for _, test := range []struct{ format, query, advice string }{
+		{"json", "FROM input", `"new one" DOUBLE, u STRUCT(a BIGINT, "b" DATE), l STRUCT(x BIGINT, "y" BOOLEAN)[]`},
+		{"json", "SELECT id, u.a FROM input", ""},
+		{"json", "SELECT u, count(*) AS n FROM input GROUP BY u ORDER BY u", `u STRUCT(a BIGINT, "b" DATE)`},
+		{"csv", "FROM input", "more VARCHAR"},
+		{"csv", "SELECT id FROM input", ""},
+	} {
+		t.Run(test.format+" "+test.query, func(t *testing.T) {
+			w := parallel(t, map[string]string{"a.json": first, "b.json": later, "a.csv": "id,n\n1,2\n", "b.csv": "id,n,more\n3,4,x\n"})
+			job := []string{"run", "-q", "--sql", test.query, "a." + test.format, "b." + test.format}
+			stream := append(slices.Clone(job), "--follow", "--dry-run")
+			got := w.run(stream...)
+			if advice := advisedTypes(got.stderr); got.status != 0 || advice != test.advice {
+				t.Fatalf("want the advice %q: %+v", test.advice, got)
+			} else if advice != "" {
+				got = w.run(append(stream, "--types", advice)...)
+			}
+			if want := w.run(append(job, "--union-by-name")...); got.stdout != want.stdout || got.stderr != "" {
+				t.Errorf("got %+v, want %+v", got, want)
+			}
+		})
+	}
+}
+
+// waitForLines waits until a file has some lines, and fails if it has more.
+func (c *cluster) waitForLines(name string, want int) {
+	c.Helper()
+	var text []byte
+	c.eventually(name+" has its lines", func() bool {
+		text, _ = os.ReadFile(c.path(name))
+		return strings.Count(string(text), "\n") >= want
+	})
+	if strings.Count(string(text), "\n") != want {
+		c.Fatalf("want %d lines:\n%s", want, text)
+	}
+}
+
+// A quiet stream tells each kind of loss while it runs. A later run neither erases nor doubles a dead letter, although
+// it reads the records again that came after the bookmark's checkpoint.
+func TestAStreamTellsItsLosses(t *testing.T) {
+	s := newStreamRuns(t)
+	s.write("in.json", `{"ts":"2026-01-01 00:00:00","n":1,"u":{"a":1}}`+"\n"+`{"ts":"2026-01-01 01:00:00","n":2,"u":{"a":1}}`+"\n")
+	args := []string{"run", "-q", "--follow", "--store", "st", "--key", "k", "--idle", "1h", "--dead-letters", "dead.json", "in.json",
+		"--sql", "SELECT date_trunc('minute', ts) AS t, u, sum(n) AS n FROM input GROUP BY ALL"}
+	p := s.spawn("sh", append([]string{"-c", `exec "$0" "$@" > out.csv`, millrace}, args...)...)
+	s.waitForLines("out.csv", 2)
+	s.shell(`echo '{"ts":"2026-01-01 00:00:01","n":1}
+{"ts":"2026-01-01 01:00:01","n":9.99}
+{"ts":"2026-01-01 01:00:02","n":1,"u":{"a":1,"b":2}}' >> in.json`)
+	s.waitForLog(p, "dropped 1 record that came too late")
+	s.waitForLog(p, "set a record aside", "--types 'n DOUBLE'")
+	s.waitForLog(p, "the field u.b")
+	s.waitForLines("dead.json", 1)
+	s.stop(p, syscall.SIGKILL)
+
+	s.shell("echo oops >> in.json")
+	p = s.spawn(millrace, args...)
+	s.eventually("the new letter is written", func() bool { return strings.Contains(s.read("dead.json"), "oops") })
+	s.stop(p, syscall.SIGINT)
+	s.waitForLines("dead.json", 2)
+}
+
+func TestTotalsContinueWithWiderTypes(t *testing.T) {
+	const total = "SELECT sum(n) AS n, max(n) AS most FROM input"
+	s := newStreamRuns(t)
+	s.shell("echo 10 >> p/in/a.csv")
+	until := func(row string, flags ...string) {
+		t.Helper()
+		p := s.spawn(millrace, s.command(total, flags...)...)
+		s.eventually("the output has "+row, func() bool { return slices.Contains(s.parts("p/out"), row) })
+		s.stop(p, syscall.SIGINT)
+	}
+	until("10,10")
+	s.shell("rm p/in/a.csv; printf 'extra,n\\nx,0.5\\n' > p/in/b.csv") // only the checkpoint has the 10 now
+	until("10.5,10.0", "--types", "n DOUBLE")
+	s.fails(s.run(s.command(total, "--types", "n BIGINT")...), "can't be continued")
+}
+
+func TestAContinuedStreamKeepsItsCSVColumns(t *testing.T) {
+	s := newStreamRuns(t)
+	s.once(syscall.SIGINT, "FROM input")
+	s.shell("rm p/in/a.csv; printf 'extra,n\\nx,2\\n' > p/in/b.csv")
+	s.records++
+	p := s.spawn(millrace, s.command("FROM input")...)
+	s.catchesUp()
+	s.waitForLog(p, "--types 'extra VARCHAR'")
+	s.stop(p, syscall.SIGINT)
+}
+
+const countNumbers = "SELECT count(*) AS n FROM input"
+
+func TestRetryContinuesALocalStream(t *testing.T) {
+	s := newStreamRuns(t)
+	s.add()
+	p := s.spawn(millrace, s.command(countNumbers+" WHERE n > 0", "--max-bad", "0")...)
+	s.catchesUp()
+	s.shell("echo oops >> p/in/a.csv")
+	s.exits(p, 1, "millrace retry")
+	s.add()
+	p = s.spawn(millrace, "retry", "--max-bad", "1")
+	s.catchesUp()
+	s.waitForLog(p, "set a record aside")
+	s.stop(p, syscall.SIGINT)
+	s.fails(s.run("retry"), "repeat its command")
+}
+
+// A failed stream outlasts a job that has ended later, and tells its losses in `get` and in its log.
+func TestRetryContinuesAStreamOnACluster(t *testing.T) {
+	s := newStreamRuns(t)
+	s.cluster = s.newCluster(1, "--keep-for", "1s")
+	s.add()
+	id := s.begin(s.job(countNumbers+" WHERE n > 0", "--max-bad", "0")...)
+	s.catchesUp()
+	s.shell("echo oops >> p/in/a.csv")
+	s.ends(id, "failed")
+	later := s.begin("--sql", "SELECT 1 FROM input", "--all-text", "p/in/a.csv")
+	s.eventually("the later job has expired", func() bool { return strings.Contains(s.run("get", later).stderr, "not kept") })
+
+	s.add()
+	s.done(s.run("retry", id, "--max-bad", "1"), id+" continues: millrace watch "+id+"\n")
+	s.catchesUp()
+	for _, command := range [][]string{{"get", id}, {"logs", id}, {"dead", "list", id}} {
+		s.eventually(command[0]+" has the bad record", func() bool { return strings.Contains(s.run(command...).stdout, `"oops"`) })
+	}
+}
+
+func TestAContinuedFunctionIsToldThatItsStateIsGone(t *testing.T) {
+	s := newStreamRuns(t)
+	s.write("f.py", "class Count:\n    n = 0\n    def __call__(self, record):\n        self.n += 1\n        return {'n': self.n}\n")
+	args := []string{"run", "-q", "--follow", "--key", "k", "--python", "f.py:Count", "p/in/a.csv"}
+	s.add()
+	p := s.spawn("sh", append([]string{"-c", `exec "$0" "$@" > out.json 2> said`, millrace}, args...)...)
+	s.waitForLines("out.json", 1)
+	if s.stop(p, syscall.SIGINT); strings.Contains(s.read("said"), "anew") {
+		t.Errorf("the first run said %s", s.read("said"))
+	}
+	p = s.spawn(millrace, append(args, "--events=events")...)
+	s.waitForLog(p, "f.py:Count starts anew")
+	s.stop(p, syscall.SIGINT)
+	s.wantNote(note.StateLost)
+
+	for _, continues := range []bool{false, true} {
+		s.add()
+		got := s.run("run", "-q", "--incremental", "--key", "i", "-j", "1", "--python", "f.py:Count", "p/in/a.csv")
+		if got.status != 0 || strings.Contains(got.stderr, "starts anew") != continues {
+			t.Errorf("an incremental run: %+v", got)
+		}
+	}
+}

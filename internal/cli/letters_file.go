@@ -1,0 +1,71 @@
+package cli
+
+import (
+	"bytes"
+	"fmt"
+	"hash/fnv"
+	"io"
+	"os"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/private"
+	"github.com/millrace/millrace/internal/protocol"
+	"github.com/millrace/millrace/internal/view"
+)
+
+// comparedBytes is how much of the end of a --dead-letters file a stream compares its letters with.
+const comparedBytes = 64 << 20
+
+// writeLetter writes a dead letter to the --dead-letters file. A stream adds to the letters of its earlier runs.
+// It leaves out those that the file has, because after a crash it reads some records again.
+func (r *reporter) writeLetter(letter *pb.DeadLetter) (err error) {
+	if r.first.GetFollows() && r.deadLetters.stale {
+		if r.oldLetters, err = continueLetters(r.deadLetters); err != nil {
+			return err
+		}
+	}
+	if key := letterKey(letter); r.oldLetters[key] > 0 {
+		r.oldLetters[key]--
+		return nil
+	}
+	return view.WriteJSONLine(r.deadLetters, letter)
+}
+
+// continueLetters prepares a file for more letters, and counts its last ones by letterKey. A letter without an
+// offset is left out, because an equal one may be new.
+func continueLetters(f *flagFile) (map[uint64]int, error) {
+	f.stale = false
+	private.Protect(f.file)
+	size, err := f.file.Seek(0, io.SeekEnd)
+	if err != nil {
+		return nil, err
+	}
+	old, err := os.Open(f.file.Name())
+	if err != nil {
+		return nil, err
+	}
+	defer old.Close()
+	text, err := io.ReadAll(io.NewSectionReader(old, max(size-comparedBytes, 0), comparedBytes))
+	if err != nil {
+		return nil, err
+	}
+	letters := map[uint64]int{}
+	for line := range bytes.Lines(text) {
+		if letter := (&pb.DeadLetter{}); protojson.Unmarshal(line, letter) == nil && letter.GetOffset() >= 0 {
+			letters[letterKey(letter)]++
+		}
+	}
+	if isCutOff := len(text) > 0 && text[len(text)-1] != '\n'; isCutOff {
+		_, err = f.file.WriteString("\n")
+	}
+	return letters, err
+}
+
+// letterKey identifies a letter's record by its place and its content.
+func letterKey(letter *pb.DeadLetter) uint64 {
+	h := fnv.New64a()
+	fmt.Fprintf(h, "%q %d %s", letter.GetFile(), letter.GetOffset(), protocol.LetterRecord(letter))
+	return h.Sum64()
+}

@@ -1,0 +1,57 @@
+package reader
+
+import (
+	"slices"
+	"strings"
+)
+
+// Ignored is a JSON field that no column takes, and that Options.NotesUnknown reports.
+type Ignored struct {
+	// Path is the field's key, after its column's name and a dot if it is nested.
+	Path string
+	// Column and Type are the declaration that reads the field.
+	Column, Type string
+}
+
+// maxIgnored limits the fields that one decoder reports, and maxIgnoredKey the bytes of their keys.
+const (
+	maxIgnored    = 20
+	maxIgnoredKey = 256
+)
+
+// skipUnknown skips the value of an unknown field, and reports the field at its first value that has a type.
+func (s *jsonState) skipUnknown(o *jsonObject, step *jsonStep, at int) (end int) {
+	if end = s.skip(at); end == failed {
+		return failed
+	}
+	key := *step.unknown
+	if len(s.ignored) == maxIgnored || len(key) > maxIgnoredKey || o.reported[key] {
+		step.unknown = nil
+		return end
+	}
+	if value := string(s.text[at:end]); value == "null" || value == "[]" || value == "{}" {
+		s.undecided = true
+		return end
+	}
+	columns, err := DetectJSON(true, slices.Concat([]byte(`{"v":`), s.text[at:end], []byte("}")))
+	if err != nil || len(columns) != 1 {
+		return end
+	}
+	field := Ignored{Path: key, Column: key, Type: columns[0].Type}
+	if n := o.parent; n != nil {
+		wider := ParseNested(n.typ)
+		wider.Labels, wider.Types = append(wider.Labels, `"`+strings.ReplaceAll(key, `"`, `""`)+`" `), append(wider.Types, field.Type)
+		field = Ignored{Path: n.column.Name + "." + key, Column: n.column.Name, Type: n.root.typeWith(n.builder, wider.String())}
+	}
+	if o.reported == nil {
+		o.reported = map[string]bool{}
+	}
+	s.ignored, o.reported[key], step.unknown = append(s.ignored, field), true, nil
+	return end
+}
+
+// takeIgnored returns the fields that were found since its last call.
+func (s *jsonState) takeIgnored() (fields []Ignored) {
+	fields, s.taken = s.ignored[s.taken:], len(s.ignored)
+	return fields
+}

@@ -1,0 +1,173 @@
+package stream
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
+)
+
+const (
+	// sumEvery is the least time between two sums of one kind of loss.
+	sumEvery = time.Minute
+	// maxCauses is how many causes of one kind of loss are told at once. Further ones are only summed up.
+	maxCauses = 20
+)
+
+// tally decides when one kind of loss is told: at once if its cause is new or a minute was quiet, and otherwise in
+// the next sum.
+type tally struct {
+	causes map[string]bool
+	since  time.Time // the start of the next sum
+	untold int64
+	latest string // describes the last untold loss
+}
+
+// add counts losses, and reports whether they are told at once.
+func (t *tally) add(count int64, cause, text string, now time.Time) (atOnce bool) {
+	if t.causes == nil {
+		t.causes = map[string]bool{}
+	}
+	isNew := !t.causes[cause] && len(t.causes) < maxCauses
+	if isNew {
+		t.causes[cause] = true
+	}
+	if t.untold == 0 && (isNew || now.Sub(t.since) >= sumEvery) {
+		t.since = now
+		return true
+	}
+	if !isNew {
+		t.untold, t.latest = t.untold+count, text
+	}
+	return isNew
+}
+
+// sum returns the untold losses if they are due, or else 0.
+func (t *tally) sum(now time.Time) (count int64) {
+	if t.untold > 0 && now.Sub(t.since) >= sumEvery {
+		count, t.untold, t.since = t.untold, 0, now
+	}
+	return count
+}
+
+// losses makes the notes about all that a stream leaves out. It does no I/O, and reads no clock.
+type losses struct {
+	lock                       sync.Mutex // the steps of a chain run concurrently
+	aside, late, fields, input tally
+	types                      map[string]string // that read the unknown fields, by column
+	notes                      []*pb.Note        // not yet taken
+}
+
+func (s *losses) add(kind *note.Kind, now time.Time, pairs ...string) {
+	s.notes = append(s.notes, kind.New(append(pairs, "time", now.UTC().Format(time.DateTime))...))
+}
+
+// setAside counts a bad record, and reports whether it is told at once.
+func (s *losses) setAside(bad *processor.BadRecord, now time.Time) (atOnce bool) {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	report := format.ReportOf(bad)
+	reason, _, _ := strings.Cut(report.GetReason(), "\n")
+	cause := protocol.Fingerprint(&pb.Failure{Message: reason})
+	if _, advice, found := strings.Cut(reason, "--types "); found { // the fingerprint lacks the column
+		cause = advice
+	}
+	text := format.Where(report.GetFile(), report.GetOffset()) + ": " + reason
+	if atOnce = s.aside.add(1, cause, text, now); atOnce {
+		s.add(note.StreamSetAside, now, "detail", text)
+	}
+	return atOnce
+}
+
+// dropLate counts late records.
+func (s *losses) dropLate(records int64, now time.Time) {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	if s.late.add(records, "", "", now) {
+		s.add(note.StreamLate, now, "records", countOf(records, "record"))
+	}
+}
+
+// missInput counts a message of the source, such as that a file was truncated.
+func (s *losses) missInput(message string, now time.Time) {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	if s.input.add(1, message, message, now) {
+		s.add(note.StreamInput, now, "message", message)
+	}
+}
+
+// ignoreField counts a reader's note about an unknown field. If that is told at once, it returns the note with a
+// type that also reads the column's other unknown fields.
+func (s *losses) ignoreField(n *pb.Note, now time.Time) (told *pb.Note) {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	column, typ := n.Values["column"], n.Values["type"]
+	if s.types == nil {
+		s.types = map[string]string{}
+	}
+	if known, found := s.types[column]; found || len(s.types) < maxCauses {
+		typ = format.AdvisedType(reader.Unite(cmp.Or(known, typ), typ))
+		s.types[column] = typ
+	}
+	causes := len(s.fields.causes)
+	if !s.fields.add(1, n.Values["field"], n.Values["field"], now) {
+		return nil
+	}
+	if isRepeat := len(s.fields.causes) == causes; isRepeat {
+		s.sumFields(n.Values["field"], now)
+		return nil
+	}
+	told = note.With(n, "type", typ)
+	s.notes = append(s.notes, told)
+	return told
+}
+
+// sumFields adds a note with the types of as many columns as fit.
+func (s *losses) sumFields(latest string, now time.Time) {
+	var declared []string
+	for _, column := range slices.Sorted(maps.Keys(s.types)) {
+		more := append(declared, column+" "+s.types[column])
+		if len(declared) == 0 || len(strings.Join(more, ", ")) <= format.MaxAdvisedBytes {
+			declared = more
+		}
+	}
+	s.add(note.UnknownFieldsSum, now, "field", latest, "types", strings.Join(declared, ", "))
+}
+
+// take returns the new notes, with the sums that are due.
+func (s *losses) take(now time.Time) (notes []*pb.Note) {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	if n := s.aside.sum(now); n > 0 {
+		s.add(note.StreamSetAsideSum, now, "records", countOf(n, "more record"), "detail", s.aside.latest)
+	}
+	if n := s.late.sum(now); n > 0 {
+		s.add(note.StreamLate, now, "records", countOf(n, "more record"))
+	}
+	if s.fields.sum(now) > 0 {
+		s.sumFields(s.fields.latest, now)
+	}
+	if n := s.input.sum(now); n > 0 {
+		s.add(note.StreamInput, now, "message", countOf(n, "more message")+" about the input; the last: "+s.input.latest)
+	}
+	notes, s.notes = s.notes, nil
+	return notes
+}
+
+func countOf(n int64, unit string) string {
+	if n != 1 {
+		unit += "s"
+	}
+	return fmt.Sprint(n, " ", unit)
+}

@@ -1,0 +1,71 @@
+package stream
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/note"
+)
+
+// A loss each second for 100 s is told at once, and summed up twice. A new cause doesn't wait for a sum.
+func TestLossesAreToldAtOnceAndSummedUpEachMinute(t *testing.T) {
+	var s losses
+	var got []string
+	told := func(second int, kind *note.Kind, values ...string) string {
+		return fmt.Sprint(second, " ", kind.Name, " ", strings.Join(values, ""))
+	}
+	for second := range 300 {
+		now := time.Unix(int64(second), 0)
+		if second < 100 || second == 250 {
+			s.setAside(format.NewBadRecord("f", int64(second), nil, fmt.Sprint("bad value ", second)), now)
+			s.dropLate(2, now)
+			s.ignoreField(note.UnknownField.New("field", "u.a", "column", "u", "type", `STRUCT(id BIGINT, "a" DATE)`), now)
+		}
+		if second == 30 {
+			s.setAside(format.NewBadRecord("f", 7, nil, "another error"), now)
+			s.missInput("f was truncated", now)
+			s.ignoreField(note.UnknownField.New("field", "u.b", "column", "u", "type", `STRUCT(id BIGINT, "b" DOUBLE)`), now)
+		}
+		for _, n := range s.take(now) {
+			got = append(got, told(second, &note.Kind{Name: n.Kind}, n.Values["records"], n.Values["type"], n.Values["types"]))
+		}
+	}
+	const both = `STRUCT(id BIGINT, "a" DATE, "b" DOUBLE)`
+	want := []string{
+		told(0, note.StreamSetAside), told(0, note.StreamLate, "2 records"), told(0, note.UnknownField, `STRUCT(id BIGINT, "a" DATE)`),
+		told(30, note.StreamSetAside), told(30, note.StreamInput), told(30, note.UnknownField, both),
+		told(60, note.StreamSetAsideSum, "60 more records"), told(60, note.StreamLate, "120 more records"), told(60, note.UnknownFieldsSum, "u "+both),
+		told(120, note.StreamSetAsideSum, "39 more records"), told(120, note.StreamLate, "78 more records"), told(120, note.UnknownFieldsSum, "u "+both),
+		told(250, note.StreamSetAside), told(250, note.StreamLate, "2 records"), told(250, note.UnknownFieldsSum, "u "+both),
+	}
+	if !slices.Equal(got, want) {
+		t.Errorf("got\n%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
+	}
+}
+
+func TestEndlessCausesMakeFewNotes(t *testing.T) {
+	var s losses
+	for i := range 1000 {
+		name := fmt.Sprint("id", i)
+		s.ignoreField(note.UnknownField.New("field", name, "column", name, "type", "BIGINT"), time.Unix(0, 0))
+	}
+	if notes := s.take(time.Unix(60, 0)); len(notes) != maxCauses+1 || len(s.types) != maxCauses {
+		t.Errorf("%d notes, and %d types", len(notes), len(s.types))
+	}
+}
+
+func TestSavedGroupsTakeOnlyWiderTypes(t *testing.T) {
+	for change, want := range map[string]bool{
+		"HUGEINT > DOUBLE": true, "HUGEINT > DECIMAL(38,2)": true, "BIGINT > VARCHAR": true, "VARCHAR > BIGINT": true, "DATE > TIMESTAMP": true,
+		"BIGINT[] > DOUBLE[]": true, "STRUCT(a BIGINT) > STRUCT(a DOUBLE, b DATE)": true,
+		"DOUBLE > BIGINT": false, "TIMESTAMP > DATE": false, "DOUBLE[] > BIGINT[]": false, "STRUCT(a BIGINT, b DATE) > STRUCT(a BIGINT)": false,
+	} {
+		if from, to, _ := strings.Cut(change, " > "); widens(from, to) != want {
+			t.Errorf("%s: want %t", change, want)
+		}
+	}
+}

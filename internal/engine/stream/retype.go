@@ -1,0 +1,84 @@
+package stream
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/sink"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A stream that continues with wider --types keeps its groups: their columns are cast when the checkpoint is loaded.
+
+// keptTypes returns the types of the state's columns.
+func keptTypes(plan *workpb.StreamStep) (types []string) {
+	for _, c := range plan.GetKept() {
+		types = append(types, c.GetType())
+	}
+	return types
+}
+
+// fits reports whether a plan can continue with a checkpoint's state. Spec is the digest of the plan's job.
+func (p *progress) fits(plan *workpb.StreamStep, spec string) bool {
+	return (p.Plan == stateDigest(plan) || p.Spec == spec) && slices.EqualFunc(p.Types, keptTypes(plan), widens)
+}
+
+// widens reports whether a cast keeps the meaning of values, or else fails. Text may have any new type, because
+// that is the guess for a column that was empty.
+func widens(from, to string) bool {
+	old, now := reader.ParseNested(from), reader.ParseNested(to)
+	if old.Kind != "" && old.Kind == now.Kind {
+		for i := range old.Types {
+			at := i
+			if old.Kind == "STRUCT" {
+				at = slices.Index(now.Labels, old.Labels[i])
+			}
+			if at < 0 || !widens(old.Types[i], now.Types[at]) {
+				return false
+			}
+		}
+		return true
+	}
+	isInteger := func(typ string) bool { return strings.HasSuffix(typ, "INT") || strings.HasSuffix(typ, "INTEGER") }
+	switch isDecimal := strings.HasPrefix(to, "DECIMAL"); {
+	case from == "VARCHAR", isInteger(from) && (isInteger(to) || isDecimal):
+		return true
+	case to == "DOUBLE":
+		return isInteger(from) || strings.HasPrefix(from, "DECIMAL") || from == "FLOAT" || from == to
+	}
+	return reader.Widen(from, to) == to
+}
+
+// addCast passes a batch of a checkpoint to add, in the plan's types.
+func (k *kept) addCast(ctx context.Context, batch arrow.RecordBatch, add func(context.Context, []arrow.RecordBatch) error) error {
+	var casts []string
+	for _, c := range k.plan.GetKept() {
+		name := duckdb.NameList([]*workpb.Column{c})
+		casts = append(casts, "CAST("+name+" AS "+c.GetType()+") AS "+name)
+	}
+	var cast sink.Results
+	defer cast.Release()
+	err := k.attached(ctx, records([]arrow.RecordBatch{batch}), func() error {
+		for rows, err := range k.query(ctx, "SELECT "+strings.Join(casts, ", ")+" FROM "+duckdb.StreamFunction+"()") {
+			if err == nil {
+				err = cast.WriteRecords(rows)
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	if err != nil && ctx.Err() == nil {
+		return processor.Fatal("the stream's saved groups don't fit its new types: give --types that hold the earlier values too: %v", err)
+	} else if err != nil {
+		return err
+	}
+	return add(ctx, cast.Records)
+}

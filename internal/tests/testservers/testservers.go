@@ -99,6 +99,11 @@ func (s *Server) Close() error { return errors.Join(s.Kill(), os.RemoveAll(s.fol
 
 // Kafka starts a broker without topics. New topics have four partitions by default.
 func Kafka() (*Server, error) {
+	return startKafka(func(string) (listeners, settings string, err error) { return "", "", nil })
+}
+
+// startKafka starts a broker. The function gets its folder, and returns more listeners, each after a comma, and more settings.
+func startKafka(more func(folder string) (listeners, settings string, err error)) (*Server, error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		return nil, err
@@ -116,8 +121,12 @@ func Kafka() (*Server, error) {
 	if err != nil {
 		return nil, err
 	}
+	listeners, moreSettings, err := more(folder)
+	if err != nil {
+		return nil, err
+	}
 	settings := filepath.Join(folder, "server.properties")
-	text := strings.NewReplacer("BROKER", "127.0.0.1:"+ports[0], "CONTROL", "127.0.0.1:"+ports[1], "FOLDER", folder).Replace(`process.roles=broker,controller
+	text := strings.NewReplacer("BROKER", "127.0.0.1:"+ports[0]+listeners, "CONTROL", "127.0.0.1:"+ports[1], "FOLDER", folder).Replace(`process.roles=broker,controller
 node.id=1
 controller.quorum.voters=1@CONTROL
 listeners=PLAINTEXT://BROKER,CONTROLLER://CONTROL
@@ -133,7 +142,7 @@ transaction.state.log.replication.factor=1
 transaction.state.log.num.partitions=1
 transaction.state.log.min.isr=1
 group.initial.rebalance.delay.ms=0
-`)
+` + moreSettings)
 	if err := os.WriteFile(settings, []byte(text), 0o644); err != nil {
 		return nil, err
 	}

@@ -1,0 +1,76 @@
+package testservers
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"net"
+	"os"
+	"path/filepath"
+	"time"
+)
+
+// Authority is a private CA.
+type Authority struct {
+	// CA is the file with its certificate.
+	CA string
+
+	own tls.Certificate
+}
+
+// NewAuthority makes a CA that keeps its files in a folder.
+func NewAuthority(folder string) (*Authority, error) {
+	a := &Authority{CA: filepath.Join(folder, "ca.pem")}
+	file, err := a.issue(&x509.Certificate{Subject: pkix.Name{CommonName: "ca"}, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign})
+	if err == nil {
+		a.own, err = tls.LoadX509KeyPair(file, file)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return a, os.WriteFile(a.CA, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: a.own.Certificate[0]}), 0o644)
+}
+
+// Issue returns a file with a key and its certificate, for a client or for a server at 127.0.0.1.
+func (a *Authority) Issue(name string) (file string, err error) {
+	return a.issue(&x509.Certificate{Subject: pkix.Name{CommonName: name}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}})
+}
+
+// ServerTLS returns the settings of a server at 127.0.0.1.
+func (a *Authority) ServerTLS() (*tls.Config, error) {
+	file, err := a.Issue("server")
+	if err != nil {
+		return nil, err
+	}
+	pair, err := tls.LoadX509KeyPair(file, file)
+	clients := x509.NewCertPool()
+	clients.AddCert(a.own.Leaf)
+	return &tls.Config{Certificates: []tls.Certificate{pair}, ClientCAs: clients, ClientAuth: tls.VerifyClientCertIfGiven}, err
+}
+
+func (a *Authority) issue(template *x509.Certificate) (file string, err error) {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return "", err
+	}
+	template.NotBefore, template.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(24*time.Hour)
+	parent, signer := a.own.Leaf, a.own.PrivateKey
+	if parent == nil {
+		parent, signer = template, key
+	}
+	certificate, err := x509.CreateCertificate(rand.Reader, template, parent, key.Public(), signer)
+	if err != nil {
+		return "", err
+	}
+	private, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		return "", err
+	}
+	text := append(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certificate})...)
+	file = filepath.Join(filepath.Dir(a.CA), template.Subject.CommonName+".pem")
+	return file, os.WriteFile(file, text, 0o600)
+}

@@ -1,0 +1,175 @@
+package testservers
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/millrace/millrace/internal/tests/storetest"
+)
+
+// Password is the password of each user of a Secured broker, and the secret of each OAuth client.
+const Password = "hunter2+/="
+
+// Secured is a broker with ACLs, and an OAuth endpoint. Its Address needs no login, and has all rights.
+type Secured struct {
+	*Server
+	// Authority has signed the servers' certificates. The name in a client's certificate is its user.
+	*Authority
+	// Certificates is the address that needs TLS with a client certificate.
+	Certificates string
+	// Logins is the address that needs TLS with SCRAM or OAuth.
+	Logins string
+	// TokenURL gives tokens for client credentials. The client's ID is its user.
+	TokenURL string
+	// TokenSeconds is how long new tokens last. The broker closes a connection whose token has expired.
+	TokenSeconds atomic.Int64
+	// Tokens counts the tokens so far.
+	Tokens atomic.Int64
+	// Admin has all rights.
+	Admin *kadm.Client
+
+	endpoint *httptest.Server
+}
+
+const securedSettings = `listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SSL:SSL,SASL_SSL:SASL_SSL
+authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
+super.users=User:ANONYMOUS
+auto.create.topics.enable=false
+ssl.keystore.type=PEM
+ssl.keystore.location=FOLDER/broker.pem
+ssl.truststore.type=PEM
+ssl.truststore.location=FOLDER/ca.pem
+ssl.principal.mapping.rules=RULE:^CN=(.*)$/$1/
+listener.name.ssl.ssl.client.auth=required
+sasl.enabled.mechanisms=SCRAM-SHA-256,SCRAM-SHA-512,OAUTHBEARER
+connections.max.reauth.ms=3600000
+listener.name.sasl_ssl.scram-sha-256.sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;
+listener.name.sasl_ssl.scram-sha-512.sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;
+listener.name.sasl_ssl.oauthbearer.sasl.jaas.config=org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required unsecuredLoginStringClaim_sub="broker";
+`
+
+// SecuredKafka starts a broker without topics or users. It creates no topics by itself.
+func SecuredKafka() (*Secured, error) {
+	ports, err := storetest.FreePorts(2)
+	if err != nil {
+		return nil, err
+	}
+	s := &Secured{Certificates: "127.0.0.1:" + ports[0], Logins: "127.0.0.1:" + ports[1]}
+	s.Server, err = startKafka(func(folder string) (listeners, settings string, err error) {
+		if s.Authority, err = NewAuthority(folder); err == nil {
+			_, err = s.Issue("broker")
+		}
+		return ",SSL://" + s.Certificates + ",SASL_SSL://" + s.Logins, securedSettings, err
+	})
+	if err != nil {
+		return nil, err
+	}
+	s.endpoint = httptest.NewUnstartedServer(http.HandlerFunc(s.giveToken))
+	if s.endpoint.TLS, err = s.ServerTLS(); err != nil {
+		return nil, errors.Join(err, s.Server.Close())
+	}
+	s.endpoint.StartTLS()
+	s.TokenURL = s.endpoint.URL + "/token"
+	s.TokenSeconds.Store(3600)
+	s.Admin, err = kadm.NewOptClient(kgo.SeedBrokers(s.Address), kgo.AlwaysRetryEOF())
+	return s, err
+}
+
+// Close stops the servers and removes their data.
+func (s *Secured) Close() error {
+	s.Admin.Close()
+	s.endpoint.Close()
+	return s.Server.Close()
+}
+
+// giveToken answers with an unsigned token, whose subject and expiry the broker checks.
+func (s *Secured) giveToken(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("Content-Type", "application/json")
+	if r.PostFormValue("client_secret") != Password || r.PostFormValue("grant_type") != "client_credentials" {
+		w.WriteHeader(http.StatusUnauthorized)
+		fmt.Fprint(w, `{"error":"invalid_client"}`)
+		return
+	}
+	s.Tokens.Add(1)
+	encode, seconds := base64.RawURLEncoding.EncodeToString, s.TokenSeconds.Load()
+	claims := fmt.Appendf(nil, `{"sub":%q,"exp":%.3f}`, r.PostFormValue("client_id"), float64(time.Now().UnixMilli())/1000+float64(seconds))
+	fmt.Fprintf(w, `{"access_token":"%s.%s.","token_type":"Bearer","expires_in":%d}`, encode([]byte(`{"alg":"none"}`)), encode(claims), seconds)
+}
+
+// Right is an ACL: an operation, a type of resource and its name, as in "Read Topic orders". A name that
+// ends with * is a prefix.
+type Right string
+
+// ToRead returns the least rights for reading a topic.
+func ToRead(topic string) []Right { return []Right{Right("Read Topic " + topic)} }
+
+// ToWrite returns the least rights for writing to a topic, if it and millrace-progress exist.
+func ToWrite(topic string) []Right {
+	return []Right{Right("Write Topic " + topic), "Read Topic millrace-progress", "Write Topic millrace-progress", "Write TransactionalId millrace-*"}
+}
+
+// AddUser gives a user the Password and some rights, and returns a file with the user's key and certificate.
+func (s *Secured) AddUser(ctx context.Context, user string, rights ...Right) (certificate string, err error) {
+	for _, mechanism := range []kadm.ScramMechanism{kadm.ScramSha256, kadm.ScramSha512} {
+		altered, err := s.Admin.AlterUserSCRAMs(ctx, nil, []kadm.UpsertSCRAM{{User: user, Mechanism: mechanism, Iterations: 4096, Password: Password}})
+		if err = cmp.Or(err, altered.Error()); err != nil {
+			return "", err
+		}
+	}
+	// The broker applies changes in order, so an ACL that it shows proves that it has the passwords.
+	for _, right := range append([]Right{Right("Describe Group " + user)}, rights...) {
+		if err := s.grant(ctx, user, right); err != nil {
+			return "", fmt.Errorf("grant %s: %w", right, err)
+		}
+	}
+	return s.Issue(user)
+}
+
+// grant returns when the broker applies the right.
+func (s *Secured) grant(ctx context.Context, user string, right Right) error {
+	words := strings.Fields(string(right))
+	operation, err := kmsg.ParseACLOperation(words[0])
+	if err != nil {
+		return err
+	}
+	acl, pattern := kadm.NewACLs().Allow("User:"+user).AllowHosts("*").Operations(operation), kadm.ACLPatternLiteral
+	name, isPrefix := strings.CutSuffix(words[2], "*")
+	if isPrefix {
+		pattern = kadm.ACLPatternPrefixed
+	}
+	resources := map[string]func(...string) *kadm.ACLBuilder{"Topic": acl.Topics, "Group": acl.Groups, "TransactionalId": acl.TransactionalIDs}
+	created, err := s.Admin.CreateACLs(ctx, resources[words[1]](name).ResourcePatternType(pattern))
+	if err != nil {
+		return err
+	}
+	for err = created[0].Err; err == nil; {
+		var found kadm.DescribeACLsResults
+		if found, err = s.Admin.DescribeACLs(ctx, acl); err == nil && len(found[0].Described) > 0 {
+			break
+		}
+	}
+	return err
+}
+
+// AddTopics creates topics with one partition each, and waits until they can be read.
+func (s *Secured) AddTopics(ctx context.Context, topics ...string) error {
+	created, err := s.Admin.CreateTopics(ctx, 1, 1, nil, topics...)
+	for err = cmp.Or(err, created.Error()); err == nil; err = ctx.Err() {
+		if ends, err := s.Admin.ListEndOffsets(ctx, topics...); cmp.Or(err, ends.Error()) == nil {
+			break
+		}
+	}
+	return err
+}

@@ -41,7 +41,7 @@ var dialectHints = []struct{ failure, query, hint string }{
 }
 
 // missingEnvelope matches the error for a column that other engines fill from a Kafka message.
-const missingEnvelope = `(?i)column "(_|row|kafka_)?(key|headers?|time|timestamp|topic|partition|offset)" not found`
+const missingEnvelope = `(?i)column "(_|row|kafka_)?(key|headers?|time|timestamp|topic|partition|offset|tombstone)" not found`
 
 // patterns caches the compiled patterns. Compiling them all would slow down each command's start.
 var patterns sync.Map
@@ -60,7 +60,7 @@ func matches(pattern, text string) bool {
 func dialectHint(f *pb.Failure, spec *pb.JobSpec) *pb.Note {
 	message := f.GetMessage()
 	if spec.GetSource().GetKafka() != nil && matches(missingEnvelope, message) {
-		return note.OtherDialect.New("advice", "the first stage has the columns kafka_key, kafka_headers, kafka_time, kafka_topic, kafka_partition and kafka_offset")
+		return note.OtherDialect.New("advice", "the first stage has the columns kafka_key, kafka_headers, kafka_time, kafka_topic, kafka_partition and kafka_offset, and except in CSV kafka_tombstone")
 	}
 	for _, row := range dialectHints {
 		fits := note.NeedsWholeInput.Caused(f)

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/view"
 )
@@ -216,7 +217,7 @@ func (a *app) unknownVariables() (warnings []string) {
 			known = append(known, settings.Variable(flag.Name))
 		}
 	}
-	for _, name := range notSettings {
+	for _, name := range slices.Concat(notSettings, network.Variables()) {
 		known = append(known, settings.Prefix+name)
 	}
 	for _, variable := range os.Environ() {

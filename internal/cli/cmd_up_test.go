@@ -198,6 +198,8 @@ func TestUpFlags(t *testing.T) {
 		{flags: "--store=s3://a:key@b", fault: "--store"},
 		{flags: "--data-root=s3://b?secret=key", fault: "--data-root"},
 		{flags: "--allow-connect=postgres://a:key@h", fault: "--allow-connect"},
+		{flags: "--allow-connect=h:1?cert=/c.pem&tls=false", owner: "anna", args: "--owner=anna --allow-connect=h:1?cert=/c.pem&tls=false"},
+		{flags: "--allow-connect=h:1?cert=c.pem", fault: "absolute"},
 		{flags: "--name=../x", fault: "--name"},
 		{flags: "--min=3 --max=2", fault: "--min"},
 		{flags: "--max=10001", fault: "at most"},

@@ -134,8 +134,9 @@ func (o *upOptions) finish() error {
 	return cmp.Or(o.checkPublic(), o.makePathsAbsolute())
 }
 
-// connectRule is the rough form of --allow-connect. The workers check the rest.
-var connectRule = regexp.MustCompile(`^[^@?=]+(=[A-Za-z_]\w*)?$`)
+// connectRule is the rough form of --allow-connect. The workers check the rest. They start in another folder or on
+// another machine, so paths are absolute.
+var connectRule = regexp.MustCompile(`^[^@?=]+(=[A-Za-z_]\w*)?([?&]((cert|key|ca)=/[^&]+|token_url=[^&@]+|tls=false))*$`)
 
 // checkPublic refuses credentials in the options, which go into manifests and onto command lines.
 func (o *upOptions) checkPublic() error {
@@ -149,7 +150,8 @@ func (o *upOptions) checkPublic() error {
 	}
 	for _, rule := range o.worker.AllowConnect {
 		if !connectRule.MatchString(rule) {
-			return usage("--allow-connect: write HOST:PORT, or HOST:PORT=VARIABLE for a password in the workers' environment")
+			return usage("--allow-connect: write HOST:PORT, or HOST:PORT=VARIABLE for a password in the workers' environment; " +
+				"after ?, give cert, key and ca as absolute paths on the workers")
 		}
 	}
 	return nil

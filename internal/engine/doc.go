@@ -16,7 +16,7 @@
 //	             postgres writes tables
 //	stream       runs a job over an endless input
 //	roots        confines file access to the data roots
-//	network      confines connections to the allowed addresses
+//	network      confines connections to the allowed addresses, and each secret to its address
 //	kafka        connects to brokers, lists partitions, and reads ranges of offsets
 //	temp         temporary folders
 //	uploads      the files that a client sent with its job

@@ -286,8 +286,8 @@ func (c *checker) topics(at string, k *pb.Kafka, limit int) {
 		c.add(at+".brokers", "are missing", "one or more, as host:port")
 	case len(k.GetTopics()) == 0 || len(k.GetTopics()) > limit:
 		c.add(at+".topics", fmt.Sprintf("are %d", len(k.GetTopics())), map[bool]string{true: "exactly one", false: "at least one"}[limit == 1])
-	case k.GetMechanism() != "" && k.GetUser() == "":
-		c.add(at+".mechanism", "can't be used without a user", "name the user, or leave it out")
+	default:
+		c.login(at, k)
 	}
 }
 

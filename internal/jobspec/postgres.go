@@ -16,7 +16,7 @@ func IsPostgres(text string) bool {
 	return strings.HasPrefix(text, "postgres://") || strings.HasPrefix(text, "postgresql://")
 }
 
-// ResolvePostgres returns a copy of a sink in which the URL's parameters table and key have moved into their fields.
+// ResolvePostgres returns a copy of a sink in which the URL's parameters table, key and delete have moved into their fields.
 func ResolvePostgres(given *pb.PostgresSink) *pb.PostgresSink {
 	to := proto.CloneOf(given)
 	database, query, _ := strings.Cut(given.GetUrl(), "?")
@@ -27,6 +27,8 @@ func ResolvePostgres(given *pb.PostgresSink) *pb.PostgresSink {
 		case "":
 		case "table":
 			to.Table = value
+		case "delete":
+			to.Delete = value
 		case "key":
 			to.Key = append(to.Key, strings.Split(value, ",")...)
 		default:
@@ -71,7 +73,10 @@ func (c *checker) postgres(spec *pb.JobSpec) {
 		c.add(at+".url", "names two tables", "keep one")
 	case slices.Contains(to.GetKey(), ""):
 		c.add(at+".key", "has an empty name", "list columns of the result")
+	case to.GetDelete() != "" && len(to.GetKey()) == 0:
+		c.add(at+".delete", "needs a key", "add &key= with the columns that identify a row")
 	}
+	c.exclusive("keep one", presence{at + ".delete", given.GetDelete() != ""}, presence{"the URL's delete", inURL.GetDelete() != ""})
 	c.exclusive("keep one", presence{at + ".table", given.GetTable() != ""}, presence{"the URL's table", inURL.GetTable() != ""})
 	c.exclusive("keep one", presence{at + ".key", len(given.GetKey()) > 0}, presence{"the URL's key", len(inURL.GetKey()) > 0})
 }

@@ -1,6 +1,7 @@
 package jobflags
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -51,7 +52,7 @@ func resolveTopic(sink *pb.Sink) (err error) {
 // and the named ones. Its errors don't quote the URL, which may hold a password.
 func parseKafka(address string, parameters ...string) (*pb.Kafka, error) {
 	k, rest := &pb.Kafka{}, strings.TrimPrefix(address, kafkaScheme)
-	if at := strings.LastIndex(rest, "@"); at >= 0 {
+	if at := strings.LastIndex(beforeValues(rest), "@"); at >= 0 {
 		if k.User, rest = rest[:at], rest[at+1:]; strings.ContainsAny(k.User, ":/?") {
 			return nil, errors.New("a Kafka URL has only the user before @: put the password in MILLRACE_KAFKA_PASSWORD, and write any other @ as %40")
 		}
@@ -65,22 +66,75 @@ func parseKafka(address string, parameters ...string) (*pb.Kafka, error) {
 	if badNames || userErr != nil || queryErr != nil {
 		return nil, errors.New("the Kafka URL is malformed: write kafka://host:9092/topic")
 	}
-	k.User, parameters = user, append(parameters, "tls", "mechanism")
-	for _, name := range slices.Sorted(maps.Keys(values)) {
-		if !slices.Contains(parameters, name) {
-			return nil, fmt.Errorf("this Kafka URL can't have the parameter %q: use %s", name, strings.Join(parameters, ", "))
-		}
-		if len(values[name]) > 1 && name != "partitions" {
-			return nil, fmt.Errorf("this Kafka URL has the parameter %q twice: keep one", name)
-		}
-		if err := setKafkaParameter(k, name, strings.Join(values[name], ",")); err != nil {
-			return nil, err
-		}
-	}
-	return k, nil
+	k.User = user
+	return k, setKafkaParameters(k, values, append(parameters, connectionParameters...))
 }
 
-func setKafkaParameter(k *pb.Kafka, name, value string) (err error) {
+// beforeValues cuts a URL at the first value of a parameter, which may be a URL with a user itself.
+func beforeValues(address string) string {
+	path, query, _ := strings.Cut(address, "?")
+	name, _, _ := strings.Cut(query, "=")
+	return path + "?" + name
+}
+
+// connectionParameters are valid for a source and for a sink.
+var connectionParameters = []string{"tls", "user", "mechanism", "token_url", "scope", "extensions"}
+
+// kafkaSpellings has our parameter for each setting of Kafka's own clients.
+var kafkaSpellings = map[string]string{
+	"group.id":                            "group",
+	"security.protocol":                   "tls",
+	"sasl.mechanism":                      "mechanism",
+	"sasl.mechanisms":                     "mechanism",
+	"sasl.username":                       "user",
+	"sasl.oauthbearer.client.id":          "user",
+	"sasl.oauthbearer.token.endpoint.url": "token_url",
+	"sasl.oauthbearer.scope":              "scope",
+	"sasl.oauthbearer.extensions":         "extensions",
+}
+
+// kafkaVariables has the environment variable for each setting that doesn't belong in a job.
+var kafkaVariables = map[string]string{
+	"password":                       "MILLRACE_KAFKA_PASSWORD",
+	"sasl.password":                  "MILLRACE_KAFKA_PASSWORD",
+	"sasl.jaas.config":               "MILLRACE_KAFKA_PASSWORD",
+	"client_secret":                  "MILLRACE_OAUTH_PASSWORD",
+	"sasl.oauthbearer.client.secret": "MILLRACE_OAUTH_PASSWORD",
+	"ca":                             "MILLRACE_KAFKA_CA",
+	"ssl.ca.location":                "MILLRACE_KAFKA_CA",
+	"ssl.truststore.location":        "MILLRACE_KAFKA_CA",
+	"cert":                           "MILLRACE_KAFKA_CERT",
+	"ssl.certificate.location":       "MILLRACE_KAFKA_CERT",
+	"ssl.keystore.location":          "MILLRACE_KAFKA_CERT",
+	"ssl.key.location":               "MILLRACE_KAFKA_KEY",
+}
+
+// securityProtocols has the value of tls for each of Kafka's security protocols.
+var securityProtocols = map[string]string{"PLAINTEXT": "false", "SASL_PLAINTEXT": "false", "SSL": "true", "SASL_SSL": "true"}
+
+func setKafkaParameters(k *pb.Kafka, values url.Values, allowed []string) error {
+	seen := map[string]bool{"user": k.User != ""}
+	for _, given := range slices.Sorted(maps.Keys(values)) {
+		name := cmp.Or(kafkaSpellings[given], given)
+		isList := name == "partitions" || name == "extensions"
+		switch {
+		case kafkaVariables[name] != "":
+			return fmt.Errorf("a Kafka URL can't have the parameter %q, because secrets and certificates belong to their address: set %s, or give workers --allow-connect",
+				name, kafkaVariables[name])
+		case !slices.Contains(allowed, name):
+			return fmt.Errorf("this Kafka URL can't have the parameter %q: use %s", given, strings.Join(allowed, ", "))
+		case seen[name], len(values[given]) > 1 && !isList:
+			return fmt.Errorf("this Kafka URL has the parameter %q twice: keep one", name)
+		}
+		seen[name] = true
+		if err := setKafkaParameter(k, name, strings.Join(values[given], ",")); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func setKafkaParameter(k *pb.Kafka, name, value string) error {
 	switch name {
 	case "key":
 		k.Key = value
@@ -88,11 +142,20 @@ func setKafkaParameter(k *pb.Kafka, name, value string) (err error) {
 		k.Group = value
 	case "mechanism":
 		k.Mechanism = value
+	case "user":
+		k.User = value
+	case "token_url":
+		k.TokenUrl = value
+	case "scope":
+		k.Scope = value
+	case "extensions":
+		k.Extensions = strings.Split(value, ",")
 	case "tls":
-		k.Tls = new(false)
-		if *k.Tls, err = strconv.ParseBool(value); err != nil {
-			return errors.New("in a Kafka URL, write tls=true or tls=false")
+		withTLS, err := strconv.ParseBool(cmp.Or(securityProtocols[strings.ToUpper(value)], value))
+		if err != nil {
+			return errors.New("in a Kafka URL, write tls=true or tls=false, or a security.protocol such as SASL_SSL")
 		}
+		k.Tls = &withTLS
 	case "partitions":
 		for text := range strings.SplitSeq(value, ",") {
 			number, err := strconv.ParseUint(text, 10, 32)

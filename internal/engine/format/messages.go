@@ -21,11 +21,14 @@ const (
 	KafkaPartition = "kafka_partition"
 	KafkaOffset    = "kafka_offset"
 	KafkaHeaders   = "kafka_headers"
+	// KafkaTombstone is true for a message without a value. Only a query that names it gets such messages.
+	KafkaTombstone = "kafka_tombstone"
 )
 
 var envelopeColumns = []*workpb.Column{
 	{Name: KafkaKey, Type: "VARCHAR"}, {Name: KafkaTime, Type: reader.TimestampTZ}, {Name: KafkaTopic, Type: "VARCHAR"},
 	{Name: KafkaPartition, Type: "BIGINT"}, {Name: KafkaOffset, Type: "BIGINT"}, {Name: KafkaHeaders, Type: "MAP(VARCHAR, VARCHAR)"},
+	{Name: KafkaTombstone, Type: "BOOLEAN"},
 }
 
 // EnvelopeColumns returns the columns that describe a Kafka message.

@@ -28,11 +28,7 @@ var errNoProgress = errors.New("the broker sends no messages")
 
 // Open returns a client for Read. It needs no probe, because Read reports all errors.
 func Open(rules *network.Rules, to *pb.Kafka) (*kgo.Client, error) {
-	options, err := cluster{rules, to}.options()
-	if err != nil {
-		return nil, err
-	}
-	return kgo.NewClient(options...)
+	return cluster{rules, to}.client()
 }
 
 // Read returns the committed messages at the offsets [from, to) of a partition. After an error of the type
@@ -48,7 +44,7 @@ func Read(ctx context.Context, client *kgo.Client, p *workpb.Partition, from, to
 			if gap, is := errors.AsType[*Gap](err); is {
 				f.at = cmp.Or(gap.To, to)
 			} else if err != nil {
-				f.at, err = to, fmt.Errorf("read %s at offset %d: %w", Name(p.Topic, p.Number), f.at, err)
+				f.at, err = to, fmt.Errorf("read %s at offset %d: %w", Name(p.Topic, p.Number), f.at, DeniedReading(err, p.Topic))
 			}
 			if !yield(messages, err) {
 				return

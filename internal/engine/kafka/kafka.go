@@ -3,7 +3,6 @@
 package kafka
 
 import (
-	"cmp"
 	"context"
 	"crypto/tls"
 	"fmt"
@@ -12,11 +11,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
-	"github.com/twmb/franz-go/pkg/sasl"
-	"github.com/twmb/franz-go/pkg/sasl/plain"
-	"github.com/twmb/franz-go/pkg/sasl/scram"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/network"
@@ -33,19 +29,11 @@ var Dial = (&net.Dialer{Timeout: patience}).DialContext
 // including those to brokers that the cluster advertises later.
 func Connect(ctx context.Context, rules *network.Rules, to *pb.Kafka, more ...kgo.Opt) (*kgo.Client, error) {
 	c := cluster{rules, to}
-	options, err := c.options()
-	if err != nil {
-		return nil, err
-	}
-	if err := c.probe(ctx, options); err != nil {
+	if err := c.probe(ctx); err != nil {
 		return nil, fmt.Errorf("connect to Kafka at %s: %w", strings.Join(to.GetBrokers(), ", "), err)
 	}
 	// The login works, so a broker that hangs up from now on is restarting.
-	client, err := kgo.NewClient(append(append(options, kgo.AlwaysRetryEOF()), more...)...)
-	if err != nil {
-		return nil, processor.Fatal("kafka: %v", err)
-	}
-	return client, nil
+	return c.client(append(more, kgo.AlwaysRetryEOF())...)
 }
 
 // cluster dials a job's brokers and logs in to them.
@@ -54,80 +42,97 @@ type cluster struct {
 	spec  *pb.Kafka
 }
 
-func (c cluster) options() ([]kgo.Opt, error) {
+func (c cluster) client(more ...kgo.Opt) (*kgo.Client, error) {
 	options := []kgo.Opt{kgo.SeedBrokers(c.spec.GetBrokers()...), kgo.ClientID("millrace"), kgo.Dialer(c.dial)}
-	if c.spec.GetUser() == "" {
-		return options, nil
+	if c.spec.GetUser() != "" {
+		options = append(options, kgo.SASL(c))
 	}
-	if c.mechanism("") == nil {
-		return nil, processor.Fatal("kafka: the mechanism %q is none of PLAIN, SCRAM-SHA-256 and SCRAM-SHA-512", c.spec.GetMechanism())
+	client, err := kgo.NewClient(append(options, more...)...)
+	if err != nil {
+		return nil, processor.Fatal("kafka: %v", err)
 	}
-	return append(options, kgo.SASL(c)), nil
+	return client, nil
 }
 
-// probe reports the errors that a client would retry silently for ever: no broker answers,
+// probe reports the errors that a client would retry silently for ever: no broker answers, the login is wrong,
 // or an advertised broker is not allowed.
-func (c cluster) probe(ctx context.Context, options []kgo.Opt) error {
-	client, err := kgo.NewClient(options...)
+func (c cluster) probe(ctx context.Context) error {
+	client, err := c.client()
 	if err != nil {
-		return processor.Fatal("kafka: %v", err)
-	}
-	defer client.Close()
-	ctx, cancel := context.WithTimeout(ctx, patience)
-	defer cancel()
-	if err := client.Ping(ctx); err != nil || c.rules == nil {
 		return err
 	}
-	metadata, err := kadm.NewClient(client).BrokerMetadata(ctx)
+	defer client.Close()
+	for i, seed := range client.SeedBrokers() {
+		if err = c.probeSeed(ctx, seed, withPort(c.spec.GetBrokers()[i])); err == nil || isFailure(err) {
+			break
+		}
+	}
+	return err
+}
+
+func (c cluster) probeSeed(ctx context.Context, seed *kgo.Broker, address string) error {
+	access, err := c.access(address)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	metadata, err := (&kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{}}).RequestWith(ctx, seed)
+	if err != nil {
+		return c.explainLogin(ctx, access, err)
+	}
 	for _, broker := range metadata.Brokers {
-		err = cmp.Or(err, c.check(net.JoinHostPort(broker.Host, strconv.Itoa(int(broker.Port)))))
-	}
-	return err
-}
-
-func (c cluster) check(address string) error {
-	access, err := c.rules.Access(network.Kafka, address)
-	if err == nil && c.spec.GetUser() != "" {
-		_, err = access.Password(c.spec.GetTls())
-	}
-	return err
-}
-
-func (c cluster) dial(ctx context.Context, protocol, address string) (net.Conn, error) {
-	if err := c.check(address); err != nil {
-		return nil, err
-	}
-	if c.spec.GetTls() {
-		return (&tls.Dialer{NetDialer: &net.Dialer{Timeout: patience}}).DialContext(ctx, protocol, address)
-	}
-	return Dial(ctx, protocol, address)
-}
-
-// Name returns the name of the SASL mechanism.
-func (c cluster) Name() string { return cmp.Or(strings.ToUpper(c.spec.GetMechanism()), "PLAIN") }
-
-// Authenticate logs in to one broker with that broker's password.
-func (c cluster) Authenticate(ctx context.Context, address string) (sasl.Session, []byte, error) {
-	access, err := c.rules.Access(network.Kafka, address)
-	if err != nil {
-		return nil, nil, err
-	}
-	password, err := access.Password(c.spec.GetTls())
-	if err != nil {
-		return nil, nil, err
-	}
-	return c.mechanism(password).Authenticate(ctx, address)
-}
-
-// mechanism returns nil if the job names an unknown mechanism.
-func (c cluster) mechanism(password string) sasl.Mechanism {
-	switch user := c.spec.GetUser(); c.Name() {
-	case "PLAIN":
-		return plain.Auth{User: user, Pass: password}.AsMechanism()
-	case "SCRAM-SHA-256":
-		return scram.Auth{User: user, Pass: password}.AsSha256Mechanism()
-	case "SCRAM-SHA-512":
-		return scram.Auth{User: user, Pass: password}.AsSha512Mechanism()
+		if _, err := c.access(net.JoinHostPort(broker.Host, strconv.Itoa(int(broker.Port)))); err != nil {
+			return err
+		}
 	}
 	return nil
+}
+
+// withPort adds Kafka's default port to a broker without one, as the client does.
+func withPort(broker string) string {
+	if _, _, err := net.SplitHostPort(broker); err != nil {
+		return net.JoinHostPort(strings.Trim(broker, "[]"), "9092")
+	}
+	return broker
+}
+
+// access returns what belongs to a broker, if the job may connect and log in there.
+func (c cluster) access(address string) (network.Access, error) {
+	access, err := c.rules.Access(network.Kafka, address)
+	switch {
+	case err != nil || c.spec.GetUser() == "":
+	case c.spec.GetTokenUrl() != "":
+		err = access.CheckToken(c.spec.GetTokenUrl(), c.usesTLS(access))
+	default:
+		_, err = access.Password(c.usesTLS(access))
+	}
+	return access, err
+}
+
+// usesTLS follows the job. If the job doesn't say, no login leaves this machine without TLS.
+func (c cluster) usesTLS(access network.Access) bool {
+	if c.spec.Tls != nil {
+		return c.spec.GetTls()
+	}
+	return access.HasCertificates() || c.spec.GetUser() != "" && !access.IsLocal()
+}
+
+func (c cluster) dial(ctx context.Context, _, address string) (net.Conn, error) {
+	access, err := c.access(address)
+	if err != nil {
+		return nil, err
+	}
+	return dial(ctx, access, c.usesTLS(access))
+}
+
+func dial(ctx context.Context, access network.Access, withTLS bool) (net.Conn, error) {
+	if !withTLS {
+		return Dial(ctx, "tcp", access.Address())
+	}
+	config, err := access.TLS()
+	if err != nil {
+		return nil, err
+	}
+	return (&tls.Dialer{NetDialer: &net.Dialer{Timeout: patience}, Config: config}).DialContext(ctx, "tcp", access.Address())
 }

@@ -48,3 +48,44 @@ func TestBrokersMustBeAllowed(t *testing.T) {
 		}
 	}
 }
+
+// A hostile job combines addresses that are each allowed. None of them gets a connection.
+func TestSecretsStayWithTheirAddresses(t *testing.T) {
+	t.Setenv("SECRET", "hunter2")
+	rules, err := network.Parse([]string{
+		"*", "ours:1?token_url=https://login/ours", "login:443=SECRET", "theirs:1?token_url=https://other/token", "other:443=SECRET", "scram:1=SECRET",
+		"plain:1?token_url=http://plain/token", "plain:80=SECRET",
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	const noTokens = "sends no tokens"
+	for name, c := range map[string]struct {
+		broker, tokenURL string
+		tls              *bool
+		want             string
+	}{
+		"another broker":           {"theirs:1", "https://login/ours", nil, noTokens},
+		"any broker":               {"evil:1", "https://login/ours", nil, noTokens},
+		"a broker with a password": {"scram:1", "https://login/ours", nil, noTokens},
+		"another endpoint":         {"ours:1", "https://other/token", nil, noTokens},
+		"another tenant":           {"ours:1", "https://login/evil", nil, noTokens},
+		"the endpoint without TLS": {"ours:1", "http://login:443/ours", nil, noTokens},
+		"a token without TLS":      {"ours:1", "https://login/ours", new(false), "only with TLS"},
+		"a password without TLS":   {"scram:1", "", new(false), "only with TLS"},
+		"the secret as a password": {"ours:1", "", nil, "no password"},
+		"the endpoint as a broker": {"login:443", "", nil, "no password"},
+	} {
+		_, err := Connect(t.Context(), rules, &pb.Kafka{Brokers: []string{c.broker}, User: "me", TokenUrl: c.tokenURL, Tls: c.tls})
+		if !isFailure(err) || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%s: got %v, want %q", name, err, c.want)
+		}
+	}
+	if _, err := rules.Token(t.Context(), network.Grant{URL: "http://plain/token"}); !isFailure(err) || !strings.Contains(err.Error(), "only with TLS") {
+		t.Errorf("a secret without TLS: %v", err)
+	}
+	own := cluster{spec: &pb.Kafka{User: "me"}}
+	if access, _ := own.access("kafka:9092"); !own.usesTLS(access) {
+		t.Error("a login goes to another machine without TLS")
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strconv"
 	"time"
 	"unicode/utf8"
@@ -14,14 +15,16 @@ import (
 	"github.com/millrace/millrace/internal/engine/reader"
 )
 
-// Value returns the text of a message's record. Transaction markers and tombstones are no records, and neither
-// are empty messages of CSV or JSON.
-func Value(m *kgo.Record, as reader.Format) (text []byte, isRecord bool) {
-	if m.Attrs.IsControl() || m.Value == nil {
+// Value returns the text of a message's record. Transaction markers are no records, and neither are empty messages of
+// CSV or JSON. A tombstone is an empty record if the envelope has the column that tells it from others.
+func Value(m *kgo.Record, as reader.Format, envelope []string) (text []byte, isRecord bool) {
+	switch {
+	case m.Attrs.IsControl(), m.Value == nil && !slices.Contains(envelope, format.KafkaTombstone):
 		return nil, false
-	}
-	if as == reader.Lines {
+	case as == reader.Lines:
 		return m.Value, true
+	case as == reader.JSON && m.Value == nil:
+		return []byte("{}"), true
 	}
 	text = bytes.Trim(m.Value, "\r\n")
 	if as == reader.JSON && bytes.IndexByte(text, '\n') >= 0 && json.Valid(text) {
@@ -52,6 +55,8 @@ func AppendEnvelope(to []byte, m *kgo.Record, columns []string) []byte {
 			to = strconv.AppendInt(to, m.Offset, 10)
 		case format.KafkaHeaders:
 			to = appendHeaders(to, m.Headers)
+		case format.KafkaTombstone:
+			to = strconv.AppendBool(to, m.Value == nil)
 		}
 	}
 	return append(to, '}')

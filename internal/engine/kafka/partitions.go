@@ -116,12 +116,11 @@ func describe(ctx context.Context, client *kgo.Client, names ...string) (map[str
 	}
 	topics := map[string]kmsg.MetadataResponseTopic{}
 	for _, topic := range answer.Topics {
+		name := *cmp.Or(topic.Topic, new(""))
 		if err := kerr.ErrorForCode(topic.ErrorCode); err != nil {
-			return nil, err
+			return nil, DeniedReading(err, name)
 		}
-		if topic.Topic != nil {
-			topics[*topic.Topic] = topic
-		}
+		topics[name] = topic
 	}
 	return topics, nil
 }

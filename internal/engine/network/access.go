@@ -25,6 +25,9 @@ type Access struct {
 	variables     string // the prefix of the environment variables that set the fields; empty on a worker
 }
 
+// Address returns the HOST:PORT, or the path of the Unix socket.
+func (a Access) Address() string { return a.address }
+
 // HasPassword reports whether the address has a password.
 func (a Access) HasPassword() bool { return a.password != "" }
 
@@ -67,9 +70,9 @@ func (a Access) checkEncrypted(withTLS bool) error {
 // PasswordRemedy says how to give the address its password.
 func (a Access) PasswordRemedy() string {
 	if a.variables != "" {
-		return "set " + a.variables + "PASSWORD"
+		return "it comes from " + a.variables + "PASSWORD"
 	}
-	return "the worker needs --allow-connect " + a.address + "=VARIABLE"
+	return "a worker takes it from --allow-connect " + a.address + "=VARIABLE"
 }
 
 // FilesRemedy says how to give the address some of the files cert, key and ca.

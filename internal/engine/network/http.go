@@ -76,10 +76,12 @@ func (c *Client) clientFor(access Access) (*http.Client, error) {
 	c.clients[access.address] = &http.Client{
 		Timeout:       c.timeout,
 		Transport:     &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: config, IdleConnTimeout: time.Minute},
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+		CheckRedirect: stayHere,
 	}
 	return c.clients[access.address], nil
 }
+
+func stayHere(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 
 // CloseIdleConnections closes the connections that no request uses.
 func (c *Client) CloseIdleConnections() {

@@ -115,7 +115,7 @@ func isHostPort(address string) bool {
 // byte by byte, before any name is resolved: a client may control what its own names resolve to.
 func (r *Rules) Access(service Service, address string) (Access, error) {
 	if r == nil {
-		return ownAccess(service, address), nil
+		return ownAccess(service, address)
 	}
 	a, named := r.allowed[address]
 	if _, all := r.allowed[anyAddress]; !named && (!all || isSocket(address)) {
@@ -128,11 +128,33 @@ func (r *Rules) Access(service Service, address string) (Access, error) {
 	return a, nil
 }
 
-// ownAccess reads a service's environment variables.
-func ownAccess(service Service, address string) Access {
+// ownAccess reads a service's environment variables. A job with two servers of one kind needs a secret for each, so a
+// worker's rule in MILLRACE_ALLOW_CONNECT comes first.
+func ownAccess(service Service, address string) (Access, error) {
+	var entries []string
+	if list := os.Getenv("MILLRACE_ALLOW_CONNECT"); strings.Contains(list, address) {
+		entries = strings.Split(list, ",")
+	}
+	r, err := Parse(entries)
+	if err != nil {
+		return Access{}, processor.Fatal("MILLRACE_ALLOW_CONNECT: %v", err)
+	}
+	if _, named := r.allowed[address]; named {
+		return r.Access(service, address)
+	}
 	prefix := "MILLRACE_" + string(service) + "_"
 	return Access{
 		address: address, variables: prefix, cleartext: true,
 		password: os.Getenv(prefix + "PASSWORD"), cert: os.Getenv(prefix + "CERT"), key: os.Getenv(prefix + "KEY"), ca: os.Getenv(prefix + "CA"),
+	}, nil
+}
+
+// Variables returns the names of the services' environment variables, after MILLRACE_. PostgreSQL has its own.
+func Variables() (names []string) {
+	for _, service := range []Service{Kafka, OAuth, Registry, Webhook} {
+		for _, part := range []string{"PASSWORD", "CERT", "KEY", "CA"} {
+			names = append(names, string(service)+"_"+part)
+		}
 	}
+	return names
 }

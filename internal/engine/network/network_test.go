@@ -30,7 +30,8 @@ func TestRules(t *testing.T) {
 			t.Errorf("%+v: %v, password %q", c, err, a.password)
 		}
 	}
-	for _, entry := range []string{"db", "db:0", ":1", "*:1", "*=SECRET", "db:1=", "db:1=hunter2"} {
+	for _, entry := range []string{"db", "db:0", ":1", "*:1", "*=SECRET", "db:1=", "db:1=hunter2", "*?tls=false", "db:1?password=hunter2", "db:1?ca=/missing",
+		"db:1?key=/missing", "db:1?token_url=https://login/", "db:1?token_url=login"} {
 		if _, err := Parse([]string{entry}); err == nil || strings.Contains(err.Error(), "hunter2") {
 			t.Errorf("%s: %v", entry, err)
 		}

@@ -118,7 +118,8 @@ func formOf(to *pb.Sink) *pb.Sink {
 	case to.GetFiles() != nil:
 		return &pb.Sink{Files: &pb.FileSink{Name: to.GetFiles().GetName()}}
 	case to.GetPostgres() != nil:
-		return &pb.Sink{Postgres: &pb.PostgresSink{Key: jobspec.ResolvePostgres(to.GetPostgres()).GetKey()}}
+		table := jobspec.ResolvePostgres(to.GetPostgres())
+		return &pb.Sink{Postgres: &pb.PostgresSink{Key: table.GetKey(), Delete: table.GetDelete()}}
 	case to.GetKafka() != nil:
 		return &pb.Sink{Kafka: &pb.Kafka{Key: to.GetKafka().GetKey()}, Format: to.GetFormat()}
 	case to.GetWebhook() != nil:

@@ -120,6 +120,9 @@ func (p *planner) useSample(ctx context.Context, path string, rename func(string
 	if of.GetKafka() == nil || of.GetHivePartitioning() { // messages have no folders, so their values would be NULL
 		p.followedFiles = files
 	}
+	if len(p.followedFiles) == 0 { // the folders above the sample must give no columns
+		p.spec.Source.HivePartitioning = new(false)
+	}
 	tell := p.source.Note
 	p.source = source.Options{Threads: p.deps.Threads, Note: func(n *pb.Note) {
 		note.Rename(rename, n)

@@ -334,7 +334,9 @@ func (p *planner) virtual() []*workpb.Column {
 		return format.LineColumns()[1:2]
 	}
 	if p.topics {
-		return slices.Concat(format.LineColumns()[1:], format.EnvelopeColumns())
+		return slices.DeleteFunc(slices.Concat(format.LineColumns()[1:], format.EnvelopeColumns()), func(c *workpb.Column) bool {
+			return c.GetName() == format.KafkaTombstone && p.plan.GetFormat() == pb.Format_FORMAT_CSV // CSV has no empty record
+		})
 	}
 	return format.LineColumns()[1:]
 }

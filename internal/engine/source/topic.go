@@ -130,7 +130,7 @@ func TextOf(src *pb.Source, d *reader.Dialect, messages []*kgo.Record, envelope 
 				return got, err
 			}
 		}
-		value, isRecord := kafka.Value(m, d.Format)
+		value, isRecord := kafka.Value(m, d.Format, envelope)
 		if !isRecord {
 			continue
 		}

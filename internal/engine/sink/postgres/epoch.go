@@ -21,6 +21,9 @@ type epochs struct {
 	described   bool     // the marker knows that the table has rows
 	existing    []column // of the table; nil before the first write
 	refusesNull bool     // see refusesNullKeys
+
+	temporary string // the table that keyed rows last passed through; see useTemporary
+	hasRows   bool   // the open transaction may have put rows there
 }
 
 // Last returns the last mark.
@@ -57,13 +60,30 @@ func (t *Table) Fence(ctx context.Context) ([]byte, error) {
 	if _, err := t.conn.Exec(ctx, table); err != nil && !hasCode(err, "23505", "42P07") { // another job may create it at the same time
 		return nil, describe("make the table millrace_progress", err)
 	}
-	t.owner = rand.Text()
-	_, err := t.conn.Exec(ctx, `INSERT INTO millrace_progress VALUES ($1, $2, '', now())
-		ON CONFLICT (job) DO UPDATE SET owner = excluded.owner`, t.job, t.owner)
-	if err != nil {
+	if err := t.takeOver(ctx); err != nil {
 		return nil, describe("begin to write to PostgreSQL", err)
 	}
 	return t.readMark(ctx)
+}
+
+// takeOver makes this the job's only writer. An earlier writer's commit locks the job's row. It gets a moment to
+// finish, and then its connection is ended, because no timeout frees the row of a worker that froze within a COPY.
+func (t *Table) takeOver(ctx context.Context) error {
+	const lockTimedOut = "55P03"
+	t.owner = rand.Text()
+	for {
+		err := pgx.BeginTxFunc(ctx, t.conn, pgx.TxOptions{BeginQuery: "BEGIN; SET LOCAL lock_timeout = '1s'; " + endIfFrozen}, func(tx pgx.Tx) error {
+			_, err := tx.Exec(ctx, `INSERT INTO millrace_progress VALUES ($1, $2, '', now())
+				ON CONFLICT (job) DO UPDATE SET owner = excluded.owner`, t.job, t.owner)
+			return err
+		})
+		if !hasCode(err, lockTimedOut) {
+			return err
+		}
+		// If the user lacks the right to do this, the loop waits.
+		_, _ = t.conn.Exec(ctx, `SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+			WHERE backend_xid = (SELECT xmax FROM millrace_progress WHERE job = $1)`, t.job)
+	}
 }
 
 // Commit writes the rows of an epoch and its mark in one transaction.
@@ -72,7 +92,7 @@ func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 		return processor.Fatal(needsColumns)
 	}
 	// A deferred constraint would fail the commit, when the row can't be set aside any more.
-	tx, err := t.conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: "BEGIN; SET CONSTRAINTS ALL IMMEDIATE"})
+	tx, err := t.conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: "BEGIN; SET CONSTRAINTS ALL IMMEDIATE; " + endIfFrozen})
 	if err != nil {
 		return describe("write to PostgreSQL", err)
 	}
@@ -91,6 +111,7 @@ func (t *Table) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 			return describe("write to PostgreSQL", err)
 		}
 	}
+	t.hasRows = false
 	if err := t.write(ctx, r.Records, r.Note); err != nil {
 		return t.describe(err)
 	}

@@ -1,7 +1,9 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"slices"
@@ -78,15 +80,10 @@ func (c *copier) run(ctx context.Context, note func(*pb.Note)) (err error) {
 		return err
 	}
 	if d := c.rows.destination; len(d.key) > 0 {
-		c.into = "pg_temp.millrace_rows"
-		c.afterSQL = fmt.Sprintf("%s; TRUNCATE %s; %s", c.merge(c.into, d, "ctid DESC"), c.into, c.afterSQL)
-		err = c.exec(ctx, "DROP TABLE IF EXISTS %s; CREATE TEMP TABLE %[1]s ON COMMIT DROP AS SELECT %s FROM %s LIMIT 0", c.into, nameList(d.columns), c.table())
-		if err == nil && c.refusesNull {
-			err = c.exec(ctx, "ALTER TABLE %s %s", c.into, d.addKeyNotNull())
-		}
-		if err != nil {
+		if err := c.useTemporary(ctx, d); err != nil {
 			return err
 		}
+		c.into, c.afterSQL = c.temporary, c.merge(c.temporary, d, "ctid DESC")+"; "+c.afterSQL
 	}
 	for _, batch := range c.batches {
 		add := c.rows.adder(batch)
@@ -97,9 +94,31 @@ func (c *copier) run(ctx context.Context, note func(*pb.Note)) (err error) {
 	return c.insert(ctx, 0, c.rows.count())
 }
 
+// useTemporary sets the temporary table for some columns. The table lasts as long as the connection, because one for
+// each commit would bloat the catalog. Behind a pooler each commit may get another connection, so each looks for it.
+func (t *Table) useTemporary(ctx context.Context, d destination) error {
+	name := fmt.Sprintf("pg_temp.millrace_rows_%.8x", sha256.Sum256(fmt.Append(nil, t.table(), d, t.refusesNull)))
+	earlier := t.temporary
+	t.temporary = name
+	if exists, err := t.finds(ctx, "WHERE to_regclass($1) IS NOT NULL", name); err != nil || exists {
+		return err
+	}
+	err := t.exec(ctx, "DROP TABLE IF EXISTS %s; CREATE TEMP TABLE %s ON COMMIT DELETE ROWS AS SELECT %s, false AS %s FROM %s LIMIT 0",
+		cmp.Or(earlier, name), name, nameList(d.stored()), deleteFlag.Name, t.table())
+	if err == nil && t.refusesNull {
+		err = t.exec(ctx, "ALTER TABLE %s %s", name, d.addKeyNotNull())
+	}
+	return err
+}
+
 // insert writes the rows [from, to). It finds refused rows by bisection and sets them aside.
 func (c *copier) insert(ctx context.Context, from, to int) error {
-	err := c.exec(ctx, "SAVEPOINT part")
+	begin := "SAVEPOINT part"
+	if c.hasRows { // in an empty table, the rows lie in their order
+		begin = "TRUNCATE " + c.into + "; " + begin
+	}
+	c.hasRows = c.into == c.temporary
+	err := c.exec(ctx, "%s", begin)
 	if err == nil {
 		err = c.rows.copy(ctx, c.into, "", from, to)
 	}

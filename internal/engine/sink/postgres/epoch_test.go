@@ -1,16 +1,19 @@
 package postgres
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgproto3"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
@@ -32,6 +35,7 @@ func TestPostgres(t *testing.T) {
 		"races_of_jobs": racesOfJobs, "refused_commits": refusedCommits, "null_keys": nullKeys, "private_staging": privateStaging, "encoding": otherEncoding,
 		"hostile_names": hostileNames, "conversions": conversions, "spellings": spellings, "restart": restart, "repairs": repairs,
 		"changed_tables": changedTables, "stopped_bookmarks": stoppedBookmarks,
+		"deletes": deletes, "wrong_deletes": wrongDeletes, "frozen_keeper": frozenKeeper, "steady_catalog": steadyCatalog,
 	} {
 		t.Run(name, func(t *testing.T) {
 			to := tableOf(&pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, name)
@@ -141,5 +145,33 @@ func nestedValues(t *testing.T, to *Table) {
 	const query = `SELECT max(list->>0), max((struct->>'a')::int), max(length(bytes)), count(*) FILTER (WHERE list IS NULL AND struct IS NULL AND bytes IS NULL) FROM t`
 	if err := to.conn.QueryRow(t.Context(), query).Scan(&quote, &a, &bytes, &empty); err != nil || quote != `a'b"` || a != 1 || bytes != 2 || empty != 1 {
 		t.Errorf("%q, %d, %d bytes, %d rows of nulls, %v", quote, a, bytes, empty, err)
+	}
+}
+
+// No timeout ends a COPY whose client has frozen.
+func frozenKeeper(t *testing.T, old *Table) {
+	check(t, old.Commit(t.Context(), texts("a"), []byte("1")))
+	check(t, old.exec(t.Context(), "BEGIN; UPDATE millrace_progress SET mark = '2' WHERE job = '%s'", old.job))
+	wire := old.conn.PgConn().Frontend()
+	wire.Send(&pgproto3.Query{String: "COPY t FROM STDIN"})
+	check(t, wire.Flush())
+	next := tableOf(old.to, old.job)
+	defer next.Close()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	if mark, err := next.Fence(ctx); err != nil || string(mark) != "1" {
+		t.Fatalf("the successor gets the mark %q: %v", mark, err)
+	}
+	check(t, next.Commit(t.Context(), texts("b"), []byte("2")))
+}
+
+func steadyCatalog(t *testing.T, to *Table) {
+	to.to.Key = []string{"v"}
+	versions := func(value string) string {
+		check(t, to.Commit(t.Context(), texts(value), nil))
+		return fmt.Sprint(query(t, to, "SELECT concat(oid, '/', xmin) FROM pg_class WHERE relnamespace = pg_my_temp_schema() ORDER BY 1"))
+	}
+	if first, second := versions("a"), versions("b"); first != second || first == "[]" {
+		t.Errorf("a commit has changed the temporary tables from %s to %s", first, second)
 	}
 }

@@ -77,7 +77,7 @@ func (s *session) beside(name string) string {
 
 // destination says where a result's columns go.
 type destination struct {
-	columns []column // the table's column for each of the result's
+	columns []column // the table's column for each of the result's, or deleteFlag
 	key     []column
 }
 
@@ -87,7 +87,15 @@ func (s *session) destinationOf(result, table []column) (d destination, err erro
 		table = result
 	}
 	names := namesOf(table)
-	for _, c := range result {
+	flagAt, err := s.flagIn(result)
+	if err != nil {
+		return d, err
+	}
+	for i, c := range result {
+		if i == flagAt {
+			d.columns = append(d.columns, deleteFlag)
+			continue
+		}
 		if err := checkName(c.Name, "rename the column with AS"); err != nil {
 			return d, err
 		}

@@ -38,10 +38,12 @@ func (s *session) exec(ctx context.Context, statements string, args ...any) erro
 	return err
 }
 
-// locked runs a function in a transaction that holds the lock of a name. The server ends the transaction if this
-// worker freezes.
+// endIfFrozen lets the server end a transaction, and so free its locks, if this worker freezes between two statements.
+const endIfFrozen = "SET LOCAL idle_in_transaction_session_timeout = '30s'"
+
+// locked runs a function in a transaction that holds the lock of a name.
 func (s *session) locked(ctx context.Context, name string, do func() error) error {
-	const begin = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '30s'"
+	const begin = "BEGIN ISOLATION LEVEL READ COMMITTED; " + endIfFrozen
 	return pgx.BeginTxFunc(ctx, s.conn, pgx.TxOptions{BeginQuery: begin}, func(pgx.Tx) error {
 		if err := s.lock(ctx, name); err != nil {
 			return err
@@ -56,7 +58,7 @@ func (s *session) lock(ctx context.Context, name string) error {
 	return err
 }
 
-// finds reports whether a query has a row. The query begins with FROM.
+// finds reports whether a query has a row. The query begins with FROM or WHERE.
 func (s *session) finds(ctx context.Context, query string, args ...any) (found bool, err error) {
 	err = s.conn.QueryRow(ctx, "SELECT EXISTS (SELECT "+query+")", args...).Scan(&found)
 	return found, err
@@ -85,26 +87,31 @@ func (s *session) columns(ctx context.Context, table string) ([]column, error) {
 
 // merge returns the statement that upserts each key's first row in the given order. It sorts by key, so that
 // concurrent jobs don't deadlock. A row with only key columns is rewritten too, so that an earlier job's retry no
-// longer takes it for its own: see receipt.
+// longer takes it for its own: see receipt. Any deletes come before it, in statements of their own.
 func (s *session) merge(from string, d destination, order string) string {
 	var set []string
-	for _, c := range d.columns {
+	for _, c := range d.stored() {
 		if !slices.Contains(d.key, c) || d.hasOnlyKey() {
 			set = append(set, quote(c.Name)+" = excluded."+quote(c.Name))
 		}
 	}
-	return fmt.Sprintf("INSERT INTO %[1]s (%[2]s) SELECT DISTINCT ON (%[3]s) %[2]s FROM %[4]s ORDER BY %[3]s, %[5]s ON CONFLICT (%[3]s) DO UPDATE SET %[6]s",
-		s.table(), nameList(d.columns), nameList(d.key), from, order, strings.Join(set, ", "))
+	deletes, rows := "", fmt.Sprintf("SELECT DISTINCT ON (%[1]s) %[2]s FROM %[3]s ORDER BY %[1]s, %[4]s", nameList(d.key), nameList(d.columns), from, order)
+	if d.deletes() {
+		deletes = s.deleteMarked(from, d) + "; "
+		rows = fmt.Sprintf("SELECT %s FROM (%s) newest WHERE %s IS NOT TRUE", nameList(d.stored()), rows, deleteFlag.Name)
+	}
+	return fmt.Sprintf("%sINSERT INTO %s (%s) %s ON CONFLICT (%s) DO UPDATE SET %s",
+		deletes, s.table(), nameList(d.stored()), rows, nameList(d.key), strings.Join(set, ", "))
 }
 
 func (d destination) hasOnlyKey() bool {
-	return !slices.ContainsFunc(d.columns, func(c column) bool { return !slices.Contains(d.key, c) })
+	return !slices.ContainsFunc(d.stored(), func(c column) bool { return !slices.Contains(d.key, c) })
 }
 
 // create creates the output table if it is missing.
 func (s *session) create(ctx context.Context, d destination) error {
 	var parts []string
-	for _, c := range d.columns {
+	for _, c := range d.stored() {
 		parts = append(parts, c.definition())
 	}
 	if len(d.key) > 0 {

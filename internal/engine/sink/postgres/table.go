@@ -129,6 +129,8 @@ func (t *Table) check(ctx context.Context, s *session, existing []column) error 
 	switch err := s.checkIndex(ctx, existing); {
 	case err != nil:
 		return err
+	case t.repair != workpb.Repair_REPAIR_UNSPECIFIED && t.to.GetDelete() != "":
+		return processor.Fatal("a retry could undo later changes and deletes in the table %s: run all changes again as a new job", t.to.GetTable())
 	case t.repair == workpb.Repair_REPAIR_REPLACE:
 		return t.checkReplace(ctx, s)
 	case t.repair == workpb.Repair_REPAIR_ADD:
@@ -223,7 +225,7 @@ func (t *Table) stagedColumns(ctx context.Context, s *session) ([]column, error)
 // checkUnchanged fails unless the table still has the staged columns. Other types could change their values.
 func (t *Table) checkUnchanged(staged, existing []column) error {
 	for _, c := range staged {
-		if len(existing) > 0 && !slices.Contains(existing, c) {
+		if len(existing) > 0 && c != deleteFlag && !slices.Contains(existing, c) {
 			return processor.InputGone("the table %s has changed while the job ran, and has no column %s: run the job again", t.to.GetTable(), c.definition())
 		}
 	}

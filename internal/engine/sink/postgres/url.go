@@ -36,32 +36,41 @@ func configOf(rules *network.Rules, text string) (*pgx.ConnConfig, error) {
 	if cmp.Or(badQuery, err) != nil {
 		return nil, processor.Fatal("%s; a worker accepts only the parameters %s", badURL, strings.Join(urlParameters, ", "))
 	}
-	granted, err := checkHosts(rules, config)
-	if err != nil {
-		return nil, err
-	}
-	config.Password = granted
-	if granted == "" { // The worker's client certificate is a credential too.
-		config.SSLCertMode = "disable"
-	}
 	maps.DeleteFunc(config.RuntimeParams, func(name, _ string) bool { return !query.Has(name) })
-	return config, nil
+	return config, applyRules(rules, config)
 }
 
-// checkHosts checks every host that the driver may try, and returns their common password.
-func checkHosts(rules *network.Rules, config *pgx.ConnConfig) (password string, err error) {
-	_, first := pgconn.NetworkAddress(config.Host, config.Port)
-	for i, host := range append([]*pgconn.FallbackConfig{{Host: config.Host, Port: config.Port}}, config.Fallbacks...) {
-		_, address := pgconn.NetworkAddress(host.Host, host.Port)
+// applyRules checks every host that the driver may try, and gives them their common password and their certificates.
+// It drops the tries that would send the password without TLS, unless the operator allows them.
+func applyRules(rules *network.Rules, config *pgx.ConnConfig) error {
+	var first network.Access
+	var tries []*pgconn.FallbackConfig
+	var refusal error
+	for i, try := range append([]*pgconn.FallbackConfig{{Host: config.Host, Port: config.Port, TLSConfig: config.TLSConfig}}, config.Fallbacks...) {
+		_, address := pgconn.NetworkAddress(try.Host, try.Port)
 		access, err := rules.Access(network.Postgres, address)
+		if err == nil && try.TLSConfig != nil && access.HasCertificates() {
+			try.TLSConfig, err = access.TLS()
+		}
 		if err != nil {
-			return "", err
+			return err
 		}
-		own, _ := access.Password(true)
-		if i > 0 && own != password {
-			return "", processor.Unable("sink.postgres.url names %s and %s, which have different passwords on this worker (--allow-connect)", first, address)
+		password, _ := access.Password(true)
+		if i == 0 {
+			first, config.Password = access, password
+		} else if password != config.Password {
+			return processor.Unable("sink.postgres.url names %s and %s, which have different passwords on this worker (--allow-connect)", first.Address(), address)
 		}
-		password = own
+		if _, refusal = access.Password(try.TLSConfig != nil); refusal == nil || password == "" {
+			tries = append(tries, try)
+		}
 	}
-	return password, nil
+	if len(tries) == 0 {
+		return refusal
+	}
+	if !first.HasPassword() && !first.HasCertificates() { // The certificate in PGSSLCERT is a credential too.
+		config.SSLCertMode = "disable"
+	}
+	config.Host, config.Port, config.TLSConfig, config.Fallbacks = tries[0].Host, tries[0].Port, tries[0].TLSConfig, tries[1:]
+	return nil
 }

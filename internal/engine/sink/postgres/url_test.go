@@ -40,6 +40,7 @@ func TestPostgresPasswordsBelongToAddresses(t *testing.T) {
 	refused := map[string]string{
 		"evil:5432": "--allow-connect evil:5432", "db:5432,evil:1": "--allow-connect evil:1", "db:5432?port=1": "--allow-connect db:1",
 		"db:5432?host=/tmp": "--allow-connect /tmp/.s.PGSQL.5432", "db:5432,open:5432": "different passwords",
+		"db:5432?sslmode=disable": "only with TLS",
 	}
 	for _, name := range []string{"service", "servicefile", "passfile", "p%61ssfile", "sslkey", "sslcert", "sslrootcert", "options"} {
 		refused["db:5432/x?"+name+"="+passfile] = "only the parameters"
@@ -51,5 +52,21 @@ func TestPostgresPasswordsBelongToAddresses(t *testing.T) {
 	}
 	if config, err := configOf(nil, "postgres://me@anywhere/x"); err != nil || config.Password != "from-environment" {
 		t.Errorf("the user's own process ignores PGPASSWORD: %v", err)
+	}
+}
+
+func TestPasswordsCrossTheNetworkOnlyWithTLS(t *testing.T) {
+	t.Setenv("DB", "granted")
+	for rule, mayBePlain := range map[string]bool{"db:5432=DB": false, "db:5432=DB?tls=false": true, "db:5432": true, "127.0.0.1:5432=DB": true} {
+		rules, err := network.Parse([]string{rule})
+		check(t, err)
+		host, _, _ := strings.Cut(rule, ":")
+		for _, mode := range []string{"prefer", "allow"} {
+			config, err := configOf(rules, "postgres://me@"+host+":5432/x?sslmode="+mode)
+			check(t, err)
+			if got := config.TLSConfig == nil || len(config.Fallbacks) > 0; got != mayBePlain {
+				t.Errorf("%s, sslmode=%s: a try without TLS: %v", rule, mode, got)
+			}
+		}
 	}
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -115,10 +116,7 @@ func (k *Kafka) EpochRecords() int64 { return epochRecords }
 // Fence aborts the transactions of the job's earlier writers, and only then reads the last mark, since
 // one of theirs could still commit.
 func (k *Kafka) Fence(ctx context.Context) ([]byte, error) {
-	if err := k.nameMark(ctx, true); err != nil {
-		return nil, err
-	}
-	if err := k.readLimit(ctx); err != nil {
+	if err := k.prepare(ctx); err != nil {
 		return nil, err
 	}
 	for i := range k.clients {
@@ -130,22 +128,33 @@ func (k *Kafka) Fence(ctx context.Context) ([]byte, error) {
 		}
 		k.clients[i] = client
 		if _, _, err := client.ProducerID(ctx); err != nil {
-			return nil, fmt.Errorf("begin to write to Kafka: %w", err)
+			return nil, fmt.Errorf("begin to write to Kafka: %w", kafka.Denied(err, "Write on the transactional IDs with the prefix millrace-"))
 		}
-	}
-	if err := createMarks(ctx, kadm.NewClient(k.clients[0])); err != nil {
-		return nil, fmt.Errorf("make the topic %s: %w", marks, err)
 	}
 	return k.last(ctx, math.MaxInt64)
 }
 
-// readLimit finds the largest batch that the topic accepts.
-func (k *Kafka) readLimit(ctx context.Context) error {
+// prepare makes sure that the topic and that of the marks exist.
+func (k *Kafka) prepare(ctx context.Context) error {
+	if err := k.checkTopic(); err != nil {
+		return err
+	}
 	client, err := kafka.Connect(ctx, k.Network, k.To)
 	if err != nil {
 		return err
 	}
 	defer client.Close()
+	if err := k.findTopic(ctx, client, true); errors.Is(err, kerr.UnknownTopicOrPartition) {
+		return processor.Fatal("the brokers have no topic %s, and don't create it: check its name, or create it", k.To.GetTopics()[0])
+	} else if err != nil {
+		return err
+	}
+	k.readLimit(ctx, client)
+	return createMarks(ctx, client)
+}
+
+// readLimit finds the largest batch that the topic accepts.
+func (k *Kafka) readLimit(ctx context.Context, client *kgo.Client) {
 	k.limit = defaultBatchBytes
 	topics, _ := kadm.NewClient(client).DescribeTopicConfigs(ctx, k.To.GetTopics()[0]) // the user may lack the right
 	for _, topic := range topics {
@@ -155,7 +164,6 @@ func (k *Kafka) readLimit(ctx context.Context) error {
 			}
 		}
 	}
-	return nil
 }
 
 func (k *Kafka) batchBytes(topic string) int32 {
@@ -200,7 +208,7 @@ func (k *Kafka) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 	if err := client.BeginTransaction(); err != nil {
 		return fmt.Errorf("write to Kafka: %w", err)
 	}
-	err = client.ProduceSync(ctx, messages...).FirstErr()
+	err = firstError(client.ProduceSync(ctx, messages...))
 	if err == nil {
 		err = client.EndTransaction(ctx, kgo.TryCommit)
 	} else {
@@ -211,6 +219,21 @@ func (k *Kafka) Commit(ctx context.Context, r *sink.Results, mark []byte) error 
 	}
 	k.base = base
 	return nil
+}
+
+// firstError returns the error of a transaction's messages. It names all topics that were denied, because older
+// brokers deny them together.
+func firstError(results kgo.ProduceResults) error {
+	var denied []string
+	for _, r := range results {
+		if errors.Is(r.Err, kerr.TopicAuthorizationFailed) && !slices.Contains(denied, r.Record.Topic) {
+			denied = append(denied, r.Record.Topic)
+		}
+	}
+	if len(denied) > 0 {
+		return kafka.Denied(kerr.TopicAuthorizationFailed, "Write on the topic "+strings.Join(denied, " and on "))
+	}
+	return results.FirstErr()
 }
 
 // limitTransaction returns the context for one transaction. It outlasts ctx by stopTime, because an open transaction

@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/millrace/millrace/internal/engine/kafka"
+	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
@@ -21,18 +22,29 @@ import (
 // is cut into chunks with the keys JOB/0, JOB/1 and so on, which the head's headers list.
 const marks = "millrace-progress"
 
-// createMarks creates the topic, unless it exists. Each start reads all of it, and Kafka compacts only closed segments,
-// so it asks for small ones. Some hosted services refuse that.
-func createMarks(ctx context.Context, admin *kadm.Client) (err error) {
+// marksRights are the rights that a writer needs on the marks.
+const marksRights = "Read and Write on the topic " + marks
+
+// createMarks creates the topic, unless it exists. It looks first, because few users may create topics. Each start
+// reads all of the topic, and Kafka compacts only closed segments, so it asks for small ones. Some hosted services
+// refuse that.
+func createMarks(ctx context.Context, client *kgo.Client) error {
+	_, err := idOf(ctx, client, marks, false)
+	if !errors.Is(err, kerr.UnknownTopicOrPartition) {
+		return kafka.Denied(err, marksRights)
+	}
 	for _, config := range []map[string]*string{
 		{"cleanup.policy": new("compact"), "segment.bytes": new("16777216"), "delete.retention.ms": new("3600000")},
 		{"cleanup.policy": new("compact")},
 	} {
-		if _, err = admin.CreateTopic(ctx, 1, -1, config, marks); err == nil || errors.Is(err, kerr.TopicAlreadyExists) {
+		if _, err = kadm.NewClient(client).CreateTopic(ctx, 1, -1, config, marks); err == nil || errors.Is(err, kerr.TopicAlreadyExists) {
 			return nil
 		}
 	}
-	return err
+	if errors.Is(err, kerr.TopicAuthorizationFailed) || errors.Is(err, kerr.PolicyViolation) {
+		return processor.Fatal("the topic %s is missing, and the user may not create it: ask Kafka's administrator to create it with cleanup.policy=compact", marks)
+	}
+	return fmt.Errorf("make the topic %s: %w", marks, err)
 }
 
 // partitioner sends marks to partition 0, since an operator may have created their topic with several.
@@ -88,7 +100,7 @@ func (k *Kafka) last(ctx context.Context, patience time.Duration) ([]byte, error
 		err = errors.New("a part of the job's progress is missing")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("read the topic %s: %w", marks, err)
+		return nil, fmt.Errorf("read the topic %s: %w", marks, kafka.Denied(err, marksRights))
 	}
 	return sink.JoinMark(head, slices.Concat(base...)), nil
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"github.com/millrace/millrace/internal/engine/kafka"
@@ -23,7 +24,12 @@ func (k *Kafka) Markers(ctx context.Context) (sink.Markers, error) {
 	if err := k.Check(ctx); err != nil {
 		return sink.Markers{}, err
 	}
-	if err := k.nameMark(ctx, false); errors.Is(err, kerr.UnknownTopicOrPartition) {
+	client, err := kafka.Connect(ctx, k.Network, k.To)
+	if err != nil {
+		return sink.Markers{}, err
+	}
+	defer client.Close()
+	if err := k.findTopic(ctx, client, false); errors.Is(err, kerr.UnknownTopicOrPartition) {
 		return sink.Markers{}, nil
 	} else if err != nil {
 		return sink.Markers{}, err
@@ -35,29 +41,17 @@ func (k *Kafka) Markers(ctx context.Context) (sink.Markers, error) {
 	return sink.MarkersInMark(mark)
 }
 
-// nameMark sets Job for the sends of a bookmark. The name has the topic's ID, so a topic that is made again has no mark.
-func (k *Kafka) nameMark(ctx context.Context, create bool) error {
-	if k.Bookmark == "" {
-		return nil
-	}
-	client, err := kafka.Connect(ctx, k.Network, k.To)
-	if err != nil {
-		return err
-	}
-	defer client.Close()
+// findTopic fails if the topic is missing. It sets Job for the sends of a bookmark. That name has the topic's ID, so a
+// topic that is made again has no mark.
+func (k *Kafka) findTopic(ctx context.Context, client *kgo.Client, create bool) error {
 	topic := k.To.GetTopics()[0]
-	request := &kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{{Topic: &topic}}, AllowAutoTopicCreation: create}
 	for polls := 1; ; polls++ {
-		answer, err := request.RequestWith(ctx, client)
-		if err != nil || len(answer.Topics) != 1 {
-			return cmp.Or(err, errors.New("the brokers don't describe the topic"))
-		}
-		if err = kerr.ErrorForCode(answer.Topics[0].ErrorCode); err == nil {
-			k.Job = fmt.Sprintf("%s-%.12x", k.Bookmark, sha256.Sum256(fmt.Append(nil, topic, answer.Topics[0].TopicID)))
-			return nil
+		id, err := idOf(ctx, client, topic, create)
+		if err == nil && k.Bookmark != "" {
+			k.Job = fmt.Sprintf("%s-%.12x", k.Bookmark, sha256.Sum256(fmt.Append(nil, topic, id)))
 		}
 		if mayAppear := create && kerr.IsRetriable(err) && polls < creationPolls; !mayAppear {
-			return fmt.Errorf("the topic %s: %w", topic, err)
+			return kafka.Denied(err, "Write on the topic "+topic+", and Create if it doesn't exist")
 		}
 		select {
 		case <-time.After(creationPause):
@@ -65,4 +59,17 @@ func (k *Kafka) nameMark(ctx context.Context, create bool) error {
 			return context.Cause(ctx)
 		}
 	}
+}
+
+// idOf returns a topic's ID. With create, brokers that create topics by themselves begin to do so.
+func idOf(ctx context.Context, client *kgo.Client, topic string, create bool) (id [16]byte, err error) {
+	request := &kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{{Topic: &topic}}, AllowAutoTopicCreation: create}
+	answer, err := request.RequestWith(ctx, client)
+	if err != nil || len(answer.Topics) != 1 {
+		return id, cmp.Or(err, errors.New("the brokers don't describe the topic"))
+	}
+	if err := kerr.ErrorForCode(answer.Topics[0].ErrorCode); err != nil {
+		return id, fmt.Errorf("the topic %s: %w", topic, err)
+	}
+	return answer.Topics[0].TopicID, nil
 }

@@ -123,7 +123,7 @@ func (k *Kafka) appendSample(text, value []byte) []byte {
 func failed(fetches kgo.Fetches) error {
 	for _, e := range fetches.Errors() {
 		if !errors.Is(e.Err, context.DeadlineExceeded) && !errors.Is(e.Err, context.Canceled) {
-			return fmt.Errorf("read topic %s: %w", e.Topic, e.Err)
+			return fmt.Errorf("read topic %s: %w", e.Topic, kafka.DeniedReading(e.Err, e.Topic))
 		}
 	}
 	return nil

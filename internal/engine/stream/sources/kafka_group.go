@@ -89,7 +89,7 @@ func (g *group) commit(ctx context.Context) {
 	if err = cmp.Or(err, answers.Error()); err == nil {
 		g.sent, g.sentAt = positions, time.Now()
 	} else if !g.failing {
-		g.buffer.note(fmt.Sprintf("the consumer group %s gets no offsets: %v (check that the user may commit to it, and that it has no consumers)", g.name, err))
+		g.buffer.note(fmt.Sprintf("the consumer group %s gets no offsets: %v (check that the user has the right Read on the group, and that it has no consumers)", g.name, err))
 	}
 	g.failing = err != nil
 }

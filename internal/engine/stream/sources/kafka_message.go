@@ -8,7 +8,7 @@ import (
 
 // add appends a message to a piece, unless it is no record.
 func (r *consumer) add(p *Piece, m *kgo.Record) {
-	value, isRecord := kafka.Value(m, r.text.Format)
+	value, isRecord := kafka.Value(m, r.text.Format, r.text.Envelope)
 	if !isRecord {
 		return
 	}

@@ -131,8 +131,9 @@ func TestEnvelopesOfAChosenPartition(t *testing.T) {
 			&kgo.Record{Partition: 1, Timestamp: at, Value: value}).FirstErr())
 		k.source.Of.Partitions = []uint32{1}
 		const same = `"kafka_time":"1970-01-01 00:00:01.5+00","kafka_topic":"t","kafka_partition":1,`
-		want := `{"kafka_key":"\\xFF\\x31",` + same + `"kafka_offset":0,"kafka_headers":{"b":null,"a":"\"é\n"}}` +
-			`{"kafka_key":null,` + same + `"kafka_offset":2,"kafka_headers":{}}`
+		want := `{"kafka_key":"\\xFF\\x31",` + same + `"kafka_offset":0,"kafka_headers":{"b":null,"a":"\"é\n"},"kafka_tombstone":false}` +
+			`{"kafka_key":"a tombstone",` + same + `"kafka_offset":1,"kafka_headers":{},"kafka_tombstone":true}` +
+			`{"kafka_key":null,` + same + `"kafka_offset":2,"kafka_headers":{},"kafka_tombstone":false}`
 		if rows, _ := k.rows(pb.Format_FORMAT_LINES, format.EnvelopeColumns()...); rows != want {
 			k.Errorf("got %s\nwant %s", rows, want)
 		}

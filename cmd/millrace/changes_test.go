@@ -1,0 +1,117 @@
+//go:build unix
+
+package main_test
+
+import (
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/millrace/millrace/internal/tests/testservers"
+)
+
+// customers is a database table whose changes go to two topics: in Debezium's format, and as rows and tombstones.
+type customers struct {
+	*testing.T
+	client *kgo.Client
+	random *rand.Rand
+	rows   map[int]string // by ID, as the copy prints them
+	serial int
+}
+
+// change makes random changes to a few rows, so that one commit has several of each key.
+func (c *customers) change(n int) {
+	var messages []*kgo.Record
+	for range n {
+		c.serial++
+		id := c.random.IntN(40)
+		key, op := fmt.Appendf(nil, `{"id":%d}`, id), "c"
+		_, exists := c.rows[id]
+		if exists {
+			op = "u"
+		}
+		send := func(topic string, value []byte) {
+			messages = append(messages, &kgo.Record{Topic: topic, Key: key, Value: value})
+		}
+		if exists && c.serial > 20 && c.random.IntN(2) == 0 { // as after a snapshot, the field before is null in the sample
+			delete(c.rows, id)
+			send("shop.customers", fmt.Appendf(nil, `{"op":"d","before":{"id":%d,"name":null,"city":null},"after":null}`, id))
+			send("shop.customers", nil)
+			send("customers", nil)
+			continue
+		}
+		c.rows[id] = fmt.Sprintf("%d|n%d|c%d", id, c.serial, id)
+		row := fmt.Appendf(nil, `{"id":%d,"name":"n%d","city":"c%d"}`, id, c.serial, id)
+		send("shop.customers", fmt.Appendf(nil, `{"op":"%s","before":null,"after":%s}`, op, row))
+		send("customers", row)
+	}
+	if err := c.client.ProduceSync(c.Context(), messages...).FirstErr(); err != nil {
+		c.Fatal(err)
+	}
+}
+
+func (c *customers) String() string {
+	var rows []string
+	for _, id := range slices.Sorted(maps.Keys(c.rows)) {
+		rows = append(rows, c.rows[id])
+	}
+	return strings.Join(rows, " ")
+}
+
+// The guide's two commands run as streams that are killed, and as incremental jobs. Each copy equals the source.
+func TestChangeCaptureGuide(t *testing.T) {
+	needSQL(t)
+	w := parallel(t, nil)
+	guide, err := os.ReadFile("../../docs/guides/kafka.md")
+	commands := regexp.MustCompile(`millrace run "([^"]+)" kafka://kafka:9092/(\S+) \\\n  -o 'postgres://me@db/shop\?table=customers(\S+delete=\w+)'`).FindAllStringSubmatch(string(guide), -1)
+	if len(commands) != 2 {
+		t.Fatalf("the guide has %d commands: %v", len(commands), err)
+	}
+	broker, db := serve(t, testservers.Kafka).Address, &schema{world: w, server: serve(t, testservers.Postgres).Address, name: "public"}
+	if db.conn, err = pgconn.Connect(t.Context(), "postgres://postgres@"+db.server+"/postgres"); err != nil {
+		t.Fatal(err)
+	}
+	defer db.conn.Close(t.Context())
+	source := &customers{T: t, random: rand.New(rand.NewPCG(*strikes, 0)), rows: map[int]string{}}
+	if source.client, err = kgo.NewClient(kgo.SeedBrokers(broker), kgo.AllowAutoTopicCreation(), kgo.UnknownTopicRetries(-1), kgo.MetadataMinAge(100*time.Millisecond)); err != nil {
+		t.Fatal(err)
+	}
+	defer source.client.Close()
+	args := func(i int, table string, flags ...string) []string {
+		return append(flags, commands[i][1], "kafka://"+broker+"/"+commands[i][2], "-o", db.url(db.server, fmt.Sprint(table, i))+commands[i][3])
+	}
+	c := &cluster{world: w}
+	source.change(20)
+	for _, stop := range []syscall.Signal{syscall.SIGKILL, syscall.SIGKILL, syscall.SIGINT} {
+		streams := []*process{c.spawn(millrace, args(0, "stream", "run")...), c.spawn(millrace, args(1, "stream", "run")...)}
+		for i, p := range streams {
+			c.eventually("the stream has caught up", func() bool {
+				if p.exited() {
+					t.Fatalf("the stream has ended: %s", p.log)
+				}
+				table := fmt.Sprint("stream", i)
+				return db.query("SELECT to_regclass('"+table+"')") != "" && db.query("TABLE "+table+" ORDER BY id") == source.String()
+			})
+			w.done(w.run(args(i, "job", "run", "--incremental", "--batches", "7")...), "")
+			db.is(fmt.Sprint("TABLE job", i, " ORDER BY id"), source.String())
+		}
+		before := db.query("TABLE stream0 ORDER BY id")
+		for db.query("TABLE stream0 ORDER BY id") == before && stop == syscall.SIGKILL { // the kill comes amid commits
+			source.change(200)
+		}
+		for _, p := range streams {
+			w.signal(p.cmd, stop)
+			c.eventually("the stream has stopped", p.exited)
+		}
+	}
+}

@@ -1,0 +1,140 @@
+package network
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"net/url"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/oauth2"
+	"golang.org/x/oauth2/clientcredentials"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+const (
+	// tokenTimeout limits one request for a token.
+	tokenTimeout = 4 * time.Second
+	// assumedLifetime applies to a token whose endpoint doesn't say when it expires.
+	assumedLifetime = time.Minute
+	// maxTokens bounds the cache, because jobs choose the client IDs and scopes.
+	maxTokens = 256
+)
+
+// Grant describes a request for an OAuth token with client credentials.
+type Grant struct {
+	// URL of the token endpoint. The client's secret is the password of its address.
+	URL string
+	// ClientID identifies the client.
+	ClientID string
+	// Scope has the wanted scopes, separated by spaces.
+	Scope string
+}
+
+// tokens caches this process's tokens, because a job opens many connections and endpoints limit their rate.
+var tokens struct {
+	sync.Mutex
+	of map[tokenKey]token
+}
+
+// tokenKey has the secret, so that a token goes only to a caller who could have asked for it.
+type tokenKey struct {
+	Grant
+	secret string
+}
+
+type token struct {
+	text           string
+	renew, expires time.Time
+}
+
+// Token returns a token. It gets a new one after half of the old one's lifetime. While the endpoint is down, the old
+// one serves until it expires. The caller must ask Access.CheckToken before it sends the token anywhere.
+func (r *Rules) Token(ctx context.Context, g Grant) (string, error) {
+	to, err := url.Parse(g.URL)
+	if err != nil {
+		return "", processor.Fatal("token_url can't be read: write https://host/path")
+	}
+	endpoint, err := r.Access(OAuth, AddressOf(to))
+	if err != nil {
+		return "", err
+	}
+	secret, err := endpoint.Password(to.Scheme == "https")
+	if err != nil {
+		return "", err
+	}
+	key := tokenKey{g, secret}
+	tokens.Lock()
+	old := tokens.of[key]
+	tokens.Unlock()
+	if time.Now().Before(old.renew) {
+		return old.text, nil
+	}
+	fresh, err := r.fetchToken(ctx, key, endpoint)
+	if err != nil && time.Now().Before(old.expires) {
+		return old.text, nil
+	} else if err != nil {
+		return "", err
+	}
+	tokens.Lock()
+	defer tokens.Unlock()
+	if tokens.of == nil || len(tokens.of) >= maxTokens {
+		tokens.of = map[tokenKey]token{}
+	}
+	tokens.of[key] = fresh
+	return fresh.text, nil
+}
+
+// ForgetTokens drops the tokens of a grant, after a server has refused one.
+func ForgetTokens(g Grant) {
+	tokens.Lock()
+	defer tokens.Unlock()
+	maps.DeleteFunc(tokens.of, func(key tokenKey, _ token) bool { return key.Grant == g })
+}
+
+func (r *Rules) fetchToken(ctx context.Context, key tokenKey, endpoint Access) (token, error) {
+	client := r.Client(OAuth, tokenTimeout)
+	defer client.CloseIdleConnections()
+	ctx = context.WithValue(ctx, oauth2.HTTPClient, &http.Client{Transport: transport{client}, CheckRedirect: stayHere})
+	config := clientcredentials.Config{ClientID: key.ClientID, ClientSecret: key.secret, TokenURL: key.URL, Scopes: strings.Fields(key.Scope)}
+	asked := time.Now()
+	got, err := config.Token(ctx)
+	if refusal, is := errors.AsType[*oauth2.RetrieveError](err); is {
+		return token{}, explainRefusal(refusal, key, endpoint)
+	}
+	if failure, is := errors.AsType[*processor.Failure](err); is {
+		return token{}, failure
+	}
+	if of, is := errors.AsType[*url.Error](err); is {
+		return token{}, fmt.Errorf("get a token from %s: %w", endpoint.address, of.Err)
+	} else if err != nil {
+		return token{}, processor.Fatal("%s answers without a token: check token_url", endpoint.address)
+	}
+	expires := cmp.Or(got.Expiry, asked.Add(assumedLifetime))
+	return token{text: got.AccessToken, renew: asked.Add(expires.Sub(asked) / 2), expires: expires}, nil
+}
+
+// explainRefusal leaves out the answer's text but for its error code, because an endpoint may repeat the request.
+func explainRefusal(refusal *oauth2.RetrieveError, key tokenKey, endpoint Access) error {
+	status := refusal.Response.StatusCode
+	answer := strings.TrimSpace(fmt.Sprintf("%s answers %d %.40s", endpoint.address, status, strings.ReplaceAll(refusal.ErrorCode, key.secret, "")))
+	switch {
+	case status >= http.StatusInternalServerError, status == http.StatusTooManyRequests, status == http.StatusRequestTimeout:
+		return errors.New("get a token: " + answer)
+	case status >= http.StatusMultipleChoices && status < http.StatusBadRequest:
+		return processor.Fatal("get a token: %s, and redirects are not followed: give the final token_url", answer)
+	}
+	return processor.Unable("get a token for %s: %s: check token_url, the client ID, the scope and the secret; %s", key.ClientID, answer, endpoint.PasswordRemedy())
+}
+
+// transport lets a library use a Client.
+type transport struct{ *Client }
+
+// RoundTrip implements http.RoundTripper.
+func (t transport) RoundTrip(request *http.Request) (*http.Response, error) { return t.Do(request) }

@@ -1,0 +1,47 @@
+package postgres
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// deleteFlag stands for the result's column that marks a row as a delete. Only staging tables have it.
+var deleteFlag = column{Name: "_millrace_delete", Type: "boolean", Base: "boolean"}
+
+// flagIn returns the index of the result's column that marks deletes; -1 if the job has none.
+func (s *session) flagIn(result []column) (int, error) {
+	name := s.to.GetDelete()
+	if name == "" {
+		return -1, nil
+	}
+	at, err := match(namesOf(result), name)
+	switch {
+	case err != nil:
+		return -1, err
+	case at < 0:
+		return -1, processor.Fatal("the result has no column %q to mark the deletes in the table %s; its columns are %.500s", name, s.to.GetTable(), nameList(result))
+	case !slices.Contains([]string{"", "boolean", "text"}, result[at].Type): // CheckColumns knows no types, and Debezium writes "true"
+		return -1, processor.Fatal("the column %q marks deletes, but has the type %s: make it a condition, as in op = 'd' AS %[1]s", name, result[at].Type)
+	}
+	return at, nil
+}
+
+// stored returns the columns that the table gets.
+func (d destination) stored() []column {
+	return slices.DeleteFunc(slices.Clone(d.columns), func(c column) bool { return c == deleteFlag })
+}
+
+func (d destination) deletes() bool { return slices.Contains(d.columns, deleteFlag) }
+
+// deleteMarked returns the statements that delete each key with a marked row. The upsert follows them, so a key that
+// comes again gets a new row, as it would in a later commit. IN finds no key with a NULL; the second statement does,
+// and reads the table only if there is such a key.
+func (s *session) deleteMarked(from string, d destination) string {
+	key := nameList(d.key)
+	marked := fmt.Sprintf("SELECT %s FROM %s WHERE %s", key, from, deleteFlag.Name)
+	withNull := fmt.Sprintf("%s AND num_nulls(%s) > 0", marked, key)
+	return fmt.Sprintf(`DELETE FROM %[1]s WHERE (%[2]s) IN (%[3]s);
+		DELETE FROM %[1]s WHERE EXISTS (%[4]s) AND num_nulls(%[2]s) > 0 AND EXISTS (SELECT %[2]s INTERSECT %[4]s)`, s.table(), key, marked, withNull)
+}

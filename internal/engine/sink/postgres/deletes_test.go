@@ -1,0 +1,101 @@
+package postgres
+
+import (
+	"encoding/json"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/sink"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// change is a row with the key a, b.
+type change struct {
+	Gone *bool `json:"gone"`
+	A    int   `json:"a"`
+	B    *int  `json:"b"`
+	V    int   `json:"v"`
+}
+
+func changeRecords(t *testing.T, changes []change) arrow.RecordBatch {
+	number := arrow.PrimitiveTypes.Int64
+	schema := arrow.NewSchema([]arrow.Field{
+		{Name: "gone", Type: arrow.FixedWidthTypes.Boolean, Nullable: true}, {Name: "a", Type: number}, {Name: "b", Type: number, Nullable: true}, {Name: "v", Type: number},
+	}, nil)
+	text, err := json.Marshal(changes)
+	check(t, err)
+	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(string(text)))
+	check(t, err)
+	return batch
+}
+
+// commitJob writes each list of changes as a batch of one job, the last batch first.
+func commitJob(t *testing.T, table *Table, batches ...[]change) error {
+	list := &workpb.CommitList{}
+	for _, changes := range slices.Backward(batches) {
+		w, err := table.Begin(t.Context(), "w", "", nil)
+		check(t, err)
+		check(t, w.WriteRecords(changeRecords(t, changes)))
+		_, err = w.Finish()
+		check(t, err)
+		list.Files = slices.Insert(list.Files, 0, &workpb.OutputFile{Aside: fmt.Sprintf(stagedName, w.(*writer).attempt, len(changes))})
+	}
+	return table.Place(t.Context(), list)
+}
+
+// Epochs and jobs take turns with random changes of a few keys. The table equals a map that gets them one by one.
+func deletes(t *testing.T, db *Table) {
+	db.to.Key, db.to.Delete = []string{"a", "b"}, "Gone"
+	collectRejects(db)
+	r, model := rand.New(rand.NewPCG(1, 2)), map[string]string{}
+	for round := range 20 {
+		isJob, changes := round%4 == 3, make([]change, 2+r.IntN(30))
+		for i := range changes {
+			c := change{Gone: []*bool{nil, new(false), new(true)}[r.IntN(3)], A: r.IntN(4), B: []*int{nil, new(1)}[r.IntN(2)], V: 100*round + i}
+			key := fmt.Sprint(c.A, "/", c.B != nil)
+			switch {
+			case c.Gone != nil && *c.Gone:
+				delete(model, key)
+			case round > 10 && !isJob && i == len(changes)-1: // the table refuses it, so the epoch is bisected
+				c.V = -1
+			default:
+				model[key] = fmt.Sprint(key, "=", c.V)
+			}
+			changes[i] = c
+		}
+		if isJob {
+			check(t, commitJob(t, planned(t, db.to, fmt.Sprint("changes-", round)), changes[:len(changes)/2], changes[len(changes)/2:]))
+		} else {
+			check(t, db.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{changeRecords(t, changes)}}, nil))
+		}
+		got := query(t, db, "SELECT concat(a, '/', (b IS NOT NULL)::text, '=', v) FROM t ORDER BY 1")
+		if want := slices.Sorted(maps.Values(model)); !slices.Equal(got, want) {
+			t.Fatalf("round %d: got %v, want %v", round, got, want)
+		}
+		if round == 0 {
+			query(t, db, "ALTER TABLE t ADD CHECK (v >= 0), ADD gone int") // the table has no such column yet
+		}
+	}
+}
+
+func wrongDeletes(t *testing.T, db *Table) {
+	db.to.Key = []string{"a"}
+	results := &sink.Results{Records: []arrow.RecordBatch{changeRecords(t, []change{{}})}}
+	for column, want := range map[string]string{"deleted": "no column", "v": "make it a condition"} {
+		db.to.Delete = column
+		wantError(t, db.Commit(t.Context(), results, nil), want)
+	}
+	db.to.Delete = "gone"
+	check(t, db.Commit(t.Context(), results, nil))
+	retry := jobOf(db.to, "retry")
+	retry.Repair = workpb.Repair_REPAIR_ADD
+	wantError(t, NewTable(nil, retry).Check(t.Context()), "could undo later changes")
+}

@@ -59,6 +59,7 @@ func TestStreamsOutlastAnOutage(t *testing.T) {
 		"each-line":      {"--each-line", "--command", "/bin/sh service.sh"},
 		"stdin":          {"--command", "/bin/sh service.sh"},
 		"after-a-query":  append([]string{"--sql", "SELECT line FROM input"}, python("row")...),
+		"distinct-stdin": {"--sql", "SELECT DISTINCT line FROM input", "--command", "/bin/sh service.sh", "--command-format", "lines"},
 		"after-distinct": append([]string{"--sql", "SELECT DISTINCT line FROM input"}, python("row")...),
 	}
 	for name, step := range steps {

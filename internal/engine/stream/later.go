@@ -8,6 +8,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
+	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -128,7 +129,7 @@ func (c *laterCalls) execute(order queue.Assignment[*rowRange]) error {
 	return nil
 }
 
-// process is execution.process for the rows [from, to) of a range. A program that fails its last try fails the lease.
+// process is execution.process for the rows [from, to) of a range.
 func (c *laterCalls) process(r *rowRange, from, to int64, mode callMode) error {
 	w := &watch{callMode: mode, locate: func(step *callingStep, at processor.Mark) (after, size int64) {
 		if step.planned != c.first {
@@ -136,17 +137,23 @@ func (c *laterCalls) process(r *rowRange, from, to int64, mode callMode) error {
 		}
 		return at.Index, 1
 	}}
-	got, err := c.runRows(w, from, to)
-	defer got.made.Release()
+	rows := c.rowsIn(from, to)
+	defer rows.Release()
+	run := func() error { return c.run(r, w, rows.Records) }
+	err := run()
+	if mode.last {
+		err = retryRun(c.ctx, err, run)
+	}
 	call, isCall := errors.AsType[*callFailure](err)
 	switch r.succeeded |= w.succeeded; {
 	case err == nil:
-		r.made.Take(&got.made)
-		r.bad, r.failed = append(r.bad, got.bad...), w.failed
-	case !isCall, mode.last, c.ctx.Err() != nil:
+		r.failed = w.failed
+	case !isCall, c.ctx.Err() != nil:
 		return err
 	case to-from == 1:
-		r.failed = call.record(0, 1)
+		if r.failed = call.record(0, 1); mode.last {
+			r.bad = append(r.bad, format.NewBadRecord("", -1, format.RowText(rows.Records[0], 0), r.failed.reason))
+		}
 	default:
 		half := (from + to) / 2
 		mode.hurries = true
@@ -161,17 +168,27 @@ func (c *laterCalls) process(r *rowRange, from, to int64, mode callMode) error {
 	return nil
 }
 
-// runRows runs the steps over the rows [from, to). Only the answer gets their results and bad records.
-func (c *laterCalls) runRows(w *watch, from, to int64) (*answer, error) {
-	var rows sink.Results
-	defer rows.Release()
+// rowsIn returns the rows [from, to). The caller releases them.
+func (c *laterCalls) rowsIn(from, to int64) *sink.Results {
+	rows := &sink.Results{}
 	for _, batch := range c.rows {
 		if first, end := max(from, 0), min(to, batch.NumRows()); first < end {
 			rows.Records = append(rows.Records, batch.NewSlice(first, end))
 		}
 		from, to = from-batch.NumRows(), to-batch.NumRows()
 	}
+	return rows
+}
+
+// run runs the steps over some rows of a range. It keeps their results and bad records only if they pass.
+func (c *laterCalls) run(r *rowRange, w *watch, rows []arrow.RecordBatch) error {
 	e := c.newExecution(w.in(c.ctx), c.a, &slice{maySkip: c.a.MaySkip})
+	defer e.made.Release()
 	e.a.Count, e.a.Note = c.a.Count, c.a.Note
-	return e.answer, c.through(e.ctx, e.a, c.links, records(rows.Records), &e.made)
+	err := c.through(e.ctx, e.a, c.links, records(rows), &e.made)
+	if err == nil {
+		r.made.Take(&e.made)
+		r.bad = append(r.bad, e.bad...)
+	}
+	return err
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/function"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/stream/queue"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -283,6 +284,13 @@ func TestRandomOutages(t *testing.T) {
 			n.mustLoseNothing(t)
 		})
 	}
+}
+
+func TestProbesGoOnWhenTheQueueIsFull(t *testing.T) {
+	longtest.Skip(t)
+	const records = queue.MaxEntries + 100 // no call has shown how many fit into a slice, so each has its own
+	n := &night{records: records, arrives: every(0), callTime: time.Microsecond, down: [][2]time.Duration{{0, 30 * time.Second}}, poison: []int{7}, length: time.Minute}
+	n.mustLoseNothing(t)
 }
 
 func TestAStreamWithoutRetriesNeverProbes(t *testing.T) {

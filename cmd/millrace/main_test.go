@@ -54,6 +54,7 @@ func buildAndRun(m *testing.M) int {
 	}
 	defer os.RemoveAll(dir)
 	os.Setenv("XDG_STATE_HOME", filepath.Join(dir, "state"))
+	os.Setenv("MILLRACE_TEST_VERIFY", "1") // run verifies its plans as a cluster would
 	if err := errors.Join(os.Chmod(dir, 0o755), build(dir)); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		return 1

@@ -200,10 +200,10 @@ func settingTable(list []settingJSON) *view.Table {
 }
 
 // notSettings lists the MILLRACE_ environment variables that are valid but are not settings. CONFIG
-// names the config file, and PROGRAM is for the Python package. Millrace sets the others for the
-// programs that a job runs.
+// names the config file, PROGRAM is for the Python package, and TEST_VERIFY for tests. Millrace sets the
+// others for the programs that a job runs.
 var notSettings = []string{
-	"CONFIG", "PROGRAM", "JOB", "STAGE", "BATCH", "ATTEMPT", "POSITION", "FILE", "RUN",
+	"CONFIG", "PROGRAM", "TEST_VERIFY", "JOB", "STAGE", "BATCH", "ATTEMPT", "POSITION", "FILE", "RUN",
 }
 
 // serviceLink matches the NAME=VALUE that Kubernetes sets in a pod for each Service, such as one named millrace.

@@ -33,6 +33,7 @@ def pytest_configure(config: pytest.Config) -> None:
         folder = tempfile.TemporaryDirectory()
         config.add_cleanup(folder.cleanup)
         os.environ[name] = folder.name
+    os.environ["MILLRACE_TEST_VERIFY"] = "1"  # run verifies its plans as a cluster would
     os.environ["PYTHONPATH"] = str(Path(_program.__file__).resolve().parent.parent)
 
 

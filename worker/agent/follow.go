@@ -37,6 +37,9 @@ type Console struct {
 
 func (c *Console) isDryRun() bool { return c != nil && c.DryRun }
 
+// printsCommands reports whether the job is a dry run of commands, which has no counterpart on a cluster.
+func (c *Console) printsCommands() bool { return c != nil && c.DryRunOf != nil }
+
 // follow makes the step that runs a stream.
 func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processor.Step {
 	options := a.sqlOptions()

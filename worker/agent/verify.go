@@ -2,6 +2,8 @@ package agent
 
 import (
 	"context"
+	"os"
+	"testing"
 
 	"github.com/millrace/millrace/internal/engine/planner"
 	"github.com/millrace/millrace/internal/engine/source"
@@ -30,6 +32,10 @@ func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	}
 	return nil
 }
+
+// isTest reports whether the process belongs to a test. Then `run` verifies its own plans too, so that each test
+// also shows that a cluster would accept them. Tests that start the real program set the variable.
+func isTest() bool { return testing.Testing() || os.Getenv("MILLRACE_TEST_VERIFY") != "" }
 
 // verifiedContext is a context that has passed the check.
 type verifiedContext struct {

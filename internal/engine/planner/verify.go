@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -98,6 +99,9 @@ func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps 
 		if spec.GetFollow() == nil {
 			return Forged("it follows the input")
 		}
+		if probe := p.GetProbe(); probe != nil && (probe.GetStep().GetSql() == nil || int(probe.GetAfter()) >= len(p.GetRows())) {
+			return Forged("it has a probe that is no query before a step")
+		}
 	case *workpb.Column:
 		if !derive.IsTypeName(p.GetType()) {
 			return Forged("%.200q is not a column type", p.GetType())
@@ -156,7 +160,8 @@ func usersCodeOf(step *workpb.Step) proto.Message {
 // parses in both kinds of brackets can't close either, or end in a comment.
 func verifyWindow(ctx context.Context, w *workpb.Window, deps Deps) error {
 	of := strings.ReplaceAll(w.GetOf(), "(? AS ", "(0 AS ") // other queries have no parameter
-	for _, query := range []string{of, "SELECT (" + w.GetStart() + ")", "SELECT [" + w.GetStart() + "]"} {
+	start := cmp.Or(w.GetStart(), "NULL")                   // a DISTINCT's window has none
+	for _, query := range []string{of, "SELECT (" + start + ")", "SELECT [" + start + "]"} {
 		if err := verifyQuery(ctx, &workpb.SqlStep{Query: query}, deps); err != nil {
 			return err
 		}

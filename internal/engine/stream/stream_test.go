@@ -238,6 +238,9 @@ func following(t testing.TB, job *workpb.JobContext, query string, follow *pb.Fo
 		t.Fatal(err)
 	}
 	job.Plan = plan
+	if err := planner.Verify(t.Context(), &workpb.JobContext{Spec: job.Spec, Plan: &workpb.Plan{}, Stage: plan.GetStages()[0]}, planner.Deps{Queries: engine.Planner}); err != nil {
+		t.Fatal(err)
+	}
 	deps.Make = func(s *workpb.Step) (processor.Step, error) {
 		if s.GetSql() == nil {
 			return nil, fmt.Errorf("no step %v", s)

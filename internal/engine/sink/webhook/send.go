@@ -2,16 +2,15 @@ package webhook
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"net"
 	"net/http"
 	"slices"
 	"time"
 
 	"github.com/millrace/millrace/internal/engine/processor"
-	"github.com/millrace/millrace/internal/engine/sink"
 )
 
 // Check fails if the address is not allowed. For a job that ends, the server must also accept a connection.
@@ -43,30 +42,49 @@ func (w *Webhook) CheckColumns(_ context.Context, names []string) error {
 // EpochRecords implements sink.Receiver. Each row is a request.
 func (w *Webhook) EpochRecords() int64 { return 1 }
 
-// rowPauses are the waits before a row's request is repeated. A new attempt would start at the first row.
-var rowPauses = []time.Duration{100 * time.Millisecond, time.Second, 4 * time.Second}
-
-// sendRow sends the one row in an epoch of a job that ends, as an alert that fires. The mark identifies the row
-// and its position.
-func (w *Webhook) sendRow(ctx context.Context, r *sink.Results, mark []byte) error {
-	rows, err := w.rows(r)
-	for key, row := range rows {
-		body := request{Status: firing, Alert: w.Name, Key: json.RawMessage(key), Since: time.Now().UTC(), Row: row}
-		err = w.post(ctx, body, string(mark))
-		for _, pause := range rowPauses {
-			if _, final := errors.AsType[*processor.Failure](err); err == nil || final {
-				break
-			}
-			select {
-			case <-time.After(pause):
-				err = w.post(ctx, body, string(mark))
-			case <-ctx.Done():
-				return context.Cause(ctx)
-			}
+// sendRows sends each row as an alert that fires, in order.
+func (w *Webhook) sendRows(ctx context.Context, rows []row, mark []byte) error {
+	for _, r := range rows {
+		body := request{Status: firing, Alert: w.Name, Key: r.key, Since: time.Now().UTC(), Row: r.text}
+		if err := w.postPatiently(ctx, body, w.identify(r, mark)); err != nil {
+			return fmt.Errorf("%w (a continued job repeats the earlier requests, each with its Idempotency-Key)", err)
 		}
 	}
-	if err != nil {
-		return fmt.Errorf("%w (a continued job repeats the earlier requests, each with its Idempotency-Key)", err)
-	}
 	return nil
+}
+
+// counters limits the size of memory.Sent.
+const counters = 4096
+
+// identify returns what makes a row's request unique. In a job that ends, the mark has the row's position. A stream
+// may replay its records in other epochs, and interleave its files or partitions in another way. So its rows are
+// known by their text, and equal ones by their count. Rows that share a counter and swap places get new
+// identities, which is safe: the receiver then takes a duplicate for a new row, but never the reverse.
+func (w *Webhook) identify(r row, mark []byte) string {
+	if w.Ends {
+		return string(mark)
+	}
+	counter := crc32.ChecksumIEEE(r.text) % counters
+	w.Sent[counter]++
+	return fmt.Sprintf("%s %d", r.text, w.Sent[counter])
+}
+
+// rowPauses are the waits before a row's request is repeated. A new attempt would repeat earlier rows too.
+var rowPauses = []time.Duration{100 * time.Millisecond, time.Second, 4 * time.Second}
+
+// postPatiently is post with a few retries.
+func (w *Webhook) postPatiently(ctx context.Context, body request, identity string) error {
+	err := w.post(ctx, body, identity)
+	for _, pause := range rowPauses {
+		if _, final := errors.AsType[*processor.Failure](err); err == nil || final {
+			break
+		}
+		select {
+		case <-time.After(pause):
+			err = w.post(ctx, body, identity)
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	return err
 }

@@ -22,27 +22,34 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 )
 
-// Webhook sends a request when an alert begins and when it ends, and retries failed requests. It can't
-// store a mark, so its alerts are in the checkpoint. It gets each window's results separately, even if
-// there are none.
+// Webhook sends a request when an alert begins and when it ends, and retries failed requests. For that, it gets
+// each window's results separately, even if there are none. Results that close no window fire once for each row.
+// It can't store a mark, so its memory is in the checkpoint.
 type Webhook struct {
 	To *pb.Webhook
 	// Network holds the allowed addresses.
 	Network *network.Rules
 	// Name of the job, and its identifier.
 	Name, Job string
-	// Ends means that the job is no stream. Each of its rows then fires once, in order.
+	// Ends means that the job is no stream.
 	Ends bool
 	// Print gets the requests in place of the server; nil to send them.
 	Print io.Writer
 	// Log gets the requests that failed.
 	Log *slog.Logger
 
-	alerts map[string]*alert
+	memory
 	now    time.Time // of the last window
 	failed time.Time // of the last failed request; zero if there is none
 	client *network.Client
 	sink.Rejects
+}
+
+// memory is a webhook's state. Checkpoints store its fields by name.
+type memory struct {
+	Alerts map[string]*alert `json:",omitempty"`
+	// Sent counts a stream's single rows by their hash: see identify.
+	Sent map[uint32]uint64 `json:",omitempty"`
 }
 
 // alert is firing, or its end is not yet sent. Checkpoints store its fields by name.
@@ -80,8 +87,11 @@ const (
 
 // Fence prepares the client. All state comes from the checkpoint.
 func (w *Webhook) Fence(ctx context.Context) ([]byte, error) {
-	if w.alerts == nil {
-		w.alerts = map[string]*alert{}
+	if w.Alerts == nil {
+		w.Alerts = map[string]*alert{}
+	}
+	if w.Sent == nil {
+		w.Sent = map[uint32]uint64{}
 	}
 	if w.client == nil {
 		w.client = w.Network.Client(network.Webhook, sendWithin)
@@ -105,37 +115,38 @@ func (w *Webhook) address() (*url.URL, string, error) {
 	return to, network.AddressOf(to), err
 }
 
-// Remember returns the current alerts.
-func (w *Webhook) Remember() ([]byte, error) { return json.Marshal(w.alerts) }
+// Remember returns the memory.
+func (w *Webhook) Remember() ([]byte, error) { return json.Marshal(w.memory) }
 
-// Recall restores them.
-func (w *Webhook) Recall(what []byte) error { return json.Unmarshal(what, &w.alerts) }
+// Recall restores it.
+func (w *Webhook) Recall(what []byte) error { return json.Unmarshal(what, &w.memory) }
 
-// Commit takes the current rows. An alert whose row is gone has ended.
+// Commit takes a window's rows, or single rows. An alert whose row is gone has ended.
 func (w *Webhook) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
-	if w.Ends {
-		return w.sendRow(ctx, r, mark)
-	}
-	now := r.Ended
-	if now.IsZero() {
-		now = time.Now()
-	}
-	rows, err := w.rows(r)
+	list, err := w.rows(r)
 	if err != nil {
 		return err
 	}
+	now := r.Ended
+	if now.IsZero() {
+		return w.sendRows(ctx, list, mark)
+	}
+	rows := map[string]json.RawMessage{}
+	for _, row := range list {
+		rows[string(row.key)] = row.text
+	}
 	for key, row := range rows {
-		a := w.alerts[key]
+		a := w.Alerts[key]
 		if a == nil {
 			a = &alert{Key: json.RawMessage(key), Since: now}
-			w.alerts[key] = a
+			w.Alerts[key] = a
 		}
 		if a.Over = false; !a.Due || !a.Told.IsZero() { // a retry must send the same row
 			a.Row = row
 		}
 	}
-	for key, a := range w.alerts {
-		if _, there := rows[key]; !there && !r.Ended.IsZero() {
+	for key, a := range w.Alerts {
+		if _, there := rows[key]; !there {
 			a.Over = true
 		}
 	}
@@ -161,11 +172,11 @@ func (r refusal) Error() string { return "the webhook answers " + r.status }
 func (w *Webhook) sendDue(ctx context.Context, now time.Time) error {
 	w.failed = time.Time{}
 	unsent := map[string][]string{}
-	for key, a := range w.alerts {
+	for key, a := range w.Alerts {
 		unsent[key] = a.unsent(now, w.To)
 	}
-	for _, key := range slices.Sorted(maps.Keys(w.alerts)) {
-		err := w.sendAlert(ctx, w.alerts[key], unsent[key], now)
+	for _, key := range slices.Sorted(maps.Keys(w.Alerts)) {
+		err := w.sendAlert(ctx, w.Alerts[key], unsent[key], now)
 		if _, wrong := errors.AsType[*processor.Failure](err); wrong || ctx.Err() != nil {
 			return err
 		}
@@ -177,8 +188,8 @@ func (w *Webhook) sendDue(ctx context.Context, now time.Time) error {
 			}
 			continue
 		}
-		if w.alerts[key].Over {
-			delete(w.alerts, key)
+		if w.Alerts[key].Over {
+			delete(w.Alerts, key)
 		}
 	}
 	return nil
@@ -253,9 +264,11 @@ func (w *Webhook) post(ctx context.Context, r request, identity string) error {
 
 const lacksKey = "the results have no column %q to use as the alert key"
 
-// rows returns the rows as JSON, by their keys.
-func (w *Webhook) rows(r *sink.Results) (map[string]json.RawMessage, error) {
-	rows := map[string]json.RawMessage{}
+// row is a result and its key, as JSON.
+type row struct{ key, text json.RawMessage }
+
+// rows returns the results in order.
+func (w *Webhook) rows(r *sink.Results) (rows []row, _ error) {
 	text := slices.Clip(r.Text)
 	for _, batch := range r.Records {
 		text = append(text, sink.JSONLines(batch, r.Note)...)
@@ -277,7 +290,7 @@ func (w *Webhook) rows(r *sink.Results) (map[string]json.RawMessage, error) {
 		if err != nil {
 			return nil, err
 		}
-		rows[string(id)] = bytes.Clone(bytes.TrimSpace(line))
+		rows = append(rows, row{id, bytes.Clone(bytes.TrimSpace(line))})
 	}
 	return rows, nil
 }

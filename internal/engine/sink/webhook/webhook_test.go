@@ -2,9 +2,11 @@ package webhook
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"slices"
@@ -127,5 +129,42 @@ func TestSomeAlertsAreRefused(t *testing.T) {
 	}
 	if said := log.String(); !slices.Equal(told, []string{`{"service":"c"}`}) || len(*rejected) != 1 || !strings.Contains(said, "302") || strings.Contains(said, "secret") {
 		t.Errorf("%q were sent and %q set aside\n%s", told, *rejected, said)
+	}
+}
+
+// Without a window, each row is a request, also an equal one. After a failure, the rows since the checkpoint come
+// again with the same keys, even in other epochs and in another order.
+func TestEachRowIsSent(t *testing.T) {
+	var sent []string
+	rows := map[string]string{} // by their Idempotency-Key
+	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		var said request
+		if err := json.NewDecoder(r.Body).Decode(&said); err != nil {
+			t.Error(err)
+		}
+		sent, rows[r.Header.Get("Idempotency-Key")] = append(sent, string(said.Row)), string(said.Row)
+	}))
+	defer server.Close()
+	const a, b = `{"card":1,"n":2}`, `{"card":1,"n":3}`
+	run := func(checkpoint []byte, epochs ...string) []byte {
+		w := &Webhook{To: &pb.Webhook{Url: server.URL, Key: []string{"card"}}, Job: "job-1"}
+		err := w.Recall(checkpoint)
+		if err == nil {
+			_, err = w.Fence(t.Context())
+		}
+		for i, text := range epochs {
+			err = cmp.Or(err, w.Commit(t.Context(), &sink.Results{Text: []byte(text)}, fmt.Append(nil, "mark", i)))
+		}
+		next, unsaved := w.Remember()
+		if err := cmp.Or(err, unsaved); err != nil {
+			t.Fatal(err)
+		}
+		return next
+	}
+	checkpoint := run([]byte("{}"), a+"\n"+b+"\n"+a)
+	run(checkpoint, a, b)
+	run(checkpoint, b+"\n"+a)
+	if !slices.Equal(sent, []string{a, b, a, a, b, b, a}) || !slices.Equal(slices.Sorted(maps.Values(rows)), []string{a, a, a, b, b}) {
+		t.Errorf("sent %q with the keys %q", sent, rows)
 	}
 }

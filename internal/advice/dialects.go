@@ -35,8 +35,10 @@ var dialectHints = []struct{ failure, query, hint string }{
 	{unknownSyntax, `\b(distribute|cluster|sort)\s+by\b`, "to sort, write ORDER BY; to divide the output by columns, use --partition-by"},
 	{needsWholeInput, `\brow_number\s*\(`,
 		"for the first row of each key, write SELECT DISTINCT ON (id) * FROM input; for the latest value, GROUP BY id with arg_max(value, ts)"},
-	{needsWholeInput, `\blag\s*\(`,
-		"to compare a record with earlier ones, add a window to PARTITION BY, as in time_bucket(INTERVAL '1 hour', ts), or do it in the database that gets the results"},
+	{needsWholeInput, `\b(lag|lead|first_value|last_value)\s*\(`,
+		"a stream keeps no earlier records for each key: put a window into PARTITION BY; or keep each key's latest value, " +
+			"as in GROUP BY id with arg_max(value, ts), and compare in the database"},
+	{needsWholeInput, `\b(sum|count|avg|min|max)\s*\([^()]*\)\s*over\b`, "for a running total of each key, write GROUP BY id in place of OVER"},
 	{needsWholeInput, `\blimit\b`, "to see the first rows, leave out LIMIT and add | head"},
 }
 

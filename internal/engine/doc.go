@@ -87,6 +87,8 @@
 //   - Which columns and types fit a folder's files? newFitting in format/fit.go, mayConvert in format/exact.go.
 //   - Which type does a column get in a restart? typeFor in source/widen.go.
 //   - When does a window close? Watermark in stream/clock/clock.go.
+//   - Which keys are a window? invert in planner/derive/labels.go.
+//   - Where is the watermark taken? firstTime in planner/derive/origins.go, and makeRows in stream/probe.go.
 //   - How long is an epoch? adjust in stream/pace/pace.go.
 //   - How large is a slice? Size in stream/pace/slices.go.
 //   - How many slots does a stream want? Learn in stream/pace/slots.go.

@@ -117,8 +117,8 @@ func (c *checker) files(s *pb.Source) {
 func (c *checker) urls(spec *pb.JobSpec) {
 	isStream := spec.GetFollow() != nil
 	check := func(field, path string) bool {
-		if isStream && location.IsURL(path) {
-			c.add(field, "is a URL", "a stream reads only local files; to process only the new objects of a bucket, use --incremental")
+		if isStream && location.IsURL(path) && location.Check(path) == nil {
+			c.add(field, "is a URL", "a stream reads only local files; to process only the new objects of a bucket, run the job with --incremental in place of --follow, as from cron")
 			return false
 		}
 		return c.url(field, path)

@@ -311,6 +311,12 @@ var (
 	UnboundedDistinct = row("unbounded_distinct", Warning,
 		"in this stream, DISTINCT remembers every key, in about 40 bytes each: to forget old keys, name the records' time and a "+
 			"limit, as in ORDER BY ts with --late 1h")
+	RunningTotals = row("running_totals", Warning,
+		"this stream groups without a time window, so it writes running totals: a group's row comes again whenever it changes. "+
+			"For one row per window, GROUP BY time_bucket(INTERVAL '1 minute', ts); if you want totals, $1 hides this note", set("follow.results", "changes"))
+	TimeAfterFilter = row("time_after_filter", Warning,
+		"a function or program makes the windows' time and drops records, so while input arrives, a window closes only when a later "+
+			"record passes: return every record, and filter in a query after it")
 	StoppedClock = row("stopped_clock", Warning,
 		"in this stream, now() stays at the job's start up to the last stage with groups or DISTINCT: use a time in the "+
 			"records, or call now() in a later stage")

@@ -33,6 +33,20 @@ SELECT DISTINCT ON (kind, name, span, [{a: span}], MAP {1: span}, zero, [zero / 
 FROM (SELECT kind, ['é', 'E'][price % 2 + 1] COLLATE nocase.noaccent AS name, ['1 day', '24 hours'][price % 2 + 1]::INTERVAL AS span,
   ['0', '-0'][price % 2 + 1]::DOUBLE AS zero FROM input)
 
+-- ranked_by_the_end: rows
+SELECT tumbling(ts) AS start, tumbling(ts) + INTERVAL '10 s' AS stop, kind, count(*) AS n FROM input GROUP BY start, stop, kind
+QUALIFY row_number() OVER (PARTITION BY stop ORDER BY n DESC, kind) = 1
+
+-- hops_by_the_end: rows
+SELECT epoch(hopping(ts) + INTERVAL '14 s') AS stop, kind, count(*) AS n FROM input GROUP BY stop, kind
+QUALIFY row_number() OVER (PARTITION BY stop ORDER BY n DESC, kind) = 1
+-- plain
+SELECT epoch(w + INTERVAL '14 s') AS stop, kind, count(*) AS n FROM (SELECT *, unnest(hops(ts)) AS w FROM input) GROUP BY stop, kind
+QUALIFY row_number() OVER (PARTITION BY stop ORDER BY n DESC, kind) = 1
+
+-- days_of_hops: refused key of a plain GROUP BY
+SELECT hopping(ts)::DATE, count(*) FROM input GROUP BY ALL
+
 -- limit: refused for a LIMIT write QUALIFY
 SELECT tumbling(ts) AS w, count(*) AS n FROM input GROUP BY w ORDER BY n LIMIT 3
 

@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/jobspec"
 	"github.com/millrace/millrace/internal/protocol"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -83,6 +84,9 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 		if err := b.sortLines(ctx); err != nil {
 			return err
 		}
+	}
+	if n.stage.GetSql() == "" && !jobspec.KeepsRecords(n.stage.GetPythonOptions()) { // it makes all values anew
+		b.passages, b.passageSteps = nil, nil
 	}
 	switch s := n.stage; {
 	case s.GetRepeat() != nil:

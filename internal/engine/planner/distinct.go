@@ -32,7 +32,7 @@ func (b *builder) addDistinct(ctx context.Context, s *pb.Stage, d *derive.Deriva
 	if b.isOneBatch() {
 		return false, nil
 	}
-	distinct, err := d.Distinct(ctx, b.queries, b.spec.GetFollow().GetLate().AsDuration())
+	distinct, err := d.Distinct(ctx, b.queries, b.spec.GetFollow().GetLate().AsDuration(), b.passages)
 	if err != nil || distinct == nil {
 		return false, b.queryError(s, err)
 	} else if b.distinct != nil {
@@ -40,12 +40,13 @@ func (b *builder) addDistinct(ctx context.Context, s *pb.Stage, d *derive.Deriva
 	}
 	b.unite()
 	stage := b.addSQL(&workpb.SqlStep{Query: distinct.Keyed, Columns: d.BatchColumns, Result: distinct.Columns}, records(distinct.Columns))
+	b.addPassage(d.Passage())
 	b.distinct = &deduplicated{Distinct: distinct, keyed: len(stage.GetSteps())}
 	if w := distinct.Window; w != nil {
 		added := distinct.Columns[len(d.ResultColumns):]
 		b.addTime(&derive.Window{
 			Time: duckdb.NameList(added[:1]), In: fmt.Sprintf("%s - %d", duckdb.NameList(added[2:]), distinct.Lingers.Microseconds()),
-			Of: w.Of, ReadsClock: w.ReadsClock,
+			First: w.First, Of: w.Of, ReadsClock: w.ReadsClock,
 		})
 	} else {
 		b.addNote(note.UnboundedDistinct.New())
@@ -66,10 +67,10 @@ func (b *builder) checkAfterDistinct(w *derive.Window) error {
 	case len(b.open().GetSteps()) > b.distinct.before+1:
 		return processor.Fatal("stage %s: in a stream, a query with a window must directly follow the DISTINCT: move the stages between them before it", b.name)
 	case b.distinct.Lingers > 0:
-		if own.Time != w.Time || w.Kind != workpb.WindowKind_WINDOW_KIND_UNSPECIFIED {
+		if !own.SameTime(w) || w.Kind != workpb.WindowKind_WINDOW_KIND_UNSPECIFIED {
 			return processor.Fatal("stage %s: after a DISTINCT with ORDER BY, group by a time_bucket of the same time, or leave out ORDER BY", b.name)
 		}
-	case own != nil && (own.Of != w.Of || own.In != w.In):
+	case own != nil && (own.Of != w.Of || !own.SameTime(w)):
 		return processor.Fatal("stage %s: a stream has only one window: write the same one in the DISTINCT, or none", b.name)
 	}
 	return nil

@@ -68,7 +68,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := cmp.Or(b.checkFollow(), p.checkOptions()); err != nil {
+	if err := cmp.Or(b.checkFollow(), b.checkAlerts(), p.checkOptions()); err != nil {
 		return err
 	}
 	resultFormat, err := b.results(ctx)
@@ -171,6 +171,16 @@ func (b *builder) checkFollow() error {
 	return nil
 }
 
+// checkAlerts refuses the options of alerts for a webhook that gets each row.
+func (b *builder) checkAlerts() error {
+	closesWindows := b.groups != nil && b.groups.Window != nil && b.spec.GetFollow().GetResults() != pb.Results_RESULTS_CHANGES
+	if to := b.spec.GetSink().GetWebhook(); !closesWindows && (to.GetHold() != nil || to.GetRepeat() != nil) {
+		return processor.Fatal("sink.webhook.hold and repeat need alerts that end, but this stream sends each row: " +
+			"leave them out, or GROUP BY time_bucket(INTERVAL '1 minute', ts) without --results changes")
+	}
+	return nil
+}
+
 // existingFiles lists the files that a stream has at its start.
 func (p *planner) existingFiles(ctx context.Context, of *pb.Source) (all []*workpb.Fragment) {
 	one := proto.CloneOf(of)
@@ -236,7 +246,7 @@ func lastOf[T any](list []T) T { return list[len(list)-1] }
 // streamStage returns the one stage that has the steps of all stages.
 func (b *builder) streamStage() *workpb.StagePlan {
 	first, rest := b.stages[0], b.stages[1:]
-	step := &workpb.StreamStep{Rows: first.GetSteps()}
+	step := &workpb.StreamStep{Rows: first.GetSteps(), Probe: b.probe}
 	stage := &workpb.StagePlan{
 		Name: first.GetName(), Input: workpb.StageInput_STAGE_INPUT_SOURCE, Output: workpb.OutputKind_OUTPUT_KIND_BYTES,
 		Cut:    &workpb.Cut{Rule: workpb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
@@ -275,6 +285,10 @@ type followed struct {
 	timed  int              // how many steps of the first stage make rows
 	kept   []*workpb.Column // the columns of the stream's state
 	beside []*workpb.Column // the virtual columns that the query reads
+
+	passages     []derive.Passage  // the latest stages that pass on values of their records
+	passageSteps []int             // the index of each one's step
+	probe        *workpb.TimeProbe // nil if no step drops records before the rows get their time
 
 	distinct *deduplicated     // nil without a DISTINCT
 	clocked  []*workpb.SqlStep // the steps that read the clock, after the last stage with state
@@ -321,12 +335,15 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 		return err
 	}
 	if w == nil {
+		if b.spec.GetFollow().GetResults() == pb.Results_RESULTS_UNSPECIFIED {
+			b.addNote(note.RunningTotals.New())
+		}
 		return b.addState(d)
 	}
 	if w.Kind == workpb.WindowKind_WINDOW_KIND_SESSION && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
 		return processor.Fatal("sessions can still merge while they are open, and a stream retracts no rows: leave out --results changes")
 	}
-	b.addGroupTime(w)
+	b.addGroupTime(forgiving(d))
 	if err := b.addState(d); err != nil {
 		return err
 	}
@@ -351,8 +368,8 @@ func (b *builder) passWindow(keyed bound.Keyed) error {
 	if keyed.Ranks && b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES {
 		return processor.Fatal("a window's rows can be ranked or grouped again only when it has closed: leave out --results changes")
 	}
-	if keyed.Column >= 0 {
-		b.flow.window = b.flow.columns[keyed.Column].GetName()
+	for _, at := range keyed.Columns {
+		b.flow.window = append(b.flow.window, b.flow.columns[at].GetName())
 	}
 	return nil
 }
@@ -419,6 +436,7 @@ func (b *builder) addTime(w *derive.Window) {
 	if w.ReadsClock {
 		b.window.NowUnixMicros = b.clock()
 	}
+	b.probe = b.probeAt(w.First)
 	time, window := timeColumns(b.flow.columns)
 	query := fmt.Sprintf("SELECT %s, %s AS %s, %s AS %s FROM batch", duckdb.NameList(b.flow.columns), w.Time, time.GetName(), w.In, window.GetName())
 	timed := append(slices.Clone(b.flow.columns), time, window)

@@ -227,7 +227,11 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if out.raw && !writesTables && b.nextReadsJSON() {
 		step.Json, out = true, flow{format: pb.Format_FORMAT_JSON}
 	}
+	arguments := b.flow.shownColumns()
 	b.add(&workpb.Step{JobStage: b.numberOf(s), Needs: needs.OfSpec(s), Processor: &workpb.Step_Python{Python: step}}, jobspec.PythonProcessor(step.GetOptions()), out)
+	if jobspec.KeepsRecords(step.GetOptions()) {
+		b.addPassage(keptPassage(step.GetOptions(), arguments))
+	}
 	if err := b.addSideTables(ctx, true); err != nil {
 		return err
 	}

@@ -63,7 +63,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	for _, name := range d.PerBatch {
 		b.addNote(planDetail("stage " + b.name + ": " + name + "() is evaluated again for each batch and each retry"))
 	}
-	if b.flow.window != "" && !d.PerMicroBatch {
+	if len(b.flow.window) > 0 && !d.PerMicroBatch {
 		return b.addWithin(ctx, s, d)
 	}
 	if b.spec.GetFollow() != nil && d.Kind != derive.Direct {
@@ -74,6 +74,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 		return b.addEndless(ctx, s, d)
 	}
 	b.last.derived = d
+	defer b.addPassage(d.Passage())
 	if b.increment != nil {
 		return b.addIncremental(ctx, d)
 	}
@@ -298,6 +299,7 @@ func (b *builder) derive(ctx context.Context, query string, noPartials bool) (*d
 	}
 	table := b.flowTable()
 	table.Endless, table.Grows = b.spec.GetFollow() != nil, b.last.covers == newInput
+	table.Earlier = b.passages
 	table.NoPartials = noPartials && !table.Grows
 	return b.deps.Derived.Derive(ctx, b.queries, query, table)
 }

@@ -44,8 +44,8 @@ type flow struct {
 	table bool
 	// members and unread are for the query that reads files of text: see SqlStep.
 	members, unread []string
-	// window is the column with the starts of a stream's whole windows; empty if there is none.
-	window string
+	// window has the columns that each identify a stream's whole windows.
+	window []string
 }
 
 // records returns the flow of Arrow records.

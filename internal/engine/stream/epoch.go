@@ -226,7 +226,7 @@ func (e *execution) timed(pieces []sources.Piece) error {
 	}
 	for _, pieces := range fragments {
 		var made sink.Results
-		if err := chain.Run(e.ctx, &attempt, e.rows, e.input(pieces), &made); err != nil {
+		if err := e.makeRows(&attempt, pieces, &made); err != nil {
 			made.Release()
 			return err
 		}
@@ -346,21 +346,14 @@ func (st *stateless) through(ctx context.Context, a *processor.Attempt, links []
 // are the time and the window's start.
 func (e *execution) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (err error) {
 	var left []arrow.RecordBatch
-	ahead := clock.At(time.Now().Add(clock.Ahead))
-	high, known := e.high[of.Fragment]
-	if !known {
-		high = clock.Never
-	}
 	for _, batch := range batches {
-		times, _ := batch.Column(int(batch.NumCols()) - 2).(*array.Int64)
+		times := batch.Column(int(batch.NumCols()) - 2)
+		e.see(of.Fragment, times)
 		starts, _ := batch.Column(int(batch.NumCols()) - 1).(*array.Int64)
 		from := int64(0)
 		for i := range batch.NumRows() {
 			if times.IsNull(int(i)) {
 				continue
-			}
-			if at := clock.Micros(times.Value(int(i))); at <= ahead {
-				high = max(high, at)
 			}
 			start := clock.Micros(starts.Value(int(i)))
 			if start >= max(e.bound, e.since) {
@@ -387,7 +380,7 @@ func (e *execution) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (e
 		}
 		batch.Release()
 	}
-	e.high[of.Fragment], e.made.Records = high, append(e.made.Records, left...)
+	e.made.Records = append(e.made.Records, left...)
 	return err
 }
 

@@ -3,6 +3,7 @@ package stream
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -71,6 +72,7 @@ type stateless struct {
 	dialect *reader.Dialect
 
 	rows, partial []chain.Link
+	probe         []chain.Link // empty unless the plan has one
 	worked        atomic.Bool  // a record has passed the steps
 	broken        atomic.Int64 // how many records have failed
 }
@@ -85,11 +87,16 @@ func (st *stateless) open(makeStep func(*workpb.Step) (processor.Step, error)) (
 	if st.rows, err = chain.New(st.plan.GetRows(), makeStep); err != nil {
 		return err
 	}
+	if probe := st.plan.GetProbe(); probe != nil {
+		if st.probe, err = chain.New([]*workpb.Step{probe.GetStep()}, makeStep); err != nil {
+			return err
+		}
+	}
 	st.partial, err = chain.New(st.plan.GetPartial(), makeStep)
 	return err
 }
 
-func (st *stateless) close() error { return errors.Join(chain.Close(st.rows), chain.Close(st.partial)) }
+func (st *stateless) close() error { return chain.Close(slices.Concat(st.rows, st.probe, st.partial)) }
 
 // runSlice runs the steps over a slice. Counts and bad records go into the answer, because only one run
 // of a slice counts. After an error, the answer has no results.

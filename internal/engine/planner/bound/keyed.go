@@ -9,14 +9,15 @@ type Keyed struct {
 	Groupings int
 	// Ranks means that a row of the answer may depend on other rows than those of one group of a GROUP BY.
 	Ranks bool
-	// Column is the key's index in the answer; -1 if the answer lacks it.
-	Column int
+	// Columns are the indexes of the key in the answer.
+	Columns []int
 }
 
-// KeyedBy returns an error if a plan combines rows of a table that differ in a key. The key is the first column
-// of another query, which reads only that table. The order of the answer is ignored.
+// KeyedBy returns an error if a plan combines rows of a table that differ in a key. Each column of another query,
+// which reads only that table, is a way to write the key. The order of the answer is ignored.
 func (p *Plan) KeyedBy(table int, key *Plan) (k Keyed, err error) {
-	own, wanted := p.meaningsOver(table), key.meaningsOver(0).ofColumn(key.root.out[0])
+	own, wanted := p.meaningsOver(table), key.meaningsOver(0).ofColumns(key.root.out)
+	isKey := func(id columnID) bool { return slices.Contains(wanted, own.ofColumn(id)) }
 	c := &checker{Plan: p, choice: Choice{Tables: map[int][]int{table: nil}}}
 	c.isComplete = func(o *operator, group []columnID) bool {
 		if o.name == order {
@@ -24,10 +25,14 @@ func (p *Plan) KeyedBy(table int, key *Plan) (k Keyed, err error) {
 		}
 		k.Groupings++
 		k.Ranks = k.Groupings > 1 || o.name != aggregate
-		return slices.Contains(own.ofColumns(group), wanted)
+		return slices.ContainsFunc(group, isKey)
 	}
 	err = c.check()
-	k.Column = slices.Index(own.ofColumns(p.root.out), wanted)
+	for i, id := range p.root.out {
+		if isKey(id) {
+			k.Columns = append(k.Columns, i)
+		}
+	}
 	return k, err
 }
 

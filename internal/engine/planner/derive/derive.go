@@ -63,6 +63,8 @@ type Table struct {
 	Absent bool
 	// Endless means that the input is a stream, so that Derivation.Groups is needed.
 	Endless bool
+	// Earlier are the stages of a stream through which the input's values have passed, in order.
+	Earlier []Passage
 	// Grows means that later runs add to the input, so that a query can't run as one batch. See Carried.
 	Grows bool
 	// NoPartials means that the caller doesn't expect to run partials. A query with groups is then a

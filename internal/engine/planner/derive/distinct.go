@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/engine/format"
-	"github.com/millrace/millrace/internal/engine/planner/bound"
 	"github.com/millrace/millrace/internal/engine/reader"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -22,7 +21,7 @@ type Distinct struct {
 	Columns []*workpb.Column
 	// Restore makes the query's answer from the rows of Keyed.
 	Restore string
-	// Window is the first key that is a time bucket, or else a bucket of the time in ORDER BY; nil without both.
+	// Window is the first key that identifies a time bucket, or else a bucket of the time in ORDER BY; nil without both.
 	Window *Window
 	// Lingers is how much longer than its window a key is kept, because it also counts in the next window.
 	// It is 0 if the window is a part of the key.
@@ -30,8 +29,8 @@ type Distinct struct {
 }
 
 // Distinct returns nil unless a query would treat each record independently without its DISTINCT. Late is
-// the job's follow.late, or 0.
-func (of *Derivation) Distinct(ctx context.Context, q Querier, late time.Duration) (*Distinct, error) {
+// the job's follow.late, or 0. Earlier is as in Table; in Window.First, the query itself is one more passage.
+func (of *Derivation) Distinct(ctx context.Context, q Querier, late time.Duration, earlier []Passage) (*Distinct, error) {
 	root, err := parseOne(ctx, q, of.tree)
 	modifiers := nodes(root, "modifiers")
 	if err != nil || len(modifiers) == 0 || kind(modifiers[0]) != "DISTINCT_MODIFIER" {
@@ -42,19 +41,19 @@ func (of *Derivation) Distinct(ctx context.Context, q Querier, late time.Duratio
 	if !d.isIndependent(ctx, root) || len(modifiers) > 1 && of.Groups != nil {
 		return nil, ctx.Err()
 	}
-	base, err := d.describeFrom(ctx, root)
+	from, err := d.overFrom(ctx, root, earlier)
 	if err != nil {
 		return nil, err
 	}
-	s := newScope(root, base)
+	s := newScope(root, from.columns)
 	keys := findDistinctKeys(s, distinctTerms(modifiers[0], of.ResultColumns), of.ResultColumns)
-	out, from := &Distinct{}, &deriver{q: q, columns: base}
+	out := &Distinct{}
 	if len(modifiers) > 1 {
 		order := findDistinctKeys(s, ascendingTerm(modifiers[1:]), of.ResultColumns)
 		out.Lingers = 2 * late
 		out.Window, err = from.windowOfOrder(ctx, order.resolved, late)
-	} else if i := slices.IndexFunc(keys.resolved, isBucket); i >= 0 {
-		out.Window, err = from.window(ctx, keys.resolved[i], -1, bound.Keyed{})
+	} else if found := from.candidates(ctx, keys.resolved); len(found) > 0 {
+		out.Window = found[0].Window
 	}
 	if err != nil {
 		return nil, err
@@ -85,9 +84,25 @@ func (of *Derivation) Distinct(ctx context.Context, q Querier, late time.Duratio
 	return out, out.write(rows, of.ResultColumns, len(keys.added), key)
 }
 
+// rowsOfFrom returns a query for the rows of a SELECT's FROM.
+func rowsOfFrom(root node) node {
+	return prependWith(selectNode([]any{star()}, child(root, "from_table")), withQueries(root))
+}
+
 // describeFrom returns the columns of a SELECT's FROM.
 func (d *deriver) describeFrom(ctx context.Context, root node) ([]*workpb.Column, error) {
-	return d.describe(ctx, prependWith(selectNode([]any{star()}, child(root, "from_table")), withQueries(root)), d.columns)
+	return d.describe(ctx, rowsOfFrom(root), d.columns)
+}
+
+// overFrom returns a deriver whose input is the rows of a SELECT's FROM.
+func (d *deriver) overFrom(ctx context.Context, root node, earlier []Passage) (*deriver, error) {
+	columns, err := d.describeFrom(ctx, root)
+	if err != nil {
+		return nil, err
+	}
+	query, err := printOne(ctx, d.q, rowsOfFrom(root))
+	own := Passage{Query: query, Columns: d.columns, Filters: anywhere(root, dropsRecords)}
+	return &deriver{q: d.q, in: Table{Earlier: append(slices.Clip(earlier), own)}, columns: columns}, err
 }
 
 // distinctTerms returns the terms of DISTINCT ON, or the numbers of all columns for a plain DISTINCT.
@@ -118,8 +133,8 @@ func (d *deriver) windowOfOrder(ctx context.Context, terms []node, length time.D
 			return nil, err
 		}
 		list(bucket, "children")[timeArgument] = terms[0]
-		if w, err := d.window(ctx, bucket, -1, bound.Keyed{}); w != nil || err != nil {
-			return w, err
+		if w, _ := d.window(ctx, bucket); w != nil || ctx.Err() != nil {
+			return w, ctx.Err()
 		}
 	}
 	return nil, refuse("in a stream, DISTINCT writes the first row of each key as it arrives: leave out ORDER BY and LIMIT, " +

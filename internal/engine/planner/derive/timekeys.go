@@ -124,13 +124,17 @@ func (d *deriver) cutRecords(ctx context.Context, s *spot) (*timeGroups, error) 
 	if err != nil {
 		return nil, err
 	}
-	at := slices.IndexFunc(g.keys, isTimeKey)
+	at := slices.IndexFunc(g.keys, func(key node) bool { return isTimeKey(core(key)) })
 	if at < 0 {
 		return nil, misplaced
 	}
-	t, items, err := g.newTimeGroups(ctx, g.keys[at])
+	timeKey := core(g.keys[at])
+	t, items, err := g.newTimeGroups(ctx, timeKey)
 	if err != nil {
 		return nil, err
+	}
+	if !slices.ContainsFunc(g.keys, func(key node) bool { return g.isLabel(ctx, key, t) }) {
+		return nil, misplaced
 	}
 	var terms []any
 	for _, name := range t.keys {
@@ -148,11 +152,28 @@ func (d *deriver) cutRecords(ctx context.Context, s *spot) (*timeGroups, error) 
 		t.records["where_clause"] = g.resolve(where)
 	}
 	g.regroup(terms, results)
-	t.records["select_list"] = listOf(append(items, g.overRecords(g.keys[at])...))
+	t.records["select_list"] = listOf(append(items, g.overRecords(timeKey)...))
 	if contains([]any{s.target["select_list"], s.target["having"], t.records["where_clause"]}, isTimeKey) {
 		return nil, misplaced
 	}
 	return t, nil
+}
+
+// isLabel reports whether a key is a time key, or a label of one.
+func (g *grouping) isLabel(ctx context.Context, key node, t *timeGroups) bool {
+	if isTimeKey(key) || !isTimeKey(core(key)) {
+		return isTimeKey(key)
+	}
+	types, err := g.typesOf(ctx, []node{core(key)})
+	return err == nil && g.invert(ctx, key, samples{types[0].GetType(), t.sampleStart()}) != nil
+}
+
+// sampleStart returns samples.start. A session can start at any time.
+func (t *timeGroups) sampleStart() string {
+	if t.name == hopKey {
+		return t.newestStart(quote(sampleName))
+	}
+	return quote(sampleName)
 }
 
 // The names of the first keys of timeGroups.

@@ -42,7 +42,7 @@ func (d *deriver) splitTimeKey(ctx context.Context, root node, result []*workpb.
 		return nil, err
 	}
 	rest := &deriver{q: d.q, in: Table{Columns: columns, Others: d.in.Others}, columns: columns}
-	keyed, err := rest.keyedBy(ctx, root, column(startName))
+	keyed, err := rest.keyedBy(ctx, root, rest.labelsOf(ctx, root, startName, t.sampleStart())...)
 	switch {
 	case t.name == sessionKey && (err != nil || keyed.Ranks):
 		return nil, refuse("a stream writes each session when it ends, so it can't rank, limit or group sessions: do that in a second job, or in the database")
@@ -58,7 +58,7 @@ func (d *deriver) splitTimeKey(ctx context.Context, root node, result []*workpb.
 		return nil, err
 	}
 	if w.Keyed = keyed; t.name == sessionKey { // sessions with one start close at different times
-		w.Column = -1
+		w.Columns = nil
 	}
 	out.ResultColumns, out.Groups = result, &Groups{Keys: len(keys), Window: w}
 	return out, d.assignPartials(ctx, t, out, keys)
@@ -68,24 +68,23 @@ func (d *deriver) splitTimeKey(ctx context.Context, root node, result []*workpb.
 func (d *deriver) timeWindow(ctx context.Context, t *timeGroups) (*Window, error) {
 	times := copyOf(t.records)
 	times["select_list"] = []any{t.time}
-	for _, time := range d.overInput(times, t.time) {
-		if keyed, err := d.keyedBy(ctx, times, time); err != nil || keyed.Column < 0 {
-			continue
-		}
-		texts, err := printExpressions(ctx, d.q, []node{time})
-		if err != nil {
-			return nil, err
-		}
-		w, of := &Window{Time: ifFinite(texts[0], "epoch_us("+texts[0]+")"), Start: closingName, Kind: workpb.WindowKind_WINDOW_KIND_SESSION}, secondOf
-		if t.name == hopKey {
-			w.Kind, of = workpb.WindowKind_WINDOW_KIND_HOPPING, func(micros string) string {
-				return fmt.Sprintf("epoch_us(%s) - %d", t.newestStart("make_timestamp("+micros+")"), t.size-t.hop)
-			}
-		}
-		w.In, w.Of = of(w.Time), "SELECT CAST("+of("CAST(? AS BIGINT)")+" AS VARCHAR)"
-		return w, nil
+	time := d.firstColumn(ctx, times)
+	if time == nil {
+		return nil, cmp.Or(ctx.Err(), refuse("in a stream, the time of %s must come from the input's own columns: compute it in an earlier stage", t.name))
 	}
-	return nil, refuse("in a stream, the time of %s must come from the input's own columns: compute it in the call, or in an earlier stage", t.name)
+	texts, err := printExpressions(ctx, d.q, []node{time})
+	if err != nil {
+		return nil, err
+	}
+	w, of := &Window{Time: ifFinite(texts[0], "epoch_us("+texts[0]+")"), Start: closingName, Kind: workpb.WindowKind_WINDOW_KIND_SESSION}, secondOf
+	if t.name == hopKey {
+		w.Kind, of = workpb.WindowKind_WINDOW_KIND_HOPPING, func(micros string) string {
+			return fmt.Sprintf("epoch_us(%s) - %d", t.newestStart("make_timestamp("+micros+")"), t.size-t.hop)
+		}
+	}
+	w.In, w.Of = of(w.Time), "SELECT CAST("+of("CAST(? AS BIGINT)")+" AS VARCHAR)"
+	w.Computed, w.First = isComputed(time), d.firstTime(ctx, w.Time)
+	return w, nil
 }
 
 // splitOrKeep splits a query that groups by the first columns of input. If its aggregates can't be split, the

@@ -19,6 +19,8 @@ type Traits struct {
 	SetsSeed bool
 	// Volatile means that it takes a sample, or calls a function such as random.
 	Volatile bool
+	// Filters means that it may drop records.
+	Filters bool
 }
 
 func traitsOf(queries []any) (t Traits) {
@@ -29,8 +31,15 @@ func traitsOf(queries []any) (t Traits) {
 		t.Recursive = t.Recursive || kind(n) == "RECURSIVE_CTE_NODE"
 		t.SetsSeed = t.SetsSeed || functionName(n) == "setseed"
 		t.Volatile = t.Volatile || isVolatile(n) || child(n, "sample") != nil
+		t.Filters = t.Filters || dropsRecords(n)
 	}
 	return t
+}
+
+// dropsRecords reports whether a part of a query may give no row for a record.
+func dropsRecords(n node) bool {
+	has := func(clause string) bool { return child(n, clause) != nil }
+	return kind(n) == "JOIN" || functionName(n) == "unnest" || slices.ContainsFunc([]string{"where_clause", "having", "qualify", "sample"}, has)
 }
 
 // onlySelects reports whether a query gives columns of the input under their own names, each once, and does nothing

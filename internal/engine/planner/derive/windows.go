@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/millrace/millrace/internal/engine/planner/bound"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -26,6 +27,10 @@ type Window struct {
 	Kind workpb.WindowKind
 	// Time is the time of a record, and In the start of its window: expressions over `batch`.
 	Time, In string
+	// Computed means that Time and In may fail for a record, and that TRY can catch that.
+	Computed bool
+	// First is where the time comes from. If an earlier stage has made the window, Time is only its start.
+	First FirstTime
 	// Start is the start of a partial's window: an expression over the partial's columns. It is empty
 	// if the query has no partials of groups.
 	Start string
@@ -79,22 +84,19 @@ func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
 		keys, ofKeys = g.keys, g.selecting(g.keys)
 	}
 	var refused error
-	for _, key := range d.buckets(root, keys) {
-		at := -1
-		if len(keys) > 0 {
-			if first, err := d.keyedBy(ctx, ofKeys, key); err == nil {
-				at = first.Column
-			}
+	for _, c := range d.candidates(ctx, d.terms(root)) {
+		start := d.startOfPartials(ctx, ofKeys, c.labels)
+		var labels []node
+		for _, l := range c.labels {
+			labels = append(labels, l.e)
 		}
-		keyed, err := d.keyedBy(ctx, root, key)
-		if err != nil && at >= 0 {
+		keyed, err := d.keyedBy(ctx, root, labels...)
+		if err != nil && start != "" {
 			refused = refuseAcrossWindows(err)
 		}
-		if err != nil || keyed.Groupings == 0 {
-			continue
-		}
-		if w, err := d.window(ctx, key, at, keyed); w != nil || err != nil {
-			return &Groups{Keys: len(keys), Window: w}, err
+		if err == nil && keyed.Groupings > 0 {
+			c.Start, c.Keyed = start, keyed
+			return &Groups{Keys: len(keys), Window: c.Window}, ctx.Err()
 		}
 	}
 	if ofKeys == nil || !s.root || combinesGroups(s.bound) {
@@ -103,39 +105,80 @@ func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
 	return &Groups{Keys: len(keys)}, ctx.Err()
 }
 
-// buckets returns the expressions over input that may be a query's window, beginning with those in some keys.
-func (d *deriver) buckets(root node, keys []node) (found []node) {
-	seen := map[string]bool{}
-	for _, bucket := range find([]any{listOf(keys), root}, isBucket) {
-		for _, e := range d.overInput(root, bucket.node) {
-			if name := canonical(e); !seen[name] {
-				seen[name], found = true, append(found, e)
-			}
+// startOfPartials returns Window.Start, given the query for the keys of the partials, which may be nil.
+func (d *deriver) startOfPartials(ctx context.Context, ofKeys node, labels []label) string {
+	if len(list(ofKeys, "select_list")) == 0 {
+		return ""
+	}
+	for _, l := range labels {
+		if keyed, err := d.keyedBy(ctx, ofKeys, l.e); err == nil && len(keyed.Columns) > 0 {
+			return l.start(quote(keyName(keyed.Columns[0])))
 		}
+	}
+	return ""
+}
+
+// candidate is a bucket that may be a query's window, with the query's labels for it.
+type candidate struct {
+	*Window
+	labels []label
+}
+
+// candidates returns the windows that some expressions over the input identify. The query's own plain buckets
+// come first.
+func (d *deriver) candidates(ctx context.Context, terms []node) (found []*candidate) {
+	plain := slices.DeleteFunc(slices.Clone(terms), func(e node) bool { return !isBucket(e) })
+	for _, e := range append(plain, slices.DeleteFunc(slices.Clone(terms), isBucket)...) {
+		w, start := d.labelled(ctx, e)
+		if w == nil {
+			continue
+		}
+		at := slices.IndexFunc(found, func(c *candidate) bool { return c.Of == w.Of && c.SameTime(w) })
+		if at < 0 {
+			at, found = len(found), append(found, &candidate{Window: w})
+		}
+		found[at].labels = append(found[at].labels, label{e, start})
 	}
 	return found
 }
 
-// overInput guesses how an expression of a time is written over the input alone. A subquery may have renamed
-// its column.
-func (d *deriver) overInput(root, e node) []node {
-	guesses := []node{unqualified(e, find(root, isData)[0].node)}
-	for _, c := range d.columns {
-		if _, isTime := instants[c.GetType()]; !isTime {
-			continue
-		}
-		guess := copyOf(e)
-		if read := find(guess, isClass("COLUMN_REF")); len(read) == 1 {
-			overwrite(read[0].node, column(c.GetName()))
-			guesses = append(guesses, guess)
-		}
-	}
-	return guesses
+// SameTime reports whether two windows of a stream are known to divide the same time.
+func (w *Window) SameTime(other *Window) bool {
+	return w.First.Stage == other.First.Stage && w.First.Time == other.First.Time
 }
 
-// keyedBy returns an error if a query combines records that differ in an expression over input.
-func (d *deriver) keyedBy(ctx context.Context, query, key node) (bound.Keyed, error) {
-	ofKey, err := d.boundPlan(ctx, selectNode([]any{key}, tableRef(microBatch, "")))
+// labelled returns the window of which an expression over the input is a label, and label.start; nil if there is none.
+func (d *deriver) labelled(ctx context.Context, e node) (*Window, func(string) string) {
+	if bucket := core(e); isBucket(bucket) && !anywhere(bucket, isVolatile) {
+		w, of := d.window(ctx, bucket)
+		if start := d.invert(ctx, e, of); start != nil {
+			return w, start
+		}
+		return nil, nil
+	}
+	if class(core(e)) != "COLUMN_REF" || !slices.ContainsFunc(d.in.Earlier, mayMakeBuckets) {
+		return nil, nil
+	}
+	before, query := d.earlier(ctx)
+	texts, err := printExpressions(ctx, d.q, []node{e})
+	if before == nil || err != nil {
+		return nil, nil
+	}
+	if e = before.through(ctx, query, e); e == nil {
+		return nil, nil
+	}
+	w, start := before.labelled(ctx, e)
+	if w != nil {
+		w.In = start("(" + texts[0] + ")")
+		w.Time, w.Computed, w.First.Needed = w.In, false, true
+	}
+	return w, start
+}
+
+// keyedBy returns an error if a query combines records that differ in a key. Each of some expressions over input
+// is a way to write the key.
+func (d *deriver) keyedBy(ctx context.Context, query node, key ...node) (bound.Keyed, error) {
+	ofKey, err := d.boundPlan(ctx, selectNode(listOf(key), tableRef(microBatch, "")))
 	if err != nil {
 		return bound.Keyed{}, err
 	}
@@ -146,14 +189,19 @@ func (d *deriver) keyedBy(ctx context.Context, query, key node) (bound.Keyed, er
 	return plan.KeyedBy(inputNumber(query), ofKey)
 }
 
-// Within describes a query over whole windows, whose starts are in a column. It returns a *Refusal if the
+// Within describes a query over whole windows, which each of some columns identifies. It returns a *Refusal if the
 // query combines the rows of several windows.
-func (of *Derivation) Within(ctx context.Context, q Querier, window string) (bound.Keyed, error) {
+func (of *Derivation) Within(ctx context.Context, q Querier, window []string) (bound.Keyed, error) {
 	root, err := parseOne(ctx, q, of.tree)
 	if err != nil { // it has no tree
 		return bound.Keyed{}, refuse("in a stream, a stage after a GROUP BY can't have PIVOT, %s or %s: do that in a second job", hopKey, sessionKey)
 	}
-	keyed, err := (&deriver{q: q, columns: of.BatchColumns}).keyedBy(ctx, root, column(window))
+	d := &deriver{q: q, columns: of.BatchColumns}
+	var labels []node
+	for _, name := range window {
+		labels = append(labels, d.labelsOf(ctx, root, name, quote(sampleName))...)
+	}
+	keyed, err := d.keyedBy(ctx, root, labels...)
 	if err != nil {
 		return keyed, refuseAcrossWindows(err)
 	}
@@ -179,34 +227,33 @@ var instants = map[string]instant{
 	"DATE":                     {"epoch_us(CAST(%s AS TIMESTAMP))", "CAST(make_timestamp(%s) AS DATE)"},
 }
 
-// window describes a bucket over input; nil if its type is no time. At is its index among the keys of the
-// partials; -1 if they lack it.
-func (d *deriver) window(ctx context.Context, key node, at int, keyed bound.Keyed) (*Window, error) {
+// window describes a bucket over input, and returns its samples. The window is nil if its type is no time.
+func (d *deriver) window(ctx context.Context, key node) (*Window, samples) {
 	time := nodes(key, "children")[timeArgument]
 	types, err := d.describe(ctx, selectNode([]any{time, key}, tableRef(microBatch, "")), d.columns)
 	if err != nil {
-		return nil, ctx.Err()
+		return nil, samples{}
 	}
 	over := copyOf(key)
-	list(over, "children")[timeArgument] = column("at")
+	list(over, "children")[timeArgument] = column(sampleName)
 	texts, err := printExpressions(ctx, d.q, []node{time, over, key})
-	if err != nil {
-		return nil, err
-	}
 	from, known := instants[types[0].GetType()]
 	to, also := instants[types[1].GetType()]
-	if !known || !also {
-		return nil, nil
+	if err != nil || !known || !also {
+		return nil, samples{}
 	}
 	w := &Window{
 		Time: ifFinite(texts[0], fmt.Sprintf(from.micros, texts[0])), In: ifFinite(texts[0], fmt.Sprintf(to.micros, texts[2])),
-		Of:         fmt.Sprintf("SELECT CAST(%s AS VARCHAR) FROM (SELECT %s AS at)", fmt.Sprintf(to.micros, texts[1]), fmt.Sprintf(from.value, "CAST(? AS BIGINT)")),
-		ReadsClock: anywhere(over, isClock), Keyed: keyed,
+		Of:         fmt.Sprintf("SELECT CAST(%s AS VARCHAR) FROM (SELECT %s AS %s)", fmt.Sprintf(to.micros, texts[1]), fmt.Sprintf(from.value, "CAST(? AS BIGINT)"), sampleName),
+		ReadsClock: anywhere(over, isClock), Computed: isComputed(time),
 	}
-	if at >= 0 {
-		w.Start = fmt.Sprintf(to.micros, quote(keyName(at)))
-	}
-	return w, nil
+	w.First = d.firstTime(ctx, w.Time)
+	return w, samples{types[0].GetType(), texts[1]}
+}
+
+// isComputed returns Window.Computed for a time.
+func isComputed(time node) bool {
+	return class(time) != "COLUMN_REF" && !anywhere(time, isClass("SUBQUERY"))
 }
 
 // ifFinite returns an expression that is NULL unless a time is finite.
@@ -232,6 +279,13 @@ func isBucketOfClock(n node) bool {
 	return roundsTime(n) && anywhere(n, isClockCall) && !anywhere(n, isClass("COLUMN_REF"))
 }
 
+var bucketFunctions = []string{"time_bucket", "date_trunc", "datetrunc"}
+
 func roundsTime(n node) bool {
-	return len(list(n, "children")) > timeArgument && slices.Contains([]string{"time_bucket", "date_trunc", "datetrunc"}, functionName(n))
+	return len(list(n, "children")) > timeArgument && slices.Contains(bucketFunctions, functionName(n))
+}
+
+// mayMakeBuckets spares most stages the search for a window.
+func mayMakeBuckets(p Passage) bool {
+	return slices.ContainsFunc(bucketFunctions, func(name string) bool { return strings.Contains(fold(p.Query), name) })
 }

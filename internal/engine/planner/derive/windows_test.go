@@ -9,34 +9,54 @@ import (
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// TestWindow says of which time a record is: that of a column of its own, whatever the query
-// calls it.
+// A window is found under each of its labels, and wherever the query makes it. Its time is then an expression
+// over the input's own columns.
 func TestWindow(t *testing.T) {
 	w := openWorld(t)
-	in := Table{Columns: []*workpb.Column{{Name: "ts", Type: "TIMESTAMP"}, {Name: "key", Type: "VARCHAR"}}, Endless: true}
-	const key = "SELECT time_bucket(INTERVAL '1 hour', %s) AS t, count(*) AS n FROM "
-	const names = "(SELECT 'a' AS key, TIMESTAMP '2026-01-01' AS since) u"
-	for query, of := range map[string]string{
-		"input":   "ts",
-		"input i": "i.ts",
-		"input JOIN " + names + " ON input.key = u.key": "input.ts",
-		"input i JOIN " + names + " USING (key)":        "i.ts",
-		"(SELECT ts FROM input WHERE key = 'a')":        "ts",
+	in := Table{Endless: true, Columns: []*workpb.Column{
+		{Name: "ts", Type: "TIMESTAMP"}, {Name: "key", Type: "VARCHAR"}, {Name: "zoned", Type: "TIMESTAMP WITH TIME ZONE"}, {Name: "s", Type: "STRUCT(t TIMESTAMP)"},
+	}}
+	write := strings.NewReplacer("HOUR", "time_bucket(INTERVAL '1 hour', ts)", "NAMES", "(SELECT 'a' AS key, TIMESTAMP '2026-01-01' AS since) u").Replace
+	for _, c := range []struct{ key, from, time string }{ // without a time, the query has running totals
+		{"HOUR", "input", "ts"},
+		{"date_trunc('hour', i.ts)", "input i JOIN NAMES USING (key)", "ts"},
+		{"date_trunc('hour', input.ts)", "input JOIN NAMES ON input.key = u.key", "ts"},
+		{"date_trunc('hour', u.since)", "input i JOIN NAMES USING (key)", ""},
+		{"HOUR", "(SELECT ts FROM input WHERE key = 'a')", "ts"},
+		{"HOUR", "(SELECT * REPLACE (key::TIMESTAMP AS ts) FROM input)", `CAST("key" AS TIMESTAMP)`},
+		{"HOUR", "(SELECT * EXCLUDE (ts) RENAME (zoned AS ts) FROM input)", "zoned"},
+		{"HOUR", "input AS i(a, b, ts)", "zoned"},
+		{"date_trunc('hour', x.t)", "(SELECT coalesce(s, s) AS x FROM input)", "(COALESCE(s, s)).t"},
+		{"HOUR", "(SELECT ts + to_seconds(random()) AS ts FROM input)", ""},
+		{"w", "(SELECT HOUR AS start, start + INTERVAL 1 hour AS w FROM input)", "ts"},
+		{"epoch(w)", "(SELECT HOUR AS w FROM input)", "ts"},
+
+		{"INTERVAL '1 hour' + HOUR", "input", "ts"},
+		{"HOUR + INTERVAL '1 hour' - INTERVAL '1 ms'", "input", "ts"},
+		{"HOUR + INTERVAL '1 hour', HOUR", "input", "ts"},
+		{"date_trunc('month', ts) + INTERVAL '1 month'", "input", "ts"},
+		{"date_trunc('day', zoned) + INTERVAL '1 day'", "input", "zoned"},
+		{"epoch_ms(date_trunc('minute', zoned)) // 1000", "input", "zoned"},
+		{"extract(epoch FROM HOUR)::INTEGER * 1000::BIGINT", "input", "ts"},
+		{"epoch_ns(HOUR)", "input", "ts"},
+		{"HOUR::VARCHAR", "input", "ts"},
+		{"date_trunc('day', ts)::DATE", "input", "ts"},
+
+		{"HOUR::DATE", "input", ""},
+		{"HOUR::TIME", "input", ""},
+		{"date_trunc('day', ts) + INTERVAL '1 month'", "input", ""},
+		{"epoch(time_bucket(INTERVAL '100 ms', ts))::BIGINT", "input", ""},
+		{"strftime(HOUR, '%m-%d %H')", "input", ""},
+		{"extract(hour FROM HOUR)", "input", ""},
+		{"HOUR + to_hours(length(key))", "input", ""},
+		{"-1 * epoch(HOUR) * 0", "input", ""},
 	} {
-		query = strings.Replace(key, "%s", of, 1) + query + " GROUP BY ALL"
+		query := write("SELECT " + c.key + ", count(*) AS n FROM " + c.from + " GROUP BY ALL")
 		d, err := Derive(t.Context(), w.db, query, in)
-		if err != nil || d.Groups == nil || d.Groups.Window == nil || strings.Contains(d.Groups.Window.Time, ".ts") {
+		if err != nil || d.Groups == nil {
 			t.Errorf("%s: %+v, %v", query, d, err)
-		}
-	}
-	for query, of := range map[string]string{
-		"(SELECT ts + INTERVAL '1 hour' AS ts FROM input)": "ts",
-		"input AS i(key, ts)":                              "ts",
-		"input i JOIN " + names + " USING (key)":           "u.since",
-	} {
-		query = strings.Replace(key, "%s", of, 1) + query + " GROUP BY ALL"
-		if d, err := Derive(t.Context(), w.db, query, in); err == nil && d.Groups != nil && d.Groups.Window != nil {
-			t.Errorf("%s has a window of %s", query, d.Groups.Window.Time)
+		} else if got := d.Groups.Window; (got == nil) != (c.time == "") || got != nil && (got.Start == "" || !strings.Contains(got.Time, "isfinite("+c.time+")")) {
+			t.Errorf("%s has the window %+v, want one of %q", query, got, c.time)
 		}
 	}
 }

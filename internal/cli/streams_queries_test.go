@@ -1,0 +1,89 @@
+package cli
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/note"
+)
+
+const twoEvents = `{"ts":"2020-01-01 00:00:00","id":1,"s":500}` + "\n" + `{"ts":"2020-01-01 00:05:00","id":1,"s":200}` + "\n"
+
+// A stream refuses what it can't do before it reads a record, and names the way out.
+func TestStreamsRefuseWithAWayOut(t *testing.T) {
+	needSQL(t)
+	const database = "'postgres://me@127.0.0.1:1/db?table=t'"
+	w := newWorld(t, map[string]string{
+		"a.json":    twoEvents,
+		"hold.yaml": "{source: {files: [a.json]}, follow: {}, stages: [{sql: FROM input}], sink: {webhook: {url: 'http://127.0.0.1:1/', hold: 1m}}}",
+	})
+	for args, way := range map[string]string{
+		"'FROM input' s3://lake/clicks/": "--incremental in place of --follow",
+		"'FROM input' " + database:       "psql --csv",
+
+		"'SELECT lag(s) OVER (PARTITION BY id ORDER BY ts) FROM input' a.json":  "GROUP BY id with arg_max",
+		"'SELECT lead(s) OVER (PARTITION BY id ORDER BY ts) FROM input' a.json": "GROUP BY id with arg_max",
+		"'SELECT sum(s) OVER (PARTITION BY id ORDER BY ts) FROM input' a.json":  "GROUP BY id",
+
+		"'FROM input JOIN t USING (id)' a.json --table t=" + database:           "a stream reloads a joined file",
+		`"FROM input JOIN ` + database + ` USING (id)" a.json`:                  "a stream reloads a joined file",
+		`"FROM input JOIN postgres_scan('', 'public', 't') USING (id)" a.json`:  "export the table",
+		"'FROM input JOIN t USING (id)' a.json --table t=kafka://127.0.0.1:1/t": "save it to a folder",
+		`"FROM input JOIN 'kafka://127.0.0.1:1/t' USING (id)" a.json`:           "save it to a folder",
+		"'FROM input a JOIN input b USING (id)' a.json":                         "QUALIFY",
+		"'FROM input WHERE id IN (SELECT id FROM input WHERE s = 500)' a.json":  "QUALIFY",
+		"hold.yaml": "leave them out",
+	} {
+		if got := w.run("", w.words("run --follow "+args)...); got.status == 0 || !strings.Contains(got.stderr, way) {
+			t.Errorf("%s: want %q in %+v", args, way, got)
+		}
+	}
+}
+
+func TestRunningTotalsSaySo(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, noteFiles)
+	w.write("a.json", twoEvents)
+	args := w.words(`run --follow --dry-run "SELECT hour(time_bucket(INTERVAL '1 minute', ts)) AS h, count(*) AS n FROM input GROUP BY h" a.json`)
+	w.follow(args, w.provoke(args, note.RunningTotals), 0, followed{stdout: "h,n\n0,2\n"})
+}
+
+// The time of a record that a function drops closes windows, unless the function makes that time.
+func TestWindowsBehindFunctions(t *testing.T) {
+	needSQL(t)
+	const job = `{source: {stdin: true, format: json}, follow: {idle: 1h}, stages: [%s,
+  {sql: "SELECT time_bucket(INTERVAL '1 minute', ts) AS minute, count(*) AS n FROM input GROUP BY ALL"}]}`
+	const filter, maker = "{python: 'f.py:failed', python_options: {filter: true}}", "{python: 'f.py:%s', columns: 'ts TIMESTAMP, s BIGINT'}"
+	w := newWorld(t, map[string]string{
+		"f.py":        "def failed(r): return r['s'] == 500\ndef same(r): return {'ts': r['ts'], 's': r['s']}\ndef none(r): return None\n",
+		"filter.yaml": fmt.Sprintf(job, filter),
+		"query.yaml":  fmt.Sprintf(job, fmt.Sprintf(maker, "same")+", {sql: FROM input WHERE s = 500}"),
+		"drops.yaml":  fmt.Sprintf(job, fmt.Sprintf(maker, "none")),
+	})
+	for _, file := range []string{"filter.yaml", "query.yaml"} {
+		cmd := w.command("run", file, "--events=events")
+		in, _ := cmd.StdinPipe() // it fails only after Start
+		w.want(w.afterFirstResult(cmd, func() { fmt.Fprint(in, twoEvents) }, func() { in.Close() }), 0, "minute,n\n2020-01-01 00:00:00,1\n")
+		if n := note.TimeAfterFilter.In(w.notesIn("events")); n != nil {
+			t.Errorf("%s: %v", file, n)
+		}
+	}
+	if got := w.run(twoEvents, "run", "drops.yaml", "--events=events"); note.TimeAfterFilter.In(w.notesIn("events")) == nil {
+		t.Errorf("no note: %+v", got)
+	}
+}
+
+// A record without a valid time is bad only if it passes the filter.
+func TestAFilterDropsRecordsWithoutATime(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.log": "2020-01-01 00:00:00\n#comment\n2020-01-01 00:00:10\n2020-13\n"})
+	const group = "SELECT time_bucket(INTERVAL '1 minute', line::TIMESTAMP) AS minute, count(*) AS n FROM input"
+	for _, queries := range [][]string{
+		{"--sql", "FROM input WHERE line[1] <> '#'", "--sql", group + " GROUP BY minute"},
+		{"--sql", group + " WHERE line[1] <> '#' GROUP BY minute"},
+	} {
+		got := w.run("", append(w.words("run --follow --dry-run --format lines --max-bad 1 --allow-bad a.log"), queries...)...)
+		w.want(got, 0, "minute,n\n2020-01-01 00:00:00,2\n", "2020-13")
+	}
+}

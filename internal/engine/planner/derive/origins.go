@@ -1,0 +1,252 @@
+package derive
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A stream needs a window and its time as expressions over the input, wherever the user has computed them: in a
+// subquery, in a WITH query or in an earlier stage. This file follows names through the parse tree. The result is
+// only a guess, which callers confirm against the bound plan.
+
+// origin is a named value, as an expression over a query's input.
+type origin struct {
+	name  string
+	value node
+}
+
+// origins are the values that a SELECT can name. The first of a name hides the others.
+type origins struct {
+	// table is the name of the part of the FROM that has the input's records.
+	table  string
+	values []origin
+}
+
+// maxTraced is how many nodes a traced expression may have. Each subquery can double it.
+const maxTraced = 1000
+
+// trace returns a copy of an expression with each known name replaced by its value.
+func (o origins) trace(e node) node {
+	traced := rewriteNode(copyOf(e), func(n node) (node, bool) {
+		if class(n) != "COLUMN_REF" {
+			return n, class(n) == "SUBQUERY"
+		}
+		parts := names(n)
+		if len(parts) > 1 && sameName(parts[0], o.table) {
+			parts = parts[1:]
+		}
+		at := slices.IndexFunc(o.values, func(v origin) bool { return sameName(v.name, parts[0]) })
+		if at < 0 {
+			return n, true
+		}
+		return aliased(fieldOf(copyOf(o.values[at].value), parts[1:]), n["alias"]), true
+	})
+	if len(slices.Collect(objects(traced))) > maxTraced {
+		return integer(0)
+	}
+	return aliased(traced, "")
+}
+
+// fieldOf returns the expression for a path of fields in a value.
+func fieldOf(value node, path []string) node {
+	if class(value) == "COLUMN_REF" {
+		return column(append(names(value), path...)...)
+	}
+	for _, field := range path {
+		name := integer(0)
+		name["value"] = node{"type": node{"id": "VARCHAR", "type_info": nil}, "is_null": false, "value": field}
+		value = node{"class": "OPERATOR", "type": "STRUCT_EXTRACT", "alias": "", "children": []any{value, name}}
+	}
+	return value
+}
+
+// tracedSelect is a SELECT through which the input's records pass.
+type tracedSelect struct {
+	query node
+	// scope has the columns of its FROM, and then its aliases. Answer has its own columns.
+	scope, answer origins
+}
+
+// traceSelects returns the SELECT that reads the input, followed by each SELECT that reads the one before.
+func (d *deriver) traceSelects(root node) (selects []tracedSelect) {
+	var columns []origin
+	for _, c := range d.columns {
+		columns = append(columns, origin{c.GetName(), column(c.GetName())})
+	}
+	for from := find(root, isData)[0]; from != nil && selectOf(from) != nil; {
+		at := selectOf(from)
+		s := traceSelect(at.node, origins{alias(from.node), withNames(columns, from.node, "column_name_alias")})
+		selects, columns = append(selects, s), s.answer.values
+		var with string
+		if from, with = readerOf(root, at); with != "" {
+			columns = withNames(columns, at.parent.parent.node, "aliases")
+		}
+	}
+	return selects
+}
+
+// withNames returns a copy of columns whose first names come from a list in a node.
+func withNames(columns []origin, n node, key string) []origin {
+	columns = slices.Clone(columns)
+	for i, name := range elements[string](n, key) {
+		if i < len(columns) {
+			columns[i].name = name
+		}
+	}
+	return columns
+}
+
+// traceSelect follows the columns of a FROM through a SELECT.
+func traceSelect(query node, from origins) tracedSelect {
+	s := tracedSelect{query: query, scope: from}
+	for _, item := range nodes(query, "select_list") {
+		if class(item) == "STAR" {
+			s.answer.values = append(s.answer.values, from.starred(item)...)
+			continue
+		}
+		named := origin{text(item, "alias"), s.scope.trace(item)}
+		s.scope.values = append(slices.Clip(s.scope.values), named)
+		if parts := names(item); len(parts) > 0 {
+			named.name = cmp.Or(named.name, parts[len(parts)-1])
+		}
+		s.answer.values = append(s.answer.values, named)
+	}
+	return s
+}
+
+// starred returns the columns that a star selects.
+func (o origins) starred(star node) (columns []origin) {
+	if table := text(star, "relation_name"); table != "" && !sameName(table, o.table) {
+		return nil
+	}
+	for _, c := range o.values {
+		if hasName(elements[string](star, "exclude_list"), c.name) {
+			continue
+		}
+		selected := c
+		for _, entry := range nodes(star, "replace_list") {
+			if sameName(text(entry, "key"), c.name) {
+				selected.value = o.trace(child(entry, "value"))
+			}
+		}
+		for _, entry := range nodes(star, "rename_list") {
+			if sameName(text(child(entry, "key"), "column"), c.name) {
+				selected.name = text(entry, "value")
+			}
+		}
+		columns = append(columns, selected)
+	}
+	return columns
+}
+
+// terms returns the expressions by which a query may group its records, each once and over its input. Those of
+// GROUP BY come first.
+func (d *deriver) terms(root node) (terms []node) {
+	var keys, others []node
+	for _, s := range d.traceSelects(root) {
+		for _, e := range nodes(s.query, "group_expressions") {
+			keys = append(keys, s.scope.trace(e))
+		}
+		own := nodes(s.query, "select_list")
+		for n := range objects([]any{s.query["select_list"], s.query["qualify"], s.query["modifiers"]}) {
+			own = slices.Concat(own, nodes(n, "partitions"), nodes(n, "distinct_on_targets"))
+		}
+		for _, e := range own {
+			others = append(others, s.scope.trace(e))
+		}
+	}
+	seen := map[string]bool{}
+	for _, e := range append(keys, others...) {
+		if name := canonical(e); !seen[name] {
+			seen[name], terms = true, append(terms, e)
+		}
+	}
+	return terms
+}
+
+// firstColumn writes the first column of a query as an expression over its input. It returns nil if there is none,
+// or if a second evaluation might give another value.
+func (d *deriver) firstColumn(ctx context.Context, query node) node {
+	selects := d.traceSelects(query)
+	if len(selects) == 0 || !sameNode(selects[len(selects)-1].query, query) {
+		return nil
+	}
+	e := selects[len(selects)-1].answer.values[0].value
+	if anywhere(e, isVolatile) || anywhere(e, isClass("SUBQUERY")) {
+		return nil
+	}
+	if keyed, _ := d.keyedBy(ctx, query, e); !slices.Contains(keyed.Columns, 0) { // the query may combine records
+		return nil
+	}
+	return e
+}
+
+// Passage is an earlier stage of a stream that passes on values of its records.
+type Passage struct {
+	// Query selects these values from batch.
+	Query string
+	// Columns are those of batch.
+	Columns []*workpb.Column
+	// Filters means that the stage may drop records.
+	Filters bool
+}
+
+// Passage describes a stream's query to its later stages.
+func (of *Derivation) Passage() Passage {
+	return Passage{Query: of.tree, Columns: of.BatchColumns, Filters: of.Filters}
+}
+
+// earlier returns a deriver for the input of the previous stage, and that stage's query; nil without a Passage.
+func (d *deriver) earlier(ctx context.Context) (*deriver, node) {
+	n := len(d.in.Earlier) - 1
+	if n < 0 {
+		return nil, nil
+	}
+	query, err := parseOne(ctx, d.q, d.in.Earlier[n].Query)
+	if err != nil {
+		return nil, nil
+	}
+	return &deriver{q: d.q, in: Table{Earlier: d.in.Earlier[:n]}, columns: d.in.Earlier[n].Columns}, query
+}
+
+// through writes an expression over a query's answer as one over its input; nil if that is impossible.
+func (d *deriver) through(ctx context.Context, query, e node) node {
+	traced := d.firstColumn(ctx, selectNode([]any{e}, subqueryRef(query, microBatch)))
+	if traced == nil || anywhere(traced, isClock) {
+		return nil
+	}
+	return traced
+}
+
+// FirstTime is the first point of a stream at which the time of its window exists.
+type FirstTime struct {
+	// Stage is the number of passages before that point.
+	Stage int
+	// Time is like Window.Time, over the records at that point.
+	Time string
+	// Needed means that the watermark must be taken there: later, records or their exact times may be gone.
+	Needed bool
+}
+
+// firstTime follows a Window.Time back through the earlier stages. Equal times get the same text.
+func (d *deriver) firstTime(ctx context.Context, time string) FirstTime {
+	first := FirstTime{Stage: len(d.in.Earlier), Time: time}
+	e, err := expression(ctx, d.q, time)
+	for drops := false; err == nil && e != nil; {
+		texts, err := printExpressions(ctx, d.q, []node{e})
+		if err != nil {
+			break
+		}
+		first = FirstTime{Stage: len(d.in.Earlier), Time: texts[0], Needed: drops}
+		before, query := d.earlier(ctx)
+		if before == nil {
+			break
+		}
+		drops = drops || d.in.Earlier[first.Stage-1].Filters
+		d, e = before, before.through(ctx, query, e)
+	}
+	return first
+}

@@ -1,0 +1,112 @@
+package stream
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/note"
+)
+
+// makeRows runs the steps over the pieces of one fragment. If the plan has a probe, the records that later steps
+// drop also move the fragment's watermark.
+func (e *execution) makeRows(a *processor.Attempt, pieces []sources.Piece, to *sink.Results) error {
+	in := e.input(pieces)
+	if len(e.probe) == 0 {
+		return e.runUntilTime(a, e.rows, in, to)
+	}
+	before := e.plan.GetProbe().GetAfter()
+	if before > 0 {
+		var made sink.Results
+		defer made.Release()
+		if err := e.runUntilTime(a, e.rows[:before], in, &made); err != nil {
+			return err
+		}
+		in, a = e.inputOf(&made, e.rows[before-1].Format, pieces[0].Name), new(*a)
+		a.Read = func(int64, int64) {} // these records are not the job's input
+	}
+	if err := chain.Run(e.ctx, a, e.rows[before:], in, to); err != nil || e.stoppedAtACall() {
+		return err
+	}
+	return e.runProbe(pieces[0].Fragment, in)
+}
+
+// stoppedAtACall reports whether the steps have left records for a later run. These are not dropped, and their time
+// must not close their windows.
+func (e *execution) stoppedAtACall() bool {
+	w, watched := e.ctx.Value(watchKey{}).(*watch)
+	return watched && w.failed != nil
+}
+
+// inputOf describes a step's output to the next steps, which may read it more than once.
+func (e *execution) inputOf(made *sink.Results, text pb.Format, name string) processor.Input {
+	in := processor.Input{Format: text, MaxRecordBytes: e.text.MaxRecordBytes}
+	part := processor.Part{Name: name, Given: name, Offset: -1}
+	switch {
+	case len(made.Records) > 0:
+		in.Format, part.Records = pb.Format_FORMAT_ARROW, func(context.Context) processor.Records { return records(made.Records) }
+	case len(made.Text) > 0:
+		part.Open = func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(made.Text)), nil }
+	default:
+		return in
+	}
+	in.Parts = []processor.Part{part}
+	return in
+}
+
+// runProbe notes the highest time in an input. The other steps have counted its records, and reported the bad ones.
+func (e *execution) runProbe(fragment string, in processor.Input) error {
+	silent := *e.a
+	silent.Read, silent.Note = func(int64, int64) {}, func(*pb.Note) {}
+	silent.MaySkip, silent.Skip = true, func(*processor.BadRecord) error { return nil }
+	var times sink.Results
+	defer times.Release()
+	err := chain.Run(e.ctx, &silent, e.probe, in, &times)
+	for _, batch := range times.Records {
+		e.see(fragment, batch.Column(0))
+	}
+	return err
+}
+
+// see raises a fragment's highest time to that in a column. Times that are too far ahead don't count.
+func (e *execution) see(fragment string, column arrow.Array) {
+	high, known := e.high[fragment]
+	if !known {
+		high = clock.Never
+	}
+	ahead := clock.At(time.Now().Add(clock.Ahead))
+	if times, ok := column.(*array.Int64); ok {
+		for i, at := range times.Int64Values() {
+			if times.IsValid(i) && clock.Micros(at) <= ahead {
+				high = max(high, clock.Micros(at))
+			}
+		}
+	}
+	e.high[fragment] = high
+}
+
+// runUntilTime runs the first steps, after which the records have their time. If the user's code among them drops
+// all records, the watermark stays, and a note says so.
+func (e *execution) runUntilTime(a *processor.Attempt, steps []chain.Link, in processor.Input, to *sink.Results) error {
+	if err := chain.Run(e.ctx, a, steps, in, to); err != nil || e.stoppedAtACall() {
+		return err
+	}
+	e.lock.Lock()
+	dropped := to.Empty() && e.records > 0 && len(e.bad) == 0
+	e.lock.Unlock()
+	if dropped && slices.ContainsFunc(e.plan.GetRows()[:len(steps)], callsUsersCode) {
+		a.Note(note.TimeAfterFilter.New())
+	}
+	return nil
+}

@@ -112,7 +112,7 @@ func jobReport(job *pb.Job, waiting []string, store string) string {
 		view.WriteHints(&b, note.Texts(hints)...)
 	}
 	view.WriteSetAside(&b, job.GetStats(), lettersHintIn(job, store))
-	if (job.GetLocal() || job.GetFollows()) && job.GetRetriable() || canRetryBad(job) {
+	if job.GetLocal() && job.GetRetriable() || canRetryBad(job) {
 		view.WriteHints(&b, note.Texts(retryHintsIn(job, nil, store))...)
 	}
 	return b.String()

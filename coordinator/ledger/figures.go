@@ -1,7 +1,6 @@
 package ledger
 
 import (
-	"cmp"
 	"maps"
 	"time"
 
@@ -81,17 +80,10 @@ type StreamFigures struct {
 	Late, SetAside int64
 }
 
-// Streams returns the metrics of the streams that are live, or have failed and are not replaced yet.
+// Streams returns the metrics of the streams that are live, or have failed and wait for a retry.
 func (l *Ledger) Streams(at plan.Time) (list []StreamFigures) {
-	latest := map[uint64]plan.JobID{} // by the first job of each chain of replacements
 	for _, j := range l.state.Jobs {
-		if first := j.Settings.Writer; first != 0 {
-			latest[first] = max(latest[first], j.ID)
-		}
-	}
-	for _, j := range l.state.Jobs {
-		isReplaced := latest[cmp.Or(j.Settings.Writer, uint64(j.ID))] > j.ID
-		failed := j.Phase == state.PhaseFailed && !isReplaced
+		failed := j.AwaitsRetry()
 		if !j.Settings.Stream || j.Phase.Over() && !failed {
 			continue
 		}

@@ -27,37 +27,51 @@ type customers struct {
 	random *rand.Rand
 	rows   map[int]string // by ID, as the copy prints them
 	serial int
+	unsent []*kgo.Record
 }
 
-// change makes random changes to a few rows, so that one commit has several of each key.
+// change makes random changes to a few rows, so that one commit has several of each key. The first ones are no
+// deletes, as in a snapshot, so the field before is null in the sample.
 func (c *customers) change(n int) {
-	var messages []*kgo.Record
 	for range n {
 		c.serial++
-		id := c.random.IntN(40)
-		key, op := fmt.Appendf(nil, `{"id":%d}`, id), "c"
-		_, exists := c.rows[id]
-		if exists {
-			op = "u"
+		if id := c.random.IntN(40); c.rows[id] != "" && c.serial > snapshotRows && c.random.IntN(2) == 0 {
+			c.delete(id)
+		} else {
+			c.upsert(id)
 		}
-		send := func(topic string, value []byte) {
-			messages = append(messages, &kgo.Record{Topic: topic, Key: key, Value: value})
-		}
-		if exists && c.serial > 20 && c.random.IntN(2) == 0 { // as after a snapshot, the field before is null in the sample
-			delete(c.rows, id)
-			send("shop.customers", fmt.Appendf(nil, `{"op":"d","before":{"id":%d,"name":null,"city":null},"after":null}`, id))
-			send("shop.customers", nil)
-			send("customers", nil)
-			continue
-		}
-		c.rows[id] = fmt.Sprintf("%d|n%d|c%d", id, c.serial, id)
-		row := fmt.Appendf(nil, `{"id":%d,"name":"n%d","city":"c%d"}`, id, c.serial, id)
-		send("shop.customers", fmt.Appendf(nil, `{"op":"%s","before":null,"after":%s}`, op, row))
-		send("customers", row)
 	}
-	if err := c.client.ProduceSync(c.Context(), messages...).FirstErr(); err != nil {
+	c.flush()
+}
+
+const snapshotRows = 20
+
+func (c *customers) upsert(id int) {
+	op, row := "c", fmt.Appendf(nil, `{"id":%d,"name":"n%d","city":"c%[1]d"}`, id, c.serial)
+	if c.rows[id] != "" {
+		op = "u"
+	}
+	c.rows[id] = fmt.Sprintf("%d|n%d|c%[1]d", id, c.serial)
+	c.send("shop.customers", id, fmt.Appendf(nil, `{"op":"%s","before":null,"after":%s}`, op, row))
+	c.send("customers", id, row)
+}
+
+func (c *customers) delete(id int) {
+	delete(c.rows, id)
+	c.send("shop.customers", id, fmt.Appendf(nil, `{"op":"d","before":{"id":%d,"name":null,"city":null},"after":null}`, id))
+	c.send("shop.customers", id, nil)
+	c.send("customers", id, nil)
+}
+
+func (c *customers) send(topic string, id int, value []byte) {
+	c.unsent = append(c.unsent, &kgo.Record{Topic: topic, Key: fmt.Appendf(nil, `{"id":%d}`, id), Value: value})
+}
+
+func (c *customers) flush() {
+	if err := c.client.ProduceSync(c.Context(), c.unsent...).FirstErr(); err != nil {
 		c.Fatal(err)
 	}
+	c.unsent = nil
 }
 
 func (c *customers) String() string {
@@ -90,8 +104,14 @@ func TestChangeCaptureGuide(t *testing.T) {
 	args := func(i int, table string, flags ...string) []string {
 		return append(flags, commands[i][1], "kafka://"+broker+"/"+commands[i][2], "-o", db.url(db.server, fmt.Sprint(table, i))+commands[i][3])
 	}
+	runJobs := func() {
+		for i := range commands {
+			w.done(w.run(args(i, "job", "run", "--incremental", "--batches", "7")...), "")
+			db.is(fmt.Sprint("TABLE job", i, " ORDER BY id"), source.String())
+		}
+	}
 	c := &cluster{world: w}
-	source.change(20)
+	source.change(snapshotRows)
 	for _, stop := range []syscall.Signal{syscall.SIGKILL, syscall.SIGKILL, syscall.SIGINT} {
 		streams := []*process{c.spawn(millrace, args(0, "stream", "run")...), c.spawn(millrace, args(1, "stream", "run")...)}
 		for i, p := range streams {
@@ -102,9 +122,8 @@ func TestChangeCaptureGuide(t *testing.T) {
 				table := fmt.Sprint("stream", i)
 				return db.query("SELECT to_regclass('"+table+"')") != "" && db.query("TABLE "+table+" ORDER BY id") == source.String()
 			})
-			w.done(w.run(args(i, "job", "run", "--incremental", "--batches", "7")...), "")
-			db.is(fmt.Sprint("TABLE job", i, " ORDER BY id"), source.String())
 		}
+		runJobs()
 		before := db.query("TABLE stream0 ORDER BY id")
 		for db.query("TABLE stream0 ORDER BY id") == before && stop == syscall.SIGKILL { // the kill comes amid commits
 			source.change(200)
@@ -114,4 +133,7 @@ func TestChangeCaptureGuide(t *testing.T) {
 			c.eventually("the stream has stopped", p.exited)
 		}
 	}
+	source.delete(slices.Min(slices.Collect(maps.Keys(source.rows)))) // no new message shows the columns
+	source.flush()
+	runJobs()
 }

@@ -28,9 +28,6 @@ type Access struct {
 // Address returns the HOST:PORT, or the path of the Unix socket.
 func (a Access) Address() string { return a.address }
 
-// HasPassword reports whether the address has a password.
-func (a Access) HasPassword() bool { return a.password != "" }
-
 // HasCertificates reports whether the address has a client certificate or a CA.
 func (a Access) HasCertificates() bool { return a.cert != "" || a.ca != "" }
 

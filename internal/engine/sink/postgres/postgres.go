@@ -72,6 +72,9 @@ func (s *session) connect(ctx context.Context) error {
 	maps.Copy(config.RuntimeParams, map[string]string{"client_encoding": "UTF8", "timezone": s.zone}) // poolers pass these on
 	config.DefaultQueryExecMode = pgx.QueryExecModeExec                                               // poolers don't support prepared statements
 	if s.conn, err = pgx.ConnectConfig(ctx, config); err != nil {
+		if s.rules != nil && lacksTLS(err) {
+			return processor.Unable("PostgreSQL at %s has no TLS: turn it on, or let the worker send its password unencrypted with --allow-connect 'HOST:PORT=VARIABLE?tls=false'", config.Host)
+		}
 		return describe("connect to PostgreSQL", err)
 	}
 	// Without keepalives, the locks of a worker whose machine has died would stay for hours.
@@ -85,6 +88,9 @@ func (s *session) connect(ctx context.Context) error {
 	}
 	return err
 }
+
+// lacksTLS reports whether the driver's last try has found a server without TLS. Its error has a line for each try.
+func lacksTLS(err error) bool { return strings.HasSuffix(err.Error(), "server refused TLS connection") }
 
 // Close ends the connection.
 func (s *session) Close() error {

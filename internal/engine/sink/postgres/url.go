@@ -43,7 +43,7 @@ func configOf(rules *network.Rules, text string) (*pgx.ConnConfig, error) {
 // applyRules checks every host that the driver may try, and gives them their common password and their certificates.
 // It drops the tries that would send the password without TLS, unless the operator allows them.
 func applyRules(rules *network.Rules, config *pgx.ConnConfig) error {
-	var first network.Access
+	var first string
 	var tries []*pgconn.FallbackConfig
 	var refusal error
 	for i, try := range append([]*pgconn.FallbackConfig{{Host: config.Host, Port: config.Port, TLSConfig: config.TLSConfig}}, config.Fallbacks...) {
@@ -56,10 +56,13 @@ func applyRules(rules *network.Rules, config *pgx.ConnConfig) error {
 			return err
 		}
 		password, _ := access.Password(true)
+		if password == "" && !access.HasCertificates() { // The certificate in PGSSLCERT is a credential too.
+			config.SSLCertMode = "disable"
+		}
 		if i == 0 {
-			first, config.Password = access, password
+			first, config.Password = address, password
 		} else if password != config.Password {
-			return processor.Unable("sink.postgres.url names %s and %s, which have different passwords on this worker (--allow-connect)", first.Address(), address)
+			return processor.Unable("sink.postgres.url names %s and %s, which have different passwords on this worker (--allow-connect)", first, address)
 		}
 		if _, refusal = access.Password(try.TLSConfig != nil); refusal == nil || password == "" {
 			tries = append(tries, try)
@@ -67,9 +70,6 @@ func applyRules(rules *network.Rules, config *pgx.ConnConfig) error {
 	}
 	if len(tries) == 0 {
 		return refusal
-	}
-	if !first.HasPassword() && !first.HasCertificates() { // The certificate in PGSSLCERT is a credential too.
-		config.SSLCertMode = "disable"
 	}
 	config.Host, config.Port, config.TLSConfig, config.Fallbacks = tries[0].Host, tries[0].Port, tries[0].TLSConfig, tries[1:]
 	return nil

@@ -1,11 +1,13 @@
 package postgres
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/network"
 )
 
@@ -68,5 +70,16 @@ func TestPasswordsCrossTheNetworkOnlyWithTLS(t *testing.T) {
 				t.Errorf("%s, sslmode=%s: a try without TLS: %v", rule, mode, got)
 			}
 		}
+	}
+}
+
+// The address 0.0.0.0 reaches this machine, but doesn't count as loopback.
+func withoutTLS(t *testing.T, db *Table) {
+	t.Setenv("DB", "granted")
+	address := fmt.Sprint("0.0.0.0:", db.conn.Config().Port)
+	for parameters, want := range map[string]string{"": "?tls=false", "?tls=false": "<nil>"} {
+		rules, err := network.Parse([]string{address + "=DB" + parameters})
+		check(t, err)
+		wantError(t, NewTable(rules, jobOf(&pb.PostgresSink{Url: "postgres://postgres@" + address + "/postgres", Table: "t"}, "")).Check(t.Context()), want)
 	}
 }

@@ -370,7 +370,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go", "agent/tables.go", "agent/usage.go",
 		"processors/command/each.go", "processors/command/each_input.go", "processors/command/terminate_linux.go", "processors/command/pool.go",
 		"processors/command/out.go", "processors/command/out_files.go", "processors/command/guard_linux.go",
-		"processors/sql/planner.go",
+		"processors/sql/planner.go", "network/access.go",
 	}
 	for _, path := range append(goFiles(t, "worker", shipped), goFiles(t, "internal/engine", shipped)...) {
 		name := strings.TrimPrefix(strings.TrimPrefix(path, "worker/"), "internal/engine/")

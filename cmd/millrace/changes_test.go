@@ -133,7 +133,12 @@ func TestChangeCaptureGuide(t *testing.T) {
 			c.eventually("the stream has stopped", p.exited)
 		}
 	}
-	source.delete(slices.Min(slices.Collect(maps.Keys(source.rows)))) // no new message shows the columns
-	source.flush()
-	runJobs()
+	id := slices.Min(slices.Collect(maps.Keys(source.rows)))
+	for range 2 { // no new message shows the columns, and then no recent one either
+		for range 200 {
+			source.delete(id)
+		}
+		source.flush()
+		runJobs()
+	}
 }

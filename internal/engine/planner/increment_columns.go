@@ -58,9 +58,13 @@ func (p *planner) inheritColumns() {
 			inherited = append(inherited, c)
 		}
 	}
+	// A sample without a record gives JSON one column for the whole value.
+	onlyTombstones := p.topics && len(p.messages) == 0 && slices.ContainsFunc(p.plan.GetColumns(), (*workpb.Column).GetWhole)
 	switch f := p.plan.GetFormat(); {
 	case len(inherited) == 0:
 	case f == pb.Format_FORMAT_CSV && len(p.detected) == 0:
+		p.plan.Columns = inherited
+	case onlyTombstones:
 		p.plan.Columns = inherited
 	case f == pb.Format_FORMAT_JSON, p.unitesWithEarlier():
 		added := slices.DeleteFunc(p.plan.Columns, func(c *workpb.Column) bool { return slices.Contains(inherited, c) })

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"iter"
 	"maps"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -63,7 +64,7 @@ func (p *planner) readTopics(ctx context.Context) error {
 	if selects && !proto.Equal(done, next) {
 		p.bookmark.Replace(offsetsPart, next)
 	}
-	if selects && !sample.hasNew && !sample.partial {
+	if mayHaveNew := sample.hasNew || sample.partial || p.mayReadTombstones(); selects && !mayHaveNew {
 		return p.nothingNew("in " + strings.Join(of.GetTopics(), ", "))
 	}
 	for _, part := range p.plan.Partitions {
@@ -73,6 +74,14 @@ func (p *planner) readTopics(ctx context.Context) error {
 		p.plan.Fragments = append(p.plan.Fragments, source.PartitionFragment(part))
 	}
 	return p.describeMessages(ctx, sample)
+}
+
+// mayReadTombstones reports whether the job has new offsets, and a query that may ask for tombstones. The sample
+// leaves those out.
+func (p *planner) mayReadTombstones() bool {
+	column := regexp.MustCompile(`(?i)` + format.KafkaTombstone)
+	return slices.ContainsFunc(p.plan.Partitions, func(part *workpb.Partition) bool { return part.From < part.To }) &&
+		slices.ContainsFunc(jobspec.Stages(p.spec), func(s *pb.Stage) bool { return column.MatchString(s.GetSql()) })
 }
 
 // chooseOffsets gives the plan the partitions that have unread offsets, or else the longest one. It returns the offsets

@@ -17,7 +17,8 @@
 //	stream       runs a job over an endless input
 //	roots        confines file access to the data roots
 //	network      confines connections to the allowed addresses, and each secret to its address
-//	kafka        connects to brokers, lists partitions, and reads ranges of offsets
+//	kafka        connects to brokers, lists partitions, reads ranges of offsets, and asks schema registries
+//	schema       converts Avro, Protobuf and JSON Schema to columns, and their values to JSON
 //	temp         temporary folders
 //	uploads      the files that a client sent with its job
 //

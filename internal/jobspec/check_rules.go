@@ -261,6 +261,7 @@ func (c *checker) streaming(spec *pb.JobSpec) {
 	c.exclusive("keep one", presence{"sink.files", to.GetFiles() != nil}, presence{"sink.kafka", to.GetKafka() != nil}, presence{"sink.postgres", to.GetPostgres() != nil}, presence{"sink.webhook", to.GetWebhook() != nil})
 	c.topics("source.kafka", s.GetKafka(), MaxTopics)
 	c.topics("sink.kafka", to.GetKafka(), 1)
+	c.registries(s, to)
 	if to.GetKafka() != nil && !fitsTopic(to.GetFormat(), spec.GetStages()) {
 		c.add("sink.format", "is "+ShortName(to.GetFormat()), "leave it out; a topic gets rows as JSON, and a program's lines unchanged")
 	}

@@ -203,6 +203,14 @@ var (
 		"the topic $topic was made again or cut back, so its unread messages may be lost, and it may repeat earlier ones: "+
 			"$1 continues with the topic as it is now", set("source.on_gap", "skip"))
 	SkippedMessages = row("skipped_messages", Notice, "skipped $messages, which Kafka has deleted")
+	NeedsRegistry   = row("needs_registry", Error,
+		"the messages begin with the ID of a schema, as Avro, Protobuf and JSON behind a schema registry do: add ?registry=URL to the topic's URL, "+
+			"or in a job file set source.kafka.registry; $1 reads them unchanged", asLines)
+	RegistryUnused = row("registry_unused", Warning,
+		"the messages begin with the ID of a schema: to get their fields, add ?registry=URL to the topic's URL, and leave out the format")
+	SchemaChanged    = row("schema_changed", Notice, "the topic's schema has changed, so from here on the input has $columns")
+	TableLacksColumn = row("table_lacks_column", Notice,
+		"the table $table lacks a field of the topic's schema, so its rows leave that out until you run: $statement")
 	UntilStartsOver = row("until_starts_over", Error,
 		"--until now reads all input, also with --$flag: add $1 to read only what is new in each run, "+
 			"or write --follow=false in its place for a job over all input", option("incremental", "true"))

@@ -60,6 +60,11 @@ func (a *Agent) follow(job *workpb.JobContext, step *workpb.StreamStep) processo
 		SnapshotTable: func(ctx context.Context, attempt *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error {
 			return (&withTables{agent: a, job: job, planned: step}).snapshot(ctx, attempt, t, to)
 		},
+		Grow: func(ctx context.Context, columns []*workpb.Column) (*workpb.StreamStep, error) {
+			files := a.runner.Uploads.Of(ctx, job)
+			defer files.Close()
+			return planner.Grow(ctx, job, columns, a.plannerDeps(files))
+		},
 		Source: func() (sources.Source, error) { return a.input(job.GetSpec(), acceptsInputs) },
 		Sink:   func() (sink.Sink, error) { return a.results(job) },
 		Accept: func(ctx context.Context) (io.ReadWriteCloser, error) { return a.acceptExecutor(ctx, job.GetJob()) },
@@ -134,8 +139,8 @@ func (a *Agent) beginning(ctx context.Context, of *pb.JobSpec) (*planner.Beginni
 	waits := time.AfterFunc(silentFor, func() { a.log.Warn("waiting for the first input record") })
 	text, name, err := input.Sample(ctx)
 	waits.Stop()
-	if err != nil {
-		return nil, err
+	if b.Sample = text; err != nil || of.GetSource().GetKafka().GetRegistry() != "" {
+		return b, err
 	}
 	folder, err := os.MkdirTemp(a.temp.Path(), "sample-")
 	if err != nil {

@@ -1,6 +1,7 @@
 package jobflags
 
 import (
+	"errors"
 	"fmt"
 	"regexp"
 	"slices"
@@ -184,7 +185,9 @@ func (f *Flags) enum(name, path, usage string, excluded ...string) *jobFlag {
 	names := slices.DeleteFunc(jobspec.ShortNames(enum), func(name string) bool { return slices.Contains(excluded, name) })
 	added := flag(f, name, path, "name", usage+": "+strings.Join(names, ", "), func(s string) (protoreflect.EnumNumber, error) {
 		number, ok := jobspec.ParseEnum(enum, s)
-		if !ok || slices.Contains(excluded, s) {
+		if (s == "avro" || s == "protobuf") && strings.HasSuffix(name, "format") {
+			return 0, errors.New("only a topic can have that format: leave the flag out, and add ?registry=URL to the topic's URL")
+		} else if !ok || slices.Contains(excluded, s) {
 			return 0, fmt.Errorf("%q is not one of %s", s, strings.Join(names, ", "))
 		}
 		return number, nil

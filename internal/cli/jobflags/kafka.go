@@ -29,7 +29,7 @@ func takeTopics(spec *pb.JobSpec) (err error) {
 	if at != len(s.Files)-1 {
 		return errors.New("a Kafka URL must be the last input: name several topics as in kafka://host:9092/orders,returns")
 	}
-	s.Kafka, err = parseKafka(s.Files[at], "group", "partitions")
+	s.Kafka, err = parseKafka(s.Files[at], "group", "partitions", "registry")
 	s.Files = s.Files[:at]
 	return err
 }
@@ -44,7 +44,7 @@ func resolveTopic(sink *pb.Sink) (err error) {
 		return errors.New("a topic has no files: leave out flags such as --overwrite and --partition-by; for a message key, add ?key=COLUMN to the URL")
 	}
 	sink.Files = nil
-	sink.Kafka, err = parseKafka(address, "key")
+	sink.Kafka, err = parseKafka(address, "key", "registry")
 	return err
 }
 
@@ -83,6 +83,7 @@ var connectionParameters = []string{"tls", "user", "mechanism", "token_url", "sc
 // kafkaSpellings has our parameter for each setting of Kafka's own clients.
 var kafkaSpellings = map[string]string{
 	"group.id":                            "group",
+	"schema.registry.url":                 "registry",
 	"security.protocol":                   "tls",
 	"sasl.mechanism":                      "mechanism",
 	"sasl.mechanisms":                     "mechanism",
@@ -100,6 +101,7 @@ var kafkaVariables = map[string]string{
 	"sasl.jaas.config":               "MILLRACE_KAFKA_PASSWORD",
 	"client_secret":                  "MILLRACE_OAUTH_PASSWORD",
 	"sasl.oauthbearer.client.secret": "MILLRACE_OAUTH_PASSWORD",
+	"basic.auth.user.info":           "MILLRACE_REGISTRY_PASSWORD",
 	"ca":                             "MILLRACE_KAFKA_CA",
 	"ssl.ca.location":                "MILLRACE_KAFKA_CA",
 	"ssl.truststore.location":        "MILLRACE_KAFKA_CA",
@@ -136,6 +138,8 @@ func setKafkaParameters(k *pb.Kafka, values url.Values, allowed []string) error 
 
 func setKafkaParameter(k *pb.Kafka, name, value string) error {
 	switch name {
+	case "registry":
+		k.Registry = value
 	case "key":
 		k.Key = value
 	case "group":

@@ -1,6 +1,7 @@
 package format
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -74,6 +75,7 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 			c.Source, c.Key, c.TimeFormat = reader.Field, keyOf(found), found.GetTimeFormat()
 			c.Guessed, c.Closed = found.GetGuessed() && found.GetType() == c.Type, slices.Contains(r.Members, c.Name)
 			c.Empty = c.Guessed && found.GetEmpty() && c.Type == "VARCHAR"
+			c.OfSchema = found.GetOfSchema() && found.GetType() == c.Type
 			c.Versions, c.OrderGuessed = found.GetVersions(), found.GetOrderGuessed()
 			if found.GetWhole() || dialect.Format == reader.Lines {
 				c.Source = reader.Record
@@ -204,6 +206,12 @@ func Reason(bad reader.Bad, f pb.Format) string {
 		flags, _ = CSVAdvice("", misfits[0].Value)
 	}
 	switch {
+	case errors.As(err, new(reader.Fault)):
+		return err.Error()
+	case bytes.HasPrefix(bad.Record, []byte{0, 0}):
+		hint = "if it is a message that begins with the ID of a schema, add ?registry=URL to the topic's URL"
+	case misfits != nil && misfits[0].Column.OfSchema:
+		hint = fmt.Sprintf("the type comes from a schema; to change it, use --types '%s TYPE'", jobspec.SQLName(misfits[0].Column.Name))
 	case errors.Is(err, reader.ErrEncoding), misfits != nil && !utf8.ValidString(misfits[0].Value):
 		hint = "if the text has another encoding, name it, as in --encoding latin-1"
 	case misfits != nil && misfits[0].Format != "":

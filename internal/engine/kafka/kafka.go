@@ -1,5 +1,5 @@
 // Package kafka connects to the Kafka brokers that a job names, if the worker allows them. It decides
-// where a job or a stream continues in a partition, and which text a message has.
+// where a job or a stream continues in a partition, and which text a message has, also behind a schema registry.
 package kafka
 
 import (

@@ -32,7 +32,7 @@ func (p *planner) bookmarks() sink.Bookmarks {
 func (p *planner) openBookmark(ctx context.Context) (err error) {
 	p.inheritName()
 	switch {
-	case !p.usesBookmark():
+	case !p.usesBookmark(), p.grown != nil:
 		return nil
 	case p.measured != nil:
 		p.bookmark, err = bookmark.Continue(ctx, p.deps.Store, p.before.GetBookmark())

@@ -77,6 +77,9 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 	}
 	b.last, b.input, b.next = n, in, next
 	b.dropUnusedContent(n.stage)
+	if err := b.decodeSchemas(ctx, n.stage); err != nil {
+		return err
+	}
 	switch n.stage.GetExchange() {
 	case pb.Exchange_EXCHANGE_COLLECT:
 		b.collect(protocol.OneBatchLabel + "all outputs of the previous stage are collected")

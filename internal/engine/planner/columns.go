@@ -29,7 +29,9 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 	case pb.Format_FORMAT_CSV:
 		err = p.textFault
 	case pb.Format_FORMAT_JSON:
-		err = p.readJSON(ctx)
+		if !p.hasRegistry() {
+			err = p.readJSON(ctx)
+		}
 	case pb.Format_FORMAT_LINES:
 		p.plan.Columns = format.LineColumns()[:1]
 	case pb.Format_FORMAT_FILES: // its columns are fixed
@@ -256,7 +258,8 @@ func (p *planner) retype(ctx context.Context) error {
 		p.keepFields()
 		for _, c := range p.plan.Columns {
 			i := slices.IndexFunc(p.before.GetColumns(), func(had *workpb.Column) bool { return had.GetName() == c.GetName() })
-			if i >= 0 && c.GetType() != "" {
+			followsSchema := c.GetOfSchema() && p.changedQuery // the new query may name a new field of a STRUCT
+			if i >= 0 && c.GetType() != "" && !followsSchema {
 				had := p.before.GetColumns()[i]
 				c.Type, c.TimeFormat, c.OrderGuessed = had.GetType(), had.TimeFormat, had.GetOrderGuessed()
 			}
@@ -293,7 +296,7 @@ func (p *planner) keepText() error {
 		return processor.Fatal("--all-text is for CSV and JSON, and the input is %s: use COLUMNS(*)::VARCHAR in the query", jobspec.ShortName(f))
 	}
 	for _, c := range p.plan.GetColumns() {
-		if c.GetGuessed() {
+		if c.GetGuessed() || c.GetOfSchema() {
 			p.declare(c, "VARCHAR")
 		}
 	}
@@ -313,5 +316,5 @@ func (p *planner) declare(c *workpb.Column, typ string) {
 	default:
 		c.TimeFormat, c.OrderGuessed = nil, false
 	}
-	c.Type, c.Guessed = typ, false
+	c.Type, c.Guessed, c.OfSchema = typ, false, false
 }

@@ -43,6 +43,9 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if p.deps.Begin == nil {
 		return processor.Unable("this worker can't follow an input")
 	}
+	if p.hasRegistry() {
+		return p.followSchemas(ctx)
+	}
 	of := p.spec.GetSource()
 	if err := checkNewline(of); err != nil {
 		return err
@@ -57,6 +60,11 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	defer os.RemoveAll(filepath.Dir(start.Path))
 	rename := strings.NewReplacer(start.Path, start.Name).Replace // messages must not name the temporary file
 	defer func() { err = reword(failure(err), rename) }()
+	if of.GetKafka() != nil && len(of.GetFiles()) == 0 {
+		if err := p.checkPrefix(start.Sample, of.GetFormat()); err != nil {
+			return err
+		}
+	}
 	p.useSample(ctx, start.Path, rename)
 	if err := p.readSample(ctx); err != nil {
 		return err
@@ -64,6 +72,11 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if err := p.look(ctx); err != nil {
 		return err
 	}
+	return p.planStream(ctx, start)
+}
+
+// planStream makes the plan of a stream whose source is described.
+func (p *planner) planStream(ctx context.Context, start *Beginning) error {
 	b, err := p.build(ctx)
 	if err != nil {
 		return err
@@ -130,8 +143,14 @@ func (p *planner) useSample(ctx context.Context, path string, rename func(string
 	}}
 	p.followsFiles = len(of.GetFiles()) > 0 && of.GetKafka() == nil
 	p.topics = of.GetKafka() != nil
-	p.source.AsLines = p.topics                // a topic has no header
-	if p.spec.GetLimits().GetMaxBad() == nil { // a stream has no limit by default
+	p.source.AsLines = p.topics // a topic has no header
+	p.allowBadRecords()
+}
+
+// allowBadRecords sets a stream's default, which is no limit.
+func (p *planner) allowBadRecords() {
+	if p.spec.GetLimits().GetMaxBad() == nil {
+		p.copySpec()
 		proto.Merge(p.spec, &pb.JobSpec{Limits: &pb.Limits{MaxBad: jobspec.BadPercent(100)}})
 	}
 }
@@ -228,7 +247,7 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	asItIs := want == b.flow.format && len(b.flow.columns) == 0 || want == pb.Format_FORMAT_LINES && !python
 	partitionBy := b.spec.GetSink().GetFiles().GetPartitionBy()
 	key := b.spec.GetSink().GetKafka().GetKey()
-	needsColumns := len(partitionBy) > 0 || key != "" || b.spec.GetSink().GetPostgres() != nil
+	needsColumns := len(partitionBy) > 0 || key != "" || b.spec.GetSink().GetPostgres() != nil || writesAvro(b.spec)
 	if err == nil && (!asItIs || needsColumns) {
 		err = b.table(ctx, nil)
 	}

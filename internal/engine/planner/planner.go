@@ -84,6 +84,8 @@ type Deps struct {
 type Beginning struct {
 	// Path is a file with the first records, which the caller removes. Name is for messages.
 	Path, Name string
+	// Sample is that file's text. Topics behind a registry have no sample and no file.
+	Sample []byte
 	// Positions are the first positions of fragments that are not read from their start.
 	Positions map[string]int64
 	// Since is the time before which windows are left out; zero if none are.
@@ -210,6 +212,7 @@ type planner struct {
 	folders   []*workpb.Column                  // that folders are named after
 	sample    int64                             // bytes; sampleBytes if 0
 	seen      bool                              // the sample is all of the source
+	grown     []*workpb.Column                  // the source's columns, in Grow
 	messages  []fileStart                       // the sample of a job over topics
 	textFault error                             // why only programs can read the source's CSV
 

@@ -192,7 +192,7 @@ func (b *builder) messageSink(ctx context.Context) error {
 	if b.flow.format == pb.Format_FORMAT_PARQUET {
 		return processor.Fatal(writesParquet, b.name)
 	}
-	if b.spec.GetSink().GetKafka().GetKey() == "" && len(b.spec.GetSink().GetWebhook().GetKey()) == 0 {
+	if b.spec.GetSink().GetKafka().GetKey() == "" && len(b.spec.GetSink().GetWebhook().GetKey()) == 0 && !writesAvro(b.spec) {
 		b.unite() // messages need no common columns, so a retry can add to them
 		b.flow.varies = false
 		wantsJSON := b.sendsRecords() || b.flow.printed.isTagged() && b.spec.GetSink().GetFormat() != pb.Format_FORMAT_LINES
@@ -221,7 +221,7 @@ func (b *builder) sendsRecords() bool {
 	to := b.spec.GetSink()
 	want := cmp.Or(to.GetFormat(), b.flow.format)
 	switch {
-	case !formats.Of(b.flow.format).Text, to.GetKafka().GetKey() != "":
+	case !formats.Of(b.flow.format).Text, to.GetKafka().GetKey() != "", writesAvro(b.spec):
 		return true
 	case to.GetWebhook() != nil && b.flow.format != pb.Format_FORMAT_JSON:
 		return true

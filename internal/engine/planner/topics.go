@@ -54,7 +54,10 @@ func (p *planner) readTopics(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	sample, err := p.sampleTopics(ctx, client)
+	sample, err := p.sampleTopics(ctx, client, p.plan.Partitions)
+	if err == nil && !p.hasRegistry() {
+		err = p.checkPrefix(sample.text, p.spec.GetSource().GetFormat())
+	}
 	if err != nil {
 		return err
 	}
@@ -141,16 +144,17 @@ func (p *planner) firstOffsets(ctx context.Context, client *kgo.Client, list []*
 
 // topicSample is some messages of a job's topics.
 type topicSample struct {
-	text    []byte
-	records int64
-	hasNew  bool // it has a record that the job reads
-	partial bool // the job may read other records too
+	messages []*kgo.Record // as they were fetched
+	text     []byte
+	records  int64
+	hasNew   bool // it has a record that the job reads
+	partial  bool // the job may read other records too
 }
 
 // sampleTopics reads the oldest and the newest messages that the job reads of some partitions. Without any,
 // earlier messages give the columns.
-func (p *planner) sampleTopics(ctx context.Context, client *kgo.Client) (*topicSample, error) {
-	s, parts := &topicSample{}, p.plan.Partitions
+func (p *planner) sampleTopics(ctx context.Context, client *kgo.Client, parts []*workpb.Partition) (*topicSample, error) {
+	s := &topicSample{}
 	size := sampleBytes / 2 / min(len(parts), source.SampleFiles)
 	for i, part := range parts {
 		if i >= source.SampleFiles && len(s.text) > 0 {
@@ -159,7 +163,7 @@ func (p *planner) sampleTopics(ctx context.Context, client *kgo.Client) (*topicS
 		}
 		newest := max(part.From, part.To-newestSampled)
 		for _, span := range [][2]int64{{part.From, newest}, {newest, part.To}} {
-			if err := s.add(p.spec.GetSource(), kafka.Read(ctx, client, part, span[0], span[1]), size); err != nil {
+			if err := s.add(ctx, p.spec.GetSource(), kafka.Read(ctx, client, part, span[0], span[1]), size); err != nil {
 				return nil, err
 			}
 		}
@@ -168,13 +172,13 @@ func (p *planner) sampleTopics(ctx context.Context, client *kgo.Client) (*topicS
 		return s, nil
 	}
 	earlier, part := &topicSample{}, parts[0]
-	err := earlier.add(p.spec.GetSource(), kafka.Read(ctx, client, part, max(part.From-newestSampled, 0), part.From), size)
-	s.text = earlier.text
+	err := earlier.add(ctx, p.spec.GetSource(), kafka.Read(ctx, client, part, max(part.From-newestSampled, 0), part.From), size)
+	s.text, s.messages = earlier.text, earlier.messages
 	return s, err
 }
 
 // add appends about size bytes of messages. The job's batches will report a gap.
-func (s *topicSample) add(src *pb.Source, read iter.Seq2[[]*kgo.Record, error], size int) error {
+func (s *topicSample) add(ctx context.Context, src *pb.Source, read iter.Seq2[[]*kgo.Record, error], size int) error {
 	full := len(s.text) + size
 	for messages, err := range read {
 		if _, isGap := errors.AsType[*kafka.Gap](err); isGap {
@@ -182,7 +186,8 @@ func (s *topicSample) add(src *pb.Source, read iter.Seq2[[]*kgo.Record, error], 
 		} else if err != nil {
 			return err
 		}
-		got, err := source.TextOf(src, &reader.Dialect{Format: reader.Lines}, messages, nil)
+		s.messages = append(s.messages, messages...)
+		got, err := source.TextOf(ctx, src, &reader.Dialect{Format: reader.Lines}, nil, messages, nil)
 		if err != nil {
 			return err
 		}
@@ -209,6 +214,8 @@ func (p *planner) formatOfMessages(sample []byte, earlier pb.Format) pb.Format {
 		}
 	}
 	switch known, hasTypes := cmp.Or(src.GetFormat(), earlier), src.GetTypes() != "" || src.GetAllText(); {
+	case p.hasRegistry():
+		return pb.Format_FORMAT_JSON
 	case src.GetCsv() != nil:
 		return pb.Format_FORMAT_CSV
 	case known != pb.Format_FORMAT_UNSPECIFIED:
@@ -223,6 +230,9 @@ func (p *planner) formatOfMessages(sample []byte, earlier pb.Format) pb.Format {
 
 // describeMessages is sniff for topics.
 func (p *planner) describeMessages(ctx context.Context, sample *topicSample) error {
+	if p.hasRegistry() { // a message of JSON may have more than its schema, so no sample is all there is
+		return p.readSchemas(ctx, sample.messages)
+	}
 	p.topics, p.seen = true, !sample.partial
 	p.sniffed = &source.Sniffed{Format: p.plan.Format, FirstLines: make([]string, len(p.plan.Fragments))}
 	if len(bytes.TrimSpace(sample.text)) > 0 {
@@ -243,7 +253,7 @@ func (p *planner) describeMessages(ctx context.Context, sample *topicSample) err
 
 // explainEmptyTopics adds the likely cause to the refusal of a job whose topics have no records.
 func (p *planner) explainEmptyTopics(err error) error {
-	if !p.topics || len(p.messages) > 0 {
+	if !p.topics || len(p.messages) > 0 || p.hasRegistry() && len(p.plan.Columns) > 0 {
 		return err
 	}
 	return reword(err, func(message string) string {

@@ -108,6 +108,7 @@ type Message = struct {
 	Bytes    int
 	Position int64
 	Envelope string
+	Fault    string
 }
 
 // Fetched is consecutive messages of a partition.

@@ -42,6 +42,9 @@ type Column struct {
 	// Guessed means that the type comes from a sample. Values that would lose information in it,
 	// such as numbers with leading zeros or integers that a DOUBLE would round, then don't fit.
 	Guessed bool
+	// OfSchema means that the type comes from a schema, and later schemas may have wider ones. A number that the type
+	// would round then doesn't fit.
+	OfSchema bool
 	// Empty means that a column is VARCHAR only because the sample had no value. A number then doesn't fit,
 	// since it would be compared as text.
 	Empty bool
@@ -135,7 +138,7 @@ type Batch struct {
 	arrow.RecordBatch
 	// Bad are in the order of the text.
 	Bad []Bad
-	// DroppedNanos has the guessed columns that lost digits beyond microseconds, each with its time type.
+	// DroppedNanos has the undeclared columns that lost digits beyond microseconds, each with its time type.
 	DroppedNanos []Column
 	// Ignored has the unknown fields that the decoder's earlier batches didn't have.
 	Ignored []Ignored
@@ -281,7 +284,7 @@ func (d *Decoder) Take() *Batch {
 	batch, rows := d.batch, len(d.batch.offsets)
 	columns := make([]arrow.Array, len(d.builders))
 	for i, b := range d.builders {
-		if typ := b.takeDroppedNanos(); typ != "" && b.column.Guessed {
+		if typ := b.takeDroppedNanos(); typ != "" && (b.column.Guessed || b.column.OfSchema) {
 			batch.DroppedNanos = append(batch.DroppedNanos, Column{Name: b.column.Name, Type: typ})
 		}
 		data := b.finish()

@@ -224,7 +224,7 @@ func (t *typeNamer) objectType(s *jsonShape, depth int) string {
 	}
 	fields := make([]string, len(s.fields))
 	for i, f := range s.fields {
-		fields[i] = fieldName(f.key) + " " + t.name(&f.jsonShape, depth+1)
+		fields[i] = FieldName(f.key) + " " + t.name(&f.jsonShape, depth+1)
 	}
 	return "STRUCT(" + strings.Join(fields, ", ") + ")"
 }

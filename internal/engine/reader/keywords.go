@@ -11,9 +11,9 @@ import (
 
 var plainName = regexp.MustCompile(`^[A-Za-z_]\w*$`)
 
-// fieldName returns the name of a STRUCT's field as DuckDB prints it. Types are compared as
+// FieldName returns the name of a STRUCT's field as DuckDB prints it. Types are compared as
 // text, so needless quotes would make a difference.
-func fieldName(name string) string {
+func FieldName(name string) string {
 	if _, keyword := slices.BinarySearch(keywords(), sqlname.Fold(name)); !keyword && plainName.MatchString(name) {
 		return name
 	}

@@ -1,6 +1,14 @@
 package reader
 
-import "errors"
+import (
+	"bytes"
+	"errors"
+)
+
+// Fault is the error for a message that has a Message.Fault.
+type Fault string
+
+func (f Fault) Error() string { return string(f) }
 
 // ErrNotOneRecord is the error for a message of CSV or JSON that doesn't end where its first record ends.
 var ErrNotOneRecord = errors.New("the message is not exactly one record")
@@ -13,6 +21,8 @@ type Message = struct {
 	Position int64
 	// Envelope is a JSON object with the values of the Envelope columns; empty if the job reads none.
 	Envelope string
+	// Fault says why the message is a bad record, whatever its text is; usually empty.
+	Fault string
 }
 
 // Next removes the block's first record. It returns that record without its line end, and its place.
@@ -55,7 +65,7 @@ func (d *Decoder) addValues(block Block) (used int) {
 	}
 	for rest := block.Messages; len(rest) > 0 && d.room() > 0; rest = rest[1:] {
 		end := used
-		for ; len(rest) > 0 && d.options.End(block.Text[end:end+rest[0].Bytes], false) == rest[0].Bytes; rest = rest[1:] {
+		for ; len(rest) > 0 && d.isRecord(&rest[0], block.Text[end:]); rest = rest[1:] {
 			end += rest[0].Bytes
 		}
 		if end > used {
@@ -65,9 +75,18 @@ func (d *Decoder) addValues(block Block) (used int) {
 			break
 		}
 		used += rest[0].Bytes
-		d.reject(block, end, used, ErrNotOneRecord)
+		if fault := rest[0].Fault; fault != "" { // the text may be binary, and end like a line
+			d.batch.Bad = append(d.batch.Bad, Bad{d.file.Name, block.OffsetOf(end), bytes.Clone(block.Text[end : used-1]), Fault(fault)})
+		} else {
+			d.reject(block, end, used, ErrNotOneRecord)
+		}
 	}
 	return used
+}
+
+// isRecord reports whether the message at the start of a text is exactly one record.
+func (d *Decoder) isRecord(m *Message, text []byte) bool {
+	return m.Fault == "" && d.options.End(text[:m.Bytes], false) == m.Bytes
 }
 
 // messageCursor finds the messages at ascending places of a block.

@@ -162,11 +162,17 @@ func (b *builder) appendExact(magnitude decimal128.Num, negative bool) bool {
 }
 
 func (b *builder) appendFloat(text []byte, n numeral) bool {
-	value, err := strconv.ParseFloat(asString(text), 8*b.width)
+	size := 8 * b.width
+	if b.column.OfSchema { // the text of a schema's FLOAT has all digits of its DOUBLE
+		size = 64
+	}
+	value, err := strconv.ParseFloat(asString(text), size)
 	switch {
 	case err != nil: // too large
 		return false
 	case b.column.Guessed && n.isRounded(value):
+		return false
+	case b.column.OfSchema && b.rounds(n, value):
 		return false
 	case b.width == 4:
 		b.appendBits(uint64(math.Float32bits(float32(value))))
@@ -174,6 +180,12 @@ func (b *builder) appendFloat(text []byte, n numeral) bool {
 		b.appendBits(math.Float64bits(value))
 	}
 	return true
+}
+
+// rounds reports whether a schema's column would round a wider float, or a long integer.
+func (b *builder) rounds(n numeral, value float64) bool {
+	narrows := b.width == 4 && float64(float32(value)) != value && !math.IsNaN(value)
+	return narrows || n.integer && n.isRounded(value)
 }
 
 // isSpecialFloat reports whether text is infinity or "not a number".

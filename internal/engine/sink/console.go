@@ -3,6 +3,7 @@ package sink
 import (
 	"context"
 	"io"
+	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
@@ -15,7 +16,8 @@ type Console struct {
 	Format pb.Format
 
 	headed bool
-	mark   []byte // it lasts as long as the process
+	names  []string // of the columns in the last header
+	mark   []byte   // it lasts as long as the process
 }
 
 // Check accepts every job.
@@ -29,6 +31,10 @@ func (w *Console) Last(context.Context) ([]byte, error) { return w.mark, nil }
 
 // Commit writes the results. A closed pipe ends the job.
 func (w *Console) Commit(ctx context.Context, r *Results, mark []byte) error {
+	if r.Count() > 0 && len(r.Records) > 0 {
+		names := format.Distinct(r.Records[0].Schema())
+		w.headed, w.names = w.headed && slices.Equal(names, w.names), names // a stream's schema may gain a column
+	}
 	if err := r.encode(context.WithoutCancel(ctx), w.Format, format.EncoderOptions{Header: !w.headed}, w.To); err != nil {
 		return processor.Fatal("write the results: %v", err)
 	}

@@ -114,6 +114,12 @@ type Rejecter interface {
 	OnReject(skip func(*processor.BadRecord) error)
 }
 
+// Grower is a sink with columns of its own, which may lack the fields that a stream's schemas gain.
+type Grower interface {
+	// OnSchemas names all fields of the schemas. Call it before Commit. Tell gets a note about those that are left out.
+	OnSchemas(fields []string, tell func(*pb.Note))
+}
+
 // Rejects implements Rejecter.
 type Rejects struct {
 	skip func(*processor.BadRecord) error

@@ -193,8 +193,8 @@ func (s *sender) addText(ctx context.Context, from *bufio.Reader) error {
 }
 
 func (s *sender) addBatch(ctx context.Context, batch arrow.RecordBatch) error {
-	var from, to int64 // the rows that the epoch still lacks
-	for line := range bytes.Lines(JSONLines(batch, s.attempt.Note)) {
+	var from, to int64                                     // the rows that the epoch still lacks
+	for line := range bytes.Lines(JSONLines(batch, nil)) { // for the digest; the sink notes what its own format changes
 		isNew, err := s.count(line)
 		if to++; !isNew {
 			from = to
@@ -237,6 +237,7 @@ func (s *sender) commit(ctx context.Context) error {
 	}
 	next := sendMark{Records: s.records, Digest: s.digest.Sum(nil), Bookmark: s.marker}
 	mark, _ := json.Marshal(next) // it has only plain values
+	s.epoch.Note = s.attempt.Note
 	if err := s.to.Commit(ctx, &s.epoch, mark); err != nil {
 		return err
 	}

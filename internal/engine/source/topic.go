@@ -69,11 +69,17 @@ func (r *Reader) fetch(ctx context.Context, s *workpb.Split, envelope []string) 
 			return
 		}
 		defer client.Close()
+		decoder, err := kafka.NewDecoder(r.options.Network, r.source.GetKafka(), r.input.MaxRecordBytes)
+		if err != nil {
+			yield(processor.Fetched{}, err)
+			return
+		}
+		defer decoder.Close()
 		from, to := offsetsOf(s)
 		for messages, err := range kafka.Read(ctx, client, p, from, to) {
 			var got processor.Fetched
 			if err = r.passGap(err); err == nil {
-				got, err = TextOf(r.source, r.dialect, messages, envelope)
+				got, err = TextOf(ctx, r.source, r.dialect, decoder, messages, envelope)
 			}
 			if err == nil && len(got.Messages) == 0 {
 				continue
@@ -116,8 +122,11 @@ func (r *Reader) WithNotes(take func(*pb.Note)) *Reader {
 	return &own
 }
 
-// TextOf returns the records of messages, in UTF-8.
-func TextOf(src *pb.Source, d *reader.Dialect, messages []*kgo.Record, envelope []string) (got processor.Fetched, err error) {
+// maxGuessedBytes limits the memory that TextOf takes before it knows the need.
+const maxGuessedBytes = 4 << 20
+
+// TextOf returns the records of messages, in UTF-8. The decoder may be nil.
+func TextOf(ctx context.Context, src *pb.Source, d *reader.Dialect, decoder *kafka.Decoder, messages []*kgo.Record, envelope []string) (got processor.Fetched, err error) {
 	encoding, err := encodingOf(src.GetEncoding())
 	if err != nil {
 		return got, err
@@ -130,15 +139,22 @@ func TextOf(src *pb.Source, d *reader.Dialect, messages []*kgo.Record, envelope 
 				return got, err
 			}
 		}
-		value, isRecord := kafka.Value(m, d.Format, envelope)
-		if !isRecord {
+		record, isRecord, err := decoder.Decode(ctx, m, d.Format, envelope)
+		if outage, is := err.(*kafka.Outage); is {
+			return got, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE, "%v", outage)
+		} else if err != nil {
+			return got, err
+		} else if !isRecord {
 			continue
 		}
 		if len(envelope) > 0 {
 			scratch = kafka.AppendEnvelope(scratch[:0], m, envelope)
 		}
-		got.Text = append(append(got.Text, value...), d.Newline())
-		got.Messages = append(got.Messages, processor.Message{Bytes: len(value) + 1, Position: m.Offset + 1, Envelope: string(scratch)})
+		if got.Text == nil { // most records are about as long as the first
+			got.Text = make([]byte, 0, min(len(messages)*(len(record.Text)*9/8+1), maxGuessedBytes))
+		}
+		got.Text = append(append(got.Text, record.Text...), d.Newline())
+		got.Messages = append(got.Messages, processor.Message{Bytes: len(record.Text) + 1, Position: m.Offset + 1, Envelope: string(scratch), Fault: record.Fault})
 	}
 	return got, nil
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // progress is how far a stream has come. Checkpoints and marks store its fields by name, as JSON.
@@ -51,6 +52,8 @@ type progress struct {
 	Tables map[string]*snapshot `json:",omitempty"`
 	// Types are those of the columns of a checkpoint's state. Only its head has them.
 	Types []string `json:",omitempty"`
+	// Grown has the columns of a stream that has outgrown its plan. Only a checkpoint's head has them.
+	Grown []*workpb.Column `json:",omitempty"`
 	// PendingRows is how many of a checkpoint's first rows belong to pending groups.
 	PendingRows int64 `json:",omitempty"`
 	// Ended is a time: the windows that start before it are closed.
@@ -123,7 +126,7 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 	}
 	k.missing = from.head.Missing
 	fits, sameTypes := from.head.fits(k.plan, k.specDigest()), slices.Equal(from.head.Types, keptTypes(k.plan))
-	from.head.Types = nil
+	from.head.Types, from.head.Grown = nil, nil
 	restarts := k.plan.Since != nil && k.prepares() // a stream that only continues ignores --since
 	if k.first && (!fits || restarts) {             // the earlier job's state is of no use
 		k.Sink, k.old = from.head.Sink, from.head
@@ -250,7 +253,7 @@ func (k *keeper) beginSave(ctx context.Context, to io.Writer) (frozen, error) {
 	k.Name, k.Clock, k.Missing, k.Known = rand.Text(), k.clock, k.missing, k.buffer.Known(k.Positions)
 	k.Tables = k.tables.snapshots
 	head := k.progress
-	head.Types = keptTypes(k.plan)
+	head.Types, head.Grown = keptTypes(k.plan), k.grown
 	line, err := json.Marshal(&head)
 	if err != nil {
 		return nil, err

@@ -74,10 +74,10 @@ func (l *lease) feed(now time.Time) time.Time {
 
 // dispatch is crew.dispatch outside a replay.
 func (l *lease) dispatch(now time.Time) (room bool) {
-	_, _, ended, _ := l.buffer.Waiting() //nolint:errcheck // the caller's loop handles it
+	_, _, ended, failure := l.buffer.Waiting() // the caller's loop handles the failure
 	due, _ := l.nextCut(now)
 	l.crew.queue.More = due.Equal(now) || ended && !due.IsZero()
-	l.endHopelessWait(ended, now)
+	l.endHopelessWait(ended && failure == nil, now)
 	return l.crew.dispatch(now)
 }
 

@@ -25,6 +25,7 @@ func (l *lease) follow() (ended bool, err error) {
 			return false, err
 		}
 		size, _, ended, failure := l.buffer.Waiting()
+		needed, failure := growth(failure)
 		l.passEmpty()
 		if err := l.reportLost(); err != nil {
 			return false, err
@@ -36,6 +37,9 @@ func (l *lease) follow() (ended bool, err error) {
 			return true, nil
 		case failure != nil:
 			return false, failure
+		case needed != nil && l.mayGrow(size):
+			l.grow(needed)
+			return false, nil
 		case empty && ended && size == 0:
 			return true, l.finish()
 		case l.checkpointDue(now) && l.stopAt.IsZero():

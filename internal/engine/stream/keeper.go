@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/format"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/schema"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/sink/webhook"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
@@ -32,6 +33,8 @@ import (
 type keeper struct {
 	progress
 	*stateless
+	planned  *workpb.StreamStep // the coordinator's plan, before any growth
+	outgrown bool               // the next lease needs a keeper with other steps; see grow
 
 	crew   *crew
 	own    *ownExecutor
@@ -99,8 +102,8 @@ func newKeeper(plan *workpb.StreamStep, job *workpb.JobContext) *keeper {
 			Positions: sources.Positions{}, Ended: clock.Never, Since: clock.Never, HasState: len(plan.GetKept()) > 0,
 		},
 		draft:     job.GetPlan().GetBookmark(),
-		stateless: &stateless{plan: plan, job: job},
-		buffer:    sources.NewBuffer(), moved: sources.Positions{}, delay: job.GetSpec().GetDelay().AsDuration(),
+		stateless: &stateless{plan: plan, job: job}, planned: plan,
+		buffer: sources.NewBuffer(), moved: sources.Positions{}, delay: job.GetSpec().GetDelay().AsDuration(),
 		clock:  clock.New(durationOr(follow.GetLate(), DefaultLate), durationOr(follow.GetIdle(), DefaultIdle)),
 		tables: &tables{readers: map[string]tableReader{}, snapshots: map[string]*snapshot{}},
 		pace:   pace.Pace{Ceiling: durationOr(follow.GetLatency(), DefaultLatency)},
@@ -134,6 +137,9 @@ func (k *keeper) read(input sources.Source) {
 		k.buffer.Dialect, k.crew.dialect = k.dialect, k.dialect
 	}
 	text := sources.Text{Dialect: *k.dialect, Envelope: envelopeColumns(k.plan)}
+	if k.grows() {
+		text.Growing = k.job.GetPlan().GetColumns()
+	}
 	if text.Header {
 		text.Columns = format.NamesOf(k.job.GetPlan().GetColumns())
 	}
@@ -213,6 +219,9 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 	}
 	if r, is := k.sink.(sink.Rejecter); is {
 		r.OnReject(l.a.Skip)
+	}
+	if g, is := k.sink.(sink.Grower); is {
+		g.OnSchemas(schema.FieldNames(k.job.GetPlan().GetColumns()), l.announce)
 	}
 	return l
 }

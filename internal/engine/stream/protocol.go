@@ -72,6 +72,7 @@ func (r *request) fields(c *peer.Codec) {
 	peer.Int(c, &r.bound)
 	peer.Int(c, &r.since)
 	peer.Map(c, &r.snapshots, snapshotFields)
+	peer.List(c, &r.grown, columnField)
 	peer.Bool(c, &r.maySkip)
 	peer.Bool(c, &r.again)
 	peer.Bool(c, &r.proven)
@@ -92,6 +93,7 @@ func pieceFields(c *peer.Codec, p *sources.Piece) {
 		peer.Int(c, &end.Bytes)
 		peer.Int(c, &end.Position)
 		peer.Bytes(c, &end.Envelope)
+		peer.Bytes(c, &end.Fault)
 		if left -= end.Bytes; end.Bytes < 1 || left < 0 {
 			c.Check(peer.ErrMalformed)
 		}
@@ -108,7 +110,7 @@ func (s *snapshot) identity() string {
 
 func snapshotFields(c *peer.Codec, p **snapshot) {
 	s := peer.Made(p)
-	peer.List(c, &s.Columns, func(c *peer.Codec, column **workpb.Column) { protoField(c, peer.Made(column)) })
+	peer.List(c, &s.Columns, columnField)
 	peer.Int(c, &s.Rows)
 	peer.Bool(c, &s.TooLarge)
 	peer.Bytes(c, &s.content)
@@ -184,6 +186,8 @@ func badRecordFields(c *peer.Codec, p **processor.BadRecord) {
 		protoField(c, peer.Made(&bad.Call))
 	}
 }
+
+func columnField(c *peer.Codec, column **workpb.Column) { protoField(c, peer.Made(column)) }
 
 func protoField(c *peer.Codec, m proto.Message) {
 	data, err := proto.Marshal(m)

@@ -31,12 +31,12 @@ func (k *keeper) admit(accept func(context.Context) (io.ReadWriteCloser, error))
 // employ lets an executor start its programs, and then keeps it in the crew until it leaves or is lost.
 func (k *keeper) employ(conn *peer.Conn) {
 	defer conn.Close(nil)
-	x, err := greet(conn, k.plan)
+	x, err := greet(conn, k.planned)
 	if err != nil {
 		return
 	}
 	k.crew.post(func() {
-		start := &slice{snapshots: maps.Clone(k.tables.snapshots)}
+		start := &slice{snapshots: maps.Clone(k.tables.snapshots), grown: k.grown}
 		k.crew.running.Go(func() {
 			if _, err := x.execute(k.crew.ctx, start); err == nil {
 				context.AfterFunc(x.stays, k.crew.join(x))

@@ -32,6 +32,7 @@ const (
 // server is an executor's own end: the steps and tables of one slot. It lasts from lease to lease.
 type server struct {
 	stateless
+	of     *step
 	tables *tables
 	gpus   needs.Devices // of its programs
 	expiry *time.Timer   // closes it while it has no lease
@@ -72,7 +73,7 @@ func (s *step) execute(ctx context.Context, a *processor.Attempt) (err error) {
 
 func (s *step) newServer(gpus needs.Devices) (*server, error) {
 	v := &server{
-		stateless: stateless{plan: s.plan, job: s.job}, gpus: gpus,
+		stateless: stateless{plan: s.plan, job: s.job}, of: s, gpus: gpus,
 		tables: &tables{deps: s.deps, readers: map[string]tableReader{}, snapshots: map[string]*snapshot{}},
 	}
 	if err := v.open(s.stepMaker(v.tables)); err != nil {
@@ -110,10 +111,17 @@ func (v *server) serve(ctx, stays context.Context, a *processor.Attempt, conn *p
 func (v *server) answerAll(ctx context.Context, a *processor.Attempt, conn *peer.Conn, requests <-chan *request) error {
 	var running errgroup.Group
 	running.SetLimit(lanes(v.plan, v.job))
+	isFirst := true
 	for r := range requests {
 		if len(r.snapshots) > 0 { // tables change only while no slice reads them
 			running.Wait() //nolint:errcheck // the last Wait returns it
 			maps.Copy(v.tables.snapshots, r.snapshots)
+		}
+		if isFirst {
+			if err := v.fit(ctx, r.grown); err != nil && ctx.Err() == nil {
+				return err
+			}
+			isFirst = false
 		}
 		running.Go(func() error {
 			if conn.Context().Err() != nil {
@@ -136,7 +144,7 @@ func (v *server) answerAll(ctx context.Context, a *processor.Attempt, conn *peer
 }
 
 func (v *server) hello() *hello {
-	h := &hello{plan: digest(v.plan), tables: map[string]string{}}
+	h := &hello{plan: digest(v.of.plan), tables: map[string]string{}}
 	for key, table := range v.tables.snapshots {
 		h.tables[key] = table.identity()
 	}

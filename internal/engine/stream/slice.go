@@ -29,6 +29,7 @@ type slice struct {
 	// The rows of windows that start before bound are late. Those before since are left out silently.
 	bound, since clock.Micros
 	snapshots    map[string]*snapshot // of the tables, if the stream has state
+	grown        []*workpb.Column     // see stateless; only an executor's first slice has them
 
 	maySkip bool // the job may set bad records aside
 	again   bool // a crash is blamed on a record; see blamesRecords
@@ -70,6 +71,7 @@ type stateless struct {
 	job     *workpb.JobContext
 	text    processor.Input // describes the input to the steps, without parts
 	dialect *reader.Dialect
+	grown   []*workpb.Column // the input's columns, if they are no longer those of the first plan
 
 	rows, partial []chain.Link
 	probe         []chain.Link // empty unless the plan has one

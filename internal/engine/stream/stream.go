@@ -57,6 +57,8 @@ type Deps struct {
 	SnapshotTable func(ctx context.Context, a *processor.Attempt, step *workpb.Step, t *workpb.Table, to processor.Output) error
 	// Roots hold the files of the tables; nil allows all.
 	Roots *roots.Roots
+	// Grow plans the stream for the columns that its schemas have gained.
+	Grow func(context.Context, []*workpb.Column) (*workpb.StreamStep, error)
 	// Source opens the input.
 	Source func() (sources.Source, error)
 	// Sink opens the destination of the results.
@@ -129,7 +131,7 @@ func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 	}
 	if ended {
 		a.Last()
-	} else if waits = !k.prepares(); waits {
+	} else if waits = !k.prepares() && !k.outgrown; waits {
 		s.put(k)
 	}
 	return nil
@@ -214,7 +216,10 @@ func (s *step) stepMaker(ts *tables) func(*workpb.Step) (processor.Step, error) 
 
 // begin makes a keeper that continues from a checkpoint, or from the start if that is nil.
 func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint) (_ *keeper, err error) {
-	k := newKeeper(s.plan, s.job)
+	k, err := s.newKeeper(ctx, a, from)
+	if err != nil {
+		return nil, err
+	}
 	k.halt, k.store, k.first = s.deps.Stop, s.deps.Store, a.Position == 0
 	if s.deps.DryRun {
 		k.dryRun, k.clock.Patient = true, false

@@ -29,16 +29,19 @@ type copier struct {
 	refused  int
 }
 
-// prepare reads the table's definition, unless that is done. It creates a missing table.
+// prepare reads the table's definition, unless that is done and no column is missing. It creates a missing table.
 func (t *Table) prepare(ctx context.Context, result []column) error {
-	if t.existing != nil {
+	if t.existing != nil && len(t.lacking) == 0 {
 		return nil
 	}
 	existing, err := t.columns(ctx, t.table())
+	if err == nil && len(existing) > 0 {
+		existing, err = t.grow(ctx, result, existing)
+	}
 	if err != nil {
 		return err
 	}
-	d, err := t.destinationOf(result, existing)
+	d, err := t.destinationOf(t.taken(result), existing)
 	if err == nil && len(existing) == 0 {
 		err = t.create(ctx, d)
 	}
@@ -76,7 +79,8 @@ func (c *copier) run(ctx context.Context, note func(*pb.Note)) (err error) {
 	if err := c.prepare(ctx, columnsOf(schema)); err != nil {
 		return err
 	}
-	if c.rows, err = c.newRows(schema, c.existing, note); err != nil {
+	defer c.dropLacking()()
+	if c.rows, err = c.newRows(c.batches[0].Schema(), c.existing, note); err != nil {
 		return err
 	}
 	if d := c.rows.destination; len(d.key) > 0 {

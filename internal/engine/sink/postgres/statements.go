@@ -122,7 +122,7 @@ func (s *session) create(ctx context.Context, d destination) error {
 		}
 		parts = append(parts, unique+" ("+nameList(d.key)+")")
 	}
-	return s.exec(ctx, "CREATE TABLE IF NOT EXISTS %s (%s)", s.table(), strings.Join(parts, ", "))
+	return s.exec(ctx, "CREATE TABLE IF NOT EXISTS %s (%s); COMMENT ON TABLE %[1]s IS '%[3]s'", s.table(), strings.Join(parts, ", "), ownComment)
 }
 
 // addKeyNotNull returns the clause of ALTER TABLE that refuses a NULL in a key.

@@ -25,6 +25,7 @@ import (
 type Table struct {
 	session
 	epochs
+	growth
 	sink.Rejects
 	job       string // the ID under which the job writes
 	appends   bool

@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/schema"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/sqlname"
 )
@@ -56,16 +57,17 @@ type Kafka struct {
 	Ends bool
 
 	// clients take turns, because a broker delays a client's next transaction for a while after a commit.
-	clients [2]*kgo.Client
-	turn    int
-	limit   int    // bytes in a batch for the topic
-	base    []byte // of the last committed mark
+	clients  [2]*kgo.Client
+	turn     int
+	limit    int               // bytes in a batch for the topic
+	base     []byte            // of the last committed mark
+	prefixes map[string][]byte // of the messages, by their Avro schema
 	sink.Rejects
 }
 
 // Check fails if the job may not write to the topic, or if the brokers of a job that ends don't answer.
 func (k *Kafka) Check(ctx context.Context) error {
-	if err := k.checkTopic(); err != nil || !k.Ends {
+	if err := cmp.Or(k.checkTopic(), k.checkRegistry()); err != nil || !k.Ends {
 		return err
 	}
 	client, err := kafka.Connect(ctx, k.Network, k.To)
@@ -94,6 +96,11 @@ func (k *Kafka) checkTopic() error {
 
 // CheckColumns implements sink.ColumnChecker.
 func (k *Kafka) CheckColumns(_ context.Context, names []string) error {
+	for _, name := range names {
+		if err := schema.CheckAvroName(name); err != nil && k.To.GetRegistry() != "" {
+			return processor.Fatal("%v", err)
+		}
+	}
 	_, err := k.keyIn(names)
 	return err
 }
@@ -189,7 +196,7 @@ func (k *Kafka) rejectLarge(messages []*kgo.Record) ([]*kgo.Record, error) {
 
 // Commit writes an epoch.
 func (k *Kafka) Commit(ctx context.Context, r *sink.Results, mark []byte) error {
-	messages, err := k.messages(r)
+	messages, err := k.messages(ctx, r)
 	if err == nil {
 		messages, err = k.rejectLarge(messages)
 	}
@@ -249,8 +256,8 @@ func limitTransaction(ctx context.Context, client *kgo.Client) (_ context.Contex
 	}
 }
 
-// messages returns one message for each line of text, or for each row as JSON.
-func (k *Kafka) messages(r *sink.Results) (messages []*kgo.Record, err error) {
+// messages returns one message for each line of text, or for each row as JSON or Avro.
+func (k *Kafka) messages(ctx context.Context, r *sink.Results) (messages []*kgo.Record, err error) {
 	topic := k.To.GetTopics()[0]
 	for line := range bytes.Lines(r.Text) {
 		messages = append(messages, &kgo.Record{Topic: topic, Value: bytes.TrimRight(line, "\n")})
@@ -264,6 +271,12 @@ func (k *Kafka) messages(r *sink.Results) (messages []*kgo.Record, err error) {
 			return nil, err
 		} else if at >= 0 {
 			keyOf = keysOf(batch, at)
+		}
+		if k.To.GetRegistry() != "" {
+			if messages, err = k.appendAvro(ctx, messages, batch, keyOf); err != nil {
+				return nil, err
+			}
+			continue
 		}
 		row := 0
 		for line := range bytes.Lines(sink.JSONLines(batch, r.Note)) {

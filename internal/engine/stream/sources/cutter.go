@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // quietFor is how long a record of several lines waits for its next line. It is shorter than the
@@ -24,6 +25,8 @@ type Text struct {
 	Columns []string
 	// Envelope names the columns that End.Envelope must have.
 	Envelope []string
+	// Growing has the columns of a stream that can take more. A source whose schemas need more ends with *NeedsColumns.
+	Growing []*workpb.Column
 }
 
 // tooLong returns the start of a record that is too long.

@@ -19,6 +19,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/kafka"
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/schema"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -68,6 +69,9 @@ func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
 	list, err := k.await(ctx, client)
 	if err != nil {
 		return nil, "", err
+	}
+	if k.Of.GetRegistry() != "" { // the schemas give the columns
+		return nil, "", nil
 	}
 	if k.Ends && !slices.ContainsFunc(list, func(p *workpb.Partition) bool { return p.From < p.To }) {
 		return nil, "", processor.Fatal("there is no message in %s yet", strings.Join(k.Of.GetTopics(), ", "))
@@ -143,6 +147,13 @@ func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 	}
 	defer client.Close()
 	r := &consumer{Kafka: k, client: client, admin: kadm.NewClient(client), from: from, to: to, at: Positions{}, heard: Positions{}, text: text}
+	if r.decoder, err = kafka.NewDecoder(k.Network, k.Of, text.MaxRecord); err != nil {
+		return err
+	}
+	defer r.decoder.Close()
+	if r.decoder != nil && !k.Ends {
+		r.decoder.Waiting = func(o *kafka.Outage) { to.note(o.Error() + "; the stream waits for it") }
+	}
 	if k.Of.GetGroup() == "" {
 		return r.run(ctx)
 	}
@@ -199,7 +210,9 @@ type consumer struct {
 	bytes, offsets float64 // of recent pieces
 
 	text    Text
-	scratch []byte // for an envelope
+	scratch []byte           // for an envelope
+	decoder *kafka.Decoder   // nil without a registry
+	fitting []*schema.Schema // need no other columns; the newest first
 
 	delivered sync.Map // by partition, the position after the messages that the buffer has got
 }
@@ -358,24 +371,41 @@ func (r *consumer) take(ctx context.Context, fetches kgo.Fetches) (err error) {
 		}
 		name := r.key(p.Topic, p.Partition)
 		for left := p.Records; len(left) > 0 && err == nil; {
-			piece := Piece{Fragment: name, Name: kafka.Name(p.Topic, p.Partition), From: r.at[name], Came: left[0].Timestamp}
-			n, size := 0, 0
-			for ; n < len(left) && size < pieceBytes && left[n].Timestamp.Sub(piece.Came) < atOnce; n++ {
-				size += len(left[n].Value) + len("\n")
-			}
-			piece.Text, piece.Ends = make([]byte, 0, size), make([]End, 0, n)
-			for _, m := range left[:n] {
-				r.add(&piece, m)
-			}
-			piece.To, left = left[n-1].Offset+1, left[n:]
-			r.at[name] = piece.To
-			r.weigh(&piece)
-			err = r.to.Put(ctx, piece)
-			r.delivered.Store(name, piece.To)
+			left, err = r.deliver(ctx, name, left)
 		}
 		if err == nil && r.at[name] >= p.LastStableOffset {
 			r.to.Rest(name)
 		}
 	})
 	return err
+}
+
+// deliver makes a piece of a partition's first messages, and returns the others. If a message can't be added, it still
+// delivers those before it.
+func (r *consumer) deliver(ctx context.Context, name string, messages []*kgo.Record) (rest []*kgo.Record, err error) {
+	first := messages[0]
+	piece := Piece{Fragment: name, Name: kafka.Name(first.Topic, first.Partition), From: r.at[name], Came: first.Timestamp}
+	n, size := 0, 0
+	for ; n < len(messages) && size < pieceBytes && messages[n].Timestamp.Sub(piece.Came) < atOnce; n++ {
+		size += len(messages[n].Value) + len("\n")
+	}
+	if r.decoder != nil { // the text is longer than the values, about as it was so far
+		size = min(n*int(1.1*r.bytes/max(r.offsets, 1)), pieceBytes)
+	}
+	piece.Text, piece.Ends = make([]byte, 0, size), make([]End, 0, n)
+	added := 0
+	for ; added < n && len(piece.Text) < pieceBytes; added++ {
+		if err = r.add(ctx, &piece, messages[added]); err != nil {
+			break
+		}
+	}
+	if added == 0 {
+		return messages, err
+	}
+	piece.To = messages[added-1].Offset + 1
+	r.at[name] = piece.To
+	r.weigh(&piece)
+	err = cmp.Or(r.to.Put(ctx, piece), err)
+	r.delivered.Store(name, piece.To)
+	return messages[added:], err
 }

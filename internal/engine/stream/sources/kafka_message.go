@@ -1,27 +1,60 @@
 package sources
 
 import (
+	"context"
+	"slices"
+
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"github.com/millrace/millrace/internal/engine/kafka"
+	"github.com/millrace/millrace/internal/engine/schema"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
-// add appends a message to a piece, unless it is no record.
-func (r *consumer) add(p *Piece, m *kgo.Record) {
-	value, isRecord := kafka.Value(m, r.text.Format, r.text.Envelope)
-	if !isRecord {
-		return
+// NeedsColumns ends a source before a message whose schema has more than Text.Growing.
+type NeedsColumns struct {
+	// Columns also hold that schema's values.
+	Columns []*workpb.Column
+}
+
+func (*NeedsColumns) Error() string { return "a schema has new columns" }
+
+// maxFitting is how many schemas a consumer remembers as fitting its columns.
+const maxFitting = 1000
+
+// checkColumns returns a *NeedsColumns if the stream has to grow for a schema, which may be nil.
+func (r *consumer) checkColumns(s *schema.Schema) error {
+	if s == nil || r.text.Growing == nil || slices.Contains(r.fitting, s) {
+		return nil
 	}
+	if columns, changed := s.Extend(r.text.Growing); changed {
+		return &NeedsColumns{columns}
+	}
+	r.fitting = slices.Insert(r.fitting[:min(len(r.fitting), maxFitting)], 0, s)
+	return nil
+}
+
+// add appends a message to a piece, unless it is no record.
+func (r *consumer) add(ctx context.Context, p *Piece, m *kgo.Record) error {
+	got, isRecord, err := r.decoder.Decode(ctx, m, r.text.Format, r.text.Envelope)
+	if err != nil || !isRecord {
+		return err
+	}
+	if err := r.checkColumns(got.Schema); err != nil {
+		return err
+	}
+	value := got.Text
 	if int64(len(value)) > r.text.MaxRecord {
 		r.to.SetAside(r.text.tooLong(p.Name, m.Offset, value))
-		return
+		return nil
 	}
-	end := End{Bytes: len(value) + 1, Position: m.Offset + 1}
+	end := End{Bytes: len(value) + 1, Position: m.Offset + 1, Fault: got.Fault}
 	if len(r.text.Envelope) > 0 {
 		r.scratch = kafka.AppendEnvelope(r.scratch[:0], m, r.text.Envelope)
 		end.Envelope = string(r.scratch)
 	}
 	p.Text, p.Ends = append(append(p.Text, value...), r.text.Newline()), append(p.Ends, end)
+	return nil
 }
 
 // envelopeBytes returns the size of a piece's envelopes.

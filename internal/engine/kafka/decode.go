@@ -1,0 +1,297 @@
+package kafka
+
+import (
+	"context"
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/sr"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/schema"
+)
+
+const (
+	// prefixBytes is the length of a message's prefix: a zero byte, and the schema's ID.
+	prefixBytes = 5
+	// maxIndexes limits the nesting of a Protobuf message's type.
+	maxIndexes = 32
+	// maxKnown is how many schemas a Decoder remembers.
+	maxKnown = 1000
+	// replicaLag is how long a registry may still lack the schema of a new message.
+	replicaLag = 5 * time.Second
+	// The subjects of a topic have these suffixes.
+	valueSubject, keySubject = "-value", "-key"
+)
+
+// HasPrefix reports whether a message seems to begin with the ID of a schema.
+func HasPrefix(message []byte) bool {
+	const highestID = 1 << 24
+	return len(message) >= prefixBytes && message[0] == 0 && idOf(message) > 0 && idOf(message) < highestID
+}
+
+func idOf(message []byte) int { return int(binary.BigEndian.Uint32(message[1:])) }
+
+// fault says why a message can't be read. Other messages may be good.
+type fault string
+
+func (f fault) Error() string { return string(f) }
+
+func faultf(format string, args ...any) error { return fault(fmt.Sprintf(format, args...)) }
+
+// Decoder converts messages that have a registry's prefix to JSON. A nil *Decoder takes messages as they are. One
+// goroutine may use it at a time.
+type Decoder struct {
+	*Registry
+	maxBytes int
+	scratch  []byte
+
+	known   map[int]*registered // by ID
+	missing map[int]time.Time   // when the registry last lacked each ID
+	keyed   map[string]bool     // whether the registry has a subject for each topic's keys
+}
+
+// registered is a parsed schema.
+type registered struct {
+	schema   *schema.Schema    // nil for Protobuf
+	file     *schema.ProtoFile // nil for the others
+	messages map[string]*schema.Schema
+}
+
+// NewDecoder returns the decoder of a job's topics; nil if they have no registry. MaxBytes limits a record's text.
+func NewDecoder(rules *network.Rules, of *pb.Kafka, maxBytes int64) (*Decoder, error) {
+	if of.GetRegistry() == "" {
+		return nil, nil
+	}
+	r, err := NewRegistry(rules, of.GetRegistry())
+	if err != nil {
+		return nil, err
+	}
+	return &Decoder{Registry: r, maxBytes: int(maxBytes), known: map[int]*registered{}, missing: map[int]time.Time{}, keyed: map[string]bool{}}, nil
+}
+
+// Close frees the connections.
+func (d *Decoder) Close() {
+	if d != nil {
+		d.Registry.Close()
+	}
+}
+
+// Decoded is a message as a record.
+type Decoded struct {
+	// Text is valid until the next message is decoded. With a Fault, it is the message's value.
+	Text []byte
+	// Fault says why the message is a bad record; usually empty.
+	Fault string
+	// Schema is the value's, if it has one.
+	Schema *schema.Schema
+}
+
+// Decode is Value with a registry. If the envelope has the key, it replaces the message's key by its text.
+func (d *Decoder) Decode(ctx context.Context, m *kgo.Record, as reader.Format, envelope []string) (got Decoded, isRecord bool, err error) {
+	if d == nil || len(m.Value) == 0 || m.Attrs.IsControl() {
+		got.Text, isRecord = Value(m, as, envelope)
+	} else {
+		isRecord = true
+		got.Text, got.Schema, err = d.value(ctx, m)
+	}
+	if bad, is := err.(fault); is {
+		return Decoded{Text: m.Value, Fault: string(bad)}, true, nil
+	}
+	if d != nil && err == nil && isRecord && slices.Contains(envelope, format.KafkaKey) {
+		m.Key, err = d.key(ctx, m)
+	}
+	return got, isRecord, err
+}
+
+// value returns a message's value as one line of JSON, and its schema.
+func (d *Decoder) value(ctx context.Context, m *kgo.Record) (text []byte, _ *schema.Schema, _ error) {
+	s, data, err := d.schemaOf(ctx, m.Value, m.Timestamp)
+	if err != nil {
+		return nil, nil, err
+	}
+	text, rest, err := s.AppendRecord(d.scratch[:0], data, d.maxBytes)
+	switch d.scratch = text; {
+	case err == schema.ErrTooLong:
+		err = faultf("the message is longer than %d bytes as JSON: raise the job's source.max_record_bytes", d.maxBytes)
+	case err != nil:
+		err = faultf("the message doesn't fit its schema %d: %.300v", idOf(m.Value), err)
+	case len(rest) > 0:
+		err = faultf("the message doesn't fit its schema %d: %d bytes are left over", idOf(m.Value), len(rest))
+	default:
+		return text, s, nil
+	}
+	return nil, nil, err
+}
+
+// key returns the text of a message's key: a string as it is, and any other value as JSON. Plain numbers look like a
+// prefix, so it decodes keys only if the registry has a subject for them. Other keys stay as they are.
+func (d *Decoder) key(ctx context.Context, m *kgo.Record) ([]byte, error) {
+	if len(m.Key) < prefixBytes || m.Key[0] != 0 {
+		return m.Key, nil
+	}
+	if _, asked := d.keyed[m.Topic]; !asked {
+		_, has, err := d.latest(ctx, m.Topic+keySubject)
+		if err != nil {
+			return nil, err
+		}
+		d.keyed[m.Topic] = has
+	}
+	if !d.keyed[m.Topic] {
+		return m.Key, nil
+	}
+	s, data, err := d.schemaOf(ctx, m.Key, m.Timestamp)
+	if _, isFault := err.(fault); isFault {
+		return m.Key, nil
+	} else if err != nil {
+		return nil, err
+	}
+	text, rest, err := s.AppendValue(nil, data, d.maxBytes)
+	var unquoted string
+	switch {
+	case err != nil || len(rest) > 0:
+		return m.Key, nil
+	case string(text) == "null":
+		return nil, nil
+	case text[0] == '"' && json.Unmarshal(text, &unquoted) == nil:
+		return []byte(unquoted), nil
+	}
+	return text, nil
+}
+
+// latest returns the last version of a subject, unless it has none or the user may not read it.
+func (d *Decoder) latest(ctx context.Context, subject string) (id int, has bool, err error) {
+	s, err := d.byVersion(ctx, subject, latestVersion)
+	if denied, _ := errors.AsType[refusal](err); err == errNotRegistered || denied.status == http.StatusForbidden {
+		return 0, false, nil
+	}
+	return s.ID, err == nil, err
+}
+
+// Schemas returns the schemas that give a topic's columns: the latest one of its subject, and then those of some of
+// its messages, the last first. Bad says why one of those messages has no schema.
+func (d *Decoder) Schemas(ctx context.Context, topic string, sample []*kgo.Record) (schemas []*schema.Schema, bad, err error) {
+	var names []string // of the sample's Protobuf types
+	for _, m := range slices.Backward(sample) {
+		s, _, err := d.schemaOf(ctx, m.Value, m.Timestamp)
+		if _, isFault := err.(fault); isFault {
+			bad = err
+		} else if err != nil {
+			return nil, nil, err
+		} else if !slices.Contains(schemas, s) {
+			schemas, names = append(schemas, s), append(names, s.Name)
+		}
+	}
+	id, has, err := d.latest(ctx, topic+valueSubject)
+	if !has {
+		return schemas, bad, err
+	}
+	r, err := d.lookUp(ctx, id, time.Now())
+	if err != nil {
+		return nil, nil, err
+	}
+	if r.file == nil {
+		return slices.Insert(schemas, 0, r.schema), bad, nil
+	}
+	if len(names) == 0 {
+		names = []string{r.file.MainName()}
+	}
+	for _, name := range slices.Backward(names) {
+		if s, err := r.file.Message(name); err == nil {
+			schemas = slices.Insert(schemas, 0, s)
+		}
+	}
+	return schemas, bad, nil
+}
+
+// schemaOf returns the schema of a value or a key, and the bytes after its prefix.
+func (d *Decoder) schemaOf(ctx context.Context, message []byte, written time.Time) (*schema.Schema, []byte, error) {
+	if len(message) < prefixBytes || message[0] != 0 {
+		return nil, nil, fault("the message doesn't begin with a schema's ID: to read plain messages, leave out the registry")
+	}
+	id, data := idOf(message), message[prefixBytes:]
+	r, err := d.lookUp(ctx, id, written)
+	if err != nil {
+		return nil, nil, err
+	}
+	if r.file == nil {
+		return r.schema, data, nil
+	}
+	indexes, data, err := new(sr.ConfluentHeader).DecodeIndex(data, maxIndexes)
+	var name string
+	if err == nil {
+		name, err = r.file.Name(indexes)
+	}
+	if err != nil {
+		return nil, nil, faultf("the message doesn't fit its schema %d: %v", id, err)
+	}
+	if r.messages[name] == nil {
+		if r.messages[name], err = r.file.Message(name); err != nil {
+			return nil, nil, d.unusable(id, err)
+		}
+	}
+	return r.messages[name], data, nil
+}
+
+// lookUp returns a schema that was in use at some time.
+func (d *Decoder) lookUp(ctx context.Context, id int, used time.Time) (*registered, error) {
+	if r := d.known[id]; r != nil {
+		return r, nil
+	}
+	if len(d.known)+len(d.missing) >= maxKnown {
+		clear(d.known)
+		clear(d.missing)
+	}
+	for isNew := false; isNew || time.Since(d.missing[id]) >= replicaLag; {
+		s, err := d.byID(ctx, id)
+		if err == nil {
+			return d.parse(ctx, id, s)
+		} else if err != errNotRegistered {
+			return nil, err
+		}
+		d.missing[id] = time.Now()
+		if isNew = time.Since(used).Abs() < replicaLag; isNew {
+			if err := sleep(ctx, replicaLag/10); err != nil {
+				return nil, err
+			}
+		}
+	}
+	return nil, faultf("the schema registry at %s has no schema %d: check that it is the producer's registry", d.address, id)
+}
+
+// parse parses a schema, and remembers it.
+func (d *Decoder) parse(ctx context.Context, id int, s sr.Schema) (*registered, error) {
+	references, err := d.references(ctx, s)
+	if err != nil {
+		return nil, err
+	}
+	r := &registered{messages: map[string]*schema.Schema{}}
+	switch s.Type {
+	case sr.TypeProtobuf:
+		r.file, err = schema.Protobuf(context.WithoutCancel(ctx), s.Schema, references)
+	case sr.TypeJSON:
+		r.schema, err = schema.JSON(s.Schema, references)
+	default:
+		r.schema, err = schema.Avro(s.Schema, references)
+	}
+	if err != nil {
+		return nil, d.unusable(id, err)
+	}
+	d.known[id] = r
+	return r, nil
+}
+
+// unusable fails the job at a schema that can't be read. It is no fault of a message, because all its messages would be lost.
+func (d *Decoder) unusable(id int, err error) error {
+	return processor.Fatal("the schema %d of the registry at %s can't be read: %.500v", id, d.address, err)
+}

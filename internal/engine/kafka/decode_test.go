@@ -1,0 +1,120 @@
+package kafka
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/sr"
+	"github.com/twmb/franz-go/pkg/sr/srfake"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// hello is a string with the schema 1.
+const hello = "\x00\x00\x00\x00\x01\x0ahello"
+
+func newRegistry() *srfake.Registry {
+	registry := srfake.NewRegistry()
+	registry.SeedSchema("keyed-key", 1, 1, sr.Schema{Schema: `"string"`})
+	return registry
+}
+
+// decodeAt decodes a message, and says what has come of it.
+func decodeAt(t *testing.T, rules *network.Rules, url string, m *kgo.Record) string {
+	var got Decoded
+	d, err := NewDecoder(rules, &pb.Kafka{Registry: url}, 1000)
+	if err == nil {
+		defer d.Close()
+		got, _, err = d.Decode(t.Context(), m, reader.JSON, []string{format.KafkaKey})
+	}
+	switch {
+	case errors.As(err, new(*Outage)):
+		return "outage"
+	case errors.As(err, new(*processor.Failure)):
+		return "failure: " + err.Error()
+	case got.Fault != "":
+		return "bad: " + got.Fault
+	}
+	return fmt.Sprintf("%q %s %v", m.Key, got.Text, err)
+}
+
+// Only the registry's own word makes a record bad.
+func TestAnswersOfARegistry(t *testing.T) {
+	elsewhere := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("a redirect was followed") }))
+	defer elsewhere.Close()
+	for _, c := range []struct {
+		status     int
+		body, want string
+	}{
+		{404, `{"error_code": 40403}`, "bad: the schema registry"},
+		{404, "no backend", "outage"},
+		{200, "<html>", "outage"},
+		{200, "{}", "outage"},
+		{429, "", "outage"},
+		{500, `{"error_code": 50001}`, "outage"},
+		{401, "", "MILLRACE_REGISTRY_PASSWORD"},
+		{403, "", "denies"},
+		{307, "", "redirect"},
+		{200, strings.Repeat(" ", maxSchemaBytes+1), "longer than"},
+		{200, `{"schema": "{"}`, "failure: the schema 1"},
+	} {
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Location", elsewhere.URL)
+			w.WriteHeader(c.status)
+			fmt.Fprint(w, c.body)
+		}))
+		if got := decodeAt(t, nil, server.URL, &kgo.Record{Value: []byte(hello)}); !strings.Contains(got, c.want) {
+			t.Errorf("%d %.20q: %s, want %s", c.status, c.body, got, c.want)
+		}
+		server.Close()
+	}
+}
+
+func TestKeysAndBadMessages(t *testing.T) {
+	server := httptest.NewServer(newRegistry().Handler())
+	defer server.Close()
+	for _, c := range [][4]string{
+		{"keyed", hello, hello, `"hello" {"value":"hello"}`},
+		{"keyed", hello + "!", hello, `"\x00\x00\x00\x00\x01\nhello!"`},
+		{"plain", hello, hello, `"\x00\x00\x00\x00\x01\nhello"`},
+		{"plain", "", hello + "!", "bad: the message doesn't fit its schema 1"},
+		{"plain", "", `{"a":1}`, "bad: the message doesn't begin"},
+	} {
+		if got := decodeAt(t, nil, server.URL, &kgo.Record{Topic: c[0], Key: []byte(c[1]), Value: []byte(c[2])}); !strings.HasPrefix(got, c[3]) {
+			t.Errorf("%q: %s", c, got)
+		}
+	}
+}
+
+func TestAPasswordBelongsToItsRegistry(t *testing.T) {
+	t.Setenv("SECRET", "hunter2")
+	t.Setenv("MILLRACE_REGISTRY_PASSWORD", "hunter2")
+	registry := newRegistry().Handler()
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if user, password, _ := r.BasicAuth(); user == "me" && password == "hunter2" {
+			registry.ServeHTTP(w, r)
+		} else {
+			w.WriteHeader(http.StatusUnauthorized)
+		}
+	}))
+	defer server.Close()
+	address := server.Listener.Addr().String()
+	for rule, want := range map[string]string{"": "hello", address + "=SECRET": "hello", address: "no password", "other:1=SECRET": "--allow-connect " + address} {
+		var rules *network.Rules
+		if rule != "" {
+			rules, _ = network.Parse([]string{rule})
+		}
+		if got := decodeAt(t, rules, "http://me@"+address, &kgo.Record{Value: []byte(hello)}); !strings.Contains(got, want) {
+			t.Errorf("%q: %s, want %s", rule, got, want)
+		}
+	}
+}

@@ -1,0 +1,238 @@
+package kafka
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/sr"
+
+	"github.com/millrace/millrace/internal/engine/network"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/schema"
+)
+
+const (
+	// maxSchemaBytes limits a registry's answer, and the text of a schema together with its references.
+	maxSchemaBytes = 8 << 20
+	// maxReferences limits the schemas that one schema needs, directly or through others.
+	maxReferences = 200
+	// latestVersion stands for the last version of a subject.
+	latestVersion = -1
+)
+
+// errNotRegistered is a registry's own answer that it lacks a subject, a version or a schema.
+var errNotRegistered = errors.New("the registry doesn't have it")
+
+// Outage is the error of a registry that gives no usable answer. It says nothing about any message.
+type Outage struct {
+	Address string // host:port
+	Reason  string
+}
+
+func (o *Outage) Error() string {
+	return fmt.Sprintf("the schema registry at %s is not available: %.300s", o.Address, o.Reason)
+}
+
+// Registry is a client of a schema registry. Its errors are an *Outage, or a *processor.Failure if a retry can't
+// mend them.
+type Registry struct {
+	// Waiting makes requests wait for the end of an outage. It gets the outage at its start, and once a minute.
+	Waiting func(*Outage)
+
+	http    *network.Client
+	client  *sr.Client
+	user    *url.Userinfo
+	address string
+}
+
+// NewRegistry returns a client for a job's registry. It makes no connection.
+func NewRegistry(rules *network.Rules, location string) (*Registry, error) {
+	to, err := url.Parse(location)
+	if err != nil {
+		return nil, processor.Fatal("the registry's URL is malformed: write https://host:8081")
+	}
+	r := &Registry{http: rules.Client(network.Registry, patience), user: to.User, address: network.AddressOf(to)}
+	if _, err := rules.Access(network.Registry, r.address); err != nil {
+		return nil, err
+	}
+	to.User = nil // net/http would log in without a password
+	r.client, err = sr.NewClient(sr.URLs(to.String()), sr.UserAgent("millrace"), sr.HTTPClient(&http.Client{Transport: registryTransport{r}}))
+	return r, err
+}
+
+// Close frees the connections.
+func (r *Registry) Close() { r.http.CloseIdleConnections() }
+
+// registryTransport sends the requests of package sr under the worker's rules.
+type registryTransport struct{ *Registry }
+
+// RoundTrip implements http.RoundTripper.
+func (t registryTransport) RoundTrip(request *http.Request) (*http.Response, error) {
+	request = request.Clone(request.Context())
+	request.URL.User = t.user
+	answer, err := t.http.Do(request)
+	if err != nil {
+		return nil, err
+	}
+	if answer.StatusCode/100 == 3 {
+		answer.Body.Close()
+		return nil, processor.Fatal("the schema registry at %s answers with a redirect, and none is followed: name its final URL", t.address)
+	}
+	answer.Body = http.MaxBytesReader(nil, answer.Body, maxSchemaBytes)
+	return answer, nil
+}
+
+// ask makes a request, and repeats it during an outage if the registry has Waiting.
+func (r *Registry) ask(ctx context.Context, request func() error) error {
+	const firstPause, longestPause = 100 * time.Millisecond, 2 * time.Second
+	var told time.Time
+	for pause := firstPause; ; pause = min(2*pause, longestPause) {
+		err := r.classify(request())
+		outage, is := errors.AsType[*Outage](err)
+		switch {
+		case ctx.Err() != nil:
+			return context.Cause(ctx)
+		case !is || r.Waiting == nil:
+			return err
+		case time.Since(told) >= time.Minute:
+			r.Waiting(outage)
+			told = time.Now()
+		}
+		if err := sleep(ctx, pause); err != nil {
+			return err
+		}
+	}
+}
+
+func sleep(ctx context.Context, pause time.Duration) error {
+	select {
+	case <-time.After(pause):
+	case <-ctx.Done():
+	}
+	return context.Cause(ctx)
+}
+
+// refusal is a registry's answer that a user lacks a right, or that it doesn't accept a schema.
+type refusal struct {
+	status int
+	error  // a *processor.Failure
+}
+
+func (r refusal) Unwrap() error { return r.error }
+
+// classify converts the error of a request. Only a registry's own error code shows that a schema is missing,
+// because a proxy in front of a stopped registry may answer 404 too.
+func (r *Registry) classify(err error) error {
+	const subjectMissing, schemaMissing = 40401, 40403
+	failure, isFinal := errors.AsType[*processor.Failure](err)
+	_, isTooLong := errors.AsType[*http.MaxBytesError](err)
+	answer, isAnswer := errors.AsType[*sr.ResponseError](err)
+	switch {
+	case err == nil:
+		return nil
+	case isFinal:
+		return failure
+	case isTooLong:
+		return processor.Fatal("an answer of the schema registry at %s is longer than %d bytes: check its URL", r.address, maxSchemaBytes)
+	case !isAnswer:
+		if inner, is := errors.AsType[*url.Error](err); is {
+			err = inner.Err
+		}
+		return &Outage{r.address, err.Error()}
+	case answer.ErrorCode >= subjectMissing && answer.ErrorCode <= schemaMissing:
+		return errNotRegistered
+	}
+	switch status := answer.StatusCode; status {
+	case http.StatusUnauthorized:
+		return processor.Fatal("the schema registry at %s refuses the login: name the user as in registry=https://USER@%[1]s, and check "+
+			"the password in MILLRACE_REGISTRY_PASSWORD, or on a worker in --allow-connect %[1]s=VARIABLE", r.address)
+	case http.StatusForbidden:
+		return refusal{status, processor.Fatal("the schema registry at %s denies the request (%.300q): the user needs to read the "+
+			"topics' subjects, and to write that of an output", r.address, answer.Message)}
+	case http.StatusConflict, http.StatusUnprocessableEntity:
+		return refusal{status, processor.Fatal("the schema registry at %s refuses the results' schema (%.1000q): give the columns the "+
+			"earlier types, choose another topic, or change the subject's compatibility", r.address, answer.Message)}
+	default:
+		return &Outage{r.address, fmt.Sprintf("it answers %d %s", status, http.StatusText(status))}
+	}
+}
+
+// byID returns a schema.
+func (r *Registry) byID(ctx context.Context, id int) (s sr.Schema, err error) {
+	err = r.ask(ctx, func() (err error) {
+		if s, err = r.client.SchemaByID(ctx, id); err == nil && s.Schema == "" {
+			err = errors.New("its answer has no schema")
+		}
+		return err
+	})
+	return s, err
+}
+
+// byVersion returns a version of a subject.
+func (r *Registry) byVersion(ctx context.Context, subject string, version int) (s sr.SubjectSchema, err error) {
+	if version != latestVersion { // old messages may need a reference that is deleted
+		ctx = sr.WithParams(ctx, sr.ShowDeleted)
+	}
+	err = r.ask(ctx, func() (err error) {
+		if s, err = r.client.SchemaByVersion(ctx, subject, version); err == nil && s.Schema.Schema == "" {
+			err = errors.New("its answer has no schema")
+		}
+		return err
+	})
+	return s, err
+}
+
+// references returns the schemas that a schema needs, each after those that it needs itself.
+func (r *Registry) references(ctx context.Context, of sr.Schema) (sources []schema.Source, err error) {
+	var seen []sr.SchemaReference
+	size := len(of.Schema)
+	var add func([]sr.SchemaReference) error
+	add = func(list []sr.SchemaReference) error {
+		for _, ref := range list {
+			if slices.Contains(seen, ref) {
+				continue
+			}
+			seen = append(seen, ref)
+			s, err := r.byVersion(ctx, ref.Subject, ref.Version)
+			switch size += len(s.Schema.Schema); {
+			case err == errNotRegistered:
+				return processor.Fatal("the schema registry at %s lacks version %d of the subject %.200q, to which a schema refers: register it", r.address, ref.Version, ref.Subject)
+			case err != nil:
+				return err
+			case len(seen) > maxReferences || size > maxSchemaBytes:
+				return processor.Fatal("a schema at %s has more than %d references, or more than %d bytes with them", r.address, maxReferences, maxSchemaBytes)
+			}
+			if err := add(s.References); err != nil {
+				return err
+			}
+			sources = append(sources, schema.Source{Name: ref.Name, Text: s.Schema.Schema})
+		}
+		return nil
+	}
+	err = add(of.References)
+	return sources, err
+}
+
+// Register returns the prefix of a topic's messages that have an Avro schema. It registers the schema only if the
+// topic's subject lacks it, so that a user who may only read can use it.
+func (r *Registry) Register(ctx context.Context, topic, avro string) (prefix []byte, err error) {
+	subject, s := topic+valueSubject, sr.SubjectSchema{}
+	err = r.ask(ctx, func() (err error) {
+		if s, err = r.client.LookupSchema(ctx, subject, sr.Schema{Schema: avro}); r.classify(err) == errNotRegistered {
+			s.ID, err = r.client.RegisterSchema(ctx, subject, sr.Schema{Schema: avro}, -1, -1)
+		}
+		if err == nil && s.ID <= 0 {
+			err = errors.New("its answer has no ID")
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return new(sr.ConfluentHeader).AppendEncode(nil, s.ID, nil)
+}

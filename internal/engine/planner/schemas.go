@@ -1,0 +1,187 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/kafka"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/note"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// The source converts messages behind a registry to JSON. So they are planned like JSON, but with the columns of their
+// schemas in place of a guess.
+
+// maxSchemaColumnBytes limits the names and types of the columns that schemas give.
+const maxSchemaColumnBytes = 1 << 20
+
+func (p *planner) hasRegistry() bool { return p.spec.GetSource().GetKafka().GetRegistry() != "" }
+
+func writesAvro(spec *pb.JobSpec) bool { return spec.GetSink().GetKafka().GetRegistry() != "" }
+
+// readSchemas finds the columns of the topics' latest schemas, and of those that some messages have.
+func (p *planner) readSchemas(ctx context.Context, sample []*kgo.Record) error {
+	of := p.spec.GetSource().GetKafka()
+	decoder, err := kafka.NewDecoder(p.deps.Network, of, 0)
+	if err != nil {
+		return err
+	}
+	defer decoder.Close()
+	var columns []*workpb.Column
+	var someFault error
+	for _, topic := range of.GetTopics() {
+		own := slices.DeleteFunc(slices.Clone(sample), func(m *kgo.Record) bool { return m.Topic != topic || len(m.Value) == 0 })
+		schemas, fault, err := decoder.Schemas(ctx, topic, own)
+		if err != nil {
+			return err
+		}
+		for _, s := range schemas {
+			columns, _ = s.Extend(columns)
+		}
+		someFault = cmp.Or(someFault, fault)
+	}
+	if len(columns) == 0 && someFault != nil {
+		return processor.Fatal("no schema is known for %s: %v", strings.Join(of.GetTopics(), ", "), someFault)
+	}
+	return p.useSchemaColumns(columns)
+}
+
+// useSchemaColumns describes a source that has these columns.
+func (p *planner) useSchemaColumns(columns []*workpb.Column) error {
+	p.topics, p.plan.Format, p.plan.Columns = true, pb.Format_FORMAT_JSON, columns
+	p.sniffed = &source.Sniffed{Format: p.plan.Format, FirstLines: make([]string, len(p.plan.Fragments))}
+	if size := proto.Size(&workpb.Plan{Columns: columns}); size > maxSchemaColumnBytes {
+		return processor.Fatal("the names and types of the schemas' fields have %d bytes, and %d are allowed: read fewer topics in one job", size, maxSchemaColumnBytes)
+	}
+	return nil
+}
+
+// followSchemas is follow for topics behind a registry. It needs no message if the topic has a subject.
+func (p *planner) followSchemas(ctx context.Context) error {
+	p.allowBadRecords()
+	if p.grown != nil {
+		return p.followGrown(ctx)
+	}
+	if err := p.continueStream(ctx); err != nil {
+		return err
+	}
+	start, err := p.deps.Begin(ctx, p.spec)
+	if err != nil {
+		return err
+	}
+	sample, err := p.newestMessages(ctx)
+	if err != nil {
+		return err
+	}
+	if err := p.readSchemas(ctx, sample); err != nil {
+		return p.asOutage(err)
+	}
+	if len(p.plan.Columns) == 0 && len(p.before.GetColumns()) == 0 && p.spec.GetSource().GetTypes() == "" {
+		topics := strings.Join(p.spec.GetSource().GetKafka().GetTopics(), ", ")
+		class := pb.OutcomeClass_OUTCOME_CLASS_UNAVAILABLE // the stream waits
+		if p.planOnly || p.deps.DryRun {
+			class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+		}
+		return processor.Fail(class, "the topic %s has no message yet, and the registry has no schema for it", topics)
+	}
+	if err := p.look(ctx); err != nil {
+		return err
+	}
+	return p.planStream(ctx, start)
+}
+
+// newestMessages returns the last messages of some partitions.
+func (p *planner) newestMessages(ctx context.Context) ([]*kgo.Record, error) {
+	of := p.spec.GetSource().GetKafka()
+	client, err := kafka.Connect(ctx, p.deps.Network, of)
+	if err != nil {
+		return nil, err
+	}
+	defer client.Close()
+	parts, err := kafka.List(ctx, client, of)
+	if err != nil {
+		return nil, err
+	}
+	for _, part := range parts {
+		part.From = max(part.From, part.To-newestSampled)
+	}
+	sample, err := p.sampleTopics(ctx, client, parts)
+	if err != nil {
+		return nil, err
+	}
+	return sample.messages, nil
+}
+
+// Grow plans a running stream without state again, for the columns that its schemas have gained. It returns the
+// stream's new step, and changes nothing. The columns may come from another worker.
+func Grow(ctx context.Context, job *workpb.JobContext, columns []*workpb.Column, deps Deps) (*workpb.StreamStep, error) {
+	for _, c := range columns {
+		if !derive.IsTypeName(c.GetType()) {
+			return nil, Forged("%.200q is not a column type", c.GetType())
+		}
+	}
+	p := newPlanner(job, deps)
+	if !p.hasRegistry() || len(columns) == 0 {
+		return nil, Forged("it gains columns without a schema")
+	}
+	p.planOnly, p.grown, p.before = true, proto.CloneOf(&workpb.Plan{Columns: columns}).Columns, nil
+	plan, err := p.run(ctx)
+	if err != nil {
+		return nil, reword(err, func(message string) string {
+			return "the topic's schema has changed, and the job doesn't fit the new columns: " + message
+		})
+	}
+	return plan.GetStages()[0].GetSteps()[0].GetStream(), nil
+}
+
+// followGrown is followSchemas for Grow. The stream keeps its start, and the form of its files.
+func (p *planner) followGrown(ctx context.Context) error {
+	running := p.job.GetPlan()
+	if p.spec.GetSink().GetFiles() != nil {
+		p.copySpec()
+		p.spec.Sink.Format, p.spec.Sink.Files.PartitionBy = running.GetResultFormat(), running.GetFileEncoding().GetPartitionBy()
+	}
+	if err := p.useSchemaColumns(p.grown); err != nil {
+		return err
+	}
+	return p.planStream(ctx, &Beginning{})
+}
+
+// decodeSchemas converts a source behind a registry to records, for a stage that would take its text unchanged. That
+// text is only for the reader, which also finds the messages that are bad.
+func (b *builder) decodeSchemas(ctx context.Context, s *pb.Stage) error {
+	if !b.flow.source || !b.hasRegistry() || s.GetSql() != "" {
+		return nil
+	}
+	if err := b.table(ctx, nil); err != nil {
+		return err
+	}
+	input := commandOptions(s.GetCommandOptions(), pb.Format_FORMAT_JSON).GetInputFormat()
+	readsText := s.GetCommand() != "" && !s.GetCommandOptions().GetEachLine()
+	if readsText && (input == pb.Format_FORMAT_JSON || input == pb.Format_FORMAT_LINES) {
+		b.encode(flow{format: pb.Format_FORMAT_JSON, columns: b.flow.columns}, false)
+	}
+	return nil
+}
+
+// checkPrefix points to the registry if a sample of messages begins with a schema's ID. A job that asks for lines
+// may want them as they are.
+func (p *planner) checkPrefix(sample []byte, asked pb.Format) error {
+	switch {
+	case !kafka.HasPrefix(sample):
+	case asked == pb.Format_FORMAT_LINES:
+		p.addNote(note.RegistryUnused.New())
+	default:
+		return refusal(note.NeedsRegistry.New())
+	}
+	return nil
+}

@@ -1,0 +1,228 @@
+package schema
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/twmb/avro"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// Avro parses an Avro schema. The references define named types, each after those that it uses.
+func Avro(text string, references []Source) (*Schema, error) {
+	var cache avro.SchemaCache
+	anyName := avro.WithLaxNames(nil) // registries accept names such as my-topic
+	for _, r := range references {
+		if _, err := cache.Parse(r.Text, anyName); err != nil {
+			return nil, fmt.Errorf("its reference %.100q: %w", r.Name, err)
+		}
+	}
+	parsed, err := cache.Parse(text, anyName)
+	if err != nil {
+		return nil, err
+	}
+	c := &avroCompiler{named: map[string]*avroType{}}
+	root := c.compile(parsed.Root(), "")
+	typ := c.sqlType(root, nil)
+	if c.err != nil {
+		return nil, c.err
+	}
+	return newSchema(typ, func(to, data []byte, limit int) ([]byte, []byte, error) {
+		d := avroDecoder{to: to, data: data, limit: limit}
+		d.value(root)
+		return d.to, d.data, d.err
+	}), nil
+}
+
+// avroKind says how a value is encoded, and which text it gets.
+type avroKind uint8
+
+const (
+	avroNull avroKind = iota
+	avroBoolean
+	avroLong // also int
+	avroFloat
+	avroDouble
+	avroString
+	avroBytes // also fixed
+	avroEnum
+	avroArray
+	avroMap
+	avroRecord
+	avroUnion
+	avroDate
+	avroTime
+	avroTimestamp
+	avroDecimal
+	avroBigDecimal
+	avroUUID // in a fixed
+	avroDuration
+)
+
+// avroType is a compiled type.
+type avroType struct {
+	kind avroKind
+	name string // as the branch of a union
+	sql  string // the type of a value that is not nested
+
+	isFixed bool
+	size    int   // of a fixed, in bytes
+	scale   int64 // of a decimal
+	tick    int64 // of a time or a timestamp, in nanoseconds
+	zoned   bool
+
+	parts []*avroType // a record's fields, a union's branches, or the one type of an array's or a map's values
+	names []string    // of the parts; none in a union that is only an optional value
+	// texts are an enum's symbols as JSON, or the JSON before each named part.
+	texts []string
+}
+
+// avroPrimitives has the primitive and logical types that need no parameter.
+var avroPrimitives = map[string]avroType{
+	"null":                   {kind: avroNull, sql: "VARCHAR"},
+	"boolean":                {kind: avroBoolean, sql: "BOOLEAN"},
+	"int":                    {kind: avroLong, sql: "INTEGER"},
+	"long":                   {kind: avroLong, sql: "BIGINT"},
+	"float":                  {kind: avroFloat, sql: "FLOAT"},
+	"double":                 {kind: avroDouble, sql: "DOUBLE"},
+	"string":                 {kind: avroString, sql: "VARCHAR"},
+	"bytes":                  {kind: avroBytes, sql: "BLOB"},
+	"fixed":                  {kind: avroBytes, sql: "BLOB"},
+	"uuid":                   {kind: avroString, sql: "UUID"},
+	"big-decimal":            {kind: avroBigDecimal, sql: "VARCHAR"},
+	"duration":               {kind: avroDuration, sql: "INTERVAL"},
+	"date":                   {kind: avroDate, sql: "DATE"},
+	"time-millis":            {kind: avroTime, sql: "TIME", tick: 1e6},
+	"time-micros":            {kind: avroTime, sql: "TIME", tick: 1e3},
+	"timestamp-millis":       {kind: avroTimestamp, sql: reader.TimestampTZ, tick: 1e6, zoned: true},
+	"timestamp-micros":       {kind: avroTimestamp, sql: reader.TimestampTZ, tick: 1e3, zoned: true},
+	"timestamp-nanos":        {kind: avroTimestamp, sql: "TIMESTAMP_NS", tick: 1, zoned: true},
+	"local-timestamp-millis": {kind: avroTimestamp, sql: "TIMESTAMP", tick: 1e6},
+	"local-timestamp-micros": {kind: avroTimestamp, sql: "TIMESTAMP", tick: 1e3},
+	"local-timestamp-nanos":  {kind: avroTimestamp, sql: "TIMESTAMP_NS", tick: 1},
+}
+
+// avroCompiler compiles one schema. After an error, its results are of no use.
+type avroCompiler struct {
+	named map[string]*avroType // by full name
+	types int                  // see maxTypes
+	err   error
+}
+
+// compile compiles a type that stands in a namespace.
+func (c *avroCompiler) compile(n *avro.SchemaNode, namespace string) *avroType {
+	t := &avroType{name: n.Type}
+	if slices.Contains([]string{"record", "error", "enum", "fixed"}, n.Type) {
+		t.name = strings.TrimPrefix(n.Namespace+"."+shortName(n.Name), ".")
+		c.named[t.name] = t
+	}
+	switch n.Type {
+	case "record", "error":
+		t.kind = avroRecord
+		for i, f := range n.Fields {
+			t.parts = append(t.parts, c.compile(&n.Fields[i].Type, n.Namespace))
+			t.addName(f.Name, i == 0)
+		}
+	case "enum":
+		t.kind, t.sql = avroEnum, "VARCHAR"
+		for _, symbol := range n.Symbols {
+			t.texts = append(t.texts, string(format.AppendJSONString(nil, symbol)))
+		}
+	case "array":
+		t.kind, t.parts = avroArray, []*avroType{c.compile(n.Items, namespace)}
+	case "map":
+		t.kind, t.parts = avroMap, []*avroType{c.compile(n.Values, namespace)}
+	case "union":
+		t.kind = avroUnion
+		for i := range n.Branches {
+			t.parts = append(t.parts, c.compile(&n.Branches[i], namespace))
+		}
+		t.nameBranches()
+	case "null", "boolean", "int", "long", "float", "double", "string", "bytes", "fixed":
+		t.setPrimitive(n)
+	default:
+		if t = cmp.Or(c.named[namespace+"."+n.Type], c.named[n.Type]); t == nil {
+			t, c.err = &avroType{}, fmt.Errorf("it uses the type %.100q before its definition", n.Type)
+		}
+	}
+	return t
+}
+
+func shortName(name string) string { return name[strings.LastIndexByte(name, '.')+1:] }
+
+// addName names the next part of a record or a union.
+func (t *avroType) addName(name string, opensObject bool) {
+	before := ","
+	if opensObject {
+		before = "{"
+	}
+	t.names, t.texts = append(t.names, name), append(t.texts, before+string(format.AppendJSONString(nil, name))+":")
+}
+
+// nameBranches makes a union of several kinds of values a record that has a field for each. A field's name includes
+// its type's namespace only if it has to.
+func (t *avroType) nameBranches() {
+	uses, values := map[string]int{}, 0
+	for _, branch := range t.parts {
+		if uses[shortName(branch.name)]++; branch.kind != avroNull {
+			values++
+		}
+	}
+	for _, branch := range t.parts {
+		if short := shortName(branch.name); values > 1 && uses[short] == 1 {
+			t.addName(short, true)
+		} else if values > 1 {
+			t.addName(branch.name, true)
+		}
+	}
+}
+
+// setPrimitive compiles a type without parts. As Avro prescribes, an unknown or invalid logical type is ignored.
+func (t *avroType) setPrimitive(n *avro.SchemaNode) {
+	row, isLogical := avroPrimitives[n.LogicalType]
+	switch {
+	case n.LogicalType == "decimal" && n.OkLogicalType():
+		row = avroType{kind: avroDecimal, sql: decimalType(n.Precision, n.Scale), scale: int64(n.Scale)}
+	case !isLogical || !n.OkLogicalType():
+		row = avroPrimitives[n.Type]
+	case n.LogicalType == "uuid" && n.Type == "fixed":
+		row.kind = avroUUID
+	}
+	row.name, row.isFixed, row.size = t.name, n.Type == "fixed", n.Size
+	*t = row
+}
+
+// sqlType returns the type of a value inside others. A record within itself is JSON.
+func (c *avroCompiler) sqlType(t *avroType, outer []*avroType) string {
+	if c.types++; c.types > maxTypes {
+		c.err = errTooManyTypes
+	}
+	if t.sql != "" {
+		return t.sql
+	}
+	if c.err != nil || len(outer) >= maxTypeDepth || slices.Contains(outer, t) {
+		return "JSON"
+	}
+	var names, types []string
+	for i, part := range t.parts {
+		if t.kind == avroUnion && part.kind == avroNull {
+			continue
+		}
+		if types = append(types, c.sqlType(part, append(outer, t))); t.names != nil {
+			names = append(names, t.names[i])
+		}
+	}
+	switch {
+	case t.kind == avroArray:
+		return types[0] + "[]"
+	case t.kind == avroMap:
+		return "MAP(VARCHAR, " + types[0] + ")"
+	case t.kind == avroUnion && len(types) == 1:
+		return types[0]
+	}
+	return structOf(names, types)
+}

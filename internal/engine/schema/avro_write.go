@@ -1,0 +1,238 @@
+package schema
+
+import (
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+var errInfinite = errors.New("Avro has no infinite dates or timestamps") //nolint:staticcheck // a name
+
+// AvroWriter writes the rows of one batch as Avro records. Each field is optional, so a schema with more columns is
+// compatible with the earlier one.
+type AvroWriter struct {
+	// Schema is the records' schema, as JSON.
+	Schema string
+
+	write avroEncoder
+	err   error // of the schema, and then of the current row
+}
+
+// avroEncoder appends a row of a column.
+type avroEncoder func(to []byte, row int) []byte
+
+// object is a JSON object in a schema.
+type object = map[string]any
+
+// NewAvroWriter returns a writer whose records are named after a topic or a file.
+func NewAvroWriter(name string, batch arrow.RecordBatch) (*AvroWriter, error) {
+	w, fields := &AvroWriter{}, batch.Schema().Fields()
+	for i, distinct := range format.Distinct(batch.Schema()) {
+		fields[i].Name = distinct
+	}
+	typ, write := w.record("millrace."+avroName(name), fields, batch.Column)
+	text, _ := json.Marshal(typ) // it has only maps, lists, strings and integers
+	w.Schema, w.write = string(text), write
+	return w, w.err
+}
+
+// Append appends a row. It fails if Avro can't hold one of its values.
+func (w *AvroWriter) Append(to []byte, row int) ([]byte, error) {
+	w.err = nil
+	to = w.write(to, row)
+	return to, w.err
+}
+
+// CheckAvroName fails unless a field can have a name.
+func CheckAvroName(name string) error {
+	if avroName(name) != name {
+		return fmt.Errorf("a field of Avro can't be named %.100q: rename it with AS, with only ASCII letters, digits and _", name)
+	}
+	return nil
+}
+
+// avroName returns a similar name that Avro allows.
+func avroName(name string) string {
+	if name == "" || name[0] >= '0' && name[0] <= '9' {
+		name = "_" + name
+	}
+	return strings.Map(func(r rune) rune {
+		if lower := r | 0x20; lower >= 'a' && lower <= 'z' || r >= '0' && r <= '9' {
+			return r
+		}
+		return '_'
+	}, name)
+}
+
+// record returns the type and the encoder of a record. The records inside it are named after their paths.
+func (w *AvroWriter) record(name string, fields []arrow.Field, column func(int) arrow.Array) (any, avroEncoder) {
+	list, encoders := make([]object, len(fields)), make([]avroEncoder, len(fields))
+	for i, f := range fields {
+		if w.err == nil {
+			w.err = CheckAvroName(f.Name)
+		}
+		list[i] = object{"name": f.Name, "default": nil}
+		list[i]["type"], encoders[i] = w.optional(name+"."+f.Name+"_", f, column(i)) // no record may be named "int"
+	}
+	return object{"type": "record", "name": name, "fields": list}, func(to []byte, row int) []byte {
+		for _, encode := range encoders {
+			to = encode(to, row)
+		}
+		return to
+	}
+}
+
+// optional returns the union of null and a column's type.
+func (w *AvroWriter) optional(name string, f arrow.Field, column arrow.Array) (any, avroEncoder) {
+	typ, encode := w.required(name, f, column)
+	allNull := column.DataType().ID() == arrow.NULL
+	return []any{"null", typ}, func(to []byte, row int) []byte {
+		if allNull || column.IsNull(row) {
+			return binary.AppendVarint(to, 0)
+		}
+		return encode(binary.AppendVarint(to, 1), row)
+	}
+}
+
+// required is optional for values that are not NULL. Types that Avro lacks are written as their text.
+func (w *AvroWriter) required(name string, f arrow.Field, column arrow.Array) (any, avroEncoder) {
+	if typ, encode := avroNumbers(column); encode != nil {
+		return typ, encode
+	}
+	if typ, encode := w.times(column); encode != nil {
+		return typ, encode
+	}
+	switch c := column.(type) {
+	case *array.Struct:
+		return w.record(name, c.DataType().(*arrow.StructType).Fields(), c.Field)
+	case *array.Map:
+		key := avroTexts(c.Keys())
+		typ, value := w.optional(name, c.DataType().(*arrow.MapType).ItemField(), c.Items())
+		return object{"type": "map", "values": typ}, avroItems(c, func(to []byte, i int) []byte { return value(key(to, i), i) })
+	case array.ListLike:
+		typ, item := w.optional(name, c.DataType().(arrow.ListLikeType).ElemField(), c.ListValues())
+		return object{"type": "array", "items": typ}, avroItems(c, item)
+	case interface{ Value(int) []byte }:
+		return "bytes", func(to []byte, row int) []byte { return appendSized(to, c.Value(row)) }
+	}
+	if reader.MarkOf(f) == "UUID" {
+		return logicalType("string", "uuid"), avroTexts(column)
+	}
+	return "string", avroTexts(column)
+}
+
+func logicalType(base, logical string) object { return object{"type": base, "logicalType": logical} }
+
+func appendSized(to, value []byte) []byte {
+	return append(binary.AppendVarint(to, int64(len(value))), value...)
+}
+
+func avroTexts(column arrow.Array) avroEncoder {
+	var scratch []byte
+	text := format.Texts(column)
+	return func(to []byte, row int) []byte {
+		scratch = text(scratch[:0], row)
+		return appendSized(to, scratch)
+	}
+}
+
+// avroItems returns the encoder of an array or a map, as one block.
+func avroItems(list array.ListLike, item avroEncoder) avroEncoder {
+	return func(to []byte, row int) []byte {
+		from, end := list.ValueOffsets(row)
+		if end > from {
+			to = binary.AppendVarint(to, end-from)
+		}
+		for i := from; i < end; i++ {
+			to = item(to, int(i))
+		}
+		return binary.AppendVarint(to, 0)
+	}
+}
+
+// avroNumbers is required for numbers and booleans; nil for other types.
+func avroNumbers(column arrow.Array) (any, avroEncoder) {
+	if integer := format.Integers(column); integer != nil {
+		typ := "int"
+		if id := column.DataType().ID(); id == arrow.INT64 || id == arrow.UINT32 {
+			typ = "long"
+		}
+		return typ, func(to []byte, row int) []byte { return binary.AppendVarint(to, integer(row)) }
+	}
+	switch c := column.(type) {
+	case *array.Boolean:
+		return "boolean", func(to []byte, row int) []byte {
+			if c.Value(row) {
+				return append(to, 1)
+			}
+			return append(to, 0)
+		}
+	case *array.Float32:
+		return "float", func(to []byte, row int) []byte {
+			return binary.LittleEndian.AppendUint32(to, math.Float32bits(c.Value(row)))
+		}
+	case *array.Float64:
+		return "double", func(to []byte, row int) []byte {
+			return binary.LittleEndian.AppendUint64(to, math.Float64bits(c.Value(row)))
+		}
+	case *array.Uint64:
+		return avroDecimalType(20, 0), func(to []byte, row int) []byte { return appendUnscaled(to, 0, c.Value(row)) }
+	case *array.Decimal128:
+		t := c.DataType().(*arrow.Decimal128Type)
+		return avroDecimalType(t.Precision, t.Scale), func(to []byte, row int) []byte {
+			return appendUnscaled(to, c.Value(row).HighBits(), c.Value(row).LowBits())
+		}
+	}
+	return nil, nil
+}
+
+func avroDecimalType(precision, scale int32) object {
+	return object{"type": "bytes", "logicalType": "decimal", "precision": precision, "scale": scale}
+}
+
+// appendUnscaled appends an integer of 128 bits in the fewest bytes that keep its sign.
+func appendUnscaled(to []byte, high int64, low uint64) []byte {
+	b := binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(make([]byte, 0, 16), uint64(high)), low)
+	for len(b) > 1 && int8(b[0]) == int8(b[1])>>7 {
+		b = b[1:]
+	}
+	return appendSized(to, b)
+}
+
+// times is required for dates, times and timestamps; nil for other types.
+func (w *AvroWriter) times(column arrow.Array) (any, avroEncoder) {
+	finite := func(to []byte, v, infinity, factor int64) []byte {
+		if v >= infinity/factor || v <= -infinity/factor {
+			w.err = errInfinite
+		}
+		return binary.AppendVarint(to, v*factor)
+	}
+	switch c := column.(type) {
+	case *array.Date32:
+		return logicalType("int", "date"), func(to []byte, row int) []byte { return finite(to, int64(c.Value(row)), math.MaxInt32, 1) }
+	case *array.Time64:
+		if c.DataType().(*arrow.Time64Type).Unit == arrow.Microsecond {
+			return logicalType("long", "time-micros"), func(to []byte, row int) []byte { return binary.AppendVarint(to, int64(c.Value(row))) }
+		}
+	case *array.Timestamp:
+		t, factor := c.DataType().(*arrow.TimestampType), int64(1)
+		name := [...]string{arrow.Second: "millis", arrow.Millisecond: "millis", arrow.Microsecond: "micros", arrow.Nanosecond: "nanos"}[t.Unit]
+		if name = "timestamp-" + name; t.TimeZone == "" {
+			name = "local-" + name
+		}
+		if t.Unit == arrow.Second {
+			factor = 1000
+		}
+		return logicalType("long", name), func(to []byte, row int) []byte { return finite(to, int64(c.Value(row)), math.MaxInt64, factor) }
+	}
+	return nil, nil
+}

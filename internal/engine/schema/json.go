@@ -1,0 +1,168 @@
+package schema
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"net/url"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// JSON parses a JSON Schema. It takes only the types from it, and validates no value.
+func JSON(text string, references []Source) (*Schema, error) {
+	if !json.Valid([]byte(text)) {
+		return nil, errors.New("it is no valid JSON")
+	}
+	c := &jsonCompiler{documents: map[string]json.RawMessage{"": []byte(text)}, objects: map[string]map[string]json.RawMessage{}}
+	for _, r := range references {
+		c.documents[r.Name] = []byte(r.Text)
+	}
+	typ := c.typeOf([]byte(text), "", []string{"#"})
+	if c.types > maxTypes {
+		return nil, errTooManyTypes
+	}
+	return newSchema(typ, func(to, data []byte, _ int) ([]byte, []byte, error) {
+		text := bytes.NewBuffer(to)
+		err := json.Compact(text, data)
+		return text.Bytes(), nil, err
+	}), nil
+}
+
+// jsonKeywords are the keywords of a schema that decide its type.
+type jsonKeywords struct {
+	Ref                                     string `json:"$ref"`
+	Type                                    any    // a name, or a list of names
+	Format                                  string
+	Const                                   any
+	Enum                                    []any
+	Properties, AdditionalProperties, Items json.RawMessage
+	OneOf, AnyOf, AllOf                     []json.RawMessage
+}
+
+// jsonTypes has the simple types, some with their format.
+var jsonTypes = map[string]string{
+	"boolean": "BOOLEAN", "integer": "BIGINT", "number": "DOUBLE", "string": "VARCHAR",
+	"string date": "DATE", "string date-time": reader.TimestampTZ,
+}
+
+// jsonCompiler finds the type of a JSON Schema.
+type jsonCompiler struct {
+	documents map[string]json.RawMessage            // by the name in references; "" for the schema itself
+	objects   map[string]map[string]json.RawMessage // those that references pass through, by their own reference
+	types     int                                   // see maxTypes
+}
+
+// typeOf returns the type of a schema in a document; JSON if it allows any value. Outer has an entry for each schema
+// around it: the reference that led there, if any.
+func (c *jsonCompiler) typeOf(text json.RawMessage, document string, outer []string) string {
+	if types := c.alternatives(text, document, outer); len(types) > 0 {
+		typ := types[0]
+		for _, other := range types[1:] {
+			typ = unite(typ, other)
+		}
+		return typ
+	}
+	return "JSON"
+}
+
+// alternatives returns the types that a schema allows, other than null.
+func (c *jsonCompiler) alternatives(text json.RawMessage, document string, outer []string) (types []string) {
+	var k jsonKeywords
+	if c.types++; c.types > maxTypes || len(outer) > maxTypeDepth || json.Unmarshal(text, &k) != nil {
+		return []string{"JSON"}
+	}
+	if k.Ref != "" {
+		types = c.follow(k.Ref, document, outer)
+	}
+	outer = append(outer, "")
+	for _, part := range slices.Concat(k.AllOf, k.OneOf, k.AnyOf) {
+		types = append(types, c.alternatives(part, document, outer)...)
+	}
+	hasParts := len(types) > 0
+	for _, name := range k.typeNames() {
+		switch {
+		case name == "object" && len(k.Properties) > 0:
+			types = append(types, c.record(k.Properties, document, outer))
+		case name == "null", hasParts:
+		case name == "object" && bytes.HasPrefix(k.AdditionalProperties, []byte("{")):
+			types = append(types, "MAP(VARCHAR, "+c.typeOf(k.AdditionalProperties, document, outer)+")")
+		case name == "array":
+			types = append(types, c.typeOf(k.Items, document, outer)+"[]")
+		case jsonTypes[name+" "+k.Format] != "":
+			types = append(types, jsonTypes[name+" "+k.Format])
+		case jsonTypes[name] != "":
+			types = append(types, jsonTypes[name])
+		default:
+			types = append(types, "JSON")
+		}
+	}
+	return types
+}
+
+// typeNames returns the names under "type", or those that other keywords imply.
+func (k *jsonKeywords) typeNames() (names []string) {
+	list, isList := k.Type.([]any)
+	if !isList {
+		list = []any{k.Type}
+	}
+	for _, name := range list {
+		if name, is := name.(string); is {
+			names = append(names, name)
+		}
+	}
+	if len(names) > 0 {
+		return names
+	}
+	if len(k.Properties) > 0 {
+		return []string{"object"}
+	}
+	for _, value := range append(k.Enum, k.Const) {
+		if _, isString := value.(string); isString {
+			names = []string{"string"}
+		} else if value != nil {
+			return []string{"any"}
+		}
+	}
+	return names
+}
+
+// record returns the type of an object, with its properties in their order.
+func (c *jsonCompiler) record(properties json.RawMessage, document string, outer []string) string {
+	var names, types []string
+	d := json.NewDecoder(bytes.NewReader(properties))
+	if open, _ := d.Token(); open != json.Delim('{') {
+		return "JSON"
+	}
+	for d.More() {
+		var text json.RawMessage
+		key, _ := d.Token() // the caller has parsed the text
+		if name, is := key.(string); is && d.Decode(&text) == nil {
+			names, types = append(names, name), append(types, c.typeOf(text, document, outer))
+		}
+	}
+	return structOf(names, types)
+}
+
+// follow is alternatives for a reference. A schema within itself is JSON, and so is one that the registry lacks.
+func (c *jsonCompiler) follow(reference, document string, outer []string) []string {
+	name, pointer, _ := strings.Cut(reference, "#")
+	if name != "" {
+		document = name
+	}
+	text, place := c.documents[document], document+"#"
+	pointer, _ = url.PathUnescape(pointer)
+	if isAnchor := pointer != "" && pointer[0] != '/'; isAnchor || slices.Contains(outer, place+pointer) {
+		return []string{"JSON"}
+	}
+	for _, key := range strings.Split(pointer, "/")[1:] {
+		members, known := c.objects[place]
+		if !known && json.Unmarshal(text, &members) == nil {
+			c.objects[place] = members
+		}
+		text, place = members[strings.ReplaceAll(strings.ReplaceAll(key, "~1", "/"), "~0", "~")], place+"/"+key
+	}
+	return c.alternatives(text, document, append(outer, place))
+}

@@ -1,0 +1,226 @@
+package schema
+
+import (
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/bufbuild/protocompile"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/descriptorpb"
+	"google.golang.org/protobuf/types/dynamicpb"
+
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// ProtoFile is a Protobuf schema, which may define several types of messages.
+type ProtoFile struct{ file protoreflect.FileDescriptor }
+
+// builtIn declares the types that registries let a schema import without a reference, beside Protobuf's own.
+var builtIn = map[string]string{
+	"confluent/meta.proto": `package confluent; import "google/protobuf/descriptor.proto";
+		message Meta { string doc = 1; map<string, string> params = 2; repeated string tags = 3; }
+		extend google.protobuf.FileOptions { Meta file_meta = 1088; }
+		extend google.protobuf.MessageOptions { Meta message_meta = 1088; }
+		extend google.protobuf.FieldOptions { Meta field_meta = 1088; }
+		extend google.protobuf.EnumOptions { Meta enum_meta = 1088; }
+		extend google.protobuf.EnumValueOptions { Meta enum_value_meta = 1088; }`,
+	"confluent/type/decimal.proto":  confluentDecimal,
+	"confluent/types/decimal.proto": confluentDecimal, // as the Python client calls it
+	"google/type/date.proto":        `package google.type; message Date { int32 year = 1; int32 month = 2; int32 day = 3; }`,
+	"google/type/decimal.proto":     `package google.type; message Decimal { string value = 1; }`,
+	"google/type/latlng.proto":      `package google.type; message LatLng { double latitude = 1; double longitude = 2; }`,
+	"google/type/money.proto":       `package google.type; message Money { string currency_code = 1; int64 units = 2; int32 nanos = 3; }`,
+	"google/type/timeofday.proto":   `package google.type; message TimeOfDay { int32 hours = 1; int32 minutes = 2; int32 seconds = 3; int32 nanos = 4; }`,
+}
+
+const (
+	confluentDecimal = `package confluent.type; message Decimal { bytes value = 1; uint32 precision = 2; int32 scale = 3; }`
+	// rootFile is the name of the schema itself.
+	rootFile = "(schema)"
+)
+
+// Protobuf parses the text of a .proto file, or its descriptor in base64. The references are its imports.
+func Protobuf(ctx context.Context, text string, references []Source) (*ProtoFile, error) {
+	sources := append([]Source{{rootFile, text}}, references...)
+	find := protocompile.ResolverFunc(func(path string) (protocompile.SearchResult, error) {
+		if declared := builtIn[path]; declared != "" {
+			return protocompile.SearchResult{Source: strings.NewReader(`syntax = "proto3"; ` + declared)}, nil
+		}
+		at := slices.IndexFunc(sources, func(s Source) bool { return s.Name == path })
+		if at < 0 || isBuiltIn(path) {
+			return protocompile.SearchResult{}, fmt.Errorf("it has no reference for the import %.200q", path)
+		}
+		file := &descriptorpb.FileDescriptorProto{}
+		if data, err := base64.StdEncoding.DecodeString(sources[at].Text); err == nil && proto.Unmarshal(data, file) == nil {
+			file.Name = &path
+			nameFieldsInJSON(file.GetMessageType())
+			return protocompile.SearchResult{Proto: file}, nil
+		}
+		return protocompile.SearchResult{Source: strings.NewReader(sources[at].Text)}, nil
+	})
+	files, err := (&protocompile.Compiler{Resolver: protocompile.WithStandardImports(find)}).Compile(ctx, rootFile)
+	if err != nil {
+		return nil, err
+	}
+	return &ProtoFile{files[0]}, nil
+}
+
+// nameFieldsInJSON gives each field its own name as its name in JSON. The compiler needs one, and Python leaves it out.
+func nameFieldsInJSON(messages []*descriptorpb.DescriptorProto) {
+	for _, m := range messages {
+		for _, f := range m.GetField() {
+			f.JsonName = f.Name
+		}
+		nameFieldsInJSON(m.GetNestedType())
+	}
+}
+
+func isBuiltIn(path string) bool {
+	return builtIn[path] != "" || strings.HasPrefix(path, "google/protobuf/")
+}
+
+// Name returns the full name of a message type. The indexes are its place in the file, and then in each message
+// around it.
+func (f *ProtoFile) Name(indexes []int) (name string, err error) {
+	within := f.file.Messages()
+	for _, i := range indexes {
+		if i < 0 || i >= within.Len() {
+			return "", fmt.Errorf("the schema has no message type at the indexes %v", indexes)
+		}
+		name, within = string(within.Get(i).FullName()), within.Get(i).Messages()
+	}
+	return name, nil
+}
+
+// MainName returns the name of the first message type that is no part of another, or else of the first.
+func (f *ProtoFile) MainName() string {
+	all, isPart := allMessages(f.file.Messages()), map[protoreflect.FullName]bool{}
+	for _, m := range all {
+		for i := range m.Fields().Len() {
+			if part := m.Fields().Get(i).Message(); part != nil && part != m {
+				isPart[part.FullName()] = true
+			}
+		}
+	}
+	if len(all) == 0 {
+		return ""
+	}
+	return string(all[max(slices.IndexFunc(all, func(m protoreflect.MessageDescriptor) bool { return !isPart[m.FullName()] }), 0)].FullName())
+}
+
+func allMessages(list protoreflect.MessageDescriptors) (all []protoreflect.MessageDescriptor) {
+	for i := range list.Len() {
+		all = append(append(all, list.Get(i)), allMessages(list.Get(i).Messages())...)
+	}
+	return all
+}
+
+// Message returns the schema of a message type, by its full name.
+func (f *ProtoFile) Message(name string) (*Schema, error) {
+	all := allMessages(f.file.Messages())
+	at := slices.IndexFunc(all, func(m protoreflect.MessageDescriptor) bool { return string(m.FullName()) == name })
+	if at < 0 {
+		return nil, errors.New("it has no such message type")
+	}
+	var c protoCompiler
+	typ := c.messageType(all[at], nil)
+	if c.types > maxTypes {
+		return nil, errTooManyTypes
+	}
+	s := newSchema(typ, func(to, data []byte, limit int) ([]byte, []byte, error) {
+		m := dynamicpb.NewMessage(all[at])
+		if err := (proto.UnmarshalOptions{AllowPartial: true, RecursionLimit: maxValueDepth}).Unmarshal(data, m); err != nil {
+			return to, nil, err
+		}
+		d := protoDecoder{to: to, limit: limit}
+		d.message(m)
+		return d.to, nil, d.err
+	})
+	s.Name = name
+	return s, nil
+}
+
+// protoScalars has the types of the fields that are no messages.
+var protoScalars = map[protoreflect.Kind]string{
+	protoreflect.BoolKind: "BOOLEAN", protoreflect.FloatKind: "FLOAT", protoreflect.DoubleKind: "DOUBLE",
+	protoreflect.Int32Kind: "INTEGER", protoreflect.Sint32Kind: "INTEGER", protoreflect.Sfixed32Kind: "INTEGER",
+	protoreflect.Int64Kind: "BIGINT", protoreflect.Sint64Kind: "BIGINT", protoreflect.Sfixed64Kind: "BIGINT",
+	protoreflect.Uint32Kind: "UINTEGER", protoreflect.Fixed32Kind: "UINTEGER",
+	protoreflect.Uint64Kind: "UBIGINT", protoreflect.Fixed64Kind: "UBIGINT",
+	protoreflect.StringKind: "VARCHAR", protoreflect.EnumKind: "VARCHAR", protoreflect.BytesKind: "BLOB",
+}
+
+// wellKnown is a kind of message that stands for a simple value.
+type wellKnown int
+
+const (
+	ordinary wellKnown = iota
+	wellKnownWrapper
+	wellKnownTimestamp
+	wellKnownDuration
+	wellKnownJSON
+	wellKnownDecimal
+)
+
+// wellKnownAs classifies a message by its file. A schema can't replace these files, so their fields are certain.
+func wellKnownAs(m protoreflect.MessageDescriptor) wellKnown {
+	switch m.ParentFile().Path() {
+	case "google/protobuf/wrappers.proto":
+		return wellKnownWrapper
+	case "google/protobuf/timestamp.proto":
+		return wellKnownTimestamp
+	case "google/protobuf/duration.proto":
+		return wellKnownDuration
+	case "google/protobuf/struct.proto":
+		return wellKnownJSON
+	case "confluent/type/decimal.proto", "confluent/types/decimal.proto":
+		return wellKnownDecimal
+	}
+	return ordinary
+}
+
+// protoCompiler finds the type of a message.
+type protoCompiler struct {
+	types int // see maxTypes
+}
+
+// messageType returns the type of a message inside others. A message within itself is JSON.
+func (c *protoCompiler) messageType(m protoreflect.MessageDescriptor, outer []protoreflect.FullName) string {
+	switch kind := wellKnownAs(m); {
+	case kind == wellKnownWrapper:
+		return protoScalars[m.Fields().Get(0).Kind()]
+	case kind == wellKnownTimestamp:
+		return reader.TimestampTZ
+	case kind == wellKnownDuration: // seconds, because an INTERVAL has no nanoseconds
+		return "DECIMAL(21,9)"
+	case kind == wellKnownDecimal: // each value has its own scale
+		return "VARCHAR"
+	case kind == wellKnownJSON, c.types > maxTypes, len(outer) >= maxTypeDepth, slices.Contains(outer, m.FullName()):
+		return "JSON"
+	}
+	var names, types []string
+	for i := range m.Fields().Len() {
+		field := m.Fields().Get(i)
+		names, types = append(names, string(field.Name())), append(types, c.fieldType(field, append(outer, m.FullName())))
+	}
+	return structOf(names, types)
+}
+
+func (c *protoCompiler) fieldType(f protoreflect.FieldDescriptor, outer []protoreflect.FullName) string {
+	c.types++
+	typ := protoScalars[f.Kind()]
+	if f.IsMap() {
+		return "MAP(" + c.fieldType(f.MapKey(), outer) + ", " + c.fieldType(f.MapValue(), outer) + ")"
+	} else if typ == "" {
+		typ = c.messageType(f.Message(), outer)
+	}
+	if f.IsList() {
+		return typ + "[]"
+	}
+	return typ
+}

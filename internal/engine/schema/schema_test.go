@@ -1,0 +1,230 @@
+package schema
+
+import (
+	"encoding/json"
+	"fmt"
+	"math"
+	"math/big"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/twmb/avro"
+	"pgregory.net/rapid"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// recordOf returns the schema of a record, from pairs of a name and a type.
+func recordOf(fields ...string) string {
+	var list []string
+	for i := 0; i < len(fields); i += 2 {
+		list = append(list, fmt.Sprintf(`{"name": %q, "type": %s}`, fields[i], fields[i+1]))
+	}
+	return `{"type": "record", "name": "R", "fields": [` + strings.Join(list, ", ") + "]}"
+}
+
+func mustAvro(t testing.TB, text string) *Schema {
+	t.Helper()
+	s, err := Avro(text, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s
+}
+
+func describe(columns []*workpb.Column) string {
+	var parts []string
+	for _, c := range columns {
+		parts = append(parts, c.GetName()+" "+c.GetType())
+	}
+	return strings.Join(parts, ", ")
+}
+
+func decimalOfBytes(precision, scale int) string {
+	return fmt.Sprintf(`{"type": "bytes", "logicalType": "decimal", "precision": %d, "scale": %d}`, precision, scale)
+}
+
+func TestVersionsOfASchemaShareTheirColumns(t *testing.T) {
+	inner := func(fields ...string) string { return strings.Replace(recordOf(fields...), `"R"`, `"Inner"`, 1) }
+	for _, c := range [][3]string{
+		{recordOf("a", `"int"`), recordOf("b", `"string"`, "a", `"long"`), "a BIGINT, b VARCHAR"},
+		{recordOf("a", `"long"`), recordOf("a", `["null", "int"]`), "a BIGINT"},
+		{recordOf("a", `"int"`), recordOf("a", `"float"`), "a DOUBLE"},
+		{recordOf("a", `"int"`), recordOf("a", `"string"`, "A", `"int"`), "a VARCHAR, A_1 INTEGER"},
+		{recordOf("a", decimalOfBytes(10, 2)), recordOf("a", decimalOfBytes(6, 4)), "a DECIMAL(12,4)"},
+		{recordOf("a", decimalOfBytes(38, 0)), recordOf("a", decimalOfBytes(6, 4)), "a VARCHAR"},
+		{recordOf("a", inner("x", `"int"`)), recordOf("a", inner("y", `"int"`, "x", `"long"`)), "a STRUCT(x BIGINT, y INTEGER)"},
+		{recordOf("a", inner("x", `"int"`)), recordOf("a", inner("X", `"int"`)), "a JSON"},
+		{recordOf("a", `"int"`), recordOf("a", `["int", "string"]`), "a JSON"},
+		{`"string"`, recordOf("declared", `"int"`), "value VARCHAR"},
+	} {
+		columns := []*workpb.Column{{Name: "Declared", Type: "DATE"}}
+		versions := []*Schema{mustAvro(t, c[0]), mustAvro(t, c[1])}
+		for round := range 2 { // a stream would otherwise grow for ever
+			for _, s := range versions {
+				var changed bool
+				if columns, changed = s.Extend(columns); changed && round > 0 {
+					t.Errorf("%s changes again", describe(columns))
+				}
+			}
+		}
+		if got, want := describe(columns), "Declared DATE, "+c[2]; got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	}
+}
+
+// readBack returns a record's text as the reader gives it in the columns of a schema, or why it is bad.
+func readBack(t *testing.T, s *Schema, text []byte) string {
+	columns, _ := s.Extend(nil)
+	decoder, err := format.Request{Columns: columns}.Decoder(processor.Input{Format: pb.Format_FORMAT_JSON, Columns: columns})
+	if err != nil {
+		t.Fatal(err)
+	}
+	decoder.Add(reader.Block{Text: append(text, '\n')}, &reader.File{})
+	batch := decoder.Take()
+	if len(batch.Bad) > 0 {
+		return batch.Bad[0].Err.Error()
+	}
+	return string(format.RowText(batch, 0))
+}
+
+// The library encodes each value. The column has the same type, or that of an earlier version.
+func TestAvroValuesStayExact(t *testing.T) {
+	fixed := func(size int, logical string) string {
+		return fmt.Sprintf(`{"type": "fixed", "name": "F", "size": %d, "logicalType": %q}`, size, logical)
+	}
+	long := func(logical string) string { return `{"type": "long", "logicalType": "` + logical + `"}` }
+	for _, c := range []struct {
+		written, column string
+		value           any
+		want            string
+	}{
+		{long("timestamp-nanos"), "", time.Unix(-1, 1), `"1969-12-31 23:59:59.000000001"`},
+		{long("timestamp-millis"), "", int64(math.MaxInt64), "doesn't fit"},
+		{long("time-micros"), "", int64(1), `"00:00:00.000001"`},
+		{long("unknown"), "", int64(-5), `-5`},
+		{fixed(16, "uuid"), "", [16]byte{0: 0xab, 15: 1}, `"ab000000-0000-0000-0000-000000000001"`},
+		{fixed(12, "duration"), "", [12]byte{0: 1, 4: 2, 8: 3}, `"1 months 2 days 3 milliseconds"`},
+		{`{"type": "bytes", "logicalType": "big-decimal"}`, "", big.NewRat(-5, 4), `"-1.25"`},
+		{`"double"`, `"float"`, 0.1, "doesn't fit"},
+		{`"double"`, `"float"`, 0.5, "0.5"},
+		{`"float"`, `"double"`, float32(0.1), "0.10000000149011612"},
+		{`"long"`, `"double"`, int64(1<<53 + 1), "doesn't fit"},
+		{`"long"`, `"int"`, int64(1 << 31), "doesn't fit"},
+		{`"double"`, "", 9007199254740992.0, "9007199254740992.0"},
+		{decimalOfBytes(9, 3), decimalOfBytes(9, 2), big.NewRat(1, 1000), "doesn't fit"},
+	} {
+		data, err := avro.MustParse(recordOf("v", c.written)).Encode(map[string]any{"v": c.value})
+		if err != nil {
+			t.Fatal(err)
+		}
+		s := mustAvro(t, recordOf("v", c.written))
+		text, rest, err := s.AppendRecord(nil, data, 1000)
+		if c.column != "" {
+			s = mustAvro(t, recordOf("v", c.column))
+		}
+		if got := readBack(t, s, text); err != nil || len(rest) > 0 || got != `{"v":`+c.want+"}" && !strings.Contains(got, ", which "+c.want) {
+			t.Errorf("%s: %v gives %s, want %s: %v", c.written, c.value, got, c.want, err)
+		}
+	}
+}
+
+func TestDecimalsEqualBigNumbers(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		high, low, scale := rapid.Int64().Draw(t, "high"), rapid.Uint64().Draw(t, "low"), rapid.Int64Range(0, 45).Draw(t, "scale")
+		want := new(big.Int).Lsh(big.NewInt(high), 64)
+		if rapid.Bool().Draw(t, "small") {
+			high, low, want = high>>63, uint64(high), big.NewInt(high)
+		} else {
+			want.Add(want, new(big.Int).SetUint64(low))
+		}
+		text, err := appendDecimal(nil, appendUnscaled(nil, high, low)[1:], scale)
+		exact := new(big.Rat).SetFrac(want, new(big.Int).Exp(big.NewInt(10), big.NewInt(scale), nil))
+		if err != nil || string(text) != exact.FloatString(int(scale)) {
+			t.Fatalf("got %s, want %s: %v", text, exact.FloatString(int(scale)), err)
+		}
+	})
+}
+
+func TestFloatsAndTimesEqualTheStandardLibrary(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		var back float64
+		cents := rapid.Map(rapid.Int64(), func(n int64) float64 { return float64(n) / 100 })
+		f := rapid.OneOf(rapid.Float64(), cents).Draw(t, "f")
+		if text := appendFloat(nil, f); json.Unmarshal(text, &back) != nil || math.Float64bits(back) != math.Float64bits(f) {
+			t.Fatalf("%v becomes %s", f, text)
+		}
+		var read time.Time
+		at := time.Unix(rapid.Int64Range(-62e9, 253e9).Draw(t, "seconds"), rapid.Int64Range(0, 1e9-1).Draw(t, "nanos"))
+		if text := appendTime(nil, at, true); json.Unmarshal(text, &read) != nil || !read.Equal(at) {
+			t.Fatalf("%v becomes %s", at, text)
+		}
+	})
+}
+
+// Any bytes give valid JSON or an error, in little time and memory.
+func TestHostileValues(t *testing.T) {
+	s := mustAvro(t, recordOf("nulls", `{"type": "array", "items": "null"}`, "m", `{"type": "map", "values": ["null", "R", "boolean", "double"]}`,
+		"e", `{"type": "enum", "name": "E", "symbols": ["A"]}`, "d", decimalOfBytes(5, 2), "s", `"string"`))
+	for data, want := range map[string]error{
+		"\xfe\xff\xff\xff\xff\xff\xff\xff\xff\x01":    ErrTooLong,
+		strings.Repeat("\x00\x02\x00\x02", 1_000_000): errTooDeep,
+		"\x00\x00\x00\x00\x02\xff":                    errNotUTF8,
+		"\x00\x00\x00\x00\x01":                        errShort,
+	} {
+		if _, _, err := s.AppendRecord(nil, []byte(data), 1<<20); err != want {
+			t.Errorf("%.20q: %v, want %v", data, err, want)
+		}
+	}
+	rapid.Check(t, func(t *rapid.T) {
+		data := rapid.SliceOf(rapid.OneOf(rapid.ByteMax(6), rapid.Byte())).Draw(t, "data")
+		if text, _, err := s.AppendRecord(nil, data, 1000); err == nil && !json.Valid(text) {
+			t.Fatalf("%s is no JSON", text)
+		}
+	})
+}
+
+// Each type has the next one twice, so the columns would have a billion fields.
+func TestHostileSchemas(t *testing.T) {
+	inAvro, inProto, inJSON := `"int"`, `syntax = "proto3"; message M0 { int32 a = 1; }`, `"t0": {"type": "string"}`
+	for i, name := 1, `"int"`; i <= 30; i++ {
+		inAvro = strings.Replace(recordOf("a", inAvro, "b", name), `"R"`, fmt.Sprintf(`"R%d"`, i), 1)
+		name = fmt.Sprintf(`"R%d"`, i)
+		inProto += fmt.Sprintf("message M%d { M%d a = 1; M%[2]d b = 2; }", i, i-1)
+		inJSON += fmt.Sprintf(`, "t%d": {"properties": {"a": {"$ref": "#/d/t%d"}, "b": {"$ref": "#/d/t%[2]d"}}}`, i, i-1)
+	}
+	_, avroErr := Avro(inAvro, nil)
+	_, jsonErr := JSON(`{"$ref": "#/d/t30", "d": {`+inJSON+"}}", nil)
+	file, protoErr := Protobuf(t.Context(), inProto, nil)
+	if protoErr == nil {
+		_, protoErr = file.Message(file.MainName())
+	}
+	if avroErr != errTooManyTypes || jsonErr != errTooManyTypes || protoErr != errTooManyTypes {
+		t.Errorf("Avro: %v; JSON: %v; Protobuf: %v", avroErr, jsonErr, protoErr)
+	}
+}
+
+func TestProtobufImportsThatRegistriesKnow(t *testing.T) {
+	file, err := Protobuf(t.Context(), `syntax = "proto3";
+		import "confluent/meta.proto"; import "confluent/type/decimal.proto"; import "google/type/date.proto";
+		message Order { confluent.type.Decimal price = 1 [(confluent.field_meta) = {params: [{key: "scale", value: "2"}]}]; google.type.Date day = 2; }`,
+		[]Source{{"confluent/type/decimal.proto", "another file"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	s, err := file.Message("Order")
+	if err != nil {
+		t.Fatal(err)
+	}
+	text, _, err := s.AppendRecord(nil, []byte("\x0a\x05\x0a\x01\xfb\x18\x02"), 1000)
+	if got, want := readBack(t, s, text), `{"price":"-0.05","day":null}`; err != nil || got != want {
+		t.Errorf("got %s, want %s: %v", got, want, err)
+	}
+}

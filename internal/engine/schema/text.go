@@ -1,0 +1,107 @@
+package schema
+
+import (
+	"errors"
+	"math"
+	"math/big"
+	"slices"
+	"strconv"
+	"time"
+	"unicode/utf8"
+	"unsafe"
+
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// maxDecimalDigits limits the bytes and the scale of a decimal, because its conversion takes quadratic time.
+const maxDecimalDigits = 1000
+
+var (
+	errNotUTF8     = errors.New("a string is not UTF-8")
+	errLongDecimal = errors.New("a decimal has too many digits")
+)
+
+// appendString appends a JSON string.
+func appendString(to, text []byte) ([]byte, error) {
+	for _, c := range text {
+		if c >= ' ' && c < utf8.RuneSelf && c != '"' && c != '\\' {
+			continue
+		}
+		if !utf8.Valid(text) {
+			return to, errNotUTF8
+		}
+		return format.AppendJSONString(to, unsafe.String(&text[0], len(text))), nil
+	}
+	return append(append(append(to, '"'), text...), '"'), nil
+}
+
+// appendFloat appends a number, or a string for NaN and the infinities. A FLOAT gets the digits of its DOUBLE, so
+// that it has the same value in both types.
+func appendFloat(to []byte, f float64) []byte {
+	if cents := math.Round(f * 100); cents/100 == f && cents > 0 && cents < 1e14 { // the search for the fewest digits is slow
+		return appendPair(append(strconv.AppendInt(to, int64(cents)/100, 10), '.'), int64(cents)%100)
+	}
+	if math.IsNaN(f) || math.IsInf(f, 0) {
+		return append(strconv.AppendFloat(append(to, '"'), f, 'g', -1, 64), '"')
+	}
+	return format.AppendJSONFloat(to, f)
+}
+
+// appendPair appends two digits.
+func appendPair[N int | int64](to []byte, n N) []byte {
+	return append(to, '0'+byte(n/10), '0'+byte(n%10))
+}
+
+// appendTime appends a timestamp in UTC, with or without that zone. It takes a third of the time of Time.AppendFormat.
+func appendTime(to []byte, at time.Time, zoned bool) []byte {
+	year, month, day := at.UTC().Date()
+	if to = append(to, '"'); year < 0 || year > 9999 {
+		to = strconv.AppendInt(to, int64(year), 10)
+	} else {
+		to = appendPair(appendPair(to, year/100), year%100)
+	}
+	hour, minute, second := at.UTC().Clock()
+	to = appendPair(append(appendPair(append(to, '-'), int(month)), '-'), day)
+	to = appendPair(append(appendPair(append(appendPair(append(to, 'T'), hour), ':'), minute), ':'), second)
+	if at.Nanosecond() > 0 {
+		to = append(to, '.')
+	}
+	for nanos := at.Nanosecond(); nanos > 0; nanos = nanos % 1e6 * 1e3 {
+		to = appendPair(append(to, '0'+byte(nanos/1e8)), nanos/1e6%100)
+	}
+	if zoned {
+		to = append(to, 'Z')
+	}
+	return append(to, '"')
+}
+
+// appendDecimal appends a number whose unscaled value is big-endian, in two's complement.
+func appendDecimal(to, unscaled []byte, scale int64) ([]byte, error) {
+	if len(unscaled) > maxDecimalDigits || scale > maxDecimalDigits || scale < -maxDecimalDigits {
+		return to, errLongDecimal
+	}
+	start, negative := len(to), len(unscaled) > 0 && unscaled[0] >= 0x80
+	var n int64
+	if negative {
+		start, n = start+len("-"), -1
+	}
+	if len(unscaled) <= 8 {
+		for _, b := range unscaled {
+			n = n<<8 | int64(b)
+		}
+		to = strconv.AppendInt(to, n, 10)
+	} else {
+		sign := new(big.Int).Lsh(big.NewInt(n), uint(8*len(unscaled)))
+		to = sign.Add(sign, new(big.Int).SetBytes(unscaled)).Append(to, 10)
+	}
+	switch {
+	case scale < 0:
+		return strconv.AppendInt(append(to, 'e'), -scale, 10), nil
+	case scale == 0:
+		return to, nil
+	}
+	for len(to)-start <= int(scale) {
+		to = slices.Insert(to, start, '0')
+	}
+	return slices.Insert(to, len(to)-int(scale), '.'), nil
+}

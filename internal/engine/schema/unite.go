@@ -1,0 +1,76 @@
+package schema
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// maxDigits is the highest precision of a DECIMAL.
+const maxDigits = 38
+
+// widerTypes lists the types that a type becomes, the narrowest first. A DOUBLE doesn't hold every BIGINT, but the
+// reader refuses those that it would round.
+var widerTypes = map[string][]string{
+	"INTEGER":  {"BIGINT", "HUGEINT", "DOUBLE"},
+	"UINTEGER": {"BIGINT", "UBIGINT", "HUGEINT", "DOUBLE"},
+	"BIGINT":   {"HUGEINT", "DOUBLE"},
+	"UBIGINT":  {"HUGEINT", "DOUBLE"},
+	"FLOAT":    {"DOUBLE"},
+}
+
+// unite returns a type for the values of two versions of a field. Types that have nothing in common become text.
+func unite(a, b string) string {
+	if a == b {
+		return a
+	}
+	for _, t := range append([]string{a}, widerTypes[a]...) {
+		if t == b || slices.Contains(widerTypes[b], t) {
+			return t
+		}
+	}
+	if digits, scale, is := decimalOf(a); is {
+		if otherDigits, otherScale, is := decimalOf(b); is {
+			whole := max(digits-scale, otherDigits-otherScale)
+			return decimalType(whole+max(scale, otherScale), max(scale, otherScale))
+		}
+	}
+	switch x, y := reader.ParseNested(a), reader.ParseNested(b); {
+	case a == "JSON", b == "JSON", x.Kind != y.Kind:
+		return "JSON"
+	case x.Kind == "":
+		return "VARCHAR"
+	default:
+		return legal(uniteNested(x, y).String())
+	}
+}
+
+// uniteNested unites two lists, maps or structs. A struct gets the fields of both.
+func uniteNested(x, y reader.Nested) reader.Nested {
+	for i, label := range y.Labels {
+		at := i
+		if x.Kind == "STRUCT" {
+			at = slices.Index(x.Labels, label)
+		}
+		if at < 0 {
+			x.Labels, x.Types = append(x.Labels, label), append(x.Types, y.Types[i])
+		} else {
+			x.Types[at] = unite(x.Types[at], y.Types[i])
+		}
+	}
+	return x
+}
+
+func decimalOf(typ string) (digits, scale int, is bool) {
+	n, _ := fmt.Sscanf(typ, "DECIMAL(%d,%d)", &digits, &scale)
+	return digits, scale, n == 2
+}
+
+// decimalType returns VARCHAR for decimals that SQL can't hold.
+func decimalType(digits, scale int) string {
+	if digits > maxDigits {
+		return "VARCHAR"
+	}
+	return fmt.Sprintf("DECIMAL(%d,%d)", digits, scale)
+}

@@ -1,0 +1,128 @@
+package postgres
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/sqlname"
+)
+
+// ownComment is the comment of a table that a job has created. A stream alters no other table.
+const ownComment = "Created by Millrace"
+
+// growth is what a stream knows about the fields of its schemas.
+type growth struct {
+	fields  []string       // their names
+	tell    func(*pb.Note) // shows a note at once
+	lacking []column       // the result's columns that the table lacks
+}
+
+// OnSchemas implements sink.Grower.
+func (t *Table) OnSchemas(fields []string, tell func(*pb.Note)) { t.fields, t.tell = fields, tell }
+
+// grow adds the result's columns that are fields of a schema to an existing table, and widens those that have
+// become too narrow. It tells the user to add them if it may not. It returns the table's columns.
+func (t *Table) grow(ctx context.Context, result, existing []column) ([]column, error) {
+	var lacking []column
+	var adds, widens []string
+	for _, c := range result {
+		isThis := func(name string) bool { return sqlname.Equal(name, c.Name) }
+		if !slices.ContainsFunc(t.fields, isThis) || isThis(t.to.GetDelete()) || checkName(c.Name, "") != nil {
+			continue
+		}
+		switch at, err := match(namesOf(existing), c.Name); {
+		case err != nil:
+			return nil, err
+		case at < 0:
+			lacking, adds = append(lacking, c), append(adds, "ADD COLUMN IF NOT EXISTS "+c.definition())
+		case isNarrower(existing[at].Type, c.Type):
+			widens = append(widens, fmt.Sprintf("ALTER COLUMN %s TYPE %s", quote(existing[at].Name), c.Type))
+		}
+	}
+	altered, err := t.alter(ctx, slices.Concat(adds, widens))
+	if err != nil {
+		return nil, err
+	}
+	if !altered && len(widens) > 0 { // a view may hold a type
+		if altered, err = t.alter(ctx, adds); err != nil {
+			return nil, err
+		}
+	}
+	if altered {
+		t.lacking = nil
+		return t.columns(ctx, t.table())
+	}
+	if len(lacking) > 0 && len(lacking) < len(result) && !slices.Equal(lacking, t.lacking) {
+		t.tell(note.TableLacksColumn.New("table", t.to.GetTable(), "statement", t.alteration(adds)))
+	}
+	t.lacking = lacking
+	return existing, nil
+}
+
+func (t *Table) alteration(changes []string) string {
+	return "ALTER TABLE " + t.table() + " " + strings.Join(changes, ", ")
+}
+
+// alter changes the table if a job has created it, and if the user and the table's views allow that.
+func (t *Table) alter(ctx context.Context, changes []string) (altered bool, _ error) {
+	if len(changes) == 0 {
+		return false, nil
+	}
+	if isOwn, err := t.finds(ctx, "WHERE obj_description(to_regclass($1), 'pg_class') = $2", t.table(), ownComment); !isOwn {
+		return false, err
+	}
+	const notOwner, usedByView = "42501", "0A000"
+	err := t.exec(ctx, "SAVEPOINT grow; %s; RELEASE grow", t.alteration(changes))
+	if hasCode(err, notOwner, usedByView) {
+		return false, t.exec(ctx, "ROLLBACK TO grow; RELEASE grow")
+	}
+	return err == nil, err
+}
+
+// isNarrower reports whether a schema's change has made one type the other, which keeps all its values.
+func isNarrower(old, wider string) bool {
+	var digits, scale, moreDigits, moreScale int
+	if n, _ := fmt.Sscanf(old+wider, "numeric(%d,%d)numeric(%d,%d)", &digits, &scale, &moreDigits, &moreScale); n == 4 {
+		return old != wider && scale <= moreScale && digits-scale <= moreDigits-moreScale
+	}
+	return old == "integer" && wider == "bigint" || (old == "integer" || old == "real") && wider == "double precision"
+}
+
+// taken returns the columns of a result that the table takes. If it takes none, the job is wrong, so all stay.
+func (g *growth) taken(result []column) []column {
+	if len(g.lacking) == len(result) {
+		return result
+	}
+	return slices.DeleteFunc(slices.Clone(result), func(c column) bool { return slices.Contains(g.lacking, c) })
+}
+
+// dropLacking leaves the columns that the table lacks out of the batches. The caller calls release.
+func (c *copier) dropLacking() (release func()) {
+	if len(c.lacking) == 0 {
+		return func() {}
+	}
+	var narrow []arrow.RecordBatch
+	for _, batch := range c.batches {
+		var fields []arrow.Field
+		var values []arrow.Array
+		for i, own := range columnsOf(batch.Schema()) {
+			if !slices.Contains(c.lacking, own) {
+				fields, values = append(fields, batch.Schema().Field(i)), append(values, batch.Column(i))
+			}
+		}
+		narrow = append(narrow, array.NewRecordBatch(arrow.NewSchema(fields, nil), values, batch.NumRows()))
+	}
+	c.batches = narrow
+	return func() {
+		for _, batch := range narrow {
+			batch.Release()
+		}
+	}
+}

@@ -1,0 +1,72 @@
+package topic
+
+import (
+	"context"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/kafka"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/schema"
+)
+
+// maxSchemas limits the schemas that one writer registers.
+const maxSchemas = 100
+
+// checkRegistry fails if the job has a registry that this worker may not reach.
+func (k *Kafka) checkRegistry() error {
+	if k.To.GetRegistry() == "" {
+		return nil
+	}
+	_, err := kafka.NewRegistry(k.Network, k.To.GetRegistry())
+	return err
+}
+
+// appendAvro appends a message for each row of a batch. It sets aside the rows that Avro can't hold.
+func (k *Kafka) appendAvro(ctx context.Context, messages []*kgo.Record, batch arrow.RecordBatch, keyOf func(int) []byte) ([]*kgo.Record, error) {
+	topic := k.To.GetTopics()[0]
+	w, err := schema.NewAvroWriter(topic, batch)
+	if err != nil {
+		return nil, processor.Fatal("%v", err)
+	}
+	prefix, err := k.prefixOf(ctx, w.Schema)
+	if err != nil {
+		return nil, err
+	}
+	var values []byte
+	for row := range int(batch.NumRows()) {
+		start := len(values)
+		if values, err = w.Append(append(values, prefix...), row); err == nil {
+			messages = append(messages, &kgo.Record{Topic: topic, Key: keyOf(row), Value: values[start:]})
+		} else if err := k.Reject(format.RowText(batch, row), err.Error()); err != nil {
+			return nil, err
+		}
+	}
+	return messages, nil
+}
+
+// prefixOf returns the prefix of messages with a schema. An outage fails the commit like that of the brokers.
+func (k *Kafka) prefixOf(ctx context.Context, avro string) ([]byte, error) {
+	if prefix := k.prefixes[avro]; prefix != nil {
+		return prefix, nil
+	}
+	if len(k.prefixes) >= maxSchemas {
+		return nil, processor.Fatal("the results have had %d different schemas: declare the last stage's columns", maxSchemas)
+	}
+	registry, err := kafka.NewRegistry(k.Network, k.To.GetRegistry())
+	if err != nil {
+		return nil, err
+	}
+	defer registry.Close()
+	prefix, err := registry.Register(ctx, k.To.GetTopics()[0], avro)
+	if err != nil {
+		return nil, err
+	}
+	if k.prefixes == nil {
+		k.prefixes = map[string][]byte{}
+	}
+	k.prefixes[avro] = prefix
+	return prefix, nil
+}

@@ -1,0 +1,108 @@
+package stream
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
+	workpb "github.com/millrace/millrace/internal/workv1"
+)
+
+// A stream without state grows with its schemas. The source stops before the first message that needs other columns.
+// The keeper finishes the earlier messages, writes a checkpoint with the new columns, and ends. The next keeper plans
+// the steps for the checkpoint's columns, and so do its executors. The coordinator keeps the first plan.
+
+// grows reports whether the stream takes new columns. The CSV files of a folder need one header.
+func (k *keeper) grows() bool {
+	return len(k.plan.GetKept()) == 0 && k.job.GetPlan().GetFileEncoding().GetFormat() != pb.Format_FORMAT_CSV
+}
+
+// planFor returns the stream's plan and its job for the columns that it has grown to; nil stands for the first ones.
+func (s *step) planFor(ctx context.Context, columns []*workpb.Column) (*workpb.StreamStep, *workpb.JobContext, error) {
+	if len(columns) == 0 {
+		return s.plan, s.job, nil
+	}
+	grown, err := s.deps.Grow(ctx, columns)
+	if err != nil {
+		return nil, nil, err
+	}
+	plan, job := proto.CloneOf(s.plan), proto.CloneOf(s.job)
+	plan.Rows, job.Plan.Columns = grown.GetRows(), columns
+	return plan, job, nil
+}
+
+// newKeeper returns a keeper for the columns of a checkpoint, which may be nil. A job's first checkpoint is another
+// job's, so its own plan counts.
+func (s *step) newKeeper(ctx context.Context, a *processor.Attempt, from *checkpoint) (*keeper, error) {
+	var columns []*workpb.Column
+	if from != nil && a.Position > 0 {
+		columns = from.head.Grown
+	}
+	plan, job, err := s.planFor(ctx, columns)
+	if err != nil {
+		return nil, err
+	}
+	k := newKeeper(plan, job)
+	k.planned, k.grown = s.plan, columns
+	return k, nil
+}
+
+// growth returns the columns that a source has stopped for, or else its error.
+func growth(err error) ([]*workpb.Column, error) {
+	if needs, is := errors.AsType[*sources.NeedsColumns](err); is {
+		return needs.Columns, nil
+	}
+	return nil, err
+}
+
+// mayGrow reports whether the records before a new schema are done, given the bytes in the buffer. Failed calls need
+// later records to probe with, so the next keeper repeats them.
+func (l *lease) mayGrow(waiting int64) bool {
+	q := l.crew.queue
+	return q.Len() == 0 && waiting == 0 || q.Outage().Records > 0 && q.Ready() == 0
+}
+
+// grow makes this lease the keeper's last, and says what changes.
+func (l *lease) grow(columns []*workpb.Column) {
+	const most = 1000 // bytes
+	var changed []string
+	for _, c := range columns {
+		if format.Find(l.job.GetPlan().GetColumns(), c.GetName()).GetType() != c.GetType() {
+			changed = append(changed, jobspec.SQLName(c.GetName())+" "+c.GetType())
+		}
+	}
+	l.grown, l.outgrown = columns, true
+	l.announce(note.SchemaChanged.New("columns", protocol.Clip(strings.Join(changed, ", "), most)))
+}
+
+// announce shows a note at once, and keeps it for the job's summary.
+func (l *lease) announce(n *pb.Note) {
+	if l.a.Note != nil {
+		l.a.Note(n)
+	}
+	l.show(n)
+}
+
+// fit gives an executor the steps for a keeper's columns. No slice may be running.
+func (v *server) fit(ctx context.Context, columns []*workpb.Column) (err error) {
+	if slices.EqualFunc(v.grown, columns, func(a, b *workpb.Column) bool { return proto.Equal(a, b) }) {
+		return nil
+	}
+	plan, job, err := v.of.planFor(ctx, columns)
+	if err != nil {
+		return err
+	}
+	err = v.stateless.close()
+	v.plan, v.job, v.grown, v.rows, v.partial = plan, job, columns, nil, nil
+	return errors.Join(err, v.open(v.of.stepMaker(v.tables)))
+}

@@ -236,7 +236,8 @@ func (p *planner) noteUnfollowed(of *pb.Source, files []*workpb.Fragment) {
 func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	python := lastOf(b.spec.GetStages()).GetPython() != ""
 	sendsMessages := jobspec.SendsMessages(b.spec.GetSink())
-	if python && (b.isOneBatch() || len(b.flow.columns) > 0 || sendsMessages) { // it returns records, not text
+	sendsRecords := sendsMessages && !b.flow.isText() // undeclared results are JSON lines already
+	if python && (b.isOneBatch() || len(b.flow.columns) > 0 || sendsRecords) { // it returns records, not text
 		err = b.table(ctx, nil)
 	} else {
 		err = b.fitPrinted(ctx)

@@ -9,6 +9,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/sink"
@@ -16,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/peer"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
 // sampleMessages names no fields of a request or an answer, so that a new field breaks this test.
@@ -26,14 +28,15 @@ func sampleMessages(t testing.TB) (*request, *reply) {
 		t.Fatal(err)
 	}
 	pieces := []sources.Piece{
-		{Fragment: "\xff", Name: "n", From: 1, To: 2, Columns: []string{"a"}, Text: []byte("a\n"), Ends: []sources.End{{Bytes: 2, Position: 2, Envelope: "\x00"}}},
+		{Fragment: "\xff", Name: "n", From: 1, To: 2, Columns: []string{"a"}, Text: []byte("a\n"), Ends: []sources.End{{Bytes: 2, Position: 2, Envelope: "\x00", Fault: "f"}}},
 		{Ends: []sources.End{}}, {},
 	}
 	tables := map[string]*snapshot{"t": {Rows: 1, TooLarge: true, content: []byte("c")}}
+	grown := []*workpb.Column{{Name: "n", Type: "BIGINT", OfSchema: true}}
 	made := sink.Results{Records: []arrow.RecordBatch{batch.NewSlice(1, 3)}, Text: []byte("t")}
 	bad := []*processor.BadRecord{{File: "f", Offset: -1, Record: []byte("r"), Reason: "\xfe", Trace: "t"}}
 	got := answer{made, map[string]clock.Micros{"\xff": clock.Never}, bad, map[string]int64{"c": -1}, nil, true, 1, 1 << 63, &failedRecord{1, 2, 3, "down"}, 2, 3, 4}
-	return &request{queue.Name{Number: 7}, pieces, 5, clock.Never, tables, true, true, true, callMode{true, true, true}}, &reply{true, 7, got, processor.Fatal("no")}
+	return &request{queue.Name{Number: 7}, pieces, 5, clock.Never, tables, grown, true, true, true, callMode{true, true, true}}, &reply{true, 7, got, processor.Fatal("no")}
 }
 
 func TestMessagesKeepAllFields(t *testing.T) {
@@ -52,6 +55,9 @@ func TestMessagesKeepAllFields(t *testing.T) {
 	}
 	if !array.RecordEqual(got.made.Records[0], replied.made.Records[0]) || got.failure.Error() != "no" {
 		t.Errorf("got %v and %v", got.made.Records, got.failure)
+	}
+	if proto.Equal(gotRequest.grown[0], asked.grown[0]) { // DeepEqual would compare their caches too
+		gotRequest.grown = asked.grown
 	}
 	got.made.Records, got.failure = replied.made.Records, replied.failure
 	if !reflect.DeepEqual(asked, gotRequest) || !reflect.DeepEqual(replied, got) {

@@ -47,7 +47,7 @@ func (a *Agent) makeRunner() {
 		Roots: c.Roots, Network: c.Network, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
 		ProgramOutput: c.ProgramOutput, ReadsEdited: c.ReadsEdited, Holder: a.holder,
 	})
-	if !c.SingleUser || isTest() && !c.Console.printsCommands() { // the plans of `run` are the user's own
+	if !c.SingleUser || a.verifiesOwnPlans() { // the plans of `run` are the user's own
 		a.runner.Verify = a.verify
 	}
 	if c.Roots.Origin() == nil { // a host stops at its job's end, so its origin keeps the log

@@ -33,9 +33,13 @@ func (a *Agent) verify(ctx context.Context, lease *workpb.Lease, job *workpb.Job
 	return nil
 }
 
-// isTest reports whether the process belongs to a test. Then `run` verifies its own plans too, so that each test
-// also shows that a cluster would accept them. Tests that start the real program set the variable.
-func isTest() bool { return testing.Testing() || os.Getenv("MILLRACE_TEST_VERIFY") != "" }
+// verifiesOwnPlans reports whether the lone worker of `run` verifies its plans. It does in tests, so that each also
+// shows that a cluster would accept them; those that start the real program set the variable. A host of --ssh
+// can't, because the job's paths are relative to the user's folder.
+func (a *Agent) verifiesOwnPlans() bool {
+	inTest := testing.Testing() || os.Getenv("MILLRACE_TEST_VERIFY") != ""
+	return inTest && a.config.Roots.Origin() == nil && !a.config.Console.printsCommands()
+}
 
 // verifiedContext is a context that has passed the check.
 type verifiedContext struct {

@@ -174,3 +174,39 @@ func TestAContinuedFunctionIsToldThatItsStateIsGone(t *testing.T) {
 		}
 	}
 }
+
+func TestAQuietStreamShowsWhyItWaits(t *testing.T) {
+	s := newStreamRuns(t)
+	s.write("f.py", "def f(record):\n    return typo\n")
+	s.add()
+	p := s.spawn(millrace, "run", "-q", "--follow", "--python", "f.py:f", "p/in/a.csv")
+	s.waitForLog(p, "the stream waits", "--retries 0", "NameError")
+	s.stop(p, syscall.SIGINT)
+}
+
+// Ctrl-C comes while the record 3 has failed, and waits behind a slow call. It is not set aside, so it needs a result.
+func TestAnUnorderedStreamRepeatsARecordThatHasFailedEarly(t *testing.T) {
+	s := newStreamRuns(t)
+	s.write("down", "")
+	s.write("f.py", `import asyncio, os
+async def f(record):
+    if record["n"] == 2 and os.path.exists("down"):
+        await asyncio.Event().wait()
+    if record["n"] == 3 and os.path.exists("down"):
+        raise OSError("connection refused")
+    return record
+`)
+	run := func(until string) {
+		t.Helper()
+		p := s.spawn("sh", "-c", `exec "$0" run --follow --key k --unordered --retries 0 --python f.py:f p/in/a.csv >> out.json`, millrace)
+		s.eventually("the output has "+until, func() bool {
+			text, _ := os.ReadFile(s.path("out.json"))
+			return strings.Contains(string(text), until)
+		})
+		s.stop(p, syscall.SIGINT)
+	}
+	s.shell("seq 4 >> p/in/a.csv")
+	run("4")
+	s.shell("rm down")
+	run("3")
+}

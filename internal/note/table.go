@@ -185,7 +185,12 @@ var (
 	StreamLate        = row("stream_late", Notice,
 		"$time UTC: dropped $records that came too late; $1 keeps windows open longer, and $2 sets such records aside",
 		choose(set("follow.late", "")), set("follow.keep_late", "true"))
-	StreamInput  = row("stream_input", Notice, "$time UTC: $message")
+	StreamInput = row("stream_input", Notice, "$time UTC: $message")
+	StreamWaits = row("stream_waits", Notice, "$time UTC: the stream waits and keeps trying, because $cause. "+
+		"A record is set aside if it still fails after another call has succeeded (with $1, at once). The last error: $error", setBy("retries", "0", "retries", "0"))
+	StreamGoesOn  = row("stream_goes_on", Notice, "$time UTC: the stream goes on, after waiting for $duration")
+	StreamUnsaved = row("stream_unsaved", Notice,
+		"the stream can't write a checkpoint while a step after groups or DISTINCT waits, so its next run may repeat up to 20 s of results")
 	UnknownField = row("unknown_field", Notice,
 		"the stream has no column for the field $field, and leaves it out; $1 reads it", set("source.types", "$column $type"))
 	UnknownFieldsSum = row("unknown_fields_sum", Notice,

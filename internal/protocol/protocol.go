@@ -16,7 +16,7 @@ const Version uint32 = 1
 
 // PlanVersion is listed among a worker's processors, and among the requirements of each stage that
 // it plans. It changes when older workers would misread a plan, and so keeps them off its job.
-const PlanVersion = "plan:3"
+const PlanVersion = "plan:4"
 
 // MaxInlineFiles is the most fragments that a worker puts into a plan. More go into a file list.
 const MaxInlineFiles = 1_000

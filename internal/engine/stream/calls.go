@@ -115,9 +115,10 @@ func (c *callingStep) Run(ctx context.Context, a *processor.Attempt, in processo
 	err := c.runTimed(ctx, &own, in, out)
 	w.ran(c, err == nil && passed.Load() > 0, own.Calls.Report().Loading)
 
+	// The run has failed as a whole: a program has refused its batch, or a function's process can't start.
 	failure, failed := errors.AsType[*processor.Failure](err)
 	isOwn := failed && ctx.Err() == nil && !errors.As(err, new(*callFailure))
-	if failsWhole := !jobspec.TimesItsCalls(c.planned); w.holds && failsWhole && isOwn && mayBeOutage(failure) {
+	if w.holds && isOwn && mayBeOutage(failure) {
 		return &callFailure{Failure: failure, step: c.number(), calls: own.Calls}
 	}
 	return err

@@ -178,8 +178,9 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 			return last, nil
 		}
 		t, got := last.Value, last.Value.answer
-		if l.wroteEarly(t.slice) {
+		if l.wroteEarly(t.slice) { // its first run has passed, whatever this one did
 			got.made.Release()
+			got.bad = nil
 		}
 		e.made.Take(&got.made)
 		if err := l.checkFirstRecords(got); err != nil {

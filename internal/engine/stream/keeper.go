@@ -190,8 +190,7 @@ type lease struct {
 	stopAt  time.Time     // see stops
 }
 
-// newLease returns a lease that counts its losses. It ends soon after it has set a record aside. If that makes an
-// extra file, only a record that is told at once ends it.
+// newLease returns a lease that counts its losses.
 func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.Duration) *lease {
 	l := &lease{keeper: k, ctx: ctx, a: new(*a), started: time.Now(), until: time.Now().Add(length)}
 	l.applied = l.started
@@ -203,10 +202,7 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 		}
 		l.aside.Add(1)
 		now := time.Now()
-		hurries := k.losses.setAside(bad, now) || !k.gathers()
-		if soon := now.Add(asideWithin); hurries && soon.Before(l.until) {
-			l.until = soon
-		}
+		l.saveLetterSoon(k.losses.setAside(bad, now), now)
 		return nil
 	}
 	l.a.Note = func(n *pb.Note) {
@@ -224,6 +220,22 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 		g.OnSchemas(schema.FieldNames(k.job.GetPlan().GetColumns()), l.announce)
 	}
 	return l
+}
+
+// saveLetterSoon shortens the lease after a record was set aside, because only a checkpoint saves its dead letter.
+func (l *lease) saveLetterSoon(toldAtOnce bool, now time.Time) {
+	end := now.Add(asideWithin)
+	switch hasLimit := l.job.GetSpec().GetLimits().GetMaxBad() != nil; {
+	case l.gathers():
+		if !toldAtOnce { // a repeated error is not worth an extra file
+			return
+		}
+	case hasLimit && l.kept == nil: // the next bad record may fail the lease, and no replay would find this one again
+		end = now
+	}
+	if end.Before(l.until) {
+		l.until = end
+	}
 }
 
 // run works from one checkpoint until the next is due, and writes that.

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/chain"
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -73,6 +74,7 @@ func (l *lease) afterState(steps []*workpb.Step, links []chain.Link, batches pro
 
 // finishAll runs until each row has passed or is set aside.
 func (c *laterCalls) finishAll(to *sink.Results) error {
+	halt := c.halt
 	for {
 		for e := c.queue.Pop(); e != nil; e = c.queue.Pop() {
 			to.Take(&e.Value.made)
@@ -85,6 +87,7 @@ func (c *laterCalls) finishAll(to *sink.Results) error {
 			return nil
 		}
 		if c.notice.status != "" {
+			c.tell(now)
 			c.a.Status(c.notice.status)
 			c.report(c.notice.since, now)
 		}
@@ -99,9 +102,21 @@ func (c *laterCalls) finishAll(to *sink.Results) error {
 		}
 		select {
 		case <-time.After(c.queue.Due(now).Sub(now)):
+		case <-halt:
+			halt = nil
+			c.noteUnsaved(o.Since)
 		case <-c.ctx.Done():
 			return context.Cause(c.ctx)
 		}
+	}
+}
+
+// noteUnsaved warns a user who stops the stream during a wait. The state already includes the waiting rows, so no
+// checkpoint is possible. The next run starts from the last one, and repeats results unless the sink has its mark.
+func (c *laterCalls) noteUnsaved(waitsSince time.Time) {
+	if _, keepsMarks := c.sink.(sink.Marked); c.draft != nil && !keepsMarks {
+		c.show(note.StreamUnsaved.New())
+		c.report(waitsSince, time.Now())
 	}
 }
 

@@ -69,7 +69,12 @@ type losses struct {
 }
 
 func (s *losses) add(kind *note.Kind, now time.Time, pairs ...string) {
-	s.notes = append(s.notes, kind.New(append(pairs, "time", now.UTC().Format(time.DateTime))...))
+	s.notes = append(s.notes, timedNote(kind, now, pairs...))
+}
+
+// timedNote makes a note that begins with its time.
+func timedNote(kind *note.Kind, now time.Time, pairs ...string) *pb.Note {
+	return kind.New(append(pairs, "time", now.UTC().Format(time.DateTime))...)
 }
 
 // setAside counts a bad record, and reports whether it is told at once.

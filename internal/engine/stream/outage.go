@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/internal/engine/stream/queue"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // Package queue decides when a failed record is bad. This file divides the slices for it, tells the user that
@@ -22,7 +23,8 @@ const (
 // holdRecord divides a slice whose run has ended at a failed record. The answer covers the records before it.
 func (c *crew) holdRecord(e *entry, got *answer, now time.Time) {
 	t, failed := e.Value, *got.failed
-	if got.failed = nil; e.Try == queue.Last { // another record has recovered meanwhile
+	got.failed = nil
+	if e.Try == queue.Last { // the slice is one record, and is held again because another has recovered meanwhile
 		failed.after, failed.bytes = 0, t.bytes
 	}
 	before, rest := splitPieces(t.slice.pieces, failed.after)
@@ -66,8 +68,8 @@ func (l *lease) endHopelessWait(inputEnded bool, now time.Time) {
 	}
 }
 
-// blocksInVain reports whether records that keep later ones from being tried are probably bad. Their queue is young,
-// so Proven means that the step has worked a moment ago.
+// blocksInVain reports whether the held records of a replay or of a step after groups are probably bad. No later
+// record can be tried there. The queue is new in both cases, so Proven means that the step has just worked.
 func blocksInVain(o queue.Outage, now time.Time) bool {
 	return o.InARow < queue.Several && (o.Proven || now.Sub(o.Since) >= longestWait)
 }
@@ -78,9 +80,9 @@ type waitNotice struct {
 	status string
 }
 
-// tellWait logs when the stream begins to wait, and when it goes on.
+// tellWait tells the user when the stream begins to wait, and when it goes on.
 func (l *lease) tellWait(o queue.Outage, reason string, now time.Time) {
-	n, text := &l.notice, ""
+	n := &l.notice
 	switch waits := o.Records > 0 && now.Sub(o.Since) >= tellAfter; {
 	case waits:
 		failed := "the call for a record has failed"
@@ -89,15 +91,11 @@ func (l *lease) tellWait(o queue.Outage, reason string, now time.Time) {
 		}
 		if n.since.IsZero() {
 			n.since = o.Since
-			text = fmt.Sprintf("the stream waits and keeps trying, because %s. A record is set aside if it still fails after another "+
-				"call has succeeded (with --retries 0, at once). The last error: %s\n", failed, reason)
+			l.show(timedNote(note.StreamWaits, now, "cause", failed, "error", reason))
 		}
 		n.status = fmt.Sprintf("it has waited for %s and keeps trying, because %s: %s", now.Sub(n.since).Round(time.Second), failed, reason)
 	case !n.since.IsZero():
-		text = fmt.Sprintf("the stream goes on, after waiting for %s\n", now.Sub(n.since).Round(time.Second))
+		l.show(timedNote(note.StreamGoesOn, now, "duration", now.Sub(n.since).Round(time.Second).String()))
 		*n = waitNotice{}
-	}
-	if text != "" && l.a.Log != nil {
-		l.a.Log([]byte(text))
 	}
 }

@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/internal/engine/stream/queue"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -40,8 +41,8 @@ type night struct {
 	poison   []int
 	callTime time.Duration // the default is 20 ms
 	length   time.Duration // until Ctrl-C
-	// kind is function, threads, program (which reads batches) or filtered (a function behind a step that drops nine
-	// in ten records).
+	// kind is function, threads, program (which reads batches), filtered (a function behind a step that drops nine
+	// in ten records) or connected (a function that needs the service to start).
 	kind string
 
 	began     time.Time
@@ -52,8 +53,10 @@ type night struct {
 	resultAt  map[int]time.Duration
 	aside     []int
 	asideAt   map[int]time.Duration
+	told      []*pb.Note
 	log, said string
 	wanted    uint32 // the most slots
+	saved     []int  // how many records were set aside at each checkpoint
 }
 
 func every(pause time.Duration) func(int) time.Duration {
@@ -89,11 +92,15 @@ func (n *night) Commit(_ context.Context, results *sink.Results, _ []byte) error
 	return nil
 }
 
+func (n *night) isDown() bool {
+	at := time.Since(n.began)
+	return slices.ContainsFunc(n.down, func(d [2]time.Duration) bool { return d[0] <= at && at < d[1] })
+}
+
 // call fails at once if the service is down when it begins. A running call survives.
 func (n *night) call(ctx context.Context, line string) error {
 	record, _ := strconv.Atoi(strings.TrimSpace(line))
-	at := time.Since(n.began)
-	isDown := slices.ContainsFunc(n.down, func(d [2]time.Duration) bool { return d[0] <= at && at < d[1] })
+	isDown := n.isDown()
 	if !isDown {
 		select {
 		case <-time.After(cmp.Or(n.callTime, 20*time.Millisecond)):
@@ -141,6 +148,9 @@ func (n *night) makeStep(planned *workpb.Step) (processor.Step, error) {
 		return eachLine(func(ctx context.Context, line string) (bool, error) { return true, n.call(ctx, line) }), nil
 	}
 	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		if n.kind == "connected" && n.isDown() {
+			return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "it can't start")
+		}
 		functions, err := function.NewRegistry(function.Map("f", func(line string, emit func(string)) error {
 			emit(line)
 			return n.call(ctx, line)
@@ -157,7 +167,7 @@ func (n *night) makeStep(planned *workpb.Step) (processor.Step, error) {
 func (n *night) pass(t *testing.T, slots uint32) (err error) {
 	n.answered, n.resultAt, n.asideAt = map[int]int{}, map[int]time.Duration{}, map[int]time.Duration{}
 	steps := map[string][]*workpb.Step{
-		"function": {pythonStep(false)}, "threads": {pythonStep(true)}, "filtered": {{}, pythonStep(false)},
+		"function": {pythonStep(false)}, "threads": {pythonStep(true)}, "filtered": {{}, pythonStep(false)}, "connected": {pythonStep(false)},
 		"program": {{Processor: &workpb.Step_Command{Command: &workpb.CommandStep{}}}},
 	}[cmp.Or(n.kind, "function")]
 	synctest.Test(t, func(t *testing.T) {
@@ -182,7 +192,7 @@ func (n *night) pass(t *testing.T, slots uint32) (err error) {
 			}
 		}
 		a.Last, a.Status = func() { ended = true }, func(text string) { n.said += text + "\n" }
-		a.Log = func(text []byte) { n.lock.Lock(); n.log += string(text); n.lock.Unlock() }
+		a.LogNote = func(told *pb.Note) { n.told, n.log = append(n.told, told), n.log+told.GetText()+"\n" }
 		a.Skip = func(bad *processor.BadRecord) error {
 			record, _ := strconv.Atoi(string(bad.Record))
 			n.aside, n.asideAt[record] = append(n.aside, record), time.Since(n.began)
@@ -191,6 +201,7 @@ func (n *night) pass(t *testing.T, slots uint32) (err error) {
 		for in := (processor.Input{}); err == nil && !ended; {
 			out := &sink.Results{}
 			err = s.Run(ctx, a, in, out)
+			n.saved = append(n.saved, len(n.aside))
 			in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(out.Text)), nil }}}
 		}
 		n.took = time.Since(n.began)
@@ -231,8 +242,8 @@ func TestAnOutageOfFiveMinutes(t *testing.T) {
 				if after := n.asideAt[20] - back; after < 0 || after > 20*time.Second || n.refused > 400 {
 					t.Errorf("the poison record was set aside %v after the outage, and %d calls failed", after, n.refused)
 				}
-				waits, goesOn := strings.Index(n.log, "the stream waits"), strings.LastIndex(n.log, "the stream goes on")
-				if waits < 0 || goesOn < waits || !strings.Contains(n.log, "connection refused") || !strings.Contains(n.said, "it has waited for 4m") {
+				inOrder := len(n.told) > 1 && note.StreamWaits.Is(n.told[0]) && slices.ContainsFunc(n.told, func(n *pb.Note) bool { return note.StreamGoesOn.Is(n) })
+				if !inOrder || !strings.Contains(n.log, "connection refused") || !strings.Contains(n.said, "it has waited for 4m") {
 					t.Errorf("the log is:\n%s", n.log)
 				}
 			})
@@ -254,6 +265,7 @@ func TestOutagesAndPoisonAreToldApart(t *testing.T) {
 		"the input ends during the outage":    {records: 100, arrives: every(s / 10), ends: true, down: [][2]time.Duration{{5 * s, 5 * m}}, length: 6 * m},
 		"slow calls survive the start":        {kind: "threads", records: 60, arrives: every(s), callTime: 10 * s, down: [][2]time.Duration{{20 * s, m}}, length: 3 * m},
 		"the service is back for a moment":    {records: 300, arrives: every(s / 2), callTime: s / 4, down: [][2]time.Duration{{5 * s, m}, {m + 6*s, 2 * m}}, length: 4 * m},
+		"the function can't start":            {kind: "connected", records: 60, arrives: every(s), poison: []int{20}, down: [][2]time.Duration{{0, 2 * m}}, length: 3 * m},
 		"the first records are poison":        {records: 100, arrives: every(s / 10), poison: span(0, 30), length: m},
 		"500 poison records in a row":         {records: 1000, arrives: every(s / 10), poison: span(10, 510), length: 2 * m},
 		"poison within a burst":               {kind: "threads", records: 20, arrives: every(0), poison: []int{3, 4, 9, 15}, length: 10 * s},
@@ -298,6 +310,15 @@ func TestAStreamWithoutRetriesNeverProbes(t *testing.T) {
 	n.spec = &pb.JobSpec{Retries: new(uint32(0))}
 	if err := n.pass(t, 1); err != nil || !slices.Equal(n.aside, span(3, 8)) || n.refused != 5 {
 		t.Errorf("%d failed calls set aside %v: %v", n.refused, n.aside, err)
+	}
+}
+
+// The second bad record would fail the job. A retry starts at the sink's mark, which is past the first by then.
+func TestADeadLetterIsSavedBeforeTheNextCanExceedTheLimit(t *testing.T) {
+	n := &night{records: 10, arrives: every(time.Second / 2), poison: []int{3, 5}, length: time.Minute}
+	n.spec = &pb.JobSpec{Retries: new(uint32(0)), Limits: &pb.Limits{MaxBad: &pb.BadRecordLimit{Limit: &pb.BadRecordLimit_Records{Records: 1}}}}
+	if n.mustLoseNothing(t); !slices.Contains(n.saved, 1) {
+		t.Errorf("the checkpoints had these numbers of dead letters: %v", n.saved)
 	}
 }
 

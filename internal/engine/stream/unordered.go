@@ -48,11 +48,13 @@ func (k *keeper) forgetEarly() {
 	k.Early = slices.DeleteFunc(k.Early, func(e early) bool { return e.To <= k.Positions[e.Fragment] })
 }
 
-// writeEarly commits the results of all answered slices, wherever they are in the queue.
+// writeEarly commits the results of the answered slices, wherever they are in the queue. A slice with a bad record
+// waits for its turn, because only then is that record set aside.
 func (l *lease) writeEarly() error {
 	for entry := range l.crew.queue.All() {
 		t := entry.Value
-		if isNew := t.answer != nil && t.err == nil && !t.written; !isNew || l.wroteEarly(t.slice) {
+		passed := t.answer != nil && t.err == nil && len(t.answer.bad) == 0
+		if !passed || t.written || l.wroteEarly(t.slice) {
 			continue
 		}
 		t.written = true

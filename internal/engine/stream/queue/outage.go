@@ -1,6 +1,7 @@
 package queue
 
 import (
+	"cmp"
 	"slices"
 	"time"
 )
@@ -59,8 +60,8 @@ type failure struct {
 // probing is a queue's memory of failures.
 type probing struct {
 	succeeded [MaxSteps]uint64 // the latest run in which a call of each step has succeeded
-	// streak counts the bad records in a row that were applied last. As many more may fail before the probing
-	// begins, or each few records of a long run of bad ones would need their own success.
+	// streak counts the records in a row that were just set aside. The probing begins that many failures later,
+	// so that one success can settle a growing part of a long run of bad records.
 	streak int
 
 	since    time.Time // from when records are held without a success; zero if none is
@@ -182,7 +183,8 @@ func (q *Queue[T]) Succeeded(e *Entry[T], steps Steps, now time.Time) {
 		}
 	}
 	recovered := (e.held || e.due) && steps&(1<<e.step) != 0
-	if e.passed = recovered || steps != 0 && !e.due; e.Try == Probe {
+	e.passed = recovered || steps != 0 && !e.due
+	if e.Try == Probe {
 		q.probed, q.repeated = now, e.held
 	}
 	if q.since.IsZero() && !e.due {
@@ -192,11 +194,15 @@ func (q *Queue[T]) Succeeded(e *Entry[T], steps Steps, now time.Time) {
 		if waits := !other.done && (other.held || other.due); !waits || steps&(1<<other.step) == 0 {
 			continue
 		}
-		if q.since, q.began, q.probed = now, now, now; recovered {
+		q.restartWait(now)
+		if recovered { // there was an outage, so the other record's failure doesn't count
 			other.held, other.due = false, false
 		}
 	}
 }
+
+// restartWait measures the wait, and the pauses between probes, from now.
+func (p *probing) restartWait(now time.Time) { p.since, p.began, p.probed = now, now, now }
 
 // IsBad reports whether the failure of an entry's run is final. Otherwise the caller must Hold the record.
 func (e *Entry[T]) IsBad() bool { return e.Try == Last && e.due }
@@ -227,16 +233,15 @@ func (q *Queue[T]) Hold(e *Entry[T], keep bool, step int, now time.Time, record 
 	if !f.held && !f.due || f.step != step {
 		f = failure{step: step, first: f.first, began: e.run, known: q.runs, held: true}
 	}
-	if f.tried = e.run; f.first == 0 {
-		f.first = e.run
-	}
+	f.first, f.tried = cmp.Or(f.first, e.run), e.run
 	added[0].failure, e.failure = f, failure{}
 	at := slices.Index(q.entries, e)
-	if q.entries = slices.Insert(q.entries, at+1, added...); !keep {
+	q.entries = slices.Insert(q.entries, at+1, added...)
+	if !keep {
 		q.entries, q.bytes = slices.Delete(q.entries, at, at+1), q.bytes-e.bytes
 	}
 	if q.since.IsZero() {
-		q.since, q.began, q.probed = now, now, now
+		q.restartWait(now)
 	} else if e.Try != Probe {
 		q.began, q.probed = now, now
 	}

@@ -154,7 +154,8 @@ func (q *Queue[T]) Pop() *Entry[T] {
 		return nil
 	}
 	e := q.entries[0]
-	if q.entries[0] = nil; e.passed {
+	q.entries[0] = nil
+	if e.passed {
 		q.streak = 0
 	} else if e.due {
 		q.streak = min(q.streak+1, mostStreak)

@@ -130,7 +130,7 @@ func (c *checker) urls(spec *pb.JobSpec) {
 	}
 	check("source.folder", spec.GetSource().GetFolder())
 	if folder := spec.GetSink().GetFiles().GetFolder(); location.Of(folder).IsWeb() {
-		c.add("sink.files.folder", "is on a web server, which can only be read", "a folder, s3://, gs:// or az://")
+		c.add("sink.files.folder", "is on a web server, which can only be read", "a folder, s3://, gs:// or az://; or sink.webhook in a job file, to send each row")
 	} else {
 		c.url("sink.files.folder", folder)
 	}

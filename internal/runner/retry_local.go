@@ -100,7 +100,8 @@ func specToRetry(ctx context.Context, rec *record.Record) (*pb.JobSpec, error) {
 	running := rec.RunningSuccessor(ctx) // first, because it may commit at any time
 	switch later, err := rec.Successor(ctx); {
 	case rec.Job.GetFollows() && (!rec.Job.GetRetriable() || rec.Version != protocol.PlanVersion):
-		return nil, rpc.Errorf(api.Conflict, "job %s is a stream that a retry can't continue: repeat its command, which continues from its bookmark if it has one", id)
+		return nil, rpc.Errorf(api.Conflict, "job %s is a stream that a retry can't continue: repeat its command, which continues from its bookmark if it has one. "+
+			"To process records that it has set aside, add them to its input again: millrace dead export %[1]s prints them", id)
 	case note.RetryCannotAdd.In(rec.Job.GetNotes()) != nil:
 		return nil, refusal(api.Conflict, note.RetryCannotAdd.New())
 	case rec.Complete && recordsSetAside(rec.Job) > 0:

@@ -111,6 +111,17 @@ var kafkaVariables = map[string]string{
 	"ssl.key.location":               "MILLRACE_KAFKA_KEY",
 }
 
+// kafkaElsewhere says what takes the place of some settings of other tools.
+var kafkaElsewhere = map[string]string{
+	"auto.offset.reset": startsElsewhere, "scan.startup.mode": startsElsewhere,
+	"format": formatElsewhere, "value.format": formatElsewhere,
+}
+
+const (
+	startsElsewhere = "a job starts at the oldest message, or with --since now at the end"
+	formatElsewhere = "registry=URL alone reads Avro, Protobuf or JSON with a schema, and writes Avro; for other messages, give --format"
+)
+
 // securityProtocols has the value of tls for each of Kafka's security protocols.
 var securityProtocols = map[string]string{"PLAINTEXT": "false", "SASL_PLAINTEXT": "false", "SSL": "true", "SASL_SSL": "true"}
 
@@ -123,6 +134,8 @@ func setKafkaParameters(k *pb.Kafka, values url.Values, allowed []string) error 
 		case kafkaVariables[name] != "":
 			return fmt.Errorf("a Kafka URL can't have the parameter %q, because secrets and certificates belong to their address: set %s, or give workers --allow-connect",
 				name, kafkaVariables[name])
+		case kafkaElsewhere[name] != "":
+			return fmt.Errorf("leave the parameter %q out of the Kafka URL: %s", name, kafkaElsewhere[name])
 		case !slices.Contains(allowed, name):
 			return fmt.Errorf("this Kafka URL can't have the parameter %q: use %s", given, strings.Join(allowed, ", "))
 		case seen[name], len(values[given]) > 1 && !isList:

@@ -29,6 +29,9 @@ func TestWrongKafkaURLs(t *testing.T) {
 		"kafka://me@b/t?token_url=https://me:hunter2@h/":        "has a login",
 		"kafka://me@b/t?token_url=https://h/?client_secret=1":   "has a login",
 		"kafka://me@b/t?token_url=https://h/&extensions=auth=x": "NAME=VALUE",
+		"kafka://b/t?auto.offset.reset=latest":                  "--since now",
+		"a -o kafka://b/t?format=avro":                          "registry=URL",
+		"kafka://b/t -o https://h/hook --partition-by id":       "a webhook has no files",
 		"kafka://b/t?tls":                                       "tls=true",
 		"kafka://b/t?partitions=-1":                             "partitions=0,1",
 		"kafka://b/t kafka://b/u":                               "several topics",
@@ -53,5 +56,21 @@ func TestKafkasOwnSpellings(t *testing.T) {
 		if err != nil || !proto.Equal(got, want) {
 			t.Errorf("%s: got %v, want %v: %v", theirs, got, want, err)
 		}
+	}
+}
+
+func TestAStreamsWebAddressIsAWebhook(t *testing.T) {
+	job, err := parse("FROM input", "kafka://b/t", "-o", "https://h/hook.json")
+	if err != nil || job.Spec.GetSink().GetWebhook().GetUrl() != "https://h/hook.json" || job.Spec.GetSink().GetFiles() != nil {
+		t.Errorf("%v: %v", job, err)
+	}
+}
+
+func TestAQueryAmongTheInputs(t *testing.T) {
+	if _, err := parse("select id from input", "kafka://b/t", "--command", "cat"); err == nil || !strings.Contains(err.Error(), "put --sql before it") {
+		t.Error(err)
+	}
+	if _, err := parse("from my desk/*.txt", "--command", "cat"); err != nil {
+		t.Error(err)
 	}
 }

@@ -72,6 +72,17 @@ func (f *Flags) checkIfExists() error {
 	return nil
 }
 
+// resolveWebhook moves a web address from a stream's folder to sink.webhook.
+func resolveWebhook(sink *pb.Sink) error {
+	address := sink.GetFiles().GetFolder()
+	if !proto.Equal(sink.GetFiles(), &pb.FileSink{Folder: address}) {
+		return errors.New("a webhook has no files: leave out flags such as --overwrite and --partition-by")
+	}
+	sink.Webhook = cmp.Or(sink.Webhook, &pb.Webhook{})
+	sink.Files, sink.Webhook.Url = nil, address
+	return nil
+}
+
 // resolveOutput handles an --output that names a single file or standard output. The client writes both
 // of these itself. Flags.apply has stored the path in job.Spec as the workers' output folder, so
 // resolveOutput removes that folder.
@@ -86,6 +97,8 @@ func (f *Flags) resolveOutput(job *Job) error {
 		return resolveTopic(spec.GetSink())
 	case jobspec.IsPostgres(path), path == "" && spec.GetSink().GetPostgres() != nil:
 		return resolveTable(spec.GetSink())
+	case spec.GetFollow() != nil && location.Of(path).IsWeb():
+		return resolveWebhook(spec.GetSink())
 	case overwrites && repeats(spec) && printsResult(spec.GetSink()):
 		spec.Sink.Files, spec.StartOver = nil, true
 	case !f.anyGiven("output"), namesFolder(path):

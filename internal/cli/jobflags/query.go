@@ -16,6 +16,9 @@ import (
 // queryWord matches a word that nearly every query has.
 var queryWord = regexp.MustCompile(`(?i)\b(select|from)\b`)
 
+// queryStart matches the start of nearly every query, and of hardly any file's name.
+var queryStart = regexp.MustCompile(`(?i)^\s*((select|with)\s.*\bfrom|from\s+input)\b`)
+
 // IsQuery reports whether an argument is the text of a query, and not a path. A URL or the name of an
 // existing file is always a path. Any other argument is a query if it has a space, a quote or a parenthesis.
 // The exception is a name such as "my job.yaml", which is more likely a missing file.
@@ -70,6 +73,9 @@ func (f *Flags) takeQueries(args []string) (all Queries, rest []string, err erro
 			return nil, nil, err
 		}
 		args = args[1:]
+	}
+	if len(f.steps) > 0 && len(args) > 0 && IsQuery(args[0]) && queryStart.MatchString(args[0]) { // its place in the chain is unknown
+		return nil, nil, fmt.Errorf("%.60q looks like a query, but the job has another step: put --sql before it. Steps run in the order of their flags", args[0])
 	}
 	all = make(Queries, len(f.steps))
 	for i, s := range f.steps {

@@ -36,6 +36,11 @@ func Connect(ctx context.Context, rules *network.Rules, to *pb.Kafka, more ...kg
 	return c.client(append(more, kgo.AlwaysRetryEOF())...)
 }
 
+// NoTopic returns the failure of a job that reads a topic which doesn't exist.
+func NoTopic(of *pb.Kafka) error {
+	return processor.Fatal("the brokers have no topic %s: check its name", strings.Join(of.GetTopics(), " or no topic "))
+}
+
 // cluster dials a job's brokers and logs in to them.
 type cluster struct {
 	rules *network.Rules

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -343,11 +344,17 @@ func (p *planner) virtual() []*workpb.Column {
 	return format.LineColumns()[1:]
 }
 
+// numberAsTime matches DuckDB's error for a window of a number.
+var numberAsTime = regexp.MustCompile(`argument types '(time_bucket|date_trunc)\([^']*, (BIGINT|INTEGER|DOUBLE)\)'`)
+
 func (b *builder) queryError(s *pb.Stage, err error) error {
 	if refused, ok := errors.AsType[*derive.Refusal](err); ok {
 		hint := ""
 		if b.spec.GetFollow() != nil && strings.Contains(refused.Message, "VARCHAR)") {
 			hint = "\nThe type was inferred from the first records: declare it, as in --types 'ts TIMESTAMP' (source.types)"
+		}
+		if numberAsTime.MatchString(refused.Message) {
+			hint = "\nThe time is a number: write epoch_ms(ts) for milliseconds since 1970, or to_timestamp(ts) for seconds"
 		}
 		if b.readsProgramLines() && strings.Contains(refused.Message, "Referenced column") {
 			hint = "\nThis query gets the program's output as lines. If that is JSON or CSV, declare its columns, " + columnsHint

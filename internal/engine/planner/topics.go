@@ -93,7 +93,7 @@ func (p *planner) chooseOffsets(ctx context.Context, client *kgo.Client, done *b
 	src := p.spec.GetSource()
 	list, err := kafka.List(ctx, client, src.GetKafka())
 	if errors.Is(err, kerr.UnknownTopicOrPartition) {
-		return nil, processor.Fatal("the brokers have no topic %s: check its name", strings.Join(src.GetKafka().GetTopics(), " or no topic "))
+		return nil, kafka.NoTopic(src.GetKafka())
 	} else if err != nil {
 		return nil, err
 	}

@@ -45,7 +45,7 @@ func (l *lease) noteStall() {
 	}
 	quiet := l.quiet()[fragment]
 	if l.stallNoted = !quiet.IsZero() && l.buffer.Heard().Sub(quiet) >= l.clock.Idle; l.stallNoted {
-		l.a.Log(fmt.Appendf(nil, "windows wait for more of %s, because its old records look like a replay; --idle 5s limits the wait. "+
+		l.a.Log(fmt.Appendf(nil, "windows wait for more of %s, because its old records look like a replay, which has no idle time by default; give --idle 5s to close them. "+
 			"If the records are live, check their time zone\n", l.buffer.Name(fragment)))
 	}
 }

@@ -101,8 +101,11 @@ func (k *Kafka) await(ctx context.Context, client *kgo.Client) ([]*workpb.Partit
 	const patience = 5 * time.Second
 	for late := time.Now().Add(patience); ; {
 		list, err := kafka.List(ctx, client, k.Of)
-		if !errors.Is(err, kerr.UnknownTopicOrPartition) || time.Now().After(late) {
+		if !errors.Is(err, kerr.UnknownTopicOrPartition) {
 			return list, err
+		}
+		if time.Now().After(late) {
+			return nil, kafka.NoTopic(k.Of)
 		}
 		select {
 		case <-time.After(patience / 20):

@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"bytes"
 	"fmt"
 	"slices"
 
@@ -34,6 +35,23 @@ func (d destination) stored() []column {
 }
 
 func (d destination) deletes() bool { return slices.Contains(d.columns, deleteFlag) }
+
+// blankDeletes makes the encoders of the columns give NULL in a delete, except for its key. Debezium fills them with
+// values such as "", which a column of the type uuid would refuse, and then the row would stay.
+func (d destination) blankDeletes(encoders []valueEncoder) {
+	flagAt := slices.Index(d.columns, deleteFlag)
+	for i, encode := range encoders {
+		if flagAt < 0 || i == flagAt || slices.Contains(d.key, d.columns[i]) {
+			continue
+		}
+		encoders[i] = func(to []byte, row int) ([]byte, bool) {
+			if flag, _ := encoders[flagAt](to, row); bytes.EqualFold(flag[len(to):], []byte("true")) {
+				return to, true
+			}
+			return encode(to, row)
+		}
+	}
+}
 
 // deleteMarked returns the statements that delete each key with a marked row. The upsert follows them, so a key that
 // comes again gets a new row, as it would in a later commit. IN finds no key with a NULL; the second statement does,

@@ -64,6 +64,7 @@ func deletes(t *testing.T, db *Table) {
 			switch {
 			case c.Gone != nil && *c.Gone:
 				delete(model, key)
+				c.V = 1 << 20 // only the key of a delete must fit the table
 			case round > 10 && !isJob && i == len(changes)-1: // the table refuses it, so the epoch is bisected
 				c.V = -1
 			default:
@@ -81,7 +82,27 @@ func deletes(t *testing.T, db *Table) {
 			t.Fatalf("round %d: got %v, want %v", round, got, want)
 		}
 		if round == 0 {
-			query(t, db, "ALTER TABLE t ADD CHECK (v >= 0), ADD gone int") // the table has no such column yet
+			query(t, db, "ALTER TABLE t ADD CHECK (v >= 0), ALTER v TYPE smallint, ADD gone int") // the table has no such column yet
+			db.existing = nil
+		}
+	}
+}
+
+// The last row of a key wins, also if it is small enough for a gap that large rows have left in an earlier page.
+func rowsOfManySizes(t *testing.T, db *Table) {
+	db.to.Key = []string{"k"}
+	schema := arrow.NewSchema([]arrow.Field{{Name: "k", Type: arrow.PrimitiveTypes.Int64}, {Name: "v", Type: arrow.BinaryTypes.String}}, nil)
+	r := rand.New(rand.NewPCG(1, 2))
+	for range 3 { // the first commit creates the temporary table
+		b, want := array.NewRecordBuilder(memory.DefaultAllocator, schema), make([]string, 300)
+		for i := range 3 * len(want) {
+			want[i/3] = fmt.Sprint(i, strings.Repeat("x", []int{0, 300, 1500}[r.IntN(3)]))
+			b.Field(0).(*array.Int64Builder).Append(int64(i / 3))
+			b.Field(1).(*array.StringBuilder).Append(want[i/3])
+		}
+		check(t, db.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{b.NewRecordBatch()}}, nil))
+		if got := query(t, db, "SELECT v FROM t ORDER BY k"); !slices.Equal(got, want) {
+			t.Fatal("a key has an older value than its last")
 		}
 	}
 }

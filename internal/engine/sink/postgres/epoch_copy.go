@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -25,6 +26,7 @@ type copier struct {
 	rows     *rows
 	batches  []arrow.RecordBatch
 	into     string // the table of each COPY
+	leading  string // the names of its columns before the result's, each with a comma
 	afterSQL string
 	refused  int
 }
@@ -70,7 +72,8 @@ func (t *Table) write(ctx context.Context, batches []arrow.RecordBatch, note fun
 	return nil
 }
 
-// run writes the batches. With a key, their rows pass through a temporary table.
+// run writes the batches. With a key, their rows pass through a temporary table. They get numbers there, because
+// PostgreSQL may put a later row into a gap of an earlier page.
 func (c *copier) run(ctx context.Context, note func(*pb.Note)) (err error) {
 	schema := c.batches[0].Schema()
 	if schema.NumFields() == 0 {
@@ -87,12 +90,17 @@ func (c *copier) run(ctx context.Context, note func(*pb.Note)) (err error) {
 		if err := c.useTemporary(ctx, d); err != nil {
 			return err
 		}
-		c.into, c.afterSQL = c.temporary, c.merge(c.temporary, d, "ctid DESC")+"; "+c.afterSQL
+		c.into, c.leading = c.temporary, "_millrace_row, "
+		c.afterSQL = c.merge(c.temporary, d, "_millrace_row DESC") + "; " + c.afterSQL
 	}
+	var number []byte
 	for _, batch := range c.batches {
 		add := c.rows.adder(batch)
 		for row := range int(batch.NumRows()) {
-			add(nil, row)
+			if c.leading != "" {
+				number = append(strconv.AppendInt(number[:0], int64(c.rows.count()), 10), '\t')
+			}
+			add(number, row)
 		}
 	}
 	return c.insert(ctx, 0, c.rows.count())
@@ -107,7 +115,7 @@ func (t *Table) useTemporary(ctx context.Context, d destination) error {
 	if exists, err := t.finds(ctx, "WHERE to_regclass($1) IS NOT NULL", name); err != nil || exists {
 		return err
 	}
-	err := t.exec(ctx, "DROP TABLE IF EXISTS %s; CREATE TEMP TABLE %s ON COMMIT DELETE ROWS AS SELECT %s, false AS %s FROM %s LIMIT 0",
+	err := t.exec(ctx, "DROP TABLE IF EXISTS %s; CREATE TEMP TABLE %s ON COMMIT DELETE ROWS AS SELECT 0::bigint AS _millrace_row, %s, false AS %s FROM %s LIMIT 0",
 		cmp.Or(earlier, name), name, nameList(d.stored()), deleteFlag.Name, t.table())
 	if err == nil && t.refusesNull {
 		err = t.exec(ctx, "ALTER TABLE %s %s", name, d.addKeyNotNull())
@@ -118,13 +126,13 @@ func (t *Table) useTemporary(ctx context.Context, d destination) error {
 // insert writes the rows [from, to). It finds refused rows by bisection and sets them aside.
 func (c *copier) insert(ctx context.Context, from, to int) error {
 	begin := "SAVEPOINT part"
-	if c.hasRows { // in an empty table, the rows lie in their order
+	if c.hasRows {
 		begin = "TRUNCATE " + c.into + "; " + begin
 	}
 	c.hasRows = c.into == c.temporary
 	err := c.exec(ctx, "%s", begin)
 	if err == nil {
-		err = c.rows.copy(ctx, c.into, "", from, to)
+		err = c.rows.copy(ctx, c.into, c.leading, from, to)
 	}
 	if err == nil {
 		err = c.exec(ctx, "%s", c.afterSQL)

@@ -35,7 +35,8 @@ func TestPostgres(t *testing.T) {
 		"races_of_jobs": racesOfJobs, "refused_commits": refusedCommits, "null_keys": nullKeys, "private_staging": privateStaging, "encoding": otherEncoding,
 		"hostile_names": hostileNames, "conversions": conversions, "spellings": spellings, "restart": restart, "repairs": repairs,
 		"changed_tables": changedTables, "stopped_bookmarks": stoppedBookmarks,
-		"deletes": deletes, "wrong_deletes": wrongDeletes, "frozen_keeper": frozenKeeper, "steady_catalog": steadyCatalog, "without_tls": withoutTLS,
+		"deletes": deletes, "rows_of_many_sizes": rowsOfManySizes,
+		"wrong_deletes": wrongDeletes, "frozen_keeper": frozenKeeper, "steady_catalog": steadyCatalog, "without_tls": withoutTLS,
 	} {
 		t.Run(name, func(t *testing.T) {
 			to := tableOf(&pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, name)

@@ -43,6 +43,7 @@ func (r *rows) adder(batch arrow.RecordBatch) func(leading []byte, row int) {
 	for i, c := range r.columns {
 		encoders[i] = r.encoderOf(batch.Schema().Field(i), batch.Column(i), c)
 	}
+	r.blankDeletes(encoders)
 	var value []byte
 	return func(leading []byte, row int) {
 		r.text = append(r.text, leading...)

@@ -9,7 +9,7 @@ import (
 
 // A query may name a window by a label in place of its start: by its end, by a number or by a text. An expression
 // is a label if the start can be computed from it again, since only then has each window its own value. A table
-// suggests the inverse, and DuckDB tries it on the windows of a year.
+// suggests the inverse, and DuckDB tries it on samples.
 
 // label is an expression over the input that identifies a window.
 type label struct {
@@ -29,8 +29,10 @@ type inverse struct {
 var inverses = map[string]inverse{
 	"+": {sql: "%[1]s - %[2]s"}, "date_add": {sql: "%[1]s - %[2]s"}, "-": {sql: "%[1]s + %[2]s"},
 	"*": {sql: "%[1]s / %[2]s"}, "/": {sql: "%[1]s * %[2]s"}, "//": {sql: "%[1]s * %[2]s"},
-	"strftime": {sql: "strptime(%[1]s, %[2]s)"}, "timezone": {sql: "timezone(%[2]s, %[1]s)"},
-	"epoch": {"%[1]s * 1000000", true}, "date_part": {"%[1]s * 1000000", true},
+	"timezone": {sql: "timezone(%[2]s, %[1]s)"},
+	// strptime can't read a year above 9999. Such a window has no start, so it stays open, as it would anyway.
+	"strftime": {sql: "try_strptime(%[1]s, %[2]s)"},
+	"epoch":    {"%[1]s * 1000000", true}, "date_part": {"%[1]s * 1000000", true},
 	"epoch_ms": {"%[1]s * 1000", true}, "epoch_us": {"%[1]s", true}, "epoch_ns": {"%[1]s // 1000", true},
 }
 
@@ -76,7 +78,8 @@ func core(e node) node {
 // sampleName is the column for a time in samples.start and in Window.Of.
 const sampleName = "at"
 
-// samples are the windows of times all over a leap year, at least one time in each hour.
+// samples are the windows of a time in each hour of a leap year, which finds the changes of the clocks, and of a time in
+// each week from 2010 to 2037, which finds the weeks that begin on a month's last day.
 type samples struct {
 	timeType string
 	// start is the start of a time's window.
@@ -85,9 +88,9 @@ type samples struct {
 
 // table returns the starts of the windows, in the column sampleName.
 func (s samples) table() string {
-	const year2024, step = 1_704_067_200_000_000, 3_197_123_000 // the step is a whole number of milliseconds
-	time := fmt.Sprintf(instants[s.timeType].value, fmt.Sprintf("(%d + %d * range)", year2024, step))
-	return fmt.Sprintf("(SELECT %s AS %s FROM range(10000))", s.startOf("CAST("+time+" AS "+s.timeType+")"), quote(sampleName))
+	const millis = "SELECT 1704067200000 + 3197123 * range AS ms FROM range(10000) UNION ALL SELECT 1262304000000 + 587123123 * range FROM range(1500)"
+	time := fmt.Sprintf(instants[s.timeType].value, "(ms * 1000)")
+	return fmt.Sprintf("(SELECT %s AS %s FROM (%s))", s.startOf("CAST("+time+" AS "+s.timeType+")"), quote(sampleName), millis)
 }
 
 func (s samples) startOf(time string) string {

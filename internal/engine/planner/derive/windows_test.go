@@ -40,11 +40,13 @@ func TestWindow(t *testing.T) {
 		{"extract(epoch FROM HOUR)::INTEGER * 1000::BIGINT", "input", "ts"},
 		{"epoch_ns(HOUR)", "input", "ts"},
 		{"HOUR::VARCHAR", "input", "ts"},
+		{"strftime(date_trunc('minute', zoned), '%Y-%m-%d %H:%M%z')", "input", "zoned"},
 		{"date_trunc('day', ts)::DATE", "input", "ts"},
 
 		{"HOUR::DATE", "input", ""},
 		{"HOUR::TIME", "input", ""},
 		{"date_trunc('day', ts) + INTERVAL '1 month'", "input", ""},
+		{"date_trunc('week', ts) + INTERVAL '1 month'", "input", ""},
 		{"epoch(time_bucket(INTERVAL '100 ms', ts))::BIGINT", "input", ""},
 		{"strftime(HOUR, '%m-%d %H')", "input", ""},
 		{"extract(hour FROM HOUR)", "input", ""},

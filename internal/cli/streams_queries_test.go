@@ -41,12 +41,41 @@ func TestStreamsRefuseWithAWayOut(t *testing.T) {
 	}
 }
 
+// A join could put a delete after the row that brings its key back.
+func TestDeletesNeedTheirOrder(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, nil)
+	for _, queries := range []string{
+		"--sql 'SELECT id, n IS NULL AS d FROM input LEFT JOIN (SELECT 1 AS n) ON n = id'",
+		"--sql 'SELECT id, id IN (SELECT 1) AS d FROM input' --sql 'FROM input'",
+	} {
+		got := w.run(twoEvents, w.words("run --follow --format json - -o 'postgres://me@127.0.0.1:1/db?table=t&key=id&delete=d' "+queries)...)
+		if got.status == 0 || !strings.Contains(got.stderr, "ORDER BY kafka_offset") {
+			t.Errorf("%s: %+v", queries, got)
+		}
+	}
+}
+
 func TestRunningTotalsSaySo(t *testing.T) {
 	needSQL(t)
 	w := newWorld(t, noteFiles)
 	w.write("a.json", twoEvents)
 	args := w.words(`run --follow --dry-run "SELECT hour(time_bucket(INTERVAL '1 minute', ts)) AS h, count(*) AS n FROM input GROUP BY h" a.json`)
 	w.follow(args, w.provoke(args, note.RunningTotals), 0, followed{stdout: "h,n\n0,2\n"})
+}
+
+// A time in the wrong unit lies in a year that strptime can't read.
+func TestALabelOfAnAbsurdTime(t *testing.T) {
+	needSQL(t)
+	w := newWorld(t, map[string]string{"a.csv": "ms\n1577836800000\n1577836800000000\n1577923200000\n"})
+	const day = "strftime(date_trunc('day', epoch_ms(ms)), '%Y-%m-%d') AS day"
+	for _, queries := range [][]string{
+		{"--sql", "SELECT " + day + " FROM input GROUP BY day ORDER BY day"},
+		{"--sql", "SELECT " + day + " FROM input", "--sql", "SELECT day FROM input GROUP BY day ORDER BY day"},
+	} {
+		got := w.run("", append(w.words("run --follow --dry-run a.csv"), queries...)...)
+		w.want(got, 0, "day\n2020-01-01\n2020-01-02\n51969-08-29\n")
+	}
 }
 
 // The time of a record that a function drops closes windows, unless the function makes that time.

@@ -75,6 +75,8 @@ func (c *checker) postgres(spec *pb.JobSpec) {
 		c.add(at+".key", "has an empty name", "list columns of the result")
 	case to.GetDelete() != "" && len(to.GetKey()) == 0:
 		c.add(at+".delete", "needs a key", "add &key= with the columns that identify a row")
+	case to.GetDelete() != "" && spec.GetSink().GetUnordered():
+		c.add(at+".delete", "needs the changes of each key in their order", "leave out sink.unordered")
 	}
 	c.exclusive("keep one", presence{at + ".delete", given.GetDelete() != ""}, presence{"the URL's delete", inURL.GetDelete() != ""})
 	c.exclusive("keep one", presence{at + ".table", given.GetTable() != ""}, presence{"the URL's table", inURL.GetTable() != ""})

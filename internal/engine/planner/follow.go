@@ -81,7 +81,7 @@ func (p *planner) planStream(ctx context.Context, start *Beginning) error {
 	if err != nil {
 		return err
 	}
-	if err := cmp.Or(b.checkFollow(), b.checkAlerts(), p.checkOptions()); err != nil {
+	if err := cmp.Or(b.checkFollow(), b.checkAlerts(), b.checkDeletes(), p.checkOptions()); err != nil {
 		return err
 	}
 	resultFormat, err := b.results(ctx)
@@ -236,7 +236,7 @@ func (p *planner) noteUnfollowed(of *pb.Source, files []*workpb.Fragment) {
 func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	python := lastOf(b.spec.GetStages()).GetPython() != ""
 	sendsMessages := jobspec.SendsMessages(b.spec.GetSink())
-	sendsRecords := sendsMessages && !b.flow.isText() // undeclared results are JSON lines already
+	sendsRecords := sendsMessages && !b.flow.isText()                          // undeclared results are JSON lines already
 	if python && (b.isOneBatch() || len(b.flow.columns) > 0 || sendsRecords) { // it returns records, not text
 		err = b.table(ctx, nil)
 	} else {

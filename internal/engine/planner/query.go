@@ -50,6 +50,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	}
 	d, b.traits = b.withForms(ctx, d), d.Traits
 	defer func() { b.traits = derive.Traits{} }()
+	b.trackOrder(d.Traits)
 	if err := b.findReads(ctx, s.GetSql()); err != nil {
 		return err
 	}

@@ -19,7 +19,7 @@ import (
 // sink adds the steps that convert and commit the results, and settles the source's cut.
 func (b *builder) sink(ctx context.Context) (err error) {
 	if b.spec.GetSink().GetPostgres() != nil {
-		return b.tableSink(ctx)
+		return cmp.Or(b.checkDeletes(), b.tableSink(ctx))
 	}
 	if jobspec.SendsMessages(b.spec.GetSink()) {
 		return b.messageSink(ctx)

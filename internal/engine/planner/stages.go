@@ -91,6 +91,8 @@ type builder struct {
 	copies map[*workpb.StagePlan]string
 	// volatile are the queries that may give other rows each time.
 	volatile []*workpb.SqlStep
+	// joinedIn names the stage whose join may have changed the order of the records; see trackOrder.
+	joinedIn string
 	// inRound means that the stages of an iteration are being added.
 	inRound bool
 	// carried describes the queries so far whose state an incremental job carries.

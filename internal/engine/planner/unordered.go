@@ -3,6 +3,7 @@ package planner
 import (
 	"slices"
 
+	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/jobspec"
 	workpb "github.com/millrace/millrace/internal/workv1"
@@ -27,6 +28,25 @@ func (b *builder) checkUnordered() error {
 		return processor.Fatal(cantBeUnordered, "the output's columns or format need all of them first", "add --columns or --output-format json, or ")
 	}
 	return nil
+}
+
+// trackOrder notes what a query does to the order of the records.
+func (b *builder) trackOrder(query derive.Traits) {
+	if query.Arranges {
+		b.joinedIn = ""
+	} else if query.Joins {
+		b.joinedIn = b.name
+	}
+}
+
+// checkDeletes refuses deletes that may overtake other changes of their keys. A LEFT JOIN, for one, gives the records
+// without a partner last, and most deletes have none.
+func (b *builder) checkDeletes() error {
+	if to := b.spec.GetSink().GetPostgres(); to == nil || b.joinedIn == "" || jobspec.ResolvePostgres(to).GetDelete() == "" {
+		return nil
+	}
+	return processor.Fatal("stage %s: a join or a subquery can put a delete before or after other changes of its key: "+
+		"read batch in place of input, and sort it, as in FROM batch LEFT JOIN … ORDER BY kafka_offset", b.joinedIn)
 }
 
 // checkUnorderedStream refuses sink.unordered unless each record's results depend on that record alone.

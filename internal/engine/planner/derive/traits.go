@@ -21,6 +21,10 @@ type Traits struct {
 	Volatile bool
 	// Filters means that it may drop records.
 	Filters bool
+	// Joins means that it has a join or a subquery in an expression. Both may change the order of the records.
+	Joins bool
+	// Arranges means that its outermost SELECT sorts or groups, so that it doesn't pass on the order of the records.
+	Arranges bool
 }
 
 func traitsOf(queries []any) (t Traits) {
@@ -32,6 +36,12 @@ func traitsOf(queries []any) (t Traits) {
 		t.SetsSeed = t.SetsSeed || functionName(n) == "setseed"
 		t.Volatile = t.Volatile || isVolatile(n) || child(n, "sample") != nil
 		t.Filters = t.Filters || dropsRecords(n)
+		t.Joins = t.Joins || kind(n) == "JOIN" || class(n) == "SUBQUERY"
+	}
+	if len(queries) > 0 {
+		root, _ := queries[len(queries)-1].(node)
+		sorts := slices.ContainsFunc(nodes(root, "modifiers"), func(m node) bool { return kind(m) == "ORDER_MODIFIER" })
+		t.Arranges = sorts || groupsByAll(root) || len(list(root, "group_sets")) > 0
 	}
 	return t
 }

@@ -116,3 +116,24 @@ func TestAFilterDropsRecordsWithoutATime(t *testing.T) {
 		w.want(got, 0, "minute,n\n2020-01-01 00:00:00,2\n", "2020-13")
 	}
 }
+
+func TestFiltersOfChangingGroupsAreTold(t *testing.T) {
+	needSQL(t)
+	const totals, table = "SELECT id, sum(s) AS total FROM input GROUP BY id", " -o 'postgres://me@127.0.0.1:1/db?table=t&key=id'"
+	const windows = `"SELECT id, median(s) AS m FROM input GROUP BY id, date_trunc('hour', ts) HAVING m < 5"`
+	w := newWorld(t, nil)
+	for args, want := range map[string]bool{
+		`"` + totals + ` HAVING total < 5" --results changes`:                               true,
+		`"FROM (` + totals + `, date_trunc('hour', ts)) WHERE total < 5" --results changes`: true,
+		`--sql "` + totals + `" --sql "FROM input WHERE total < 5"`:                         true,
+		windows + " --results changes":                                                      true,
+		windows:                                                                             false,
+		`--sql "` + totals + `" --sql "FROM input WHERE id < 5"`:                            false,
+		`"SELECT id, sum(s) < 5 AS ok FROM input WHERE s > 1 GROUP BY id"`:                  false,
+	} {
+		got := w.run(twoEvents, w.words("run --follow --explain --format json --events=events "+args+" -"+table)...)
+		if got.status != 0 || (note.StaleRows.In(w.notesIn("events")) != nil) != want {
+			t.Errorf("%s: got %+v, want a note: %t", args, got, want)
+		}
+	}
+}

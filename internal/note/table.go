@@ -122,7 +122,9 @@ var (
 			"or run once with $2, which deletes the earlier result and reads all input again", otherOutput, deleting(option("overwrite", "true")))
 	ContinuedStream = row("continued_stream", Hint, "continuing the stream from its bookmark $bookmark")
 	RebuiltWindows  = row("rebuilt_windows", Notice,
-		"$change, so it first reads its input again to build its open windows: they will lack any records that are gone")
+		"$change, so it first reads its input again to build its open windows: they will lack any records that are gone. The output keeps its rows, "+
+			"so if the windows have another size, old and new ones overlap and count records twice: then choose another $1, "+
+			"or run once with $2, which deletes the earlier result and reads all input again", otherOutput, deleting(option("overwrite", "true")))
 	StreamDiffers = row("stream_differs", Error,
 		"$output doesn't fit the bookmark $bookmark, because $problem: use the output and the store of the last run, choose another $1, "+
 			"or run once with $2"+rebuilds, otherOutput, deleting(option("overwrite", "true")))
@@ -191,10 +193,16 @@ var (
 	StreamGoesOn  = row("stream_goes_on", Notice, "$time UTC: the stream goes on, after waiting for $duration")
 	StreamUnsaved = row("stream_unsaved", Notice,
 		"the stream can't write a checkpoint while a step after groups or DISTINCT waits, so its next run may repeat up to 20 s of results")
+	StreamTimeless = row("stream_timeless", Notice,
+		"$time UTC: found $records without a time, and the window NULL is written only if the input ends: drop such records in an earlier stage "+
+			"(WHERE ts IS NOT NULL), give them a time with coalesce(), or use another time, such as kafka_time")
 	UnknownField = row("unknown_field", Notice,
 		"the stream has no column for the field $field, and leaves it out; $1 reads it", set("source.types", "$column $type"))
 	UnknownFieldsSum = row("unknown_fields_sum", Notice,
 		"$time UTC: the stream still leaves out unknown fields, such as $field; $1 reads them", set("source.types", "$types"))
+	OtherWindows = row("other_windows", Notice,
+		"the update has other windows, and the output keeps its rows, so old and new windows may overlap and count records twice: to keep them apart, "+
+			"give the new query another $1", otherOutput)
 	StateLost = row("state_lost", Warning,
 		"$function starts anew: values that it has kept from earlier records are not saved; keep totals in a query with GROUP BY, or in a database")
 )
@@ -216,6 +224,9 @@ var (
 	SchemaChanged    = row("schema_changed", Notice, "the topic's schema has changed, so from here on the input has $columns")
 	TableLacksColumn = row("table_lacks_column", Notice,
 		"the table $table lacks a field of the topic's schema, so its rows leave that out until you run: $statement")
+	NullKey = row("null_key", Notice,
+		"a row's whole key is NULL, and all such rows share one row of the table $name. If they stand for deletes, as in Debezium's messages, the deleted rows stay: "+
+			"take the key from kafka_key, select op = 'd' AS gone, and add &delete=gone to the URL (see \"Apply a database's changes\" in the Kafka guide)")
 	UntilStartsOver = row("until_starts_over", Error,
 		"--until now reads all input, also with --$flag: add $1 to read only what is new in each run, "+
 			"or write --follow=false in its place for a job over all input", option("incremental", "true"))
@@ -327,6 +338,9 @@ var (
 	RunningTotals = row("running_totals", Warning,
 		"this stream groups without a time window, so it writes running totals: a group's row comes again whenever it changes. "+
 			"For one row per window, GROUP BY time_bucket(INTERVAL '1 minute', ts); if you want totals, $1 hides this note", set("follow.results", "changes"))
+	StaleRows = row("stale_rows", Warning,
+		"stage $stage filters groups that can still change, and a stream retracts no rows: if a group stops passing, its last row stays in the output. "+
+			"Select the condition in place of the filter, as in (total < 5) IS NOT TRUE AS gone; PostgreSQL then deletes such rows if its URL has &delete=gone")
 	TimeAfterFilter = row("time_after_filter", Warning,
 		"a function or program makes the windows' time and drops records, so while input arrives, a window closes only when a later "+
 			"record passes: return every record, and filter in a query after it")

@@ -354,6 +354,7 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 	if err := b.checkAfterDistinct(w); err != nil {
 		return err
 	}
+	b.checkGroupFilter(ctx, d)
 	if w == nil {
 		if b.spec.GetFollow().GetResults() == pb.Results_RESULTS_UNSPECIFIED {
 			b.addNote(note.RunningTotals.New())
@@ -368,6 +369,37 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 		return err
 	}
 	return b.passWindow(w.Keyed)
+}
+
+// writesChanges reports whether a stream writes its groups each time they change.
+func (b *builder) writesChanges() bool {
+	results := b.spec.GetFollow().GetResults()
+	return b.groups != nil && (results == pb.Results_RESULTS_CHANGES || b.groups.Window == nil && results != pb.Results_RESULTS_FINAL)
+}
+
+// checkGroupFilter is checkFilter for the query that makes the groups. The keys of partials never change, and
+// neither do records.
+func (b *builder) checkGroupFilter(ctx context.Context, d *derive.Derivation) {
+	if keepsPartials(d) {
+		b.checkFilter(ctx, d, d.Merge, d.PartialColumns, slices.Repeat([]bool{true}, d.Groups.Keys))
+	} else {
+		b.checkFilter(ctx, d, d.Whole, d.BatchColumns, slices.Repeat([]bool{true}, len(d.BatchColumns)))
+	}
+}
+
+// checkFilter warns if a query may drop a group that an output with keys already has. Given is as in derive.Lasting.
+func (b *builder) checkFilter(ctx context.Context, d *derive.Derivation, query string, columns []*workpb.Column, given []bool) {
+	if !b.replacesRows() {
+		return
+	}
+	if b.last.lasting = derive.Lasting(ctx, b.queries, query, columns, given); b.last.lasting == nil && d.Traits.Filters {
+		b.addNote(note.StaleRows.New("stage", b.name))
+	}
+}
+
+// replacesRows reports whether a stream's groups replace their earlier rows in the output.
+func (b *builder) replacesRows() bool {
+	return b.writesChanges() && (len(b.tableKey()) > 0 || b.spec.GetSink().GetKafka().GetKey() != "")
 }
 
 // addWithin adds a query over the rows of whole windows.

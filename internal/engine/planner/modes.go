@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/processors/python"
 	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/sqlname"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -75,6 +76,9 @@ func (b *builder) keptFlow(o *pb.PythonOptions, declared []*workpb.Column) (flow
 	out.raw, out.varies = b.flow.raw, b.flow.varies
 	switch {
 	case o.GetFilter():
+		if b.replacesRows() {
+			b.addNote(note.StaleRows.New("stage", b.name))
+		}
 		out.lines = b.hasLines()
 	case len(declared) == 0:
 		out.columns, out.raw, out.varies = nil, true, true

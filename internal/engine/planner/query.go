@@ -65,6 +65,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	for _, name := range d.PerBatch {
 		b.addNote(planDetail("stage " + b.name + ": " + name + "() is evaluated again for each batch and each retry"))
 	}
+	b.checkFilter(ctx, d, d.Whole, d.BatchColumns, b.input.lasting)
 	if len(b.flow.window) > 0 && !d.PerMicroBatch {
 		return b.addWithin(ctx, s, d)
 	}

@@ -116,7 +116,7 @@ type Rejecter interface {
 
 // Grower is a sink with columns of its own, which may lack the fields that a stream's schemas gain.
 type Grower interface {
-	// OnSchemas names all fields of the schemas. Call it before Commit. Tell gets a note about those that are left out.
+	// OnSchemas names all fields of the schemas. Call it before Commit. Tell shows the sink's notes at once.
 	OnSchemas(fields []string, tell func(*pb.Note))
 }
 

@@ -59,13 +59,9 @@ func (k *keeper) firstRows(batches []arrow.RecordBatch) (first sink.Results, _ e
 			if starts.IsValid(int(i)) {
 				start = starts.Value(int(i))
 			}
-			if !k.kept.seen.Add(start, distance, keys.Value(int(i))) {
-				continue
+			if k.kept.seen.Add(start, distance, keys.Value(int(i))) {
+				runs = withRow(runs, i)
 			}
-			if len(runs) == 0 || runs[len(runs)-1][1] < i {
-				runs = append(runs, [2]int64{i, i})
-			}
-			runs[len(runs)-1][1]++
 		}
 		if len(runs) == 0 {
 			continue
@@ -94,6 +90,15 @@ func (k *keeper) keyColumns(batch arrow.RecordBatch) (keys *array.Binary, starts
 		starts, _ = batch.Column(at + 1).(*array.Int64)
 	}
 	return keys, starts
+}
+
+// withRow adds a later row to half-open ranges of rows.
+func withRow(runs [][2]int64, row int64) [][2]int64 {
+	if len(runs) == 0 || runs[len(runs)-1][1] < row {
+		runs = append(runs, [2]int64{row, row})
+	}
+	runs[len(runs)-1][1]++
+	return runs
 }
 
 // pickRows returns some half-open ranges of rows as one batch, which the caller releases.

@@ -143,6 +143,7 @@ func (e *execution) add(part *execution) {
 	e.made.Take(&part.made)
 	e.bad = append(e.bad, part.bad...)
 	e.records, e.bytes, e.late = e.records+part.records, e.bytes+part.bytes, e.late+part.late
+	e.timeless += part.timeless
 	for fragment, high := range part.high {
 		if known, ok := e.high[fragment]; !ok || high > known {
 			e.high[fragment] = high
@@ -196,7 +197,9 @@ func halves(pieces []sources.Piece, dialect *reader.Dialect) (first, second []so
 // run runs the steps over pieces.
 func (e *execution) run(pieces []sources.Piece) (err error) {
 	if e.plan.GetWindow() != nil {
-		err = e.timed(pieces)
+		if err = e.timed(pieces); err == nil {
+			err = e.countTimeless()
+		}
 	} else {
 		err = chain.Run(e.ctx, e.a, e.rows, e.input(pieces), &e.made)
 	}
@@ -382,6 +385,46 @@ func (e *execution) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (e
 	}
 	e.made.Records = append(e.made.Records, left...)
 	return err
+}
+
+// countTimeless counts the rows without a time, if their window is written only when it closes. It counts none if
+// the query's WHERE drops them all. Only the partial steps can show that.
+func (e *execution) countTimeless() error {
+	if e.plan.GetChanges() {
+		return nil
+	}
+	var rows, passed sink.Results
+	defer rows.Release()
+	defer passed.Release()
+	for _, batch := range e.made.Records {
+		if runs := nullRuns(batch.Column(int(batch.NumCols()) - 2)); len(runs) > 0 {
+			picked, err := pickRows(batch, runs)
+			if err != nil {
+				return err
+			}
+			rows.Records = append(rows.Records, picked)
+		}
+	}
+	if !rows.Empty() && len(e.partial) > 0 {
+		if err := e.through(e.ctx, e.silent(), e.partial, records(rows.Records), &passed); err != nil || passed.Count() == 0 {
+			return err
+		}
+	}
+	e.timeless += rows.Count()
+	return nil
+}
+
+// nullRuns returns the half-open ranges of a column's NULLs.
+func nullRuns(column arrow.Array) (runs [][2]int64) {
+	if column.NullN() == 0 {
+		return nil
+	}
+	for i := range column.Len() {
+		if column.IsNull(i) {
+			runs = withRow(runs, int64(i))
+		}
+	}
+	return runs
 }
 
 // setLate sets a late row aside, if the job asks for that.

@@ -166,7 +166,7 @@ type epoch struct {
 	made      sink.Results // not yet in the state or the results
 	came, cut time.Time    // of its first slice
 
-	records, bytes, late int64
+	records, bytes, late, timeless int64
 }
 
 // gather moves the answers at the front of the queue into an epoch. It ends after a close or a failed
@@ -193,6 +193,7 @@ func (l *lease) gather(e *epoch) (last *entry, err error) {
 			e.came, e.cut = t.slice.pieces[0].Came.Add(l.delay), t.cut
 		}
 		e.records, e.bytes, e.late = e.records+got.records, e.bytes+got.bytes, e.late+got.late
+		e.timeless += got.timeless
 		l.pass(t.slice.pieces)
 		for _, p := range t.slice.pieces {
 			if high, timed := got.high[p.Fragment]; timed {
@@ -234,6 +235,9 @@ func (l *lease) failure(last *entry) error {
 // count reports the records that an epoch has read.
 func (l *lease) count(e *epoch) {
 	l.a.Read(e.records, e.bytes)
+	if e.timeless > 0 {
+		l.losses.holdTimeless(e.timeless, time.Now())
+	}
 	if e.late > 0 {
 		l.a.Count("late", e.late)
 		if l.dropped += e.late; !l.job.GetSpec().GetFollow().GetKeepLate() {

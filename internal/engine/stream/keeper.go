@@ -217,7 +217,11 @@ func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.
 		r.OnReject(l.a.Skip)
 	}
 	if g, is := k.sink.(sink.Grower); is {
-		g.OnSchemas(schema.FieldNames(k.job.GetPlan().GetColumns()), l.announce)
+		g.OnSchemas(schema.FieldNames(k.job.GetPlan().GetColumns()), func(n *pb.Note) {
+			if isOfGroup := note.NullKey.Is(n) && k.hasGroups(); !isOfGroup {
+				l.announce(n)
+			}
+		})
 	}
 	return l
 }

@@ -62,10 +62,10 @@ func (t *tally) sum(now time.Time) (count int64) {
 
 // losses makes the notes about all that a stream leaves out. It does no I/O, and reads no clock.
 type losses struct {
-	lock                       sync.Mutex // the steps of a chain run concurrently
-	aside, late, fields, input tally
-	types                      map[string]string // that read the unknown fields, by column
-	notes                      []*pb.Note        // not yet taken
+	lock                                 sync.Mutex // the steps of a chain run concurrently
+	aside, late, timeless, fields, input tally
+	types                                map[string]string // that read the unknown fields, by column
+	notes                                []*pb.Note        // not yet taken
 }
 
 func (s *losses) add(kind *note.Kind, now time.Time, pairs ...string) {
@@ -75,6 +75,13 @@ func (s *losses) add(kind *note.Kind, now time.Time, pairs ...string) {
 // timedNote makes a note that begins with its time.
 func timedNote(kind *note.Kind, now time.Time, pairs ...string) *pb.Note {
 	return kind.New(append(pairs, "time", now.UTC().Format(time.DateTime))...)
+}
+
+// tell adds a note that is never repeated.
+func (s *losses) tell(n *pb.Note) {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	s.notes = append(s.notes, n)
 }
 
 // setAside counts a bad record, and reports whether it is told at once.
@@ -100,6 +107,15 @@ func (s *losses) dropLate(records int64, now time.Time) {
 	defer s.lock.Unlock()
 	if s.late.add(records, "", "", now) {
 		s.add(note.StreamLate, now, "records", countOf(records, "record"))
+	}
+}
+
+// holdTimeless counts records without a time, whose window never closes.
+func (s *losses) holdTimeless(records int64, now time.Time) {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	if s.timeless.add(records, "", "", now) {
+		s.add(note.StreamTimeless, now, "records", countOf(records, "record"))
 	}
 }
 
@@ -159,6 +175,9 @@ func (s *losses) take(now time.Time) (notes []*pb.Note) {
 	}
 	if n := s.late.sum(now); n > 0 {
 		s.add(note.StreamLate, now, "records", countOf(n, "more record"))
+	}
+	if n := s.timeless.sum(now); n > 0 {
+		s.add(note.StreamTimeless, now, "records", countOf(n, "more record"))
 	}
 	if s.fields.sum(now) > 0 {
 		s.sumFields(s.fields.latest, now)

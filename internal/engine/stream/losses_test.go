@@ -47,6 +47,17 @@ func TestLossesAreToldAtOnceAndSummedUpEachMinute(t *testing.T) {
 	}
 }
 
+func TestRecordsWithoutATimeAreSummedUp(t *testing.T) {
+	var s losses
+	for second := range int64(3) {
+		s.holdTimeless(2, time.Unix(second, 0))
+	}
+	notes := s.take(time.Unix(60, 0))
+	if len(notes) != 2 || !note.StreamTimeless.Is(notes[0]) || notes[0].Values["records"] != "2 records" || notes[1].Values["records"] != "4 more records" {
+		t.Errorf("got %v", notes)
+	}
+}
+
 func TestEndlessCausesMakeFewNotes(t *testing.T) {
 	var s losses
 	for i := range 1000 {

@@ -65,14 +65,19 @@ func (e *execution) inputOf(made *sink.Results, text pb.Format, name string) pro
 	return in
 }
 
-// runProbe notes the highest time in an input. The other steps have counted its records, and reported the bad ones.
-func (e *execution) runProbe(fragment string, in processor.Input) error {
+// silent returns an attempt for a second run over records. The first run counts them, and reports the bad ones.
+func (e *execution) silent() *processor.Attempt {
 	silent := *e.a
 	silent.Read, silent.Note = func(int64, int64) {}, func(*pb.Note) {}
 	silent.MaySkip, silent.Skip = true, func(*processor.BadRecord) error { return nil }
+	return &silent
+}
+
+// runProbe notes the highest time in an input.
+func (e *execution) runProbe(fragment string, in processor.Input) error {
 	var times sink.Results
 	defer times.Release()
-	err := chain.Run(e.ctx, &silent, e.probe, in, &times)
+	err := chain.Run(e.ctx, e.silent(), e.probe, in, &times)
 	for _, batch := range times.Records {
 		e.see(fragment, batch.Column(0))
 	}

@@ -142,7 +142,7 @@ func (r *reply) fields(c *peer.Codec) {
 	if peer.If(c, r.failed != nil) {
 		failedRecordFields(c, peer.Made(&r.failed))
 	}
-	for _, count := range []*int64{(*int64)(&r.took), &r.records, &r.bytes, &r.late} {
+	for _, count := range []*int64{(*int64)(&r.took), &r.records, &r.bytes, &r.late, &r.timeless} {
 		if peer.Int(c, count); *count < 0 {
 			c.Check(peer.ErrMalformed)
 		}

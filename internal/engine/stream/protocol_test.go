@@ -35,7 +35,7 @@ func sampleMessages(t testing.TB) (*request, *reply) {
 	grown := []*workpb.Column{{Name: "n", Type: "BIGINT", OfSchema: true}}
 	made := sink.Results{Records: []arrow.RecordBatch{batch.NewSlice(1, 3)}, Text: []byte("t")}
 	bad := []*processor.BadRecord{{File: "f", Offset: -1, Record: []byte("r"), Reason: "\xfe", Trace: "t"}}
-	got := answer{made, map[string]clock.Micros{"\xff": clock.Never}, bad, map[string]int64{"c": -1}, nil, true, 1, 1 << 63, &failedRecord{1, 2, 3, "down"}, 2, 3, 4}
+	got := answer{made, map[string]clock.Micros{"\xff": clock.Never}, bad, map[string]int64{"c": -1}, nil, true, 1, 1 << 63, &failedRecord{1, 2, 3, "down"}, 2, 3, 4, 5}
 	return &request{queue.Name{Number: 7}, pieces, 5, clock.Never, tables, grown, true, true, true, callMode{true, true, true}}, &reply{true, 7, got, processor.Fatal("no")}
 }
 

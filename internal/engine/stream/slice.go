@@ -52,6 +52,7 @@ type answer struct {
 	failed    *failedRecord // at which the run has ended, or which has failed its last try; usually nil
 
 	records, bytes, late int64
+	timeless             int64 // see countTimeless
 }
 
 // executor runs the stateless steps.

@@ -34,6 +34,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/sink/webhook"
 	"github.com/millrace/millrace/internal/engine/stream"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/note"
 	"github.com/millrace/millrace/internal/tests/longtest"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
@@ -184,6 +185,7 @@ type player struct {
 	late       int64
 	leases     int64 // that were done
 	ended      bool
+	notes      []*pb.Note
 }
 
 // play runs a query over a log until it ends, and returns how many records were late.
@@ -257,6 +259,7 @@ func (p *player) lease() {
 	a := attempt(p.leases, 1+uint32(p.random.IntN(6)))
 	a.Last, a.Count = func() { ended = true }, func(name string, n int64) { counted += n }
 	a.Skip = func(*processor.BadRecord) error { aside++; return nil }
+	a.LogNote = func(n *pb.Note) { p.notes = append(p.notes, n) }
 	in := checkpointOf(p.checkpoint)
 	out := &bytesOf{}
 	switch err := p.step.Run(p.t.Context(), a, in, out); {
@@ -472,6 +475,55 @@ func TestReplaced(t *testing.T) {
 				t.Errorf("nothing was told of %v", want)
 			}
 		})
+	}
+}
+
+// Records without a time are told, unless they are dropped or written at once. The input's end writes their window.
+func TestRecordsWithoutATimeAreTold(t *testing.T) {
+	const times, tumbles = "SELECT if(key = 'b', NULL, ts) AS ts, key FROM input; ", "time_bucket(INTERVAL '10 s', ts)"
+	from := &log{fragments: map[string][]record{"f": {{someStart, "a"}, {someStart, "b"}, {someStart + 1, "a"}}}}
+	for _, c := range []struct {
+		count, where, window string
+		results              pb.Results
+		told, written        bool
+	}{
+		{"count(*)", "true", tumbles, 0, true, true},
+		{"len(list(key))", "true", tumbles, 0, true, true},
+		{"count(*)", "true", "time_buckets(INTERVAL '20 s', INTERVAL '10 s', ts)", 0, true, true},
+		{"count(*)", "true", "session_start(INTERVAL '10 s', ts)", 0, true, true},
+		{"count(*)", "ts IS NOT NULL", tumbles, 0, false, false},
+		{"count(*)", "true", "time_bucket(INTERVAL '10 s', coalesce(ts, '2020-01-01'))", 0, false, true},
+		{"count(*)", "true", tumbles, pb.Results_RESULTS_CHANGES, false, true},
+	} {
+		to := &table{random: rand.New(rand.NewPCG(1, 9))}
+		query := times + fmt.Sprintf("SELECT %s AS t, key, %s AS n FROM input WHERE %s GROUP BY t, key", c.window, c.count, c.where)
+		p := newPlayer(t, &workpb.JobContext{JobId: "job"}, query, &pb.Follow{Results: c.results}, from, from, to)
+		for !p.ended {
+			p.lease()
+		}
+		told := note.StreamTimeless.In(p.notes).GetValues()["records"] == "1 record"
+		if written := slices.ContainsFunc(to.rows, func(r row) bool { return r.Key == "b" }); told != c.told || written != c.written {
+			t.Errorf("%s: the notes are %v, and the rows %v", query, p.notes, to.rows)
+		}
+	}
+}
+
+func TestAnUpdateTellsOfOtherWindows(t *testing.T) {
+	const query = "SELECT time_bucket(INTERVAL '%d s', ts) AS t, count(%s) AS n FROM input GROUP BY t"
+	for size, want := range map[int]bool{10: false, 60: true} {
+		from, to := &gradual{log: &log{fragments: map[string][]record{}}, before: someStart + 50}, &table{random: rand.New(rand.NewPCG(1, 9))}
+		for i := range 120 {
+			from.fragments["f"] = append(from.fragments["f"], record{someStart + i, "a"})
+		}
+		p := newPlayer(t, &workpb.JobContext{JobId: "old"}, fmt.Sprintf(query, 10, "*"), lateBy(time.Second), from, from.log, to)
+		p.untilWritten(to)
+		from.before = 0
+		for p = newPlayer(t, &workpb.JobContext{JobId: "next", Writer: "old"}, fmt.Sprintf(query, size, "ts"), lateBy(time.Second), from, from.log, to); !p.ended; {
+			p.lease()
+		}
+		if told := note.OtherWindows.In(p.notes) != nil; told != want {
+			t.Errorf("windows of %d s: %v", size, p.notes)
+		}
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/bookmark"
 	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -88,6 +89,8 @@ func (k *keeper) inherit(ctx context.Context, m *mark) error {
 		// Ended may lie just after the start of a closed window.
 		if m.Window == k.Window {
 			to.Ended = m.Ended
+		} else if k.job.GetWriter() != "" { // the planner tells a continued stream
+			k.losses.tell(note.OtherWindows.New())
 		}
 		switch {
 		case hasSessions(k.plan): // an open session may have begun at any time

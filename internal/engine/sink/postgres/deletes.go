@@ -5,7 +5,11 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // deleteFlag stands for the result's column that marks a row as a delete. Only staging tables have it.
@@ -27,6 +31,24 @@ func (s *session) flagIn(result []column) (int, error) {
 		return -1, processor.Fatal("the column %q marks deletes, but has the type %s: make it a condition, as in op = 'd' AS %[1]s", name, result[at].Type)
 	}
 	return at, nil
+}
+
+// noteNullKey tells once that a row has NULL in its whole key, as a delete has whose key is taken from the new row.
+func (t *Table) noteNullKey(d destination, batch arrow.RecordBatch, tell func(*pb.Note)) {
+	if len(d.key) == 0 || tell == nil || t.toldNullKey.Load() {
+		return
+	}
+	var key []arrow.Array
+	for _, c := range d.key {
+		key = append(key, batch.Column(slices.Index(d.columns, c)))
+	}
+	for row := range int(batch.NumRows()) {
+		if !slices.ContainsFunc(key, func(values arrow.Array) bool { return values.IsValid(row) }) {
+			t.toldNullKey.Store(true)
+			tell(note.NullKey.New("name", t.to.GetTable()))
+			return
+		}
+	}
 }
 
 // stored returns the columns that the table gets.

@@ -13,7 +13,9 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -119,4 +121,16 @@ func wrongDeletes(t *testing.T, db *Table) {
 	retry := jobOf(db.to, "retry")
 	retry.Repair = workpb.Repair_REPAIR_ADD
 	wantError(t, NewTable(nil, retry).Check(t.Context()), "could undo later changes")
+}
+
+func nullKeyNote(t *testing.T, db *Table) {
+	var told []*pb.Note
+	db.OnSchemas(nil, func(n *pb.Note) { told = append(told, n) })
+	db.to.Key = []string{"gone", "b"}
+	for i, c := range []change{{B: new(1)}, {}, {}} { // only a part of the first key is NULL
+		check(t, db.Commit(t.Context(), &sink.Results{Records: []arrow.RecordBatch{changeRecords(t, []change{c})}}, nil))
+		if len(told) != min(i, 1) || i > 0 && !note.NullKey.Is(told[0]) {
+			t.Fatalf("after row %d: %v", i, told)
+		}
+	}
 }

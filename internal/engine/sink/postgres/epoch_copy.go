@@ -95,6 +95,9 @@ func (c *copier) run(ctx context.Context, note func(*pb.Note)) (err error) {
 	}
 	var number []byte
 	for _, batch := range c.batches {
+		if !c.refusesNull {
+			c.noteNullKey(c.rows.destination, batch, c.tell)
+		}
 		add := c.rows.adder(batch)
 		for row := range int(batch.NumRows()) {
 			if c.leading != "" {

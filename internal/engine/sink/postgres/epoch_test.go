@@ -35,6 +35,7 @@ func TestPostgres(t *testing.T) {
 		"races_of_jobs": racesOfJobs, "refused_commits": refusedCommits, "null_keys": nullKeys, "private_staging": privateStaging, "encoding": otherEncoding,
 		"hostile_names": hostileNames, "conversions": conversions, "spellings": spellings, "restart": restart, "repairs": repairs,
 		"changed_tables": changedTables, "stopped_bookmarks": stoppedBookmarks,
+		"null_key_note": nullKeyNote, "new_columns": newColumns,
 		"deletes": deletes, "rows_of_many_sizes": rowsOfManySizes,
 		"wrong_deletes": wrongDeletes, "frozen_keeper": frozenKeeper, "steady_catalog": steadyCatalog, "without_tls": withoutTLS,
 	} {
@@ -92,6 +93,19 @@ func wrongTable(t *testing.T, to *Table) {
 	}
 	if _, err := tableOf(&pb.PostgresSink{Table: "public.millrace_progress"}, "").Fence(t.Context()); !strings.Contains(fmt.Sprint(err), "progress of all jobs") {
 		t.Errorf("writing to the progress table: %v", err)
+	}
+}
+
+// A stream adds columns only to a table that a job has created. For another, the error has the statement.
+func newColumns(t *testing.T, to *Table) {
+	wider := &sink.Results{Records: []arrow.RecordBatch{changeRecords(t, []change{{A: 3}})}}
+	to.to.Key, to.to.Delete = []string{"v"}, "gone"
+	query(t, to, "CREATE TABLE t (v bigint UNIQUE)")
+	wantError(t, to.Commit(t.Context(), wider, nil), `run ALTER TABLE "t" ADD COLUMN IF NOT EXISTS "a" bigint, ADD COLUMN IF NOT EXISTS "b" bigint;`)
+	query(t, to, "COMMENT ON TABLE t IS '"+ownComment+"'")
+	check(t, to.Commit(t.Context(), wider, nil))
+	if got := query(t, to, "SELECT t::text FROM t"); !slices.Equal(got, []string{"(0,3,)"}) {
+		t.Errorf("got %q", got)
 	}
 }
 

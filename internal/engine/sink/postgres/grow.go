@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -27,22 +28,27 @@ type growth struct {
 // OnSchemas implements sink.Grower.
 func (t *Table) OnSchemas(fields []string, tell func(*pb.Note)) { t.fields, t.tell = fields, tell }
 
-// grow adds the result's columns that are fields of a schema to an existing table, and widens those that have
-// become too narrow. It tells the user to add them if it may not. It returns the table's columns.
+// grow adds the result's new columns to an existing table, and widens the fields of schemas that have become too
+// narrow. If it may not, it leaves new fields of schemas out, and tells the user to add them. It returns the table's
+// columns.
 func (t *Table) grow(ctx context.Context, result, existing []column) ([]column, error) {
 	var lacking []column
 	var adds, widens []string
+	isOtherResult := len(missing(result, existing)) == len(result)
 	for _, c := range result {
 		isThis := func(name string) bool { return sqlname.Equal(name, c.Name) }
-		if !slices.ContainsFunc(t.fields, isThis) || isThis(t.to.GetDelete()) || checkName(c.Name, "") != nil {
+		isField := slices.ContainsFunc(t.fields, isThis)
+		if isOtherResult && !isField || isThis(t.to.GetDelete()) || checkName(c.Name, "") != nil {
 			continue
 		}
 		switch at, err := match(namesOf(existing), c.Name); {
 		case err != nil:
 			return nil, err
 		case at < 0:
-			lacking, adds = append(lacking, c), append(adds, "ADD COLUMN IF NOT EXISTS "+c.definition())
-		case isNarrower(existing[at].Type, c.Type):
+			if adds = append(adds, c.addition()); isField {
+				lacking = append(lacking, c)
+			}
+		case isField && isNarrower(existing[at].Type, c.Type):
 			widens = append(widens, fmt.Sprintf("ALTER COLUMN %s TYPE %s", quote(existing[at].Name), c.Type))
 		}
 	}
@@ -66,8 +72,20 @@ func (t *Table) grow(ctx context.Context, result, existing []column) ([]column, 
 	return existing, nil
 }
 
-func (t *Table) alteration(changes []string) string {
-	return "ALTER TABLE " + t.table() + " " + strings.Join(changes, ", ")
+// addition returns the clause of ALTER TABLE that adds a column. A type that isn't known yet is left to the user.
+func (c column) addition() string {
+	return "ADD COLUMN IF NOT EXISTS " + quote(c.Name) + " " + cmp.Or(c.Type, "TYPE")
+}
+
+// missing returns the result's columns that a table lacks.
+func missing(result, table []column) []column {
+	return slices.DeleteFunc(slices.Clone(result), func(c column) bool {
+		return slices.ContainsFunc(table, func(own column) bool { return sqlname.Equal(own.Name, c.Name) })
+	})
+}
+
+func (s *session) alteration(changes []string) string {
+	return "ALTER TABLE " + s.table() + " " + strings.Join(changes, ", ")
 }
 
 // alter changes the table if a job has created it, and if the user and the table's views allow that.

@@ -103,12 +103,24 @@ func (s *session) destinationOf(result, table []column) (d destination, err erro
 		if err != nil {
 			return d, err
 		} else if at < 0 {
-			return d, processor.Fatal("the table %s has no column %q: rename it with AS, leave it out, or add it with ALTER TABLE; the table has %.500s", s.to.GetTable(), c.Name, nameList(table))
+			return d, s.lacks(c, result, table)
 		}
 		d.columns = append(d.columns, table[at])
 	}
 	d.key, err = s.keyIn(d.columns, "result")
 	return d, err
+}
+
+// lacks returns the error for a column that the table lacks. Its statement adds all such columns.
+func (s *session) lacks(first column, result, table []column) error {
+	var adds []string
+	for _, c := range missing(result, table) {
+		if !sqlname.Equal(c.Name, s.to.GetDelete()) {
+			adds = append(adds, c.addition())
+		}
+	}
+	return processor.Fatal("the table %s has no column %q: rename it with AS, leave it out, or run %.2000s; the table has %.500s",
+		s.to.GetTable(), first.Name, s.alteration(adds), nameList(table))
 }
 
 // keyIn finds the key among the columns of their owner: the result or the table.

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -37,6 +38,9 @@ type Table struct {
 	commits   int                   // the number of the job's earlier commits
 	retriable bool                  // a retry of dead letters may follow this commit
 	draft     *workpb.BookmarkDraft // nil without a bookmark
+
+	readsTopic  bool
+	toldNullKey atomic.Bool
 }
 
 // NewTable returns a job's output table. It makes no connection.
@@ -55,6 +59,8 @@ func NewTable(rules *network.Rules, job *workpb.JobContext) *Table {
 		commits:   len(job.GetCommits()),
 		retriable: job.GetRetriable(),
 		draft:     job.GetPlan().GetBookmark(),
+
+		readsTopic: spec.GetSource().GetKafka() != nil,
 	}
 }
 

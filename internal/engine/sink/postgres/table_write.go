@@ -61,6 +61,9 @@ func (w *writer) WriteRecords(batch arrow.RecordBatch) error {
 	} else if !slices.Equal(columns, w.columns) {
 		return processor.Fatal("the result's columns differ between its batches: declare them (--columns)")
 	}
+	if w.table.readsTopic { // in other jobs, the key is most likely a group's
+		w.table.noteNullKey(w.waiting.destination, batch, w.note)
+	}
 	add, leading := w.waiting.adder(batch), fmt.Appendf(nil, "%d\t", w.attempt)
 	attemptBytes := len(leading)
 	for row := range int(batch.NumRows()) {

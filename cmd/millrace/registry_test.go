@@ -116,6 +116,8 @@ func (w *registryWorld) protobufAsText() *srfake.Registry {
 	return registry
 }
 
+func textOfNote(kind *note.Kind, values ...string) string { return kind.New(values...).GetText() }
+
 func registryFormats(w *registryWorld) {
 	w.must(w.broker.AddTopics(w.Context(), "avro", "protobuf", "json", "copy"))
 	w.must(w.client("formats").Run())
@@ -133,8 +135,10 @@ func registryFormats(w *registryWorld) {
 	w.done(w.run("run", "--dry-run", "--python", "f.py:f", in("avro")), strings.Repeat(`{"types":"bytes Decimal datetime UUID"}`+"\n", 2))
 	w.done(w.run("run", "--dry-run", "--command", "cut -d, -f1,2", in("json")), `{"id":1,"zip":"007"`+"\n"+`{"id":2,"zip":null`+"\n")
 	for _, mode := range []string{"--follow", "--until=now"} {
-		w.fails(w.run("run", mode, "FROM input", "kafka://"+w.broker.Address+"/json"), "?registry=URL")
+		w.fails(w.run("run", mode, "FROM input", "kafka://"+w.broker.Address+"/json"), textOfNote(note.NeedsRegistry))
 	}
+	asLines := w.run("run", "--until=now", "--format=lines", "SELECT count(*) AS n FROM input", "kafka://"+w.broker.Address+"/json")
+	w.done(asLines, "n\n2\n", textOfNote(note.RegistryUnused))
 
 	w.done(w.run("run", "--until", "now", "FROM input", in("avro"), "-o", in("copy")+"&key=id"), "")
 	read, err := w.client("read", "copy", "2").Output()
@@ -198,7 +202,7 @@ func gainedField(w *registryWorld) {
 	ours.kill()
 	ours = start("ours")
 	const alter = `ALTER TABLE "public"."theirs" ADD COLUMN IF NOT EXISTS "coupon" text`
-	c.waitForLog(theirs, alter)
+	c.waitForLog(theirs, textOfNote(note.TableLacksColumn, "table", "public.theirs", "statement", alter))
 	has(theirs, "theirs", 2100)
 	db.query(alter)
 	send(2, 1<<40, 1<<40+900)

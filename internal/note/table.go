@@ -221,6 +221,8 @@ var (
 			"or in a job file set source.kafka.registry; $1 reads them unchanged", asLines)
 	RegistryUnused = row("registry_unused", Warning,
 		"the messages begin with the ID of a schema: to get their fields, add ?registry=URL to the topic's URL, and leave out the format")
+	EarlierSchema = row("earlier_schema", Notice,
+		"the messages with the schema $id have NULL for these fields of the latest one, so use coalesce if you need them: $fields")
 	SchemaChanged    = row("schema_changed", Notice, "the topic's schema has changed, so from here on the input has $columns")
 	TableLacksColumn = row("table_lacks_column", Notice,
 		"the table $table lacks a field of the topic's schema, so its rows leave that out until you run: $statement")

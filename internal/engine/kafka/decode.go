@@ -6,8 +6,11 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"net/http"
 	"slices"
+	"strconv"
+	"strings"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -19,6 +22,8 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	"github.com/millrace/millrace/internal/engine/schema"
+	"github.com/millrace/millrace/internal/note"
+	"github.com/millrace/millrace/internal/protocol"
 )
 
 const (
@@ -53,12 +58,17 @@ func faultf(format string, args ...any) error { return fault(fmt.Sprintf(format,
 // goroutine may use it at a time.
 type Decoder struct {
 	*Registry
+	// Note gets a note on each schema that lacks a field for which the latest one has a default or an earlier name.
+	// It may be nil.
+	Note func(*pb.Note)
+
 	maxBytes int
 	scratch  []byte
 
-	known   map[int]*registered // by ID
-	missing map[int]time.Time   // when the registry last lacked each ID
-	keyed   map[string]bool     // whether the registry has a subject for each topic's keys
+	known   map[int]*registered     // by ID
+	missing map[int]time.Time       // when the registry last lacked each ID
+	checked map[*schema.Schema]bool // see Note
+	keyed   map[string]bool         // whether the registry has a subject for each topic's keys
 }
 
 // registered is a parsed schema.
@@ -77,7 +87,10 @@ func NewDecoder(rules *network.Rules, of *pb.Kafka, maxBytes int64) (*Decoder, e
 	if err != nil {
 		return nil, err
 	}
-	return &Decoder{Registry: r, maxBytes: int(maxBytes), known: map[int]*registered{}, missing: map[int]time.Time{}, keyed: map[string]bool{}}, nil
+	return &Decoder{
+		Registry: r, maxBytes: int(maxBytes),
+		known: map[int]*registered{}, missing: map[int]time.Time{}, checked: map[*schema.Schema]bool{}, keyed: map[string]bool{},
+	}, nil
 }
 
 // Close frees the connections.
@@ -129,9 +142,26 @@ func (d *Decoder) value(ctx context.Context, m *kgo.Record) (text []byte, _ *sch
 	case len(rest) > 0:
 		err = faultf("the message doesn't fit its schema %d: %d bytes are left over", idOf(m.Value), len(rest))
 	default:
+		if d.Note != nil && !d.checked[s] {
+			d.checked[s] = true
+			d.noteUnresolved(ctx, m, s)
+		}
 		return text, s, nil
 	}
 	return nil, nil, err
+}
+
+// noteUnresolved compares a message's schema with its topic's latest one. It ignores errors, because the message can
+// be read without that.
+func (d *Decoder) noteUnresolved(ctx context.Context, m *kgo.Record, s *schema.Schema) {
+	const most = 500 // bytes
+	latest, _ := d.latestSchemas(ctx, m.Topic, []string{s.Name})
+	if len(latest) == 0 {
+		return
+	}
+	if fields := s.Unresolved(latest[0]); len(fields) > 0 {
+		d.Note(note.EarlierSchema.New("id", strconv.Itoa(idOf(m.Value)), "fields", protocol.Clip(strings.Join(fields, ", "), most)))
+	}
 }
 
 // key returns the text of a message's key: a string as it is, and any other value as JSON. Plain numbers look like a
@@ -192,31 +222,39 @@ func (d *Decoder) Schemas(ctx context.Context, topic string, sample []*kgo.Recor
 			schemas, names = append(schemas, s), append(names, s.Name)
 		}
 	}
+	latest, err := d.latestSchemas(ctx, topic, names)
+	return append(latest, schemas...), bad, err
+}
+
+// latestSchemas returns the last schema of a topic's values, if any. For Protobuf it returns those of the named types
+// that the schema has, or without names its main type.
+func (d *Decoder) latestSchemas(ctx context.Context, topic string, names []string) (schemas []*schema.Schema, _ error) {
 	id, has, err := d.latest(ctx, topic+valueSubject)
 	if !has {
-		return schemas, bad, err
+		return nil, err
 	}
 	r, err := d.lookUp(ctx, id, time.Now())
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	if r.file == nil {
-		return slices.Insert(schemas, 0, r.schema), bad, nil
+		return []*schema.Schema{r.schema}, nil
 	}
 	if len(names) == 0 {
 		names = []string{r.file.MainName()}
 	}
-	for _, name := range slices.Backward(names) {
+	for _, name := range names {
 		if s, err := r.file.Message(name); err == nil {
-			schemas = slices.Insert(schemas, 0, s)
+			schemas = append(schemas, s)
 		}
 	}
-	return schemas, bad, nil
+	return schemas, nil
 }
 
 // schemaOf returns the schema of a value or a key, and the bytes after its prefix.
 func (d *Decoder) schemaOf(ctx context.Context, message []byte, written time.Time) (*schema.Schema, []byte, error) {
-	if len(message) < prefixBytes || message[0] != 0 {
+	// A registry takes a negative ID for a wrong URL, and its answer would look like an outage.
+	if len(message) < prefixBytes || message[0] != 0 || idOf(message) > math.MaxInt32 {
 		return nil, nil, fault("the message doesn't begin with a schema's ID: to read plain messages, leave out the registry")
 	}
 	id, data := idOf(message), message[prefixBytes:]
@@ -251,6 +289,7 @@ func (d *Decoder) lookUp(ctx context.Context, id int, used time.Time) (*register
 	if len(d.known)+len(d.missing) >= maxKnown {
 		clear(d.known)
 		clear(d.missing)
+		clear(d.checked)
 	}
 	for isNew := false; isNew || time.Since(d.missing[id]) >= replicaLag; {
 		s, err := d.byID(ctx, id)

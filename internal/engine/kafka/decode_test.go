@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/network"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/note"
 )
 
 // hello is a string with the schema 1.
@@ -87,10 +88,44 @@ func TestKeysAndBadMessages(t *testing.T) {
 		{"keyed", hello + "!", hello, `"\x00\x00\x00\x00\x01\nhello!"`},
 		{"plain", hello, hello, `"\x00\x00\x00\x00\x01\nhello"`},
 		{"plain", "", hello + "!", "bad: the message doesn't fit its schema 1"},
+		{"plain", "", "\x00\xff\x00\x00\x01", "bad: the message doesn't begin"},
+		{"plain", "", hello + strings.Repeat("!", 1000), "bad: the message is longer"},
 		{"plain", "", `{"a":1}`, "bad: the message doesn't begin"},
 	} {
 		if got := decodeAt(t, nil, server.URL, &kgo.Record{Topic: c[0], Key: []byte(c[1]), Value: []byte(c[2])}); !strings.HasPrefix(got, c[3]) {
 			t.Errorf("%q: %s", c, got)
+		}
+	}
+}
+
+func TestANoteTellsOfDefaultsAndRenamedFields(t *testing.T) {
+	const record = `{"type": "record", "name": "R", "fields": [{"name": "id", "type": "null"}, %s]}`
+	const message = `syntax = "proto3"; message M { int32 id = 1; %s }`
+	for _, c := range []struct {
+		kind                 sr.SchemaType
+		form, earlier, later string
+	}{
+		{sr.TypeAvro, record, `{"name": "old", "type": "int"}`, `{"name": "new", "type": "int", "aliases": ["old"]},
+			{"name": "unit", "type": "string", "default": ""}, {"name": "note", "type": ["null", "int"], "default": null}`},
+		{sr.TypeProtobuf, message, "int32 old = 2;", "int32 new = 2; string unit = 3; optional int32 note = 4;"},
+	} {
+		registry := srfake.NewRegistry()
+		for i, fields := range []string{c.earlier, c.later} {
+			registry.SeedSchema("t-value", i+1, i+1, sr.Schema{Type: c.kind, Schema: fmt.Sprintf(c.form, fields)})
+		}
+		server := httptest.NewServer(registry.Handler())
+		defer server.Close()
+		d, _ := NewDecoder(nil, &pb.Kafka{Registry: server.URL}, 1000)
+		defer d.Close()
+		var told []*pb.Note
+		d.Note = func(n *pb.Note) { told = append(told, n) }
+		for range 2 {
+			if _, _, err := d.Decode(t.Context(), &kgo.Record{Topic: "t", Value: []byte{0, 0, 0, 0, 1, 0}}, reader.JSON, nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if len(told) != 1 || note.EarlierSchema.In(told).GetValues()["fields"] != `new (earlier old), unit (default "")` {
+			t.Errorf("%v: %v", c.kind, told)
 		}
 	}
 }

@@ -2,7 +2,9 @@ package schema
 
 import (
 	"cmp"
+	"encoding/json"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
@@ -17,11 +19,11 @@ func Avro(text string, references []Source) (*Schema, error) {
 	var cache avro.SchemaCache
 	anyName := avro.WithLaxNames(nil) // registries accept names such as my-topic
 	for _, r := range references {
-		if _, err := cache.Parse(r.Text, anyName); err != nil {
+		if _, err := cache.Parse(essential(r.Text), anyName); err != nil {
 			return nil, fmt.Errorf("its reference %.100q: %w", r.Name, err)
 		}
 	}
-	parsed, err := cache.Parse(text, anyName)
+	parsed, err := cache.Parse(essential(text), anyName)
 	if err != nil {
 		return nil, err
 	}
@@ -31,11 +33,74 @@ func Avro(text string, references []Source) (*Schema, error) {
 	if c.err != nil {
 		return nil, c.err
 	}
-	return newSchema(typ, func(to, data []byte, limit int) ([]byte, []byte, error) {
+	s := newSchema(typ, func(to, data []byte, limit int) ([]byte, []byte, error) {
 		d := avroDecoder{to: to, data: data, limit: limit}
 		d.value(root)
 		return d.to, d.data, d.err
-	}), nil
+	})
+	s.fields = avroFields(text)
+	return s, nil
+}
+
+// essential returns a schema without the attributes that decoding doesn't need. Registries accept wrong ones, such as
+// the default null for a string, and the library would refuse the schema.
+func essential(text string) string {
+	var root any
+	if json.Unmarshal([]byte(text), &root) != nil {
+		return text // the library says what is wrong
+	}
+	dropAttributes(root)
+	short, _ := json.Marshal(root) // it came from JSON
+	return string(short)
+}
+
+func dropAttributes(node any) {
+	switch n := node.(type) {
+	case []any:
+		for _, item := range n {
+			dropAttributes(item)
+		}
+	case object:
+		unneeded := []string{"default", "aliases", "order", "doc"}
+		if n["logicalType"] == "decimal" && !isDecimal(n) {
+			unneeded = append(unneeded, "logicalType", "precision", "scale")
+		}
+		for _, key := range unneeded {
+			delete(n, key)
+		}
+		for _, value := range n {
+			dropAttributes(value)
+		}
+	}
+}
+
+// isDecimal reports whether a type has a valid precision and scale.
+func isDecimal(n object) bool {
+	precision, _ := n["precision"].(float64)
+	scale, isNumber := cmp.Or(n["scale"], any(0.0)).(float64)
+	if size, isFixed := n["size"].(float64); isFixed && precision > (8*size-1)*math.Log10(2) {
+		return false
+	}
+	return isNumber && precision > 0 && scale >= 0 && scale <= precision
+}
+
+// avroFields returns the fields of a record's schema; none for another type.
+func avroFields(text string) (fields []field) {
+	var record struct {
+		Fields []struct {
+			Name    string
+			Aliases []string
+			Default json.RawMessage
+		}
+	}
+	json.Unmarshal([]byte(text), &record) //nolint:errcheck // it skips what has another form
+	for _, f := range record.Fields {
+		if string(f.Default) == "null" {
+			f.Default = nil
+		}
+		fields = append(fields, field{name: f.Name, id: f.Name, sources: f.Aliases, fallback: string(f.Default)})
+	}
+	return fields
 }
 
 // avroKind says how a value is encoded, and which text it gets.
@@ -108,8 +173,8 @@ var avroPrimitives = map[string]avroType{
 
 // avroCompiler compiles one schema. After an error, its results are of no use.
 type avroCompiler struct {
+	size
 	named map[string]*avroType // by full name
-	types int                  // see maxTypes
 	err   error
 }
 
@@ -198,7 +263,7 @@ func (t *avroType) setPrimitive(n *avro.SchemaNode) {
 
 // sqlType returns the type of a value inside others. A record within itself is JSON.
 func (c *avroCompiler) sqlType(t *avroType, outer []*avroType) string {
-	if c.types++; c.types > maxTypes {
+	if c.types++; c.tooLarge() {
 		c.err = errTooManyTypes
 	}
 	if t.sql != "" {
@@ -213,10 +278,13 @@ func (c *avroCompiler) sqlType(t *avroType, outer []*avroType) string {
 			continue
 		}
 		if types = append(types, c.sqlType(part, append(outer, t))); t.names != nil {
-			names = append(names, t.names[i])
+			names, c.nameBytes = append(names, t.names[i]), c.nameBytes+len(t.names[i])
 		}
 	}
 	switch {
+	case c.tooLarge():
+		c.err = errTooManyTypes
+		return "JSON"
 	case t.kind == avroArray:
 		return types[0] + "[]"
 	case t.kind == avroMap:

@@ -140,11 +140,10 @@ func (d *avroDecoder) record(t *avroType) {
 	if len(t.parts) == 0 {
 		d.to = append(d.to, '{')
 	}
-	if d.depth++; d.mayGoOn() {
-		for i, field := range t.parts {
-			d.to = append(d.to, t.texts[i]...)
-			d.value(field)
-		}
+	d.depth++
+	for i := 0; i < len(t.parts) && d.mayGoOn(); i++ {
+		d.to = append(d.to, t.texts[i]...)
+		d.value(t.parts[i])
 	}
 	d.depth--
 	d.to = append(d.to, '}')

@@ -21,7 +21,7 @@ func JSON(text string, references []Source) (*Schema, error) {
 		c.documents[r.Name] = []byte(r.Text)
 	}
 	typ := c.typeOf([]byte(text), "", []string{"#"})
-	if c.types > maxTypes {
+	if c.tooLarge() {
 		return nil, errTooManyTypes
 	}
 	return newSchema(typ, func(to, data []byte, _ int) ([]byte, []byte, error) {
@@ -50,10 +50,16 @@ var jsonTypes = map[string]string{
 
 // jsonCompiler finds the type of a JSON Schema.
 type jsonCompiler struct {
+	size
 	documents map[string]json.RawMessage            // by the name in references; "" for the schema itself
 	objects   map[string]map[string]json.RawMessage // those that references pass through, by their own reference
-	types     int                                   // see maxTypes
+	parsed    int                                   // bytes; see maxParsedBytes
 }
+
+// maxParsedBytes limits the time that one schema takes. Each use of a definition parses it again.
+const maxParsedBytes = 128 << 20
+
+func (c *jsonCompiler) tooLarge() bool { return c.size.tooLarge() || c.parsed > maxParsedBytes }
 
 // typeOf returns the type of a schema in a document; JSON if it allows any value. Outer has an entry for each schema
 // around it: the reference that led there, if any.
@@ -71,7 +77,8 @@ func (c *jsonCompiler) typeOf(text json.RawMessage, document string, outer []str
 // alternatives returns the types that a schema allows, other than null.
 func (c *jsonCompiler) alternatives(text json.RawMessage, document string, outer []string) (types []string) {
 	var k jsonKeywords
-	if c.types++; c.types > maxTypes || len(outer) > maxTypeDepth || json.Unmarshal(text, &k) != nil {
+	c.types, c.parsed = c.types+1, c.parsed+len(text)
+	if c.tooLarge() || len(outer) > maxTypeDepth || json.Unmarshal(text, &k) != nil {
 		return []string{"JSON"}
 	}
 	if k.Ref != "" {
@@ -140,8 +147,12 @@ func (c *jsonCompiler) record(properties json.RawMessage, document string, outer
 		var text json.RawMessage
 		key, _ := d.Token() // the caller has parsed the text
 		if name, is := key.(string); is && d.Decode(&text) == nil {
+			c.nameBytes += len(name)
 			names, types = append(names, name), append(types, c.typeOf(text, document, outer))
 		}
+	}
+	if c.tooLarge() {
+		return "JSON"
 	}
 	return structOf(names, types)
 }

@@ -129,7 +129,7 @@ func (f *ProtoFile) Message(name string) (*Schema, error) {
 	}
 	var c protoCompiler
 	typ := c.messageType(all[at], nil)
-	if c.types > maxTypes {
+	if c.tooLarge() {
 		return nil, errTooManyTypes
 	}
 	s := newSchema(typ, func(to, data []byte, limit int) ([]byte, []byte, error) {
@@ -141,8 +141,21 @@ func (f *ProtoFile) Message(name string) (*Schema, error) {
 		d.message(m)
 		return d.to, nil, d.err
 	})
-	s.Name = name
+	s.Name, s.fields = name, protoFields(all[at].Fields())
 	return s, nil
+}
+
+// protoFields returns a message's fields. Those that can't be unset have a default.
+func protoFields(list protoreflect.FieldDescriptors) (fields []field) {
+	for i := range list.Len() {
+		f, value := list.Get(i), protoDecoder{}
+		if !f.HasPresence() && f.Cardinality() != protoreflect.Repeated {
+			value.value(f, f.Default())
+		}
+		number := fmt.Sprint(f.Number())
+		fields = append(fields, field{name: string(f.Name()), id: number, sources: []string{number}, fallback: fmt.Sprintf("%.60s", value.to)})
+	}
+	return fields
 }
 
 // protoScalars has the types of the fields that are no messages.
@@ -185,9 +198,7 @@ func wellKnownAs(m protoreflect.MessageDescriptor) wellKnown {
 }
 
 // protoCompiler finds the type of a message.
-type protoCompiler struct {
-	types int // see maxTypes
-}
+type protoCompiler struct{ size }
 
 // messageType returns the type of a message inside others. A message within itself is JSON.
 func (c *protoCompiler) messageType(m protoreflect.MessageDescriptor, outer []protoreflect.FullName) string {
@@ -200,7 +211,7 @@ func (c *protoCompiler) messageType(m protoreflect.MessageDescriptor, outer []pr
 		return "DECIMAL(21,9)"
 	case kind == wellKnownDecimal: // each value has its own scale
 		return "VARCHAR"
-	case kind == wellKnownJSON, c.types > maxTypes, len(outer) >= maxTypeDepth, slices.Contains(outer, m.FullName()):
+	case kind == wellKnownJSON, c.tooLarge(), len(outer) >= maxTypeDepth, slices.Contains(outer, m.FullName()):
 		return "JSON"
 	}
 	var names, types []string
@@ -212,7 +223,7 @@ func (c *protoCompiler) messageType(m protoreflect.MessageDescriptor, outer []pr
 }
 
 func (c *protoCompiler) fieldType(f protoreflect.FieldDescriptor, outer []protoreflect.FullName) string {
-	c.types++
+	c.types, c.nameBytes = c.types+1, c.nameBytes+len(f.Name())
 	typ := protoScalars[f.Kind()]
 	if f.IsMap() {
 		return "MAP(" + c.fieldType(f.MapKey(), outer) + ", " + c.fieldType(f.MapValue(), outer) + ")"

@@ -34,10 +34,6 @@ func (d *protoDecoder) separate() {
 }
 
 func (d *protoDecoder) message(m protoreflect.Message) {
-	if len(d.to) > d.limit {
-		d.err = ErrTooLong
-		return
-	}
 	if kind := wellKnownAs(m.Descriptor()); kind != ordinary {
 		d.wellKnown(kind, m)
 		return
@@ -87,6 +83,10 @@ func (d *protoDecoder) entries(values protoreflect.FieldDescriptor, m protorefle
 }
 
 func (d *protoDecoder) value(f protoreflect.FieldDescriptor, value protoreflect.Value) {
+	if len(d.to) > d.limit {
+		d.err = ErrTooLong
+		return
+	}
 	switch v := value.Interface().(type) {
 	case bool:
 		d.to = strconv.AppendBool(d.to, v)

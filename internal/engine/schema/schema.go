@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	// maxTypes limits the types in one schema. A named type counts at each use.
-	maxTypes = 20_000
+	// maxTypes limits the types in one schema, and maxNameBytes its fields' names. A named type counts at each use.
+	maxTypes, maxNameBytes = 20_000, 1 << 20
 	// maxTypeDepth is the nesting from which a type is JSON.
 	maxTypeDepth = 32
 	// maxValueDepth limits the nesting of a value whose type is recursive.
@@ -29,11 +29,16 @@ const (
 )
 
 var (
-	errTooManyTypes = errors.New("it has too many fields")
+	errTooManyTypes = errors.New("it has too many fields, or their names are too long")
 	errTooDeep      = errors.New("it is nested too deeply")
 	// ErrTooLong means that the text of a value exceeds the caller's limit.
 	ErrTooLong = errors.New("it is too long as JSON")
 )
+
+// size measures a schema while its type is built. A short schema that uses named types can have a huge type.
+type size struct{ types, nameBytes int }
+
+func (s size) tooLarge() bool { return s.types > maxTypes || s.nameBytes > maxNameBytes }
 
 // Source is the text of a schema, with the name under which another schema refers to it.
 type Source struct{ Name, Text string }
@@ -48,6 +53,7 @@ type Schema struct {
 	Name string
 
 	columns  []*workpb.Column
+	fields   []field // of a record in Avro or Protobuf
 	isRecord bool
 	convert  converter
 }
@@ -67,6 +73,9 @@ func newSchema(typ string, convert converter) *Schema {
 
 // AppendValue appends the JSON text of the value at the start of data, and returns the rest of data.
 func (s *Schema) AppendValue(to, data []byte, maxBytes int) (text, rest []byte, err error) {
+	if len(data) > maxBytes { // Protobuf takes a hundred times its size in memory before it has any text
+		return to, nil, ErrTooLong
+	}
 	limit := len(to) + maxBytes
 	if text, rest, err = s.convert(to, data, limit); err == nil && len(text) > limit {
 		err = ErrTooLong
@@ -87,22 +96,29 @@ func (s *Schema) AppendRecord(to, data []byte, maxBytes int) (text, rest []byte,
 // columns at the end, and widens those with OfSchema. It doesn't change its argument.
 func (s *Schema) Extend(columns []*workpb.Column) (_ []*workpb.Column, changed bool) {
 	columns = slices.Clone(columns)
+	places, declared := map[string]int{}, map[string]bool{} // a declared column takes a field in any case
+	for i, c := range columns {
+		if name := cmp.Or(c.GetMember(), c.GetName()); c.GetOfSchema() {
+			places[name] = i
+		} else {
+			declared[sqlname.Fold(name)] = true
+		}
+	}
+	had := len(columns)
 	for _, own := range s.columns {
-		at := slices.IndexFunc(columns, func(c *workpb.Column) bool {
-			if c.GetOfSchema() {
-				return cmp.Or(c.GetMember(), c.GetName()) == own.Name
+		if at, has := places[own.Name]; has {
+			if wider := unite(columns[at].GetType(), own.Type); wider != columns[at].GetType() {
+				columns[at] = proto.CloneOf(columns[at])
+				columns[at].Type, changed = wider, true
 			}
-			return sqlname.Equal(c.GetName(), own.Name)
-		})
-		if at < 0 {
-			added := &workpb.Column{Name: reader.Distinct(append(format.NamesOf(columns), own.Name))[len(columns)], Type: own.Type, OfSchema: true}
-			if added.Name != own.Name {
-				added.Member = new(own.Name)
-			}
-			columns, changed = append(columns, added), true
-		} else if wider := unite(columns[at].GetType(), own.Type); columns[at].GetOfSchema() && wider != columns[at].GetType() {
-			columns[at] = proto.CloneOf(columns[at])
-			columns[at].Type, changed = wider, true
+		} else if !declared[sqlname.Fold(own.Name)] {
+			places[own.Name] = len(columns)
+			columns, changed = append(columns, &workpb.Column{Name: own.Name, Type: own.Type, OfSchema: true}), true
+		}
+	}
+	for i, name := range reader.Distinct(format.NamesOf(columns))[had:] {
+		if added := columns[had+i]; added.Name != name {
+			added.Name, added.Member = name, new(added.Name)
 		}
 	}
 	return columns, changed

@@ -80,6 +80,16 @@ func TestVersionsOfASchemaShareTheirColumns(t *testing.T) {
 	}
 }
 
+// A stream would stop for a field that its column reads already.
+func TestADeclaredColumnKeepsItsField(t *testing.T) {
+	s := mustAvro(t, recordOf("a", `"int"`, "A", `"int"`))
+	columns, _ := s.Extend(nil)
+	columns[1].Type, columns[1].OfSchema = "BIGINT", false
+	if columns, changed := s.Extend(columns); changed {
+		t.Errorf("got %s", describe(columns))
+	}
+}
+
 // readBack returns a record's text as the reader gives it in the columns of a schema, or why it is bad.
 func readBack(t *testing.T, s *Schema, text []byte) string {
 	columns, _ := s.Extend(nil)
@@ -174,10 +184,10 @@ func TestHostileValues(t *testing.T) {
 	s := mustAvro(t, recordOf("nulls", `{"type": "array", "items": "null"}`, "m", `{"type": "map", "values": ["null", "R", "boolean", "double"]}`,
 		"e", `{"type": "enum", "name": "E", "symbols": ["A"]}`, "d", decimalOfBytes(5, 2), "s", `"string"`))
 	for data, want := range map[string]error{
-		"\xfe\xff\xff\xff\xff\xff\xff\xff\xff\x01":    ErrTooLong,
-		strings.Repeat("\x00\x02\x00\x02", 1_000_000): errTooDeep,
-		"\x00\x00\x00\x00\x02\xff":                    errNotUTF8,
-		"\x00\x00\x00\x00\x01":                        errShort,
+		"\xfe\xff\xff\xff\xff\xff\xff\xff\xff\x01":  ErrTooLong,
+		strings.Repeat("\x00\x02\x00\x02", 100_000): errTooDeep,
+		"\x00\x00\x00\x00\x02\xff":                  errNotUTF8,
+		"\x00\x00\x00\x00\x01":                      errShort,
 	} {
 		if _, _, err := s.AppendRecord(nil, []byte(data), 1<<20); err != want {
 			t.Errorf("%.20q: %v, want %v", data, err, want)
@@ -208,6 +218,60 @@ func TestHostileSchemas(t *testing.T) {
 	}
 	if avroErr != errTooManyTypes || jsonErr != errTooManyTypes || protoErr != errTooManyTypes {
 		t.Errorf("Avro: %v; JSON: %v; Protobuf: %v", avroErr, jsonErr, protoErr)
+	}
+}
+
+// A long name that is used many times would take gigabytes, in a type or in a value.
+func TestLongNames(t *testing.T) {
+	long := strings.Repeat("x", 20_000)
+	uses := func(first, use string) string {
+		for i := range 100 {
+			first += fmt.Sprintf(use, i+1)
+		}
+		return first
+	}
+	inAvro := func(named string) string {
+		return uses(`{"type": "record", "name": "Outer", "fields": [{"name": "a", "type": `+named+"}", `, {"name": "a%d", "type": "R"}`) + "]}"
+	}
+	inProto := func(named string) (*Schema, error) {
+		file, err := Protobuf(t.Context(), uses(`syntax = "proto3"; message Outer {`, "R a%d = %[1]d;")+"}"+named, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return file.Message("Outer")
+	}
+	_, avroErr := Avro(inAvro(recordOf(long, `"int"`)), nil)
+	_, protoErr := inProto("message R { int32 " + long + " = 1; }")
+	_, jsonErr := JSON(uses(`{"R": {"properties": {"`+long+`": {}}}, "properties": {"a": {}`, `, "a%d": {"$ref": "#/R"}`)+"}}", nil)
+	if avroErr != errTooManyTypes || jsonErr != errTooManyTypes || protoErr != errTooManyTypes {
+		t.Errorf("Avro: %v; JSON: %v; Protobuf: %v", avroErr, jsonErr, protoErr)
+	}
+	protoEnums, _ := inProto("enum R { " + long + " = 0; }")
+	avroEnums := mustAvro(t, inAvro(`{"type": "enum", "name": "R", "symbols": ["`+long+`"]}`))
+	for s, data := range map[*Schema][]byte{protoEnums: nil, avroEnums: make([]byte, 101)} {
+		if text, _, err := s.AppendRecord(nil, data, 1000); err != ErrTooLong || len(text) > 2*len(long) {
+			t.Errorf("%d bytes: %v", len(text), err)
+		}
+	}
+}
+
+// Registries accept these schemas, and Java reads their messages.
+func TestWrongAttributesAreIgnored(t *testing.T) {
+	for typ, want := range map[string]string{
+		`"string", "default": null`:                                                           "a VARCHAR",
+		`["null", "int"], "default": "null"`:                                                  "a INTEGER",
+		`"int", "aliases": ["a"], "order": "up"`:                                              "a INTEGER",
+		`{"type": "bytes", "logicalType": "decimal"}`:                                         "a BLOB",
+		decimalOfBytes(2, 5):                                                                  "a BLOB",
+		decimalOfBytes(5, -2):                                                                 "a BLOB",
+		decimalOfBytes(5, 0) + `, "default": 0`:                                               "a DECIMAL(5,0)",
+		`{"type": "enum", "name": "E", "symbols": ["A"], "default": "B"}`:                     "a VARCHAR",
+		`{"type": "fixed", "name": "F", "size": 1, "logicalType": "decimal", "precision": 2}`: "a DECIMAL(2,0)",
+		`{"type": "fixed", "name": "F", "size": 1, "logicalType": "decimal", "precision": 3}`: "a BLOB",
+	} {
+		if got := describe(mustAvro(t, recordOf("a", typ)).columns); got != want {
+			t.Errorf("%s: %s, want %s", typ, got, want)
+		}
 	}
 }
 

@@ -75,6 +75,9 @@ func (r *Reader) fetch(ctx context.Context, s *workpb.Split, envelope []string) 
 			return
 		}
 		defer decoder.Close()
+		if decoder != nil {
+			decoder.Note = r.options.Note
+		}
 		from, to := offsetsOf(s)
 		for messages, err := range kafka.Read(ctx, client, p, from, to) {
 			var got processor.Fetched

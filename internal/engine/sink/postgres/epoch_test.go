@@ -34,7 +34,7 @@ func TestPostgres(t *testing.T) {
 		"arrays": arrays, "nested_values": nestedValues, "end_marker": endMarker, "refused_rows": refusedRows, "wrong_table": wrongTable, "large_marks": largePostgresMarks,
 		"races_of_jobs": racesOfJobs, "refused_commits": refusedCommits, "null_keys": nullKeys, "private_staging": privateStaging, "encoding": otherEncoding,
 		"hostile_names": hostileNames, "conversions": conversions, "spellings": spellings, "restart": restart, "repairs": repairs,
-		"changed_tables": changedTables, "stopped_bookmarks": stoppedBookmarks,
+		"changed_tables": changedTables, "stopped_bookmarks": stoppedBookmarks, "promoted_fields": promotedFields,
 		"null_key_note": nullKeyNote, "new_columns": newColumns,
 		"deletes": deletes, "rows_of_many_sizes": rowsOfManySizes,
 		"wrong_deletes": wrongDeletes, "frozen_keeper": frozenKeeper, "steady_catalog": steadyCatalog, "without_tls": withoutTLS,

@@ -28,9 +28,8 @@ type growth struct {
 // OnSchemas implements sink.Grower.
 func (t *Table) OnSchemas(fields []string, tell func(*pb.Note)) { t.fields, t.tell = fields, tell }
 
-// grow adds the result's new columns to an existing table, and widens the fields of schemas that have become too
-// narrow. If it may not, it leaves new fields of schemas out, and tells the user to add them. It returns the table's
-// columns.
+// grow adds the result's new columns to an existing table, and widens those that a schema may have made too narrow.
+// If it may not, it leaves new fields of schemas out, and tells the user to add them. It returns the table's columns.
 func (t *Table) grow(ctx context.Context, result, existing []column) ([]column, error) {
 	var lacking []column
 	var adds, widens []string
@@ -48,8 +47,10 @@ func (t *Table) grow(ctx context.Context, result, existing []column) ([]column, 
 			if adds = append(adds, c.addition()); isField {
 				lacking = append(lacking, c)
 			}
-		case isField && isNarrower(existing[at].Type, c.Type):
-			widens = append(widens, fmt.Sprintf("ALTER COLUMN %s TYPE %s", quote(existing[at].Name), c.Type))
+		case len(t.fields) > 0: // a query may have renamed the field
+			if wider := widened(existing[at].Type, c.Type); wider != existing[at].Type {
+				widens = append(widens, fmt.Sprintf("ALTER COLUMN %s TYPE %s", quote(existing[at].Name), wider))
+			}
 		}
 	}
 	altered, err := t.alter(ctx, slices.Concat(adds, widens))
@@ -104,13 +105,20 @@ func (t *Table) alter(ctx context.Context, changes []string) (altered bool, _ er
 	return err == nil, err
 }
 
-// isNarrower reports whether a schema's change has made one type the other, which keeps all its values.
-func isNarrower(old, wider string) bool {
+// widened returns a type for a column's numbers and for those of a result; the column's own if it needs no other.
+func widened(column, result string) string {
 	var digits, scale, moreDigits, moreScale int
-	if n, _ := fmt.Sscanf(old+wider, "numeric(%d,%d)numeric(%d,%d)", &digits, &scale, &moreDigits, &moreScale); n == 4 {
-		return old != wider && scale <= moreScale && digits-scale <= moreDigits-moreScale
+	decimals, _ := fmt.Sscanf(column+result, "numeric(%d,%d)numeric(%d,%d)", &digits, &scale, &moreDigits, &moreScale)
+	isDouble := result == "double precision"
+	switch {
+	case decimals == 4 && scale <= moreScale && digits-scale <= moreDigits-moreScale:
+		return result
+	case column == "integer" && result == "bigint", isDouble && (column == "integer" || column == "real"):
+		return result
+	case isInteger(column) && (isDouble || strings.HasPrefix(result, "numeric")): // a double would round a bigint
+		return "numeric"
 	}
-	return old == "integer" && wider == "bigint" || (old == "integer" || old == "real") && wider == "double precision"
+	return column
 }
 
 // taken returns the columns of a result that the table takes. If it takes none, the job is wrong, so all stay.

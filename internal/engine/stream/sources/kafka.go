@@ -156,6 +156,7 @@ func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) 
 	defer r.decoder.Close()
 	if r.decoder != nil && !k.Ends {
 		r.decoder.Waiting = func(o *kafka.Outage) { to.note(o.Error() + "; the stream waits for it") }
+		r.decoder.Note = func(n *pb.Note) { to.note(n.GetText()) }
 	}
 	if k.Of.GetGroup() == "" {
 		return r.run(ctx)

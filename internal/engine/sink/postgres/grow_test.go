@@ -1,0 +1,30 @@
+package postgres
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/sink"
+)
+
+// A schema has promoted a long to a double, and an int to a long that the query renames.
+func promotedFields(t *testing.T, to *Table) {
+	query(t, to, "CREATE TABLE t (amount bigint, order_id integer)")
+	query(t, to, "COMMENT ON TABLE t IS '"+ownComment+"'")
+	query(t, to, "INSERT INTO t VALUES (9007199254740993, 1)")
+	schema := arrow.NewSchema([]arrow.Field{{Name: "amount", Type: arrow.PrimitiveTypes.Float64}, {Name: "order_id", Type: arrow.PrimitiveTypes.Int64}}, nil)
+	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"amount": 1.5, "order_id": 5000000000}]`))
+	check(t, err)
+	results := &sink.Results{}
+	check(t, results.WriteRecords(batch))
+	to.OnSchemas([]string{"amount", "id"}, nil)
+	check(t, to.Commit(t.Context(), results, nil))
+	if got := fmt.Sprint(query(t, to, "SELECT t::text FROM t ORDER BY order_id")); got != "[(9007199254740993,1) (1.5,5000000000)]" {
+		t.Errorf("got %s", got)
+	}
+}

@@ -54,6 +54,10 @@ func TestDeletesNeedTheirOrder(t *testing.T) {
 			t.Errorf("%s: %+v", queries, got)
 		}
 	}
+	upserts := "run --follow --explain --format json - -o 'postgres://me@127.0.0.1:1/db?table=t&key=id' --sql 'FROM input LEFT JOIN (SELECT 1 AS n) ON n = id'"
+	if got := w.run(twoEvents, w.words(upserts)...); !strings.Contains(got.stdout+got.stderr, noteText(note.JoinReorders, "stage", "1")) {
+		t.Errorf("upserts: %+v", got)
+	}
 }
 
 func TestRunningTotalsSaySo(t *testing.T) {
@@ -137,3 +141,5 @@ func TestFiltersOfChangingGroupsAreTold(t *testing.T) {
 		}
 	}
 }
+
+func noteText(kind *note.Kind, values ...string) string { return kind.New(values...).GetText() }

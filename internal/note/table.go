@@ -334,6 +334,9 @@ var (
 	LargeBroadcast = row("large_broadcast", Warning,
 		"each batch reads all of $name, which may not fit in memory; a join by = divides it")
 	UnusedTable       = row("unused_table", Warning, "no stage reads the table $name: name it in a query, or leave it out")
+	JoinReorders = row("join_reorders", Warning,
+		"stage $stage joins, which can change the order of the rows, so an older row of a key may replace a newer one in the table: "+
+			"if keys repeat, read batch in place of input, and sort it, as in FROM batch JOIN … ORDER BY kafka_offset")
 	UnboundedDistinct = row("unbounded_distinct", Warning,
 		"in this stream, DISTINCT remembers every key, in about 40 bytes each: to forget old keys, name the records' time and a "+
 			"limit, as in ORDER BY ts with --late 1h")

@@ -6,6 +6,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/planner/derive"
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/jobspec"
+	"github.com/millrace/millrace/internal/note"
 	workpb "github.com/millrace/millrace/internal/workv1"
 )
 
@@ -40,9 +41,16 @@ func (b *builder) trackOrder(query derive.Traits) {
 }
 
 // checkDeletes refuses deletes that may overtake other changes of their keys. A LEFT JOIN, for one, gives the records
-// without a partner last, and most deletes have none.
+// without a partner last, and most deletes have none. A stream's upserts get only a warning, since keys may be unique.
 func (b *builder) checkDeletes() error {
-	if to := b.spec.GetSink().GetPostgres(); to == nil || b.joinedIn == "" || jobspec.ResolvePostgres(to).GetDelete() == "" {
+	to := b.spec.GetSink().GetPostgres()
+	if to == nil || b.joinedIn == "" {
+		return nil
+	}
+	if to = jobspec.ResolvePostgres(to); to.GetDelete() == "" {
+		if len(to.GetKey()) > 0 && b.spec.GetFollow() != nil && b.groups == nil {
+			b.addNote(note.JoinReorders.New("stage", b.joinedIn))
+		}
 		return nil
 	}
 	return processor.Fatal("stage %s: a join or a subquery can put a delete before or after other changes of its key: "+

@@ -140,5 +140,3 @@ func TestJobControl(t *testing.T) {
 	k.press("$MR run -q --shell --command 'sleep 1000 & echo {}' ::: a\n", noteText(note.ChildAwaited, "input", "a", "child", "sleep"))
 	k.press("\x03", "[130]")
 }
-
-func noteText(kind *note.Kind, values ...string) string { return kind.New(values...).GetText() }

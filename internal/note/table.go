@@ -333,7 +333,7 @@ var (
 	PlanDetail     = row("plan_detail", Remark, "$detail")
 	LargeBroadcast = row("large_broadcast", Warning,
 		"each batch reads all of $name, which may not fit in memory; a join by = divides it")
-	UnusedTable       = row("unused_table", Warning, "no stage reads the table $name: name it in a query, or leave it out")
+	UnusedTable  = row("unused_table", Warning, "no stage reads the table $name: name it in a query, or leave it out")
 	JoinReorders = row("join_reorders", Warning,
 		"stage $stage joins, which can change the order of the rows, so an older row of a key may replace a newer one in the table: "+
 			"if keys repeat, read batch in place of input, and sort it, as in FROM batch JOIN … ORDER BY kafka_offset")

@@ -128,7 +128,7 @@ func (c *Slots) Learn(s Sample) {
 	}
 	needed := c.needed(s)
 	if c.roughlyMeasured() {
-		c.judge(!s.Behind || float64(s.Backlog) < c.rate*shortBacklog.Seconds())
+		c.judge(c.keepsUp(s))
 		c.grow(needed, s)
 	}
 	c.leap(needed, s)
@@ -184,6 +184,14 @@ func (c *Slots) speed(slots int, w Work) float64 {
 		return float64(w.Bytes) / w.Elapsed.Seconds()
 	}
 	return float64(w.Bytes) * float64(slots) / max(w.Steps.Seconds(), 1e-9)
+}
+
+// keepsUp reports whether the stream is as fast as its input. A short backlog alone doesn't show that, because
+// every backlog begins short.
+func (c *Slots) keepsUp(s Sample) bool {
+	isShort := float64(s.Backlog) < c.rate*shortBacklog.Seconds()
+	carried := float64(c.measured.Bytes) / c.measured.Elapsed.Seconds()
+	return !s.Behind || isShort && carried*leastGain >= c.rate
 }
 
 // judge ends the trial once its gain is known.

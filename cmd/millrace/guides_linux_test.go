@@ -17,8 +17,8 @@ import (
 
 const guides = "../../docs/guides/"
 
-// poolGuides need a cluster manager, and have tests of their own.
-var poolGuides = []string{"ssh.md", "slurm.md"}
+// serverGuides need a cluster manager or a broker, and have tests of their own.
+var serverGuides = []string{"ssh.md", "slurm.md", "kafka.md"}
 
 // guideStep is a command of a guide, with the machine in its prompt and its output.
 type guideStep struct{ machine, command, output string }
@@ -121,7 +121,7 @@ func TestGuidesAsWritten(t *testing.T) {
 	}
 	for _, path := range paths {
 		name := filepath.Base(path)
-		if slices.Contains(slices.Concat(networkGuides...), name) || slices.Contains(poolGuides, name) {
+		if slices.Contains(slices.Concat(networkGuides...), name) || slices.Contains(serverGuides, name) {
 			continue
 		}
 		t.Run(name, func(t *testing.T) {

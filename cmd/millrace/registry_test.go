@@ -236,7 +236,8 @@ func growingExecutors(w *registryWorld) {
 	next, processes := 0, map[string]bool{}
 	gives := func(to int, coupon string) {
 		c.eventually("the results have come", func() bool {
-			for _, m := range results.PollFetches(nil).Records() { //nolint:staticcheck // nil doesn't wait
+			//lint:ignore SA1012 With nil, the call doesn't wait.
+			for _, m := range results.PollFetches(nil).Records() {
 				var got struct {
 					ID              int
 					Coupon, Process string

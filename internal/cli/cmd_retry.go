@@ -178,8 +178,9 @@ func (a *app) nothingToRetry(job *pb.Job) error {
 
 // retryRun retries a job of `millrace run`.
 func (a *app) retryRun(ctx context.Context, found *record.Record, o *retryOptions) error {
+	isDone := found.GetComplete() && !found.GetJob().GetFollows()
 	switch {
-	case o.takesNewest && (found.GetComplete() && !found.GetJob().GetFollows() || isLive(found.GetJob())):
+	case o.takesNewest && (isDone || isLive(found.GetJob())):
 		return a.nothingToRetry(found.GetJob())
 	case o.noWait:
 		return usage("job %s runs in this command's own process: leave out --no-wait", o.request.Id)

@@ -361,7 +361,8 @@ func (r *reporter) withStatus(err error) error {
 // statistics record it as the job's error.
 func (r *reporter) writeFiles(jobErr error) error {
 	ranJob := r.followedToEnd() && !r.summary.GetJob().GetBookmark().GetNothingNew()
-	if r.deadLetters != nil && ranJob && r.lettersErr == nil && (r.deadLetters.created || !r.first.GetFollows()) {
+	replacesLetters := r.deadLetters != nil && (r.deadLetters.created || !r.first.GetFollows()) // a stream adds to them
+	if replacesLetters && ranJob && r.lettersErr == nil {
 		r.lettersErr = r.deadLetters.discardOld() // empty the file if the job had no dead letters
 	}
 	if r.lettersErr != nil {

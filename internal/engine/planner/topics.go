@@ -253,7 +253,8 @@ func (p *planner) describeMessages(ctx context.Context, sample *topicSample) err
 
 // explainEmptyTopics adds the likely cause to the refusal of a job whose topics have no records.
 func (p *planner) explainEmptyTopics(err error) error {
-	if !p.topics || len(p.messages) > 0 || p.hasRegistry() && len(p.plan.Columns) > 0 {
+	hasSchema := p.hasRegistry() && len(p.plan.GetColumns()) > 0
+	if !p.topics || len(p.messages) > 0 || hasSchema {
 		return err
 	}
 	return reword(err, func(message string) string {

@@ -66,8 +66,8 @@ func (l *lease) stops(now time.Time) bool {
 		return false
 	}
 	l.stopAt = cmp.Or(l.stopAt, now.Add(haltGrace))
-	q := l.crew.queue
-	return q.Len() == 0 || q.Ready() == 0 && (l.notice.status != "" || !now.Before(l.stopAt))
+	q, waitsInVain := l.crew.queue, l.notice.status != "" || !now.Before(l.stopAt) // in an outage, or after the grace
+	return q.Len() == 0 || q.Ready() == 0 && waitsInVain
 }
 
 // halted reports whether the job is to stop.

@@ -1,0 +1,130 @@
+// Package lake describes the tables of a data lake, whose log says which Parquet files, and which of their
+// rows, belong to the table. Its subpackages delta and iceberg read and write such logs. They read no data
+// file: package source does that, and package sink/table writes them.
+package lake
+
+import (
+	"context"
+	"iter"
+	"time"
+)
+
+// Table is a Delta or an Iceberg table. Its methods refuse by name whatever they don't support.
+type Table interface {
+	// Snapshot returns one version of the table, without reading its list of files.
+	// If there is no table, the error matches fs.ErrNotExist.
+	Snapshot(ctx context.Context, at At) (*Snapshot, error)
+	// Files yields a snapshot's data files. The order is the same at each call.
+	Files(ctx context.Context, s *Snapshot) iter.Seq2[*File, error]
+	// Appended yields the files of the rows that were appended after a version, up to a snapshot.
+	// A compaction adds none. It fails if rows were updated or deleted, or if a version between is gone.
+	Appended(ctx context.Context, after int64, s *Snapshot) iter.Seq2[*File, error]
+}
+
+// At chooses a snapshot. The zero value is the current one.
+type At struct {
+	Version *int64    // Delta's version, or Iceberg's snapshot ID
+	Time    time.Time // the last snapshot that was committed at or before this time
+}
+
+// Snapshot is one version of a table.
+type Snapshot struct {
+	ID      string // the table's unique ID, which changes if the table is dropped and created again
+	Folder  string // the absolute path or URL below which all of its files lie
+	Version int64  // Delta's version, or Iceberg's snapshot ID; -1 for an Iceberg table without snapshots
+	Time    time.Time
+	Columns []Field
+	// PartitionBy names the columns whose value is the same in all rows of a newly written file.
+	PartitionBy []string
+}
+
+// Field is a column, a member of a struct, the element of a list, or the key or value of a map.
+type Field struct {
+	Name string
+	// Type is a DuckDB type. For a nested field it is STRUCT, LIST or MAP, and Children has the rest.
+	Type     string
+	Children []Field
+	Required bool
+	// ID is the Parquet field ID. It is 0 if files are matched by name alone.
+	ID int32
+	// Stored lists the names that the field may have in a file without field IDs. Default: Name.
+	Stored []string
+}
+
+// File is a Parquet file of a table.
+type File struct {
+	Path string // absolute, and below the snapshot's folder
+	Size int64  // in bytes
+	Rows int64  // including deleted rows; -1 if unknown
+	// Values has the columns whose value comes from the log, by their names in the snapshot. Each is text
+	// that DuckDB casts to the column's type, or nil for NULL.
+	Values map[string]*string
+	// Bounds has the statistics of top-level columns, by their names in the snapshot.
+	Bounds  map[string]Bounds
+	Deletes []Deletes
+}
+
+// Bounds encloses the values of a column in a file. It may be wider than the values, never narrower.
+type Bounds struct {
+	Min, Max *string // text that DuckDB casts to the column's type; nil if unknown
+	Nulls    int64   // -1 if unknown
+}
+
+// Deletes says where the numbers of a file's deleted rows are stored. Rows count from 0.
+type Deletes struct {
+	Kind           DeletesKind
+	Path           string // absolute, and below the snapshot's folder; empty if Inline is set
+	Offset, Length int64  // the bytes of a deletion vector in that file
+	Inline         []byte
+	// Of is the data file's path as a file of positional deletes spells it.
+	Of string
+	// Count is the number of deleted rows of this data file; -1 if unknown.
+	Count int64
+}
+
+// DeletesKind is the encoding of deleted rows.
+type DeletesKind int
+
+// The encodings of deleted rows.
+const (
+	DeltaVector      DeletesKind = iota + 1 // a deletion vector of Delta
+	IcebergVector                           // a deletion vector in a Puffin file
+	IcebergPositions                        // a Parquet file with the columns file_path and pos
+)
+
+// Committer is a table that jobs can write to.
+type Committer interface {
+	Table
+	// CheckWritable refuses a snapshot with a feature that a commit would have to keep or enforce, and can't.
+	CheckWritable(s *Snapshot) error
+	// Committed returns the last epoch that a writer has committed, or -1.
+	Committed(ctx context.Context, writer string) (int64, error)
+	// Commit makes a change exactly once, also beside other writers: it does nothing if the writer has
+	// committed this epoch or a later one. It creates the table if Change.Base is nil and there is none.
+	Commit(ctx context.Context, c *Change) error
+}
+
+// Change is one commit.
+type Change struct {
+	Writer string // the job or the bookmark
+	Epoch  int64  // increases with each commit of the writer
+	// Base is the snapshot that the files were written for. The commit fails if the table's columns or
+	// partitioning have changed since, or if it removes files and another writer has changed their partitions.
+	Base *Snapshot
+	// Columns and PartitionBy describe a table that the commit creates.
+	Columns     []Field
+	PartitionBy []string
+	Add, Remove []*File
+	// Replaces says which partitions the commit claims, in addition to those of Remove.
+	Replaces Replaces
+}
+
+// Replaces is the part of a table that a commit replaces.
+type Replaces int
+
+// The parts that a commit can replace.
+const (
+	ReplacesNothing    Replaces = iota
+	ReplacesPartitions          // the partitions of the added files
+	ReplacesAll
+)

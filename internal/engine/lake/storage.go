@@ -1,0 +1,38 @@
+package lake
+
+import (
+	"context"
+	"io"
+	"iter"
+	"time"
+)
+
+// Storage holds the files of tables, on a file system or in a bucket. Paths are absolute paths or URLs.
+// It is safe for concurrent use.
+type Storage interface {
+	// List yields, in any order, the files directly in a folder whose names sort after `after`.
+	// A folder that doesn't exist has none.
+	List(ctx context.Context, folder, after string) iter.Seq2[Entry, error]
+	// Open opens a file. If there is none, the error matches fs.ErrNotExist.
+	Open(ctx context.Context, path string) (Opened, error)
+	// Create writes a file, which appears whole or not at all, and survives a crash.
+	// If the path is taken, the error matches fs.ErrExist.
+	Create(ctx context.Context, path string, content []byte) error
+	// Replace is Create for a path that may be taken.
+	Replace(ctx context.Context, path string, content []byte) error
+}
+
+// Entry is a file in a folder.
+type Entry struct {
+	Name     string
+	Size     int64 // in bytes
+	Modified time.Time
+}
+
+// Opened is an open file.
+type Opened interface {
+	io.ReaderAt
+	io.Closer
+	// Size returns the number of bytes.
+	Size() int64
+}

@@ -75,13 +75,22 @@ func (r *Roots) make(path string, direct func(string, os.FileMode) error, below 
 
 // Rename renames a file or folder within one root, and replaces an existing target.
 func (r *Roots) Rename(from, to string) error {
+	return r.name("rename", from, to, os.Rename, (*os.Root).Rename)
+}
+
+// Link gives a file a second name within one root. If the name is taken, the error matches fs.ErrExist.
+func (r *Roots) Link(from, to string) error {
+	return r.name("link", from, to, os.Link, (*os.Root).Link)
+}
+
+func (r *Roots) name(verb, from, to string, direct func(string, string) error, below func(*os.Root, string, string) error) error {
 	for _, path := range []string{from, to} {
 		if err := r.checkLocal(path); err != nil {
 			return err
 		}
 	}
 	if r.Plain() {
-		return os.Rename(from, to)
+		return direct(from, to)
 	}
 	old, err := findEntry(from, r.findWritable)
 	if err != nil {
@@ -92,9 +101,9 @@ func (r *Roots) Rename(from, to string) error {
 		return err
 	}
 	if old.folder != now.folder {
-		return fmt.Errorf("rename %s to %s: they lie in different folders of this worker", from, to)
+		return fmt.Errorf("%s %s to %s: they lie in different folders of this worker", verb, from, to)
 	}
-	return named(old.dir.Rename(old.rel, now.rel), from)
+	return named(below(old.dir, old.rel, now.rel), from)
 }
 
 // Remove removes a file, a link or an empty folder.

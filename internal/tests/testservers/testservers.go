@@ -1,5 +1,5 @@
-// Package testservers starts real Kafka and PostgreSQL servers on loopback, for tests and benchmarks. They
-// can be killed and restarted.
+// Package testservers starts real Kafka, PostgreSQL and Iceberg servers on loopback, for tests and benchmarks.
+// They can be killed and restarted.
 package testservers
 
 import (
@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/internal/tests/storetest"
 )
 
-// ErrMissing means that a server's program is not installed. scripts/servers installs Kafka.
+// ErrMissing means that a server's program is not installed. scripts/servers installs Kafka and Iceberg.
 var ErrMissing = errors.New("it is not installed")
 
 // Server is a running process with a folder of its own.

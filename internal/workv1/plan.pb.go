@@ -626,6 +626,8 @@ type Plan struct {
 	DryOutput *millracev1.FileSink `protobuf:"bytes,201,opt,name=dry_output,json=dryOutput,proto3" json:"dry_output,omitempty"`
 	// The Parquet files differ in their columns or types. Each is converted to `columns`.
 	Mixed bool `protobuf:"varint,13,opt,name=mixed,proto3" json:"mixed,omitempty"`
+	// Set if the fragments are the Parquet files of a Delta or Iceberg table.
+	LakeSchema *LakeSchema `protobuf:"bytes,500,opt,name=lake_schema,json=lakeSchema,proto3" json:"lake_schema,omitempty"`
 	// The encoding of the files' text, as the job names it.
 	Encoding string `protobuf:"bytes,15,opt,name=encoding,proto3" json:"encoding,omitempty"`
 	// The columns with guessed types that the job's queries only copy to the result. A
@@ -809,6 +811,13 @@ func (x *Plan) GetMixed() bool {
 		return x.Mixed
 	}
 	return false
+}
+
+func (x *Plan) GetLakeSchema() *LakeSchema {
+	if x != nil {
+		return x.LakeSchema
+	}
+	return nil
 }
 
 func (x *Plan) GetEncoding() string {
@@ -1375,7 +1384,10 @@ type Fragment struct {
 	Section *Section `protobuf:"bytes,130,opt,name=section,proto3" json:"section,omitempty"`
 	// Planning has not opened this object, and assumes that it is written like the sampled ones. Its
 	// reader checks that.
-	Assumed       bool `protobuf:"varint,50,opt,name=assumed,proto3" json:"assumed,omitempty"`
+	Assumed bool `protobuf:"varint,50,opt,name=assumed,proto3" json:"assumed,omitempty"`
+	// Set for a file of a Delta or Iceberg table. Its positions and `records` count only the rows that
+	// are not deleted. Such a file never changes, so it has no time and no version.
+	Lake          *LakeFile `protobuf:"bytes,500,opt,name=lake,proto3" json:"lake,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1522,6 +1534,369 @@ func (x *Fragment) GetAssumed() bool {
 	return false
 }
 
+func (x *Fragment) GetLake() *LakeFile {
+	if x != nil {
+		return x.Lake
+	}
+	return nil
+}
+
+// LakeSchema says how the columns of a Delta or Iceberg table are found in its files.
+type LakeSchema struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The table's unique ID.
+	TableId string `protobuf:"bytes,1,opt,name=table_id,json=tableId,proto3" json:"table_id,omitempty"`
+	// One field for each of Plan.columns.
+	Fields        []*LakeField `protobuf:"bytes,2,rep,name=fields,proto3" json:"fields,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LakeSchema) Reset() {
+	*x = LakeSchema{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LakeSchema) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LakeSchema) ProtoMessage() {}
+
+func (x *LakeSchema) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LakeSchema.ProtoReflect.Descriptor instead.
+func (*LakeSchema) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *LakeSchema) GetTableId() string {
+	if x != nil {
+		return x.TableId
+	}
+	return ""
+}
+
+func (x *LakeSchema) GetFields() []*LakeField {
+	if x != nil {
+		return x.Fields
+	}
+	return nil
+}
+
+// LakeField is a column, a member of a struct, the element of a list, or the key or value of a map.
+type LakeField struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name in the table.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The DuckDB type, or STRUCT, LIST or MAP.
+	Type string `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
+	// The parts of a nested type.
+	Children []*LakeField `protobuf:"bytes,3,rep,name=children,proto3" json:"children,omitempty"`
+	// The Parquet field ID; 0 if files are matched by name alone.
+	Id int32 `protobuf:"varint,4,opt,name=id,proto3" json:"id,omitempty"`
+	// The names that the field may have in a file without field IDs. Default: `name`.
+	Stored        []string `protobuf:"bytes,5,rep,name=stored,proto3" json:"stored,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LakeField) Reset() {
+	*x = LakeField{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LakeField) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LakeField) ProtoMessage() {}
+
+func (x *LakeField) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LakeField.ProtoReflect.Descriptor instead.
+func (*LakeField) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *LakeField) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *LakeField) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *LakeField) GetChildren() []*LakeField {
+	if x != nil {
+		return x.Children
+	}
+	return nil
+}
+
+func (x *LakeField) GetId() int32 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *LakeField) GetStored() []string {
+	if x != nil {
+		return x.Stored
+	}
+	return nil
+}
+
+// LakeFile is what a table's log says about one of its files.
+type LakeFile struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of rows, including deleted ones.
+	Rows int64 `protobuf:"varint,1,opt,name=rows,proto3" json:"rows,omitempty"`
+	// The columns whose value comes from the log.
+	Values []*LakeValue `protobuf:"bytes,2,rep,name=values,proto3" json:"values,omitempty"`
+	// The places that list the deleted rows.
+	Deletes       []*LakeDeletes `protobuf:"bytes,3,rep,name=deletes,proto3" json:"deletes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LakeFile) Reset() {
+	*x = LakeFile{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LakeFile) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LakeFile) ProtoMessage() {}
+
+func (x *LakeFile) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LakeFile.ProtoReflect.Descriptor instead.
+func (*LakeFile) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *LakeFile) GetRows() int64 {
+	if x != nil {
+		return x.Rows
+	}
+	return 0
+}
+
+func (x *LakeFile) GetValues() []*LakeValue {
+	if x != nil {
+		return x.Values
+	}
+	return nil
+}
+
+func (x *LakeFile) GetDeletes() []*LakeDeletes {
+	if x != nil {
+		return x.Deletes
+	}
+	return nil
+}
+
+// LakeValue is the value of a column in all rows of a file.
+type LakeValue struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The column's index in Plan.columns.
+	Column uint32 `protobuf:"varint,1,opt,name=column,proto3" json:"column,omitempty"`
+	// Text that DuckDB casts to the column's type; absent for NULL.
+	Text          *string `protobuf:"bytes,2,opt,name=text,proto3,oneof" json:"text,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LakeValue) Reset() {
+	*x = LakeValue{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LakeValue) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LakeValue) ProtoMessage() {}
+
+func (x *LakeValue) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LakeValue.ProtoReflect.Descriptor instead.
+func (*LakeValue) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *LakeValue) GetColumn() uint32 {
+	if x != nil {
+		return x.Column
+	}
+	return 0
+}
+
+func (x *LakeValue) GetText() string {
+	if x != nil && x.Text != nil {
+		return *x.Text
+	}
+	return ""
+}
+
+// LakeDeletes says where the numbers of deleted rows are stored. See Deletes in the Go package lake.
+type LakeDeletes struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The encoding, a lake.DeletesKind.
+	Kind int32 `protobuf:"varint,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The file's absolute path or URL; empty if `inline` is set.
+	Path string `protobuf:"bytes,2,opt,name=path,proto3" json:"path,omitempty"`
+	// The first byte of a deletion vector in that file.
+	Offset int64 `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
+	// The vector's length in bytes.
+	Length int64 `protobuf:"varint,4,opt,name=length,proto3" json:"length,omitempty"`
+	// A small deletion vector that the log itself holds.
+	Inline []byte `protobuf:"bytes,5,opt,name=inline,proto3" json:"inline,omitempty"`
+	// The data file's path as a file of positional deletes spells it.
+	Of string `protobuf:"bytes,6,opt,name=of,proto3" json:"of,omitempty"`
+	// The number of deleted rows; -1 if unknown.
+	Count         int64 `protobuf:"varint,7,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LakeDeletes) Reset() {
+	*x = LakeDeletes{}
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LakeDeletes) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LakeDeletes) ProtoMessage() {}
+
+func (x *LakeDeletes) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LakeDeletes.ProtoReflect.Descriptor instead.
+func (*LakeDeletes) Descriptor() ([]byte, []int) {
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *LakeDeletes) GetKind() int32 {
+	if x != nil {
+		return x.Kind
+	}
+	return 0
+}
+
+func (x *LakeDeletes) GetPath() string {
+	if x != nil {
+		return x.Path
+	}
+	return ""
+}
+
+func (x *LakeDeletes) GetOffset() int64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *LakeDeletes) GetLength() int64 {
+	if x != nil {
+		return x.Length
+	}
+	return 0
+}
+
+func (x *LakeDeletes) GetInline() []byte {
+	if x != nil {
+		return x.Inline
+	}
+	return nil
+}
+
+func (x *LakeDeletes) GetOf() string {
+	if x != nil {
+		return x.Of
+	}
+	return ""
+}
+
+func (x *LakeDeletes) GetCount() int64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
 // Partition is a range of offsets in a partition of a topic. An offset need not have a message.
 type Partition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1543,7 +1918,7 @@ type Partition struct {
 
 func (x *Partition) Reset() {
 	*x = Partition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1555,7 +1930,7 @@ func (x *Partition) String() string {
 func (*Partition) ProtoMessage() {}
 
 func (x *Partition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1568,7 +1943,7 @@ func (x *Partition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Partition.ProtoReflect.Descriptor instead.
 func (*Partition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{7}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Partition) GetTopic() string {
@@ -1674,7 +2049,7 @@ type StagePlan struct {
 
 func (x *StagePlan) Reset() {
 	*x = StagePlan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1686,7 +2061,7 @@ func (x *StagePlan) String() string {
 func (*StagePlan) ProtoMessage() {}
 
 func (x *StagePlan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1699,7 +2074,7 @@ func (x *StagePlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StagePlan.ProtoReflect.Descriptor instead.
 func (*StagePlan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{8}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StagePlan) GetName() string {
@@ -1864,7 +2239,7 @@ type ListedTable struct {
 
 func (x *ListedTable) Reset() {
 	*x = ListedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1876,7 +2251,7 @@ func (x *ListedTable) String() string {
 func (*ListedTable) ProtoMessage() {}
 
 func (x *ListedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1889,7 +2264,7 @@ func (x *ListedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedTable.ProtoReflect.Descriptor instead.
 func (*ListedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{9}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListedTable) GetTable() *Table {
@@ -1936,7 +2311,7 @@ type Calls struct {
 
 func (x *Calls) Reset() {
 	*x = Calls{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1948,7 +2323,7 @@ func (x *Calls) String() string {
 func (*Calls) ProtoMessage() {}
 
 func (x *Calls) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1961,7 +2336,7 @@ func (x *Calls) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Calls.ProtoReflect.Descriptor instead.
 func (*Calls) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{10}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Calls) GetStep() uint32 {
@@ -2021,7 +2396,7 @@ type Runs struct {
 
 func (x *Runs) Reset() {
 	*x = Runs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2033,7 +2408,7 @@ func (x *Runs) String() string {
 func (*Runs) ProtoMessage() {}
 
 func (x *Runs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2046,7 +2421,7 @@ func (x *Runs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Runs.ProtoReflect.Descriptor instead.
 func (*Runs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Runs) GetOfItems() bool {
@@ -2085,7 +2460,7 @@ type Scan struct {
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2097,7 +2472,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2110,7 +2485,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Scan) GetFirst() uint32 {
@@ -2155,7 +2530,7 @@ type Read struct {
 
 func (x *Read) Reset() {
 	*x = Read{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2167,7 +2542,7 @@ func (x *Read) String() string {
 func (*Read) ProtoMessage() {}
 
 func (x *Read) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2180,7 +2555,7 @@ func (x *Read) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Read.ProtoReflect.Descriptor instead.
 func (*Read) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Read) GetStages() []uint32 {
@@ -2244,7 +2619,7 @@ type Cut struct {
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2256,7 +2631,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2269,7 +2644,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Cut) GetRule() CutRule {
@@ -2359,7 +2734,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2371,7 +2746,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2384,7 +2759,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Step) GetProcessor() isStep_Processor {
@@ -2676,7 +3051,7 @@ type GroupStep struct {
 
 func (x *GroupStep) Reset() {
 	*x = GroupStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2688,7 +3063,7 @@ func (x *GroupStep) String() string {
 func (*GroupStep) ProtoMessage() {}
 
 func (x *GroupStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2701,7 +3076,7 @@ func (x *GroupStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupStep.ProtoReflect.Descriptor instead.
 func (*GroupStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 // BlankStep replaces the values of some columns by NULL, because no later query uses them.
@@ -2717,7 +3092,7 @@ type BlankStep struct {
 
 func (x *BlankStep) Reset() {
 	*x = BlankStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2729,7 +3104,7 @@ func (x *BlankStep) String() string {
 func (*BlankStep) ProtoMessage() {}
 
 func (x *BlankStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2742,7 +3117,7 @@ func (x *BlankStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlankStep.ProtoReflect.Descriptor instead.
 func (*BlankStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *BlankStep) GetNames() []string {
@@ -2770,7 +3145,7 @@ type SaveStep struct {
 
 func (x *SaveStep) Reset() {
 	*x = SaveStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2782,7 +3157,7 @@ func (x *SaveStep) String() string {
 func (*SaveStep) ProtoMessage() {}
 
 func (x *SaveStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2795,7 +3170,7 @@ func (x *SaveStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveStep.ProtoReflect.Descriptor instead.
 func (*SaveStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SaveStep) GetPart() string {
@@ -2818,7 +3193,7 @@ type SavedTable struct {
 
 func (x *SavedTable) Reset() {
 	*x = SavedTable{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2830,7 +3205,7 @@ func (x *SavedTable) String() string {
 func (*SavedTable) ProtoMessage() {}
 
 func (x *SavedTable) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2843,7 +3218,7 @@ func (x *SavedTable) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedTable.ProtoReflect.Descriptor instead.
 func (*SavedTable) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SavedTable) GetName() string {
@@ -2875,7 +3250,7 @@ type Needs struct {
 
 func (x *Needs) Reset() {
 	*x = Needs{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2887,7 +3262,7 @@ func (x *Needs) String() string {
 func (*Needs) ProtoMessage() {}
 
 func (x *Needs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2900,7 +3275,7 @@ func (x *Needs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Needs.ProtoReflect.Descriptor instead.
 func (*Needs) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Needs) GetCpus() uint32 {
@@ -2945,7 +3320,7 @@ type ReplanStep struct {
 
 func (x *ReplanStep) Reset() {
 	*x = ReplanStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2957,7 +3332,7 @@ func (x *ReplanStep) String() string {
 func (*ReplanStep) ProtoMessage() {}
 
 func (x *ReplanStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2970,7 +3345,7 @@ func (x *ReplanStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
 func (*ReplanStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ReplanStep) GetStage() uint32 {
@@ -3040,7 +3415,7 @@ type RepeatStep struct {
 
 func (x *RepeatStep) Reset() {
 	*x = RepeatStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3052,7 +3427,7 @@ func (x *RepeatStep) String() string {
 func (*RepeatStep) ProtoMessage() {}
 
 func (x *RepeatStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3065,7 +3440,7 @@ func (x *RepeatStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
 func (*RepeatStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RepeatStep) GetFirst() uint32 {
@@ -3156,7 +3531,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3168,7 +3543,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3181,7 +3556,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -3288,7 +3663,7 @@ type TimeProbe struct {
 
 func (x *TimeProbe) Reset() {
 	*x = TimeProbe{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3300,7 +3675,7 @@ func (x *TimeProbe) String() string {
 func (*TimeProbe) ProtoMessage() {}
 
 func (x *TimeProbe) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3313,7 +3688,7 @@ func (x *TimeProbe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeProbe.ProtoReflect.Descriptor instead.
 func (*TimeProbe) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *TimeProbe) GetAfter() uint32 {
@@ -3342,7 +3717,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3354,7 +3729,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3367,7 +3742,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Distinct) GetRows() []*Step {
@@ -3394,7 +3769,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3406,7 +3781,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[26]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3419,7 +3794,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{26}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Window) GetStart() string {
@@ -3462,7 +3837,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3474,7 +3849,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[27]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3487,7 +3862,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{27}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -3517,7 +3892,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3529,7 +3904,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[28]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3542,7 +3917,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{28}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -3595,7 +3970,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3607,7 +3982,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[29]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3620,7 +3995,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{29}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -3697,7 +4072,7 @@ type BookmarkDraft struct {
 
 func (x *BookmarkDraft) Reset() {
 	*x = BookmarkDraft{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3709,7 +4084,7 @@ func (x *BookmarkDraft) String() string {
 func (*BookmarkDraft) ProtoMessage() {}
 
 func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[30]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3722,7 +4097,7 @@ func (x *BookmarkDraft) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkDraft.ProtoReflect.Descriptor instead.
 func (*BookmarkDraft) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{30}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *BookmarkDraft) GetMarker() *BookmarkMarker {
@@ -3897,7 +4272,7 @@ type BookmarkMarker struct {
 
 func (x *BookmarkMarker) Reset() {
 	*x = BookmarkMarker{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3909,7 +4284,7 @@ func (x *BookmarkMarker) String() string {
 func (*BookmarkMarker) ProtoMessage() {}
 
 func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[31]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3922,7 +4297,7 @@ func (x *BookmarkMarker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkMarker.ProtoReflect.Descriptor instead.
 func (*BookmarkMarker) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{31}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *BookmarkMarker) GetId() string {
@@ -3968,7 +4343,7 @@ type BookmarkChange struct {
 
 func (x *BookmarkChange) Reset() {
 	*x = BookmarkChange{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3980,7 +4355,7 @@ func (x *BookmarkChange) String() string {
 func (*BookmarkChange) ProtoMessage() {}
 
 func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[32]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3993,7 +4368,7 @@ func (x *BookmarkChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkChange.ProtoReflect.Descriptor instead.
 func (*BookmarkChange) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{32}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *BookmarkChange) GetPart() string {
@@ -4032,7 +4407,7 @@ type BookmarkObject struct {
 
 func (x *BookmarkObject) Reset() {
 	*x = BookmarkObject{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4044,7 +4419,7 @@ func (x *BookmarkObject) String() string {
 func (*BookmarkObject) ProtoMessage() {}
 
 func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[33]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4057,7 +4432,7 @@ func (x *BookmarkObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BookmarkObject.ProtoReflect.Descriptor instead.
 func (*BookmarkObject) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{33}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *BookmarkObject) GetName() string {
@@ -4121,7 +4496,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4133,7 +4508,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[34]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4146,7 +4521,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{34}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -4262,7 +4637,7 @@ type Selection struct {
 
 func (x *Selection) Reset() {
 	*x = Selection{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4274,7 +4649,7 @@ func (x *Selection) String() string {
 func (*Selection) ProtoMessage() {}
 
 func (x *Selection) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[35]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4287,7 +4662,7 @@ func (x *Selection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Selection.ProtoReflect.Descriptor instead.
 func (*Selection) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{35}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Selection) GetTable() string {
@@ -4330,7 +4705,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4342,7 +4717,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[36]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4355,7 +4730,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{36}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Condition) GetOperator() string {
@@ -4407,7 +4782,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4419,7 +4794,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[37]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4432,7 +4807,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{37}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Table) GetName() string {
@@ -4508,7 +4883,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4520,7 +4895,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[38]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4533,7 +4908,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{38}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -4626,7 +5001,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4638,7 +5013,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[39]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4651,7 +5026,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{39}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -4691,7 +5066,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4703,7 +5078,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[40]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4716,7 +5091,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{40}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -4776,7 +5151,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4788,7 +5163,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[41]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4801,7 +5176,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{41}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *UniteStep) GetPrinted() *Printed {
@@ -4846,7 +5221,7 @@ type Printed struct {
 
 func (x *Printed) Reset() {
 	*x = Printed{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4858,7 +5233,7 @@ func (x *Printed) String() string {
 func (*Printed) ProtoMessage() {}
 
 func (x *Printed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[42]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4871,7 +5246,7 @@ func (x *Printed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Printed.ProtoReflect.Descriptor instead.
 func (*Printed) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{42}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Printed) GetFrom() millracev1.Format {
@@ -4932,7 +5307,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4944,7 +5319,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[43]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4957,7 +5332,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{43}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -4993,7 +5368,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5005,7 +5380,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[44]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5018,7 +5393,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{44}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -5053,7 +5428,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5065,7 +5440,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[45]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5078,7 +5453,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{45}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *EncodeStep) GetFormat() millracev1.Format {
@@ -5156,7 +5531,7 @@ type ExistingFiles struct {
 
 func (x *ExistingFiles) Reset() {
 	*x = ExistingFiles{}
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5168,7 +5543,7 @@ func (x *ExistingFiles) String() string {
 func (*ExistingFiles) ProtoMessage() {}
 
 func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_work_v1_plan_proto_msgTypes[46]
+	mi := &file_millrace_work_v1_plan_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5181,7 +5556,7 @@ func (x *ExistingFiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExistingFiles.ProtoReflect.Descriptor instead.
 func (*ExistingFiles) Descriptor() ([]byte, []int) {
-	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{46}
+	return file_millrace_work_v1_plan_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ExistingFiles) GetColumns() []*Column {
@@ -5223,7 +5598,7 @@ var File_millrace_work_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\x9b\n" +
+	"\x1bmillrace/work/v1/plan.proto\x12\x10millrace.work.v1\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/note.proto\"\xdb\n" +
 	"\n" +
 	"\x04Plan\x128\n" +
 	"\tfragments\x18\x01 \x03(\v2\x1a.millrace.work.v1.FragmentR\tfragments\x123\n" +
@@ -5246,7 +5621,9 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\rnames_checked\x18\xc8\x01 \x01(\bR\fnamesChecked\x125\n" +
 	"\n" +
 	"dry_output\x18\xc9\x01 \x01(\v2\x15.millrace.v1.FileSinkR\tdryOutput\x12\x14\n" +
-	"\x05mixed\x18\r \x01(\bR\x05mixed\x12\x1a\n" +
+	"\x05mixed\x18\r \x01(\bR\x05mixed\x12>\n" +
+	"\vlake_schema\x18\xf4\x03 \x01(\v2\x1c.millrace.work.v1.LakeSchemaR\n" +
+	"lakeSchema\x12\x1a\n" +
 	"\bencoding\x18\x0f \x01(\tR\bencoding\x12\x1b\n" +
 	"\tpassed_on\x18\x14 \x03(\tR\bpassedOn\x127\n" +
 	"\tfile_list\x18\x15 \x01(\v2\x1a.millrace.work.v1.FileListR\bfileList\x12-\n" +
@@ -5299,7 +5676,7 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\aSection\x12\x12\n" +
 	"\x04head\x18\x01 \x01(\x03R\x04head\x12\x18\n" +
 	"\askipped\x18\x02 \x01(\x03R\askipped\x12\x12\n" +
-	"\x04ends\x18\x03 \x01(\x06R\x04ends\"\x9f\x04\n" +
+	"\x04ends\x18\x03 \x01(\x06R\x04ends\"\xd0\x04\n" +
 	"\bFragment\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -5318,7 +5695,34 @@ const file_millrace_work_v1_plan_proto_rawDesc = "" +
 	"\tpartition\x18\x96\x01 \x01(\v2\x1b.millrace.work.v1.PartitionR\tpartition\x12\x18\n" +
 	"\aversion\x18\r \x01(\tR\aversion\x124\n" +
 	"\asection\x18\x82\x01 \x01(\v2\x19.millrace.work.v1.SectionR\asection\x12\x18\n" +
-	"\aassumed\x182 \x01(\bR\aassumed\"\x8e\x01\n" +
+	"\aassumed\x182 \x01(\bR\aassumed\x12/\n" +
+	"\x04lake\x18\xf4\x03 \x01(\v2\x1a.millrace.work.v1.LakeFileR\x04lake\"\\\n" +
+	"\n" +
+	"LakeSchema\x12\x19\n" +
+	"\btable_id\x18\x01 \x01(\tR\atableId\x123\n" +
+	"\x06fields\x18\x02 \x03(\v2\x1b.millrace.work.v1.LakeFieldR\x06fields\"\x94\x01\n" +
+	"\tLakeField\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04type\x18\x02 \x01(\tR\x04type\x127\n" +
+	"\bchildren\x18\x03 \x03(\v2\x1b.millrace.work.v1.LakeFieldR\bchildren\x12\x0e\n" +
+	"\x02id\x18\x04 \x01(\x05R\x02id\x12\x16\n" +
+	"\x06stored\x18\x05 \x03(\tR\x06stored\"\x8c\x01\n" +
+	"\bLakeFile\x12\x12\n" +
+	"\x04rows\x18\x01 \x01(\x03R\x04rows\x123\n" +
+	"\x06values\x18\x02 \x03(\v2\x1b.millrace.work.v1.LakeValueR\x06values\x127\n" +
+	"\adeletes\x18\x03 \x03(\v2\x1d.millrace.work.v1.LakeDeletesR\adeletes\"E\n" +
+	"\tLakeValue\x12\x16\n" +
+	"\x06column\x18\x01 \x01(\rR\x06column\x12\x17\n" +
+	"\x04text\x18\x02 \x01(\tH\x00R\x04text\x88\x01\x01B\a\n" +
+	"\x05_text\"\xa3\x01\n" +
+	"\vLakeDeletes\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\x05R\x04kind\x12\x12\n" +
+	"\x04path\x18\x02 \x01(\tR\x04path\x12\x16\n" +
+	"\x06offset\x18\x03 \x01(\x03R\x06offset\x12\x16\n" +
+	"\x06length\x18\x04 \x01(\x03R\x06length\x12\x16\n" +
+	"\x06inline\x18\x05 \x01(\fR\x06inline\x12\x0e\n" +
+	"\x02of\x18\x06 \x01(\tR\x02of\x12\x14\n" +
+	"\x05count\x18\a \x01(\x03R\x05count\"\x8e\x01\n" +
 	"\tPartition\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12\x16\n" +
@@ -5716,7 +6120,7 @@ func file_millrace_work_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_work_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
+var file_millrace_work_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
 var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(Unit)(0),                         // 0: millrace.work.v1.Unit
 	(ReadMode)(0),                     // 1: millrace.work.v1.ReadMode
@@ -5734,176 +6138,187 @@ var file_millrace_work_v1_plan_proto_goTypes = []any{
 	(*Form)(nil),                      // 13: millrace.work.v1.Form
 	(*Section)(nil),                   // 14: millrace.work.v1.Section
 	(*Fragment)(nil),                  // 15: millrace.work.v1.Fragment
-	(*Partition)(nil),                 // 16: millrace.work.v1.Partition
-	(*StagePlan)(nil),                 // 17: millrace.work.v1.StagePlan
-	(*ListedTable)(nil),               // 18: millrace.work.v1.ListedTable
-	(*Calls)(nil),                     // 19: millrace.work.v1.Calls
-	(*Runs)(nil),                      // 20: millrace.work.v1.Runs
-	(*Scan)(nil),                      // 21: millrace.work.v1.Scan
-	(*Read)(nil),                      // 22: millrace.work.v1.Read
-	(*Cut)(nil),                       // 23: millrace.work.v1.Cut
-	(*Step)(nil),                      // 24: millrace.work.v1.Step
-	(*GroupStep)(nil),                 // 25: millrace.work.v1.GroupStep
-	(*BlankStep)(nil),                 // 26: millrace.work.v1.BlankStep
-	(*SaveStep)(nil),                  // 27: millrace.work.v1.SaveStep
-	(*SavedTable)(nil),                // 28: millrace.work.v1.SavedTable
-	(*Needs)(nil),                     // 29: millrace.work.v1.Needs
-	(*ReplanStep)(nil),                // 30: millrace.work.v1.ReplanStep
-	(*RepeatStep)(nil),                // 31: millrace.work.v1.RepeatStep
-	(*StreamStep)(nil),                // 32: millrace.work.v1.StreamStep
-	(*TimeProbe)(nil),                 // 33: millrace.work.v1.TimeProbe
-	(*Distinct)(nil),                  // 34: millrace.work.v1.Distinct
-	(*Window)(nil),                    // 35: millrace.work.v1.Window
-	(*CommitStep)(nil),                // 36: millrace.work.v1.CommitStep
-	(*OutputFile)(nil),                // 37: millrace.work.v1.OutputFile
-	(*CommitList)(nil),                // 38: millrace.work.v1.CommitList
-	(*BookmarkDraft)(nil),             // 39: millrace.work.v1.BookmarkDraft
-	(*BookmarkMarker)(nil),            // 40: millrace.work.v1.BookmarkMarker
-	(*BookmarkChange)(nil),            // 41: millrace.work.v1.BookmarkChange
-	(*BookmarkObject)(nil),            // 42: millrace.work.v1.BookmarkObject
-	(*SqlStep)(nil),                   // 43: millrace.work.v1.SqlStep
-	(*Selection)(nil),                 // 44: millrace.work.v1.Selection
-	(*Condition)(nil),                 // 45: millrace.work.v1.Condition
-	(*Table)(nil),                     // 46: millrace.work.v1.Table
-	(*CommandStep)(nil),               // 47: millrace.work.v1.CommandStep
-	(*FunctionStep)(nil),              // 48: millrace.work.v1.FunctionStep
-	(*PythonStep)(nil),                // 49: millrace.work.v1.PythonStep
-	(*UniteStep)(nil),                 // 50: millrace.work.v1.UniteStep
-	(*Printed)(nil),                   // 51: millrace.work.v1.Printed
-	(*ReadStep)(nil),                  // 52: millrace.work.v1.ReadStep
-	(*PairStep)(nil),                  // 53: millrace.work.v1.PairStep
-	(*EncodeStep)(nil),                // 54: millrace.work.v1.EncodeStep
-	(*ExistingFiles)(nil),             // 55: millrace.work.v1.ExistingFiles
-	nil,                               // 56: millrace.work.v1.Form.PartsEntry
-	nil,                               // 57: millrace.work.v1.Needs.LabelsEntry
-	nil,                               // 58: millrace.work.v1.StreamStep.StartEntry
-	nil,                               // 59: millrace.work.v1.BookmarkDraft.DefinitionEntry
-	nil,                               // 60: millrace.work.v1.BookmarkDraft.KeptEntry
-	(millracev1.Format)(0),            // 61: millrace.v1.Format
-	(*millracev1.Csv)(nil),            // 62: millrace.v1.Csv
-	(*millracev1.Note)(nil),           // 63: millrace.v1.Note
-	(*millracev1.FileSink)(nil),       // 64: millrace.v1.FileSink
-	(millracev1.Compression)(0),       // 65: millrace.v1.Compression
-	(*millracev1.Source)(nil),         // 66: millrace.v1.Source
-	(*millracev1.CommandOptions)(nil), // 67: millrace.v1.CommandOptions
-	(*millracev1.PythonOptions)(nil),  // 68: millrace.v1.PythonOptions
-	(*millracev1.ParquetOptions)(nil), // 69: millrace.v1.ParquetOptions
+	(*LakeSchema)(nil),                // 16: millrace.work.v1.LakeSchema
+	(*LakeField)(nil),                 // 17: millrace.work.v1.LakeField
+	(*LakeFile)(nil),                  // 18: millrace.work.v1.LakeFile
+	(*LakeValue)(nil),                 // 19: millrace.work.v1.LakeValue
+	(*LakeDeletes)(nil),               // 20: millrace.work.v1.LakeDeletes
+	(*Partition)(nil),                 // 21: millrace.work.v1.Partition
+	(*StagePlan)(nil),                 // 22: millrace.work.v1.StagePlan
+	(*ListedTable)(nil),               // 23: millrace.work.v1.ListedTable
+	(*Calls)(nil),                     // 24: millrace.work.v1.Calls
+	(*Runs)(nil),                      // 25: millrace.work.v1.Runs
+	(*Scan)(nil),                      // 26: millrace.work.v1.Scan
+	(*Read)(nil),                      // 27: millrace.work.v1.Read
+	(*Cut)(nil),                       // 28: millrace.work.v1.Cut
+	(*Step)(nil),                      // 29: millrace.work.v1.Step
+	(*GroupStep)(nil),                 // 30: millrace.work.v1.GroupStep
+	(*BlankStep)(nil),                 // 31: millrace.work.v1.BlankStep
+	(*SaveStep)(nil),                  // 32: millrace.work.v1.SaveStep
+	(*SavedTable)(nil),                // 33: millrace.work.v1.SavedTable
+	(*Needs)(nil),                     // 34: millrace.work.v1.Needs
+	(*ReplanStep)(nil),                // 35: millrace.work.v1.ReplanStep
+	(*RepeatStep)(nil),                // 36: millrace.work.v1.RepeatStep
+	(*StreamStep)(nil),                // 37: millrace.work.v1.StreamStep
+	(*TimeProbe)(nil),                 // 38: millrace.work.v1.TimeProbe
+	(*Distinct)(nil),                  // 39: millrace.work.v1.Distinct
+	(*Window)(nil),                    // 40: millrace.work.v1.Window
+	(*CommitStep)(nil),                // 41: millrace.work.v1.CommitStep
+	(*OutputFile)(nil),                // 42: millrace.work.v1.OutputFile
+	(*CommitList)(nil),                // 43: millrace.work.v1.CommitList
+	(*BookmarkDraft)(nil),             // 44: millrace.work.v1.BookmarkDraft
+	(*BookmarkMarker)(nil),            // 45: millrace.work.v1.BookmarkMarker
+	(*BookmarkChange)(nil),            // 46: millrace.work.v1.BookmarkChange
+	(*BookmarkObject)(nil),            // 47: millrace.work.v1.BookmarkObject
+	(*SqlStep)(nil),                   // 48: millrace.work.v1.SqlStep
+	(*Selection)(nil),                 // 49: millrace.work.v1.Selection
+	(*Condition)(nil),                 // 50: millrace.work.v1.Condition
+	(*Table)(nil),                     // 51: millrace.work.v1.Table
+	(*CommandStep)(nil),               // 52: millrace.work.v1.CommandStep
+	(*FunctionStep)(nil),              // 53: millrace.work.v1.FunctionStep
+	(*PythonStep)(nil),                // 54: millrace.work.v1.PythonStep
+	(*UniteStep)(nil),                 // 55: millrace.work.v1.UniteStep
+	(*Printed)(nil),                   // 56: millrace.work.v1.Printed
+	(*ReadStep)(nil),                  // 57: millrace.work.v1.ReadStep
+	(*PairStep)(nil),                  // 58: millrace.work.v1.PairStep
+	(*EncodeStep)(nil),                // 59: millrace.work.v1.EncodeStep
+	(*ExistingFiles)(nil),             // 60: millrace.work.v1.ExistingFiles
+	nil,                               // 61: millrace.work.v1.Form.PartsEntry
+	nil,                               // 62: millrace.work.v1.Needs.LabelsEntry
+	nil,                               // 63: millrace.work.v1.StreamStep.StartEntry
+	nil,                               // 64: millrace.work.v1.BookmarkDraft.DefinitionEntry
+	nil,                               // 65: millrace.work.v1.BookmarkDraft.KeptEntry
+	(millracev1.Format)(0),            // 66: millrace.v1.Format
+	(*millracev1.Csv)(nil),            // 67: millrace.v1.Csv
+	(*millracev1.Note)(nil),           // 68: millrace.v1.Note
+	(*millracev1.FileSink)(nil),       // 69: millrace.v1.FileSink
+	(millracev1.Compression)(0),       // 70: millrace.v1.Compression
+	(*millracev1.Source)(nil),         // 71: millrace.v1.Source
+	(*millracev1.CommandOptions)(nil), // 72: millrace.v1.CommandOptions
+	(*millracev1.PythonOptions)(nil),  // 73: millrace.v1.PythonOptions
+	(*millracev1.ParquetOptions)(nil), // 74: millrace.v1.ParquetOptions
 }
 var file_millrace_work_v1_plan_proto_depIdxs = []int32{
 	15,  // 0: millrace.work.v1.Plan.fragments:type_name -> millrace.work.v1.Fragment
-	17,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
-	61,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
-	62,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
+	22,  // 1: millrace.work.v1.Plan.stages:type_name -> millrace.work.v1.StagePlan
+	66,  // 2: millrace.work.v1.Plan.format:type_name -> millrace.v1.Format
+	67,  // 3: millrace.work.v1.Plan.csv:type_name -> millrace.v1.Csv
 	12,  // 4: millrace.work.v1.Plan.columns:type_name -> millrace.work.v1.Column
 	12,  // 5: millrace.work.v1.Plan.result_columns:type_name -> millrace.work.v1.Column
-	61,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
-	63,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
-	39,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
+	66,  // 6: millrace.work.v1.Plan.result_format:type_name -> millrace.v1.Format
+	68,  // 7: millrace.work.v1.Plan.notes:type_name -> millrace.v1.Note
+	44,  // 8: millrace.work.v1.Plan.bookmark:type_name -> millrace.work.v1.BookmarkDraft
 	11,  // 9: millrace.work.v1.Plan.headers:type_name -> millrace.work.v1.Header
-	64,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
-	10,  // 11: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
-	46,  // 12: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
-	21,  // 13: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
-	17,  // 14: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
-	11,  // 15: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
-	16,  // 16: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
-	54,  // 17: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
-	0,   // 18: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
-	13,  // 19: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
-	56,  // 20: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
-	0,   // 21: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
-	65,  // 22: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	16,  // 23: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
-	14,  // 24: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
-	24,  // 25: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
-	2,   // 26: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
-	23,  // 27: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
-	24,  // 28: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
-	3,   // 29: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
-	61,  // 30: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	18,  // 31: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
-	22,  // 32: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
-	21,  // 33: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
-	19,  // 34: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
-	20,  // 35: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
-	46,  // 36: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
-	46,  // 37: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
-	1,   // 38: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
-	4,   // 39: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
-	43,  // 40: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
-	47,  // 41: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
-	48,  // 42: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
-	54,  // 43: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
-	49,  // 44: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
-	36,  // 45: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
-	32,  // 46: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
-	50,  // 47: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
-	52,  // 48: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
-	53,  // 49: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
-	30,  // 50: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
-	31,  // 51: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
-	27,  // 52: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
-	25,  // 53: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
-	26,  // 54: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
-	28,  // 55: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
-	46,  // 56: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
-	29,  // 57: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
-	42,  // 58: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
-	57,  // 59: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
-	24,  // 60: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
-	24,  // 61: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
-	24,  // 62: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
-	24,  // 63: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
-	12,  // 64: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
-	35,  // 65: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
-	58,  // 66: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
-	34,  // 67: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
-	12,  // 68: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
-	33,  // 69: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
-	24,  // 70: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
-	24,  // 71: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
-	5,   // 72: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
-	6,   // 73: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
-	37,  // 74: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
-	41,  // 75: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
-	40,  // 76: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
-	40,  // 77: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
-	59,  // 78: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
-	41,  // 79: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
-	60,  // 80: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
-	42,  // 81: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
-	12,  // 82: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
-	12,  // 83: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
-	46,  // 84: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
-	44,  // 85: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
-	45,  // 86: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
-	45,  // 87: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
-	12,  // 88: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
-	66,  // 89: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
-	9,   // 90: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
-	12,  // 91: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
-	7,   // 92: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
-	67,  // 93: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	8,   // 94: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
-	68,  // 95: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	12,  // 96: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
-	51,  // 97: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
-	61,  // 98: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
-	61,  // 99: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
-	12,  // 100: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
-	12,  // 101: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
-	61,  // 102: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	69,  // 103: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
-	55,  // 104: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
-	12,  // 105: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
-	12,  // 106: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
-	13,  // 107: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
-	42,  // 108: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
-	109, // [109:109] is the sub-list for method output_type
-	109, // [109:109] is the sub-list for method input_type
-	109, // [109:109] is the sub-list for extension type_name
-	109, // [109:109] is the sub-list for extension extendee
-	0,   // [0:109] is the sub-list for field type_name
+	69,  // 10: millrace.work.v1.Plan.dry_output:type_name -> millrace.v1.FileSink
+	16,  // 11: millrace.work.v1.Plan.lake_schema:type_name -> millrace.work.v1.LakeSchema
+	10,  // 12: millrace.work.v1.Plan.file_list:type_name -> millrace.work.v1.FileList
+	51,  // 13: millrace.work.v1.Plan.table:type_name -> millrace.work.v1.Table
+	26,  // 14: millrace.work.v1.Plan.scans:type_name -> millrace.work.v1.Scan
+	22,  // 15: millrace.work.v1.Plan.original:type_name -> millrace.work.v1.StagePlan
+	11,  // 16: millrace.work.v1.Plan.assumed_header:type_name -> millrace.work.v1.Header
+	21,  // 17: millrace.work.v1.Plan.partitions:type_name -> millrace.work.v1.Partition
+	59,  // 18: millrace.work.v1.Plan.file_encoding:type_name -> millrace.work.v1.EncodeStep
+	0,   // 19: millrace.work.v1.FileList.unit:type_name -> millrace.work.v1.Unit
+	13,  // 20: millrace.work.v1.Column.form:type_name -> millrace.work.v1.Form
+	61,  // 21: millrace.work.v1.Form.parts:type_name -> millrace.work.v1.Form.PartsEntry
+	0,   // 22: millrace.work.v1.Fragment.unit:type_name -> millrace.work.v1.Unit
+	70,  // 23: millrace.work.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	21,  // 24: millrace.work.v1.Fragment.partition:type_name -> millrace.work.v1.Partition
+	14,  // 25: millrace.work.v1.Fragment.section:type_name -> millrace.work.v1.Section
+	18,  // 26: millrace.work.v1.Fragment.lake:type_name -> millrace.work.v1.LakeFile
+	17,  // 27: millrace.work.v1.LakeSchema.fields:type_name -> millrace.work.v1.LakeField
+	17,  // 28: millrace.work.v1.LakeField.children:type_name -> millrace.work.v1.LakeField
+	19,  // 29: millrace.work.v1.LakeFile.values:type_name -> millrace.work.v1.LakeValue
+	20,  // 30: millrace.work.v1.LakeFile.deletes:type_name -> millrace.work.v1.LakeDeletes
+	29,  // 31: millrace.work.v1.StagePlan.steps:type_name -> millrace.work.v1.Step
+	2,   // 32: millrace.work.v1.StagePlan.input:type_name -> millrace.work.v1.StageInput
+	28,  // 33: millrace.work.v1.StagePlan.cut:type_name -> millrace.work.v1.Cut
+	29,  // 34: millrace.work.v1.StagePlan.combine:type_name -> millrace.work.v1.Step
+	3,   // 35: millrace.work.v1.StagePlan.output:type_name -> millrace.work.v1.OutputKind
+	66,  // 36: millrace.work.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	23,  // 37: millrace.work.v1.StagePlan.later_tables:type_name -> millrace.work.v1.ListedTable
+	27,  // 38: millrace.work.v1.StagePlan.reads:type_name -> millrace.work.v1.Read
+	26,  // 39: millrace.work.v1.StagePlan.scan:type_name -> millrace.work.v1.Scan
+	24,  // 40: millrace.work.v1.StagePlan.calls:type_name -> millrace.work.v1.Calls
+	25,  // 41: millrace.work.v1.StagePlan.runs:type_name -> millrace.work.v1.Runs
+	51,  // 42: millrace.work.v1.ListedTable.table:type_name -> millrace.work.v1.Table
+	51,  // 43: millrace.work.v1.Scan.table:type_name -> millrace.work.v1.Table
+	1,   // 44: millrace.work.v1.Read.mode:type_name -> millrace.work.v1.ReadMode
+	4,   // 45: millrace.work.v1.Cut.rule:type_name -> millrace.work.v1.CutRule
+	48,  // 46: millrace.work.v1.Step.sql:type_name -> millrace.work.v1.SqlStep
+	52,  // 47: millrace.work.v1.Step.command:type_name -> millrace.work.v1.CommandStep
+	53,  // 48: millrace.work.v1.Step.function:type_name -> millrace.work.v1.FunctionStep
+	59,  // 49: millrace.work.v1.Step.encode:type_name -> millrace.work.v1.EncodeStep
+	54,  // 50: millrace.work.v1.Step.python:type_name -> millrace.work.v1.PythonStep
+	41,  // 51: millrace.work.v1.Step.commit:type_name -> millrace.work.v1.CommitStep
+	37,  // 52: millrace.work.v1.Step.stream:type_name -> millrace.work.v1.StreamStep
+	55,  // 53: millrace.work.v1.Step.unite:type_name -> millrace.work.v1.UniteStep
+	57,  // 54: millrace.work.v1.Step.read:type_name -> millrace.work.v1.ReadStep
+	58,  // 55: millrace.work.v1.Step.pair:type_name -> millrace.work.v1.PairStep
+	35,  // 56: millrace.work.v1.Step.replan:type_name -> millrace.work.v1.ReplanStep
+	36,  // 57: millrace.work.v1.Step.repeat:type_name -> millrace.work.v1.RepeatStep
+	32,  // 58: millrace.work.v1.Step.save:type_name -> millrace.work.v1.SaveStep
+	30,  // 59: millrace.work.v1.Step.group:type_name -> millrace.work.v1.GroupStep
+	31,  // 60: millrace.work.v1.Step.blank:type_name -> millrace.work.v1.BlankStep
+	33,  // 61: millrace.work.v1.Step.saved:type_name -> millrace.work.v1.SavedTable
+	51,  // 62: millrace.work.v1.Step.tables:type_name -> millrace.work.v1.Table
+	34,  // 63: millrace.work.v1.Step.needs:type_name -> millrace.work.v1.Needs
+	47,  // 64: millrace.work.v1.SavedTable.objects:type_name -> millrace.work.v1.BookmarkObject
+	62,  // 65: millrace.work.v1.Needs.labels:type_name -> millrace.work.v1.Needs.LabelsEntry
+	29,  // 66: millrace.work.v1.StreamStep.rows:type_name -> millrace.work.v1.Step
+	29,  // 67: millrace.work.v1.StreamStep.partial:type_name -> millrace.work.v1.Step
+	29,  // 68: millrace.work.v1.StreamStep.combine:type_name -> millrace.work.v1.Step
+	29,  // 69: millrace.work.v1.StreamStep.merge:type_name -> millrace.work.v1.Step
+	12,  // 70: millrace.work.v1.StreamStep.kept:type_name -> millrace.work.v1.Column
+	40,  // 71: millrace.work.v1.StreamStep.window:type_name -> millrace.work.v1.Window
+	63,  // 72: millrace.work.v1.StreamStep.start:type_name -> millrace.work.v1.StreamStep.StartEntry
+	39,  // 73: millrace.work.v1.StreamStep.distinct:type_name -> millrace.work.v1.Distinct
+	12,  // 74: millrace.work.v1.StreamStep.folders:type_name -> millrace.work.v1.Column
+	38,  // 75: millrace.work.v1.StreamStep.probe:type_name -> millrace.work.v1.TimeProbe
+	29,  // 76: millrace.work.v1.TimeProbe.step:type_name -> millrace.work.v1.Step
+	29,  // 77: millrace.work.v1.Distinct.rows:type_name -> millrace.work.v1.Step
+	5,   // 78: millrace.work.v1.Window.kind:type_name -> millrace.work.v1.WindowKind
+	6,   // 79: millrace.work.v1.CommitStep.phase:type_name -> millrace.work.v1.CommitPhase
+	42,  // 80: millrace.work.v1.CommitList.files:type_name -> millrace.work.v1.OutputFile
+	46,  // 81: millrace.work.v1.CommitList.bookmark_changes:type_name -> millrace.work.v1.BookmarkChange
+	45,  // 82: millrace.work.v1.BookmarkDraft.marker:type_name -> millrace.work.v1.BookmarkMarker
+	45,  // 83: millrace.work.v1.BookmarkDraft.found:type_name -> millrace.work.v1.BookmarkMarker
+	64,  // 84: millrace.work.v1.BookmarkDraft.definition:type_name -> millrace.work.v1.BookmarkDraft.DefinitionEntry
+	46,  // 85: millrace.work.v1.BookmarkDraft.changes:type_name -> millrace.work.v1.BookmarkChange
+	65,  // 86: millrace.work.v1.BookmarkDraft.kept:type_name -> millrace.work.v1.BookmarkDraft.KeptEntry
+	47,  // 87: millrace.work.v1.BookmarkChange.objects:type_name -> millrace.work.v1.BookmarkObject
+	12,  // 88: millrace.work.v1.SqlStep.columns:type_name -> millrace.work.v1.Column
+	12,  // 89: millrace.work.v1.SqlStep.result:type_name -> millrace.work.v1.Column
+	51,  // 90: millrace.work.v1.SqlStep.tables:type_name -> millrace.work.v1.Table
+	49,  // 91: millrace.work.v1.SqlStep.selections:type_name -> millrace.work.v1.Selection
+	50,  // 92: millrace.work.v1.Selection.rows:type_name -> millrace.work.v1.Condition
+	50,  // 93: millrace.work.v1.Condition.operands:type_name -> millrace.work.v1.Condition
+	12,  // 94: millrace.work.v1.Condition.column:type_name -> millrace.work.v1.Column
+	71,  // 95: millrace.work.v1.Table.source:type_name -> millrace.v1.Source
+	9,   // 96: millrace.work.v1.Table.files:type_name -> millrace.work.v1.Plan
+	12,  // 97: millrace.work.v1.Table.columns:type_name -> millrace.work.v1.Column
+	7,   // 98: millrace.work.v1.CommandStep.out:type_name -> millrace.work.v1.OutUse
+	72,  // 99: millrace.work.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	8,   // 100: millrace.work.v1.FunctionStep.phase:type_name -> millrace.work.v1.FunctionPhase
+	73,  // 101: millrace.work.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	12,  // 102: millrace.work.v1.PythonStep.columns:type_name -> millrace.work.v1.Column
+	56,  // 103: millrace.work.v1.UniteStep.printed:type_name -> millrace.work.v1.Printed
+	66,  // 104: millrace.work.v1.Printed.from:type_name -> millrace.v1.Format
+	66,  // 105: millrace.work.v1.Printed.to:type_name -> millrace.v1.Format
+	12,  // 106: millrace.work.v1.Printed.columns:type_name -> millrace.work.v1.Column
+	12,  // 107: millrace.work.v1.ReadStep.columns:type_name -> millrace.work.v1.Column
+	66,  // 108: millrace.work.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	74,  // 109: millrace.work.v1.EncodeStep.parquet:type_name -> millrace.v1.ParquetOptions
+	60,  // 110: millrace.work.v1.EncodeStep.existing:type_name -> millrace.work.v1.ExistingFiles
+	12,  // 111: millrace.work.v1.ExistingFiles.columns:type_name -> millrace.work.v1.Column
+	12,  // 112: millrace.work.v1.ExistingFiles.partitions:type_name -> millrace.work.v1.Column
+	13,  // 113: millrace.work.v1.Form.PartsEntry.value:type_name -> millrace.work.v1.Form
+	47,  // 114: millrace.work.v1.BookmarkDraft.KeptEntry.value:type_name -> millrace.work.v1.BookmarkObject
+	115, // [115:115] is the sub-list for method output_type
+	115, // [115:115] is the sub-list for method input_type
+	115, // [115:115] is the sub-list for extension type_name
+	115, // [115:115] is the sub-list for extension extendee
+	0,   // [0:115] is the sub-list for field type_name
 }
 
 func init() { file_millrace_work_v1_plan_proto_init() }
@@ -5912,8 +6327,9 @@ func file_millrace_work_v1_plan_proto_init() {
 		return
 	}
 	file_millrace_work_v1_plan_proto_msgTypes[3].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[8].OneofWrappers = []any{}
-	file_millrace_work_v1_plan_proto_msgTypes[15].OneofWrappers = []any{
+	file_millrace_work_v1_plan_proto_msgTypes[10].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[13].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[20].OneofWrappers = []any{
 		(*Step_Sql)(nil),
 		(*Step_Command)(nil),
 		(*Step_Function)(nil),
@@ -5930,14 +6346,14 @@ func file_millrace_work_v1_plan_proto_init() {
 		(*Step_Group)(nil),
 		(*Step_Blank)(nil),
 	}
-	file_millrace_work_v1_plan_proto_msgTypes[23].OneofWrappers = []any{}
+	file_millrace_work_v1_plan_proto_msgTypes[28].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_work_v1_plan_proto_rawDesc), len(file_millrace_work_v1_plan_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   52,
+			NumMessages:   57,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -215,7 +215,7 @@ func givenName(path, entry, folder string) string {
 // Folders returns the folders whose names may give a file columns: those that the source's entry
 // names or matches. The working directory and the folders above it never count.
 func Folders(src *pb.Source, f *workpb.Fragment) string {
-	if src != nil && src.HivePartitioning != nil && !src.GetHivePartitioning() {
+	if f.GetLake() != nil || src != nil && src.HivePartitioning != nil && !src.GetHivePartitioning() {
 		return ""
 	}
 	folders, _ := filepath.Split(f.GetName())

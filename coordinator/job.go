@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
@@ -143,6 +144,10 @@ func (j *job) context(stage int, sj, old *state.Job) (c *workpb.JobContext, body
 		if p := sj.Plan; len(p.GetPartitions()) > 0 { // the topics have changed too
 			c.Plan.Partitions, c.Plan.Format, c.Plan.Columns = p.Partitions, p.Format, p.Columns
 		}
+	}
+	if pinned := slices.Concat(sj.Plan.GetSnapshots(), sj.RestartedAt); stage == 0 && len(pinned) > 0 { // and so have the tables
+		c.Plan = cmp.Or(c.Plan, &workpb.Plan{})
+		c.Plan.Snapshots = pinned
 	}
 	if stage == 0 || plan.Scans(sj.StagePlan(stage)) {
 		c.FileList = wire.FileList(sj.Plan)

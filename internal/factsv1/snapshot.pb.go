@@ -386,20 +386,21 @@ type Job struct {
 	BrokenBounds []int64               `protobuf:"varint,24,rep,packed,name=broken_bounds,json=brokenBounds" json:"broken_bounds,omitempty"`
 	GoneBounds   []int64               `protobuf:"varint,25,rep,packed,name=gone_bounds,json=goneBounds" json:"gone_bounds,omitempty"`
 	// Retries and restarts of the whole job.
-	Reopened       int64               `protobuf:"varint,26,opt,name=reopened" json:"reopened,omitempty"`
-	Again          int64               `protobuf:"varint,27,opt,name=again" json:"again,omitempty"`
-	Replanned      int64               `protobuf:"varint,28,opt,name=replanned" json:"replanned,omitempty"`
-	RestartedBy    *millracev1.Failure `protobuf:"bytes,29,opt,name=restarted_by,json=restartedBy" json:"restarted_by,omitempty"`
-	LostHolder     string              `protobuf:"bytes,330,opt,name=lost_holder,json=lostHolder" json:"lost_holder,omitempty"`
-	Resumable      bool                `protobuf:"varint,30,opt,name=resumable" json:"resumable,omitempty"`
-	Numbered       uint32              `protobuf:"varint,31,opt,name=numbered" json:"numbered,omitempty"`
-	EarlierRetries int64               `protobuf:"varint,32,opt,name=earlier_retries,json=earlierRetries" json:"earlier_retries,omitempty"`
-	Rested         int64               `protobuf:"varint,33,opt,name=rested" json:"rested,omitempty"`
-	Basis          uint64              `protobuf:"varint,34,opt,name=basis" json:"basis,omitempty"`
-	Before         *Before             `protobuf:"bytes,35,opt,name=before" json:"before,omitempty"`
-	Commits        []*workv1.Commit    `protobuf:"bytes,45,rep,name=commits" json:"commits,omitempty"`
-	Suspended      *Before             `protobuf:"bytes,46,opt,name=suspended" json:"suspended,omitempty"`
-	SupersededBy   uint64              `protobuf:"varint,47,opt,name=superseded_by,json=supersededBy" json:"superseded_by,omitempty"`
+	Reopened       int64                  `protobuf:"varint,26,opt,name=reopened" json:"reopened,omitempty"`
+	Again          int64                  `protobuf:"varint,27,opt,name=again" json:"again,omitempty"`
+	Replanned      int64                  `protobuf:"varint,28,opt,name=replanned" json:"replanned,omitempty"`
+	RestartedBy    *millracev1.Failure    `protobuf:"bytes,29,opt,name=restarted_by,json=restartedBy" json:"restarted_by,omitempty"`
+	LostHolder     string                 `protobuf:"bytes,330,opt,name=lost_holder,json=lostHolder" json:"lost_holder,omitempty"`
+	RestartedAt    []*workv1.LakeSnapshot `protobuf:"bytes,510,rep,name=restarted_at,json=restartedAt" json:"restarted_at,omitempty"`
+	Resumable      bool                   `protobuf:"varint,30,opt,name=resumable" json:"resumable,omitempty"`
+	Numbered       uint32                 `protobuf:"varint,31,opt,name=numbered" json:"numbered,omitempty"`
+	EarlierRetries int64                  `protobuf:"varint,32,opt,name=earlier_retries,json=earlierRetries" json:"earlier_retries,omitempty"`
+	Rested         int64                  `protobuf:"varint,33,opt,name=rested" json:"rested,omitempty"`
+	Basis          uint64                 `protobuf:"varint,34,opt,name=basis" json:"basis,omitempty"`
+	Before         *Before                `protobuf:"bytes,35,opt,name=before" json:"before,omitempty"`
+	Commits        []*workv1.Commit       `protobuf:"bytes,45,rep,name=commits" json:"commits,omitempty"`
+	Suspended      *Before                `protobuf:"bytes,46,opt,name=suspended" json:"suspended,omitempty"`
+	SupersededBy   uint64                 `protobuf:"varint,47,opt,name=superseded_by,json=supersededBy" json:"superseded_by,omitempty"`
 	// Readers.
 	Reading       bool  `protobuf:"varint,36,opt,name=reading" json:"reading,omitempty"`
 	LastRead      int64 `protobuf:"varint,37,opt,name=last_read,json=lastRead" json:"last_read,omitempty"`
@@ -659,6 +660,13 @@ func (x *Job) GetLostHolder() string {
 		return x.LostHolder
 	}
 	return ""
+}
+
+func (x *Job) GetRestartedAt() []*workv1.LakeSnapshot {
+	if x != nil {
+		return x.RestartedAt
+	}
+	return nil
 }
 
 func (x *Job) GetResumable() bool {
@@ -1333,7 +1341,7 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\bcomplete\x18\b \x01(\bR\bcomplete\"E\n" +
 	"\tCertified\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xdd\v\n" +
+	"\vcertificate\x18\x02 \x01(\tR\vcertificate\"\xa1\f\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x127\n" +
@@ -1369,7 +1377,8 @@ const file_millrace_facts_v1_snapshot_proto_rawDesc = "" +
 	"\treplanned\x18\x1c \x01(\x03R\treplanned\x127\n" +
 	"\frestarted_by\x18\x1d \x01(\v2\x14.millrace.v1.FailureR\vrestartedBy\x12 \n" +
 	"\vlost_holder\x18\xca\x02 \x01(\tR\n" +
-	"lostHolder\x12\x1c\n" +
+	"lostHolder\x12B\n" +
+	"\frestarted_at\x18\xfe\x03 \x03(\v2\x1e.millrace.work.v1.LakeSnapshotR\vrestartedAt\x12\x1c\n" +
 	"\tresumable\x18\x1e \x01(\bR\tresumable\x12\x1a\n" +
 	"\bnumbered\x18\x1f \x01(\rR\bnumbered\x12'\n" +
 	"\x0fearlier_retries\x18  \x01(\x03R\x0eearlierRetries\x12\x16\n" +
@@ -1471,13 +1480,14 @@ var file_millrace_facts_v1_snapshot_proto_goTypes = []any{
 	(*workv1.Plan)(nil),           // 14: millrace.work.v1.Plan
 	(*millracev1.SlotTime)(nil),   // 15: millrace.v1.SlotTime
 	(*millracev1.Failure)(nil),    // 16: millrace.v1.Failure
-	(*workv1.Commit)(nil),         // 17: millrace.work.v1.Commit
-	(*millracev1.Counters)(nil),   // 18: millrace.v1.Counters
-	(*RangeStarted)(nil),          // 19: millrace.facts.v1.RangeStarted
-	(*workv1.Output)(nil),         // 20: millrace.work.v1.Output
-	(*workv1.Fence)(nil),          // 21: millrace.work.v1.Fence
-	(millracev1.OutcomeClass)(0),  // 22: millrace.v1.OutcomeClass
-	(*workv1.PostponedRetry)(nil), // 23: millrace.work.v1.PostponedRetry
+	(*workv1.LakeSnapshot)(nil),   // 17: millrace.work.v1.LakeSnapshot
+	(*workv1.Commit)(nil),         // 18: millrace.work.v1.Commit
+	(*millracev1.Counters)(nil),   // 19: millrace.v1.Counters
+	(*RangeStarted)(nil),          // 20: millrace.facts.v1.RangeStarted
+	(*workv1.Output)(nil),         // 21: millrace.work.v1.Output
+	(*workv1.Fence)(nil),          // 22: millrace.work.v1.Fence
+	(millracev1.OutcomeClass)(0),  // 23: millrace.v1.OutcomeClass
+	(*workv1.PostponedRetry)(nil), // 24: millrace.work.v1.PostponedRetry
 }
 var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	1,  // 0: millrace.facts.v1.Snapshot.terms:type_name -> millrace.facts.v1.Term
@@ -1496,30 +1506,31 @@ var file_millrace_facts_v1_snapshot_proto_depIdxs = []int32{
 	16, // 13: millrace.facts.v1.Job.breaks:type_name -> millrace.v1.Failure
 	7,  // 14: millrace.facts.v1.Job.letters:type_name -> millrace.facts.v1.Stage
 	16, // 15: millrace.facts.v1.Job.restarted_by:type_name -> millrace.v1.Failure
-	6,  // 16: millrace.facts.v1.Job.before:type_name -> millrace.facts.v1.Before
-	17, // 17: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
-	6,  // 18: millrace.facts.v1.Job.suspended:type_name -> millrace.facts.v1.Before
-	14, // 19: millrace.facts.v1.Before.plan:type_name -> millrace.work.v1.Plan
-	7,  // 20: millrace.facts.v1.Before.stages:type_name -> millrace.facts.v1.Stage
-	16, // 21: millrace.facts.v1.Before.breaks:type_name -> millrace.v1.Failure
-	5,  // 22: millrace.facts.v1.Before.pauses:type_name -> millrace.facts.v1.Pauses
-	8,  // 23: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
-	9,  // 24: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
-	18, // 25: millrace.facts.v1.Stage.aside_sum:type_name -> millrace.v1.Counters
-	18, // 26: millrace.facts.v1.Stage.sum:type_name -> millrace.v1.Counters
-	7,  // 27: millrace.facts.v1.Stage.past_rounds:type_name -> millrace.facts.v1.Stage
-	19, // 28: millrace.facts.v1.Stage.started:type_name -> millrace.facts.v1.RangeStarted
-	8,  // 29: millrace.facts.v1.Stage.queue:type_name -> millrace.facts.v1.DoneRanges
-	20, // 30: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
-	21, // 31: millrace.facts.v1.FailedRange.reported:type_name -> millrace.work.v1.Fence
-	22, // 32: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
-	16, // 33: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
-	23, // 34: millrace.facts.v1.FailedRange.postponed:type_name -> millrace.work.v1.PostponedRetry
-	35, // [35:35] is the sub-list for method output_type
-	35, // [35:35] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	17, // 16: millrace.facts.v1.Job.restarted_at:type_name -> millrace.work.v1.LakeSnapshot
+	6,  // 17: millrace.facts.v1.Job.before:type_name -> millrace.facts.v1.Before
+	18, // 18: millrace.facts.v1.Job.commits:type_name -> millrace.work.v1.Commit
+	6,  // 19: millrace.facts.v1.Job.suspended:type_name -> millrace.facts.v1.Before
+	14, // 20: millrace.facts.v1.Before.plan:type_name -> millrace.work.v1.Plan
+	7,  // 21: millrace.facts.v1.Before.stages:type_name -> millrace.facts.v1.Stage
+	16, // 22: millrace.facts.v1.Before.breaks:type_name -> millrace.v1.Failure
+	5,  // 23: millrace.facts.v1.Before.pauses:type_name -> millrace.facts.v1.Pauses
+	8,  // 24: millrace.facts.v1.Stage.done:type_name -> millrace.facts.v1.DoneRanges
+	9,  // 25: millrace.facts.v1.Stage.failed:type_name -> millrace.facts.v1.FailedRange
+	19, // 26: millrace.facts.v1.Stage.aside_sum:type_name -> millrace.v1.Counters
+	19, // 27: millrace.facts.v1.Stage.sum:type_name -> millrace.v1.Counters
+	7,  // 28: millrace.facts.v1.Stage.past_rounds:type_name -> millrace.facts.v1.Stage
+	20, // 29: millrace.facts.v1.Stage.started:type_name -> millrace.facts.v1.RangeStarted
+	8,  // 30: millrace.facts.v1.Stage.queue:type_name -> millrace.facts.v1.DoneRanges
+	21, // 31: millrace.facts.v1.DoneRanges.outputs:type_name -> millrace.work.v1.Output
+	22, // 32: millrace.facts.v1.FailedRange.reported:type_name -> millrace.work.v1.Fence
+	23, // 33: millrace.facts.v1.FailedRange.class:type_name -> millrace.v1.OutcomeClass
+	16, // 34: millrace.facts.v1.FailedRange.detail:type_name -> millrace.v1.Failure
+	24, // 35: millrace.facts.v1.FailedRange.postponed:type_name -> millrace.work.v1.PostponedRetry
+	36, // [36:36] is the sub-list for method output_type
+	36, // [36:36] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_millrace_facts_v1_snapshot_proto_init() }

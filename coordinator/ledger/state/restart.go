@@ -38,7 +38,7 @@ func (j *Job) restart(f *facts.JobRestarted, basis uint64) error {
 		ID: j.ID, Key: j.Key, Settings: j.Settings, Spec: j.Spec, Uploads: j.Uploads, Paused: j.Paused,
 		Submitted: j.Submitted, Reopened: j.Reopened, Rested: j.Rested, Pauses: j.Pauses, Replanned: j.Replanned,
 		Retries: j.Retries, EarlierRetries: j.Retries, Repeats: j.Repeats, Time: spent, Reading: j.Reading, LastRead: j.LastRead,
-		RestartedBy: cmp.Or(f.Cause, j.RestartedBy), LostHolder: cmp.Or(f.LostHolder, j.LostHolder),
+		RestartedBy: cmp.Or(f.Cause, j.RestartedBy), LostHolder: cmp.Or(f.LostHolder, j.LostHolder), RestartedAt: j.Plan.GetSnapshots(),
 		Numbered: f.Numbered, Basis: basis, SupersededBy: j.SupersededBy,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}

@@ -93,6 +93,7 @@ func (r *restorer) job(m *facts.Job) *Job {
 		Replanned:      int(m.Replanned),
 		RestartedBy:    m.RestartedBy,
 		LostHolder:     m.LostHolder,
+		RestartedAt:    m.RestartedAt,
 		Resumable:      m.Resumable,
 		Numbered:       m.Numbered,
 		EarlierRetries: m.EarlierRetries,

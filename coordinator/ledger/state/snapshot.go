@@ -80,6 +80,7 @@ func (j *Job) stored() *facts.Job {
 		Replanned:      int64(j.Replanned),
 		RestartedBy:    j.RestartedBy,
 		LostHolder:     j.LostHolder,
+		RestartedAt:    j.RestartedAt,
 		Resumable:      j.Resumable,
 		Numbered:       j.Numbered,
 		EarlierRetries: j.EarlierRetries,

@@ -104,8 +104,10 @@ type Job struct {
 	Replanned   int         // how often it was retried before any batch had finished
 	RestartedBy *pb.Failure // has the wider column types of its restart; nil without a restart
 	LostHolder  string      // the worker whose outputs were lost, so that the job has started again; may be empty
-	Resumable   bool        // it failed or was cancelled, and has kept what a retry needs
-	Numbered    uint32      // the highest batch number when it failed, was cancelled or started again
+	// RestartedAt has the snapshots of the plan before a restart. The next plan keeps them.
+	RestartedAt []*workpb.LakeSnapshot
+	Resumable   bool   // it failed or was cancelled, and has kept what a retry needs
+	Numbered    uint32 // the highest batch number when it failed, was cancelled or started again
 	// EarlierRetries is Retries at the last retry.
 	EarlierRetries int64
 	// Rested is the total time between the job's ends and its retries.

@@ -1,0 +1,123 @@
+//go:build linux && cgo
+
+package tables
+
+import (
+	"bytes"
+	"errors"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/cli"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// TestMain makes the test's binary act as the program unless it gets the flags of a test. That also holds for
+// the copies that `run --ssh` starts on its hosts.
+func TestMain(m *testing.M) {
+	if len(os.Args) > 1 && !strings.HasPrefix(os.Args[1], "-test.") {
+		cli.Main()
+	}
+	os.Exit(m.Run())
+}
+
+// user runs the program and Python in a folder of its own.
+type user struct {
+	*testing.T
+	dir string
+	env []string // in addition to the test's own
+}
+
+// newUser begins a long test, which runs beside others.
+func newUser(t *testing.T) *user {
+	longtest.Skip(t)
+	t.Parallel()
+	own := t.TempDir()
+	return &user{t, t.TempDir(), []string{"XDG_STATE_HOME=" + own, "XDG_CONFIG_HOME=" + own, "TMPDIR=" + own, "TZ=UTC"}}
+}
+
+// in returns the same user for a subtest.
+func (u *user) in(t *testing.T) *user { return &user{t, u.dir, slices.Clone(u.env)} }
+
+// check ends the test if one of its own tools has failed.
+func (u *user) check(err error) {
+	u.Helper()
+	if err != nil {
+		u.Fatal(err)
+	}
+}
+
+// path returns the absolute path of a name in the user's folder.
+func (u *user) path(name string) string { return filepath.Join(u.dir, name) }
+
+// write creates a file in the user's folder.
+func (u *user) write(name, text string) {
+	u.Helper()
+	u.check(os.MkdirAll(filepath.Dir(u.path(name)), 0o755))
+	u.check(os.WriteFile(u.path(name), []byte(text), 0o644))
+}
+
+// command returns a command of the program that has not started.
+func (u *user) command(args ...string) *exec.Cmd {
+	self, err := os.Executable()
+	u.check(err)
+	return u.program(self, args...)
+}
+
+// program is command for any program.
+func (u *user) program(name string, args ...string) *exec.Cmd {
+	cmd := exec.CommandContext(u.Context(), name, args...)
+	cmd.Dir, cmd.Env = u.dir, append(os.Environ(), u.env...)
+	return cmd
+}
+
+// ending is what a command has printed, and its exit status.
+type ending struct {
+	out, log string
+	status   int
+}
+
+// finish runs a command, whatever its exit status.
+func (u *user) finish(cmd *exec.Cmd) ending {
+	u.Helper()
+	var out, log bytes.Buffer
+	cmd.Stdout, cmd.Stderr = &out, &log
+	if err := cmd.Run(); !errors.As(err, new(*exec.ExitError)) {
+		u.check(err)
+	}
+	return ending{out.String(), log.String(), cmd.ProcessState.ExitCode()}
+}
+
+// succeed runs a command that must succeed.
+func (u *user) succeed(cmd *exec.Cmd) ending {
+	u.Helper()
+	e := u.finish(cmd)
+	if e.status != 0 {
+		u.Fatalf("%.500q ended with %d:\n%s", cmd.Args[1:], e.status, e.log)
+	}
+	return e
+}
+
+// millrace runs the program, which must succeed, and returns its standard output.
+func (u *user) millrace(args ...string) string {
+	u.Helper()
+	return u.succeed(u.command(args...)).out
+}
+
+// refused runs the program, which must fail with a message that contains a text.
+func (u *user) refused(text string, args ...string) {
+	u.Helper()
+	if e := u.finish(u.command(args...)); e.status == 0 || !strings.Contains(e.log, text) {
+		u.Errorf("%q ended with %d, but should fail with %q:\n%s", args, e.status, text, e.log)
+	}
+}
+
+// python runs a script with arguments, and returns its standard output.
+func (u *user) python(script string, args ...string) string {
+	u.Helper()
+	return u.succeed(u.program("python3", append([]string{"-c", script}, args...)...)).out
+}
